@@ -104,6 +104,8 @@ pub struct Timing {
     pub clock_offset_max: Duration,
     /// A group nobody has needed for that long is closed; 0 = never.
     pub idle_close_after: Duration,
+    /// How long entries of a busy group gather for a follower that its majority does not need; 0 = not at all.
+    pub follower_rest_max: Duration,
     /// How long deletes and expired entries of AP shards are remembered at least.
     pub floor_trail: Duration,
 }
@@ -116,6 +118,7 @@ impl Default for Timing {
             election_max: Duration::from_millis(1_500),
             clock_offset_max: Duration::from_millis(kvorum_api::limits::CLOCK_OFFSET_MS_MAX),
             idle_close_after: Duration::from_secs(10),
+            follower_rest_max: Duration::from_millis(40),
             floor_trail: Duration::from_secs(600),
         }
     }

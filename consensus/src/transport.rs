@@ -1,6 +1,6 @@
 //! # Transport: bytes between nodes
 //!
-//! A seam: `server/transport` is gRPC, `jepsen/sim` is a seeded network. One envelope there, one envelope back.
+//! A seam: `server/transport` is TCP, `jepsen/sim` is a seeded network. One envelope there, one envelope back.
 //!
 //! **Invariant.** A call that returns an error may still have been received: the layers above are built for that.
 

@@ -47,7 +47,7 @@ impl Group {
                 let reply = self.ask(|raft| async move { raft.pre_vote(request).await }).await.map_err(fatal)?;
                 encode_vote_reply(&reply)
             }
-            MessageKind::Mark => self.answer_mark(message.payload).await?,
+            MessageKind::Mark => self.answer_mark(from, message.payload).await?,
             MessageKind::Likeness => self.answer_likeness(from, message.payload)?,
             MessageKind::TransferLeader => self.answer_transfer(from, message.payload).await?,
             MessageKind::SnapshotBegin => {

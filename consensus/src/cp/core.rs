@@ -10,6 +10,7 @@ use super::{
     pulse::Voice,
     staleness::Staleness,
     store::ReplicaStore,
+    thrift::Thrift,
     types::{Metrics, Types},
 };
 use kvorum_api::{GroupId, NodeId, ReplicaId, ShardId, error::LeaderHint};
@@ -53,6 +54,7 @@ pub(crate) struct Core {
     snapshots: Mutex<BTreeMap<u64, u64>>,
     followers: Mutex<BTreeMap<u64, ReplyNotes>>,
     pub(crate) answered: Answered,
+    pub(crate) thrift: Arc<Thrift>,
 }
 
 /// The part this replica plays now.
@@ -93,6 +95,7 @@ impl Core {
             snapshots: Mutex::default(),
             followers: Mutex::default(),
             answered: Answered::default(),
+            thrift: Arc::default(),
             context,
             store,
         })
@@ -252,6 +255,14 @@ impl Core {
     /// What came back from `target`.
     pub(crate) fn heard(&self, target: u64, notes: ReplyNotes) {
         self.followers.lock().insert(target, notes);
+    }
+
+    /// `target` has taken entries up to `index`.
+    pub(crate) fn confirmed(&self, target: u64, index: u64) {
+        self.look(|metrics| {
+            let configs = metrics.membership_config.membership().get_joint_config();
+            self.thrift.confirmed(target, index, (self.replica.0, configs));
+        });
     }
 
     /// Whether `target` last said that it would stand for election.

@@ -158,7 +158,7 @@ impl Group {
             return Ok(());
         }
         let patience = deadline.min(Instant::now() + SESSION_WAIT_MAX);
-        match timeout_at(patience, self.until_applied(seen.position.index)).await {
+        match timeout_at(patience, self.until_caught_up(seen.position.index)).await {
             Ok(applied) => applied,
             Err(_) => Err(ReadError::SessionNotMet {
                 shard: config.shard,
@@ -166,6 +166,23 @@ impl Group {
                 wanted: seen.position,
                 leader: self.leader_hint(),
             }),
+        }
+    }
+
+    /// Waits until `index` is applied. A follower that is behind may be resting (rule G22): a question for a
+    /// mark tells its leader that somebody waits here.
+    async fn until_caught_up(&self, index: u64) -> Result<(), ReadError> {
+        let complain = async {
+            if matches!(self.core.office(), Office::Follows { .. }) && self.core.thrift.complains() {
+                let _ = self.read_index.mark(&self.core).await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            // Who need not wait has nothing to complain of.
+            biased;
+            applied = self.until_applied(index) => applied,
+            never = complain => never,
         }
     }
 
@@ -278,8 +295,9 @@ impl Group {
     }
 
     /// Answers a follower's question for a mark: the leader proves itself current, then says how far it has applied.
-    pub(super) async fn answer_mark(&self, payload: Bytes) -> Result<Bytes, String> {
+    pub(super) async fn answer_mark(&self, from: u64, payload: Bytes) -> Result<Bytes, String> {
         decode_mark_request(payload).map_err(|error| error.to_string())?;
+        self.core.thrift.wanted(from);
         let deadline = Instant::now() + self.core.context.timing.election_min;
         let proven = timeout_at(deadline, self.prove_linearizable(deadline, 0)).await;
         let proof =

@@ -172,6 +172,9 @@ impl Route {
         if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
             self.core.answered.note(self.target, request.vote.leader_id.term, sent);
         }
+        if let (AppendEntriesResponse::Success, Some(last)) = (&reply, request.entries.last()) {
+            self.core.confirmed(self.target, last.log_id.index);
+        }
         Ok(reply)
     }
 }
@@ -210,8 +213,11 @@ impl RaftNetworkV2<Types> for Link {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         let route = self.route.clone();
+        let rest_max = route.core.context.timing.follower_rest_max;
+        let shift = (route.append_lane == Lane::Data).then(|| route.core.thrift.shift(route.target, rest_max));
         let send = move |request| -> BoxFuture<'static, _> { Box::pin(route.clone().append(request, option.clone())) };
-        let results: BoxStream<'s, _> = Box::pin(Pipeline::new(input, &mut self.is_answering, send).results());
+        let results: BoxStream<'s, _> =
+            Box::pin(Pipeline::new(input, &mut self.is_answering, send).during(shift).results());
         Box::pin(async move { Ok(results) })
     }
 

@@ -6,7 +6,8 @@
 //!
 //! A follower syncs what arrives together, so entries need not wait for the round trip of those before them. The news
 //! that something was committed has no entries of its own. Where entries follow each other closely it waits for the
-//! next ones and rides along, which halves the messages of a busy shard; where they do not, it is sent at once.
+//! next ones and rides along, which halves the messages of a busy shard; where they do not, it is sent at once. While a
+//! spare follower rests (`thrift`) nothing is taken from openraft, which then puts all new entries into one request.
 //!
 //! **Invariant.** A peer that cannot be reached costs one request taken from openraft's stream (rule G7): its pause
 //! between attempts happens before it hands over the next one. So a link takes one request at first and the next ones
@@ -18,7 +19,10 @@
 //! log id that it has confirmed meanwhile. Openraft would take that for a log that was lost: it is told of a failed
 //! call.
 
-use super::types::{LogId, Types};
+use super::{
+    thrift::Shift,
+    types::{LogId, Payload, Types},
+};
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
 use openraft::{
     errors::{NetworkError, RPCError, Unreachable},
@@ -34,6 +38,12 @@ pub(crate) const APPENDS_MAX: usize = 8;
 /// How long the news of a commit may wait for entries to ride along with. Followers of a busy shard answer reads that
 /// name a position, or an age, later by at most this much.
 const COMMIT_HELD_MAX: Duration = Duration::from_millis(20);
+
+/// Entries that a spare follower lets gather, about: more would save little more.
+const REST_ENTRIES: u32 = 12;
+
+/// Bytes of an append from which on it is worth its message, and no rest follows.
+const REST_BYTES_MAX: usize = 64 << 10;
 
 /// What became of one append.
 type Answer = Result<AppendEntriesResponse<Types>, RPCError<Types>>;
@@ -70,6 +80,9 @@ pub(crate) struct Pipeline<'s, S, F> {
     pace: Pace,
     /// The newest commit that the follower was not told of, and until when it is held back.
     held: Option<(AppendEntriesRequest<Types>, Instant)>,
+    /// `None` = it never rests.
+    shift: Option<Shift>,
+    rests_until: Option<Instant>,
 }
 
 impl<'s, S, F> Pipeline<'s, S, F>
@@ -87,7 +100,14 @@ where
             sent: None,
             pace: Pace::default(),
             held: None,
+            shift: None,
+            rests_until: None,
         }
+    }
+
+    /// Lets it rest whenever `shift` says that its follower is spare.
+    pub(crate) fn during(self, shift: Option<Shift>) -> Self {
+        Pipeline { shift, ..self }
     }
 
     /// Its results, as openraft wants them.
@@ -103,11 +123,12 @@ where
     async fn next(&mut self) -> Option<Result<StreamAppendResult<Types>, RPCError<Types>>> {
         loop {
             let room = if *self.is_answering { APPENDS_MAX } else { 1 };
-            let has_room = self.under_way.len() < room;
+            let has_room = self.under_way.len() < room && self.rests_until.is_none();
             tokio::select! {
                 // Answers first: looking for them is what starts the requests taken so far, in their order.
                 biased;
                 Some(sent) = self.under_way.next() => return Some(self.judge(sent)),
+                Some(()) = rest(self.shift.as_ref(), self.rests_until) => self.rests_until = None,
                 request = next_of(&mut self.input), if has_room && self.input.is_some() => match request {
                     Some(request) => self.start_or_hold(request),
                     None => {
@@ -144,13 +165,28 @@ where
         // A later request knows of every commit an earlier one knew of.
         self.held = None;
         if !request.entries.is_empty() {
-            self.pace.entries_leave();
+            self.pace.entries_leave(request.entries.len());
+            self.rests_until = self.rest_after(&request);
         }
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
         self.sent = Some(last);
         let answer = (self.send)(request);
         self.under_way.push_back(Box::pin(async move { Sent { prev, last, answer: answer.await } }));
+    }
+
+    /// Until when nothing follows `request`. Only a spare follower that has caught up rests, and only if small entries
+    /// can be expected meanwhile.
+    fn rest_after(&self, request: &AppendEntriesRequest<Types>) -> Option<Instant> {
+        let rest_max = self.shift.as_ref().filter(|shift| shift.is_spare())?.rest_max;
+        let gap = self.pace.gap.filter(|gap| *gap < rest_max.min(COMMIT_HELD_MAX))?;
+        let has_caught_up = request.entries.last().map(|entry| entry.log_id) >= request.leader_commit;
+        let bytes = request.entries.iter().map(|entry| match &entry.payload {
+            Payload::Normal(encoded) => encoded.bytes.len(),
+            Payload::Blank | Payload::Membership(_) => 0,
+        });
+        let is_small = bytes.sum::<usize>() < REST_BYTES_MAX;
+        (has_caught_up && is_small).then(|| Instant::now() + (REST_ENTRIES * gap).min(rest_max))
     }
 
     fn judge(&mut self, sent: Sent) -> Result<StreamAppendResult<Types>, RPCError<Types>> {
@@ -179,6 +215,7 @@ where
     fn end(&mut self) {
         self.input = None;
         self.held = None;
+        (self.shift, self.rests_until) = (None, None);
         self.under_way.clear();
     }
 }
@@ -191,6 +228,12 @@ async fn next_of<S: futures::Stream + Unpin>(input: &mut Option<S>) -> Option<S:
     }
 }
 
+/// Until a rest is over; `None` if there is none.
+async fn rest(shift: Option<&Shift>, until: Option<Instant>) -> Option<()> {
+    shift?.rest(until?).await;
+    Some(())
+}
+
 /// How closely entries follow each other on one stream, smoothed.
 #[derive(Default)]
 struct Pace {
@@ -199,11 +242,11 @@ struct Pace {
 }
 
 impl Pace {
-    fn entries_leave(&mut self) {
+    fn entries_leave(&mut self, count: usize) {
         let now = Instant::now();
         if let Some(last) = self.last.replace(now) {
             // One long rest is forgotten after a few quick entries.
-            let gap = now.duration_since(last).min(2 * COMMIT_HELD_MAX);
+            let gap = (now.duration_since(last) / count as u32).min(2 * COMMIT_HELD_MAX);
             self.gap = Some(self.gap.map_or(gap, |smoothed| (3 * smoothed + gap) / 4));
         }
     }
@@ -223,216 +266,5 @@ async fn until(held: Option<&(AppendEntriesRequest<Types>, Instant)>) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::cp::types::{Entry, Vote};
-    use futures::FutureExt as _;
-    use openraft::raft::StreamAppendError;
-    use parking_lot::Mutex;
-    use std::sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    };
-    use tokio::time::sleep;
-
-    const ROUND_TRIP: Duration = Duration::from_millis(50);
-
-    fn log_id(index: u64) -> LogId {
-        LogId::new_term_index(1, index)
-    }
-
-    /// Asks whether the follower has everything up to `index`.
-    fn request(index: u64) -> AppendEntriesRequest<Types> {
-        AppendEntriesRequest {
-            vote: Vote::new_committed(1, 1),
-            prev_log_id: Some(log_id(index)),
-            entries: Vec::new(),
-            leader_commit: None,
-        }
-    }
-
-    fn lost() -> RPCError<Types> {
-        RPCError::Unreachable(Unreachable::new(&Impossible))
-    }
-
-    /// Requests 1 to `count`, and how many of them were taken.
-    fn input(
-        count: u64,
-    ) -> (impl futures::Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin, Arc<AtomicUsize>) {
-        let taken = Arc::new(AtomicUsize::new(0));
-        let counter = Arc::clone(&taken);
-        let requests = futures::stream::iter(1..=count).map(move |index| {
-            counter.fetch_add(1, Ordering::SeqCst);
-            request(index)
-        });
-        (requests, taken)
-    }
-
-    /// Runs a stream to its end against a peer that answers each request after a round trip.
-    async fn run(
-        count: u64,
-        is_answering: &mut bool,
-        answer: impl Fn(u64) -> Answer + Send + Sync + 'static,
-    ) -> (Vec<Result<StreamAppendResult<Types>, RPCError<Types>>>, usize, usize) {
-        let (input, taken) = input(count);
-        let (under_way, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-        let (highest, answer) = (Arc::clone(&most), Arc::new(answer));
-        let send = move |request: AppendEntriesRequest<Types>| {
-            let (under_way, highest, answer) = (Arc::clone(&under_way), Arc::clone(&highest), Arc::clone(&answer));
-            async move {
-                highest.fetch_max(1 + under_way.fetch_add(1, Ordering::SeqCst), Ordering::SeqCst);
-                let index = request.prev_log_id.map_or(0, |log_id| log_id.index);
-                // Later ones are answered first.
-                sleep(ROUND_TRIP - Duration::from_millis(index % 8)).await;
-                under_way.fetch_sub(1, Ordering::SeqCst);
-                answer(index)
-            }
-            .boxed()
-        };
-        let results: Vec<_> = Pipeline::new(input, is_answering, send).results().collect().await;
-        (results, taken.load(Ordering::SeqCst), most.load(Ordering::SeqCst))
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn several_are_under_way_and_their_results_keep_the_order() {
-        let began = tokio::time::Instant::now();
-        let (results, taken, most) = run(80, &mut true, |_| Ok(AppendEntriesResponse::Success)).await;
-        let confirmed: Vec<_> = results.into_iter().map(|result| result.unwrap().unwrap().unwrap().index).collect();
-        assert_eq!(confirmed, (1..=80).collect::<Vec<_>>());
-        assert_eq!((taken, most), (80, APPENDS_MAX));
-        assert!(began.elapsed() <= ROUND_TRIP * 11, "80 took {:?}", began.elapsed());
-    }
-
-    /// Rule G7.
-    #[tokio::test(start_paused = true)]
-    async fn a_peer_that_cannot_be_reached_costs_one_request() {
-        let mut is_answering = false;
-        for _ in 0..3 {
-            let (results, taken, _) = run(80, &mut is_answering, |_| Err(lost())).await;
-            assert!(matches!(results[..], [Err(RPCError::Unreachable(_))]));
-            assert_eq!(taken, 1);
-        }
-        let (_, _, most) = run(80, &mut is_answering, |_| Ok(AppendEntriesResponse::Success)).await;
-        assert_eq!(most, APPENDS_MAX, "it is back");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_failure_ends_the_stream_and_what_was_sent_after_it_is_forgotten() {
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let (answer, heard) = (Arc::clone(&asked), Arc::clone(&asked));
-        let mut is_answering = true;
-        let (results, _, _) = run(80, &mut is_answering, move |index| {
-            answer.lock().push(index);
-            if index == 5 { Err(lost()) } else { Ok(AppendEntriesResponse::Success) }
-        })
-        .await;
-        assert_eq!(results.len(), 5);
-        assert!(results[..4].iter().all(Result::is_ok) && results[4].is_err());
-        assert!(!is_answering);
-        assert!(heard.lock().len() < 20, "the rest is not sent");
-    }
-
-    /// Openraft takes a conflict about what is confirmed for a log that was lost.
-    #[tokio::test(start_paused = true)]
-    async fn an_overtaken_append_is_a_failed_call_and_no_conflict() {
-        let overtaken = Arc::new(AtomicUsize::new(0));
-        let (results, _, _) = run(8, &mut true, move |_| {
-            // Everything is asked about what the first one has confirmed.
-            match overtaken.fetch_add(1, Ordering::SeqCst) {
-                0 => Ok(AppendEntriesResponse::Conflict),
-                _ => Ok(AppendEntriesResponse::Success),
-            }
-        })
-        .await;
-        // The answer to the seventh, which comes first, is a conflict about more than is confirmed: a real one.
-        let last = results.last().unwrap();
-        assert!(matches!(last, Ok(Err(StreamAppendError::Conflict(found))) if found.index == 7), "{results:?}");
-
-        let (input, _) = input(0);
-        let send = |_| -> BoxFuture<'static, Answer> { std::future::pending().boxed() };
-        let mut is_answering = true;
-        let mut pipeline = Pipeline::new(input, &mut is_answering, send);
-        let sent = |index, answer| Sent { prev: Some(log_id(index)), last: Some(log_id(index)), answer: Ok(answer) };
-        assert!(pipeline.judge(sent(7, AppendEntriesResponse::Success)).is_ok());
-        let judged = pipeline.judge(sent(7, AppendEntriesResponse::Conflict));
-        assert!(matches!(judged, Err(RPCError::Network(_))), "{judged:?}");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_real_conflict_is_reported_and_ends_the_stream() {
-        let (results, _, _) = run(80, &mut true, |_| Ok(AppendEntriesResponse::Conflict)).await;
-        assert!(matches!(&results[..], [Ok(Err(StreamAppendError::Conflict(found)))] if found.index == 1));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_conflict_before_the_first_entry_is_nonsense() {
-        let (input, _) = input(0);
-        let send = |_| -> BoxFuture<'static, Answer> { std::future::pending().boxed() };
-        let mut is_answering = true;
-        let mut pipeline = Pipeline::new(input, &mut is_answering, send);
-        let sent = Sent { prev: None, last: None, answer: Ok(AppendEntriesResponse::Conflict) };
-        assert!(matches!(pipeline.judge(sent), Err(RPCError::Unreachable(_))));
-    }
-
-    /// One entry at `index`, with a commit index.
-    fn entry(index: u64, commit: u64) -> AppendEntriesRequest<Types> {
-        let entries = vec![Entry { log_id: log_id(index), payload: openraft::EntryPayload::Blank }];
-        AppendEntriesRequest { entries, ..news(index - 1, commit) }
-    }
-
-    /// Nothing but a commit index, after entries up to `index`.
-    fn news(index: u64, commit: u64) -> AppendEntriesRequest<Types> {
-        AppendEntriesRequest { leader_commit: Some(log_id(commit)), ..request(index) }
-    }
-
-    /// What is sent, and when, if requests come after these pauses in milliseconds.
-    async fn sent(requests: Vec<(u64, AppendEntriesRequest<Types>)>) -> Vec<(u64, usize, u64)> {
-        let began = Instant::now();
-        let input = futures::stream::iter(requests).then(|(pause, request)| async move {
-            sleep(Duration::from_millis(pause)).await;
-            request
-        });
-        let told = Arc::new(Mutex::new(Vec::new()));
-        let log = Arc::clone(&told);
-        let send = move |request: AppendEntriesRequest<Types>| {
-            let commit = request.leader_commit.map_or(0, |commit| commit.index);
-            log.lock().push((began.elapsed().as_millis() as u64, request.entries.len(), commit));
-            async { Ok(AppendEntriesResponse::Success) }.boxed()
-        };
-        let mut is_answering = true;
-        let results = Pipeline::new(Box::pin(input), &mut is_answering, send).results();
-        assert!(results.collect::<Vec<_>>().await.iter().all(Result::is_ok));
-        std::mem::take(&mut *told.lock())
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_news_of_a_commit_rides_with_entries_that_follow_closely() {
-        let told =
-            sent(vec![(0, entry(1, 0)), (4, entry(2, 0)), (1, news(2, 1)), (3, entry(3, 1)), (1, news(3, 2))]).await;
-        assert_eq!(told, [(0, 1, 0), (4, 1, 0), (8, 1, 1), (9, 0, 2)], "the last one goes when nothing can follow");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_news_of_a_commit_waits_only_a_moment() {
-        let news = vec![(0, entry(1, 0)), (4, entry(2, 0)), (1, news(2, 1)), (6, news(2, 2)), (90, entry(3, 2))];
-        assert_eq!(sent(news).await, [(0, 1, 0), (4, 1, 0), (13, 0, 2), (101, 1, 2)], "counted from the first");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_news_of_a_commit_of_a_quiet_shard_is_told_at_once() {
-        let mut requests = vec![(0, entry(1, 0)), (1, news(1, 1)), (500, entry(2, 1)), (1, news(2, 2))];
-        let told = sent(requests.clone()).await;
-        assert_eq!(told, [(0, 1, 0), (1, 0, 1), (501, 1, 1), (502, 0, 2)]);
-        // It is busy again after a few entries.
-        requests.extend((3..=6).map(|index| (2, entry(index, 2))));
-        requests.extend([(1, news(6, 6)), (2, entry(7, 6))]);
-        assert_eq!(sent(requests).await[8..], [(513, 1, 6)]);
-    }
-
-    /// A follower whose log is not known yet is asked at once.
-    #[tokio::test(start_paused = true)]
-    async fn a_question_is_not_held_back() {
-        let told = sent(vec![(0, news(5, 3)), (50, news(4, 3))]).await;
-        assert_eq!(told, [(0, 0, 3), (50, 0, 3)]);
-    }
-}
+#[path = "pipeline_tests.rs"]
+mod tests;

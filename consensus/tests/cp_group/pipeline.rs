@@ -1,8 +1,9 @@
 //! Several appends to one follower under way at once.
 
-use crate::cp_group::world::World;
+use crate::cp_group::{reads_levels::having_seen, world::World};
 use futures::future::join_all;
-use kvorum_consensus::peers::MessageKind;
+use kvorum_api::ReadLevel;
+use kvorum_consensus::{Replicator as _, node::Timing, peers::MessageKind};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -79,4 +80,63 @@ async fn answers_lost_in_the_middle_are_repaired() {
     assert_eq!(latencies.len(), 40);
     world.net.heal();
     world.converged().await;
+}
+
+/// A group that has been busy for a while: its leader, the nearer follower and the other one.
+async fn busy() -> (World, [u64; 3]) {
+    let world = World::founded().await;
+    let leader = world.leader().await;
+    let near = world.follower_of(leader);
+    let far = 6 - leader - near;
+    world.net.delay(leader, far, Duration::from_millis(2));
+    one_by_one(&world, leader, 50).await;
+    (world, [leader, near, far])
+}
+
+/// How long each of `count` writes took that waited for each other, the longest first.
+async fn one_by_one(world: &World, leader: u64, count: usize) -> Vec<Duration> {
+    let mut took = Vec::new();
+    for _ in 0..count {
+        took.extend(staggered(world, leader, 1).await);
+    }
+    took.sort_by(|one, other| other.cmp(one));
+    took
+}
+
+/// Rule G22.
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_is_not_needed_gets_everything_in_fewer_messages() {
+    let (world, [leader, near, far]) = busy().await;
+    let before = [near, far].map(|to| world.net.sent(leader, to));
+    let took = one_by_one(&world, leader, 200).await;
+    let (to_near, to_far) = (world.net.sent(leader, near) - before[0], world.net.sent(leader, far) - before[1]);
+    assert!(to_near >= 200 && to_far < 50, "{to_near} and {to_far} messages");
+    assert!(took[0] < Duration::from_millis(10), "nobody waits for a rest: {:?}", took[0]);
+    world.converged().await;
+}
+
+/// Rule G22.
+#[tokio::test(start_paused = true)]
+async fn a_needed_follower_that_stalls_costs_one_write_one_rest() {
+    let (world, [leader, near, _]) = busy().await;
+    world.net.delay(leader, near, Duration::from_millis(700));
+    let (took, usual) = (one_by_one(&world, leader, 400).await, Duration::from_millis(10));
+    assert!(took[0] < Timing::default().follower_rest_max + usual && took[1] < usual, "{:?}", &took[..3]);
+}
+
+/// Rule G22.
+#[tokio::test(start_paused = true)]
+async fn a_follower_at_which_sessions_wait_does_not_rest() {
+    let (world, [leader, _, far]) = busy().await;
+    let reading = async {
+        let mut longest = Duration::ZERO;
+        for _ in 0..20 {
+            let (written, began) = (world.put(leader, "k", "v").await.unwrap(), Instant::now());
+            world.group(far).get("k".into(), ReadLevel::Session, having_seen(&written.receipt, 1_000)).await.unwrap();
+            longest = longest.max(began.elapsed());
+        }
+        longest
+    };
+    let (longest, _) = tokio::join!(reading, one_by_one(&world, leader, 300));
+    assert!(longest < Duration::from_millis(12), "a reader waited {longest:?}");
 }

@@ -9,7 +9,7 @@ use kvorum_storage::shard::ScanRange;
 use std::{collections::VecDeque, time::Duration};
 use tokio::time::Instant;
 
-fn having_seen(receipt: &Receipt, timeout_ms: u64) -> RequestContext {
+pub fn having_seen(receipt: &Receipt, timeout_ms: u64) -> RequestContext {
     RequestContext { session: Some(SessionToken::of(SPEC.keyspace, receipt)), ..context(timeout_ms) }
 }
 

@@ -147,6 +147,8 @@ pub struct Raft {
     pub election_max: Duration,
     /// A group without requests for this long is closed; `None` = never.
     pub idle_close_after: Option<Duration>,
+    /// How long entries gather for a follower that a majority does not need; zero = not at all.
+    pub follower_rest_max: Duration,
     /// Log kept for a follower that is behind.
     pub follower_log_bytes_max: u64,
     /// One piece of a snapshot.
@@ -304,6 +306,9 @@ impl Config {
         if raft.heartbeat.is_zero() || raft.heartbeat * 2 > raft.election_min {
             return invalid("raft.heartbeat", "must be above 0 and at most half of raft.election_min".into());
         }
+        if raft.follower_rest_max > raft.election_min / 2 {
+            return invalid("raft.follower_rest_max", "must be at most half of raft.election_min".into());
+        }
         if self.leaderless.forget_after < 4 * raft.clock_offset_max {
             // A write below what was forgotten would be refused.
             return invalid("leaderless.forget_after", "must be at least four times raft.clock_offset_max".into());
@@ -402,6 +407,7 @@ fn raft(read: &Reader<'_>) -> Raft {
         heartbeat: read.duration("raft", "heartbeat"),
         election_min: read.duration("raft", "election_min"),
         election_max: read.duration("raft", "election_max"),
+        follower_rest_max: read.duration("raft", "follower_rest_max"),
         idle_close_after: Some(read.duration("raft", "idle_close_after")).filter(|after| !after.is_zero()),
         follower_log_bytes_max: read.size("raft", "follower_log_bytes_max"),
         snapshot_chunk: read.size("raft", "snapshot_chunk"),
