@@ -27,7 +27,7 @@ use crate::{
         join::{JoinDesk, LetIn},
         status_out::Facts,
     },
-    transport::GrpcTransport,
+    transport::TcpTransport,
 };
 use kvorum_api::{AdminError, Effect};
 use kvorum_consensus::{
@@ -88,7 +88,7 @@ impl House {
             return Err(Fatal::of(why));
         }
         let cellar = Cellar::open(&config, directory.path()).map_err(|error| Fatal::of(disk.explain(&error)))?;
-        let transport = GrpcTransport::default();
+        let transport = TcpTransport::default();
         let env = Env {
             engine: cellar.engine,
             journal: cellar.journal,

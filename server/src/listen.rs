@@ -6,7 +6,7 @@ use crate::{
     admin::{self, Admin},
     config::{Config, Limits},
     rpc::{
-        REQUEST_BYTES_MAX, admin::AdminService, kv::KvService, lane::FRAME_BYTES_MAX, peer::PeerService,
+        REQUEST_BYTES_MAX, admin::AdminService, kv::KvService, lane::FRAME_BYTES_MAX, peer::PeerService, porch,
         status_out::Facts, stream::StreamService, undecodable::UndecodableLayer,
     },
     transport::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
@@ -118,10 +118,14 @@ pub async fn peers(listener: TcpListener, facts: Arc<Facts>, stop: watch::Receiv
     let peer = PeerServer::new(PeerService::new(facts.door.node.clone(), facts.join_desk.clone(), stop.clone()))
         .max_decoding_message_size(FRAME_BYTES_MAX)
         .max_encoding_message_size(FRAME_BYTES_MAX);
+    let handle = move |envelope| {
+        let node = facts.door.node.clone();
+        async move { node.handle(envelope).await }
+    };
     server(PEER_STREAMS_MAX)
         .layer(UndecodableLayer)
         .add_service(peer)
-        .serve_with_incoming_shutdown(incoming(listener), told(stop))
+        .serve_with_incoming_shutdown(porch::sort(incoming(listener), handle, stop.clone()), told(stop))
         .await
         .map_err(|error| format!("peer door: {error}"))
 }

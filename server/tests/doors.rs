@@ -334,7 +334,8 @@ async fn raw_garbage_and_cut_connections_on_every_port_change_nothing() {
     let (_root, node) = node().await;
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     for port in [node.ports.client, node.ports.peer, node.ports.admin] {
-        let floods: [&[u8]; 4] = [&[0xff; 10_000], preface, b"GET", &[0; 300]];
+        let floods: [&[u8]; 6] =
+            [&[0xff; 10_000], b"kvlane9\n", b"kvlane1\n\xff\xff\xff\xff", preface, b"GET", &[0; 300]];
         for flood in floods {
             let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
             // The node may hang up in the middle.

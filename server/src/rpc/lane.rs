@@ -26,7 +26,7 @@ use tokio::{
     sync::{mpsc, watch},
     task::{JoinSet, yield_now},
 };
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 
 /// Bytes of envelopes gathered into one frame; a larger one travels alone.
 pub const ENVELOPES_BYTES_PER_FRAME: usize = 1 << 20;
@@ -62,7 +62,11 @@ impl Stream for Answers {
 }
 
 /// Answers the calls of one lane until it ends or `stop` is told.
-pub fn serve<H, F>(calls: Streaming<LaneFrame>, handle: H, stop: watch::Receiver<bool>) -> Answers
+pub fn serve<H, F>(
+    calls: impl Stream<Item = Result<LaneFrame, Status>> + Send + 'static,
+    handle: H,
+    stop: watch::Receiver<bool>,
+) -> Answers
 where
     H: Fn(Bytes) -> F + Send + Sync + 'static,
     F: Future<Output = Bytes> + Send + 'static,
@@ -75,7 +79,7 @@ where
 }
 
 async fn attend<H, F>(
-    mut calls: Streaming<LaneFrame>,
+    calls: impl Stream<Item = Result<LaneFrame, Status>>,
     handle: H,
     out: mpsc::Sender<Result<LaneFrame, Status>>,
     stop: watch::Receiver<bool>,
@@ -83,7 +87,7 @@ async fn attend<H, F>(
     H: Fn(Bytes) -> F,
     F: Future<Output = Bytes> + Send + 'static,
 {
-    let mut stop = stop;
+    let (mut calls, mut stop) = (std::pin::pin!(calls), stop);
     let mut stopped = std::pin::pin!(async move {
         // A sender that is gone means the process is going too.
         let _ = stop.wait_for(|stop| *stop).await;
@@ -92,7 +96,7 @@ async fn attend<H, F>(
     let mut under_way_bytes = 0;
     let mut done = Done::default();
     let (mut has_ended, mut gather) = (false, Gather::default());
-    loop {
+    while !(has_ended && under_way.is_empty() && done.calls.is_empty()) {
         let waits = !done.is_full() && gather.waits(done.calls.len());
         tokio::select! {
             // The door shuts first of all. Then answers are gathered before they are sent, so that many share a frame,
@@ -110,8 +114,8 @@ async fn attend<H, F>(
                 gather.went(frame.calls.len());
                 permit.send(Ok(frame));
             }
-            frame = calls.message(), if !has_ended && under_way_bytes < UNDER_WAY_BYTES_MAX => {
-                let frame = match frame {
+            frame = calls.next(), if !has_ended && under_way_bytes < UNDER_WAY_BYTES_MAX => {
+                let frame = match frame.transpose() {
                     Ok(frame) => frame,
                     Err(broken) => {
                         // Of a broken connection nobody hears; bytes that are no frame get a sentence.
@@ -130,7 +134,6 @@ async fn attend<H, F>(
                     under_way.push(async move { (call.id, bytes, answer.await) });
                 }
             }
-            else => return,
         }
     }
 }

@@ -26,6 +26,7 @@ mod leaderless_tests;
 pub mod neighbours;
 pub mod operate;
 pub mod peer;
+pub mod porch;
 pub mod recover;
 pub mod repair;
 pub mod scan;

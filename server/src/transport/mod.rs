@@ -1,4 +1,4 @@
-//! Transport: bytes to other nodes, over gRPC.
+//! Transport: bytes to other nodes, over TCP; inside gRPC to a node that knows nothing else.
 //!
 //! ```text
 //!   Lane::Control ──▶ connection 1, one stream ─┐
@@ -6,13 +6,13 @@
 //!   Lane::Bulk    ──▶ connection 3, one stream ─┘
 //! ```
 //!
-//! **Invariant.** A lane is a connection of its own: one HTTP/2 connection is one TCP stream, and a snapshot in it
-//! would hold up the heartbeats behind it.
+//! **Invariant.** A lane is a connection of its own: a snapshot would hold up the heartbeats behind it.
 //!
 //! **Deliberately absent.** Retrying: the layers above know what may be repeated.
 
 mod frames;
 mod lane;
+pub mod plain;
 
 #[cfg(test)]
 mod tests;
@@ -39,7 +39,7 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
 /// Lanes to every other node.
 #[derive(Default)]
-pub struct GrpcTransport {
+pub struct TcpTransport {
     peers: RwLock<BTreeMap<NodeId, Peer>>,
 }
 
@@ -60,12 +60,12 @@ impl Peer {
             .keep_alive_while_idle(true)
             .tcp_nodelay(true);
         let lanes = [Lane::Control, Lane::Data, Lane::Bulk]
-            .map(|lane| (lane, LaneEnd::to(endpoint.clone(), lane != Lane::Control)));
+            .map(|lane| (lane, LaneEnd::to(address.to_owned(), endpoint.clone(), lane != Lane::Control)));
         Ok(Peer { address: address.to_owned(), lanes: BTreeMap::from(lanes) })
     }
 }
 
-impl Transport for GrpcTransport {
+impl Transport for TcpTransport {
     fn call(
         &self,
         to: NodeId,

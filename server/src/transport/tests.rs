@@ -1,8 +1,11 @@
 //! Both ends of a lane over loopback.
 
 use super::*;
-use crate::rpc::lane::{self, Answers, FRAME_BYTES_MAX};
-use futures::{FutureExt, future::join_all};
+use crate::rpc::{
+    lane::{self, Answers, FRAME_BYTES_MAX},
+    porch,
+};
+use futures::{FutureExt, StreamExt as _, future::join_all};
 use kvorum_api::proto::{
     JoinReply, JoinRequest, LaneFrame,
     peer_server::{Peer as PeerDoor, PeerServer},
@@ -66,12 +69,19 @@ struct Far {
 }
 
 impl Far {
+    /// Answers plain lanes alone, so that nothing passes by falling back.
     async fn at(address: SocketAddr, handle: Option<Handle>) -> Far {
+        Far::with_doors(address, handle, None).await
+    }
+
+    /// Without `plain` it is a build that knows only gRPC.
+    async fn with_doors(address: SocketAddr, plain: Option<Handle>, handle: Option<Handle>) -> Far {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let (stop, stopped) = watch::channel(false);
         let door = PeerServer::new(Door { handle, stop: stopped.clone() })
             .max_decoding_message_size(FRAME_BYTES_MAX)
             .max_encoding_message_size(FRAME_BYTES_MAX);
+        let lanes_end = stopped.clone();
         let told = async move {
             let mut stopped = stopped;
             let _ = stopped.wait_for(|stop| *stop).await;
@@ -81,6 +91,10 @@ impl Far {
             let listener = TcpListener::bind(address).await.unwrap();
             bound.send(listener.local_addr().unwrap()).unwrap();
             let incoming = TcpListenerStream::new(listener);
+            let incoming = match plain {
+                Some(plain) => porch::sort(incoming, move |envelope| plain(envelope), lanes_end).boxed(),
+                None => incoming.boxed(),
+            };
             tonic::transport::Server::builder()
                 .add_service(door)
                 .serve_with_incoming_shutdown(incoming, told)
@@ -111,13 +125,13 @@ impl Drop for Far {
     }
 }
 
-fn transport_to(address: SocketAddr) -> GrpcTransport {
-    let transport = GrpcTransport::default();
+fn transport_to(address: SocketAddr) -> TcpTransport {
+    let transport = TcpTransport::default();
     transport.set_peers(&BTreeMap::from([(NodeId(2), address.to_string())]));
     transport
 }
 
-fn ask(transport: &GrpcTransport, envelope: impl Into<Bytes>) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+fn ask(transport: &TcpTransport, envelope: impl Into<Bytes>) -> BoxFuture<'static, Result<Bytes, TransportError>> {
     transport.call(NodeId(2), Lane::Data, envelope.into(), PATIENCE)
 }
 
@@ -135,6 +149,32 @@ async fn an_envelope_larger_than_tonics_default_travels_both_ways_on_every_lane(
         assert_eq!(answer.len(), envelope.len());
         assert!(answer == envelope);
     }
+}
+
+/// Rule N6.
+#[tokio::test]
+async fn a_peer_that_knows_only_grpc_is_asked_that_way() {
+    let echo: Handle = Arc::new(|envelope| async { envelope }.boxed());
+    let far = Far::with_doors((Ipv4Addr::LOCALHOST, 0).into(), None, Some(echo)).await;
+    let envelope = Bytes::from(vec![7; 5 << 20]);
+    assert!(ask(&transport_to(far.address), envelope.clone()).await.unwrap() == envelope);
+}
+
+#[tokio::test]
+async fn a_lane_that_its_caller_has_ended_is_closed() {
+    let far = Far::echo().await;
+    let mut connection = tokio::net::TcpStream::connect(far.address).await.unwrap();
+    assert!(plain::greet(&mut connection).await);
+    let (inward, outward) = connection.into_split();
+    drop(outward);
+    assert_eq!(timeout(PATIENCE, plain::receive(inward).count()).await, Ok(0));
+}
+
+#[tokio::test]
+async fn a_connection_that_says_nothing_holds_up_no_lane() {
+    let far = Far::echo().await;
+    let _silent = tokio::net::TcpStream::connect(far.address).await.unwrap();
+    assert_eq!(ask(&transport_to(far.address), "hello").await.unwrap(), "hello");
 }
 
 #[tokio::test]

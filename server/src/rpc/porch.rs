@@ -1,0 +1,68 @@
+//! The porch of the back door: a connection is a plain lane, or goes on to gRPC.
+//!
+//! **Invariant.** Nobody waits for a connection that says nothing, and that one is closed after
+//! [`plain::SILENCE_MAX`]. Plain lanes end with the door.
+
+use super::lane;
+use crate::{metrics, transport::plain};
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, TryStreamExt as _, future::ready, stream};
+use std::io;
+use tokio::{net::TcpStream, sync::watch, task::JoinSet, time::timeout};
+use tonic::Status;
+
+/// Those of `connections` that want gRPC. The calls of the others are answered by `handle`, until `stop` is told.
+pub fn sort<H, F>(
+    connections: impl Stream<Item = io::Result<TcpStream>> + Unpin,
+    handle: H,
+    stop: watch::Receiver<bool>,
+) -> impl Stream<Item = io::Result<TcpStream>>
+where
+    H: Fn(Bytes) -> F + Clone + Send + Sync + 'static,
+    F: Future<Output = Bytes> + Send + 'static,
+{
+    stream::unfold((connections, JoinSet::new()), move |(mut connections, mut visits)| {
+        let (handle, stop) = (handle.clone(), stop.clone());
+        async move {
+            let next = loop {
+                tokio::select! {
+                    // Those that have come already go first.
+                    biased;
+                    Some(visited) = visits.join_next() => if let Ok(Some(connection)) = visited {
+                        break Ok(connection);
+                    },
+                    connection = connections.next() => match connection? {
+                        Ok(connection) => drop(visits.spawn(visit(connection, handle.clone(), stop.clone()))),
+                        Err(why) => break Err(why),
+                    },
+                }
+            };
+            Some((next, (connections, visits)))
+        }
+    })
+}
+
+/// Serves a plain lane to its end, or gives the connection back.
+async fn visit<H, F>(mut connection: TcpStream, handle: H, stop: watch::Receiver<bool>) -> Option<TcpStream>
+where
+    H: Fn(Bytes) -> F + Send + Sync + 'static,
+    F: Future<Output = Bytes> + Send + 'static,
+{
+    if !timeout(plain::SILENCE_MAX, plain::is_wanted(&connection)).await.ok()?.ok()? {
+        return Some(connection);
+    }
+    if !timeout(plain::SILENCE_MAX, plain::greet(&mut connection)).await.ok()? {
+        metrics::undecodable();
+        return None;
+    }
+    let (inward, outward) = connection.into_split();
+    let calls = plain::receive(inward).map_err(|why| match why.kind() {
+        io::ErrorKind::InvalidData => Status::internal(why.to_string()),
+        _ => Status::unavailable(why.to_string()),
+    });
+    let answers = lane::serve(calls, handle, stop).filter_map(|frame| ready(frame.ok()));
+    if let Err(error) = plain::send(answers, outward).await {
+        tracing::debug!(%error, "a lane broke");
+    }
+    None
+}
