@@ -39,6 +39,9 @@ const SCAN_WINDOW_BYTES: u32 = 1 << 20;
 /// The same of all scans of a node: more of them than anybody opens, so that none waits for the reader of another.
 const SCANS_WINDOW_BYTES: u32 = 1 << 30;
 
+/// Bytes of an HTTP/2 frame that a node may send: it makes a system call for each, and the default is 16 KiB.
+const HTTP2_FRAME_BYTES: u32 = 256 << 10;
+
 /// One node, by the address it is reached at.
 #[derive(Debug)]
 pub(crate) struct Node {
@@ -59,6 +62,7 @@ pub(crate) struct Node {
 
 impl Node {
     pub(crate) fn new(address: Address, endpoint: Endpoint, options: &Options) -> Self {
+        let endpoint = endpoint.max_frame_size(HTTP2_FRAME_BYTES);
         Node {
             address,
             channel: endpoint.connect_lazy(),

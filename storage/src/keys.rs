@@ -94,6 +94,18 @@ pub(crate) fn write_data_key(into: &mut Vec<u8>, keyspace: KeyspaceId, key: &[u8
     into.extend_from_slice(key);
 }
 
+/// The keys of the `data` column for several placement keys, side by side in `room`.
+pub(crate) fn data_keys<'a>(room: &'a mut Vec<u8>, keyspace: KeyspaceId, keys: &[Bytes]) -> Vec<&'a [u8]> {
+    let prefix = keyspace.0.to_be_bytes();
+    *room = Vec::with_capacity(keys.iter().map(|key| prefix.len() + key.len()).sum());
+    for key in keys {
+        room.extend_from_slice(&prefix);
+        room.extend_from_slice(key);
+    }
+    let mut rest = &room[..];
+    keys.iter().map(|key| rest.split_off(..prefix.len() + key.len()).expect("it was written just now")).collect()
+}
+
 /// The placement key inside a key of the `data` column.
 #[must_use]
 pub fn placement_key(data_key: &Bytes) -> Bytes {

@@ -356,12 +356,9 @@ impl MergingShard {
     /// # Errors
     /// As [`MergingShard::entry`].
     pub fn entries_cached(&self, keys: &[Bytes]) -> Result<Vec<MergedLookup>, StorageError> {
-        let (mut found, mut key_bytes) = (Vec::with_capacity(keys.len()), Vec::new());
-        for key in keys {
-            self.require_own(key)?;
-            keys::write_data_key(&mut key_bytes, self.spec.keyspace, key);
-            found.push(self.engine.get_cached(Column::Data, &key_bytes)?);
-        }
+        keys.iter().try_for_each(|key| self.require_own(key))?;
+        let mut room = Vec::new();
+        let found = self.engine.get_all_cached(Column::Data, &keys::data_keys(&mut room, self.spec.keyspace, keys))?;
         self.require_present()?;
         found.iter().for_each(Cached::fetch);
         found.into_iter().map(MergedLookup::of).collect()

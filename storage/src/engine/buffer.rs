@@ -177,6 +177,15 @@ impl Shared {
         self.rows.get(column, key).map(Some).ok_or(turn)
     }
 
+    /// What the engine has in memory of a key that nothing in front of it knew in `turn`.
+    fn cached_behind(&self, column: Column, key: &[u8], turn: u64) -> Result<Cached, StorageError> {
+        let found = self.engine.get_cached(column, key)?;
+        if let Cached::Known(value) = &found {
+            self.keep(column, key, value.as_ref(), turn);
+        }
+        Ok(found)
+    }
+
     /// Keeps what the engine said, unless a layer has gone since `turn`: it may have hidden something newer.
     fn keep(&self, column: Column, key: &[u8], value: Option<&Bytes>, turn: u64) {
         let Some(value) = value else { return };
@@ -199,15 +208,24 @@ impl Engine for Buffer {
     }
 
     fn get_cached(&self, column: Column, key: &[u8]) -> Result<Cached, StorageError> {
-        let turn = match self.shared.known(column, key) {
-            Ok(value) => return Ok(Cached::Known(value)),
-            Err(turn) => turn,
-        };
-        let found = self.shared.engine.get_cached(column, key)?;
-        if let Cached::Known(value) = &found {
-            self.shared.keep(column, key, value.as_ref(), turn);
+        match self.shared.known(column, key) {
+            Ok(value) => Ok(Cached::Known(value)),
+            Err(turn) => self.shared.cached_behind(column, key, turn),
         }
-        Ok(found)
+    }
+
+    fn get_all_cached(&self, column: Column, keys: &[&[u8]]) -> Result<Vec<Cached>, StorageError> {
+        let (newest, turn) = {
+            let layers = self.shared.layers.read();
+            (layers.get_all(column, keys), layers.turn)
+        };
+        let found = newest.into_iter().zip(keys).map(|(newest, key)| {
+            match newest.or_else(|| self.shared.rows.get(column, key).map(Some)) {
+                Some(value) => Ok(Cached::Known(value)),
+                None => self.shared.cached_behind(column, key, turn),
+            }
+        });
+        found.collect()
     }
 
     fn get_persisted(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError> {

@@ -181,6 +181,11 @@ pub trait Engine: Send + Sync + 'static {
     /// The value of a key now, without waiting for the disk.
     fn get_cached(&self, column: Column, key: &[u8]) -> Result<Cached, StorageError>;
 
+    /// [`Engine::get_cached`] of each of `keys`, in their order.
+    fn get_all_cached(&self, column: Column, keys: &[&[u8]]) -> Result<Vec<Cached>, StorageError> {
+        keys.iter().map(|key| self.get_cached(column, key)).collect()
+    }
+
     /// The value of a key as of the last flush: what a crash now would leave behind.
     fn get_persisted(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 

@@ -6,7 +6,7 @@
 use crate::engine::{Column, Edit, SettledRow};
 use bytes::Bytes;
 use hashbrown::{HashMap, hash_map::Entry};
-use std::sync::Arc;
+use std::{hash::BuildHasher as _, hint::black_box, sync::Arc};
 
 /// Bytes a row costs besides its own.
 pub(super) const ROW_BYTES: usize = 96;
@@ -70,8 +70,19 @@ impl Layer {
     }
 
     /// What it says of a key; `None` = nothing.
-    fn get(&self, column: Column, key: &[u8]) -> Option<Option<Bytes>> {
-        self.rows[column.slot()].get(key).map(|row| row.value.clone())
+    fn get(&self, column: Column, key: &[u8]) -> Option<&Option<Bytes>> {
+        self.rows[column.slot()].get(key).map(|row| &row.value)
+    }
+
+    /// Has the rows that probably are those of `keys` brought from memory. Nothing is compared, so no step waits for
+    /// the one before it.
+    fn fetch(&self, column: Column, keys: &[&[u8]]) {
+        let rows = &self.rows[column.slot()];
+        let likely = |key: &&[u8]| rows.raw_entry().from_hash(rows.hasher().hash_one(key), |_| true);
+        let found: Vec<_> = keys.iter().map(likely).collect();
+        for (key, row) in found.into_iter().flatten() {
+            black_box((key.last().copied(), row.value.as_ref().and_then(|value| value.first().copied())));
+        }
     }
 
     /// About what it takes in memory.
@@ -135,7 +146,13 @@ pub(super) struct Layers {
 impl Layers {
     /// What the newest layer that knows a key says of it.
     pub(super) fn get(&self, column: Column, key: &[u8]) -> Option<Option<Bytes>> {
-        self.open.get(column, key).or_else(|| self.former.as_ref()?.get(column, key))
+        self.open.get(column, key).or_else(|| self.former.as_ref()?.get(column, key)).cloned()
+    }
+
+    /// [`Layers::get`] of each key, with one wait for memory instead of several a key.
+    pub(super) fn get_all(&self, column: Column, keys: &[&[u8]]) -> Vec<Option<Option<Bytes>>> {
+        self.former.as_deref().into_iter().chain([&self.open]).for_each(|layer| layer.fetch(column, keys));
+        keys.iter().map(|key| self.get(column, key)).collect()
     }
 
     /// The former layer, if the engine lacks it.
