@@ -129,7 +129,7 @@ impl Way {
     }
 }
 
-/// On what cluster a cell runs. Those that grow have one of their own for each point.
+/// On what cluster a cell runs. Those that grow have one for each point, shared by cells that grow alike.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stage {
     /// Empty: the one that all cells share that do not grow.
@@ -276,7 +276,7 @@ impl Written {
             Some(Rate::Share { share, of, driver }) => (open(0.0), Some((*share, of.clone(), driver.clone()))),
         };
         load.check()?;
-        let own = point.map_or_else(String::new, |(along, point)| format!("{} {along} {point}", self.name));
+        let own = point.map_or_else(String::new, |(along, point)| format!("{along} {point}"));
         let stage = Stage { own, nodes: number(&self.nodes, 3) as usize, shards: number(&self.shards, 1) as u32 };
         check_shape(way.driver, &workload, &stage)?;
         let first_other = || {

@@ -132,7 +132,8 @@ pub async fn run(arguments: SuiteArguments) -> Result<()> {
         fs::write(arguments.output.join(name), svg)?;
     }
     let names: Vec<&str> = plots.iter().map(|(name, _)| name.as_str()).collect();
-    let command = format!("kvload suite {}", arguments.file.display());
+    let only = if arguments.only.is_empty() { String::new() } else { format!(" --only {}", arguments.only.join(",")) };
+    let command = format!("kvload suite {}{only}", arguments.file.display());
     let written = |folder: &str| report::page(&suite, &plans, &records, (&command, &head), (folder, &names));
     fs::write(arguments.output.join("report.md"), written(""))?;
     println!("{}\n\n{}", report::budgets(&suite, &plans, &records), report::cells(&plans, &records));
