@@ -117,7 +117,10 @@ async fn a_suspect_neither_leads_nor_is_asked_to() {
 #[test]
 fn one_seed_gives_one_history() {
     let run = || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        // The runtime's own chance decides which of two followers is sent to first, and so which one rests.
+        runtime.rng_seed(tokio::runtime::RngSeed::from_bytes(b"one"));
+        let runtime = runtime.enable_time().start_paused(true).build().unwrap();
         runtime.block_on(async {
             let mut world = World::founded().await;
             let mut story = Vec::new();

@@ -327,7 +327,7 @@ mod tests {
         .unwrap();
         let told = |plan: &Plan| (plan.way.clone(), plan.workload.value_bytes, plan.stage.own.clone());
         assert_eq!(plans.len(), 4);
-        assert_eq!(told(&plans[2]), ("stream@local".to_owned(), 64, "a value_bytes 64".to_owned()));
+        assert_eq!(told(&plans[2]), ("stream@local".to_owned(), 64, "value_bytes 64".to_owned()));
         assert_eq!(plans[0].against.as_deref(), Some("etcd"));
         assert_eq!(plans[0].workload.level, Some(Level::Local));
     }
