@@ -6,9 +6,9 @@
 //! ```
 //!
 //! The thread computes for some microseconds and waits for the disk, several times a sync, and somebody waits for it.
-//! With turns as long as everybody's it stands behind each thread that has just begun one, for milliseconds. Linux lets a
-//! thread ask for shorter ones (`sched_setattr(2)`, from 6.12 on). Where it does not, others always go first. Where every
-//! thread has a processor of its own, none of this matters.
+//! With turns as long as everybody's it stands behind each thread that has just begun one, for milliseconds. Linux lets
+//! a thread ask for shorter ones (`sched_setattr(2)`, from 6.12 on). Where it does not, others always go first. Where
+//! every thread has a processor of its own, none of this matters.
 
 use std::thread;
 
