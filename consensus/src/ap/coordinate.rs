@@ -138,6 +138,10 @@ impl LeaderlessReplica {
             }
         }
         let (shard, config) = (self.shard_id(), self.config());
+        if let Some(why) = self.shared.peers.doubt() {
+            let why = format!("a peer doubts who this node is, ask another node: {why}");
+            return Err(WriteError::Stopped { shard, why, effect: Effect::None });
+        }
         if let Some(known) = context.epoch.filter(|known| *known < config.settings.epoch) {
             let why = format!("the asker knows epoch {known}");
             return Err(WriteError::StaleEpoch { shard, epoch: config.settings.epoch, why });

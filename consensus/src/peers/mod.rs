@@ -52,6 +52,9 @@ tokio::task_local! {
     pub static TRACE: Bytes;
 }
 
+/// How long a refusal that may not be believed yet counts as a doubt: who means it repeats it at every hello.
+const DOUBTED_FOR: Duration = Duration::from_secs(2);
+
 /// A request that passed every check of its sender.
 #[derive(Clone, Debug)]
 pub struct Received {
@@ -90,6 +93,8 @@ pub struct Peers {
     wall: Clock,
     health: Arc<Health>,
     is_admitted: AtomicBool,
+    /// When a peer that has not proven its own life last refused this one, and why.
+    doubted: Mutex<Option<(Instant, String)>>,
     roll: Mutex<Roll>,
     merger: Merger,
 }
@@ -114,6 +119,7 @@ impl Peers {
             wall: env.clock.clone(),
             health,
             is_admitted: AtomicBool::new(false),
+            doubted: Mutex::default(),
             roll: Mutex::new(Roll::new(&others, remembered)),
             merger: Merger::default(),
         })
@@ -265,6 +271,15 @@ impl Peers {
         self.roll.lock().refused.clone()
     }
 
+    /// Why this node may be an old copy of itself, until a majority has confirmed that it is not. Such a copy knows
+    /// only former lives of its peers, so it cannot believe their refusals at once; and it would give dots twice.
+    pub(crate) fn doubt(&self) -> Option<String> {
+        if self.is_admitted.load(Ordering::Acquire) {
+            return None;
+        }
+        self.doubted.lock().clone().filter(|(at, _)| at.elapsed() < DOUBTED_FOR).map(|(_, why)| why)
+    }
+
     async fn exchange(&self, message: Outgoing) -> Result<Envelope, CallError> {
         if let Some(why) = self.silence(message.kind) {
             return Err(CallError::Unreachable(why));
@@ -345,6 +360,10 @@ impl Peers {
             // Whoever takes this one for a stranger never says hello to it; it counts only with a majority.
             Err(Unfit::Unproven(_)) if is_foreign(answer) => {
                 return Err(roll.foreign(to, refusal, sentence(), &self.health));
+            }
+            Err(Unfit::Unproven(why)) if matches!((answer.form, refusal), (Form::Refusal, Refusal::Identity)) => {
+                *self.doubted.lock() = Some((Instant::now(), sentence()));
+                return Err(CallError::Unreachable(why));
             }
             Err(Unfit::Unknown(why) | Unfit::Forgotten(why) | Unfit::Unproven(why)) => {
                 return Err(CallError::Unreachable(why));
