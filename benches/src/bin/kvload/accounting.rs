@@ -7,7 +7,11 @@ use std::{fs, time::Duration};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
+    time::{Instant, sleep},
 };
+
+/// Servers that compute for less than half of so long are taken to be done.
+const LOOK: Duration = Duration::from_millis(80);
 
 /// What some processes have used together.
 #[derive(Clone, Copy, Debug, Default)]
@@ -53,6 +57,21 @@ impl Usage {
             written_bytes: written.and_then(|text| text.parse().ok()).unwrap_or(0),
         })
     }
+}
+
+/// Waits until these processes have done what they had put off, such as merging files, or for `patience`. Gives the CPU
+/// time that it took them.
+pub async fn aftermath(pids: &[u32], patience: Duration) -> Result<Duration> {
+    let (began, mut used) = (Instant::now(), Duration::ZERO);
+    while !pids.is_empty() && began.elapsed() < patience {
+        let before = Usage::of(pids)?.cpu;
+        sleep(LOOK).await;
+        match Usage::of(pids)?.cpu.saturating_sub(before) {
+            more if more > LOOK / 2 => used += more,
+            _ => break,
+        }
+    }
+    Ok(used)
 }
 
 /// One figure of a process, as its `/metrics` has it.

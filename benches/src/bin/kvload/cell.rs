@@ -1,15 +1,16 @@
 //! One cell: a workload under a load, asked of one target.
 //!
 //! ```text
-//!   connect ─▶ fill (every key is there) ─▶ warm-up ─▶ ┤ measured ├ ─▶ stop
+//!   connect ─▶ fill (every key is there) ─▶ warm-up ─▶ ┤ measured ├ ─▶ stop ─▶ what the servers had put off
 //!                                                      CPU, bytes and syncs of the servers, before and after
 //! ```
 //!
-//! **Invariant.** In a closed loop, what is counted began and ended inside the measured time; in an open one, what was
-//! meant inside it is counted, whenever it ended. An operation that failed counts as an error, never as an operation.
+//! **Invariant.** In a closed loop, what ended inside the measured time is counted, whenever it began; in an open one,
+//! what was meant inside it, whenever it ended. An operation that failed counts as an error, never as an operation.
+//! Work that servers put off is charged to the cell that caused it, and not to the next.
 
 use crate::{
-    accounting::Usage,
+    accounting::{Usage, aftermath},
     drivers::{Caller, REQUEST_TIMEOUT, Target},
     load::{Arrivals, LAG_MAX, Load, Queue, Schedule, histogram, note},
     workload::{Chooser, Request, Workload},
@@ -70,6 +71,9 @@ pub struct Cell {
     /// CPU seconds of all servers; absent, with all that follows from the servers, if none were named.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server_cpu_seconds: Option<f64>,
+    /// The part of them that was used after the last answer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub server_cpu_seconds_put_off: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub operations_per_server_cpu_second: Option<f64>,
     /// Of all servers at the end.
@@ -105,6 +109,9 @@ const FILL_BATCH: usize = 64;
 
 /// Bytes that it carries at most.
 const FILL_BYTES: usize = 256 << 10;
+
+/// How long servers are given for what they have put off.
+const AFTERMATH_MAX: Duration = Duration::from_secs(30);
 
 struct Tally {
     latency: Histogram<u64>,
@@ -153,9 +160,32 @@ struct Reading {
 }
 
 impl Reading {
-    async fn take(target: &Target) -> Result<Self> {
+    /// Asking for the syncs costs the servers CPU: that comes before the first reading.
+    async fn first(target: &Target) -> Result<Self> {
         let syncs = target.driver.peer().syncs(&target.metrics).await?;
-        Ok(Reading { servers: Usage::of(&target.server_pids)?, syncs, mine: Usage::of(&[std::process::id()])? })
+        Ok(Reading { syncs, ..Reading::of_the_kernel(target)? })
+    }
+
+    /// And after the last.
+    async fn last(target: &Target) -> Result<Self> {
+        let reading = Reading::of_the_kernel(target)?;
+        Ok(Reading { syncs: target.driver.peer().syncs(&target.metrics).await?, ..reading })
+    }
+
+    /// What a reading would have said after that share of an even load.
+    fn on_the_way_to(&self, last: &Reading, share: f64) -> Reading {
+        let count = |first: u64, last: u64| first + (share * last.saturating_sub(first) as f64) as u64;
+        let usage = |first: Usage, last: Usage| Usage {
+            cpu: first.cpu + last.cpu.saturating_sub(first.cpu).mul_f64(share),
+            written_bytes: count(first.written_bytes, last.written_bytes),
+            ..first
+        };
+        let syncs = self.syncs.zip(last.syncs).map(|(first, last)| count(first, last));
+        Reading { servers: usage(self.servers, last.servers), syncs, mine: usage(self.mine, last.mine) }
+    }
+
+    fn of_the_kernel(target: &Target) -> Result<Self> {
+        Ok(Reading { servers: Usage::of(&target.server_pids)?, syncs: None, mine: Usage::of(&[std::process::id()])? })
     }
 }
 
@@ -171,7 +201,10 @@ impl Cell {
         };
         let Workload { kind, distribution, keys, value_bytes, batch, level } = trial.workload;
         let driver = target.driver.name();
-        let cpu = (after.servers.cpu - before.servers.cpu).as_secs_f64();
+        // The warm-up has its part in what was put off.
+        let measured_share = seconds / (seconds + trial.warm_up.as_secs_f64());
+        let put_off = measured_share * aftermath(&target.server_pids, AFTERMATH_MAX).await?.as_secs_f64();
+        let cpu = after.servers.cpu.saturating_sub(before.servers.cpu).as_secs_f64() + put_off;
         let is_charged = !target.server_pids.is_empty();
         let syncs = after.syncs.zip(before.syncs).filter(|_| tally.writes > 0).map(|(after, before)| after - before);
         let of_one = |syncs: u64| syncs as f64 / target.metrics.len() as f64 / tally.writes as f64;
@@ -196,12 +229,13 @@ impl Cell {
             max_us: tally.latency.max(),
             errors: tally.errors,
             server_cpu_seconds: is_charged.then_some(cpu),
+            server_cpu_seconds_put_off: is_charged.then_some(put_off),
             operations_per_server_cpu_second: is_charged.then(|| tally.operations as f64 / cpu.max(1e-9)),
             server_resident_bytes: is_charged.then_some(after.servers.resident_bytes),
             server_written_bytes: is_charged
                 .then(|| after.servers.written_bytes.saturating_sub(before.servers.written_bytes)),
             syncs_per_write: syncs.map(of_one),
-            generator_busy: (after.mine.cpu - before.mine.cpu).as_secs_f64() / seconds,
+            generator_busy: after.mine.cpu.saturating_sub(before.mine.cpu).as_secs_f64() / seconds,
             generator_late_p99_us: tally.late.value_at_quantile(0.99),
         })
     }
@@ -241,13 +275,13 @@ async fn closed(target: &Target, trial: &Trial, callers: Vec<Caller>, chooser: &
     });
     clients.spawn(look(queue));
     sleep(warm_up).await;
-    let before = Reading::take(target).await?;
+    let before = Reading::first(target).await?;
     let began = Instant::now();
     phase.store(MEASURING, Ordering::Release);
     sleep(measured).await;
     phase.store(OVER, Ordering::Release);
     let seconds = began.elapsed().as_secs_f64();
-    let after = Reading::take(target).await?;
+    let after = Reading::last(target).await?;
     let mut sum = Tally::new();
     while let Some(tally) = clients.join_next().await {
         sum.add(&tally?);
@@ -258,15 +292,15 @@ async fn closed(target: &Target, trial: &Trial, callers: Vec<Caller>, chooser: &
 async fn client(mut caller: Caller, mut chooser: Chooser, phase: Arc<AtomicU8>) -> Tally {
     let mut tally = Tally::new();
     loop {
-        let began_in = phase.load(Ordering::Acquire);
-        if began_in == OVER {
+        if phase.load(Ordering::Acquire) == OVER {
             return tally;
         }
         let request = chooser.next();
         let began = Instant::now();
         let outcome = caller.ask(&request).await;
         let took = began.elapsed();
-        if began_in == MEASURING && phase.load(Ordering::Acquire) == MEASURING {
+        // Else each client would lose one request, which is much of a short cell for whoever answers slowly.
+        if phase.load(Ordering::Acquire) == MEASURING {
             tally.take(&request, outcome, took);
         }
     }
@@ -296,13 +330,11 @@ async fn open(
         clients.spawn(free_client(caller, chooser.of_client(number), queue.clone()));
     }
     let Trial { warm_up, measured, .. } = *trial;
+    // A reading holds up the generator and the servers for milliseconds: none is taken while requests are meant.
+    let first = Reading::first(target).await?;
     let (due, began) = (queue.clone(), Instant::now());
     let schedule = Schedule { rate, arrivals, began, warm_up, measured };
-    let sender = tokio::task::spawn_blocking(move || schedule.follow(&due));
-    sleep(warm_up).await;
-    let before = Reading::take(target).await?;
-    sender.await?;
-    let after = Reading::take(target).await?;
+    tokio::task::spawn_blocking(move || schedule.follow(&due)).await?;
     let (mut sum, patience) = (Tally::new(), Instant::now() + REQUEST_TIMEOUT);
     let mut unanswered = 0;
     loop {
@@ -321,6 +353,8 @@ async fn open(
             sum.fail(reason, count);
         }
     }
+    let after = Reading::last(target).await?;
+    let before = first.on_the_way_to(&after, warm_up.div_duration_f64(warm_up + measured));
     Ok((sum, before, after, measured.as_secs_f64()))
 }
 
@@ -367,7 +401,7 @@ pub async fn fill(target: &Target, workload: &Workload) -> Result<()> {
     while let Some(done) = clients.join_next().await {
         done??;
     }
-    Ok(())
+    aftermath(&target.server_pids, AFTERMATH_MAX).await.map(drop)
 }
 
 #[cfg(test)]
@@ -383,6 +417,19 @@ mod tests {
         assert_eq!(cell(1_000, 1).void(), None);
         assert!(cell(1_000, 100).void().unwrap().contains("errors"));
         assert!(cell(0, 0).void().unwrap().contains("nothing"));
+    }
+
+    #[test]
+    fn the_warm_up_of_an_open_loop_is_not_charged() {
+        let reading = |count| {
+            let usage = Usage { cpu: Duration::from_secs(count), written_bytes: count, resident_bytes: 0 };
+            Reading { servers: usage, syncs: Some(count), mine: usage }
+        };
+        let Reading { servers, syncs, mine } = reading(100).on_the_way_to(&reading(140), 0.25);
+        assert_eq!(
+            (servers.cpu.as_secs(), servers.written_bytes, syncs, mine.cpu.as_secs()),
+            (110, 110, Some(110), 110)
+        );
     }
 
     #[test]

@@ -261,6 +261,9 @@ async fn start(suite: &Suite, stage: &Stage, plans: &[(usize, &Plan)], data: &Pa
     Ok(clusters)
 }
 
+/// Runs of a cell until it is left out as void: what disturbs a shared machine lasts for some seconds.
+const ATTEMPTS_MAX: usize = 5;
+
 /// Running clusters and what they hold.
 struct Ground {
     clusters: BTreeMap<Peer, Cluster>,
@@ -283,7 +286,9 @@ impl Ground {
             measured: Duration::from_secs_f64(suite.seconds),
         };
         let mut cell = Cell::measure(&target, &trial).await?;
-        if cell.void().is_some() {
+        for _ in 1..ATTEMPTS_MAX {
+            let Some(why) = cell.void() else { break };
+            say(&format!("{}, {}: void, and run again: {why}", plan.cell, plan.way));
             cell = Cell::measure(&target, &trial).await?;
         }
         let name = match plan.point {
