@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   run(work) ──▶ a place in the queue (waits) ──▶ queue ──▶ kv-blocking-0 │ kv-blocking-1 │ …  ──▶ result
+//!   background().run(work): the same, with a queue and threads of its own
 //! ```
 //!
 //! Threads of our own instead of the runtime's: those have an unbounded queue and grow to hundreds of threads, so a
@@ -10,8 +11,9 @@
 //! **Invariant.** Work that was queued runs exactly once, even if its caller has gone away; a panic in it reaches its
 //! caller and nobody else. Dropping the last handle runs what is queued and joins the threads.
 //!
-//! **Deliberately absent.** Priorities and deadlines: the caller bounds how long it waits, the work bounds itself.
+//! **Deliberately absent.** Deadlines: the caller bounds how long it waits, the work bounds itself.
 
+use crate::turns;
 use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
@@ -26,19 +28,30 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 pub struct Blocking {
     /// `None` = inline.
     pool: Option<Arc<Pool>>,
+    /// `None` = inline.
+    background: Option<Arc<Pool>>,
 }
 
 impl Blocking {
     /// Runs everything on the caller's thread, at once: for simulation and tests.
     #[must_use]
     pub fn inline() -> Self {
-        Blocking { pool: None }
+        Blocking { pool: None, background: None }
     }
 
-    /// A pool of `threads` OS threads with a queue of at most `queue_max` jobs; both at least one.
+    /// A pool of `threads` OS threads with a queue of at most `queue_max` jobs; both at least one. As many more
+    /// are for [`Blocking::background`].
     #[must_use]
     pub fn pool(threads: usize, queue_max: usize) -> Self {
-        Blocking { pool: Some(Arc::new(Pool::start(threads.max(1), queue_max.max(1)))) }
+        let pool = Pool::start("kv-blocking", threads.max(1), queue_max.max(1), || {});
+        let background = Pool::start("kv-background", threads.max(1), queue_max.max(1), turns::stand_back);
+        Blocking { pool: Some(Arc::new(pool)), background: Some(Arc::new(background)) }
+    }
+
+    /// For long work that no request waits for: threads of their own, which let others have the processor first.
+    #[must_use]
+    pub fn background(&self) -> Self {
+        Blocking { pool: self.background.clone(), background: self.background.clone() }
     }
 
     /// Runs `work` and gives its result. A full queue waits. A panic in `work` continues in the caller.
@@ -130,17 +143,18 @@ struct Pool {
 }
 
 impl Pool {
-    fn start(threads: usize, queue_max: usize) -> Pool {
+    fn start(name: &str, threads: usize, queue_max: usize, begin: fn()) -> Pool {
         let queue = Arc::new(Queue::default());
         let threads = (0..threads)
             .map(|number| {
                 let queue = Arc::clone(&queue);
                 let work = move || {
+                    begin();
                     while let Some(act) = queue.pop() {
                         act();
                     }
                 };
-                let thread = thread::Builder::new().name(format!("kv-blocking-{number}")).spawn(work);
+                let thread = thread::Builder::new().name(format!("{name}-{number}")).spawn(work);
                 thread.expect("the system gives a few threads at start")
             })
             .collect();
@@ -201,6 +215,16 @@ mod tests {
         let blocking = Blocking::pool(1, 1);
         let name = runtime().block_on(blocking.run(|| thread::current().name().map(str::to_owned)));
         assert_eq!(name.as_deref(), Some("kv-blocking-0"));
+    }
+
+    #[test]
+    fn background_work_holds_up_no_other() {
+        let (blocking, (open, gate)) = (Blocking::pool(1, 1), mpsc::channel());
+        let background = blocking.background();
+        let mut long = pin!(background.run(move || gate.recv_timeout(std::time::Duration::from_secs(30))));
+        assert!(poll_once(long.as_mut()).is_pending());
+        runtime().block_on(blocking.run(move || open.send(()))).unwrap();
+        runtime().block_on(long).unwrap();
     }
 
     #[test]

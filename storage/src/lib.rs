@@ -30,6 +30,7 @@ pub mod planted;
 pub mod shard;
 #[cfg(any(test, feature = "suite"))]
 pub mod spoil;
+mod turns;
 
 pub use blocking::Blocking;
 pub use command::{Command, Condition, Operation, OperationResult, Outcome, RequestId, WriteCommand};

@@ -67,7 +67,7 @@ async fn redo(
         let _inside = pass.as_ref().map(|pass| pass.enter().ok_or(StorageError::Stopped)).transpose()?;
         shard.install(&staged)
     };
-    blocking.run(install).await?;
+    blocking.background().run(install).await?;
     Ok(upto)
 }
 

@@ -267,7 +267,7 @@ impl Stages {
             let put = receiver.put_chunk(&chunk.bytes);
             (receiver, put)
         };
-        let (receiver, put) = self.core.store.blocking.run(work).await;
+        let (receiver, put) = self.core.store.blocking.background().run(work).await;
         if let Err(error) = put {
             let failed = self.state.lock().arriving.take();
             if let Some(Arriving { stage, .. }) = failed {
@@ -288,7 +288,7 @@ impl Stages {
         let Some(receiver) = receiver else {
             return Err("an earlier chunk of this snapshot failed: begin again".to_owned());
         };
-        let staged = self.core.store.blocking.run(move || receiver.finish()).await;
+        let staged = self.core.store.blocking.background().run(move || receiver.finish()).await;
         let committed = self.core.look(|metrics| metrics.local_committed).flatten();
         let staged = staged.map_err(|error| self.failed(&error));
         let staged = match staged.and_then(|staged| check(&begin, &staged, committed).map(|()| staged)) {

@@ -168,6 +168,7 @@ impl<'link> SnapshotSender<'link> {
         let (taken, chunk) = context
             .env
             .blocking
+            .background()
             .run(move || {
                 let chunk = taken.next_chunk(bytes_max);
                 (taken, chunk)

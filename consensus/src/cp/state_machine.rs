@@ -25,6 +25,7 @@ use openraft::{
     EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot,
     storage::{ApplyResponder, EntryResponder, RaftStateMachine},
 };
+use parking_lot::Mutex;
 use std::{
     io,
     sync::{Arc, atomic::Ordering},
@@ -61,9 +62,9 @@ pub struct StateMachine {
     pass: Pass,
 }
 
-/// Makes snapshots of one replica.
+/// Hands out one snapshot, which was pinned between two steps of the state machine.
 pub struct SnapshotBuilder {
-    store: Arc<ReplicaStore>,
+    pinned: Option<Mutex<Result<Option<RaftSnapshot>, StorageError>>>,
 }
 
 /// What is applied next: entries and whoever waits for their answers.
@@ -148,9 +149,11 @@ impl StateMachine {
         self.store.blocking.run(move || apply(&entries)).await
     }
 
-    /// A pinned view and what it is of; the metadata comes from inside the view (rule S1).
-    fn pin(store: &ReplicaStore) -> Result<Option<RaftSnapshot>, StorageError> {
-        let view = store.shard.snapshot()?;
+    /// A pinned view and what it is of; the metadata comes from inside the view (rule S1). A view takes the newest rows of
+    /// all shards to the engine first, which is no work for a thread that serves requests.
+    async fn pin(&self) -> Result<Option<RaftSnapshot>, StorageError> {
+        let shard = self.store.shard.clone();
+        let view = self.store.blocking.run(move || shard.snapshot()).await?;
         let Some(meta) = meta_of(view.applied())? else { return Ok(None) };
         Ok(Some(Snapshot { meta, snapshot: SnapshotBytes::Pinned(Box::new(view)) }))
     }
@@ -197,7 +200,8 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
 
     /// Answers at once with the applied position: purging is what waits for the flush (rule S2).
     async fn build_snapshot(&mut self) -> Result<RaftSnapshot, io::Error> {
-        let snapshot = StateMachine::pin(&self.store).map_err(to_io)?;
+        let pinned = self.pinned.take().ok_or_else(|| io::Error::other("a builder makes one snapshot"))?;
+        let snapshot = pinned.into_inner().map_err(to_io)?;
         Ok(snapshot.unwrap_or_else(|| Snapshot { meta: SnapshotMeta::default(), snapshot: SnapshotBytes::Promised }))
     }
 }
@@ -229,7 +233,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder { store: self.store.clone() }
+        SnapshotBuilder { pinned: Some(Mutex::new(self.pin().await)) }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotBytes) -> Result<(), io::Error> {
@@ -248,7 +252,7 @@ impl RaftStateMachine<Types> for StateMachine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<RaftSnapshot>, io::Error> {
         if !self.store.is_starting.load(Ordering::Acquire) {
-            return Self::pin(&self.store).map_err(to_io);
+            return self.pin().await.map_err(to_io);
         }
         let shard = self.store.shard.clone();
         let flushed = self.store.blocking.run(move || shard.flushed()).await.map_err(to_io)?;

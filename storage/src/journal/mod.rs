@@ -41,7 +41,6 @@ mod spares;
 #[cfg(test)]
 mod spoiled;
 mod state;
-mod turns;
 mod walk;
 mod writer;
 

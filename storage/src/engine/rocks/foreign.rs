@@ -1,9 +1,10 @@
 //! What the safe interface of RocksDB leaves out: to hear of background errors, not to retry after one, not to flush at
 //! closing, to give the memory of flushed write buffers back, to estimate what is not flushed yet, and to write and
-//! delete files without holding up those who sync others. The one file of this crate with foreign calls.
+//! delete files without holding up those who sync others.
 //!
 //! ```text
 //!   RocksDB thread ──on_background_error(state, reason, status)──▶ Health.fail(status as text)
+//!                  ├─on_flush_begin─▶ it stands back (`turns`)
 //!                  └─on_compaction_completed(state, database, job)─▶ Graves.expect(each input)
 //! ```
 //!
@@ -22,7 +23,7 @@ use super::{
     graves::Graves,
     options::PORTION_BYTES,
 };
-use crate::engine::KeyRange;
+use crate::{engine::KeyRange, turns};
 use librocksdb_sys as ffi;
 use rocksdb::{AsColumnFamilyRef, AsRawPtr, DB, Options};
 use std::{
@@ -90,7 +91,7 @@ pub(super) fn guard(options: &Options, health: Arc<Health>) {
         let listener = ffi::rocksdb_eventlistener_create(
             state,
             Some(release),
-            Some(ignore_flush),
+            Some(flush_begins),
             Some(ignore_flush),
             Some(ignore_compaction),
             Some(compaction_completed),
@@ -182,6 +183,11 @@ unsafe extern "C" fn background_error(state: *mut c_void, reason: u32, status: *
         (&(*state.cast_const().cast::<Witness>()).health, text)
     };
     health.fail(from_message("background work", &text));
+}
+
+/// Called on the thread that flushes, which is one of RocksDB's.
+unsafe extern "C" fn flush_begins(_: *mut c_void, _: *mut ffi::rocksdb_t, _: *const ffi::rocksdb_flushjobinfo_t) {
+    turns::stand_back();
 }
 
 unsafe extern "C" fn ignore_flush(_: *mut c_void, _: *mut ffi::rocksdb_t, _: *const ffi::rocksdb_flushjobinfo_t) {}

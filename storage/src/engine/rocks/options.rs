@@ -72,7 +72,7 @@ impl Shape {
     pub(super) fn database(&self) -> Result<Options, Error> {
         let mut options = Options::default();
         // Merging files is nobody's hurry, and takes whole seconds of a processor: whoever serves a request goes first.
-        // Flushing keeps its rank.
+        // Flushing keeps its share.
         let mut threads = Env::new()?;
         threads.lower_thread_pool_cpu_priority();
         options.set_env(&threads);

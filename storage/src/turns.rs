@@ -1,14 +1,18 @@
-//! # Turns: when the journal's thread gets a processor that others want, too
+//! # Turns: when a thread gets a processor that others want, too
 //!
 //! ```text
-//!   few records a batch    short turns: whoever runs is interrupted as soon as the disk has answered
-//!   many                   usual turns, and others first: whoever is about to append shares the batch
+//!   the journal, few records a batch   short turns: whoever runs is interrupted as soon as the disk has answered
+//!   the journal, many                  usual turns, and others first: whoever is about to append shares the batch
+//!   snapshots and flushes              long turns: they interrupt nobody, and everybody may interrupt them
 //! ```
 //!
-//! The thread computes for some microseconds and waits for the disk, several times a sync, and somebody waits for it.
-//! With turns as long as everybody's it stands behind each thread that has just begun one, for milliseconds. Linux lets
-//! a thread ask for shorter ones (`sched_setattr(2)`, from 6.12 on). Where it does not, others always go first. Where
+//! The journal's thread computes for some microseconds and waits for the disk, several times a sync, and somebody waits
+//! for it. With turns as long as everybody's it stands behind each thread that has just begun one, for milliseconds; so
+//! does a request behind a chunk of a snapshot. Linux lets a thread ask for the length of its turns, and prefers the
+//! shorter ones (`sched_setattr(2)`, from 6.12 on). Where it does not, the journal always lets others go first. Where
 //! every thread has a processor of its own, none of this matters.
+//!
+//! **Invariant.** No thread's share of a processor changes: a node that is busy all the time still heals and flushes.
 
 use std::thread;
 
@@ -18,9 +22,17 @@ const MANY: usize = 4;
 /// The shortest turn that Linux grants, in nanoseconds.
 const SHORT_NS: u64 = 100_000;
 
-/// The turns of this thread.
+/// The longest.
+const LONG_NS: u64 = 100_000_000;
+
+/// Lets those who serve requests go before this thread from now on, as far as the system can.
+pub(crate) fn stand_back() {
+    ask_for(LONG_NS);
+}
+
+/// The turns of the journal's thread.
 #[derive(Debug, Default)]
-pub(super) enum Turns {
+pub(crate) enum Turns {
     /// As everybody's, and nothing else was asked for yet.
     #[default]
     Usual,
@@ -32,7 +44,7 @@ pub(super) enum Turns {
 
 impl Turns {
     /// To be called before a batch is written, with the number of records in the last one.
-    pub(super) fn begin(&mut self, records: usize) {
+    pub(crate) fn begin(&mut self, records: usize) {
         match self {
             Turns::Usual if records < MANY => {
                 *self = if ask_for(SHORT_NS) { Turns::Short } else { Turns::Refused };
@@ -55,11 +67,15 @@ impl Turns {
 fn ask_for(nanoseconds: u64) -> bool {
     // What the operator has chosen for the process stays.
     let Ok(nice) = rustix::process::getpriority_process(None) else { return false };
+    // SAFETY: it only asks.
+    let is_usual = unsafe { libc::sched_getscheduler(0) } == libc::SCHED_OTHER;
+    // A thread of this policy interrupts nobody when it wakes.
+    let becomes_batch = is_usual && nanoseconds == LONG_NS;
     let size = size_of::<libc::sched_attr>() as u32;
     let mut attributes = libc::sched_attr {
         size,
-        sched_policy: 0,
-        sched_flags: libc::SCHED_FLAG_KEEP_POLICY as u64,
+        sched_policy: if becomes_batch { libc::SCHED_BATCH as u32 } else { 0 },
+        sched_flags: if becomes_batch { 0 } else { libc::SCHED_FLAG_KEEP_POLICY as u64 },
         sched_nice: nice,
         sched_priority: 0,
         sched_runtime: nanoseconds,
@@ -90,6 +106,24 @@ mod tests {
         let told = std::fs::read_to_string("/proc/thread-self/sched").ok()?;
         let line = told.lines().find(|line| line.starts_with("se.slice"))?;
         line.split(':').nth(1)?.trim().parse().ok()
+    }
+
+    #[test]
+    fn background_work_stands_back_and_keeps_its_share() {
+        let rank = || {
+            let told = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
+            let fields: Vec<_> = told.rsplit(") ").next().unwrap().split(' ').collect();
+            // Policy and niceness: fields 41 and 19 in proc(5), where the name is the second.
+            (fields[41 - 3].parse::<i32>().unwrap(), fields[19 - 3].to_owned(), slice_ns())
+        };
+        let (blocking, usual) = (crate::Blocking::pool(1, 1), rank());
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let (policy, nice, slice) = runtime.block_on(blocking.background().run(rank));
+        assert_eq!(runtime.block_on(blocking.run(rank)), usual);
+        assert_eq!(nice, usual.1);
+        if usual.0 == libc::SCHED_OTHER && ask_for(SHORT_NS) {
+            assert_eq!((policy, slice), (libc::SCHED_BATCH, Some(LONG_NS)));
+        }
     }
 
     #[test]
