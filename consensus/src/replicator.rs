@@ -50,6 +50,38 @@ pub struct Found {
     pub receipt: Receipt,
 }
 
+/// Reads that were answered together, in the order of their keys.
+#[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "the large one is the usual one")]
+pub enum FoundMany {
+    /// The same is guaranteed for all of them.
+    Alike {
+        /// The entry of each key, if there is one.
+        entries: Vec<Option<Entry>>,
+        /// The receipt of each, but for the version: that is its entry's.
+        receipt: Receipt,
+    },
+    /// Each has an answer of its own.
+    Each(Vec<Result<Found, ReadError>>),
+}
+
+impl FoundMany {
+    /// One answer for each key.
+    #[must_use]
+    pub fn into_each(self) -> Vec<Result<Found, ReadError>> {
+        match self {
+            FoundMany::Each(each) => each,
+            FoundMany::Alike { entries, receipt } => {
+                let found = |entry: Option<Entry>| {
+                    let version = entry.as_ref().map(|entry| entry.version);
+                    Ok(Found { entry, receipt: Receipt { version, ..receipt.clone() } })
+                };
+                entries.into_iter().map(found).collect()
+            }
+        }
+    }
+}
+
 /// Rows of one shard at one position, in bounded portions.
 pub trait Rows: Send {
     /// What is guaranteed for all of them.
@@ -161,13 +193,9 @@ pub trait Replicator: Send + Sync {
     fn get(&self, key: Bytes, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, Result<Found, ReadError>>;
 
     /// Reads several keys at a level, each as if by itself. The answers come when all are known, in the same order.
-    fn get_many(
-        &self,
-        keys: Vec<Bytes>,
-        level: ReadLevel,
-        context: RequestContext,
-    ) -> BoxFuture<'_, Vec<Result<Found, ReadError>>> {
-        Box::pin(join_all(keys.into_iter().map(move |key| self.get(key, level, context.clone()))))
+    fn get_many(&self, keys: Vec<Bytes>, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, FoundMany> {
+        let each = join_all(keys.into_iter().map(move |key| self.get(key, level, context.clone())));
+        Box::pin(async { FoundMany::Each(each.await) })
     }
 
     /// Reads a range at a level.

@@ -361,7 +361,11 @@ impl MergingShard {
         let found = self.engine.get_all_cached(Column::Data, &keys::data_keys(&mut room, self.spec.keyspace, keys))?;
         self.require_present()?;
         found.iter().for_each(Cached::fetch);
-        found.into_iter().map(MergedLookup::of).collect()
+        let mut entries = Vec::with_capacity(found.len());
+        for found in found {
+            entries.push(MergedLookup::of(found)?);
+        }
+        Ok(entries)
     }
 
     /// The last record of the log that a crash now would not need again: merged, and settled with every other replica,

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     hello::majority,
     message::MessageKind,
-    replicator::{Found, RequestContext},
+    replicator::{Found, FoundMany, RequestContext},
     transport::Lane,
 };
 use bytes::Bytes;
@@ -35,12 +35,7 @@ const READS_MAX: usize = 32;
 
 impl LeaderlessReplica {
     /// Reads several keys; one answer for each, in their order.
-    pub(super) async fn read_many(
-        &self,
-        keys: Vec<Bytes>,
-        level: ReadLevel,
-        context: RequestContext,
-    ) -> Vec<Result<Found, ReadError>> {
+    pub(super) async fn read_many(&self, keys: Vec<Bytes>, level: ReadLevel, context: RequestContext) -> FoundMany {
         let count = keys.len();
         let read = async {
             self.may_read(level, &context)?;
@@ -51,15 +46,15 @@ impl LeaderlessReplica {
                     if self.shard.vector().covers(&seen) || planted!("bug-token-ignored") {
                         return self.read_all_here(keys, level).await;
                     }
-                    return Ok(self.read_each(keys, level, &context).await);
+                    return Ok(FoundMany::Each(self.read_each(keys, level, &context).await));
                 }
                 ReadLevel::Quorum => majority,
                 ReadLevel::All | ReadLevel::Bounded(_) => |replicas| replicas,
                 ReadLevel::Linearizable | ReadLevel::Local => return Err(not_offered(level)),
             };
-            self.read_alike(keys, level, needed, &context).await
+            self.read_alike(keys, level, needed, &context).await.map(FoundMany::Each)
         };
-        read.await.unwrap_or_else(|error| vec![Err(error); count])
+        read.await.unwrap_or_else(|error| FoundMany::Each(vec![Err(error); count]))
     }
 
     /// Each by itself.
@@ -73,27 +68,31 @@ impl LeaderlessReplica {
         reads.buffered(READS_MAX).collect().await
     }
 
-    async fn read_all_here(
-        &self,
-        keys: Vec<Bytes>,
-        level: ReadLevel,
-    ) -> Result<Vec<Result<Found, ReadError>>, ReadError> {
+    async fn read_all_here(&self, keys: Vec<Bytes>, level: ReadLevel) -> Result<FoundMany, ReadError> {
         let entries = self.look_up_all(keys).await.map_err(|error| self.unreadable(error))?;
-        Ok(self.all_found(entries, level).map(Ok).collect())
+        Ok(self.all_found(entries, level))
     }
 
     /// What is answered when these are the entries: looked at just now.
-    fn all_found(&self, entries: Vec<Option<Entry>>, level: ReadLevel) -> impl Iterator<Item = Found> + use<> {
+    fn all_found(&self, mut entries: Vec<Option<Entry>>, level: ReadLevel) -> FoundMany {
         // Looked at afterwards: it covers the entries, and perhaps more.
         let (seen, now_ms) = (self.shown(&self.shard.seen(), None), self.shared.hlc.physical_ms());
         let receipt = self.read_receipt(level, None, seen);
-        entries.into_iter().map(move |entry| {
+        let is_there = |entry: &Entry| entry.value.is_some() && !entry.is_gone(now_ms);
+        let mut covering = receipt.seen.clone();
+        entries.iter().flatten().for_each(|entry| entry.cover(&mut covering));
+        if covering == receipt.seen {
+            entries.iter_mut().for_each(|entry| drop(entry.take_if(|entry| !is_there(entry))));
+            return FoundMany::Alike { entries, receipt };
+        }
+        let each = entries.into_iter().map(|entry| {
             let mut receipt = receipt.clone();
             entry.iter().for_each(|entry| entry.cover(&mut receipt.seen));
-            let entry = entry.filter(|entry| entry.value.is_some() && !entry.is_gone(now_ms));
+            let entry = entry.filter(is_there);
             receipt.version = entry.as_ref().map(|entry| entry.version);
-            Found { entry, receipt }
-        })
+            Ok(Found { entry, receipt })
+        });
+        FoundMany::Each(each.collect())
     }
 
     /// The entries as stored here, tombstones and expired ones included. Those that the disk must be asked for are
@@ -135,7 +134,7 @@ impl LeaderlessReplica {
         let entries = self.look_up_all(keys.clone()).await.map_err(|error| self.unreadable(error))?;
         let has = keys.iter().cloned().zip(entries.iter().map(|entry| imprint_of(entry.as_ref())));
         let asked = AskAlike { epoch: sets.epoch, has: has.collect() };
-        let found = self.all_found(entries, level);
+        let found = self.all_found(entries, level).into_each();
         let are_alike = self.compare_all(&asked, &sets, needed, deadline).await;
         let is_whole = matches!(level, ReadLevel::All | ReadLevel::Bounded(_));
         let staleness = is_whole.then(|| began.elapsed());
@@ -143,8 +142,8 @@ impl LeaderlessReplica {
             keys.into_iter().zip(&are_alike).filter(|(_, is_alike)| !**is_alike).map(|(key, _)| key).collect();
         let context = RequestContext { timeout: deadline.saturating_duration_since(Instant::now()), ..context.clone() };
         let mut rest = self.read_each(rest, level, &context).await.into_iter();
-        let answers = found.zip(are_alike).map(|(found, is_alike)| match is_alike {
-            true => Ok(Found { receipt: Receipt { staleness, ..found.receipt }, ..found }),
+        let answers = found.into_iter().zip(are_alike).map(|(found, is_alike)| match is_alike {
+            true => found.map(|found| Found { receipt: Receipt { staleness, ..found.receipt }, ..found }),
             false => rest.next().expect("each that differs was read again"),
         });
         Ok(answers.collect())

@@ -1,7 +1,7 @@
 //! What the router sees of a leaderless replica.
 
 use super::replica::LeaderlessReplica;
-use crate::replicator::{Found, ReplicaStatus, Replicator, RequestContext, Rows, Written};
+use crate::replicator::{Found, FoundMany, ReplicaStatus, Replicator, RequestContext, Rows, Written};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{ReadError, ReadLevel, WriteError};
@@ -31,12 +31,7 @@ impl Replicator for LeaderlessReplica {
         Box::pin(self.read(key, level, context).instrument(span))
     }
 
-    fn get_many(
-        &self,
-        keys: Vec<Bytes>,
-        level: ReadLevel,
-        context: RequestContext,
-    ) -> BoxFuture<'_, Vec<Result<Found, ReadError>>> {
+    fn get_many(&self, keys: Vec<Bytes>, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, FoundMany> {
         let span = self.span(level.as_str(), &context);
         Box::pin(self.read_many(keys, level, context).instrument(span))
     }

@@ -14,7 +14,7 @@ async fn read(
     as_who: RequestContext,
 ) -> Vec<Result<Option<String>, ReadError>> {
     let keys = keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect();
-    let found = table.replica(id).get_many(keys, level, as_who).await.into_iter();
+    let found = table.replica(id).get_many(keys, level, as_who).await.into_each().into_iter();
     let text = |value: Bytes| String::from_utf8(value.to_vec()).expect("values are text");
     found.map(|found| Ok(found?.entry.and_then(|entry| entry.value).map(text))).collect()
 }

@@ -219,13 +219,14 @@ impl Engine for Buffer {
             let layers = self.shared.layers.read();
             (layers.get_all(column, keys), layers.turn)
         };
-        let found = newest.into_iter().zip(keys).map(|(newest, key)| {
-            match newest.or_else(|| self.shared.rows.get(column, key).map(Some)) {
-                Some(value) => Ok(Cached::Known(value)),
-                None => self.shared.cached_behind(column, key, turn),
-            }
-        });
-        found.collect()
+        let mut found = Vec::with_capacity(keys.len());
+        for (newest, key) in newest.into_iter().zip(keys) {
+            found.push(match newest.or_else(|| self.shared.rows.get(column, key).map(Some)) {
+                Some(value) => Cached::Known(value),
+                None => self.shared.cached_behind(column, key, turn)?,
+            });
+        }
+        Ok(found)
     }
 
     fn get_persisted(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError> {

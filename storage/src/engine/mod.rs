@@ -140,12 +140,17 @@ const LINE_BYTES: usize = 64;
 /// Of a row these are asked for ahead; what follows comes by itself once it is read.
 const FETCHED_BYTES: usize = 8 * LINE_BYTES;
 
+/// Has a row brought from memory, without waiting for it: several that lie anywhere then come at the same time.
+fn fetch(row: &[u8]) {
+    let ahead = &row[..row.len().min(FETCHED_BYTES)];
+    ahead.iter().step_by(LINE_BYTES).chain(ahead.last()).for_each(|byte| _ = std::hint::black_box(*byte));
+}
+
 impl Cached {
-    /// Has the row brought from memory, without waiting for it: several that lie anywhere then come at the same time.
+    /// Has the row brought from memory, without waiting for it.
     pub fn fetch(&self) {
         if let Cached::Known(Some(row)) = self {
-            let ahead = &row[..row.len().min(FETCHED_BYTES)];
-            ahead.iter().step_by(LINE_BYTES).for_each(|byte| _ = std::hint::black_box(*byte));
+            fetch(row);
         }
     }
 }

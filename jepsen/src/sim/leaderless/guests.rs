@@ -131,7 +131,7 @@ impl Guest {
                 let read = async {
                     match is_alone {
                         true => replicator.get(placement, *level, context).await,
-                        false => replicator.get_many(vec![placement], *level, context).await.remove(0),
+                        false => replicator.get_many(vec![placement], *level, context).await.into_each().remove(0),
                     }
                 };
                 let found = tokio::select! {

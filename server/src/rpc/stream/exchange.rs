@@ -188,14 +188,12 @@ impl Exchange {
     /// Takes answers in; what is still to be waited for comes back.
     fn take(&mut self, done: Done) -> Option<Work> {
         let now = Instant::now();
-        for answered in done.answered {
+        done.tell(|call, answer| {
             self.calls_in_flight -= 1;
-            self.bytes_in_flight -= answered.call.bytes;
-            let after = now.duration_since(answered.call.started);
-            self.figures.answered(answered.call.op, after, &answered.answer.outcome);
-            self.push(&answered.answer);
-        }
-        done.rest
+            self.bytes_in_flight -= call.bytes;
+            self.figures.answered(call.op, now.duration_since(call.started), &answer.outcome);
+            self.push(answer);
+        })
     }
 
     fn push(&mut self, answer: &Answer) {

@@ -20,10 +20,10 @@ use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{
     MergeRule, Mode, ReadError, ReadLevel, Refused, ShardId, Stamp, WriteAck, WriteError,
-    frame::{Answer, Body, Call, Failure, Operation, Outcome, Request, RequestParts},
+    frame::{Answer, Body, Call, Delivered, Failure, Operation, Outcome, Request, RequestParts},
 };
-use kvorum_consensus::{Replicator, RequestContext};
-use kvorum_storage::WriteCommand;
+use kvorum_consensus::{Replicator, RequestContext, replicator::FoundMany};
+use kvorum_storage::{Entry, WriteCommand};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
@@ -44,23 +44,20 @@ pub struct Admitted {
     _permit: Permit,
 }
 
-/// An answer, and the call that it answers.
-pub struct Answered {
-    /// Its call.
-    pub call: Admitted,
-    /// The answer.
-    pub answer: Answer,
+/// What a shard has answered. Each answer is made when it is told: all at once would not stay in the processor's cache.
+enum Outcomes {
+    Each(Box<dyn ExactSizeIterator<Item = Outcome> + Send>),
+    /// Plain values, with one receipt but for their versions.
+    Values(Vec<Option<Entry>>, Box<Delivered>),
 }
-
-/// Answers of a shard, each made when it is taken: all of them at once would not stay in the processor's cache.
-type Outcomes = Box<dyn ExactSizeIterator<Item = Outcome> + Send>;
 
 /// What came of waiting.
 pub struct Done {
-    /// Answers, made as they are taken.
-    pub answered: Box<dyn Iterator<Item = Answered> + Send>,
+    /// `None` = answered already.
+    calls: Vec<Option<Admitted>>,
+    outcomes: Outcomes,
     /// What else is waited for.
-    pub rest: Option<Work>,
+    rest: Option<Work>,
 }
 
 /// Something in flight.
@@ -270,7 +267,7 @@ impl Frame<'_> {
                 let written = written.and_then(|written| answer::written(written, entered.keyspace_id()));
                 written.unwrap_or_else(|error| unwritten(&error, &entered))
             });
-            Box::new(outcomes) as Outcomes
+            Outcomes::Each(Box::new(outcomes))
         };
         let (entered, shard) = (self.entered.clone(), route.row.shard);
         Work::Together(Together { entered, shard, calls, answering: Box::pin(answering) })
@@ -283,12 +280,18 @@ impl Frame<'_> {
         let answering = async move {
             // Nobody else needs to know what was asked for.
             let keys = if entered.keyspace.row.merge == MergeRule::Siblings { asked.clone() } else { Vec::new() };
-            let read = replicator.get_many(asked, level, context).await;
+            let read = match replicator.get_many(asked, level, context).await {
+                FoundMany::Alike { entries, receipt } if entered.keyspace.row.merge == MergeRule::Lww => {
+                    let delivered = Delivered { keyspace: entered.keyspace_id(), receipt };
+                    return Outcomes::Values(entries, Box::new(delivered));
+                }
+                read => read.into_each(),
+            };
             let outcomes = read.into_iter().enumerate().map(move |(place, read)| match read {
                 Ok(found) => answer::found(found, keys.get(place).map_or(&[], |key| key), &entered.keyspace.row),
                 Err(error) => unread(&error, &entered),
             });
-            Box::new(outcomes) as Outcomes
+            Outcomes::Each(Box::new(outcomes))
         };
         let (entered, shard) = (self.entered.clone(), route.row.shard);
         Work::Together(Together { entered, shard, calls, answering: Box::pin(answering) })
@@ -360,8 +363,8 @@ impl Getting {
     async fn run(self) -> Done {
         let Getting { entered, call, get } = self;
         let read = get.run(&entered, call.patience).await;
-        let answer = Answer { id: call.id, outcome: read.unwrap_or_else(|error| unread(&error, &entered)) };
-        Done { answered: Box::new(std::iter::once(Answered { call, answer })), rest: None }
+        let outcome = std::iter::once(read.unwrap_or_else(|error| unread(&error, &entered)));
+        Done { calls: vec![Some(call)], outcomes: Outcomes::Each(Box::new(outcome)), rest: None }
     }
 }
 
@@ -380,16 +383,13 @@ impl Together {
     }
 
     fn answered(self, outcomes: Outcomes) -> Done {
-        assert_eq!(outcomes.len(), self.calls.len(), "a shard answers everything that it is asked");
-        let pairs = self.calls.into_iter().zip(outcomes);
-        let answered = pairs.filter_map(|(call, outcome)| Some(Answered::new(call?, outcome)));
-        Done { answered: Box::new(answered), rest: None }
+        Done { calls: self.calls, outcomes, rest: None }
     }
 
     /// Answers those whose time is up with what is known of them, which is nothing.
     fn overdue(mut self) -> Done {
         let now = Instant::now();
-        let mut answered = Vec::new();
+        let (mut calls, mut outcomes) = (Vec::new(), Vec::new());
         for place in &mut self.calls {
             if let Some(call) = place.take_if(|call| call.patience.until <= now) {
                 let (shard, deadline) = (self.shard, call.patience.shard);
@@ -398,20 +398,50 @@ impl Together {
                 } else {
                     unwritten(&no_answer(shard, call.patience), &self.entered)
                 };
-                answered.push(Answered::new(call, outcome));
+                calls.push(Some(call));
+                outcomes.push(outcome);
             }
         }
         let is_over = self.calls.iter().all(Option::is_none);
-        let answered = Box::new(answered.into_iter());
-        Done { answered, rest: (!is_over).then_some(Work::Together(self)) }
+        let outcomes = Outcomes::Each(Box::new(outcomes.into_iter()));
+        Done { calls, outcomes, rest: (!is_over).then_some(Work::Together(self)) }
     }
 }
 
-impl Answered {
-    fn new(call: Admitted, outcome: Outcome) -> Self {
-        let answer = Answer { id: call.id, outcome };
-        Answered { call, answer }
+impl Done {
+    /// Tells each call its answer; gives what is still to be waited for.
+    pub fn tell(self, mut tell: impl FnMut(&Admitted, &Answer)) -> Option<Work> {
+        match self.outcomes {
+            Outcomes::Each(outcomes) => {
+                for (call, outcome) in waiting(&self.calls, outcomes) {
+                    tell(call, &Answer { id: call.id, outcome });
+                }
+            }
+            // One answer serves all: it is as large as most values.
+            Outcomes::Values(entries, delivered) => {
+                let outcome = Outcome::Found { delivered: *delivered, entry: None, context: Bytes::new() };
+                let mut told = Answer { id: 0, outcome };
+                for (call, stored) in waiting(&self.calls, entries.into_iter()) {
+                    if let Outcome::Found { delivered, entry, .. } = &mut told.outcome {
+                        delivered.receipt.version = stored.as_ref().map(|stored| stored.version);
+                        *entry = stored.filter(|stored| !stored.is_deleted()).map(answer::entry);
+                    }
+                    told.id = call.id;
+                    tell(call, &told);
+                }
+            }
+        }
+        self.rest
     }
+}
+
+/// The calls that are not answered yet, each with what the shard says to it.
+fn waiting<T>(
+    calls: &[Option<Admitted>],
+    said: impl ExactSizeIterator<Item = T>,
+) -> impl Iterator<Item = (&Admitted, T)> {
+    assert_eq!(said.len(), calls.len(), "a shard answers everything that it is asked");
+    calls.iter().zip(said).filter_map(|(call, said)| Some((call.as_ref()?, said)))
 }
 
 fn unwritten(error: &WriteError, entered: &Entered) -> Outcome {

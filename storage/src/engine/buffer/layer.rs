@@ -3,13 +3,17 @@
 //! **Invariant.** A key that was put as new and removed within one layer is named by it no more; every other edit
 //! leaves a row, so that no older layer shows through.
 
-use crate::engine::{Column, Edit, SettledRow};
+use crate::engine::{Column, Edit, SettledRow, fetch};
 use bytes::Bytes;
 use hashbrown::{HashMap, hash_map::Entry};
 use std::{hash::BuildHasher as _, hint::black_box, sync::Arc};
 
 /// Bytes a row costs besides its own.
 pub(super) const ROW_BYTES: usize = 96;
+
+/// Up to this size, rows that are read together are copied: to share one is to wait for the memory that counts its
+/// holders, one row after the other.
+const COPIED_BYTES_MAX: usize = 512;
 
 /// What a layer says of a key.
 struct Row {
@@ -74,14 +78,21 @@ impl Layer {
         self.rows[column.slot()].get(key).map(|row| &row.value)
     }
 
-    /// Has the rows that probably are those of `keys` brought from memory. Nothing is compared, so no step waits for
-    /// the one before it.
-    fn fetch(&self, column: Column, keys: &[&[u8]]) {
+    /// Adds what it says of those `keys` of which nothing is `said` yet.
+    fn get_all<'a>(&'a self, column: Column, keys: &[&[u8]], said: &mut [Option<&'a Option<Bytes>>]) {
         let rows = &self.rows[column.slot()];
-        let likely = |key: &&[u8]| rows.raw_entry().from_hash(rows.hasher().hash_one(key), |_| true);
-        let found: Vec<_> = keys.iter().map(likely).collect();
-        for (key, row) in found.into_iter().flatten() {
-            black_box((key.last().copied(), row.value.as_ref().and_then(|value| value.first().copied())));
+        // Nothing is compared until all rows are asked for, so no step waits for the memory of the one before it.
+        let mut likely = Vec::with_capacity(keys.len());
+        for (key, said) in keys.iter().zip(said).filter(|(_, said)| said.is_none()) {
+            let found = rows.raw_entry().from_hash(rows.hasher().hash_one(key), |_| true);
+            likely.extend(found.map(|(found, row)| (*key, said, found, row)));
+        }
+        for (_, _, found, row) in &likely {
+            black_box(found.last().copied());
+            row.value.iter().for_each(|value| fetch(value));
+        }
+        for (key, said, found, row) in likely {
+            *said = if found == key { Some(&row.value) } else { self.get(column, key) };
         }
     }
 
@@ -151,8 +162,17 @@ impl Layers {
 
     /// [`Layers::get`] of each key, with one wait for memory instead of several a key.
     pub(super) fn get_all(&self, column: Column, keys: &[&[u8]]) -> Vec<Option<Option<Bytes>>> {
-        self.former.as_deref().into_iter().chain([&self.open]).for_each(|layer| layer.fetch(column, keys));
-        keys.iter().map(|key| self.get(column, key)).collect()
+        let mut said = vec![None; keys.len()];
+        for layer in [&self.open].into_iter().chain(self.former.as_deref()) {
+            layer.get_all(column, keys, &mut said);
+        }
+        let is_small = |value: &Bytes| value.len() <= COPIED_BYTES_MAX;
+        let small = || said.iter().filter_map(|said| (*said)?.as_ref().filter(|value| is_small(value)));
+        let mut copies = Vec::with_capacity(small().map(Bytes::len).sum());
+        small().for_each(|value| copies.extend_from_slice(value));
+        let mut copies = Bytes::from(copies);
+        let mut own = |value: &Bytes| if is_small(value) { copies.split_to(value.len()) } else { value.clone() };
+        said.iter().map(|said| said.map(|value| value.as_ref().map(&mut own))).collect()
     }
 
     /// The former layer, if the engine lacks it.
@@ -184,5 +204,32 @@ impl Layers {
 
     pub(super) fn unsettled_bytes(&self) -> usize {
         self.open.bytes + self.unsettled().map_or(0, |former| former.bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// With so many keys, some have a neighbour in the table that looks the same until it is compared.
+    #[test]
+    fn keys_read_together_are_what_each_is_alone() {
+        let keys: Vec<Bytes> = (0..6_000).map(|number| Bytes::from(format!("{number}"))).collect();
+        let mut layers = Layers::default();
+        for step in [2, 3] {
+            layers.turn_over();
+            for (number, key) in keys.iter().cloned().enumerate().step_by(step) {
+                let value = vec![(number + step) as u8; number % (2 * COPIED_BYTES_MAX)];
+                layers.open.take(match (number + step) % 7 {
+                    0 => Edit::Delete(Column::Data, key),
+                    _ => Edit::Put(Column::Data, key, value.into()),
+                });
+            }
+        }
+        for some in keys.chunks(32) {
+            let some: Vec<&[u8]> = some.iter().map(|key| &key[..]).collect();
+            let each: Vec<_> = some.iter().map(|key| layers.get(Column::Data, key)).collect();
+            assert_eq!(layers.get_all(Column::Data, &some), each);
+        }
     }
 }
