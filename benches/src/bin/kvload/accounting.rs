@@ -10,8 +10,11 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Servers that compute for less than half of so long are taken to be done.
-const LOOK: Duration = Duration::from_millis(80);
+/// Servers that compute for less than half of so long are quiet.
+const LOOK: Duration = Duration::from_millis(60);
+
+/// After so many quiet looks in a row they are done: one alone may be a wait for the disk.
+const QUIET_LOOKS: u32 = 3;
 
 /// What some processes have used together.
 #[derive(Clone, Copy, Debug, Default)]
@@ -62,16 +65,15 @@ impl Usage {
 /// Waits until these processes have done what they had put off, such as merging files, or for `patience`. Gives the CPU
 /// time that it took them.
 pub async fn aftermath(pids: &[u32], patience: Duration) -> Result<Duration> {
-    let (began, mut used) = (Instant::now(), Duration::ZERO);
-    while !pids.is_empty() && began.elapsed() < patience {
-        let before = Usage::of(pids)?.cpu;
+    let (began, first) = (Instant::now(), Usage::of(pids)?.cpu);
+    let (mut last, mut last_busy, mut quiet) = (first, first, 0);
+    while !pids.is_empty() && quiet < QUIET_LOOKS && began.elapsed() < patience {
         sleep(LOOK).await;
-        match Usage::of(pids)?.cpu.saturating_sub(before) {
-            more if more > LOOK / 2 => used += more,
-            _ => break,
-        }
+        let now = Usage::of(pids)?.cpu;
+        (last_busy, quiet) = if now > last + LOOK / 2 { (now, 0) } else { (last_busy, quiet + 1) };
+        last = now;
     }
-    Ok(used)
+    Ok(last_busy.saturating_sub(first))
 }
 
 /// One figure of a process, as its `/metrics` has it.

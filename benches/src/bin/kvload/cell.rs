@@ -7,7 +7,7 @@
 //!
 //! **Invariant.** In a closed loop, what ended inside the measured time is counted, whenever it began; in an open one,
 //! what was meant inside it, whenever it ended. An operation that failed counts as an error, never as an operation.
-//! Work that servers put off is charged to the cell that caused it, and not to the next.
+//! Work that keeps the servers busy after the last answer is charged to this cell.
 
 use crate::{
     accounting::{Usage, aftermath},
@@ -15,7 +15,7 @@ use crate::{
     load::{Arrivals, LAG_MAX, Load, Queue, Schedule, histogram, note},
     workload::{Chooser, Request, Workload},
 };
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::{
@@ -204,7 +204,8 @@ impl Cell {
         // The warm-up has its part in what was put off.
         let measured_share = seconds / (seconds + trial.warm_up.as_secs_f64());
         let put_off = measured_share * aftermath(&target.server_pids, AFTERMATH_MAX).await?.as_secs_f64();
-        let cpu = after.servers.cpu.saturating_sub(before.servers.cpu).as_secs_f64() + put_off;
+        let cpu = after.servers.cpu.checked_sub(before.servers.cpu);
+        let cpu = cpu.context("a thread of a server ended and took its CPU time along")?.as_secs_f64() + put_off;
         let is_charged = !target.server_pids.is_empty();
         let syncs = after.syncs.zip(before.syncs).filter(|_| tally.writes > 0).map(|(after, before)| after - before);
         let of_one = |syncs: u64| syncs as f64 / target.metrics.len() as f64 / tally.writes as f64;

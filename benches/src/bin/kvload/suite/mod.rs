@@ -7,7 +7,8 @@
 //! ```
 //!
 //! **Invariant.** What is compared ran in turn on one machine, so that what disturbs it disturbs all. A cell that is
-//! void is run once more; one that is void again is left out of every median, and named.
+//! void is run once more, and up to five times if that is the generator's fault; then it is left out of every median,
+//! and named.
 
 mod before;
 mod budget;
@@ -261,7 +262,7 @@ async fn start(suite: &Suite, stage: &Stage, plans: &[(usize, &Plan)], data: &Pa
     Ok(clusters)
 }
 
-/// Runs of a cell until it is left out as void: what disturbs a shared machine lasts for some seconds.
+/// Runs of a cell whose generator is late: what disturbs a shared machine lasts for some seconds.
 const ATTEMPTS_MAX: usize = 5;
 
 /// Running clusters and what they hold.
@@ -286,8 +287,9 @@ impl Ground {
             measured: Duration::from_secs_f64(suite.seconds),
         };
         let mut cell = Cell::measure(&target, &trial).await?;
-        for _ in 1..ATTEMPTS_MAX {
-            let Some(why) = cell.void() else { break };
+        for attempt in 1..ATTEMPTS_MAX {
+            let is_generators_fault = cell.operations > 0 && cell.errors.is_empty();
+            let Some(why) = cell.void().filter(|_| attempt == 1 || is_generators_fault) else { break };
             say(&format!("{}, {}: void, and run again: {why}", plan.cell, plan.way));
             cell = Cell::measure(&target, &trial).await?;
         }
