@@ -8,6 +8,8 @@ use cluster::{
     program::{Run, at, kvctl, told},
     until,
 };
+use kvorum_api::{ReadLevel, WriteAck};
+use kvorum_client::{Client, Options};
 use serde_json::{Value, json};
 
 /// Short elections: an election is not what these tests wait for.
@@ -174,4 +176,32 @@ async fn a_session_sees_its_own_writes_on_every_node() {
         let read = node(&mut cluster, reader, &["get", "k", "--session", &file]).await.ok();
         assert_eq!(read.out, format!("{value}\n"), "written on node {writer}, read on {reader}");
     }
+}
+
+/// Gets of one frame share a receipt on their way: none gets the value or the version of its neighbour.
+#[tokio::test]
+async fn gets_that_travel_together_have_answers_of_their_own() {
+    let cluster = three().await;
+    let client = Client::connect(cluster.endpoints(), Options::default()).await.unwrap();
+    let carts = client.keyspace("carts").leaderless().with_level(ReadLevel::One);
+    let keys: Vec<String> = (0..60).map(|number| format!("cart-{number}")).collect();
+    let mut expected = Vec::new();
+    for (number, key) in keys.iter().enumerate() {
+        let value = key.repeat(3 * number);
+        let put = || carts.put(key.clone(), value.clone()).ack(WriteAck::All);
+        expected.push(match number % 4 {
+            0 => (None, None),
+            1 => {
+                put().await.unwrap();
+                carts.delete(key.clone()).ack(WriteAck::All).await.unwrap();
+                (None, None)
+            }
+            _ => (Some(value.clone().into_bytes()), put().await.unwrap().receipt.version),
+        });
+    }
+    let found = carts.get_many(keys).await.into_iter().map(|reply| {
+        let reply = reply.unwrap();
+        (reply.entry.map(|entry| entry.value.to_vec()), reply.receipt.version)
+    });
+    assert_eq!(found.collect::<Vec<_>>(), expected);
 }
