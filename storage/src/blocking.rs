@@ -48,7 +48,7 @@ impl Blocking {
         Blocking { pool: Some(Arc::new(pool)), background: Some(Arc::new(background)) }
     }
 
-    /// For long work that no request waits for: threads of their own, which let others have the processor first.
+    /// For long work that is no request's: threads of their own, which let others have the processor first.
     #[must_use]
     pub fn background(&self) -> Self {
         Blocking { pool: self.background.clone(), background: self.background.clone() }

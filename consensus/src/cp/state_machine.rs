@@ -25,7 +25,6 @@ use openraft::{
     EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot,
     storage::{ApplyResponder, EntryResponder, RaftStateMachine},
 };
-use parking_lot::Mutex;
 use std::{
     io,
     sync::{Arc, atomic::Ordering},
@@ -48,7 +47,7 @@ type RaftSnapshot = openraft::alias::SnapshotOf<Types, SnapshotBytes>;
 
 /// The bytes of a snapshot, or the promise of them.
 pub enum SnapshotBytes {
-    /// None: the Raft instance is being made and only asks where the snapshot stands.
+    /// None: openraft only asks where the snapshot stands.
     Promised,
     /// A pinned view of this replica.
     Pinned(Box<ShardSnapshot>),
@@ -62,9 +61,9 @@ pub struct StateMachine {
     pass: Pass,
 }
 
-/// Hands out one snapshot, which was pinned between two steps of the state machine.
+/// Tells openraft up to where the log may be purged. It keeps nothing else of what is built.
 pub struct SnapshotBuilder {
-    pinned: Option<Mutex<Result<Option<RaftSnapshot>, StorageError>>>,
+    applied: Applied,
 }
 
 /// What is applied next: entries and whoever waits for their answers.
@@ -149,8 +148,8 @@ impl StateMachine {
         self.store.blocking.run(move || apply(&entries)).await
     }
 
-    /// A pinned view and what it is of; the metadata comes from inside the view (rule S1). A view takes the newest rows of
-    /// all shards to the engine first, which is no work for a thread that serves requests.
+    /// A pinned view and what it is of; the metadata comes from inside the view (rule S1). A view takes the newest
+    /// rows of all shards to the engine first, which is no work for a thread that serves requests.
     async fn pin(&self) -> Result<Option<RaftSnapshot>, StorageError> {
         let shard = self.store.shard.clone();
         let view = self.store.blocking.run(move || shard.snapshot()).await?;
@@ -200,9 +199,8 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
 
     /// Answers at once with the applied position: purging is what waits for the flush (rule S2).
     async fn build_snapshot(&mut self) -> Result<RaftSnapshot, io::Error> {
-        let pinned = self.pinned.take().ok_or_else(|| io::Error::other("a builder makes one snapshot"))?;
-        let snapshot = pinned.into_inner().map_err(to_io)?;
-        Ok(snapshot.unwrap_or_else(|| Snapshot { meta: SnapshotMeta::default(), snapshot: SnapshotBytes::Promised }))
+        let meta = meta_of(&self.applied).map_err(to_io)?.unwrap_or_default();
+        Ok(Snapshot { meta, snapshot: SnapshotBytes::Promised })
     }
 }
 
@@ -233,7 +231,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder { pinned: Some(Mutex::new(self.pin().await)) }
+        SnapshotBuilder { applied: self.store.shard.state().applied }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotBytes) -> Result<(), io::Error> {

@@ -162,7 +162,7 @@ pub const FIELDS: &[Field] = &[
     field("storage", "change_age_max", Kind::Duration, Some("24h"),
         "age of change records kept"),
     field("storage", "blocking_threads", Kind::Number(1, 256), Some("4"),
-        "threads for reads and applies that may wait for the disk"),
+        "threads for reads and applies that may wait for the disk; as many more work on snapshots"),
     field("raft", "heartbeat", Kind::Duration, Some("250ms"),
         "between two heartbeats of a leader"),
     field("raft", "election_min", Kind::Duration, Some("1000ms"),

@@ -75,7 +75,8 @@ impl StageDirectory {
 
     pub(super) fn discard(&self, id: u64) -> Result<(), StorageError> {
         let path = self.of(id);
-        match fs::remove_dir_all(&path) {
+        // The last chunk of a snapshot that was given up may begin a file just now.
+        match fs::remove_dir_all(&path).or_else(|_| fs::remove_dir_all(&path)) {
             Ok(()) => sync_directory(&self.path),
             Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(why) => Err(failed("remove", &path, &why)),
