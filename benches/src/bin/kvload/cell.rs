@@ -371,6 +371,8 @@ async fn free_client(mut caller: Caller, mut chooser: Chooser, queue: Arc<Queue>
         if meant.is_measured {
             tally.take(&request, outcome, meant.at.elapsed());
         }
+        // The thread that keeps the time shares this core, and answers may come by the hundred.
+        std::thread::yield_now();
     }
     tally
 }

@@ -121,7 +121,9 @@ struct RunArguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build() {
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    // A request that is due comes from another thread, and must not wait behind a burst of answers.
+    let runtime = match runtime.worker_threads(1).global_queue_interval(2).enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
             eprintln!("error: {error}");

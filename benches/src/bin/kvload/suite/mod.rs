@@ -169,6 +169,27 @@ fn minutes(suite: &Suite, plans: &[Plan]) -> f64 {
     plans.len() as f64 * each / 60.0
 }
 
+/// Cells that take turns with each other, through all their repetitions.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    /// Puts, mixes and scans.
+    Writes,
+    /// Nothing but gets. Between writes they would pay for the flushes that come seconds after those.
+    Gets,
+    /// Rates that are a share of something, which is known by then.
+    Shares,
+}
+
+impl Pass {
+    fn of(plan: &Plan) -> Pass {
+        match (&plan.share, plan.workload.kind.name) {
+            (Some(_), _) => Pass::Shares,
+            (None, "get" | "ycsb-c") => Pass::Gets,
+            (None, _) => Pass::Writes,
+        }
+    }
+}
+
 /// Runs every plan, repetition by repetition. Each record is a line of `output` as soon as it is known.
 pub async fn measure(suite: &Suite, plans: &[Plan], data: &Path, output: Option<&Path>) -> Result<Vec<Record>> {
     let mut output = output.map(|path| File::create(path).with_context(|| path.display().to_string())).transpose()?;
@@ -180,11 +201,10 @@ pub async fn measure(suite: &Suite, plans: &[Plan], data: &Path, output: Option<
         let here: Vec<(usize, &Plan)> = plans.iter().enumerate().filter(|(_, plan)| plan.stage == *stage).collect();
         let clusters = start(suite, stage, &here, data).await?;
         let mut ground = Ground { clusters, held: BTreeMap::new() };
-        // Rates that are a share of something come when it is known.
-        for is_second in [false, true] {
+        for pass in [Pass::Writes, Pass::Gets, Pass::Shares] {
             let now: Vec<(usize, Plan)> = here
                 .iter()
-                .filter(|(_, plan)| plan.share.is_some() == is_second)
+                .filter(|(_, plan)| Pass::of(plan) == pass)
                 .map(|(number, plan)| Ok((*number, known(plan, plans, &records)?)))
                 .collect::<Result<_>>()?;
             for repetition in 1..=suite.repetitions {
