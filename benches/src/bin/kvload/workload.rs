@@ -96,6 +96,11 @@ impl Kind {
     pub fn does(&self, operation: Operation) -> bool {
         self.mix.iter().any(|(known, _)| *known == operation)
     }
+
+    /// Whether it does nothing else.
+    pub fn does_only(&self, operation: Operation) -> bool {
+        self.mix.iter().all(|(known, _)| *known == operation)
+    }
 }
 
 /// How fresh a read must be, and in keyspaces without leaders on how many replicas a write.

@@ -182,10 +182,10 @@ enum Pass {
 
 impl Pass {
     fn of(plan: &Plan) -> Pass {
-        match (&plan.share, plan.workload.kind.name) {
+        match (&plan.share, plan.workload.kind.does_only(Operation::Get)) {
             (Some(_), _) => Pass::Shares,
-            (None, "get" | "ycsb-c") => Pass::Gets,
-            (None, _) => Pass::Writes,
+            (None, true) => Pass::Gets,
+            (None, false) => Pass::Writes,
         }
     }
 }
