@@ -3,7 +3,7 @@
 //! **Invariant.** A request of one key is a `Put` or a `Range`, one of many keys is a single `Txn`: what etcd's own
 //! clients would send.
 
-use super::{CONNECTIONS_MAX, channel, key};
+use super::{CONNECTIONS_MAX, Values, channel, key};
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use tonic::transport::Channel;
@@ -22,13 +22,13 @@ use interface::{
 /// One client.
 pub struct Etcd {
     kv: KvClient<Channel>,
-    value: Bytes,
+    values: Values,
     /// Reads whatever the member has: etcd calls it serializable.
     is_local: bool,
 }
 
 /// One caller per client, over a few connections.
-pub async fn callers(endpoints: &[String], value: &Bytes, is_local: bool, clients: usize) -> Result<Vec<Etcd>> {
+pub async fn callers(endpoints: &[String], values: Values, is_local: bool, clients: usize) -> Result<Vec<Etcd>> {
     let leader = leader(endpoints).await?;
     let mut channels = Vec::new();
     for _ in 0..clients.min(CONNECTIONS_MAX) {
@@ -36,7 +36,7 @@ pub async fn callers(endpoints: &[String], value: &Bytes, is_local: bool, client
     }
     let caller = |number: usize| {
         let kv = KvClient::new(channels[number % channels.len()].clone()).max_decoding_message_size(64 << 20);
-        Etcd { kv, value: value.clone(), is_local }
+        Etcd { kv, values, is_local }
     };
     Ok((0..clients).map(caller).collect())
 }
@@ -54,7 +54,7 @@ async fn leader(endpoints: &[String]) -> Result<String> {
 
 /// Whether there is a leader that takes a write.
 pub async fn is_ready(endpoints: &[String]) -> Result<()> {
-    let mut callers = callers(endpoints, &Bytes::from_static(b"ready"), false, 1).await?;
+    let mut callers = callers(endpoints, Values::of(8), false, 1).await?;
     for caller in &mut callers {
         caller.put(&[0]).await.map_err(anyhow::Error::msg)?;
     }
@@ -68,7 +68,7 @@ fn reason(status: tonic::Status) -> String {
 impl Etcd {
     /// Stores a value under every key.
     pub async fn put(&mut self, keys: &[u64]) -> Result<(), String> {
-        let put = |number: u64| PutRequest { key: key(number), value: self.value.clone() };
+        let put = |number: u64| PutRequest { key: key(number), value: self.values.fresh() };
         if let [one] = keys {
             return self.kv.put(put(*one)).await.map(drop).map_err(reason);
         }

@@ -3,19 +3,17 @@
 //! **Invariant.** All callers of a cell share one client, as the tasks of one program do; in a session each is one of
 //! its own.
 
-use super::{Driver, REQUEST_TIMEOUT, Target, key, word};
+use super::{Driver, REQUEST_TIMEOUT, Target, Values, key, word};
 use crate::workload::{Level, Workload};
 use anyhow::Result;
-use bytes::Bytes;
 use kvorum_api::{ReadLevel, WriteAck};
-use kvorum_benches::payload;
 use kvorum_client::{Ap, Client, ClientError, Cp, Keyspace, Options};
 use std::time::Duration;
 
 /// One client.
 pub struct Library {
     keyspace: Mode,
-    value: Bytes,
+    values: Values,
 }
 
 enum Mode {
@@ -30,7 +28,7 @@ pub async fn callers(target: &Target, workload: &Workload, clients: usize) -> Re
     options.in_flight_operations_max = options.in_flight_operations_max.max(clients * workload.batch);
     let client = Client::connect(target.endpoints.clone(), options).await?;
     let keyspace = client.keyspace(&target.keyspace).with_timeout(REQUEST_TIMEOUT);
-    let value = payload(workload.value_bytes, 1);
+    let values = Values::of(workload.value_bytes);
     let caller = |_| {
         let keyspace = if target.driver == Driver::ApStream {
             let (read, ack) = leaderless(workload.level);
@@ -45,7 +43,7 @@ pub async fn callers(target: &Target, workload: &Workload, clients: usize) -> Re
                 read.map_or_else(|| Keyspace::clone(&keyspace.session()), |read| keyspace.clone().with_level(read)),
             )
         };
-        Library { keyspace, value: value.clone() }
+        Library { keyspace, values }
     };
     Ok((0..clients).map(caller).collect())
 }
@@ -80,18 +78,18 @@ fn reason(error: ClientError) -> String {
 impl Library {
     /// Stores a value under every key, each for itself, all under way at once.
     pub async fn put(&self, keys: &[u64]) -> Result<(), String> {
-        let value = &self.value;
+        let values = self.values;
         let done = match &self.keyspace {
             Mode::Led(keyspace) => {
                 let puts = keys.iter().map(|number| {
-                    let put = keyspace.put(key(*number), value.clone());
+                    let put = keyspace.put(key(*number), values.fresh());
                     async move { put.await.map(drop) }
                 });
                 futures::future::try_join_all(puts).await
             }
             Mode::Leaderless(keyspace, ack) => {
                 let puts = keys.iter().map(|number| {
-                    let put = keyspace.put(key(*number), value.clone()).ack(*ack);
+                    let put = keyspace.put(key(*number), values.fresh()).ack(*ack);
                     async move { put.await.map(drop) }
                 });
                 futures::future::try_join_all(puts).await

@@ -16,6 +16,7 @@ mod etcd;
 mod library;
 mod redis;
 mod unary;
+mod values;
 mod zookeeper;
 
 pub use zookeeper::tell as zookeeper_says;
@@ -27,10 +28,10 @@ use crate::{
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use clap::ValueEnum;
-use kvorum_benches::payload;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
+use values::Values;
 
 /// Connections that the clients of one cell share, where a connection carries many requests.
 const CONNECTIONS_MAX: usize = 8;
@@ -149,7 +150,7 @@ pub enum Caller {
 impl Target {
     /// One caller per client.
     pub async fn callers(&self, workload: &Workload, clients: usize) -> Result<Vec<Caller>> {
-        let value = payload(workload.value_bytes, 1);
+        let values = Values::of(workload.value_bytes);
         Ok(match self.driver {
             Driver::Unary | Driver::ApUnary => {
                 unary::callers(self, workload, clients).await?.into_iter().map(Caller::Unary).collect()
@@ -159,7 +160,7 @@ impl Target {
             }
             Driver::Etcd => {
                 let is_local = workload.level == Some(Level::Local);
-                etcd::callers(&self.endpoints, &value, is_local, clients).await?.into_iter().map(Caller::Etcd).collect()
+                etcd::callers(&self.endpoints, values, is_local, clients).await?.into_iter().map(Caller::Etcd).collect()
             }
             Driver::Redis => {
                 let primary = self.endpoints.first().context("no endpoint was given")?;
@@ -167,7 +168,7 @@ impl Target {
                 let replicas = u8::from(self.endpoints.len() > 1);
                 let mut callers = Vec::new();
                 for _ in 0..clients {
-                    callers.push(Caller::Redis(redis::Redis::connect(primary, value.clone(), replicas).await?));
+                    callers.push(Caller::Redis(redis::Redis::connect(primary, values, replicas).await?));
                 }
                 callers
             }
@@ -176,7 +177,7 @@ impl Target {
                 let is_local = workload.level == Some(Level::Local);
                 let mut callers = Vec::new();
                 for _ in 0..clients {
-                    let caller = zookeeper::Zookeeper::connect(&leader, value.clone(), is_local).await?;
+                    let caller = zookeeper::Zookeeper::connect(&leader, values, is_local).await?;
                     callers.push(Caller::Zookeeper(caller));
                 }
                 callers

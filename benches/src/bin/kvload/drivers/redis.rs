@@ -2,9 +2,8 @@
 //!
 //! **Deliberately absent.** A client library: on one core it would be measured with the server.
 
-use super::key;
+use super::{Values, key};
 use anyhow::{Context as _, Result, bail};
-use bytes::Bytes;
 use std::io::Write as _;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
@@ -19,7 +18,7 @@ pub struct Redis {
     connection: BufReader<TcpStream>,
     request: Vec<u8>,
     answer: Vec<u8>,
-    value: Bytes,
+    values: Values,
     /// Who must have a put besides the primary; 0 = it is not waited for anybody.
     replicas: u8,
 }
@@ -28,21 +27,21 @@ pub struct Redis {
 pub async fn is_ready(endpoints: &[String]) -> Result<()> {
     let primary = endpoints.first().context("no endpoint was given")?;
     let replicas = endpoints.len() as u8 - 1;
-    Redis::connect(primary, Bytes::from_static(b"ready"), replicas).await?.put(&[0]).await
+    Redis::connect(primary, Values::of(8), replicas).await?.put(&[0]).await
 }
 
 impl Redis {
     /// Connects to the primary.
-    pub async fn connect(address: &str, value: Bytes, replicas: u8) -> Result<Self> {
+    pub async fn connect(address: &str, values: Values, replicas: u8) -> Result<Self> {
         let stream = TcpStream::connect(address).await.with_context(|| format!("{address} does not answer"))?;
         stream.set_nodelay(true)?;
-        Ok(Redis { connection: BufReader::new(stream), request: Vec::new(), answer: Vec::new(), value, replicas })
+        Ok(Redis { connection: BufReader::new(stream), request: Vec::new(), answer: Vec::new(), values, replicas })
     }
 
     /// Stores a value under every key, and waits until its replicas have them.
     pub async fn put(&mut self, keys: &[u64]) -> Result<()> {
-        let value = self.value.clone();
-        keys.iter().for_each(|number| self.ask(&[b"SET", &key(*number), &value]));
+        let values = self.values;
+        keys.iter().for_each(|number| self.ask(&[b"SET", &key(*number), &values.fresh()]));
         let replicas = self.replicas;
         if replicas == 0 {
             self.send().await?;

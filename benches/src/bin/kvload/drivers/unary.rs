@@ -3,7 +3,7 @@
 //! **Invariant.** Every write of a keyspace with leaders carries a request id, as the library's do: what is measured is
 //! a write that may be repeated safely.
 
-use super::{CONNECTIONS_MAX, Target, channel, key, word};
+use super::{CONNECTIONS_MAX, Target, Values, channel, key, word};
 use crate::{
     drivers::Driver,
     workload::{Level, Workload},
@@ -11,7 +11,6 @@ use crate::{
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use kvorum_api::{PlacementRange, Sharding, proto};
-use kvorum_benches::payload;
 use proto::kv_client::KvClient;
 use std::{
     collections::BTreeMap,
@@ -29,7 +28,7 @@ pub struct Unary {
     level: Option<Level>,
     client: Bytes,
     sequence: u64,
-    value: Bytes,
+    values: Values,
 }
 
 /// Where each shard's leader is.
@@ -47,7 +46,7 @@ pub async fn callers(target: &Target, workload: &Workload, clients: usize) -> Re
     for _ in 0..clients.min(CONNECTIONS_MAX) {
         maps.push(Arc::new(map(target).await?));
     }
-    let (value, started) = (payload(workload.value_bytes, 1), std::process::id() as u128);
+    let (values, started) = (Values::of(workload.value_bytes), std::process::id() as u128);
     let caller = |number: usize| {
         let client = (started << 96) | (u128::from(fresh()) << 32) | number as u128;
         Unary {
@@ -56,7 +55,7 @@ pub async fn callers(target: &Target, workload: &Workload, clients: usize) -> Re
             level: workload.level,
             client: Bytes::copy_from_slice(&client.to_be_bytes()),
             sequence: 0,
-            value: value.clone(),
+            values,
         }
     };
     Ok((0..clients).map(caller).collect())
@@ -154,7 +153,7 @@ impl Unary {
             first_sent: stamp,
             lowest_unanswered: self.sequence,
         });
-        let put = |number: &u64| proto::Put { key: key(*number), value: self.value.clone(), ..proto::Put::default() };
+        let put = |number: &u64| proto::Put { key: key(*number), value: self.values.fresh(), ..proto::Put::default() };
         let mut leader = self.leader_of(&key(keys[0]));
         let header = Some(self.header(true));
         let reply = match keys {
@@ -221,7 +220,7 @@ pub async fn is_ready(target: &Target) -> Result<()> {
         level: None,
         client: Bytes::from(vec![0; 16]),
         sequence: 0,
-        value: Bytes::from_static(b"ready"),
+        values: Values::of(8),
     };
     for number in 0..64 {
         unary.put(&[number]).await.map_err(anyhow::Error::msg)?;

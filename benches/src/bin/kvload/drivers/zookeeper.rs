@@ -9,9 +9,9 @@
 //!
 //! **Deliberately absent.** Watches, and pings: a session lives for one cell, which asks all the time.
 
-use super::key;
+use super::{Values, key};
 use anyhow::{Context as _, Result, bail};
-use bytes::{Buf, BufMut as _, Bytes};
+use bytes::{Buf, BufMut as _};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     net::TcpStream,
@@ -39,7 +39,7 @@ pub struct Zookeeper {
     connection: BufReader<TcpStream>,
     request: Vec<u8>,
     answer: Vec<u8>,
-    value: Bytes,
+    values: Values,
     /// Reads whatever the server has.
     is_local: bool,
     xid: i32,
@@ -72,16 +72,16 @@ pub async fn is_ready(endpoints: &[String]) -> Result<()> {
         }
     }
     let leader = leader(endpoints).await?;
-    Zookeeper::connect(&leader, Bytes::from_static(b"ready"), false).await?.put(&[0]).await
+    Zookeeper::connect(&leader, Values::of(8), false).await?.put(&[0]).await
 }
 
 impl Zookeeper {
     /// Connects and begins a session.
-    pub async fn connect(address: &str, value: Bytes, is_local: bool) -> Result<Self> {
+    pub async fn connect(address: &str, values: Values, is_local: bool) -> Result<Self> {
         let stream = TcpStream::connect(address).await.with_context(|| format!("{address} does not answer"))?;
         stream.set_nodelay(true)?;
         let connection = BufReader::new(stream);
-        let mut client = Zookeeper { connection, request: Vec::new(), answer: Vec::new(), value, is_local, xid: 0 };
+        let mut client = Zookeeper { connection, request: Vec::new(), answer: Vec::new(), values, is_local, xid: 0 };
         client.message(|out| {
             out.put_i32(0); // version of the protocol
             out.put_i64(0); // the last change this client has seen
@@ -97,11 +97,11 @@ impl Zookeeper {
 
     /// Stores a value under every key, all under way at once. A key that is not there is created.
     pub async fn put(&mut self, keys: &[u64]) -> Result<()> {
-        let value = self.value.clone();
+        let values = self.values;
         for number in keys {
             self.ask(SET_DATA, |out| {
                 buffer(out, &path(*number));
-                buffer(out, &value);
+                buffer(out, &values.fresh());
                 out.put_i32(-1); // whatever its version
             });
         }
@@ -118,11 +118,11 @@ impl Zookeeper {
     }
 
     async fn create(&mut self, keys: &[u64]) -> Result<()> {
-        let value = self.value.clone();
+        let values = self.values;
         for number in keys {
             self.ask(CREATE, |out| {
                 buffer(out, &path(*number));
-                buffer(out, &value);
+                buffer(out, &values.fresh());
                 out.put_i32(1); // one rule of access
                 out.put_i32(PERMISSIONS);
                 buffer(out, b"world");
