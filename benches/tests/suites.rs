@@ -72,11 +72,54 @@ fn a_port_in_use_and_a_rate_beyond_the_generator_are_refused() {
     refused(&etcd("", "rate = 9000000"), &["cell \"a\"", "more than this generator can keep"]);
 }
 
-#[test]
-fn a_suite_on_real_nodes_gives_lines_a_report_and_a_part_of_a_document() {
+fn has_kvd() -> bool {
     let kvd = Path::new(env!("CARGO_BIN_EXE_kvload")).with_file_name("kvd");
     if !kvd.exists() {
         println!("SKIPPED: {} is missing: build it with `cargo build -p kvorum-server --bin kvd`", kvd.display());
+    }
+    kvd.exists()
+}
+
+#[test]
+fn the_time_that_is_announced_includes_filling() {
+    let minutes = |keys: u64| {
+        let suite = format!(
+            "[peers.etcd]\nprogram = \"{}\"\n[[cells]]\nname = \"a\"\nworkload = \"get\"\ndrivers = [\"etcd\"]\n\
+             nodes = 1\nvalue_bytes = 1\nkeys = {keys}\n",
+            env!("CARGO_BIN_EXE_kvload"),
+        );
+        text(&kvload(tempfile::tempdir().unwrap().path(), &suite, &["--check"]).stderr)
+    };
+    assert!(minutes(10).contains("about 0 minutes"));
+    assert!(minutes(1_200_000).contains("about 2 minutes"));
+}
+
+#[test]
+fn writes_come_before_gets_and_a_suite_that_fails_keeps_what_it_had() {
+    if !has_kvd() {
+        return;
+    }
+    let home = tempfile::tempdir().unwrap();
+    let cell = |name: &str, rest: &str| format!("[[cells]]\nname = \"{name}\"\nkeys = 10\nclients = 2\n{rest}\n");
+    let suite = [
+        // It has a version, and ends as soon as it is started as etcd.
+        format!("[peers.kvorum]\n[peers.etcd]\nprogram = \"{}\"\n", env!("CARGO_BIN_EXE_kvload")),
+        cell("gets", "workload = \"get\"\ndrivers = [\"stream\"]"),
+        cell("puts", "workload = \"put\"\ndrivers = [\"stream\"]"),
+        cell("doomed", "workload = \"put\"\ndrivers = [\"etcd\"]\nnodes = [1, 3]"),
+    ];
+    let output = kvload(home.path(), &suite.concat(), &["--repetitions", "2"]);
+    assert_eq!(output.status.code(), Some(1), "{}", text(&output.stderr));
+    let lines = fs::read_to_string(home.path().join("out/cells.jsonl")).unwrap();
+    let names: Vec<_> = lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["name"].take()).collect();
+    assert_eq!(names, ["puts", "puts", "gets", "gets"]);
+    let report = fs::read_to_string(home.path().join("out/report.md")).unwrap();
+    assert!(report.contains("**Unfinished**: 4 of 8 runs") && report.contains("| gets"), "{report}");
+}
+
+#[test]
+fn a_suite_on_real_nodes_gives_lines_a_report_and_a_part_of_a_document() {
+    if !has_kvd() {
         return;
     }
     let home = tempfile::tempdir().unwrap();
@@ -106,6 +149,7 @@ fn a_suite_on_real_nodes_gives_lines_a_report_and_a_part_of_a_document() {
     let written = fs::read_to_string(&document).unwrap();
     assert!(written.starts_with("# Mine\n") && written.ends_with("\nstays\n"), "{written}");
     assert!(written.contains("| mix") && written.contains("benches/plots/tiny.svg"), "{written}");
+    assert!(!written.contains("Unfinished"), "{written}");
     let plot = fs::read_to_string(home.path().join("benches/plots/tiny.svg")).unwrap();
     assert!(plot.starts_with("<svg") && plot.contains("ap-stream@quorum"), "{plot}");
     let left = fs::read_dir(home.path()).unwrap().flatten().map(|entry| entry.file_name().into_string().unwrap());

@@ -379,7 +379,7 @@ async fn free_client(mut caller: Caller, mut chooser: Chooser, queue: Arc<Queue>
 
 /// Every key once, so that gets find something and all start alike.
 pub async fn fill(target: &Target, workload: &Workload) -> Result<()> {
-    let writers = 16;
+    let (writers, began) = (16, Instant::now());
     let batch = (FILL_BYTES / workload.value_bytes.max(1)).clamp(1, FILL_BATCH);
     let workload = Workload { batch, level: None, ..*workload };
     let target = &Target { driver: target.driver.filler(), ..target.clone() };
@@ -404,7 +404,8 @@ pub async fn fill(target: &Target, workload: &Workload) -> Result<()> {
     while let Some(done) = clients.join_next().await {
         done??;
     }
-    aftermath(&target.server_pids, AFTERMATH_MAX).await.map(drop)
+    // What a long filling leaves to be merged is no part of the first cell.
+    aftermath(&target.server_pids, AFTERMATH_MAX + began.elapsed()).await.map(drop)
 }
 
 #[cfg(test)]

@@ -93,7 +93,7 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
     let suite = suite(&arguments);
     let plans = suite.plans()?;
     let data = arguments.directory.clone().unwrap_or_else(std::env::temp_dir);
-    let records = measure(&suite, &plans, &data, arguments.output.as_deref()).await?;
+    let records = measure(&suite, &plans, &data, arguments.output.as_deref(), |_| Ok(())).await?;
     println!("{}", table(&plans, &records));
     match records.iter().find_map(|record| Some((record, record.void.as_ref()?))) {
         Some((record, why)) => bail!("{} by {} was void: {why}", record.name, record.cell.driver),

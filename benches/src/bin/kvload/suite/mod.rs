@@ -43,8 +43,14 @@ use std::{
     time::Duration,
 };
 
-/// What a cell costs besides its seconds: connections, and the end of what is under way.
-const OVERHEAD_SECONDS: f64 = 0.4;
+/// What a cell costs besides its seconds: connections, the end of what is under way, and what servers had put off.
+const OVERHEAD_SECONDS: f64 = 0.8;
+
+/// Keys that are filled in a second, merging included, where all servers share a core.
+const FILLED_PER_SECOND: f64 = 10_000.0;
+
+/// Keys whose filling takes so long that it is announced.
+const KEYS_ANNOUNCED: u64 = 1_000_000;
 
 /// What runs, and where its results go.
 #[derive(Args)]
@@ -119,33 +125,33 @@ pub async fn run(arguments: SuiteArguments) -> Result<()> {
         return Ok(());
     }
     fs::create_dir_all(&arguments.output).with_context(|| arguments.output.display().to_string())?;
-    let records = measure(&suite, &plans, &data, Some(&arguments.output.join("cells.jsonl"))).await?;
-    let versions: Vec<String> = found.into_values().collect();
     // What was given by hand may be of any commit.
     let build = arguments.kvd.map_or_else(machine::commit, |kvd| format!("`{}`", kvd.display()));
-    let (machine, load_after) = (machine::described(&data), machine::load_average());
-    let head = format!(
-        "Kvorum is {build}; {}. {machine}; load average {load_before} at the beginning, {load_after} at the end.",
-        versions.join(", "),
-    );
-    let plots = report::plots(&suite, &plans, &records);
-    for (name, svg) in &plots {
-        fs::write(arguments.output.join(name), svg)?;
-    }
-    let names: Vec<&str> = plots.iter().map(|(name, _)| name.as_str()).collect();
+    let (versions, machine) = (found.into_values().collect::<Vec<_>>().join(", "), machine::described(&data));
     let only = if arguments.only.is_empty() { String::new() } else { format!(" --only {}", arguments.only.join(",")) };
     let command = format!("kvload suite {}{only}", arguments.file.display());
-    let written = |folder: &str| report::page(&suite, &plans, &records, (&command, &head), (folder, &names));
-    fs::write(arguments.output.join("report.md"), written(""))?;
+    // Puts the plots into a folder, and gives the page that finds them under `link`.
+    let page = |records: &[Record], folder: &Path, link: &str| -> Result<String> {
+        let head = format!(
+            "Kvorum is {build}; {versions}. {machine}; load average {load_before} at the beginning, {} at the end.",
+            machine::load_average(),
+        );
+        let plots = report::plots(&suite, &plans, records);
+        fs::create_dir_all(folder)?;
+        plots.iter().try_for_each(|(name, svg)| fs::write(folder.join(name), svg))?;
+        let names: Vec<&str> = plots.iter().map(|(name, _)| name.as_str()).collect();
+        Ok(report::page(&suite, &plans, records, (&command, &head), (link, &names)))
+    };
+    let output = &arguments.output;
+    let keep = |records: &[Record]| Ok(fs::write(output.join("report.md"), page(records, output, "")?)?);
+    // The report of an earlier run must not pass for this one's.
+    keep(&[])?;
+    let records = measure(&suite, &plans, &data, Some(&output.join("cells.jsonl")), keep).await?;
     println!("{}\n\n{}", report::budgets(&suite, &plans, &records), report::cells(&plans, &records));
-    println!("written to {}", arguments.output.display());
+    println!("written to {}", output.display());
     if let Some(path) = &arguments.document {
-        let text = document::with_part(&fs::read_to_string(path)?, &suite.name, &written("../benches/plots/"))?;
-        fs::write(path, text)?;
-        fs::create_dir_all("benches/plots")?;
-        for (name, svg) in plots {
-            fs::write(Path::new("benches/plots").join(name), svg)?;
-        }
+        let part = page(&records, Path::new("benches/plots"), "../benches/plots/")?;
+        fs::write(path, document::with_part(&fs::read_to_string(path)?, &suite.name, &part)?)?;
     }
     Ok(())
 }
@@ -166,7 +172,9 @@ fn present(plans: Vec<Plan>, found: &BTreeMap<Peer, String>) -> Vec<Plan> {
 
 fn minutes(suite: &Suite, plans: &[Plan]) -> f64 {
     let each = suite.repetitions as f64 * (suite.seconds + suite.warm_up + OVERHEAD_SECONDS);
-    plans.len() as f64 * each / 60.0
+    let fills: BTreeSet<_> = plans.iter().map(|plan| (&plan.stage, plan.driver.peer(), plan.workload.keys)).collect();
+    let keys: f64 = fills.iter().map(|(_, _, keys)| *keys as f64).sum();
+    (plans.len() as f64 * each + keys / FILLED_PER_SECOND) / 60.0
 }
 
 /// Cells that take turns with each other, through all their repetitions.
@@ -190,8 +198,15 @@ impl Pass {
     }
 }
 
-/// Runs every plan, repetition by repetition. Each record is a line of `output` as soon as it is known.
-pub async fn measure(suite: &Suite, plans: &[Plan], data: &Path, output: Option<&Path>) -> Result<Vec<Record>> {
+/// Runs every plan, repetition by repetition. Each record is a line of `output` as soon as it is known, and
+/// `keep` is given all that are known after each repetition: a long run that is ended early was not in vain.
+pub async fn measure(
+    suite: &Suite,
+    plans: &[Plan],
+    data: &Path,
+    output: Option<&Path>,
+    keep: impl Fn(&[Record]) -> Result<()>,
+) -> Result<Vec<Record>> {
     let mut output = output.map(|path| File::create(path).with_context(|| path.display().to_string())).transpose()?;
     if let Some(core) = suite.generator_core {
         crate::pin(core)?;
@@ -223,6 +238,7 @@ pub async fn measure(suite: &Suite, plans: &[Plan], data: &Path, output: Option<
                     }
                     records.push(record);
                 }
+                keep(&records)?;
             }
         }
     }
@@ -326,6 +342,10 @@ impl Ground {
         let held = self.held.entry((plan.driver.peer(), target.keyspace.clone())).or_default();
         let wanted = (plan.workload.keys, plan.workload.value_bytes);
         if held.1 != wanted.1 || held.0 < wanted.0 {
+            if wanted.0 >= KEYS_ANNOUNCED {
+                let minutes = wanted.0 as f64 / FILLED_PER_SECOND / 60.0;
+                say(&format!("{}, {}: filling in {} keys, about {minutes:.0} minutes", plan.cell, plan.way, wanted.0));
+            }
             fill(target, &plan.workload).await?;
             *held = wanted;
         }

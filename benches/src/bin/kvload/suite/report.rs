@@ -185,6 +185,10 @@ pub fn page(
          peer of the same cell, and \"overlap\" where the ranges do not allow one.\n",
         suite.repetitions, suite.seconds,
     );
+    let runs = plans.len() * suite.repetitions;
+    if records.len() < runs {
+        let _ = writeln!(page, "\n**Unfinished**: {} of {runs} runs were made.", records.len());
+    }
     if !suite.budgets.is_empty() {
         let _ = writeln!(page, "\n{}", budgets(suite, plans, records));
     }
