@@ -16,10 +16,13 @@ const LOOK: Duration = Duration::from_millis(60);
 /// After so many quiet looks in a row they are done: one alone may be a wait for the disk.
 const QUIET_LOOKS: u32 = 3;
 
+/// The unit of times in `/proc/PID/stat` (`USER_HZ`).
+const TICKS_PER_SECOND: u32 = 100;
+
 /// What some processes have used together.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
-    /// CPU time, all threads.
+    /// CPU time, all threads and children.
     pub cpu: Duration,
     /// Resident bytes.
     pub resident_bytes: u64,
@@ -55,10 +58,32 @@ impl Usage {
         let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
         let written = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
         Ok(Usage {
-            cpu: Duration::from_nanos(cpu_ns),
+            cpu: Duration::from_nanos(cpu_ns) + cpu_of_children(pid)?,
             resident_bytes: resident_kib << 10,
             written_bytes: written.and_then(|text| text.parse().ok()).unwrap_or(0),
         })
+    }
+}
+
+/// CPU time of the children of a process, running or ended: Redis rewrites its log in one.
+fn cpu_of_children(pid: u32) -> Result<Duration> {
+    // Fields of proc(5), each followed by its counterpart in the kernel. The name is the second, and may hold spaces.
+    const OWN: usize = 14;
+    const OF_THE_ENDED: usize = 16;
+    let ticks = |pid: u32, field: usize| -> Result<u64> {
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+        let (_, fields) = stat.rsplit_once(") ").context("stat has no name")?;
+        fields.split(' ').skip(field - 3).take(2).map(|ticks| Ok(ticks.parse::<u64>()?)).sum()
+    };
+    loop {
+        let ended = ticks(pid, OF_THE_ENDED)?;
+        // Where the kernel does not list them, they count when they end.
+        let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
+        let running: u64 = children.split(' ').filter_map(|child| ticks(child.parse().ok()?, OWN).ok()).sum();
+        // One that ended meanwhile may be in neither sum.
+        if ticks(pid, OF_THE_ENDED)? == ended {
+            return Ok(Duration::from_secs(ended + running) / TICKS_PER_SECOND);
+        }
     }
 }
 
@@ -91,6 +116,19 @@ pub async fn metric(address: &str, name: &str) -> Result<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::process::Stdio;
+
+    #[tokio::test]
+    async fn the_work_of_a_child_is_charged_to_its_parent() {
+        // The kernel ends the child after a second of CPU time, however long that takes.
+        let script = "(ulimit -t 1; while :; do :; done); echo; read never";
+        let mut command = tokio::process::Command::new("sh");
+        command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut parent = command.kill_on_drop(true).spawn().unwrap();
+        parent.stdout.take().unwrap().read_u8().await.unwrap();
+        let cpu = Usage::of(&[parent.id().unwrap()]).unwrap().cpu;
+        assert!(cpu > Duration::from_millis(100), "{cpu:?}");
+    }
 
     #[test]
     fn this_process_has_used_something_and_a_gone_one_is_an_error() {

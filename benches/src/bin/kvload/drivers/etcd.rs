@@ -5,7 +5,6 @@
 
 use super::{CONNECTIONS_MAX, Values, channel, key};
 use anyhow::{Result, bail};
-use bytes::Bytes;
 use tonic::transport::Channel;
 
 /// Generated.
@@ -103,8 +102,8 @@ impl Etcd {
     pub async fn scan(&mut self, from: u64, limit: u64) -> Result<(), String> {
         let request = RangeRequest {
             key: key(from),
-            // To the last key.
-            range_end: Bytes::from_static(&[0]),
+            // etcd walks its index through the whole range, whatever the limit: all drivers name the end.
+            range_end: key(from + limit),
             limit: limit as i64,
             serializable: self.is_local,
         };

@@ -117,7 +117,7 @@ impl Library {
             Mode::Led(keyspace) => keyspace.scan(),
             Mode::Leaderless(keyspace, _) => keyspace.scan(),
         };
-        let mut scan = scan.start(key(from)).limit(limit).await.map_err(reason)?;
+        let mut scan = scan.start(key(from)).end(key(from + limit)).limit(limit).await.map_err(reason)?;
         let mut entries = 0;
         while scan.next().await.map_err(reason)?.is_some() {
             entries += 1;

@@ -186,10 +186,10 @@ impl Unary {
 
     /// Reads so many entries of the first shard from that key on.
     pub async fn scan(&self, from: u64, limit: u64) -> Result<(), String> {
-        let start = key(from);
+        let (start, end) = (key(from), key(from + limit));
         let mut leader = self.leader_of(&start);
         let (header, level) = (Some(self.header(false)), self.read_level());
-        let request = proto::ScanRequest { header, start, limit, level, ..proto::ScanRequest::default() };
+        let request = proto::ScanRequest { header, start, end, limit, level, ..proto::ScanRequest::default() };
         let mut messages = leader.scan(request).await.map_err(|status| reason(&status))?.into_inner();
         let mut entries = 0;
         while let Some(message) = messages.message().await.map_err(|status| reason(&status))? {

@@ -143,7 +143,12 @@ pub async fn run(arguments: SuiteArguments) -> Result<()> {
         Ok(report::page(&suite, &plans, records, (&command, &head), (link, &names)))
     };
     let output = &arguments.output;
-    let keep = |records: &[Record]| Ok(fs::write(output.join("report.md"), page(records, output, "")?)?);
+    let keep = |records: &[Record]| {
+        // A full disk leaves the last one.
+        let new = output.join("report.md.new");
+        fs::write(&new, page(records, output, "")?)?;
+        Ok(fs::rename(new, output.join("report.md"))?)
+    };
     // The report of an earlier run must not pass for this one's.
     keep(&[])?;
     let records = measure(&suite, &plans, &data, Some(&output.join("cells.jsonl")), keep).await?;
@@ -215,13 +220,16 @@ pub async fn measure(
     for stage in plans.iter().map(|plan| &plan.stage).collect::<BTreeSet<_>>() {
         let here: Vec<(usize, &Plan)> = plans.iter().enumerate().filter(|(_, plan)| plan.stage == *stage).collect();
         let clusters = start(suite, stage, &here, data).await?;
-        let mut ground = Ground { clusters, held: BTreeMap::new() };
+        let mut ground = Ground { clusters, held: BTreeMap::new(), compiled: BTreeSet::new() };
         for pass in [Pass::Writes, Pass::Gets, Pass::Shares] {
             let now: Vec<(usize, Plan)> = here
                 .iter()
                 .filter(|(_, plan)| Pass::of(plan) == pass)
                 .map(|(number, plan)| Ok((*number, known(plan, plans, &records)?)))
                 .collect::<Result<_>>()?;
+            if now.is_empty() {
+                continue;
+            }
             for repetition in 1..=suite.repetitions {
                 for (number, plan) in &now {
                     let record = match ground.run(suite, plan, *number, repetition).await {
@@ -301,11 +309,16 @@ async fn start(suite: &Suite, stage: &Stage, plans: &[(usize, &Plan)], data: &Pa
 /// Runs of a cell whose generator is late: what disturbs a shared machine lasts for some seconds.
 const ATTEMPTS_MAX: usize = 5;
 
+/// How long ZooKeeper runs a workload before it is first measured: cold, it has half its speed.
+const COMPILING: Duration = Duration::from_secs(10);
+
 /// Running clusters and what they hold.
 struct Ground {
     clusters: BTreeMap<Peer, Cluster>,
     /// Keys of each keyspace, and the bytes of their values.
     held: BTreeMap<(Peer, String), (u64, usize)>,
+    /// Workloads for which ZooKeeper's Java machine has had time to compile.
+    compiled: BTreeSet<&'static str>,
 }
 
 impl Ground {
@@ -322,6 +335,9 @@ impl Ground {
             warm_up: Duration::from_secs_f64(suite.warm_up),
             measured: Duration::from_secs_f64(suite.seconds),
         };
+        if peer == Peer::Zookeeper && self.compiled.insert(plan.workload.kind.name) {
+            Cell::measure(&target, &Trial { measured: COMPILING, ..trial }).await?;
+        }
         let mut cell = Cell::measure(&target, &trial).await?;
         for attempt in 1..ATTEMPTS_MAX {
             let is_generators_fault = cell.operations > 0 && cell.errors.is_empty();

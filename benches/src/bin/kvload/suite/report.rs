@@ -187,7 +187,7 @@ pub fn page(
     );
     let runs = plans.len() * suite.repetitions;
     if records.len() < runs {
-        let _ = writeln!(page, "\n**Unfinished**: {} of {runs} runs were made.", records.len());
+        let _ = writeln!(page, "\n**Unfinished**: {} of {runs} runs are reported.", records.len());
     }
     if !suite.budgets.is_empty() {
         let _ = writeln!(page, "\n{}", budgets(suite, plans, records));
@@ -206,7 +206,8 @@ pub fn page(
         let _ = writeln!(page, "\nVoid, and left out of the medians:\n");
     }
     for ((name, driver), (count, why)) in voids {
-        let _ = writeln!(page, "- {name} by {driver}, {count} of {}: {why}", suite.repetitions);
+        let runs = records.iter().filter(|record| record.name == name && record.cell.driver == driver).count();
+        let _ = writeln!(page, "- {name} by {driver}, {count} of {runs}: {why}");
     }
     page
 }
