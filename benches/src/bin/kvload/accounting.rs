@@ -22,7 +22,7 @@ const TICKS_PER_SECOND: u32 = 100;
 /// What some processes have used together.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
-    /// CPU time, all threads and children.
+    /// CPU time, all threads.
     pub cpu: Duration,
     /// Resident bytes.
     pub resident_bytes: u64,
@@ -31,17 +31,22 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Of these processes, now.
+    /// Of these processes, now, with the CPU time of their children.
     pub fn of(pids: &[u32]) -> Result<Self> {
         let mut sum = Usage::default();
         for pid in pids {
             let one =
                 Usage::of_one(*pid).with_context(|| format!("process {pid} cannot be charged: is it running?"))?;
-            sum.cpu += one.cpu;
+            sum.cpu += one.cpu + cpu_of_children(*pid)?;
             sum.resident_bytes += one.resident_bytes;
             sum.written_bytes += one.written_bytes;
         }
         Ok(sum)
+    }
+
+    /// Of this process alone: its children are the servers.
+    pub fn mine() -> Result<Self> {
+        Usage::of_one(std::process::id())
     }
 
     fn of_one(pid: u32) -> Result<Self> {
@@ -58,7 +63,7 @@ impl Usage {
         let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
         let written = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
         Ok(Usage {
-            cpu: Duration::from_nanos(cpu_ns) + cpu_of_children(pid)?,
+            cpu: Duration::from_nanos(cpu_ns),
             resident_bytes: resident_kib << 10,
             written_bytes: written.and_then(|text| text.parse().ok()).unwrap_or(0),
         })
@@ -128,6 +133,8 @@ mod tests {
         parent.stdout.take().unwrap().read_u8().await.unwrap();
         let cpu = Usage::of(&[parent.id().unwrap()]).unwrap().cpu;
         assert!(cpu > Duration::from_millis(100), "{cpu:?}");
+        let alone = Usage::of_one(parent.id().unwrap()).unwrap().cpu;
+        assert!(alone < cpu, "as the generator is counted, children are not");
     }
 
     #[test]

@@ -185,7 +185,7 @@ impl Reading {
     }
 
     fn of_the_kernel(target: &Target) -> Result<Self> {
-        Ok(Reading { servers: Usage::of(&target.server_pids)?, syncs: None, mine: Usage::of(&[std::process::id()])? })
+        Ok(Reading { servers: Usage::of(&target.server_pids)?, syncs: None, mine: Usage::mine()? })
     }
 }
 

@@ -128,7 +128,7 @@ mod tests {
             stream.read_to_string(&mut sent).await.unwrap();
             sent
         });
-        let mut redis = Redis::connect(&address, Bytes::from_static(b"v"), 1).await.unwrap();
+        let mut redis = Redis::connect(&address, Values::always(b'v'), 1).await.unwrap();
         let outcome = asks(&mut redis).await;
         drop(redis);
         (outcome, server.join_next().await.unwrap().unwrap())

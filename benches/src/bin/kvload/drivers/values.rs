@@ -36,6 +36,12 @@ impl Values {
         Values { noise: &NOISE, bytes }
     }
 
+    /// That one byte each time, for tests that look at what is sent.
+    #[cfg(test)]
+    pub fn always(byte: u8) -> Self {
+        Values { noise: vec![byte; PLACES].leak(), bytes: 1 }
+    }
+
     /// The next one.
     pub fn fresh(self) -> Bytes {
         let place = TAKEN.fetch_add(self.bytes, Ordering::Relaxed) % PLACES;

@@ -253,7 +253,7 @@ mod tests {
             }
             kinds.split_off(1)
         });
-        let mut client = Zookeeper::connect(&address, Bytes::from_static(b"v"), false).await.unwrap();
+        let mut client = Zookeeper::connect(&address, Values::always(b'v'), false).await.unwrap();
         let outcome = asks(&mut client).await;
         (outcome, server.join_next().await.unwrap().unwrap())
     }
