@@ -214,3 +214,24 @@ fn a_view_outlives_its_engine() {
     drop(cursor);
     RocksEngine::open(&lab.directory(), &options()).unwrap();
 }
+
+/// With a lower priority, compaction gets next to nothing of a busy processor, until writes stall.
+#[cfg(target_os = "linux")]
+#[test]
+fn compaction_keeps_its_share_of_a_processor() {
+    let lab = RocksLab::new();
+    let paths = |directory: PathBuf| fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    for value in ["1", "2", "3", "4"] {
+        lab.engine().write(&put("a", value)).unwrap();
+        lab.engine().flush().unwrap();
+    }
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while paths(lab.directory().join("db")).filter(|path| path.extension() == Some("sst".as_ref())).count() > 1 {
+        assert!(Instant::now() < deadline, "four files are not compacted");
+        std::thread::yield_now();
+    }
+    let threads = paths("/proc/self/task".into()).filter_map(|thread| fs::read_to_string(thread.join("stat")).ok());
+    // Niceness is field 19 in proc(5), where the name is the second.
+    let niceness = |stat: String| stat.split_once("(rocksdb:low) ")?.1.split(' ').nth(19 - 3)?.parse::<i32>().ok();
+    assert_eq!(threads.filter_map(niceness).max(), rustix::process::getpriority_process(None).ok());
+}

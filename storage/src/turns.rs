@@ -3,7 +3,7 @@
 //! ```text
 //!   the journal, few records a batch   short turns: whoever runs is interrupted as soon as the disk has answered
 //!   the journal, many                  usual turns, and others first: whoever is about to append shares the batch
-//!   snapshots and flushes              long turns: they interrupt nobody, and everybody may interrupt them
+//!   snapshots, flushes, compactions    long turns: they interrupt nobody, and everybody may interrupt them
 //! ```
 //!
 //! The journal's thread computes for some microseconds and waits for the disk, several times a sync, and somebody waits
@@ -12,7 +12,7 @@
 //! shorter ones (`sched_setattr(2)`, from 6.12 on). Where it does not, the journal always lets others go first. Where
 //! every thread has a processor of its own, none of this matters.
 //!
-//! **Invariant.** No thread's share of a processor changes: a node that is busy all the time still heals and flushes.
+//! **Invariant.** No thread's share of a processor changes: a node that is busy all the time still heals and compacts.
 
 use std::thread;
 

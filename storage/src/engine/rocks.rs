@@ -88,7 +88,7 @@ impl RocksEngine {
         let health = Arc::new(Health::default());
         let path = directory.join("db");
         let refused = |error: rocksdb::Error| failure::open_error(&path, &error);
-        let database_options = shape.database().map_err(refused)?;
+        let database_options = shape.database();
         foreign::guard(&database_options, Arc::clone(&health));
         let db = DB::open_cf_descriptors(&database_options, &path, shape.columns()).map_err(refused)?;
         let database = Database::new(db, |db| {

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!   RocksDB thread ──on_background_error(state, reason, status)──▶ Health.fail(status as text)
-//!                  ├─on_flush_begin─▶ it stands back (`turns`)
+//!                  ├─on_flush_begin, on_compaction_begin─▶ it stands back (`turns`)
 //!                  └─on_compaction_completed(state, database, job)─▶ Graves.expect(each input)
 //! ```
 //!
@@ -93,7 +93,7 @@ pub(super) fn guard(options: &Options, health: Arc<Health>) {
             Some(release),
             Some(flush_begins),
             Some(ignore_flush),
-            Some(ignore_compaction),
+            Some(compaction_begins),
             Some(compaction_completed),
             Some(ignore_subcompaction),
             Some(ignore_subcompaction),
@@ -190,14 +190,17 @@ unsafe extern "C" fn flush_begins(_: *mut c_void, _: *mut ffi::rocksdb_t, _: *co
     turns::stand_back();
 }
 
-unsafe extern "C" fn ignore_flush(_: *mut c_void, _: *mut ffi::rocksdb_t, _: *const ffi::rocksdb_flushjobinfo_t) {}
-
-unsafe extern "C" fn ignore_compaction(
+/// Called on the thread that compacts. With a lower priority it would get next to nothing of a busy processor: files
+/// would pile up, every write would look into all of them, and in the end RocksDB would stall.
+unsafe extern "C" fn compaction_begins(
     _: *mut c_void,
     _: *mut ffi::rocksdb_t,
     _: *const ffi::rocksdb_compactionjobinfo_t,
 ) {
+    turns::stand_back();
 }
+
+unsafe extern "C" fn ignore_flush(_: *mut c_void, _: *mut ffi::rocksdb_t, _: *const ffi::rocksdb_flushjobinfo_t) {}
 
 unsafe extern "C" fn ignore_subcompaction(_: *mut c_void, _: *const ffi::rocksdb_subcompactionjobinfo_t) {}
 

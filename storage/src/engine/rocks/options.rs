@@ -12,7 +12,7 @@
 use super::Column;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
-    DEFAULT_COLUMN_FAMILY_NAME, DataBlockIndexType, Env, Error, LogLevel, Options, WriteBufferManager,
+    DEFAULT_COLUMN_FAMILY_NAME, DataBlockIndexType, LogLevel, Options, WriteBufferManager,
 };
 
 const MIB: usize = 1024 * 1024;
@@ -66,16 +66,8 @@ impl Shape {
     }
 
     /// Options of the database as a whole.
-    ///
-    /// # Errors
-    /// The machine's threads cannot be had.
-    pub(super) fn database(&self) -> Result<Options, Error> {
+    pub(super) fn database(&self) -> Options {
         let mut options = Options::default();
-        // Merging files is nobody's hurry, and takes whole seconds of a processor: whoever serves a request goes first.
-        // Flushing keeps its share.
-        let mut threads = Env::new()?;
-        threads.lower_thread_pool_cpu_priority();
-        options.set_env(&threads);
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_paranoid_checks(true);
@@ -97,7 +89,7 @@ impl Shape {
         // Two periodic chores that only write text nobody reads, and wake an idle node.
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);
-        Ok(options)
+        options
     }
 
     /// The column families, RocksDB's own empty one included.
