@@ -40,6 +40,8 @@ impl Shard {
     /// The engine's, or `Installing`.
     pub fn collect_changes(&self, age_ms_max: u64, bytes_max: u64) -> Result<Collected, StorageError> {
         let mut oldest = self.collecting.lock();
+        // Page by page: the removal of a range costs a buffer all the rows that it keeps, those of every shard.
+        let mut batch = Batch::new();
         // Looked up without the writer's lock: whatever is appended meanwhile comes after what is removed.
         let (state, collected) = self.unmoved(|| {
             let state = self.state();
@@ -70,6 +72,7 @@ impl Shard {
                 }
                 collected.changes += changes;
                 collected.bytes += bytes;
+                batch.delete(Column::Changes, key);
             }
             Ok((state, collected))
         })?;
@@ -82,14 +85,10 @@ impl Shard {
         if state.is_installing || state.change_oldest_seq >= oldest_seq {
             return Err(StorageError::Installing);
         }
-        let mut batch = Batch::new();
-        let (from, to) = (state.change_oldest_seq, oldest_seq);
-        let shard = self.spec.shard;
-        batch.delete_range(Column::Changes, keys::change_key(shard, from), keys::change_key(shard, to));
         state.change_oldest_seq = oldest_seq;
         state.change_bytes -= collected.bytes;
-        state.put_diary_into(&mut batch, shard);
-        self.engine.write(&batch)?;
+        state.put_diary_into(&mut batch, self.spec.shard);
+        self.engine.take(batch)?;
         self.publish(state);
         Ok(collected)
     }

@@ -6,7 +6,11 @@ use crate::engine::{
     mem::{MemDisk, MemEngine},
     suite::{self, Lab},
 };
-use crate::shard::suite::Fuse;
+use crate::{
+    Shard,
+    command::{Command, WriteCommand},
+    shard::suite::{self as shards, Fuse},
+};
 use proptest::prelude::*;
 
 /// A buffer over an engine whose disk can be mistreated.
@@ -176,6 +180,21 @@ fn rows_that_are_read_again_are_not_asked_of_the_engine() {
     batch.delete_range(Column::Data, "x", "y");
     buffer.write(&batch).unwrap();
     assert_eq!(buffer.get(Column::Data, b"a").unwrap(), Some("2".into()), "a range removal forgets all");
+}
+
+/// A diary that is as old or as large as it may be is trimmed every second, for ever.
+#[test]
+fn rows_are_kept_while_a_diary_is_trimmed() {
+    let (engine, buffer) = observed();
+    let buffer = Arc::new(buffer);
+    let shard = Shard::open(buffer.clone(), shards::SPEC).unwrap();
+    let write = WriteCommand { request: None, operations: vec![shards::put("k", "v")] };
+    shards::apply_next(&shard, shards::BEGIN_MS, vec![Command::Configure(shards::settings()), Command::Write(write)]);
+    engine.write(&put("a", "1")).unwrap();
+    buffer.get(Column::Data, b"a").unwrap();
+    assert_eq!(shard.collect_changes(0, 0).unwrap().changes, 1);
+    assert_eq!(buffer.shared.known(Column::Data, b"a"), Ok(Some("1".into())));
+    assert!(keys_of(&*buffer, Column::Changes).is_empty());
 }
 
 /// One edit of a history: which key, and what becomes of it.
