@@ -23,6 +23,9 @@ const EXPIRES_MAX: u32 = 16;
 /// How long one of them may take.
 const EXPIRE_PATIENCE: Duration = Duration::from_secs(5);
 
+/// Steps by which the diary is trimmed in one round: a million changes, more than a shard makes between two rounds.
+const TRIMS_MAX: u32 = 256;
+
 /// A follower that was not heard for longer is not waited for: it gets a snapshot when it comes back.
 const FOLLOWER_SILENCE_MAX: Duration = Duration::from_secs(60);
 
@@ -134,16 +137,20 @@ impl Group {
         self.compare().await;
     }
 
-    /// One bounded step; what is left comes with the next round.
+    /// In bounded steps, between which others get the threads; what is left comes with the next round.
     async fn trim_diary(&self) -> Result<(), StorageError> {
-        let (shard, budget) = (self.shard().clone(), self.core.context.budget);
+        let budget = self.core.context.budget;
         let age_ms_max = budget.change_age_max.as_millis() as u64;
-        let collected =
-            self.core.context.env.blocking.run(move || shard.collect_changes(age_ms_max, budget.change_bytes_max));
-        match collected.await {
-            Ok(_) | Err(StorageError::Installing) => Ok(()),
-            Err(error) => Err(error),
+        for _ in 0..TRIMS_MAX {
+            let shard = self.shard().clone();
+            let step = move || shard.collect_changes(age_ms_max, budget.change_bytes_max);
+            match self.core.context.env.blocking.run(step).await {
+                Ok(collected) if collected.more => {}
+                Ok(_) | Err(StorageError::Installing) => break,
+                Err(error) => return Err(error),
+            }
         }
+        Ok(())
     }
 
     async fn try_retain(&self) -> Result<(), StorageError> {
@@ -157,7 +164,7 @@ impl Group {
         if is_over && flushed < applied && unflushed >= budget.journal_bytes_max / FLUSH_SHARE {
             // One flush serves every shard: whoever comes next finds its own position flushed.
             let engine = store.engine.clone();
-            store.blocking.run(move || engine.flush()).await?;
+            store.blocking.background().run(move || engine.flush()).await?;
             flushed = store.flushed().await?;
         }
         store.forget(flushed)?;
@@ -206,7 +213,7 @@ impl Group {
         let mut flushed = store.flushed().await?;
         if flushed.is_none_or(|flushed| flushed.index == 0) {
             let engine = store.engine.clone();
-            store.blocking.run(move || engine.flush()).await?;
+            store.blocking.background().run(move || engine.flush()).await?;
             flushed = store.flushed().await?;
         }
         // Its youth is enough: who lacks the first entry gets a snapshot.

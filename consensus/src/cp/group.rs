@@ -358,6 +358,10 @@ async fn watch_office(core: Arc<Core>, mut offices: OfficeReceiver, queue: Arc<Q
                     // What waits is refused.
                     queue.nudge();
                 }
+                Office::Stopped { why } if core.stopped.get().is_some() && !core.context.health.is_poisoned() => {
+                    tracing::info!(shard = %core.shard_id(), replica = %core.replica, why, "replica was stopped");
+                    return;
+                }
                 Office::Stopped { why } => {
                     tracing::error!(shard = %core.shard_id(), replica = %core.replica, why, "replica ended");
                     return;

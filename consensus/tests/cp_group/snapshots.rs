@@ -179,3 +179,22 @@ async fn the_log_a_follower_still_needs_is_kept() {
     world.converged().await;
     assert_eq!(world.net.arrived(MessageKind::SnapshotBegin), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn one_round_of_retention_trims_what_a_busy_second_adds_to_the_diary() {
+    let mut world = World::new();
+    world.budget.change_bytes_max = 0;
+    world.start_all().await;
+    world.found().await;
+    fill(&world, 0, 1).await;
+    let group = world.group(world.leader().await);
+    let mut command = put("k", "v");
+    command.operations.extend((1..1_000).flat_map(|n| put(&format!("k{n}"), "v").operations));
+    for _ in 0..30 {
+        group.write(command.clone(), context(5_000)).await.unwrap();
+    }
+    group.retain().await;
+    let state = group.shard().state();
+    assert!(state.change_next_seq > 30_000);
+    assert_eq!(state.change_bytes, 0);
+}

@@ -224,7 +224,8 @@ pub trait Engine: Send + Sync + 'static {
         false
     }
 
-    /// Makes everything written so far durable, all columns together.
+    /// Makes everything written so far durable, all columns together. An engine that is behind with compaction catches
+    /// up first, which may take minutes: no work for a thread that requests need.
     fn flush(&self) -> Result<(), StorageError>;
 
     /// Begins a stage: sorted files that [`Engine::ingest`] takes in. An existing stage of that id is replaced.
