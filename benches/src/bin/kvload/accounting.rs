@@ -16,6 +16,9 @@ const LOOK: Duration = Duration::from_millis(60);
 /// After so many quiet looks in a row they are done: one alone may be a wait for the disk.
 const QUIET_LOOKS: u32 = 3;
 
+/// Nor are they done before this share of the patience was quiet: long work has long waits for the disk.
+const QUIET_SHARE: u32 = 200;
+
 /// The unit of times in `/proc/PID/stat` (`USER_HZ`).
 const TICKS_PER_SECOND: u32 = 100;
 
@@ -97,7 +100,10 @@ fn cpu_of_children(pid: u32) -> Result<Duration> {
 pub async fn aftermath(pids: &[u32], patience: Duration) -> Result<Duration> {
     let (began, first) = (Instant::now(), Usage::of(pids)?.cpu);
     let (mut last, mut last_busy, mut quiet) = (first, first, 0);
-    while !pids.is_empty() && quiet < QUIET_LOOKS && began.elapsed() < patience {
+    while !pids.is_empty()
+        && (quiet < QUIET_LOOKS || LOOK * quiet < patience / QUIET_SHARE)
+        && began.elapsed() < patience
+    {
         sleep(LOOK).await;
         let now = Usage::of(pids)?.cpu;
         (last_busy, quiet) = if now > last + LOOK / 2 { (now, 0) } else { (last_busy, quiet + 1) };
@@ -135,6 +141,16 @@ mod tests {
         assert!(cpu > Duration::from_millis(100), "{cpu:?}");
         let alone = Usage::of_one(parent.id().unwrap()).unwrap().cpu;
         assert!(alone < cpu, "as the generator is counted, children are not");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn after_long_work_a_short_pause_is_not_the_end() {
+        let idle = tokio::process::Command::new("sleep").arg("600").kill_on_drop(true).spawn().unwrap();
+        for (patience, expected_ms) in [(30, 180..500), (1_200, 6_000..12_500)] {
+            let began = Instant::now();
+            aftermath(&[idle.id().unwrap()], Duration::from_secs(patience)).await.unwrap();
+            assert!(expected_ms.contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
+        }
     }
 
     #[test]
