@@ -3,6 +3,7 @@
 //! ```text
 //!   run(work) ──▶ a place in the queue (waits) ──▶ queue ──▶ kv-blocking-0 │ kv-blocking-1 │ …  ──▶ result
 //!   background().run(work): the same, with a queue and threads of its own
+//!   upkeep().run(work):     the same, with a queue and one thread
 //! ```
 //!
 //! Threads of our own instead of the runtime's: those have an unbounded queue and grow to hundreds of threads, so a
@@ -30,28 +31,38 @@ pub struct Blocking {
     pool: Option<Arc<Pool>>,
     /// `None` = inline.
     background: Option<Arc<Pool>>,
+    /// `None` = inline.
+    upkeep: Option<Arc<Pool>>,
 }
 
 impl Blocking {
     /// Runs everything on the caller's thread, at once: for simulation and tests.
     #[must_use]
     pub fn inline() -> Self {
-        Blocking { pool: None, background: None }
+        Blocking { pool: None, background: None, upkeep: None }
     }
 
     /// A pool of `threads` OS threads with a queue of at most `queue_max` jobs; both at least one. As many more
-    /// are for [`Blocking::background`].
+    /// are for [`Blocking::background`], and one for [`Blocking::upkeep`].
     #[must_use]
     pub fn pool(threads: usize, queue_max: usize) -> Self {
         let pool = Pool::start("kv-blocking", threads.max(1), queue_max.max(1), || {});
         let background = Pool::start("kv-background", threads.max(1), queue_max.max(1), turns::stand_back);
-        Blocking { pool: Some(Arc::new(pool)), background: Some(Arc::new(background)) }
+        let upkeep = Pool::start("kv-upkeep", 1, queue_max.max(1), || {});
+        Blocking { pool: Some(Arc::new(pool)), background: Some(Arc::new(background)), upkeep: Some(Arc::new(upkeep)) }
     }
 
     /// For long work that is no request's: threads of their own, which let others have the processor first.
     #[must_use]
     pub fn background(&self) -> Self {
-        Blocking { pool: self.background.clone(), background: self.background.clone() }
+        Blocking { pool: self.background.clone(), ..self.clone() }
+    }
+
+    /// For flushing and trimming, which wait for as long as the engine stalls: one after the other, on a thread that
+    /// neither requests nor snapshots need.
+    #[must_use]
+    pub fn upkeep(&self) -> Self {
+        Blocking { pool: self.upkeep.clone(), ..self.clone() }
     }
 
     /// Runs `work` and gives its result. A full queue waits. A panic in `work` continues in the caller.
@@ -333,5 +344,17 @@ mod tests {
             prop_assert_eq!(answers.len(), jobs);
             prop_assert_eq!(runs.load(Ordering::SeqCst), jobs);
         }
+    }
+
+    #[tokio::test]
+    async fn upkeep_that_waits_holds_up_nobody_else() {
+        let blocking = Blocking::pool(1, 1);
+        let (upkeep, (release, released)) = (blocking.upkeep(), std::sync::mpsc::channel());
+        let others = async {
+            blocking.run(|| ()).await;
+            blocking.background().run(move || release.send(())).await
+        };
+        let waits = upkeep.run(move || released.recv_timeout(std::time::Duration::from_secs(30)));
+        assert_eq!(tokio::join!(waits, others), (Ok(()), Ok(())));
     }
 }

@@ -200,6 +200,12 @@ impl Shard {
         if !self.engine.writes_at_once() {
             return false;
         }
+        // To forget clients, or to find what expires next, an index is walked: that needs a view, which may wait.
+        let state = self.state();
+        let expires_next = |row: &Bytes| {
+            state.next_expiry_ms.is_some()
+                && Entry::decode(row.clone()).is_ok_and(|entry| entry.expires_ms == state.next_expiry_ms)
+        };
         let (mut operations_left, mut data_key) = (AT_HAND_OPERATIONS_MAX, Vec::new());
         let mut is_cached = |write: &WriteCommand| {
             let Some(left) = operations_left.checked_sub(write.operations.len()) else { return false };
@@ -207,11 +213,13 @@ impl Shard {
             write.request.as_ref().is_none_or(|request| clients.knows(request.client))
                 && write.operations.iter().all(|operation| {
                     keys::write_data_key(&mut data_key, self.spec.keyspace, operation.key());
-                    matches!(self.engine.get_cached(Column::Data, &data_key), Ok(Cached::Known(_)))
+                    let found = self.engine.get_cached(Column::Data, &data_key);
+                    matches!(found, Ok(Cached::Known(row)) if !row.as_ref().is_some_and(expires_next))
                 })
         };
         entries.iter().all(|entry| match &entry.step {
             Step::Blank | Step::Membership(_) => true,
+            Step::Commands(proposal) if clients.may_forget(&state, proposal.time_ms) => false,
             Step::Commands(proposal) => proposal.commands.iter().all(|command| match command {
                 Command::Write(write) => is_cached(write),
                 Command::Expire { .. } | Command::Configure(_) => false,

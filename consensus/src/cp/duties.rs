@@ -23,8 +23,8 @@ const EXPIRES_MAX: u32 = 16;
 /// How long one of them may take.
 const EXPIRE_PATIENCE: Duration = Duration::from_secs(5);
 
-/// Steps by which the diary is trimmed in one round: a million changes, more than a shard makes between two rounds.
-const TRIMS_MAX: u32 = 256;
+/// After so long a round trims the diary no further: the log waits to be purged.
+const TRIM_PATIENCE: Duration = Duration::from_secs(1);
 
 /// A follower that was not heard for longer is not waited for: it gets a snapshot when it comes back.
 const FOLLOWER_SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -137,20 +137,20 @@ impl Group {
         self.compare().await;
     }
 
-    /// In bounded steps, between which others get the threads; what is left comes with the next round.
+    /// In bounded steps, between which other shards take theirs; what is left comes with the next round.
     async fn trim_diary(&self) -> Result<(), StorageError> {
         let budget = self.core.context.budget;
         let age_ms_max = budget.change_age_max.as_millis() as u64;
-        for _ in 0..TRIMS_MAX {
+        let until = Instant::now() + TRIM_PATIENCE;
+        loop {
             let shard = self.shard().clone();
             let step = move || shard.collect_changes(age_ms_max, budget.change_bytes_max);
-            match self.core.context.env.blocking.run(step).await {
-                Ok(collected) if collected.more => {}
-                Ok(_) | Err(StorageError::Installing) => break,
+            match self.core.context.env.blocking.upkeep().run(step).await {
+                Ok(collected) if collected.more && Instant::now() < until => {}
+                Ok(_) | Err(StorageError::Installing) => return Ok(()),
                 Err(error) => return Err(error),
             }
         }
-        Ok(())
     }
 
     async fn try_retain(&self) -> Result<(), StorageError> {
@@ -163,8 +163,9 @@ impl Group {
         let unflushed = store.with_bounds(|bounds| bounds.bytes.after(index));
         if is_over && flushed < applied && unflushed >= budget.journal_bytes_max / FLUSH_SHARE {
             // One flush serves every shard: whoever comes next finds its own position flushed.
-            let engine = store.engine.clone();
-            store.blocking.background().run(move || engine.flush()).await?;
+            let (engine, shard) = (store.engine.clone(), self.shard().clone());
+            let flush = move || if shard.flushed()?.position > flushed { Ok(()) } else { engine.flush() };
+            store.blocking.upkeep().run(flush).await?;
             flushed = store.flushed().await?;
         }
         store.forget(flushed)?;
@@ -213,7 +214,7 @@ impl Group {
         let mut flushed = store.flushed().await?;
         if flushed.is_none_or(|flushed| flushed.index == 0) {
             let engine = store.engine.clone();
-            store.blocking.background().run(move || engine.flush()).await?;
+            store.blocking.upkeep().run(move || engine.flush()).await?;
             flushed = store.flushed().await?;
         }
         // Its youth is enough: who lacks the first entry gets a snapshot.

@@ -169,6 +169,11 @@ impl Clients {
         }
     }
 
+    /// Whether [`Clients::forget_idle`] would look for somebody in an entry of that time.
+    pub(super) fn may_forget(&self, state: &ShardState, time_ms: u64) -> bool {
+        self.oldest_noted_ms < state.request_horizon_at(time_ms).saturating_sub(MARGIN_MS)
+    }
+
     /// Forgets clients that have not been heard for longer than the window, a bounded number of rows.
     pub(super) fn forget_idle(&mut self, draft: &mut Draft<'_>, state: &ShardState) -> Result<(), StorageError> {
         let before_ms = state.request_horizon_ms.saturating_sub(MARGIN_MS);

@@ -182,10 +182,13 @@ impl ShardState {
     /// Raises the logged time (rule T2), and the horizon of request ids with it.
     pub(super) fn raise_time(&mut self, time_ms: u64) {
         self.logged_time_ms = self.logged_time_ms.max(time_ms);
-        if let Some(settings) = &self.settings {
-            let horizon_ms = self.logged_time_ms.saturating_sub(settings.request_window_ms);
-            self.request_horizon_ms = self.request_horizon_ms.max(horizon_ms);
-        }
+        self.request_horizon_ms = self.request_horizon_at(time_ms);
+    }
+
+    /// What `request_horizon_ms` is once the logged time has been raised to `time_ms`.
+    pub(super) fn request_horizon_at(&self, time_ms: u64) -> u64 {
+        let Some(settings) = &self.settings else { return self.request_horizon_ms };
+        self.request_horizon_ms.max(self.logged_time_ms.max(time_ms).saturating_sub(settings.request_window_ms))
     }
 
     /// As stored under the state key: what every replica agrees on.

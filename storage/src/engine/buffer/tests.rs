@@ -197,6 +197,27 @@ fn rows_are_kept_while_a_diary_is_trimmed() {
     assert!(keys_of(&*buffer, Column::Changes).is_empty());
 }
 
+/// A view waits for a stalled engine, and a thread that serves requests must not.
+#[test]
+fn entries_that_need_a_view_are_not_at_hand() {
+    struct Buffered;
+    impl shards::Lab for Buffered {
+        fn begin_life(&mut self) -> Arc<dyn Engine> {
+            Arc::new(observed().1)
+        }
+    }
+    let mut lab = Buffered;
+    let mut world = shards::World::new(&mut lab);
+    world.must(vec![shards::put_ttl("first", "v", 1_000), shards::put_ttl("later", "v", 2_000)]);
+    let [first, later] = ["first", "later"].map(|key| {
+        [world.log(vec![Command::Write(WriteCommand { request: None, operations: vec![shards::put(key, "w")] })])]
+    });
+    assert!(world.shard.is_at_hand(&later));
+    assert!(!world.shard.is_at_hand(&first), "what expires next would be looked for");
+    let opened = Shard::open(world.engine.clone(), shards::SPEC).unwrap();
+    assert!(!opened.is_at_hand(&later), "idle clients would be looked for");
+}
+
 /// One edit of a history: which key, and what becomes of it.
 fn edits() -> impl Strategy<Value = Vec<Vec<(u8, Option<u8>)>>> {
     proptest::collection::vec(proptest::collection::vec((0u8..6, any::<Option<u8>>()), 1..5), 0..30)
