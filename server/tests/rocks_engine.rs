@@ -221,13 +221,14 @@ fn a_view_outlives_its_engine() {
 fn compaction_keeps_its_share_of_a_processor() {
     let lab = RocksLab::new();
     let paths = |directory: PathBuf| fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-    for value in ["1", "2", "3", "4"] {
-        lab.engine().write(&put("a", value)).unwrap();
+    // The first file is only moved down: four are not enough.
+    for _ in 0..12 {
+        lab.engine().write(&put("a", "1")).unwrap();
         lab.engine().flush().unwrap();
     }
     let deadline = Instant::now() + Duration::from_secs(60);
-    while paths(lab.directory().join("db")).filter(|path| path.extension() == Some("sst".as_ref())).count() > 1 {
-        assert!(Instant::now() < deadline, "four files are not compacted");
+    while paths(lab.directory().join("db")).filter(|path| path.extension() == Some("sst".as_ref())).count() >= 12 {
+        assert!(Instant::now() < deadline, "nothing is compacted");
         std::thread::yield_now();
     }
     let threads = paths("/proc/self/task".into()).filter_map(|thread| fs::read_to_string(thread.join("stat")).ok());
