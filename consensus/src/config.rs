@@ -106,6 +106,8 @@ pub struct Timing {
     pub idle_close_after: Duration,
     /// How long entries of a busy group gather for a follower that its majority does not need; 0 = not at all.
     pub follower_rest_max: Duration,
+    /// How long an entry may wait for those of other shards where the processor is scarce; 0 = not at all.
+    pub convoy_wait_max: Duration,
     /// How long deletes and expired entries of AP shards are remembered at least.
     pub floor_trail: Duration,
 }
@@ -119,6 +121,7 @@ impl Default for Timing {
             clock_offset_max: Duration::from_millis(kvorum_api::limits::CLOCK_OFFSET_MS_MAX),
             idle_close_after: Duration::from_secs(10),
             follower_rest_max: Duration::from_millis(40),
+            convoy_wait_max: Duration::from_millis(25),
             floor_trail: Duration::from_secs(600),
         }
     }

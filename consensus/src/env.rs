@@ -2,8 +2,9 @@
 //! nothing else differs.
 
 use crate::transport::Transport;
+use futures::future::BoxFuture;
 use kvorum_storage::{Blocking, Engine, Journal};
-use std::{fmt, sync::Arc};
+use std::{fmt, sync::Arc, time::Duration};
 
 /// The world as an argument.
 #[derive(Clone)]
@@ -18,6 +19,8 @@ pub struct Env {
     pub clock: Clock,
     /// Where disk-bound work runs.
     pub blocking: Blocking,
+    /// Whether there is time to spare.
+    pub processor: Processor,
     /// Chance.
     pub seed: u64,
 }
@@ -42,5 +45,27 @@ impl Clock {
 impl fmt::Debug for Clock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Clock({} ms)", self.now_ms())
+    }
+}
+
+/// The processors that this node runs on, and perhaps shares.
+#[derive(Clone)]
+pub struct Processor(Arc<dyn Fn(Duration) -> BoxFuture<'static, ()> + Send + Sync>);
+
+impl Processor {
+    /// One whose [`Processor::lull`] is `lull`.
+    pub fn new(lull: impl Fn(Duration) -> BoxFuture<'static, ()> + Send + Sync + 'static) -> Self {
+        Processor(Arc::new(lull))
+    }
+
+    /// One that always has time to spare.
+    #[must_use]
+    pub fn idle() -> Self {
+        Processor::new(|_| Box::pin(std::future::ready(())))
+    }
+
+    /// Waits until it has nothing else to do. After `patience` nobody wants to know any more.
+    pub async fn lull(&self, patience: Duration) {
+        (self.0)(patience).await;
     }
 }

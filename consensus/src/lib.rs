@@ -43,7 +43,7 @@ pub mod suspect;
 pub mod transport;
 pub mod worker;
 
-pub use env::{Clock, Env};
+pub use env::{Clock, Env, Processor};
 pub use node::{Node, NodeConfig};
 pub use replicator::{Replicator, RequestContext, Written};
 pub use transport::{Lane, Transport, TransportError};

@@ -23,7 +23,7 @@
 
 use crate::{
     chores::Hellos,
-    cp::Pace,
+    cp::{Convoys, Pace},
     env::Env,
     groups::{Flushing, Groups, Liveness, ReadyReport, Replica, Shared, Tasks},
     health::Health,
@@ -169,6 +169,7 @@ impl Node {
             health: Arc::clone(&health),
             peers: Arc::clone(&peers),
             pace: Arc::new(Pace::new(config.budget.move_bytes_per_second)),
+            convoys: Convoys::new(env.processor.clone(), &config.timing),
             liveness,
             openings,
             closings,

@@ -1,6 +1,7 @@
 //! A few seeds of the simulation, as a test of every day.
 
 use kvorum_jepsen::sim::{
+    crowd::Crowd,
     replay::{self, LENGTH, Options},
     report::Report,
 };
@@ -50,6 +51,18 @@ fn seeds_close_and_open_groups() {
     let (closings, openings) =
         reports.iter().fold((0, 0), |sum, report| (sum.0 + report.closings, sum.1 + report.openings));
     assert!(closings > 20 && openings > 20, "{closings} closings and {openings} openings in six seeds");
+}
+
+/// Entries leave in convoys while things go wrong (rule G23).
+#[test]
+fn crowded_worlds_pass_with_convoys() {
+    let crowded = (1..).filter(|seed| Crowd::new(*seed).is_some()).take(if HAS_BUG { 0 } else { 2 });
+    for seed in crowded {
+        let options = Options { length: Duration::from_secs(8), prints: false };
+        let report = replay::run_twice(seed, options);
+        assert!(report.violations.is_empty(), "{:#?}\nreplay: {}", report.violations, replay::command(seed, options));
+        assert!(report.lulls > 20, "{report}");
+    }
 }
 
 /// Readers of diaries are handed changes, and fall off, not only in worlds in which nothing is trimmed.

@@ -95,6 +95,7 @@ impl House {
             transport: Arc::new(transport),
             clock,
             blocking: Blocking::pool(config.storage.blocking_threads, BLOCKING_QUEUE_MAX),
+            processor: crate::processor::of_this_machine(),
             seed: random_number()? as u64,
         };
         let node = Node::start(env.clone(), node_config(&config, &beginning)?).await.map_err(Fatal::of)?;

@@ -31,6 +31,7 @@ pub mod join;
 mod listen;
 pub mod metrics;
 pub mod node;
+mod processor;
 pub mod router;
 pub mod routing_copy;
 pub mod rpc;

@@ -119,6 +119,14 @@ async fn converged(cluster: &Cluster) {
     assert!(hashes.values().all(|(_, hash)| hash == first), "replicas differ at one index: {hashes:?}");
 }
 
+async fn kill_and_start_all(cluster: &mut Cluster) {
+    cluster.nodes.iter_mut().for_each(cluster::Kvd::kill);
+    cluster.nodes.iter_mut().for_each(cluster::Kvd::start);
+    for node in &mut cluster.nodes {
+        node.ready().await;
+    }
+}
+
 /// The leader dies twenty times under 64 writers, then all three nodes at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_acknowledged_write_is_lost_when_leaders_and_then_all_nodes_are_killed() {
@@ -138,11 +146,7 @@ async fn no_acknowledged_write_is_lost_when_leaders_and_then_all_nodes_are_kille
         cluster.node(leader).ready().await;
     }
     progress_of(&progress, WRITERS as u64).await;
-    cluster.nodes.iter_mut().for_each(cluster::Kvd::kill);
-    cluster.nodes.iter_mut().for_each(cluster::Kvd::start);
-    for node in &mut cluster.nodes {
-        node.ready().await;
-    }
+    kill_and_start_all(&mut cluster).await;
     progress_of(&progress, WRITERS as u64).await;
     stop.store(true, Ordering::Release);
     let accounts = writers.join_all().await;
@@ -150,14 +154,29 @@ async fn no_acknowledged_write_is_lost_when_leaders_and_then_all_nodes_are_kille
     check(&keyspace_of(&cluster, "default", PATIENCE), &accounts, WRITERS * KILLS / 4).await;
 }
 
-/// Leaders of different shards die under writers that share one client.
+/// Leaders of different shards die under writers that share one client, then all nodes at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_acknowledged_write_of_a_shared_client_is_lost_when_leaders_of_its_shards_are_killed() {
-    const SHARED_WRITERS: usize = 24;
+    kill_leaders_of_shards(8, 24).await;
+}
+
+/// Rule G23: the same with so many shards and writers that their entries leave together.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_acknowledged_write_is_lost_when_leaders_are_killed_while_entries_leave_in_convoys() {
+    let cluster = kill_leaders_of_shards(16, WRITERS).await;
+    let pages = cluster.nodes.iter().filter_map(|node| cluster::http(node.ports.admin, "/metrics"));
+    let count = |page: &str| -> Option<u64> {
+        page.lines().find_map(|line| line.strip_prefix("kv_consensus_convoys_total ")?.parse().ok())
+    };
+    let convoys: u64 = pages.filter_map(|(_, page)| count(&page)).sum();
+    assert!(convoys > 0, "no convoy has left");
+}
+
+async fn kill_leaders_of_shards(shards: u32, writer_count: usize) -> Cluster {
     let mut cluster = Cluster::start_with(3, |_| QUICK.to_owned()).await;
     let keyspace = keyspace_of(&cluster, "spread", WRITER_PATIENCE);
     let admin = Client::new(cluster.endpoints(), Options::default()).unwrap().admin();
-    let wish = KeyspaceWish { shard_by: "hash".to_owned(), shards: 8, replicas: 3, ..KeyspaceWish::default() };
+    let wish = KeyspaceWish { shard_by: "hash".to_owned(), shards, replicas: 3, ..KeyspaceWish::default() };
     until("the keyspace to be made", || async {
         let made = admin.create_keyspace("spread", wish.clone()).await;
         // Asked again after a doubtful answer it may be there already.
@@ -166,24 +185,27 @@ async fn no_acknowledged_write_of_a_shared_client_is_lost_when_leaders_of_its_sh
     .await;
     let (stop, progress) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let mut writers = JoinSet::new();
-    for number in 0..SHARED_WRITERS {
+    for number in 0..writer_count {
         writers.spawn(writer(number, keyspace.clone(), stop.clone(), progress.clone()));
     }
     for shard in [0, 3, 6] {
-        progress_of(&progress, SHARED_WRITERS as u64).await;
+        progress_of(&progress, writer_count as u64).await;
         let leader = until("the shard to be led", || async {
             admin.keyspaces(&["spread"]).await.ok()?.first()?.shards.get(shard)?.leader
         })
         .await;
         cluster.node(leader).kill();
-        progress_of(&progress, SHARED_WRITERS as u64).await;
+        progress_of(&progress, writer_count as u64).await;
         cluster.node(leader).start();
         cluster.node(leader).ready().await;
     }
-    progress_of(&progress, SHARED_WRITERS as u64).await;
+    progress_of(&progress, writer_count as u64).await;
+    kill_and_start_all(&mut cluster).await;
+    progress_of(&progress, 20 * writer_count as u64).await;
     stop.store(true, Ordering::Release);
     let accounts = writers.join_all().await;
-    check(&keyspace_of(&cluster, "spread", PATIENCE), &accounts, SHARED_WRITERS * 4).await;
+    check(&keyspace_of(&cluster, "spread", PATIENCE), &accounts, writer_count * 4).await;
+    cluster
 }
 
 async fn check(keyspace: &Keyspace<Cp>, accounts: &[Account], acknowledged_min: usize) {

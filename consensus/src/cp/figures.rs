@@ -10,6 +10,11 @@ pub(super) fn proposed(commands: usize) {
     counter!("kv_consensus_commands_total").increment(commands as u64);
 }
 
+/// Entries of several shards have left together.
+pub(super) fn convoy_left() {
+    counter!("kv_consensus_convoys_total").increment(1);
+}
+
 /// A read-index round began for that many readers.
 pub(super) fn read_round(readers: usize) {
     counter!("kv_consensus_read_rounds_total").increment(1);

@@ -10,6 +10,7 @@
 
 use super::{
     asking::{Abandoned, Asking},
+    convoy::Convoys,
     core::{Core, MetricsReceiver, Office},
     door::{Door, Pass},
     figures,
@@ -101,6 +102,8 @@ pub struct GroupContext {
     pub peers: Arc<Peers>,
     /// How fast the node sends snapshots.
     pub pace: Arc<Pace>,
+    /// When the entries of all its shards leave.
+    pub convoys: Arc<Convoys>,
 }
 
 /// One replica of one Raft group. It is the CP `Replicator`.

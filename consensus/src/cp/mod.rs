@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   write ─▶ queue ─▶ proposer ─▶ openraft ─▶ log_store ─▶ journal
-//!                                    │  ▲
+//!                     (convoy)       │  ▲
 //!                         network ◀──┘  └── answers      (other replicas, through the node's peers)
 //!                                    ▼
 //!                              state_machine ─▶ shard
@@ -23,6 +23,7 @@ mod answers;
 mod asking;
 pub(crate) mod close;
 pub mod codec;
+mod convoy;
 mod core;
 pub mod door;
 pub mod duties;
@@ -58,6 +59,7 @@ mod ticket;
 mod traces;
 pub mod types;
 
+pub use convoy::Convoys;
 pub use group::{Addresses, Group, GroupContext};
 pub use members::Members;
 pub use pace::Pace;

@@ -213,8 +213,8 @@ impl RaftNetworkV2<Types> for Link {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         let route = self.route.clone();
-        let rest_max = route.core.context.timing.follower_rest_max;
-        let shift = (route.append_lane == Lane::Data).then(|| route.core.thrift.shift(route.target, rest_max));
+        let (rest_max, convoys) = (route.core.context.timing.follower_rest_max, route.core.context.convoys.clone());
+        let shift = (route.append_lane == Lane::Data).then(|| route.core.thrift.shift(route.target, rest_max, convoys));
         let send = move |request| -> BoxFuture<'static, _> { Box::pin(route.clone().append(request, option.clone())) };
         let results: BoxStream<'s, _> =
             Box::pin(Pipeline::new(input, &mut self.is_answering, send).during(shift).results());

@@ -8,6 +8,8 @@
 //! that something was committed has no entries of its own. Where entries follow each other closely it waits for the
 //! next ones and rides along, which halves the messages of a busy shard; where they do not, it is sent at once. While a
 //! spare follower rests (`thrift`) nothing is taken from openraft, which then puts all new entries into one request.
+//! While the node's entries leave in convoys (`convoy`), every follower hears of commits once a leg, and so applies
+//! several entries at once.
 //!
 //! **Invariant.** A peer that cannot be reached costs one request taken from openraft's stream (rule G7): its pause
 //! between attempts happens before it hands over the next one. So a link takes one request at first and the next ones
@@ -83,6 +85,17 @@ pub(crate) struct Pipeline<'s, S, F> {
     /// `None` = it never rests.
     shift: Option<Shift>,
     rests_until: Option<Instant>,
+    /// `None` = the last entries left outside of convoys.
+    told: Option<Told>,
+}
+
+/// What the first entries of a leg told the follower.
+#[derive(Clone, Copy)]
+struct Told {
+    leg: u64,
+    commit: Option<LogId>,
+    /// From then on nothing is kept from it, whether or not the leg is over.
+    until: Instant,
 }
 
 impl<'s, S, F> Pipeline<'s, S, F>
@@ -102,6 +115,7 @@ where
             held: None,
             shift: None,
             rests_until: None,
+            told: None,
         }
     }
 
@@ -124,11 +138,13 @@ where
         loop {
             let room = if *self.is_answering { APPENDS_MAX } else { 1 };
             let has_room = self.under_way.len() < room && self.rests_until.is_none();
+            let (shift, leg) = (self.shift.as_ref(), self.told.map(|told| told.leg));
+            let in_convoys = shift.filter(|_| leg.is_some());
             tokio::select! {
                 // Answers first: looking for them is what starts the requests taken so far, in their order.
                 biased;
                 Some(sent) = self.under_way.next() => return Some(self.judge(sent)),
-                Some(()) = rest(self.shift.as_ref(), self.rests_until) => self.rests_until = None,
+                Some(()) = rest(shift, self.rests_until, leg) => self.rests_until = None,
                 request = next_of(&mut self.input), if has_room && self.input.is_some() => match request {
                     Some(request) => self.start_or_hold(request),
                     None => {
@@ -136,7 +152,7 @@ where
                         self.release();
                     }
                 },
-                () = until(self.held.as_ref()), if has_room && self.held.is_some() => self.release(),
+                () = until(self.held.as_ref(), in_convoys), if has_room && self.held.is_some() => self.release(),
                 else => return None,
             }
         }
@@ -146,11 +162,10 @@ where
     /// be expected soon. What takes its place tells the same, and its answer is all that openraft waits for.
     fn start_or_hold(&mut self, request: AppendEntriesRequest<Types>) {
         let tells_only_of_a_commit = request.entries.is_empty() && self.sent == Some(request.prev_log_id);
-        match self.pace.patience().filter(|_| tells_only_of_a_commit) {
-            Some(patience) => {
-                let until = self.held.take().map_or_else(|| Instant::now() + patience, |(_, until)| until);
-                self.held = Some((request, until));
-            }
+        let held_until = self.held.as_ref().map(|(_, until)| *until);
+        let soon = || self.pace.patience().map(|patience| held_until.unwrap_or_else(|| Instant::now() + patience));
+        match self.told.map(|told| told.until).or_else(soon).filter(|_| tells_only_of_a_commit) {
+            Some(until) => self.held = Some((request, until)),
             None => self.start(request),
         }
     }
@@ -161,11 +176,13 @@ where
         }
     }
 
-    fn start(&mut self, request: AppendEntriesRequest<Types>) {
-        // A later request knows of every commit an earlier one knew of.
+    fn start(&mut self, mut request: AppendEntriesRequest<Types>) {
+        // A later request knows of every commit an earlier one knew of, or is followed by one that does.
         self.held = None;
         if !request.entries.is_empty() {
             self.pace.entries_leave(request.entries.len());
+            self.shift.iter().for_each(Shift::entries_leave);
+            request.leader_commit = self.commit_told_by(&request);
             self.rests_until = self.rest_after(&request);
         }
         let prev = request.prev_log_id;
@@ -175,18 +192,33 @@ where
         self.under_way.push_back(Box::pin(async move { Sent { prev, last, answer: answer.await } }));
     }
 
+    /// Within a leg, what its first entries told. Only entries that are not committed yet keep a commit back: the news
+    /// of their own follows in any case.
+    fn commit_told_by(&mut self, request: &AppendEntriesRequest<Types>) -> Option<LogId> {
+        let (now, commit) = (Instant::now(), request.leader_commit);
+        let fresh = |shift: &Shift| Some(Told { leg: shift.leg()?, commit, until: now + shift.rest_max });
+        let is_open = request.entries.last().map(|entry| entry.log_id) > commit;
+        self.told = match (self.told, self.shift.as_ref().and_then(fresh)) {
+            (Some(told), Some(fresh)) if is_open && told.leg == fresh.leg && now < told.until => Some(told),
+            (_, fresh) => fresh,
+        };
+        self.told.map_or(commit, |told| told.commit)
+    }
+
     /// Until when nothing follows `request`. Only a spare follower that has caught up rests, and only if small entries
     /// can be expected meanwhile.
     fn rest_after(&self, request: &AppendEntriesRequest<Types>) -> Option<Instant> {
         let rest_max = self.shift.as_ref().filter(|shift| shift.is_spare())?.rest_max;
-        let gap = self.pace.gap.filter(|gap| *gap < rest_max.min(COMMIT_HELD_MAX))?;
+        let gap = self.pace.gap.filter(|gap| *gap < rest_max.min(COMMIT_HELD_MAX));
+        let by_pace = || gap.map(|gap| Instant::now() + (REST_ENTRIES * gap).min(rest_max));
+        let until = self.told.map(|told| told.until).or_else(by_pace)?;
         let has_caught_up = request.entries.last().map(|entry| entry.log_id) >= request.leader_commit;
         let bytes = request.entries.iter().map(|entry| match &entry.payload {
             Payload::Normal(encoded) => encoded.bytes.len(),
             Payload::Blank | Payload::Membership(_) => 0,
         });
         let is_small = bytes.sum::<usize>() < REST_BYTES_MAX;
-        (has_caught_up && is_small).then(|| Instant::now() + (REST_ENTRIES * gap).min(rest_max))
+        (has_caught_up && is_small).then_some(until)
     }
 
     fn judge(&mut self, sent: Sent) -> Result<StreamAppendResult<Types>, RPCError<Types>> {
@@ -229,8 +261,8 @@ async fn next_of<S: futures::Stream + Unpin>(input: &mut Option<S>) -> Option<S:
 }
 
 /// Until a rest is over; `None` if there is none.
-async fn rest(shift: Option<&Shift>, until: Option<Instant>) -> Option<()> {
-    shift?.rest(until?).await;
+async fn rest(shift: Option<&Shift>, until: Option<Instant>, leg: Option<u64>) -> Option<()> {
+    shift?.rest(until?, leg).await;
     Some(())
 }
 
@@ -258,10 +290,11 @@ impl Pace {
 }
 
 /// Until a held request has waited long enough; for ever if there is none.
-async fn until(held: Option<&(AppendEntriesRequest<Types>, Instant)>) {
-    match held {
-        Some((_, until)) => sleep_until(*until).await,
-        None => std::future::pending().await,
+async fn until(held: Option<&(AppendEntriesRequest<Types>, Instant)>, in_convoys: Option<&Shift>) {
+    match (held, in_convoys) {
+        (Some((_, until)), Some(shift)) => shift.hold(*until).await,
+        (Some((_, until)), None) => sleep_until(*until).await,
+        (None, _) => std::future::pending().await,
     }
 }
 

@@ -8,6 +8,7 @@
 //! While an entry is on its way the next one leaves only if it carries at least as much (Nagle's rule): callers that
 //! wait for each other's answers would otherwise stay split into small groups for ever, each paying for an entry. An
 //! entry that does not end within an election timeout holds nobody up: what comes after it may have to be refused.
+//! On a node whose processor is scarce it also waits for the entries of other shards (`convoy`).
 //!
 //! **Invariant.** What is refused here before it is handed over, or by openraft before it appends, has
 //! `Effect::None` (rule G6); everything else that is not decided has `Effect::Unknown`. Nothing is proposed before the
@@ -15,6 +16,7 @@
 
 use super::{
     codec::raft::encode_proposal,
+    convoy::Place,
     core::{Core, Office},
     figures,
     queue::{Decided, Pending, Queue, Verdict},
@@ -23,7 +25,11 @@ use super::{
 };
 use crate::gather::Gather;
 use bytes::Bytes;
-use futures::{FutureExt as _, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use futures::{
+    StreamExt,
+    future::{BoxFuture, OptionFuture},
+    stream::FuturesUnordered,
+};
 use kvorum_api::{Effect, Refused, WriteError};
 use kvorum_storage::{
     Operation,
@@ -63,40 +69,51 @@ impl Proposer {
         let mut in_flight: FuturesUnordered<BoxFuture<'static, usize>> = FuturesUnordered::new();
         let (mut commands_in_flight, mut gather) = (0, Gather::default());
         let (mut moved, patience) = (Instant::now(), self.core.context.timing.election_min);
-        let budget = self.core.context.budget;
-        let mut is_founded = false;
+        let (budget, convoys) = (self.core.context.budget, &self.core.context.convoys);
+        let (mut is_founded, mut busy) = (false, None);
+        let mut boarding: Option<BoxFuture<'_, Place>> = None;
         loop {
-            let has_room = in_flight.len() < budget.proposals_in_flight_max.max(1);
+            let has_room = in_flight.len() < budget.proposals_in_flight_max.max(1) && boarding.is_none();
             let is_stuck = moved.elapsed() >= patience;
             let commands_min =
                 if is_stuck { 1 } else { commands_in_flight.clamp(1, budget.proposal_commands_max.max(1)) };
-            tokio::select! {
-                // Answers first: they free the room that new proposals need.
+            let place = tokio::select! {
+                // Answers first: they free the room that new proposals need, and a convoy waits for them.
                 biased;
                 Some(commands) = in_flight.next() => {
                     commands_in_flight -= commands;
                     moved = Instant::now();
+                    busy.take_if(|_| in_flight.is_empty());
                     self.queue.set_in_work(in_flight.len());
+                    continue;
                 }
-                () = sleep_until(moved + patience), if has_room && commands_min > 1 => {}
-                () = self.queue.wait(commands_min), if has_room => {
-                    self.queue.set_in_work(in_flight.len() + 1);
-                    if !is_founded {
-                        is_founded = self.found().await.is_ok();
-                    }
-                    self.queue.gather(&mut gather).await;
-                    let batch = self.queue.take(budget.proposal_bytes_max, budget.proposal_commands_max);
-                    gather.went(batch.len());
-                    let batch = self.admit(batch, is_founded);
-                    if !batch.is_empty() {
-                        let commands = batch.len();
-                        commands_in_flight += commands;
-                        moved = Instant::now();
-                        in_flight.push(Box::pin(self.clone().decide(batch).map(move |()| commands)));
-                    }
-                    self.queue.set_in_work(in_flight.len());
-                }
+                Some(place) = OptionFuture::from(boarding.as_mut()) => Some(place),
+                () = sleep_until(moved + patience), if has_room && commands_min > 1 => continue,
+                () = self.queue.wait(commands_min), if has_room => None,
+            };
+            // Waiting makes a whole proposal no larger.
+            let may_grow = || !self.queue.fills(budget.proposal_bytes_max, budget.proposal_commands_max);
+            if boarding.take().is_none() && is_founded && convoys.are_wanted() && may_grow() {
+                boarding = Some(Box::pin(convoys.board()));
+                continue;
             }
+            self.queue.set_in_work(in_flight.len() + 1);
+            if !is_founded {
+                is_founded = self.found().await.is_ok();
+            }
+            if place.is_none() {
+                self.queue.gather(&mut gather).await;
+            }
+            let batch = self.queue.take(budget.proposal_bytes_max, budget.proposal_commands_max);
+            gather.went(batch.len());
+            let batch = self.admit(batch, is_founded);
+            if !batch.is_empty() {
+                commands_in_flight += batch.len();
+                moved = Instant::now();
+                busy.get_or_insert_with(|| convoys.busy());
+                in_flight.push(Box::pin(self.clone().decide(batch, place)));
+            }
+            self.queue.set_in_work(in_flight.len());
         }
     }
 
@@ -163,8 +180,10 @@ impl Proposer {
         }
     }
 
-    /// Proposes a batch and tells everybody how it ended.
-    async fn decide(self, batch: Vec<Pending>) {
+    /// Proposes a batch and tells everybody how it ended. Gives the number of its commands.
+    async fn decide(self, batch: Vec<Pending>, place: Option<Place>) -> usize {
+        let count = batch.len();
+        place.iter().for_each(|place| place.carries(count));
         let trace = batch.iter().map(|pending| &pending.trace).find(|trace| !trace.is_empty()).cloned();
         let (commands, seats): (Vec<_>, Vec<_>) =
             batch.into_iter().map(|pending| (pending.command, pending.seat)).unzip();
@@ -176,6 +195,7 @@ impl Proposer {
         for (seat, verdict) in seats.into_iter().zip(verdicts) {
             seat.tell(verdict);
         }
+        count
     }
 
     /// Proposes commands as one entry, a second time if openraft first wanted to hear from a majority (rule G6).

@@ -15,7 +15,7 @@
 use super::{
     core::{Core, Office},
     state_machine::StateMachine,
-    types::Types,
+    types::{Metrics, Types},
 };
 use crate::config::Timing;
 use kvorum_api::GroupId;
@@ -74,9 +74,9 @@ pub(super) async fn beat(core: Arc<Core>, raft: Raft<Types, StateMachine>) {
     loop {
         sleep(until_next(core.context.env.clock.now_ms(), core.group, timing.heartbeat)).await;
         match core.office() {
-            Office::Leads { .. } => {
+            Office::Leads { term } => {
                 raft.runtime_config().tick(false);
-                if core.voice.speaks() && raft.trigger().heartbeat().await.is_err() {
+                if !is_heard_anyway(&core, term) && core.voice.speaks() && raft.trigger().heartbeat().await.is_err() {
                     return;
                 }
             }
@@ -88,6 +88,19 @@ pub(super) async fn beat(core: Arc<Core>, raft: Raft<Types, StateMachine>) {
             Office::Stopped { .. } => return,
         }
     }
+}
+
+/// Whether convoys run and everybody has just answered one: a heartbeat would tell them nothing.
+fn is_heard_anyway(core: &Core, term: u64) -> bool {
+    let Timing { heartbeat, election_min, .. } = core.context.timing;
+    let lately = heartbeat / 2;
+    // A lease must outlast the longer silence.
+    let is_affordable = heartbeat + lately < election_min / 2;
+    let has_answered = |replica| core.answered.in_term(term, replica).is_some_and(|sent| sent.elapsed() < lately);
+    let all = |metrics: &Metrics| {
+        metrics.membership_config.nodes().all(|(replica, _)| *replica == core.replica.0 || has_answered(*replica))
+    };
+    is_affordable && core.context.convoys.leg().is_some() && core.look(all) == Some(true)
 }
 
 /// How long a leader may be silent before the clock of its followers ticks: that is looked at once a heartbeat, and one

@@ -127,6 +127,12 @@ impl Queue {
         waiting.commands.is_empty() && self.in_work.load(Ordering::SeqCst) == 0
     }
 
+    /// Whether a whole proposal waits.
+    pub(crate) fn fills(&self, bytes_max: usize, commands_max: usize) -> bool {
+        let waiting = self.waiting.lock();
+        waiting.bytes >= bytes_max || waiting.commands.len() >= commands_max
+    }
+
     /// Waits until so many commands wait, or the owner is nudged.
     pub(crate) async fn wait(&self, commands_min: usize) {
         while self.waiting.lock().commands.len() < commands_min && !self.is_nudged.swap(false, Ordering::AcqRel) {

@@ -13,10 +13,14 @@
 //! **Invariant.** This decides when entries are sent, never what counts: a wrong guess costs one rest. A follower is
 //! spare only for the sake of others that are not.
 
+use super::convoy::Convoys;
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 use tokio::{
@@ -36,6 +40,8 @@ pub(crate) struct Thrift {
     followers: Mutex<BTreeMap<u64, Follower>>,
     /// Somebody who was spare may be so no more.
     changed: Notify,
+    /// The newest leg of the node's convoys in which entries have left.
+    leg: AtomicU64,
     /// When this replica, as a follower, last told its leader that a reader waits.
     complained: Mutex<Option<Instant>>,
 }
@@ -46,6 +52,12 @@ struct Follower {
     matching: Option<u64>,
     is_spare: bool,
     wanted_until: Option<Instant>,
+}
+
+impl Follower {
+    fn is_wanted(&self) -> bool {
+        self.wanted_until.is_some_and(|until| Instant::now() < until)
+    }
 }
 
 impl Thrift {
@@ -62,15 +74,16 @@ impl Thrift {
         let is_late = configs.iter().all(can_do_without);
         let known = followers.entry(follower).or_default();
         known.matching = Some(index);
-        known.is_spare = is_late && known.wanted_until.is_none_or(|until| until <= Instant::now());
+        known.is_spare = is_late && !known.is_wanted();
     }
 
     /// A reader waits at `follower`: it gets entries at once for a while.
     pub(crate) fn wanted(&self, follower: u64) {
         let mut followers = self.followers.lock();
         let known = followers.entry(follower).or_default();
-        known.wanted_until = Some(Instant::now() + WANTED_FOR);
-        if std::mem::take(&mut known.is_spare) {
+        let was_wanted = known.is_wanted();
+        (known.wanted_until, known.is_spare) = (Some(Instant::now() + WANTED_FOR), false);
+        if !was_wanted {
             self.changed.notify_waiters();
         }
     }
@@ -86,14 +99,15 @@ impl Thrift {
     }
 
     /// For one stream of appends to `follower`, which rests for `rest_max` at most.
-    pub(crate) fn shift(self: &Arc<Self>, follower: u64, rest_max: Duration) -> Shift {
-        Shift { thrift: Arc::clone(self), follower, rest_max }
+    pub(crate) fn shift(self: &Arc<Self>, follower: u64, rest_max: Duration, convoys: Arc<Convoys>) -> Shift {
+        Shift { thrift: Arc::clone(self), convoys, follower, rest_max }
     }
 }
 
 /// One stream of appends to a follower. When it ends, nobody relies on that follower any more.
 pub(crate) struct Shift {
     thrift: Arc<Thrift>,
+    convoys: Arc<Convoys>,
     follower: u64,
     pub(crate) rest_max: Duration,
 }
@@ -103,10 +117,36 @@ impl Shift {
         self.thrift.followers.lock().get(&self.follower).is_some_and(|known| known.is_spare)
     }
 
-    /// Waits until then, or until the follower may be needed.
-    pub(crate) async fn rest(&self, until: Instant) {
+    /// The present leg of the node's convoys, if they run and no reader waits at the follower.
+    pub(crate) fn leg(&self) -> Option<u64> {
+        let leg = self.convoys.leg()?;
+        self.thrift.followers.lock().get(&self.follower).is_some_and(|known| !known.is_wanted()).then_some(leg)
+    }
+
+    /// Entries leave for this follower. The first of a leg end the rests of the others, which get them in the same
+    /// convoy: all shards of the node then see the same follower answer first, and need only that one.
+    pub(crate) fn entries_leave(&self) {
+        if let Some(leg) = self.convoys.leg()
+            && self.thrift.leg.fetch_max(leg, Ordering::Relaxed) < leg
+        {
+            self.thrift.changed.notify_waiters();
+        }
+    }
+
+    /// Waits until then, or until a reader may wait at the follower.
+    pub(crate) async fn hold(&self, until: Instant) {
+        loop {
+            let changed = self.thrift.changed.notified();
+            if self.leg().is_none() || timeout_at(until, changed).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Waits until then, until the follower may be needed, or until entries have left in a leg after `leg`.
+    pub(crate) async fn rest(&self, until: Instant, leg: Option<u64>) {
         let changed = self.thrift.changed.notified();
-        if self.is_spare() {
+        if self.is_spare() && leg.is_none_or(|leg| self.thrift.leg.load(Ordering::Relaxed) <= leg) {
             let _ = timeout_at(until, changed).await;
         }
     }
@@ -127,6 +167,7 @@ impl Drop for Shift {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{Processor, config::Timing};
     use proptest::prelude::*;
 
     const LEADER: u64 = 1;
@@ -160,12 +201,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_rest_ends_when_a_reader_waits_or_the_other_follower_is_lost() {
         let (thrift, three): (_, &[&[u64]]) = (Arc::new(Thrift::default()), &[&[1, 2, 3]]);
-        let (needed, resting, began) = (thrift.shift(2, REST), thrift.shift(3, REST), Instant::now());
+        let shift = |follower| thrift.shift(follower, REST, Convoys::new(Processor::idle(), &Timing::default()));
+        let (needed, resting, began) = (shift(2), shift(3), Instant::now());
         assert_eq!(spare(&thrift, three, &[(2, 5), (3, 5)]), [3]);
-        resting.rest(began + REST).await;
-        tokio::join!(resting.rest(began + 2 * REST), async { drop(needed) });
+        resting.rest(began + REST, None).await;
+        tokio::join!(resting.rest(began + 2 * REST, None), async { drop(needed) });
         assert_eq!(spare(&thrift, three, &[(2, 6), (3, 6)]), [3]);
-        tokio::join!(resting.rest(began + 2 * REST), async { thrift.wanted(3) });
+        tokio::join!(resting.rest(began + 2 * REST, None), async { thrift.wanted(3) });
         assert_eq!(began.elapsed(), REST, "only the first one was waited out");
         assert!(spare(&thrift, three, &[(2, 7), (3, 7)]).is_empty());
         tokio::time::sleep(WANTED_FOR).await;

@@ -1,7 +1,7 @@
 //! What a replica writes down of its group as it closes it.
 
 use crate::{
-    Clock, Env, Lane, Node, NodeConfig, Transport, TransportError,
+    Clock, Env, Lane, Node, NodeConfig, Processor, Transport, TransportError,
     config::{Budget, Merging, ShardConfig, Timing},
     cp::{codec::raft::encode_vote, types::Vote},
     metadata::{Founding, ReplicaRow},
@@ -74,6 +74,7 @@ async fn started() -> (Arc<Node>, Arc<MemJournal>) {
         transport: Arc::new(Alone),
         clock: Clock::new(|| 1_700_000_000_000),
         blocking: Blocking::inline(),
+        processor: Processor::idle(),
         seed: 1,
     };
     (Node::start(env, config()).await.unwrap(), journal)

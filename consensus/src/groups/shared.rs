@@ -4,7 +4,7 @@ use super::{liveness::Liveness, replica::Replica};
 use crate::{
     ap::IssuedHere,
     config::{Budget, ShardConfig, Timing},
-    cp::{Addresses, GroupContext, Pace},
+    cp::{Addresses, Convoys, GroupContext, Pace},
     env::Env,
     health::Health,
     hlc::Hlc,
@@ -43,6 +43,7 @@ pub(crate) struct Shared {
     pub(crate) health: Arc<Health>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) pace: Arc<Pace>,
+    pub(crate) convoys: Arc<Convoys>,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) openings: Semaphore,
     pub(crate) closings: Semaphore,
@@ -79,6 +80,7 @@ impl Shared {
             health: self.health.clone(),
             peers: self.peers.clone(),
             pace: self.pace.clone(),
+            convoys: self.convoys.clone(),
         }
     }
 

@@ -291,6 +291,7 @@ impl World {
         let peers = Peers::new(me, &nodes, &BTreeMap::new(), &env, hlc.clone(), health.clone());
         peers.admit();
         let context = GroupContext {
+            convoys: kvorum_consensus::cp::Convoys::new(env.processor.clone(), &timing),
             env,
             config: ShardConfig {
                 shard: SPEC.shard,

@@ -6,7 +6,7 @@ pub use wire::{Port, Receiver, Wire};
 
 use bytes::Bytes;
 use kvorum_api::NodeId;
-use kvorum_consensus::{Clock, Env, Node, RequestContext};
+use kvorum_consensus::{Clock, Env, Node, Processor, RequestContext};
 use kvorum_storage::{
     Blocking, Condition, Engine, Operation, RequestId, WriteCommand, engine,
     journal::{self, JournalOptions, MemJournal},
@@ -35,6 +35,8 @@ pub struct Machine {
     pub starts: u64,
     /// By how much its clock is ahead.
     pub ahead_ms: Arc<AtomicI64>,
+    /// How long its processor takes to come to a lull.
+    pub lull: Duration,
 }
 
 impl Machine {
@@ -45,6 +47,7 @@ impl Machine {
             journal: self.journal.image(),
             starts: self.starts,
             ahead_ms: Arc::default(),
+            lull: self.lull,
         }
     }
 
@@ -77,7 +80,7 @@ impl Machine {
         options: JournalOptions,
     ) -> (Env, Arc<MemJournal>) {
         let journal = MemJournal::open(self.journal.clone(), options).expect("an honest disk opens");
-        let ahead_ms = Arc::clone(&self.ahead_ms);
+        let (ahead_ms, lull) = (Arc::clone(&self.ahead_ms), self.lull);
         let env = Env {
             engine,
             journal: journal.clone(),
@@ -88,6 +91,7 @@ impl Machine {
                 truth_ms.saturating_add_signed(ahead_ms.load(Ordering::SeqCst))
             }),
             blocking: Blocking::inline(),
+            processor: if lull.is_zero() { Processor::idle() } else { Processor::new(move |_| Box::pin(sleep(lull))) },
         };
         (env, journal)
     }

@@ -2,7 +2,13 @@
 //!
 //! **Invariant.** A function of the seed, told with every run.
 
-use super::{chance::Chance, leaderless::draw::Leaderless, machine::timing_at, moving::Moving};
+use super::{
+    chance::Chance,
+    crowd::{self, Crowd},
+    leaderless::draw::Leaderless,
+    machine::timing_at,
+    moving::Moving,
+};
 use bytes::Bytes;
 use kvorum_api::{NodeId, Sharding};
 use kvorum_consensus::{
@@ -21,6 +27,9 @@ const POINTS: [&str; 2] = ["h", "p"];
 /// Of a thousand worlds, those with more than three nodes.
 const LARGE_PER_MILLE: u32 = 250;
 
+/// Clients at work, unless the world is crowded.
+const CLIENTS: u64 = 5;
+
 /// What was drawn.
 #[derive(Clone, Debug)]
 pub struct Drawn {
@@ -30,6 +39,10 @@ pub struct Drawn {
     pub moving: Option<Moving>,
     /// How the keyspace without leaders is used, if there is one.
     pub leaderless: Option<Leaderless>,
+    /// What makes it crowded, if it is.
+    pub crowd: Option<Crowd>,
+    /// Clients at work.
+    pub clients: u64,
     /// Readers of diaries.
     pub diary_readers: u64,
     /// Changes that replicas keep in their diaries when they trim them; `None` = they never do.
@@ -66,9 +79,13 @@ impl Drawn {
             replicas: replicas[0],
             ..details(&mut chance)
         };
-        let orders = KeyspaceWish { replicas: replicas[1], ..hashed(&mut chance) };
+        let (crowd, orders) = (Crowd::new(seed), hashed(&mut chance));
+        let shards = crowd.map(|crowd| crowd.shards).or(orders.shards);
+        let orders = KeyspaceWish { replicas: replicas[1], shards, ..orders };
         Drawn {
             nodes,
+            crowd,
+            clients: crowd.map_or(CLIENTS, |_| crowd::CLIENTS),
             leaderless: Leaderless::new(seed, moving.as_ref(), nodes),
             moving,
             diary_readers: diaries.within(1..4),
@@ -76,7 +93,7 @@ impl Drawn {
             log_bytes: *chance.pick(&[16 << 10, 64 << 10, 1 << 20]),
             idle_close_after: Duration::from_millis(*chance.pick(&[600, 1_000, 2_000, 4_000, 0])),
             keyspaces: vec![("flights".to_owned(), flights), ("orders".to_owned(), orders)],
-            thinks_ms: *chance.pick(&[20, 60, 300, 1_500]),
+            thinks_ms: crowd.map_or(*chance.pick(&[20, 60, 300, 1_500]), |_| crowd::THINKS_MS),
             phase_ms: *chance.pick(&[2_000, 4_000, 8_000]),
             readers: *chance.pick(&[0, 0, 2, 3]),
             journal: journal(&mut chance),
@@ -136,6 +153,9 @@ impl fmt::Display for Drawn {
             None => write!(f, "not trimmed")?,
             Some(bytes) => write!(f, "trimmed to {bytes} bytes")?,
         }
+        if let Some(crowd) = &self.crowd {
+            write!(f, ", {crowd}")?;
+        }
         if let Some(moving) = &self.moving {
             write!(f, ", {moving}")?;
         }
@@ -193,7 +213,7 @@ mod tests {
         for word in ["of 1", "of 2", "of 3", "of 4", "leases", "close after 0ns", "16384 bytes", "on 5 nodes"] {
             assert!(drawn.iter().any(|drawn| drawn.contains(word)), "no world with {word:?}");
         }
-        for word in ["1 readers", "3 readers", "not trimmed", "trimmed to 0"] {
+        for word in ["1 readers", "3 readers", "not trimmed", "trimmed to 0", "crowded"] {
             assert!(drawn.iter().any(|drawn| drawn.contains(word)), "no world with {word:?}");
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   command ─▶ replay ─▶ world
-//!   world ─┬─ draw       what kind of world the seed gets
+//!   world ─┬─ draw       what kind of world the seed gets ─▶ crowd: many shards, scarce processors
 //!                    ├─ plan       which faults happen, and when (printed before they do)
 //!                    ├─ machine    what of a node outlives its processes
 //!                    ├─ network    messages lost, late, doubled, cut off
@@ -33,6 +33,7 @@ pub mod chance;
 pub mod clock;
 pub mod command;
 pub mod crew;
+pub mod crowd;
 pub mod diary;
 pub mod diary_reader;
 pub mod disk;

@@ -17,7 +17,7 @@ use kvorum_consensus::{
 use kvorum_storage::Journal;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicUsize},
 };
 
 /// A node that runs.
@@ -62,6 +62,8 @@ pub struct Observer {
     pub closings: usize,
     /// The reverse.
     pub openings: usize,
+    /// How often a convoy has waited for a scarce processor.
+    pub lulls: Arc<AtomicUsize>,
 }
 
 impl Default for Observer {
@@ -80,6 +82,7 @@ impl Default for Observer {
             shards: BTreeMap::from([(METADATA_SHARD, METADATA_KEYSPACE)]),
             closings: 0,
             openings: 0,
+            lulls: Arc::default(),
         }
     }
 }

@@ -31,6 +31,8 @@ pub struct Report {
     pub closings: usize,
     /// Closed groups that were seen to open.
     pub openings: usize,
+    /// Convoys that waited for a scarce processor.
+    pub lulls: usize,
     /// What the seed drew.
     pub drawn: String,
     /// What clients asked and were told, by file.
@@ -52,6 +54,9 @@ impl fmt::Display for Report {
             write!(f, ", {visited} decided without a leader")?;
         }
         write!(f, ", {} resyncs, {crashes} crashes, {closings} groups closed and {openings} opened", self.resyncs)?;
+        if self.lulls > 0 {
+            write!(f, ", {} convoys", self.lulls)?;
+        }
         let (simulated, took) = (self.simulated.as_secs(), self.took.as_millis());
         write!(f, ", {simulated} s in {took} ms, trace {trace}: {verdict}\n  drawn: {drawn}")?;
         if self.decided == 0 {
@@ -86,6 +91,7 @@ mod tests {
             crashes: 0,
             closings: 0,
             openings: 0,
+            lulls: 0,
             drawn: "3 nodes".to_owned(),
             histories: Vec::new(),
             simulated: Duration::ZERO,

@@ -16,7 +16,7 @@ use super::{
     steward::Grave,
     verdict,
     workload::{Client, Desk},
-    world::{CLIENTS, PATIENCE, World},
+    world::{PATIENCE, World},
 };
 use kvorum_api::{NodeId, ShardId};
 use kvorum_consensus::{
@@ -51,7 +51,7 @@ impl World {
         for violation in desk.ledger.lock().violations(&map, &self.observer.names) {
             self.complain(violation);
         }
-        let mut last = Client::new(CLIENTS + 1, self.seed, desk.clone());
+        let mut last = Client::new(self.drawn.clients + 1, self.seed, desk.clone());
         desk.ledger.lock().leaving.retain(|keyspace| !map.keyspaces.contains_key(keyspace));
         last.touch_every_shard(&map).await;
         let finally = self.read_everything(desk, &map, &mut last).await;

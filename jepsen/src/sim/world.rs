@@ -17,6 +17,7 @@ use super::{
     audit::Audit,
     chance::Chance,
     crew::Crew,
+    crowd,
     diary::{self, Handed},
     diary_reader::DiaryReader,
     disk::Opened,
@@ -62,9 +63,6 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Between two looks at every node.
 const LOOK_PACE: Duration = Duration::from_millis(50);
-
-/// Clients at work.
-pub(super) const CLIENTS: u64 = 5;
 
 /// One simulated world.
 pub struct World {
@@ -163,6 +161,7 @@ impl World {
             crashes: self.crashes,
             closings: self.observer.closings,
             openings: self.observer.openings,
+            lulls: self.observer.lulls.load(Ordering::Relaxed),
             drawn,
             histories,
             simulated: self.born.elapsed(),
@@ -197,7 +196,7 @@ impl World {
     /// Clients work while the plan unfolds; then all must come to an end.
     async fn work(&mut self, desk: &Desk, plan: Plan) {
         let mut clients = JoinSet::new();
-        for id in 1..=CLIENTS {
+        for id in 1..=self.drawn.clients {
             clients.spawn(Client::new(id, self.seed, desk.clone()).run());
         }
         for id in 1..=self.drawn.diary_readers {
@@ -321,6 +320,7 @@ impl World {
             transport: Arc::new(link),
             clock: machine.clock.as_clock(),
             blocking: Blocking::inline(),
+            processor: crowd::processor(self.drawn.crowd, seed, &self.observer.lulls),
             seed,
         };
         let mut config = node_config(id, opened.start, boot_nonce, machine.founding.clone());

@@ -171,6 +171,8 @@ pub const FIELDS: &[Field] = &[
         "longest election timeout, also the leader's lease"),
     field("raft", "follower_rest_max", Kind::Duration, Some("40ms"),
         "how long entries of a busy shard gather for a follower that its majority does not need; 0s = not at all"),
+    field("raft", "convoy_wait_max", Kind::Duration, Some("25ms"),
+        "how long an entry may wait for those of other shards where the processor is scarce; 0s = not at all"),
     field("raft", "idle_close_after", Kind::Duration, Some("10s"),
         "a shard without requests for this long is closed until somebody needs it; 0s = never"),
     field("raft", "follower_log_bytes_max", Kind::Size, Some("64MiB"),

@@ -149,6 +149,8 @@ pub struct Raft {
     pub idle_close_after: Option<Duration>,
     /// How long entries gather for a follower that a majority does not need; zero = not at all.
     pub follower_rest_max: Duration,
+    /// How long an entry may wait for those of other shards; zero = not at all.
+    pub convoy_wait_max: Duration,
     /// Log kept for a follower that is behind.
     pub follower_log_bytes_max: u64,
     /// One piece of a snapshot.
@@ -306,8 +308,10 @@ impl Config {
         if raft.heartbeat.is_zero() || raft.heartbeat * 2 > raft.election_min {
             return invalid("raft.heartbeat", "must be above 0 and at most half of raft.election_min".into());
         }
-        if raft.follower_rest_max > raft.election_min / 2 {
-            return invalid("raft.follower_rest_max", "must be at most half of raft.election_min".into());
+        let waits =
+            [("raft.follower_rest_max", raft.follower_rest_max), ("raft.convoy_wait_max", raft.convoy_wait_max)];
+        if let Some((field, _)) = waits.into_iter().find(|(_, wait)| *wait > raft.election_min / 2) {
+            return invalid(field, "must be at most half of raft.election_min".into());
         }
         if self.leaderless.forget_after < 4 * raft.clock_offset_max {
             // A write below what was forgotten would be refused.
@@ -408,6 +412,7 @@ fn raft(read: &Reader<'_>) -> Raft {
         election_min: read.duration("raft", "election_min"),
         election_max: read.duration("raft", "election_max"),
         follower_rest_max: read.duration("raft", "follower_rest_max"),
+        convoy_wait_max: read.duration("raft", "convoy_wait_max"),
         idle_close_after: Some(read.duration("raft", "idle_close_after")).filter(|after| !after.is_zero()),
         follower_log_bytes_max: read.size("raft", "follower_log_bytes_max"),
         snapshot_chunk: read.size("raft", "snapshot_chunk"),

@@ -149,6 +149,7 @@ fn keyspaces_that_cannot_be_meant_are_refused() {
 fn timings_that_cannot_work_are_refused() {
     assert!(refusal("[raft]\nheartbeat = \"900ms\"\n").contains("at most half of raft.election_min"));
     assert!(refusal("[raft]\nfollower_rest_max = \"1s\"\n").contains("raft.follower_rest_max"));
+    assert!(refusal("[raft]\nconvoy_wait_max = \"1s\"\n").contains("raft.convoy_wait_max"));
     assert!(refusal("[raft]\nelection_max = \"1s\"\n").contains("longer than raft.election_min"));
     assert!(refusal("[limits]\nrequest_timeout_default = \"2m\"\n").contains("limits.request_timeout_max"));
     assert!(refusal("[limits]\nrequest_bytes_in_flight_max = \"1MiB\"\n").contains("the largest request"));

@@ -9,7 +9,7 @@ use kvorum_api::{
     Version, WriteAck, WriteError,
 };
 use kvorum_consensus::{
-    Clock, Env, Lane, Node, NodeConfig, Replicator, RequestContext, Transport, TransportError, Written,
+    Clock, Env, Lane, Node, NodeConfig, Processor, Replicator, RequestContext, Transport, TransportError, Written,
     metadata::{ClusterMap, Founding},
     node::{Budget, Timing},
     replicator::{Found, ReplicaStatus, Rows},
@@ -207,6 +207,7 @@ fn node(map: ClusterMap) -> Arc<Node> {
         transport: Arc::new(NoWire),
         clock: Clock::new(|| NOW_MS),
         blocking: Blocking::inline(),
+        processor: Processor::idle(),
         seed: 1,
     };
     let config = NodeConfig {
