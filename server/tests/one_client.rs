@@ -136,7 +136,7 @@ async fn a_bounded_read_is_never_older_than_its_bound_though_a_follower_was_stop
     cluster.node(follower).signal(Signal::STOP);
     let stopped = Instant::now();
     let mut answers = 0;
-    while stopped.elapsed() < Duration::from_secs(3) {
+    while stopped.elapsed() < Duration::from_secs(10) {
         read().await;
         answers += 1;
     }
