@@ -11,15 +11,23 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 use tokio::time::sleep;
 
-/// Of a thousand worlds, those that are crowded.
-const CROWDED_PER_MILLE: u32 = 120;
+/// Clients of a crowded world.
+pub const CLIENTS: u64 = 20;
 
-/// Clients of a crowded world, and the milliseconds that they think at most.
-pub const CLIENTS: u64 = 10;
-pub const THINKS_MS: u64 = 10;
+/// Milliseconds that they think at most.
+pub const THINKS_MS: u64 = 3;
+
+/// Registers for each first letter: enough for every shard to have some.
+pub const REGISTERS: u64 = 16;
+
+/// They hurry for the first milliseconds of every period, and keep still for the rest of it: that is cheaper to
+/// simulate, and convoys begin and end again and again.
+const RUSH_MS: u64 = 150;
+const PERIOD_MS: u64 = 700;
 
 /// What makes a world crowded.
 #[derive(Clone, Copy, Debug)]
@@ -31,13 +39,19 @@ pub struct Crowd {
 }
 
 impl Crowd {
-    /// `None` = the world of this seed is not crowded.
+    /// Of a seed that ends in 8; `None` for the others.
     #[must_use]
     pub fn new(seed: u64) -> Option<Self> {
         let mut chance = Chance::new(seed, "crowd");
-        let is_crowded = chance.hits(CROWDED_PER_MILLE);
-        is_crowded.then(|| Crowd { shards: chance.within(12..17) as u32, lull_ms: *chance.pick(&[2, 6, 40]) })
+        (seed % 10 == 8).then(|| Crowd { shards: chance.within(12..17) as u32, lull_ms: *chance.pick(&[3, 8, 40]) })
     }
+}
+
+/// How long a client that has worked for `elapsed` waits for the next rush.
+#[must_use]
+pub fn until_rush(elapsed: Duration) -> Duration {
+    let at_ms = elapsed.as_millis() as u64 % PERIOD_MS;
+    Duration::from_millis(if at_ms < RUSH_MS { 0 } else { PERIOD_MS - at_ms })
 }
 
 /// The processor of one life of a node; `lulls` counts how often it was asked for one.

@@ -43,6 +43,8 @@ pub struct Drawn {
     pub crowd: Option<Crowd>,
     /// Clients at work.
     pub clients: u64,
+    /// Registers that they use, for each first letter.
+    pub registers: u64,
     /// Readers of diaries.
     pub diary_readers: u64,
     /// Changes that replicas keep in their diaries when they trim them; `None` = they never do.
@@ -86,6 +88,7 @@ impl Drawn {
             nodes,
             crowd,
             clients: crowd.map_or(CLIENTS, |_| crowd::CLIENTS),
+            registers: crowd.map_or(2, |_| crowd::REGISTERS),
             leaderless: Leaderless::new(seed, moving.as_ref(), nodes),
             moving,
             diary_readers: diaries.within(1..4),

@@ -13,6 +13,7 @@ use super::{
     attempt::Attempt,
     audit::Audit,
     chance::Chance,
+    crowd,
     diary::Handed,
     diary_reader::DiaryReader,
     draw::{Drawn, LETTERS},
@@ -170,7 +171,8 @@ impl Client {
                 let (key, asked) = self.wish(keyspace);
                 self.perform(key, asked).await;
             }
-            sleep(self.chance.millis(0..self.desk.drawn.thinks_ms)).await;
+            let still = self.desk.drawn.crowd.map(|_| crowd::until_rush(self.desk.began.elapsed()));
+            sleep(still.unwrap_or_default() + self.chance.millis(0..self.desk.drawn.thinks_ms)).await;
         }
     }
 
@@ -225,6 +227,10 @@ impl Client {
         if there.is_empty() {
             return None;
         }
+        let widest = || there.iter().copied().max_by_key(|keyspace| map.shards_of(*keyspace).len());
+        if self.desk.drawn.crowd.is_some() && self.chance.hits(900) {
+            return widest();
+        }
         let phase = self.desk.began.elapsed().as_millis() as u64 / self.desk.drawn.phase_ms;
         let at = if self.chance.hits(950) { phase * 7 } else { self.chance.any() >> 8 };
         Some(there[at as usize % there.len()])
@@ -255,7 +261,7 @@ impl Client {
         let value = Bytes::from(format!("c{}-{}", self.id, self.sequence));
         let letter = *self.chance.pick(&LETTERS);
         let key = |name: String| Key { keyspace, name: Bytes::from(name) };
-        let register = key(format!("{letter}-r{}", self.chance.within(0..2)));
+        let register = key(format!("{letter}-r{}", self.chance.within(0..self.desk.drawn.registers)));
         let counter = key(format!("{letter}-n0"));
         let (bound_ms, lent) = (self.chance.within(1..2_500), self.chance.within(0..3));
         let level = match self.chance.within(0..10) {
@@ -314,7 +320,8 @@ impl Client {
                 self.complain_if_over(&key, &asked);
                 break if perhaps { Told::Unknown } else { Told::NotDone };
             }
-            sleep(self.chance.millis(10..120)).await;
+            let is_hurried = self.desk.drawn.crowd.is_some() && began.elapsed() < Duration::from_millis(10);
+            sleep(self.chance.millis(if is_hurried { 1..3 } else { 10..120 })).await;
         };
         if let (Asked::Read(_), Told::Found(found)) = (&asked, &told)
             && key.name.get(2) == Some(&b'r')
