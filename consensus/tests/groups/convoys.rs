@@ -36,12 +36,14 @@ async fn crowd(town: &Town) -> Duration {
         for put in 0..PUTS {
             sleep((number + put * number / 3) % 4 * MS).await;
             let began = Instant::now();
-            town.put(1, LED[number as usize % 4], &format!("key {number}"), &put.to_string()).await.unwrap();
+            town.put(1, LED[number as usize % 4], &format!("key {number}"), &put.to_string())
+                .await
+                .expect("node 1 leads");
             longest = longest.max(began.elapsed());
         }
         longest
     };
-    join_all((0..16).map(caller)).await.into_iter().max().unwrap()
+    join_all((0..16).map(caller)).await.into_iter().max().expect("there are callers")
 }
 
 #[tokio::test(start_paused = true)]
