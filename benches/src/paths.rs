@@ -1,11 +1,11 @@
 //! The hot paths: what every write and read goes through, each as something that can be run again and again.
 //!
 //! ```text
-//!   benches/paths.rs          how long a round takes          (./dev bench paths)
+//!   benches/paths.rs          how long a round takes          (./dev bench parts paths)
 //!   tests/instructions.rs     how many instructions it needs  (a test: more than 5 % above what is noted fails)
 //! ```
 //!
-//! **Invariant.** A path is prepared outside of its rounds, touches no disk and no clock, and runs on one thread.
+//! **Invariant.** A path is prepared outside of its rounds, touches no disk, waits for nothing, and runs on one thread.
 //!
 //! **Deliberately absent.** What only a running node has: sockets, the runtime, the disk. `kvload` measures those.
 
@@ -13,12 +13,14 @@ use crate::{RECORD_BYTES, TIME_MS, VALUE_BYTES, payload, proposal, put, requeste
 use bytes::Bytes;
 use kvorum_api::{
     Actor, ClusterId, Dot, GroupId, KeyspaceId, LogPosition, MergeRule, NodeId, PlacementRange, ReplicaId, ShardId,
-    Stamp, StartCount, Vector, Version,
+    Sharding, Stamp, StartCount, Vector, Version,
 };
 use kvorum_consensus::{
     envelope::{Envelope, Form},
     identity::Life,
+    metadata::{ClusterMap, Founding, KeyspaceWish, NodeRow, plan},
 };
+use kvorum_server::router::Router;
 use kvorum_storage::{
     Engine, Entry, Journal, MergingShard, Shard,
     codec::{decode_proposal, encode_proposal},
@@ -44,6 +46,8 @@ pub type Path = (&'static str, fn() -> Round);
 
 /// Every hot path.
 pub const PATHS: &[Path] = &[
+    ("client::batch", client_batch),
+    ("router::route", router_route),
     ("codec::proposal", codec_proposal),
     ("codec::envelope", codec_envelope),
     ("journal::append", journal_append),
@@ -52,6 +56,31 @@ pub const PATHS: &[Path] = &[
     ("merging::merge", merging_merge),
     ("merging::digest", merging_digest),
 ];
+
+/// 16 puts of a client's callers, queued and cut into one frame.
+fn client_batch() -> Round {
+    let puts: Vec<_> = (0..AT_ONCE).map(|row| (format!("row/{row:012}").into(), payload(VALUE_BYTES, row))).collect();
+    Box::new(move || assert_eq!(black_box(kvorum_client::bench::batch(&puts)).len(), 1, "they share a frame"))
+}
+
+/// 16 keys, each from the name of its keyspace to one of 256 shards.
+fn router_route() -> Round {
+    let node = NodeRow::of_this_build(NodeId(1), "node:1".to_owned(), "node:2".to_owned(), String::new(), 0);
+    let wish = KeyspaceWish { sharding: Some(Sharding::Hash), shards: Some(256), ..KeyspaceWish::default() };
+    let founding = Founding { nodes: vec![node], keyspaces: vec![("orders".to_owned(), wish)] };
+    let mut map = ClusterMap { revision: 1, ..ClusterMap::default() };
+    plan::found(&founding, TIME_MS).expect("an ordinary cluster").edits.into_iter().for_each(|edit| map.apply(edit));
+    let router = Router::new(NodeId(1), Arc::new(|_| None));
+    router.take_in(&Arc::new(map));
+    let keys: Vec<Bytes> = (0..AT_ONCE).map(|row| format!("row/{row:012}").into()).collect();
+    Box::new(move || {
+        for key in &keys {
+            let hall = router.hall();
+            let keyspace = hall.keyspace(black_box("orders")).expect("it was founded");
+            black_box(keyspace.shard_of(&keyspace.row.sharding.placement_key(key)));
+        }
+    })
+}
 
 /// 16 puts, encoded as a leader does and decoded as every replica does.
 fn codec_proposal() -> Round {

@@ -50,6 +50,8 @@
 //! **Deliberately absent.** Everything inside the server; a clock of its own (stamps come from servers).
 
 pub mod admin;
+#[doc(hidden)]
+pub mod bench;
 mod breaker;
 mod call;
 mod client;

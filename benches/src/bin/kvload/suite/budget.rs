@@ -5,8 +5,8 @@
 //!                                                                             floor?  ▲   aim?
 //! ```
 //!
-//! **Invariant.** Where the ranges do not decide, nothing is decided: a budget is reached only if the least favourable
-//! ratio reaches it, and missed only if the most favourable one does not.
+//! **Invariant.** Ranges that are apart are judged by the ratio of their medians. Where they overlap, a budget is
+//! reached only if the least favourable ratio reaches it, and missed only if the most favourable one does not.
 
 use super::{
     file::Plan,

@@ -93,6 +93,7 @@ pub fn cells(plans: &[Plan], records: &[Record]) -> String {
         "p99 µs",
         "times",
         "syncs per write and node",
+        "disk bytes per op",
         "resident MiB",
         "generator busy",
     ]);
@@ -117,6 +118,7 @@ pub fn cells(plans: &[Plan], records: &[Record]) -> String {
             figure(Figure::P99),
             times(Figure::P99),
             median(row.spread(|cell| Figure::SyncsPerWrite.of(cell))),
+            median(row.spread(|cell| Some(cell.server_written_bytes? as f64 / cell.operations.max(1) as f64))),
             median(row.spread(|cell| cell.server_resident_bytes.map(|bytes| bytes as f64 / f64::from(1 << 20)))),
             median(row.spread(|cell| Some(cell.generator_busy))),
         ]);
