@@ -149,7 +149,9 @@ impl Case {
             format!("{program} cannot be started; to install it: apt-get install -y redis-tools etcd-client")
         })?;
         let said = String::from_utf8_lossy(&output.stdout);
-        (self.read)(&said).with_context(|| format!("{program} said no throughput: {said}"))
+        // What went wrong is on the other stream; this one is full of a progress bar.
+        let why = String::from_utf8_lossy(&output.stderr);
+        (self.read)(&said).with_context(|| format!("{program} said no throughput ({}): {}", output.status, why.trim()))
     }
 }
 
