@@ -169,7 +169,7 @@ impl Admin {
     /// Asks one node after the other, as [`next_step`] says.
     async fn ask_anyone<T>(&self, repeat: Repeat, send: impl Request<T>) -> Result<T, Failure> {
         let (nodes, deadline) = (&self.inner.nodes, Instant::now() + self.timeout);
-        let mut progress = Progress::default();
+        let mut progress = Progress::new(&self.inner.options, self.timeout);
         loop {
             let address = match progress.round.pop_front() {
                 Some(address) => address,
@@ -186,8 +186,7 @@ impl Admin {
                 Ok(reply) => return Ok(reply),
                 Err(failure) => failure,
             };
-            progress.note(&failure, repeat);
-            nodes.failed(&address, &failure, asked);
+            progress.failed(nodes, &address, asked, &failure, repeat);
             match next_step(&failure, repeat) {
                 Step::GiveUp => return Err(progress.lost(self.timeout, false).failure),
                 Step::Next => {}

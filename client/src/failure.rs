@@ -43,6 +43,9 @@ pub(crate) const CLIENT_OVERLOADED: &str = "CLIENT_OVERLOADED";
 /// The reason of our own when a node let us wait.
 const NO_ANSWER: &str = "NO_ANSWER";
 
+/// The reason of a request whose time was over, by the node's clock or by ours.
+pub(crate) const DEADLINE_EXCEEDED: &str = "DEADLINE_EXCEEDED";
+
 /// Pause when a server says "later" and does not say when.
 const LATER_DEFAULT: Duration = Duration::from_millis(100);
 
@@ -119,7 +122,7 @@ impl Failure {
 
     /// No answer to this request within `waited`, while `node` answered others: the shard is in trouble, not the node.
     pub(crate) fn unanswered(node: &str, waited: Duration) -> Self {
-        Self::lost("DEADLINE_EXCEEDED", format!("no answer within {waited:?}, though the node answers others"), node)
+        Self::lost(DEADLINE_EXCEEDED, format!("no answer within {waited:?}, though the node answers others"), node)
     }
 
     /// The stream broke after the request had left.
@@ -251,6 +254,11 @@ impl Failure {
         self.reason.eq_ignore_ascii_case(reason)
     }
 
+    /// Its time was over, and nothing else is known.
+    pub(crate) fn is_late(&self) -> bool {
+        self.is(NO_ANSWER) || self.is(DEADLINE_EXCEEDED)
+    }
+
     /// The session token is of another keyspace than the node's of that name. The asker's map may be of a dropped one.
     pub(crate) fn is_foreign_token(&self) -> bool {
         self.foreign == Some(Foreign::Token)
@@ -327,7 +335,7 @@ fn reason_of(code: Code) -> &'static str {
         Code::Cancelled => "CANCELLED",
         Code::Unknown => "UNKNOWN",
         Code::InvalidArgument => "INVALID_ARGUMENT",
-        Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
+        Code::DeadlineExceeded => DEADLINE_EXCEEDED,
         Code::NotFound => "NOT_FOUND",
         Code::AlreadyExists => "ALREADY_EXISTS",
         Code::PermissionDenied => "PERMISSION_DENIED",

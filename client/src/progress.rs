@@ -1,12 +1,14 @@
 //! How far a call has come: whom it may still ask, what it has been told, and what that makes of it in the end.
 //!
 //! **Invariant.** Once one attempt of a write is unknown the whole call is, whatever later attempts are refused with:
-//! only an answer ends the doubt.
+//! only an answer ends the doubt. An attempt that began too late to be answered says nothing of its node, nor of why the
+//! call failed.
 
 use crate::{
     failure::{CLIENT_OVERLOADED, Failure, NOT_LEADER},
     inner::Inner,
     map::Address,
+    nodes::Nodes,
     options::Options,
     retry::Repeat,
 };
@@ -40,6 +42,8 @@ pub(crate) struct Progress {
     pub(crate) sent: u32,
     /// When it was first handed to a connection.
     pub(crate) first_sent: Option<Instant>,
+    /// An attempt that begins later has less time than a node may take.
+    fair_until: Option<Instant>,
     hints: u32,
     not_met: u32,
     asked_pause: Duration,
@@ -57,6 +61,13 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
+    /// Of a call that has `within` from now on. Half of that is fair to a node however short it is, or a caller in a
+    /// hurry would never learn to pass over one that hangs.
+    pub(crate) fn new(options: &Options, within: Duration) -> Self {
+        let fair = options.attempt_timeout.min(options.connect_timeout).min(within / 2);
+        Progress { fair_until: Some(Instant::now() + (within - fair)), ..Progress::default() }
+    }
+
     pub(crate) fn begin_round(&mut self, round: VecDeque<Address>, is_blind: bool) {
         self.round = round;
         self.is_blind = is_blind;
@@ -72,8 +83,27 @@ impl Progress {
         self.is_blind = false;
     }
 
-    pub(crate) fn note(&mut self, failure: &Failure, repeat: Repeat) {
-        if failure.effect == Effect::Unknown && repeat != Repeat::Freely {
+    /// The attempt at `address` that began at `asked` has failed.
+    pub(crate) fn failed(&mut self, nodes: &Nodes, address: &str, asked: Instant, failure: &Failure, repeat: Repeat) {
+        if failure.is_late() && self.fair_until.is_some_and(|until| asked > until) {
+            self.note_cut_short(failure, repeat);
+        } else {
+            self.note(failure, repeat);
+            nodes.failed(address, failure, asked);
+        }
+    }
+
+    /// What was heard before is why the call fails. But a write may have happened, however little time it had.
+    fn note_cut_short(&mut self, failure: &Failure, repeat: Repeat) {
+        let Some(last) = &self.last else { return self.note(failure, repeat) };
+        if leaves_doubt(failure, repeat) && self.in_doubt.is_none() {
+            let message = format!("{}; before that: {}", failure.message, last.message);
+            self.note(&Failure { message, ..failure.clone() }, repeat);
+        }
+    }
+
+    fn note(&mut self, failure: &Failure, repeat: Repeat) {
+        if leaves_doubt(failure, repeat) {
             // The first doubt is the one to explain; later attempts under the same id have less time to say more.
             self.in_doubt.get_or_insert_with(|| failure.clone());
         }
@@ -171,6 +201,10 @@ impl Progress {
         }
         Lost { failure, sent: self.sent }
     }
+}
+
+fn leaves_doubt(failure: &Failure, repeat: Repeat) -> bool {
+    failure.effect == Effect::Unknown && repeat != Repeat::Freely
 }
 
 /// `a:1 names b:1, b:1 names nobody`.

@@ -14,7 +14,7 @@
 //! under the same request id (I3). The deadline is total, over all attempts.
 
 use crate::{
-    failure::{CLIENT_OVERLOADED, Failure, STALE_EPOCH, STAMP_AHEAD, UNKNOWN_KEYSPACE},
+    failure::{CLIENT_OVERLOADED, DEADLINE_EXCEEDED, Failure, STALE_EPOCH, STAMP_AHEAD, UNKNOWN_KEYSPACE},
     frames::Ask,
     inner::Inner,
     map::{Address, Target},
@@ -163,7 +163,7 @@ pub(crate) fn next_step(failure: &Failure, repeat: Repeat) -> Step {
 /// Sends the call until it is answered, must not be repeated, or the time is over.
 pub(crate) async fn run<C: Call>(inner: &Inner, call: &C, within: Duration) -> Result<Answered<C::Reply>, Lost> {
     let deadline = Instant::now() + within;
-    let mut progress = Progress::default();
+    let mut progress = Progress::new(&inner.options, within);
     loop {
         let address = match progress.round.pop_front() {
             Some(address) => address,
@@ -184,8 +184,7 @@ pub(crate) async fn run<C: Call>(inner: &Inner, call: &C, within: Duration) -> R
             Err(failure) => failure,
         };
         tracing::debug!(node = &*address, reason = failure.reason, "attempt failed");
-        progress.note(&failure, call.repeat());
-        inner.nodes.failed(&address, &failure, asked);
+        progress.failed(&inner.nodes, &address, asked, &failure, call.repeat());
         if !learn(inner, call, &address, &failure, &mut progress) {
             match next_step(&failure, call.repeat()) {
                 Step::GiveUp => return Err(progress.lost(within, false)),
@@ -235,7 +234,7 @@ async fn attempt<C: Call>(
     let budget = left().min(inner.options.attempt_timeout);
     if budget.is_zero() {
         let text = "the deadline passed before the request was sent".to_owned();
-        return Err(Failure::not_sent("DEADLINE_EXCEEDED", text, Some(address)));
+        return Err(Failure::not_sent(DEADLINE_EXCEEDED, text, Some(address)));
     }
     let _pass = node.gate.admit(call.bytes(), address).await?;
     let now = Instant::now();

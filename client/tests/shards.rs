@@ -15,6 +15,9 @@ use tonic::Code;
 /// Long enough for any machine; tests that wait for a deadline choose their own.
 const PATIENCE: Duration = Duration::from_secs(30);
 
+/// For a call that is to run out of time, but not before it has been answered once on a busy machine.
+const DEADLINE: Duration = Duration::from_secs(4);
+
 fn patient() -> Options {
     Options { timeout: PATIENCE, attempt_timeout: PATIENCE, ..Options::default() }
 }
@@ -408,8 +411,55 @@ async fn a_bounded_read_nobody_can_prove_fails_within_its_deadline() {
     let orders = orders_of(&fake, patient()).await;
     fake.world.lock().behind = BTreeSet::from([0, 1]);
     let level = ReadLevel::Bounded(Duration::from_millis(10));
-    let error = orders.get("a").level(level).timeout(Duration::from_millis(200)).await.unwrap_err();
+    let error = orders.get("a").level(level).timeout(DEADLINE).await.unwrap_err();
     assert_eq!(error.failure().unwrap().reason, "TOO_STALE");
+}
+
+/// Two nodes. The leader has its next caller wait for more than half of [`DEADLINE`], and then never answers it.
+async fn with_a_last_attempt_that_is_cut_short(transport: Transport) -> (Fake, Keyspace<Cp>) {
+    let fake = Fake::start(2);
+    let orders = orders_of(&fake, Options { avoid: PATIENCE, ..patient() }.transport(transport)).await;
+    orders.put("a", "1").await.unwrap();
+    let later = [("effect", "none"), ("retry", "later"), ("retry_after_ms", "2100")];
+    fake.fault(0, Fault::Refuse(Told::new(Code::Unavailable, "INSTALLING", &later)));
+    fake.fault(0, Fault::Hang);
+    (fake, orders)
+}
+
+#[tokio::test]
+async fn an_attempt_cut_short_by_the_deadline_hides_no_reason_and_blames_no_node() {
+    let through = async |transport| {
+        let (fake, orders) = with_a_last_attempt_that_is_cut_short(transport).await;
+        let error = orders.get("a").timeout(DEADLINE).await.unwrap_err();
+        assert_eq!(error.failure().unwrap().reason, "INSTALLING", "{error}");
+        orders.get("a").await.unwrap();
+        let asked: Vec<usize> = fake.seen("get").iter().map(|seen| seen.node).collect();
+        assert_eq!(asked, [0, 0, 0], "the leader is not passed over afterwards");
+    };
+    tokio::join!(through(Transport::Stream), through(Transport::Unary));
+}
+
+/// Its first attempt has all of its time, which is less than an attempt may take.
+#[tokio::test]
+async fn a_caller_in_a_hurry_learns_to_pass_over_a_node_that_hangs() {
+    let fake = Fake::start(2);
+    let orders = orders_of(&fake, Options { avoid: PATIENCE, ..patient() }).await;
+    orders.put("a", "1").await.unwrap();
+    fake.fault(0, Fault::Hang);
+    let error = orders.get("a").timeout(DEADLINE / 4).await.unwrap_err();
+    assert_eq!(error.failure().unwrap().reason, "NO_ANSWER");
+    fake.world.lock().leader = Some(1);
+    orders.get("a").await.unwrap();
+    assert_eq!(fake.seen("get").iter().map(|seen| seen.node).collect::<Vec<_>>(), [0, 1]);
+}
+
+#[tokio::test]
+async fn a_write_cut_short_by_the_deadline_is_in_doubt_and_says_what_held_it_up() {
+    let (_fake, orders) = with_a_last_attempt_that_is_cut_short(Transport::Stream).await;
+    let error = orders.put("a", "2").timeout(DEADLINE).await.unwrap_err();
+    assert!(error.to_string().contains("before that: told by the script"), "{error}");
+    let ClientError::Unknown(unknown) = error else { panic!("{error}") };
+    assert!(unknown.retry_within(PATIENCE).await.is_ok());
 }
 
 /// T1: a stamp another server refuses as ahead of its clock is forgotten, and the next greeting gives another.
