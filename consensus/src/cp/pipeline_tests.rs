@@ -1,7 +1,15 @@
 //! A stream of appends against a follower that answers as it is told to.
 
 use super::*;
-use crate::cp::types::{Entry, Vote};
+use crate::{
+    Processor,
+    config::Timing,
+    cp::{
+        convoy::Convoys,
+        thrift::Thrift,
+        types::{Entry, Vote},
+    },
+};
 use futures::FutureExt as _;
 use openraft::raft::StreamAppendError;
 use parking_lot::Mutex;
@@ -161,6 +169,13 @@ fn news(index: u64, commit: u64) -> AppendEntriesRequest<Types> {
 
 /// What is sent, and when, if requests come after these pauses in milliseconds.
 async fn sent(requests: Vec<(u64, AppendEntriesRequest<Types>)>) -> Vec<(u64, usize, u64)> {
+    sent_during(None, requests).await
+}
+
+async fn sent_during(
+    shift: Option<Shift>,
+    requests: Vec<(u64, AppendEntriesRequest<Types>)>,
+) -> Vec<(u64, usize, u64)> {
     let began = Instant::now();
     let input = futures::stream::iter(requests).then(|(pause, request)| async move {
         sleep(Duration::from_millis(pause)).await;
@@ -174,7 +189,7 @@ async fn sent(requests: Vec<(u64, AppendEntriesRequest<Types>)>) -> Vec<(u64, us
         async { Ok(AppendEntriesResponse::Success) }.boxed()
     };
     let mut is_answering = true;
-    let results = Pipeline::new(Box::pin(input), &mut is_answering, send).results();
+    let results = Pipeline::new(Box::pin(input), &mut is_answering, send).during(shift).results();
     assert!(results.collect::<Vec<_>>().await.iter().all(Result::is_ok));
     std::mem::take(&mut *told.lock())
 }
@@ -207,4 +222,24 @@ async fn the_news_of_a_commit_of_a_quiet_shard_is_told_at_once() {
 async fn a_question_is_not_held_back() {
     let told = sent(vec![(0, news(5, 3)), (50, news(4, 3))]).await;
     assert_eq!(told, [(0, 0, 3), (50, 0, 3)]);
+}
+
+/// For a follower that the majority needs, while convoys run in a leg that does not end.
+async fn in_one_leg() -> Shift {
+    let timing = Timing { convoy_wait_max: Duration::from_secs(1), ..Timing::default() };
+    let convoys = Convoys::new(Processor::new(|patience| Box::pin(sleep(patience))), &timing);
+    let _busy = convoys.busy();
+    convoys.board().await;
+    let thrift = Arc::new(Thrift::default());
+    thrift.confirmed(2, 0, (1, &[[1, 2, 3].into()]));
+    thrift.shift(2, Duration::from_millis(40), convoys)
+}
+
+/// Rule G23: counted from the first entries of the leg, whatever follows them.
+#[tokio::test(start_paused = true)]
+async fn under_convoys_a_commit_is_kept_back_for_one_rest_at_most() {
+    let alone = vec![(0, entry(1, 0)), (30, entry(2, 1)), (1, news(2, 2)), (100, entry(3, 2))];
+    assert_eq!(sent_during(Some(in_one_leg().await), alone).await, [(0, 1, 0), (30, 1, 0), (40, 0, 2), (131, 1, 2)]);
+    let riding = vec![(0, entry(1, 0)), (30, entry(2, 1)), (15, entry(3, 2))];
+    assert_eq!(sent_during(Some(in_one_leg().await), riding).await, [(0, 1, 0), (30, 1, 0), (45, 1, 2)]);
 }

@@ -6,21 +6,25 @@ use crate::{
 };
 use futures::future::join_all;
 use kvorum_api::{NodeId, ReadLevel, SessionToken, ShardId};
-use kvorum_consensus::{Replicator as _, RequestContext, node::Timing, peers::MessageKind};
+use kvorum_consensus::{
+    Replicator as _, RequestContext,
+    node::{Budget, Timing},
+    peers::MessageKind,
+};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const MS: Duration = Duration::from_millis(1);
 
-/// Of twelve shards, those that node 1 leads.
-const LED: [ShardId; 4] = [ShardId(3), ShardId(6), ShardId(9), ShardId(12)];
+/// Of fifteen shards, those that node 1 leads: four for the crowd, and one more.
+const LED: [ShardId; 5] = [ShardId(3), ShardId(6), ShardId(9), ShardId(12), ShardId(15)];
 
 /// Puts of one caller.
 const PUTS: u32 = 100;
 
 /// A town in which node 2 is nearer to node 1 than node 3 is, and whose processors take `lull` to come to one.
 async fn town(lull: Duration) -> Town {
-    let mut town = Town::empty(12).await;
+    let mut town = Town::empty(15).await;
     town.machines.values_mut().for_each(|machine| machine.lull = lull);
     town.found().await;
     wait_until("leaders are where they are wished", || LED.iter().all(|shard| town.leader(*shard) == Some(1))).await;
@@ -114,4 +118,45 @@ async fn a_follower_that_stalls_under_convoys_costs_one_rest() {
     };
     let ((), longest) = tokio::join!(stall, crowd(&town));
     assert!(longest < Timing::default().follower_rest_max + 30 * MS, "a put took {longest:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_whole_proposal_waits_for_no_convoy() {
+    let town = town(4 * MS).await;
+    let longest_put = async |bytes| {
+        let (value, mut longest) = ("v".repeat(bytes), Duration::ZERO);
+        for _ in 0..5 {
+            sleep(7 * MS).await;
+            let began = Instant::now();
+            town.put(1, LED[4], "k", &value).await.unwrap();
+            longest = longest.max(began.elapsed());
+        }
+        longest
+    };
+    let puts = async {
+        sleep(100 * MS).await;
+        (longest_put(Budget::default().proposal_bytes_max).await, longest_put(1).await)
+    };
+    let ((whole, small), _) = tokio::join!(puts, crowd(&town));
+    assert!(whole < small, "a whole proposal took {whole:?}, a small one {small:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn followers_that_answer_convoys_get_no_heartbeats() {
+    let mut heartbeats = Vec::new();
+    for lull in [Duration::ZERO, 4 * MS] {
+        let town = town(lull).await;
+        // Only the shards of the crowd are to be open.
+        for shard in 1..=15 {
+            town.wait_closed(ShardId(shard)).await;
+        }
+        let counting = async {
+            sleep(100 * MS).await;
+            let before = *town.wire.on_control_lane.lock();
+            sleep(Timing::default().heartbeat).await;
+            *town.wire.on_control_lane.lock() - before
+        };
+        heartbeats.push(tokio::join!(counting, crowd(&town)).0);
+    }
+    assert!(heartbeats[0] > 0 && heartbeats[1] == 0, "{heartbeats:?} heartbeats");
 }

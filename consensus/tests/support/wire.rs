@@ -68,6 +68,8 @@ pub struct Wire {
     sent: Mutex<BTreeMap<(NodeId, NodeId), u64>>,
     departed: Mutex<BTreeMap<u8, u64>>,
     arrived: Mutex<BTreeMap<u8, u64>>,
+    /// Messages on the control lane, which is that of heartbeats whether they travel alone or merged.
+    pub on_control_lane: Mutex<u64>,
     /// Bytes answered to each node.
     pub answered: Mutex<BTreeMap<NodeId, usize>>,
     /// Where each node was last told that the others are.
@@ -187,12 +189,13 @@ impl Transport for Port {
     fn call(
         &self,
         to: NodeId,
-        _lane: Lane,
+        lane: Lane,
         envelope: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let (wire, from, is_alive) = (Arc::clone(&self.wire), self.from, Arc::clone(&self.is_alive));
         *wire.sent.lock().entry((from, to)).or_default() += 1;
+        *wire.on_control_lane.lock() += u64::from(lane == Lane::Control);
         Box::pin(async move {
             let unreachable = || TransportError::Unreachable { node: to, why: "connection refused".to_owned() };
             let receiver = wire.receiver(from, to).filter(|_| is_alive.load(Ordering::Relaxed));
