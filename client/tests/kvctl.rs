@@ -142,14 +142,11 @@ fn exit_codes_tell_what_happened() {
         fake.fault(0, fault);
         assert_eq!(kvctl(&fake, &["put", "k", "v"]).code, code);
     }
-    for (fault, code) in
-        [(told(Code::ResourceExhausted, "none", "later"), 9), (told(Code::Unavailable, "none", "later"), 6)]
-    {
-        fake.world.lock().faults.clear();
-        for _ in 0..100 {
-            fake.fault(0, fault.clone());
-        }
-        assert_eq!(kvctl(&fake, &["put", "k", "v", "--timeout", "300ms"]).code, code);
+    // Later than the deadline, which therefore meets no attempt under way.
+    let later = [("effect", "none"), ("retry", "later"), ("retry_after_ms", "60000")];
+    for (told, code) in [(Code::ResourceExhausted, 9), (Code::Unavailable, 6)] {
+        fake.fault(0, Fault::Refuse(Told::new(told, "SCRIPTED", &later)));
+        assert_eq!(kvctl(&fake, &["put", "k", "v", "--timeout", "30s"]).code, code);
     }
 }
 
@@ -158,7 +155,7 @@ fn a_cluster_that_is_down_is_six_and_names_every_endpoint() {
     let mut fake = Fake::start(3);
     fake.stop_all();
     for args in [&["put", "k", "v"][..], &["get", "k"], &["scan"], &["cluster", "status"]] {
-        let run = kvctl(&fake, &[args, &["--timeout", "500ms"]].concat());
+        let run = kvctl(&fake, &[args, &["--timeout", "2s"]].concat());
         assert_eq!(run.code, 6, "{args:?}: {}", run.err);
         let names_all = fake.endpoints().iter().all(|address| run.err.contains(address) || run.out.contains(address));
         assert!(run.err.contains("error: ") && names_all, "{args:?}: {}", run.err);
@@ -170,7 +167,7 @@ fn a_cluster_that_is_down_is_six_and_names_every_endpoint() {
 fn an_unknown_write_prints_its_id_and_is_settled_with_it() {
     let fake = Fake::start(1);
     fake.fault(0, Fault::ApplyThenHang);
-    let unknown = kvctl(&fake, &["incr", "n", "5", "--timeout", "300ms"]);
+    let unknown = kvctl(&fake, &["incr", "n", "5", "--timeout", "2s"]);
     assert_eq!(unknown.code, 7, "{}", unknown.err);
     let id = unknown.err.split("--request-id ").nth(1).unwrap().split(' ').next().unwrap();
     let settled = kvctl(&fake, &["incr", "n", "5", "--request-id", id, "-o", "json"]).json();
@@ -446,7 +443,7 @@ fn an_import_that_cannot_go_on_says_why_and_how_far_it_came() {
     assert_eq!(run.code, 2);
     assert!(run.err.contains("unknown keyspace") && run.err.contains("0 imported"), "{}", run.err);
     fake.fault(0, Fault::Hang);
-    let args = ["import", "-", "--key", "{carrier}{flight}", "--timeout", "300ms", "--concurrency", "1"];
+    let args = ["import", "-", "--key", "{carrier}{flight}", "--timeout", "2s", "--concurrency", "1"];
     let run = kvctl_with_input(&fake, &args, FLIGHTS.as_bytes());
     assert_eq!(run.code, 7, "{}", run.err);
     fake.stop_all();

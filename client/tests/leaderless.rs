@@ -90,7 +90,8 @@ async fn a_read_that_takes_longer_than_usual_is_asked_of_another_replica() {
     let fake = fake();
     let carts = carts(&fake, Transport::Stream).await;
     carts.put("k", "v").await.unwrap();
-    for _ in 0..200 {
+    // Twenty reads pay for one that is asked twice: however many of these are slow, the next one can pay.
+    for _ in 0..199 {
         carts.get("k").await.unwrap();
     }
     let before = fake.seen("get").len();

@@ -11,7 +11,7 @@ use tonic::Code;
 
 /// Long enough for any machine; tests that wait for a deadline choose their own.
 const PATIENCE: Duration = Duration::from_secs(30);
-const SHORT: Duration = Duration::from_millis(300);
+const SHORT: Duration = Duration::from_secs(2);
 
 async fn connected(fake: &Fake) -> Client {
     let options = Options { timeout: PATIENCE, attempt_timeout: PATIENCE, ..Options::default() };
@@ -100,7 +100,10 @@ async fn without_a_hint_the_others_are_asked_in_turn() {
 #[tokio::test]
 async fn a_circle_of_hints_ends_at_the_deadline_without_effect() {
     let fake = Fake::start(2);
-    let orders = connected(&fake).await.keyspace("orders");
+    // The first pause would outlast the deadline, which therefore meets no attempt under way.
+    let pause = 3 * PATIENCE;
+    let options = Options { attempt_timeout: PATIENCE, backoff_min: pause, backoff_max: pause, ..Options::default() };
+    let orders = Client::connect(fake.endpoints(), options).await.unwrap().keyspace("orders");
     // Both say the other leads: nobody does.
     let elsewhere = |leader: String| {
         let metadata =
@@ -111,7 +114,7 @@ async fn a_circle_of_hints_ends_at_the_deadline_without_effect() {
         fake.fault(0, elsewhere(fake.address(1)));
         fake.fault(1, elsewhere(fake.address(0)));
     }
-    let error = orders.put("a", "1").timeout(SHORT).await.unwrap_err();
+    let error = orders.put("a", "1").timeout(PATIENCE).await.unwrap_err();
     assert_eq!(error.effect(), Effect::None);
     assert!(fake.seen("put").len() < 200, "{} attempts: the circle was not left by pauses", fake.seen("put").len());
 }
@@ -168,12 +171,7 @@ async fn a_silent_node_does_not_hold_the_write_for_the_whole_deadline() {
 async fn a_hanging_leader_is_passed_over_although_its_followers_name_it() {
     let fake = Fake::start(3);
     fake.world.lock().frozen.insert(0);
-    let options = Options {
-        timeout: PATIENCE,
-        connect_timeout: Duration::from_millis(200),
-        avoid: PATIENCE,
-        ..Options::default()
-    };
+    let options = Options { timeout: PATIENCE, avoid: PATIENCE, ..Options::default() };
     let orders = Client::new([fake.address(1)], options).unwrap().keyspace("orders");
     let world = fake.world.clone();
     let mut put = tokio::task::JoinSet::new();

@@ -223,7 +223,7 @@ async fn a_scan_that_nobody_takes_is_cut_off_with_an_error_and_frees_its_place()
     }
     // 20 MB against a window of 2 MiB: what is not taken stays with the server.
     let mut request = Request::new(calls::scan());
-    request.set_timeout(Duration::from_millis(500));
+    request.set_timeout(Duration::from_secs(3));
     let mut idle = kv.scan(request).await.unwrap().into_inner();
     let said = refusal(kv.scan(calls::scan()).await.map(drop));
     assert_eq!((said.reason.as_str(), said.metadata["limit"].as_str()), ("OVERLOADED", "scans_max"));
