@@ -17,7 +17,6 @@ use crate::{
     inner::Inner,
     progress::Progress,
     retry::{Repeat, Step, next_step},
-    routing::Health,
     write::timed,
 };
 use kvorum_api::{Effect, proto};
@@ -174,9 +173,7 @@ impl Admin {
             let address = match progress.round.pop_front() {
                 Some(address) => address,
                 None if progress.rounds == 0 || progress.may_go_on(&self.inner, deadline).await => {
-                    let mut all = nodes.addresses();
-                    all.sort_by_key(|address| nodes.health(address) == Health::Silent);
-                    progress.begin_round(all.into(), false);
+                    progress.begin_round(nodes.addresses_silent_last().into(), false);
                     continue;
                 }
                 None => return Err(progress.lost(self.timeout, true).failure),
@@ -212,7 +209,7 @@ impl Admin {
         let node = self.inner.nodes.greeted(address, None, left()).await?;
         // A change waits for the metadata's leader and for the map to come back, so it has all the time there is.
         let budget = if repeat == Repeat::Freely { left().min(self.inner.options.attempt_timeout) } else { left() };
-        progress.sent += 1;
+        progress.sends(Instant::now());
         match timeout(budget, send(AdminClient::new(node.channel.clone()), budget)).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
             Ok(Err(status)) => Err(Failure::from_status(&status, address)),

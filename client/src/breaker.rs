@@ -34,7 +34,7 @@ const LATENCY_AGE_MAX: Duration = Duration::from_secs(5);
 /// What went wrong with a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trouble {
-    /// The connection was refused or broke.
+    /// The connection was refused or broke, or a deadline ended the wait too early to tell.
     Broken,
     /// It let us wait.
     Silent,

@@ -219,8 +219,10 @@ impl Failure {
     }
 
     fn untold(status: &Status, node: &str) -> Self {
-        // The transport's own clock for the same deadline; it may be the first to notice.
-        let is_late = caused_by::<TimeoutExpired>(status);
+        // The transport's own clock for the same deadline may be the first to notice, at either end. Of the node's
+        // only the words arrive.
+        let is_late = caused_by::<TimeoutExpired>(status)
+            || status.code() == Code::Cancelled && status.message() == TimeoutExpired(()).to_string();
         let (effect, retry) = match status.code() {
             _ if caused_by::<ConnectError>(status) => (Effect::None, Retry::Elsewhere),
             // Answered by the router or by a guard in front of the service, before any handler ran.
@@ -432,6 +434,8 @@ mod tests {
         let status = Status::from_error(Box::new(TimeoutExpired(())));
         let failure = Failure::from_status(&status, "n1");
         assert_eq!((failure.effect, failure.trouble()), (Effect::Unknown, Some(Trouble::Silent)));
+        let from_the_node = Status::new(status.code(), status.message());
+        assert_eq!(Failure::from_status(&from_the_node, "n1"), failure);
         assert_eq!(Failure::no_answer("n1", LATER_DEFAULT).trouble(), Some(Trouble::Silent));
         let answered = told(Code::DeadlineExceeded, &[("effect", "unknown")]);
         assert_eq!(answered.trouble(), None, "it said so itself");

@@ -13,6 +13,7 @@
 //! **Deliberately absent.** Retrying: this file knows nodes, `retry.rs` decides.
 
 use crate::{
+    breaker::Trouble,
     clock::Stamps,
     failure::Failure,
     map::{Address, Target},
@@ -199,6 +200,14 @@ impl Nodes {
         }
     }
 
+    /// The same, but it had less time than it may take: once is no reason to leave it alone.
+    pub(crate) fn cut_short(&self, address: &str, failure: &Failure, asked: Instant) {
+        let node = self.known.lock().nodes.get(address).cloned();
+        if let Some(node) = node.filter(|_| failure.trouble().is_some()) {
+            node.failed(Trouble::Broken, asked);
+        }
+    }
+
     /// The node at `address` was asked that long ago, and another one has answered instead.
     pub(crate) fn overtaken(&self, address: &str, latency: Duration) {
         let node = self.known.lock().nodes.get(address).cloned();
@@ -288,6 +297,13 @@ impl Nodes {
                 all.push(address);
             }
         }
+        all
+    }
+
+    /// The same for whoever asks one after the other.
+    pub(crate) fn addresses_silent_last(&self) -> Vec<Address> {
+        let mut all = self.addresses();
+        all.sort_by_key(|address| self.health(address) == Health::Silent);
         all
     }
 

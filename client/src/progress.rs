@@ -1,8 +1,8 @@
 //! How far a call has come: whom it may still ask, what it has been told, and what that makes of it in the end.
 //!
 //! **Invariant.** Once one attempt of a write is unknown the whole call is, whatever later attempts are refused with:
-//! only an answer ends the doubt. An attempt that began too late to be answered says nothing of its node, nor of why the
-//! call failed.
+//! only an answer ends the doubt. An attempt that began too late to be answered does not show that its node is silent, nor
+//! why the call failed.
 
 use crate::{
     failure::{CLIENT_OVERLOADED, Failure, NOT_LEADER},
@@ -12,7 +12,7 @@ use crate::{
     options::Options,
     retry::Repeat,
 };
-use kvorum_api::Effect;
+use kvorum_api::{Effect, Retry};
 use rand::Rng as _;
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -42,7 +42,8 @@ pub(crate) struct Progress {
     pub(crate) sent: u32,
     /// When it was first handed to a connection.
     pub(crate) first_sent: Option<Instant>,
-    /// An attempt that begins later has less time than a node may take.
+    last_sent: Option<Instant>,
+    /// What is asked later has less time than a node may take.
     fair_until: Option<Instant>,
     hints: u32,
     not_met: u32,
@@ -83,10 +84,19 @@ impl Progress {
         self.is_blind = false;
     }
 
+    /// It is handed to a connection now.
+    pub(crate) fn sends(&mut self, now: Instant) {
+        self.sent += 1;
+        self.last_sent = Some(now);
+    }
+
     /// The attempt at `address` that began at `asked` has failed.
     pub(crate) fn failed(&mut self, nodes: &Nodes, address: &str, asked: Instant, failure: &Failure, repeat: Repeat) {
-        if failure.is_late() && self.fair_until.is_some_and(|until| asked > until) {
+        // An attempt may have waited on this side before it was sent.
+        let since = self.last_sent.map_or(asked, |sent| sent.max(asked));
+        if failure.is_late() && self.fair_until.is_some_and(|until| since > until) {
             self.note_cut_short(failure, repeat);
+            nodes.cut_short(address, failure, asked);
         } else {
             self.note(failure, repeat);
             nodes.failed(address, failure, asked);
@@ -95,10 +105,14 @@ impl Progress {
 
     /// What was heard before is why the call fails. But a write may have happened, however little time it had.
     fn note_cut_short(&mut self, failure: &Failure, repeat: Repeat) {
-        let Some(last) = &self.last else { return self.note(failure, repeat) };
+        // A call goes on after a final refusal only because it does not believe it.
+        let believed = self.last.as_ref().filter(|last| last.retry != Retry::Never);
+        let Some(last) = believed else { return self.note(failure, repeat) };
         if leaves_doubt(failure, repeat) && self.in_doubt.is_none() {
             let message = format!("{}; before that: {}", failure.message, last.message);
             self.note(&Failure { message, ..failure.clone() }, repeat);
+        } else if let Some(node) = &failure.node {
+            self.silent.entry(node.clone()).or_insert_with(|| failure.message.clone());
         }
     }
 
@@ -222,7 +236,7 @@ fn backoff(round: u32, min: Duration, max: Duration, chance: f64) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_api::{NodeId, Retry, error::LeaderHint};
+    use kvorum_api::{NodeId, error::LeaderHint};
     use proptest::prelude::*;
 
     fn failure(effect: Effect, retry: Retry) -> Failure {
@@ -260,6 +274,14 @@ mod tests {
         }
         let text = "gave up after 5s, asked 3 times: it does not lead: n1 names n2, n2 names nobody (asked n1)";
         assert_eq!(progress.lost(Duration::from_secs(5), true).failure.to_string(), text);
+    }
+
+    #[test]
+    fn a_refusal_whose_check_was_cut_short_is_not_the_last_word() {
+        let mut progress = Progress { sent: 2, ..Progress::default() };
+        progress.note(&failure(Effect::None, Retry::Never), Repeat::Freely);
+        progress.note_cut_short(&Failure::no_answer("n2", Duration::from_millis(1)), Repeat::Freely);
+        assert!(progress.lost(Duration::from_secs(1), true).failure.is_late());
     }
 
     #[test]

@@ -239,7 +239,7 @@ async fn attempt<C: Call>(
     let _pass = node.gate.admit(call.bytes(), address).await?;
     let now = Instant::now();
     let elapsed = now.saturating_duration_since(*progress.first_sent.get_or_insert(now));
-    progress.sent += 1;
+    progress.sends(now);
     call.goes_to(address);
     let sending = Sending { aim: call.aim(inner), elapsed, budget, node };
     let reply = match stream {

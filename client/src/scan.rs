@@ -19,9 +19,10 @@ use crate::{
     inner::Inner,
     into_bytes::IntoBytes,
     map::Target,
+    progress::Progress,
     read::Reading,
     reply::{Entry, delivered_from, entry_from},
-    retry::run,
+    retry::{Repeat, run},
     shard_scan::ShardScan,
 };
 use bytes::Bytes;
@@ -186,18 +187,22 @@ impl IntoFuture for Scan {
 /// Waits until the keyspace's map is known: without it nobody knows which shards there are.
 async fn known_sharding(inner: &Inner, reading: &Reading) -> Result<Sharding, ClientError> {
     let deadline = Instant::now() + reading.timeout;
-    let mut reasons = Vec::new();
+    let (mut progress, mut reasons) = (Progress::new(&inner.options, reading.timeout), Vec::new());
     if let Some((_, sharding)) = inner.nodes.maps.kind(&reading.keyspace) {
         return Ok(sharding);
     }
-    for address in inner.nodes.addresses() {
+    for address in inner.nodes.addresses_silent_last() {
         if let Some(sharding) = inner.nodes.maps.read(&reading.keyspace, |map| map.sharding) {
             return Ok(sharding);
         }
-        let left = deadline.saturating_duration_since(Instant::now());
+        let asked = Instant::now();
+        let left = deadline.saturating_duration_since(asked);
         if let Err(failure) = inner.nodes.greeted(&address, Some(&reading.keyspace), left).await {
-            inner.nodes.failed(&address, &failure, Instant::now());
+            progress.failed(&inner.nodes, &address, asked, &failure, Repeat::Freely);
             reasons.push(format!("{address}: {}", failure.message));
+            if Instant::now() >= deadline {
+                break;
+            }
         }
     }
     match inner.nodes.maps.read(&reading.keyspace, |map| map.sharding) {

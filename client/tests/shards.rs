@@ -224,7 +224,7 @@ async fn unary_is_there_for_who_wants_it() {
 #[tokio::test]
 async fn one_silence_opens_the_breaker_and_nobody_waits_for_the_node_again() {
     let fake = Fake::start(3);
-    let options = Options { attempt_timeout: Duration::from_millis(300), avoid: PATIENCE, ..patient() };
+    let options = Options { attempt_timeout: DEADLINE / 2, avoid: PATIENCE, ..patient() };
     let orders = orders_of(&fake, options).await;
     orders.put("a", "1").await.unwrap();
     fake.fault(0, Fault::Hang);
@@ -415,9 +415,9 @@ async fn a_bounded_read_nobody_can_prove_fails_within_its_deadline() {
     assert_eq!(error.failure().unwrap().reason, "TOO_STALE");
 }
 
-/// Two nodes. The leader has its next caller wait for more than half of [`DEADLINE`], and then never answers it.
-async fn with_a_last_attempt_that_is_cut_short(transport: Transport) -> (Fake, Keyspace<Cp>) {
-    let fake = Fake::start(2);
+/// The leader has its next caller wait for more than half of [`DEADLINE`], and then never answers it.
+async fn with_a_last_attempt_that_is_cut_short(nodes: usize, transport: Transport) -> (Fake, Keyspace<Cp>) {
+    let fake = Fake::start(nodes);
     let orders = orders_of(&fake, Options { avoid: PATIENCE, ..patient() }.transport(transport)).await;
     orders.put("a", "1").await.unwrap();
     let later = [("effect", "none"), ("retry", "later"), ("retry_after_ms", "2100")];
@@ -427,16 +427,37 @@ async fn with_a_last_attempt_that_is_cut_short(transport: Transport) -> (Fake, K
 }
 
 #[tokio::test]
-async fn an_attempt_cut_short_by_the_deadline_hides_no_reason_and_blames_no_node() {
+async fn an_attempt_cut_short_by_the_deadline_hides_no_reason_and_opens_no_breaker() {
     let through = async |transport| {
-        let (fake, orders) = with_a_last_attempt_that_is_cut_short(transport).await;
+        let (fake, orders) = with_a_last_attempt_that_is_cut_short(2, transport).await;
         let error = orders.get("a").timeout(DEADLINE).await.unwrap_err();
         assert_eq!(error.failure().unwrap().reason, "INSTALLING", "{error}");
-        orders.get("a").await.unwrap();
-        let asked: Vec<usize> = fake.seen("get").iter().map(|seen| seen.node).collect();
-        assert_eq!(asked, [0, 0, 0], "the leader is not passed over afterwards");
+        assert_eq!(fake.seen("get").len(), 2);
+        let reply = orders.get("a").timeout(PATIENCE / 2).await;
+        assert_eq!(reply.expect("the leader is not left alone").receipt.node.0, 1);
     };
     tokio::join!(through(Transport::Stream), through(Transport::Unary));
+}
+
+#[tokio::test]
+async fn after_an_attempt_cut_short_the_node_is_greeted_before_it_gets_a_write() {
+    let (fake, orders) = with_a_last_attempt_that_is_cut_short(1, Transport::Stream).await;
+    orders.get("a").timeout(DEADLINE).await.unwrap_err();
+    fake.world.lock().frozen.insert(0);
+    let error = orders.put("a", "2").timeout(DEADLINE / 4).await.unwrap_err();
+    assert_eq!(error.effect(), Effect::None, "{error}");
+}
+
+#[tokio::test]
+async fn a_scan_whose_time_went_to_a_node_that_hangs_begins_with_another_next_time() {
+    let fake = Fake::start(2);
+    fake.world.lock().leader = Some(1);
+    fake.world.lock().frozen.insert(0);
+    let options = Options { connect_timeout: PATIENCE, avoid: PATIENCE, ..patient() };
+    let orders = Client::new(fake.endpoints(), options).unwrap().keyspace("orders");
+    orders.scan().timeout(DEADLINE / 4).await.unwrap_err();
+    orders.scan().timeout(DEADLINE).await.unwrap();
+    assert_eq!(fake.world.lock().asked_frozen, [0]);
 }
 
 /// Its first attempt has all of its time, which is less than an attempt may take.
@@ -455,7 +476,7 @@ async fn a_caller_in_a_hurry_learns_to_pass_over_a_node_that_hangs() {
 
 #[tokio::test]
 async fn a_write_cut_short_by_the_deadline_is_in_doubt_and_says_what_held_it_up() {
-    let (_fake, orders) = with_a_last_attempt_that_is_cut_short(Transport::Stream).await;
+    let (_fake, orders) = with_a_last_attempt_that_is_cut_short(1, Transport::Stream).await;
     let error = orders.put("a", "2").timeout(DEADLINE).await.unwrap_err();
     assert!(error.to_string().contains("before that: told by the script"), "{error}");
     let ClientError::Unknown(unknown) = error else { panic!("{error}") };
@@ -485,11 +506,11 @@ async fn a_write_in_doubt_holds_back_its_own_shard_alone() {
     let fake = two_ranges(1);
     let orders = orders_of(&fake, patient()).await;
     fake.fault(0, Fault::Hang);
-    let error = orders.put("a", "doubt").timeout(Duration::from_millis(200)).await.unwrap_err();
+    let error = orders.put("a", "doubt").timeout(DEADLINE / 2).await.unwrap_err();
     let ClientError::Unknown(unknown) = error else { panic!("{error}") };
     fake.fault(0, Fault::Hold);
     fake.fault(0, Fault::Hang);
-    drop(orders.put("z", "earlier").timeout(Duration::from_millis(200)).await.unwrap_err());
+    drop(orders.put("z", "earlier").timeout(DEADLINE / 2).await.unwrap_err());
     // Both shards are written at once: the floor of "a" must stay, that of "z" must pass what was given up.
     let both = orders.put_many([("a", "1"), ("z", "later")]).await;
     assert!(both.iter().all(Result::is_ok), "{both:?}");
@@ -590,8 +611,8 @@ async fn a_node_that_always_knows_better_is_given_up_in_time() {
     let error = orders.put("a", "1").timeout(Duration::from_secs(2)).await.unwrap_err();
     assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
     let reason = error.failure().unwrap().reason.clone();
-    // On a busy machine the deadline may meet an attempt under way.
-    assert!((reason == "STALE_EPOCH" && error.effect() == Effect::None) || reason == "DEADLINE_EXCEEDED", "{error:?}");
+    let was_under_way = ["DEADLINE_EXCEEDED", "NO_ANSWER"].contains(&&*reason) && error.effect() == Effect::Unknown;
+    assert!((reason == "STALE_EPOCH" && error.effect() == Effect::None) || was_under_way, "{error:?}");
     assert!(fake.seen("put").len() > 1, "it tried more than once");
 }
 
@@ -687,7 +708,7 @@ async fn a_write_in_doubt_is_settled_although_its_client_goes_on_writing() {
     let fake = Fake::start(1);
     let orders = orders_of(&fake, patient()).await;
     fake.fault(0, Fault::ApplyThenHang);
-    let error = orders.increment("n", 1).timeout(Duration::from_millis(300)).await.unwrap_err();
+    let error = orders.increment("n", 1).timeout(DEADLINE / 2).await.unwrap_err();
     let ClientError::Unknown(unknown) = error else { panic!("{error}") };
     let mut written = 0;
     let refused = loop {
