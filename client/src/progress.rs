@@ -1,8 +1,8 @@
 //! How far a call has come: whom it may still ask, what it has been told, and what that makes of it in the end.
 //!
 //! **Invariant.** Once one attempt of a write is unknown the whole call is, whatever later attempts are refused with:
-//! only an answer ends the doubt. An attempt that began too late to be answered does not show that its node is silent, nor
-//! why the call failed.
+//! only an answer ends the doubt. An attempt that began too late to be answered does not show that its node is silent,
+//! nor why the call failed.
 
 use crate::{
     failure::{CLIENT_OVERLOADED, Failure, NOT_LEADER},
