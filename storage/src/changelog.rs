@@ -92,7 +92,7 @@ impl Change {
         self
     }
 
-    /// As stored in a [`page`].
+    /// As stored in a `page`.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::with_capacity(self.encoded_bytes_max());

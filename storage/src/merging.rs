@@ -33,7 +33,7 @@
 //! **Invariant.** The vector covers a dot only if the entry, or a newer one of its key, is in the rows (004).
 //!
 //! **What is forgotten.** Tombstones and expired entries stay until the replicas have agreed on a floor above them
-//! ([`floor`]); then they go, and what comes late from below it is not taken.
+//! (`floor`); then they go, and what comes late from below it is not taken.
 //!
 //! **Deliberately absent.** The log, clocks, other nodes, levels.
 

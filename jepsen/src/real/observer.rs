@@ -1,6 +1,6 @@
 //! Who leads which shard, from when on: asked of every node, again and again.
 //!
-//! **Invariant.** Asking never waits for a node that keeps silent longer than [`ANSWER_MAX`], and never delays a fault.
+//! **Invariant.** Asking never waits for a node that keeps silent longer than `ANSWER_MAX`, and never delays a fault.
 
 use super::node::status;
 use kvorum_api::proto::{NodeStatusReply, admin_client::AdminClient};

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A node listens at one address and tells others another, its door here. Who dials a door is found out by whose
-//! process holds the other end of the connection ([`dialler`]); datagrams are told apart by the port they come from.
+//! process holds the other end of the connection (`dialler`); datagrams are told apart by the port they come from.
 //!
 //! **Invariant.** Both directions of a connection obey their own link: a cut from 1 to 2 stops what 1 says to 2, on
 //! connections either of them dialled, and nothing else.

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! After a sync that failed, the system takes for clean what it wrote back in vain: no later sync covers that, unless
-//! the same sector is written again. Where syncs of one file overlap, and one of them fails, see [`Syncs`].
+//! the same sector is written again. Where syncs of one file overlap, and one of them fails, see `Syncs`.
 //!
 //! **Invariant.** What a successful sync covered is left alone, unless a failed one may have taken it away from it; and
 //! every sector is one that once was.
