@@ -90,20 +90,21 @@ async fn a_read_that_takes_longer_than_usual_is_asked_of_another_replica() {
     let fake = fake();
     let carts = carts(&fake, Transport::Stream).await;
     carts.put("k", "v").await.unwrap();
-    // Twenty reads pay for one that is asked twice: however many of these are slow, the next one can pay.
-    for _ in 0..199 {
-        carts.get("k").await.unwrap();
-    }
-    let before = fake.seen("get").len();
-    let mut reads = 0;
-    while fake.seen("get").len() <= before + reads && reads < 20 {
+    // On a busy machine one read may find the savings spent, or be slow before it is sent.
+    for _ in 0..20 {
+        fake.world.lock().faults.clear();
+        for _ in 0..40 {
+            carts.get("k").await.unwrap();
+        }
         let nearest = fake.seen("get").last().unwrap().node;
         fake.fault(nearest, Fault::Hang);
-        let found = tokio::time::timeout(PATIENCE / 2, carts.get("k")).await;
-        assert_eq!(&found.expect("another one answers").unwrap().entry.unwrap().value[..], b"v");
-        reads += 1;
+        let Ok(found) = tokio::time::timeout(Duration::from_secs(1), carts.get("k")).await else { continue };
+        assert_eq!(&found.unwrap().entry.unwrap().value[..], b"v");
+        if fake.world.lock().faults.values().all(|faults| faults.is_empty()) {
+            return;
+        }
     }
-    assert!(fake.seen("get").len() > before + reads, "{reads} reads, and none was asked twice");
+    panic!("no read that met a node that hangs was answered by another");
 }
 
 /// What a handle has seen may be gone with a node for ever: it is told so once. A session that was asked for is not

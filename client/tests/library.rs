@@ -331,11 +331,13 @@ async fn when_all_nodes_are_down_a_write_provably_did_not_happen() {
     let client = connected(&fake).await;
     let orders = client.keyspace("orders");
     fake.stop_all();
+    // Briefly, since another test may be given these ports.
+    let brief = Duration::from_millis(300);
     // The first write may meet connections that die under it; from then on every node is greeted first.
-    let _ = orders.put("k", "v").timeout(SHORT).await;
-    let error = orders.put("k", "v").timeout(SHORT).await.unwrap_err();
+    let _ = orders.put("k", "v").timeout(brief).await;
+    let error = orders.put("k", "v").timeout(brief).await.unwrap_err();
     assert_eq!(error.effect(), Effect::None, "{error}");
-    let fresh = Client::new(fake.endpoints(), Options { timeout: SHORT, ..Options::default() }).unwrap();
+    let fresh = Client::new(fake.endpoints(), Options { timeout: brief, ..Options::default() }).unwrap();
     let error = fresh.keyspace("orders").put("k", "v").await.unwrap_err();
     assert_eq!(error.effect(), Effect::None, "{error}");
     let error = Client::connect(fake.endpoints(), Options { timeout: SHORT, ..Options::default() }).await.unwrap_err();
