@@ -331,7 +331,13 @@ async fn when_all_nodes_are_down_a_write_provably_did_not_happen() {
     let client = connected(&fake).await;
     let orders = client.keyspace("orders");
     fake.stop_all();
-    // Briefly, since another test may be given these ports.
+    // Bound without listening, the ports refuse connections and are given to no other test.
+    let keep = |address: &String| {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.set_reuseaddr(true).unwrap();
+        socket.bind(address.parse().unwrap()).ok().map(|()| socket)
+    };
+    let _kept: Vec<_> = fake.endpoints().iter().map(keep).collect();
     let brief = Duration::from_millis(300);
     // The first write may meet connections that die under it; from then on every node is greeted first.
     let _ = orders.put("k", "v").timeout(brief).await;
