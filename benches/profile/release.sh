@@ -31,7 +31,7 @@ build_programs() {
   fi
   say "building kvd, kvctl, jepsen and kvload into $programs"
   cargo build --locked --release ${optimised[@]+"${optimised[@]}"} \
-    -p kvorum-server -p kvorum-client -p kvorum-jepsen -p kvorum-benches --bins
+    -p kvorum-server -p kvctl -p kvorum-jepsen -p kvorum-benches --bins
   link_programs "$programs"
 }
 
@@ -71,7 +71,7 @@ record() {
   check_ports
   say "building programs that count what they do"
   CARGO_TARGET_DIR="$target" cargo build --locked --release --target "$host" \
-    --config "$(flags_of "$host" "-Cprofile-generate=$target/counts")" -p kvorum-server -p kvorum-client -p kvorum-benches --bins
+    --config "$(flags_of "$host" "-Cprofile-generate=$target/counts")" -p kvorum-server -p kvctl -p kvorum-benches --bins
   rm -rf "$local_dir" "$target/counts"
   mkdir -p "$local_dir"
   linked=$(dirname "$(readlink bin/kvd || echo ./kvd)")

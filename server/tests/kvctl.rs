@@ -1,6 +1,6 @@
 //! The real `kvctl` against real nodes: what a script sees of a cluster, answers and exit codes.
 //!
-//! `client/tests/kvctl.rs` holds the forms of the output and the rarer failures against a scripted cluster; here the
+//! `kvctl/tests/kvctl.rs` holds the forms of the output and the rarer failures against a scripted cluster; here the
 //! answers come from `kvd`.
 #![allow(clippy::unwrap_used, reason = "helpers of tests panic as tests do")]
 

@@ -1,25 +1,22 @@
 //! Who may import whom, and which words stay in which room.
 //!
 //! ```text
-//!              api                    an arrow points down the page: whoever stands lower may import
-//!               │                     what stands above it, never the other way
-//!      ┌────────┼─────────┐
-//!   storage     │       client ◀── kvctl also uses analytics, without `mirror`
-//!      ├────────┼──────┐
-//!   consensus   │   analytics ◀── storage only behind `mirror`
-//!      └─────── server ┘
-//!                 │
-//!          jepsen, benches
+//!              api              a crate may import those above it, never those below
+//!      ┌────────┴────────┐
+//!   storage            client     analytics
+//!      │                 ├───────────┤
+//!   consensus ──────── server      kvctl
+//!                        │
+//!                 jepsen, benches
 //! ```
 
 use crate::Source;
 use toml::{Table, Value};
 
-/// One crate: which of ours it may import, which also in its tests, and which outside crates must stay unknown to it.
+/// One crate: which of ours it may import, and which outside crates must stay unknown to it.
 pub struct Room {
     pub name: &'static str,
     pub may_import: &'static [&'static str],
-    pub may_import_in_tests: &'static [&'static str],
     pub must_never_know: &'static [&'static str],
 }
 
@@ -29,55 +26,51 @@ pub const ROOMS: &[Room] = &[
     Room {
         name: "api",
         may_import: &[],
-        may_import_in_tests: &[],
         must_never_know: &["tokio", "rocksdb", "librocksdb-sys", "openraft"],
     },
     Room {
         name: "storage",
         may_import: &["api"],
-        may_import_in_tests: &[],
         must_never_know: &["tonic", "prost", "chitchat", "axum", "openraft"],
     },
     Room {
         name: "consensus",
         may_import: &["api", "storage"],
-        may_import_in_tests: &[],
         must_never_know: &["tonic", "prost", "chitchat", "axum", "rocksdb", "librocksdb-sys"],
     },
     Room {
         name: "analytics",
-        may_import: &["api", "storage"],
-        may_import_in_tests: &[],
+        may_import: &["api"],
         must_never_know: &["tonic", "prost", "chitchat", "axum", "openraft", "rocksdb", "librocksdb-sys"],
     },
     Room {
         name: "server",
-        may_import: &["api", "storage", "consensus", "analytics"],
-        may_import_in_tests: &["client"],
+        may_import: &["api", "storage", "consensus", "analytics", "client"],
         must_never_know: &["rocksdb", "librocksdb-sys"],
     },
     Room {
         name: "client",
-        may_import: &["api", "analytics"],
-        may_import_in_tests: &[],
+        may_import: &["api"],
+        must_never_know: &["openraft", "rocksdb", "librocksdb-sys", "chitchat", "clap", "cudarc", "sqlparser"],
+    },
+    Room {
+        name: "kvctl",
+        may_import: &["api", "analytics", "client"],
         must_never_know: &["openraft", "rocksdb", "librocksdb-sys", "chitchat"],
     },
     Room {
         name: "jepsen",
         may_import: &["api", "storage", "consensus", "analytics", "server", "client", "jepsen-shim"],
-        may_import_in_tests: &[],
         must_never_know: &["rocksdb", "librocksdb-sys"],
     },
     Room {
         name: "jepsen/shim",
         may_import: &[],
-        may_import_in_tests: &[],
         must_never_know: &["tokio", "rocksdb", "librocksdb-sys", "openraft", "tonic"],
     },
     Room {
         name: "benches",
         may_import: &["api", "storage", "consensus", "analytics", "server", "client", "jepsen"],
-        may_import_in_tests: &[],
         must_never_know: &[],
     },
 ];
@@ -92,10 +85,6 @@ struct Dependency<'a> {
 }
 
 impl Dependency<'_> {
-    fn is_optional(&self) -> bool {
-        self.value.get("optional").and_then(Value::as_bool).unwrap_or(false)
-    }
-
     fn features(&self) -> Vec<&str> {
         let listed = self.value.get("features").and_then(Value::as_array);
         listed.map_or_else(Vec::new, |features| features.iter().filter_map(Value::as_str).collect())
@@ -120,8 +109,7 @@ pub fn check_manifest(room: &Room, manifest: &Table) -> Vec<String> {
 
 fn check_arrow(room: &Room, other: &str, dependency: &Dependency<'_>, manifest: &Table) -> Option<String> {
     let is_test = dependency.section == "dev-dependencies";
-    let in_tests: &[&str] = if is_test { room.may_import_in_tests } else { &[] };
-    if !room.may_import.iter().chain(in_tests).any(|allowed| *allowed == other) {
+    if !room.may_import.contains(&other) {
         return Some(format!("{} must not import {other}", room.name));
     }
     let features = dependency.features();
@@ -130,12 +118,6 @@ fn check_arrow(room: &Room, other: &str, dependency: &Dependency<'_>, manifest: 
     }
     if features.contains(&"rocks") {
         return Some("RocksDB is switched on by a feature of its own, so that it can be left out".to_owned());
-    }
-    if room.name == "analytics" && other == "storage" && !dependency.is_optional() {
-        return Some("only the feature `mirror` may bring storage in".to_owned());
-    }
-    if room.name == "client" && (features.contains(&"mirror") || turns_on(manifest, "kvorum-analytics/mirror")) {
-        return Some("the client uses analytics without `mirror`".to_owned());
     }
     if turns_on(manifest, "kvorum-storage/rocks") && !["server", "benches"].contains(&room.name) {
         return Some("only server and benches may turn RocksDB on".to_owned());
@@ -340,8 +322,8 @@ fn an_arrow_in_the_wrong_direction_is_found() {
     assert_eq!(upwards, ["storage/Cargo.toml: dependencies.kvorum-consensus: storage must not import consensus"]);
     let sideways = "[target.'cfg(unix)'.dependencies]\nx = { package = \"kvorum-server\", path = \"../server\" }";
     assert_eq!(complaints_about("client", sideways).len(), 1, "a renamed dependency of one target is an arrow too");
-    assert_eq!(complaints_about("server", "[dependencies]\nkvorum-client.workspace = true").len(), 1);
-    assert!(complaints_about("server", "[dev-dependencies]\nkvorum-client.workspace = true").is_empty());
+    assert_eq!(complaints_about("client", "[dependencies]\nkvorum-analytics.workspace = true").len(), 1);
+    assert!(complaints_about("server", "[dependencies]\nkvorum-client.workspace = true").is_empty());
     assert_eq!(complaints_about("jepsen", "[build-dependencies]\nkvorum-benches.workspace = true").len(), 1);
 }
 
@@ -356,17 +338,12 @@ fn an_outside_crate_in_the_wrong_room_is_found() {
 
 #[test]
 fn a_feature_that_smuggles_is_found() {
-    let optional = "[features]\nmirror = [\"dep:kvorum-storage\"]\n[dependencies]\nkvorum-storage = { path = \"\", optional = true }";
-    assert!(complaints_about("analytics", optional).is_empty());
-    assert_eq!(complaints_about("analytics", "[dependencies]\nkvorum-storage.workspace = true").len(), 1);
     let suite = "{ workspace = true, features = [\"suite\"] }";
     assert_eq!(complaints_about("consensus", &format!("[dependencies]\nkvorum-storage = {suite}")).len(), 1);
     assert!(complaints_about("consensus", &format!("[dev-dependencies]\nkvorum-storage = {suite}")).is_empty());
     let rocks = "[features]\ndefault = [\"kvorum-storage/rocks\"]\n[dependencies]\nkvorum-storage.workspace = true";
     assert_eq!(complaints_about("jepsen", rocks).len(), 1);
     assert!(complaints_about("server", rocks).is_empty());
-    let mirror = "[dependencies]\nkvorum-analytics = { workspace = true, features = [\"mirror\"] }";
-    assert_eq!(complaints_about("client", mirror).len(), 1);
 }
 
 #[test]

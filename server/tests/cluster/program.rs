@@ -49,7 +49,7 @@ impl Run {
 /// The program beside `kvd`: cargo builds both when it builds the workspace.
 pub fn program() -> PathBuf {
     let path = Path::new(env!("CARGO_BIN_EXE_kvd")).with_file_name("kvctl");
-    assert!(path.exists(), "{} is missing: build it with `cargo build -p kvorum-client --bin kvctl`", path.display());
+    assert!(path.exists(), "{} is missing: build it with `cargo build -p kvctl`", path.display());
     path
 }
 
