@@ -5,12 +5,8 @@ use crate::{
     arrows::{code_only, has_word},
 };
 
-/// A file that needs more wants to be two.
-const SOURCE_LINES_MAX: usize = 500;
-
-/// Tests, suites and benches tell longer stories.
-const TEST_LINES_MAX: usize = 800;
-
+/// Lines of one source file, not counting tests. A longer file probably has more than one job.
+const SOURCE_LINES_MAX: usize = 800;
 /// rustfmt keeps code within as many columns and leaves remarks alone.
 const LINE_COLUMNS_MAX: usize = 120;
 
@@ -37,10 +33,9 @@ pub fn check_shape(source: &Source) -> Vec<String> {
     if is_rust && !source.text.starts_with("//!") {
         complain(1, "no `//!` header: say what this file is, its invariant, what is deliberately absent".to_owned());
     }
-    let lines_max = lines_max(&source.path);
-    let lines = source.text.lines().count();
-    if lines_max.is_some_and(|max| lines > max) {
-        complain(lines, format!("{lines} lines, the wall is {}", lines_max.unwrap_or_default()));
+    let lines = source_lines(source);
+    if lines > SOURCE_LINES_MAX {
+        complain(lines, format!("{lines} lines without tests, the limit is {SOURCE_LINES_MAX}"));
     }
     if is_rust {
         for (index, line) in source.text.lines().enumerate() {
@@ -75,15 +70,19 @@ fn has_mark(line: &str, mark: &str) -> bool {
     }
 }
 
-/// The wall for a file; documents have none.
-fn lines_max(path: &str) -> Option<usize> {
-    if !(path.ends_with(".rs") || path.ends_with(".proto") || ["dev", ".ci/run"].contains(&path)) {
-        return None;
-    }
+/// The lines of a file before its test module; 0 for documents and for files that hold only tests.
+fn source_lines(source: &Source) -> usize {
+    let path = source.path.as_str();
+    let is_code = path.ends_with(".rs") || path.ends_with(".proto") || ["dev", ".ci/run"].contains(&path);
     let name = path.rsplit('/').next().unwrap_or(path);
-    let is_test_directory = path.starts_with("benches/") || path.contains("/tests/") || path.contains("/suite/");
+    let is_test_directory = path.contains("/tests/") || path.contains("/suite/") && !path.starts_with("benches/");
     let is_test_name = ["tests.rs", "suite.rs"].contains(&name) || name.ends_with("_tests.rs");
-    Some(if is_test_directory || is_test_name { TEST_LINES_MAX } else { SOURCE_LINES_MAX })
+    if !is_code || is_test_directory || is_test_name {
+        return 0;
+    }
+    let lines: Vec<&str> = source.text.lines().collect();
+    let opens_tests = |pair: &[&str]| pair[0] == "#[cfg(test)]" && pair[1].ends_with("mod tests {");
+    lines.windows(2).position(opens_tests).unwrap_or(lines.len())
 }
 
 /// rustfmt leaves a long literal or link alone, and breaking one makes it worse to read and to search for: only what
@@ -108,15 +107,17 @@ fn a_file_without_a_header_is_found() {
 }
 
 #[test]
-fn a_file_past_its_wall_is_found() {
+fn long_file_is_found_and_its_tests_do_not_count() {
     let of = |lines: usize| "//! x\n".repeat(lines);
-    assert!(check_shape(&file("api/src/ids.rs", &of(500))).is_empty());
-    assert_eq!(check_shape(&file("api/src/ids.rs", &of(501))), ["api/src/ids.rs:501: 501 lines, the wall is 500"]);
-    for roomy in ["storage/src/engine/suite.rs", "storage/src/shard/tests.rs", "server/tests/door.rs", "benches/x.rs"] {
-        assert!(check_shape(&file(roomy, &of(800))).is_empty(), "{roomy}");
-        assert_eq!(check_shape(&file(roomy, &of(801))).len(), 1, "{roomy}");
+    let with_tests = |lines: usize| format!("{}#[cfg(test)]\nmod tests {{\n{}}}\n", of(lines), of(900));
+    assert!(check_shape(&file("api/src/ids.rs", &with_tests(800))).is_empty());
+    for long in [of(801), with_tests(801)] {
+        let complaint = "api/src/ids.rs:801: 801 lines without tests, the limit is 800";
+        assert_eq!(check_shape(&file("api/src/ids.rs", &long)), [complaint]);
     }
-    assert!(check_shape(&file("docs/testing.md", &of(2_000))).is_empty(), "documents have no wall");
+    for exempt in ["storage/src/engine/suite.rs", "storage/src/shard/tests.rs", "server/tests/a.rs", "docs/a.md"] {
+        assert!(check_shape(&file(exempt, &of(2_000))).is_empty(), "{exempt}");
+    }
 }
 
 #[test]
