@@ -119,22 +119,37 @@ impl Executor {
         limits: &Limits,
         clock: Clock<'_>,
     ) -> Result<(Answer, Explain), ExecuteError> {
+        let (partial, mut explain) = self.execute_partial(chunks, query, choice, limits, clock)?;
+        let scanned = clock();
+        let answer = Answer::new(query, schema, &partial);
+        explain.stages.push(("finish", clock().saturating_sub(scanned)));
+        Ok((answer, explain))
+    }
+
+    /// Scans `chunks` and returns the aggregate states, which merge with those of other shards.
+    ///
+    /// Blocks until the scan is done. Any number of threads may call it at once.
+    ///
+    /// # Errors
+    /// As [`Executor::execute`].
+    pub fn execute_partial(
+        &self,
+        chunks: &[Arc<Chunk>],
+        query: &Query,
+        choice: Choice,
+        limits: &Limits,
+        clock: Clock<'_>,
+    ) -> Result<(Partial, Explain), ExecuteError> {
         let start = clock();
         let (kernels, reason) = self.choose(query, chunks, choice)?;
         let moved = kernels[0].bytes_to_move(query, chunks);
         let chosen = clock();
         let mut fallbacks = Vec::new();
         let (partial, cost, executor) = self.scan(&kernels, query, chunks, limits, &mut fallbacks)?;
-        let scanned = clock();
-        self.observe(executor, (cost.bytes, moved), scanned.saturating_sub(chosen));
-        let answer = Answer::new(query, schema, &partial);
-        let finished = clock();
-        let stages = vec![
-            ("choose", chosen.saturating_sub(start)),
-            ("scan", scanned.saturating_sub(chosen)),
-            ("finish", finished.saturating_sub(scanned)),
-        ];
-        Ok((answer, Explain { executor, reason, cost, stages, fallbacks }))
+        let took = clock().saturating_sub(chosen);
+        self.observe(executor, (cost.bytes, moved), took);
+        let stages = vec![("choose", chosen.saturating_sub(start)), ("scan", took)];
+        Ok((partial, Explain { executor, reason, cost, stages, fallbacks }))
     }
 
     /// The kernels to be asked, in order, and why the first one is first.
