@@ -72,6 +72,12 @@ impl Chunk {
         &self.columns
     }
 
+    /// A weak reference to the columns, which every version of this chunk shares.
+    #[cfg(feature = "gpu")]
+    pub(crate) fn downgrade_columns(&self) -> std::sync::Weak<[Column]> {
+        Arc::downgrade(&self.columns)
+    }
+
     /// Which rows are deleted; `None` = none.
     #[must_use]
     pub fn deleted(&self) -> Option<&Selection> {

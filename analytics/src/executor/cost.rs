@@ -1,14 +1,18 @@
-//! Cost: what a scan is expected to take, from rates that were measured.
+//! Cost model: how long a scan is expected to take on the CPU and on the device.
 //!
 //! ```text
-//!   processor   bytes / (rate of a thread × threads)
-//!   device      launch + bytes to be moved / transfer rate + bytes / device rate
+//!   cpu      bytes / (rate of a thread × threads)
+//!   device   waiting + compilation + launch + bytes to upload / transfer rate + bytes / device rate
 //! ```
 //!
-//! **Invariant.** The rates begin with what `kernel-bench` measured where this was written, and follow what is
-//! observed; small scans teach nothing, because they measure the launch.
+//! Compilation and uploads are amortized over the scans that need them (see [`Forecast`]). The device's initial rates
+//! are assumptions; all rates follow what is observed.
 
+use crate::kernel::offload::Forecast;
 use std::{fmt, time::Duration};
+
+/// Assumed time to load the driver and create a context.
+pub(super) const OPEN: Duration = Duration::from_millis(300);
 
 /// Scans below this say nothing about a rate.
 const OBSERVED_BYTES_MIN: u64 = 1 << 20;
@@ -68,6 +72,55 @@ impl Rates {
     }
 }
 
+/// The rates, and the time to compile a kernel.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CostModel {
+    pub rates: Rates,
+    pub compile: Duration,
+}
+
+impl Default for CostModel {
+    fn default() -> Self {
+        CostModel { rates: Rates::default(), compile: Duration::from_millis(200) }
+    }
+}
+
+impl CostModel {
+    pub fn estimate(&self, bytes: u64, forecast: &Forecast, threads: usize) -> Estimate {
+        let mut estimate = self.rates.estimate(bytes, forecast.upload_bytes_amortized, threads);
+        // The requests ahead are probably other shards of the same query, of about the same size.
+        estimate.device += self.rates.estimate(bytes, 0, threads).device * forecast.requests_ahead;
+        estimate.device += self.compile.mul_f64(forecast.compilations_amortized + f64::from(forecast.is_compiling));
+        estimate
+    }
+
+    /// Learns from a scan on the device: the term that was expected to dominate takes the difference.
+    pub fn observe_device(&mut self, bytes: u64, forecast: &Forecast, took: Duration) {
+        if forecast.requests_ahead > 0 || took.is_zero() {
+            return;
+        }
+        let expected = |bytes, moved| self.rates.estimate(bytes, moved, 1).device;
+        let without = |rest: Duration| took.saturating_sub(rest).max(took / 4);
+        let moved = forecast.upload_bytes;
+        if forecast.compilations > 0 {
+            self.compile = (self.compile * 3 + without(expected(bytes, moved)) / forecast.compilations) / 4;
+        } else if expected(0, moved) > expected(bytes, 0) {
+            self.rates.observe("cuda", (bytes, moved), without(expected(bytes, 0)), 1);
+        } else {
+            self.rates.observe("cuda", (bytes, 0), without(expected(0, moved)), 1);
+        }
+    }
+
+    /// Moves the device's rates back towards their initial values while it is not used, so that a device that was slow
+    /// for a while is tried again.
+    pub fn relax(&mut self) {
+        let (initial, rates) = (Rates::default(), &mut self.rates);
+        for (rate, initial) in [(&mut rates.device, initial.device), (&mut rates.transfer, initial.transfer)] {
+            *rate = rate.max((*rate * 1.01).min(initial));
+        }
+    }
+}
+
 impl Estimate {
     /// Whether the device is expected to be done first.
     #[must_use]
@@ -92,6 +145,28 @@ mod tests {
         assert!(!rates.estimate(100_000, 0, 2).is_device_faster(), "the launch alone takes longer");
         assert!(rates.estimate(1 << 30, 0, 2).is_device_faster(), "resident");
         assert!(!rates.estimate(1 << 30, 1 << 30, 16).is_device_faster(), "it would have to be moved first");
+    }
+
+    #[test]
+    fn compilation_counts_and_does_not_distort_the_rates() {
+        let mut model = CostModel::default();
+        let first = Forecast { compilations: 1, compilations_amortized: 1.0, ..Forecast::default() };
+        assert!(!model.estimate(100 << 20, &first, 2).is_device_faster());
+        let frequent = Forecast { compilations_amortized: 0.01, ..first };
+        assert!(model.estimate(100 << 20, &frequent, 2).is_device_faster());
+        assert!(!model.estimate(100 << 20, &Forecast { is_compiling: true, ..frequent }, 2).is_device_faster());
+        (0..40).for_each(|_| model.observe_device(100 << 20, &first, Duration::from_secs(1)));
+        assert!((model.compile.as_secs_f64() - 1.0).abs() < 0.01, "{model:?}");
+        assert_eq!(model.rates, Rates::default());
+    }
+
+    #[test]
+    fn device_that_was_slow_is_tried_again() {
+        let (mut model, warm) = (CostModel::default(), Forecast::default());
+        (0..40).for_each(|_| model.observe_device(1 << 30, &warm, Duration::from_secs(1)));
+        assert!(!model.estimate(1 << 30, &warm, 2).is_device_faster());
+        (0..300).for_each(|_| model.relax());
+        assert!(model.estimate(1 << 30, &warm, 2).is_device_faster());
     }
 
     #[test]

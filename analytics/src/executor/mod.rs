@@ -5,6 +5,9 @@
 //!                          └── unable: missing driver, memory, device lost ─▶ the next kernel: counted, logged once
 //! ```
 //!
+//! One executor serves a whole process and any number of threads. [`Executor::on_demand`] opens the driver only when a
+//! query asks for it or it is expected to pay; [`Executor::stats`] has what a server exports.
+//!
 //! **Invariant.** A fallback never changes an answer. A kernel that was asked for by name and is not there is an
 //! error; one that fails while it works is replaced.
 //!
@@ -12,22 +15,21 @@
 
 mod cost;
 
+pub use crate::kernel::offload::DeviceStats;
 pub use cost::{Estimate, Rates};
 
 use crate::{
     aggregate::Partial,
     answer::Answer,
     chunk::Chunk,
-    kernel::{Cost, Cpu, Kernel, Scalar, ScanError},
+    kernel::{Cost, Cpu, Kernel, Scalar, ScanError, offload::Forecast, pruned},
     limits::Limits,
     query::{Query, QueryError},
     schema::Schema,
 };
+use cost::CostModel;
 use std::{
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, LazyLock, Mutex, MutexGuard},
     time::Duration,
 };
 use thiserror::Error;
@@ -80,31 +82,93 @@ pub struct Explain {
 /// Time since some moment.
 pub type Clock<'a> = &'a dyn Fn() -> Duration;
 
-/// The kernels there are.
+/// What an executor has done so far.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ExecutorStats {
+    /// Counter: scans that the GPU answered.
+    pub device_scans: u64,
+    /// Counter: scans that the CPU answered, with either of its kernels.
+    pub cpu_scans: u64,
+    /// Counter: times that a kernel was tried and another one had to answer.
+    pub fallbacks: u64,
+    /// The GPU; `None` if there is none or it has not been opened.
+    pub device: Option<DeviceStats>,
+}
+
+/// A GPU, or why there is none.
+type Device = Result<Arc<dyn Kernel>, String>;
+
+/// Chooses a kernel for each scan and runs it.
 pub struct Executor {
     cpu: Cpu,
-    device: Result<Arc<dyn Kernel>, String>,
-    rates: Mutex<Rates>,
-    fallbacks: AtomicU64,
+    device: LazyLock<Device, Box<dyn FnOnce() -> Device + Send>>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    model: CostModel,
+    /// Time that an open and warm device is estimated to have saved while the driver was not open.
+    forgone: Duration,
+    stats: ExecutorStats,
+}
+
+/// The kernel to try first, and why.
+struct Decision<'a> {
+    kernel: &'a dyn Kernel,
+    reason: String,
+    /// Set if the cost model chose the device.
+    forecast: Option<Forecast>,
 }
 
 impl Executor {
-    /// With a processor and, if there is one, a device.
+    /// With a CPU and a device that is already open, or the reason why there is none.
     #[must_use]
     pub fn new(cpu: Cpu, device: Result<Arc<dyn Kernel>, String>) -> Executor {
-        Executor { cpu, device, rates: Mutex::new(Rates::default()), fallbacks: AtomicU64::new(0) }
+        let executor = Executor::on_demand(cpu, || device);
+        LazyLock::force(&executor.device);
+        executor
     }
 
-    /// With all cores, and a GPU if the driver finds one.
+    /// With a CPU and a device that `open` opens, at most once: for [`Choice::Cuda`], or when [`Choice::Auto`] expects
+    /// it to repay opening, compiling and uploading. A process that runs one small query never loads the driver.
+    ///
+    /// ```
+    /// use kvorum_analytics::{executor::{Executor, open_device}, kernel::Cpu};
+    ///
+    /// let executor = Executor::on_demand(Cpu::default(), open_device);
+    /// assert_eq!(executor.stats().device, None);
+    /// ```
+    #[must_use]
+    pub fn on_demand(cpu: Cpu, open: impl FnOnce() -> Result<Arc<dyn Kernel>, String> + Send + 'static) -> Executor {
+        Executor { cpu, device: LazyLock::new(Box::new(open)), state: Mutex::default() }
+    }
+
+    /// With all cores, and a GPU on demand.
     #[must_use]
     pub fn detect() -> Executor {
-        Executor::new(Cpu::default(), open_device())
+        Executor::on_demand(Cpu::default(), open_device)
     }
 
     /// How often a kernel was not able and another one answered.
     #[must_use]
     pub fn fallbacks(&self) -> u64 {
-        self.fallbacks.load(Ordering::Relaxed)
+        self.state().stats.fallbacks
+    }
+
+    /// Current statistics. Neither opens the device nor waits for it.
+    #[must_use]
+    pub fn stats(&self) -> ExecutorStats {
+        ExecutorStats { device: self.device_stats(), ..self.state().stats.clone() }
+    }
+
+    fn device_stats(&self) -> Option<DeviceStats> {
+        Some(LazyLock::get(&self.device)?.as_ref().ok()?.offload()?.stats())
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no panic while the lock is held")
     }
 
     /// Answers a query.
@@ -141,59 +205,100 @@ impl Executor {
         clock: Clock<'_>,
     ) -> Result<(Partial, Explain), ExecuteError> {
         let start = clock();
-        let (kernels, reason) = self.choose(query, chunks, choice)?;
-        let moved = kernels[0].bytes_to_move(query, chunks);
+        let Decision { kernel, reason, forecast } = self.choose(query, chunks, choice)?;
         let chosen = clock();
         let mut fallbacks = Vec::new();
-        let (partial, cost, executor) = self.scan(&kernels, query, chunks, limits, &mut fallbacks)?;
+        let (partial, cost, executor) = self.scan(kernel, query, chunks, limits, &mut fallbacks)?;
         let took = clock().saturating_sub(chosen);
-        self.observe(executor, (cost.bytes, moved), took);
+        let mut state = self.state();
+        match (executor, forecast) {
+            _ if !fallbacks.is_empty() => {}
+            (_, Some(forecast)) => state.model.observe_device(cost.bytes, &forecast, took),
+            ("cpu", None) => state.model.rates.observe(executor, (cost.bytes, 0), took, self.cpu.threads()),
+            _ => {}
+        }
+        *(if executor == "cuda" { &mut state.stats.device_scans } else { &mut state.stats.cpu_scans }) += 1;
         let stages = vec![("choose", chosen.saturating_sub(start)), ("scan", took)];
         Ok((partial, Explain { executor, reason, cost, stages, fallbacks }))
     }
 
-    /// The kernels to be asked, in order, and why the first one is first.
-    fn choose(
-        &self,
-        query: &Query,
-        chunks: &[Arc<Chunk>],
-        choice: Choice,
-    ) -> Result<(Vec<&dyn Kernel>, String), ExecuteError> {
-        let cpu: &dyn Kernel = &self.cpu;
-        let asked = "it was asked for".to_owned();
-        match (choice, &self.device) {
-            (Choice::Scalar, _) => Ok((vec![&Scalar], asked)),
-            (Choice::Cpu, _) => Ok((vec![cpu, &Scalar], asked)),
-            (Choice::Cuda, Ok(device)) => Ok((vec![device.as_ref(), cpu, &Scalar], asked)),
-            (Choice::Cuda, Err(reason)) => Err(ExecuteError::NotThere { name: "cuda", reason: reason.clone() }),
-            (Choice::Auto, Err(reason)) => Ok((vec![cpu, &Scalar], format!("no GPU: {reason}"))),
-            (Choice::Auto, Ok(device)) => {
-                let (_, cost) = crate::kernel::pruned(query, chunks);
-                let moved = device.bytes_to_move(query, chunks);
-                let rates = *self.rates.lock().expect("nobody panics while it is held");
-                let estimate = rates.estimate(cost.bytes, moved, self.cpu.threads());
-                let order: Vec<&dyn Kernel> =
-                    if estimate.is_device_faster() { vec![device.as_ref(), cpu, &Scalar] } else { vec![cpu, &Scalar] };
-                Ok((order, estimate.to_string()))
-            }
-        }
+    fn choose(&self, query: &Query, chunks: &[Arc<Chunk>], choice: Choice) -> Result<Decision<'_>, ExecuteError> {
+        let kernel: &dyn Kernel = match choice {
+            Choice::Auto => return Ok(self.choose_by_cost(query, chunks)),
+            Choice::Scalar => &Scalar,
+            Choice::Cpu => &self.cpu,
+            Choice::Cuda => self
+                .device
+                .as_deref()
+                .map_err(|reason| ExecuteError::NotThere { name: "cuda", reason: reason.clone() })?,
+        };
+        Ok(Decision { kernel, reason: "it was asked for".to_owned(), forecast: None })
     }
 
+    fn choose_by_cost(&self, query: &Query, chunks: &[Arc<Chunk>]) -> Decision<'_> {
+        let on_cpu = |reason| Decision { kernel: &self.cpu, reason, forecast: None };
+        let opened = LazyLock::get(&self.device);
+        if let Some(Err(reason)) = opened {
+            return on_cpu(format!("no GPU: {reason}"));
+        }
+        if let Some(reason) = self.device_stats().and_then(|stats| stats.lost) {
+            return on_cpu(format!("the GPU was lost: {reason}"));
+        }
+        let (bytes, threads) = (pruned(query, chunks).1.bytes, self.cpu.threads());
+        let mut state = self.state();
+        state.model.relax();
+        let model = state.model;
+        let warm = model.estimate(bytes, &Forecast::default(), threads);
+        if opened.is_none() {
+            let mut cold = model.rates.estimate(bytes, bytes, threads);
+            cold.device += cost::OPEN + model.compile;
+            if cold.device >= cold.cpu + state.forgone {
+                state.forgone += warm.cpu.saturating_sub(warm.device);
+                return on_cpu(format!("GPU not opened; {cold}"));
+            }
+        }
+        drop(state);
+        // Planning for the device is skipped where even resident columns would not help.
+        if !warm.is_device_faster() {
+            return on_cpu(warm.to_string());
+        }
+        let device = match self.device.as_deref() {
+            Ok(device) => device,
+            Err(reason) => return on_cpu(format!("no GPU: {reason}")),
+        };
+        let forecast = match forecast(device, query, chunks) {
+            Ok(forecast) => forecast,
+            Err(reason) => return on_cpu(format!("not on the GPU: {reason}")),
+        };
+        let estimate = model.estimate(bytes, &forecast, threads);
+        if estimate.is_device_faster() {
+            return Decision { kernel: device, reason: estimate.to_string(), forecast: Some(forecast) };
+        }
+        if let Some(offload) = device.offload() {
+            offload.record_cpu_scan(query, chunks);
+        }
+        on_cpu(estimate.to_string())
+    }
+
+    /// Tries `first`, then the CPU kernel, then the scalar one.
     fn scan(
         &self,
-        kernels: &[&dyn Kernel],
+        first: &dyn Kernel,
         query: &Query,
         chunks: &[Arc<Chunk>],
         limits: &Limits,
         fallbacks: &mut Vec<String>,
     ) -> Result<(Partial, Cost, &'static str), ExecuteError> {
-        for kernel in kernels {
+        let rest: [&dyn Kernel; 2] = [&self.cpu, &Scalar];
+        for kernel in std::iter::once(first).chain(rest.into_iter().filter(|kernel| kernel.name() != first.name())) {
             match kernel.scan(query, chunks, limits) {
                 Ok((partial, cost)) => return Ok((partial, cost, kernel.name())),
                 Err(ScanError::Query(error)) => return Err(error.into()),
                 Err(ScanError::Unable(reason)) => {
-                    if self.fallbacks.fetch_add(1, Ordering::Relaxed) == 0 {
-                        tracing::warn!(kernel = kernel.name(), reason, "kernel was not able, another one answers");
+                    let mut state = self.state();
+                    state.stats.fallbacks += 1;
+                    if state.stats.fallbacks == 1 {
+                        tracing::warn!(kernel = kernel.name(), reason, "scan fell back; later ones are only counted");
                     }
                     fallbacks.push(format!("{}: {reason}", kernel.name()));
                 }
@@ -201,20 +306,32 @@ impl Executor {
         }
         unreachable!("the scalar kernel is last, and able to answer everything")
     }
-
-    fn observe(&self, executor: &str, bytes: (u64, u64), took: Duration) {
-        let mut rates = self.rates.lock().expect("nobody panics while it is held");
-        rates.observe(executor, bytes, took, self.cpu.threads());
-    }
 }
 
-/// Looks for a GPU; says why there is none.
+/// A kernel that makes no forecast is charged its full upload.
+fn forecast(device: &dyn Kernel, query: &Query, chunks: &[Arc<Chunk>]) -> Result<Forecast, String> {
+    if let Some(offload) = device.offload() {
+        return offload.forecast(query, chunks);
+    }
+    let upload_bytes = device.bytes_to_move(query, chunks);
+    Ok(Forecast { upload_bytes, upload_bytes_amortized: upload_bytes, ..Forecast::default() })
+}
+
+/// Opens the first GPU, with a budget of four fifths of its free memory.
 ///
 /// # Errors
-/// If this machine has no driver, no compiler for kernels, or no device.
-#[cfg(feature = "gpu")]
+/// Why there is no usable GPU.
 pub fn open_device() -> Result<Arc<dyn Kernel>, String> {
-    crate::kernel::cuda::open().map(|device| Arc::new(device) as Arc<dyn Kernel>)
+    open_device_with_budget(u64::MAX)
+}
+
+/// Like [`open_device`], and allocates at most `bytes` on the GPU.
+///
+/// # Errors
+/// Why there is no usable GPU.
+#[cfg(feature = "gpu")]
+pub fn open_device_with_budget(bytes: u64) -> Result<Arc<dyn Kernel>, String> {
+    Ok(Arc::new(crate::kernel::cuda::open_with_budget(bytes)?))
 }
 
 /// Says why there is no GPU.
@@ -222,7 +339,7 @@ pub fn open_device() -> Result<Arc<dyn Kernel>, String> {
 /// # Errors
 /// Always: this build has no kernel for one.
 #[cfg(not(feature = "gpu"))]
-pub fn open_device() -> Result<Arc<dyn Kernel>, String> {
+pub fn open_device_with_budget(_bytes: u64) -> Result<Arc<dyn Kernel>, String> {
     Err("built without the feature `gpu`".to_owned())
 }
 
@@ -259,6 +376,15 @@ mod tests {
         assert_eq!(explain.fallbacks, ["cuda: the device was lost"]);
         let (expected, _) = ask(&executor, Choice::Scalar).unwrap();
         assert_eq!(answer, expected);
+    }
+
+    #[test]
+    fn auto_does_not_open_the_driver_for_one_query_and_cuda_does() {
+        let executor = Executor::on_demand(Cpu::new(1), || Err("opened".to_owned()));
+        let (_, explain) = ask(&executor, Choice::Auto).unwrap();
+        assert!(explain.reason.starts_with("GPU not opened"), "{explain:?}");
+        assert!(LazyLock::get(&executor.device).is_none());
+        assert_eq!(ask(&executor, Choice::Cuda).unwrap_err().to_string(), "--executor cuda: opened");
     }
 
     #[test]

@@ -15,6 +15,7 @@
 pub mod cpu;
 #[cfg(feature = "gpu")]
 pub mod cuda;
+pub mod offload;
 pub mod scalar;
 #[cfg(any(test, feature = "suite"))]
 pub mod suite;
@@ -63,6 +64,11 @@ pub trait Kernel: Send + Sync {
     /// How many of the bytes a scan would read have to be moved to the kernel's own memory first.
     fn bytes_to_move(&self, _query: &Query, _chunks: &[Arc<Chunk>]) -> u64 {
         0
+    }
+
+    /// Its device, if it runs on one.
+    fn offload(&self) -> Option<&dyn offload::Offload> {
+        None
     }
 
     /// What the rows of `chunks` add up to.

@@ -7,7 +7,10 @@ use super::{
 };
 use kvorum_analytics::{
     intern::mix,
-    kernel::cuda::{Cuda, Measured, open},
+    kernel::{
+        cuda::{Cuda, Measured, open},
+        offload::Offload as _,
+    },
 };
 use std::{
     io::{Write as _, stdout},
@@ -25,7 +28,8 @@ impl Clocked for Cuda {
 pub fn measure(bytes: usize, rounds: usize) -> Result<(), Failure> {
     let device = open()?;
     let peak = device.measure(Measured::Launches)?.peak;
-    writeln!(stdout(), "{}, {:.0} GB/s; columns of {} MiB\n", device.device_name(), peak / 1e9, bytes >> 20)?;
+    let (name, compiler) = (device.device_name(), device.stats().compiler);
+    writeln!(stdout(), "{name}, {:.0} GB/s; {compiler}; columns of {} MiB\n", peak / 1e9, bytes >> 20)?;
     Row::head()?;
     let mut copies = repeat(rounds, || Ok(device.measure(Measured::Copy(bytes))?.took))?;
     copies.sort();

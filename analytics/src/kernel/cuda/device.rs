@@ -1,31 +1,42 @@
-//! Device: the driver, through `cudarc`, found when it is asked for.
-//!
-//! The driver's library panics where one expects an error: when it is missing, or lacks a symbol. So its presence is
-//! asked first, and the first calls are made where a panic is caught.
+//! Device: the CUDA driver, through `cudarc`, loaded on first use.
 //!
 //! ```text
-//!   pinned │ piece 1 │ ─copy stream─▶ device memory ─event─▶ compute stream: launch
-//!          │ piece 2 │               one piece is filled while the other one is on its way
+//!   pinned │ buffer 1 │ ─copy stream─▶ device memory ─event─▶ compute stream: launch
+//!          │ buffer 2 │               one buffer is filled while the other one is transferred
 //! ```
 //!
-//! **Invariant.** One thread makes and uses it. A kernel is compiled once a source; a launch waits for the words
-//! written before it.
+//! `cudarc` panics on a missing symbol. So the driver's version is checked first, and only functions of CUDA 12.0 are
+//! called. The bindings are those of CUDA 13, which know the newer error codes and the name `libnvrtc.so.13`.
+//!
+//! **Invariant.** One thread creates and uses it. A launch waits for the words written before it.
 
-use super::{Call, Code, Device, Measured, Measurement};
+use super::{
+    Call, Code, Device, DeviceError, Measured, Measurement,
+    nvrtc::{Nvrtc, OLDEST_ARCH},
+};
 use cudarc::{
     driver::{
         CudaContext, CudaEvent, CudaFunction, CudaModule, CudaSlice, CudaStream, DevicePtr as _, DeviceRepr,
-        LaunchConfig, PinnedHostSlice, PushKernelArg as _, sys,
+        DriverError, LaunchConfig, PinnedHostSlice, PushKernelArg as _,
+        sys::{self, CUdevice_attribute as Attribute},
     },
-    nvrtc::{CompileOptions, Ptx, compile_ptx_with_opts},
+    nvrtc::Ptx,
 };
-use std::{collections::BTreeMap, panic::catch_unwind, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The kernels of [`super::EMBEDDED`], as `kernel-bench ptx` compiled them.
 pub const PTX: &str = include_str!("embedded.ptx");
 
-/// Words of one pinned piece: 4 MiB.
-const PIECE_WORDS: usize = 512 << 10;
+/// CUDA 12.0, as `cuDriverGetVersion` spells it.
+const DRIVER_VERSION_MIN: i32 = 12_000;
+
+const CAPABILITY_MIN: (i32, i32) = (7, 5);
+
+/// Words of one pinned buffer: 4 MiB.
+const STAGING_WORDS: usize = 512 << 10;
+
+/// Words of the largest column of a chunk.
+const COLUMN_WORDS: usize = crate::limits::CHUNK_ROWS;
 
 /// Threads of a block; the sources are written for it.
 const THREADS: u32 = 256;
@@ -33,14 +44,11 @@ const THREADS: u32 = 256;
 /// Blocks a multiprocessor.
 const BLOCKS_EACH: u32 = 4;
 
-/// Kernels that are kept.
-const KERNELS_MAX: usize = 256;
-
-/// Launches whose times are kept until somebody asks.
+/// Launches whose times are kept for [`Measured::Launches`].
 const TIMES_MAX: usize = 1_024;
 
-/// Warps that a multiprocessor of the devices in question holds at most.
-const WARPS_MAX: f64 = 64.0;
+/// Compiled and loaded at opening, to learn whether NVRTC and the driver work together.
+const PROBE: &str = "extern \"C\" __global__ void scan() {}";
 
 #[expect(unsafe_code, reason = "sound: words in the order of `kv_call`, without padding")]
 unsafe impl DeviceRepr for Call {}
@@ -49,280 +57,315 @@ unsafe impl DeviceRepr for Call {}
 pub struct Driver {
     context: Arc<CudaContext>,
     compute: Arc<CudaStream>,
-    copy: Arc<CudaStream>,
-    pinned: [PinnedHostSlice<u64>; 2],
-    busy: [Option<CudaEvent>; 2],
-    next_piece: usize,
+    staging: Staging,
     memory: BTreeMap<u64, CudaSlice<u64>>,
-    kernels: BTreeMap<String, CudaFunction>,
+    kernels: BTreeMap<Code, CudaFunction>,
     embedded: Option<Arc<CudaModule>>,
+    /// The compiler and its target, or why there is none.
+    compiler: Result<(Nvrtc, String), String>,
     /// Begin and end of each launch.
     times: Vec<(CudaEvent, CudaEvent)>,
-    occupancy: f64,
-    has_compiler: bool,
-    arch: &'static str,
+    last_launched: Option<CudaFunction>,
     blocks: u32,
-    words_max: u64,
+}
+
+/// The copy stream and the pinned buffers through which every upload passes.
+struct Staging {
+    stream: Arc<CudaStream>,
+    buffers: [PinnedHostSlice<u64>; 2],
+    /// Words used of the first buffer, which is being filled.
+    filled: usize,
+    /// Completes when the second buffer has been transferred.
+    transferred: Option<CudaEvent>,
+}
+
+impl Staging {
+    fn new(context: &Arc<CudaContext>) -> Result<Staging, DriverError> {
+        #[expect(
+            unsafe_code,
+            reason = "sound: any content is valid words, and they are written before they are copied"
+        )]
+        let buffers = unsafe { [context.alloc_pinned(STAGING_WORDS)?, context.alloc_pinned(STAGING_WORDS)?] };
+        Ok(Staging { stream: context.new_stream()?, buffers, filled: 0, transferred: None })
+    }
+
+    /// Starts a transfer to the beginning of `target`. Waits only when both buffers are full.
+    fn upload(&mut self, words: &[u64], target: &mut CudaSlice<u64>) -> Result<(), DriverError> {
+        let mut done = 0;
+        while done < words.len() {
+            if self.filled == STAGING_WORDS {
+                if let Some(other) = self.transferred.replace(self.stream.record_event(None)?) {
+                    other.synchronize()?;
+                }
+                self.buffers.swap(0, 1);
+                self.filled = 0;
+            }
+            let count = (words.len() - done).min(STAGING_WORDS - self.filled);
+            let staged = &mut self.buffers[0].as_mut_slice()?[self.filled..self.filled + count];
+            staged.copy_from_slice(&words[done..done + count]);
+            self.stream.memcpy_htod(&*staged, &mut target.slice_mut(done..done + count))?;
+            self.filled += count;
+            done += count;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Staging {
+    fn drop(&mut self) {
+        // A transfer may still read the buffers. If this fails, the device is lost and reads nothing.
+        let _ = self.stream.synchronize();
+    }
+}
+
+impl From<DriverError> for DeviceError {
+    fn from(error: DriverError) -> DeviceError {
+        match error.0 {
+            sys::CUresult::CUDA_ERROR_OUT_OF_MEMORY => DeviceError::OutOfMemory,
+            // Most other errors are sticky: the context stays unusable until the process ends.
+            _ => DeviceError::Lost(text(error)),
+        }
+    }
+}
+
+fn text(error: DriverError) -> String {
+    let name = error.error_name().map(|name| name.to_string_lossy().into_owned());
+    name.unwrap_or_else(|_| format!("CUDA error {}", error.0 as u32))
+}
+
+fn check_driver_version() -> Result<(), String> {
+    let mut version = 0;
+    #[expect(unsafe_code, reason = "sound: it opens a library, and every driver writes one integer here")]
+    unsafe {
+        if !sys::is_culib_present() {
+            return Err("no NVIDIA driver on this machine (libcuda.so.1 is not there)".to_owned());
+        }
+        sys::cuDriverGetVersion(&raw mut version).result().map_err(open_failed)?;
+    }
+    if version < DRIVER_VERSION_MIN {
+        let (major, minor) = (version / 1_000, version % 1_000 / 10);
+        return Err(format!("the NVIDIA driver supports CUDA {major}.{minor}; 12.0 is needed (driver 525 or later)"));
+    }
+    Ok(())
+}
+
+fn open_failed(error: DriverError) -> String {
+    format!("the NVIDIA driver cannot open a device: {}", text(error))
+}
+
+/// Finds a target for which NVRTC's output loads.
+///
+/// A cubin comes first, because a driver refuses the PTX of an NVRTC newer than itself. PTX serves devices newer than
+/// the NVRTC.
+fn probe_compiler(context: &Arc<CudaContext>, (major, minor): (i32, i32)) -> Result<(Nvrtc, String), String> {
+    let nvrtc = Nvrtc::open()?;
+    let probe = |arch: String| {
+        let (image, _) = nvrtc.compile(PROBE, &arch, &[])?;
+        context.load_module(Ptx::from_binary(image)).and_then(|module| module.load_function("scan")).map_err(text)?;
+        Ok((nvrtc, arch))
+    };
+    probe(format!("sm_{major}{minor}")).or_else(|_: String| probe(OLDEST_ARCH.to_owned())).map_err(|reason| {
+        format!("NVRTC {}.{} does not work with this driver: {reason}", nvrtc.version.0, nvrtc.version.1)
+    })
 }
 
 impl Driver {
     pub fn open() -> Result<Driver, String> {
-        #[expect(unsafe_code, reason = "sound: it tries to open a library by its name and does nothing else")]
-        let is_there = unsafe { sys::is_culib_present() };
-        if !is_there {
-            return Err("no NVIDIA driver on this machine (libcuda.so.1 is not there)".to_owned());
-        }
-        #[expect(unsafe_code, reason = "sound: it tries to open a library by its name and does nothing else")]
-        let has_compiler = unsafe { cudarc::nvrtc::sys::is_culib_present() };
-        catch_unwind(|| Driver::open_there(has_compiler))
-            .map_err(|_| "the NVIDIA driver is not one this program knows".to_owned())?
-    }
-
-    fn open_there(has_compiler: bool) -> Result<Driver, String> {
-        if CudaContext::device_count().map_err(text)? == 0 {
+        check_driver_version()?;
+        if CudaContext::device_count().map_err(open_failed)? == 0 {
             return Err("the NVIDIA driver finds no device".to_owned());
         }
-        let context = CudaContext::new(0).map_err(text)?;
+        let context = CudaContext::new(0).map_err(open_failed)?;
+        let (major, minor) = context.compute_capability().map_err(open_failed)?;
+        if (major, minor) < CAPABILITY_MIN {
+            return Err(format!("the device has compute capability {major}.{minor}; 7.5 or later is needed"));
+        }
+        Driver::new(context, (major, minor)).map_err(open_failed)
+    }
+
+    fn new(context: Arc<CudaContext>, capability: (i32, i32)) -> Result<Driver, DriverError> {
         #[expect(
             unsafe_code,
-            reason = "sound: one thread uses the context, and every launch waits for the copies it needs by an \
-                      event of ours"
+            reason = "sound: one thread uses the context, every launch waits for the copies it needs by an event of \
+                      ours, and the device is the context's own"
         )]
         unsafe {
             context.disable_event_tracking();
+            // Wait without spinning. `CudaContext::set_blocking_synchronize` needs CUDA 12.1.
+            let flags = sys::CUctx_flags::CU_CTX_SCHED_BLOCKING_SYNC as u32;
+            sys::cuDevicePrimaryCtxSetFlags_v2(context.cu_device(), flags).result()?;
         }
-        context.set_blocking_synchronize().map_err(text)?;
-        let arch = match context.compute_capability().map_err(text)? {
-            (8, 0) => "compute_80",
-            (8, 6) => "compute_86",
-            (8, 9) => "compute_89",
-            (9, 0) => "compute_90",
-            (10, _) => "compute_100",
-            (major, minor) if (major, minor) < (8, 0) => {
-                return Err(format!("the device is of compute capability {major}.{minor}, 8.0 is needed"));
-            }
-            _ => "compute_90",
-        };
-        let processors = context.attribute(sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT);
-        let processors = u32::try_from(processors.map_err(text)?).unwrap_or(1);
-        let (free, _) = context.mem_get_info().map_err(text)?;
-        let (compute, copy) = (context.new_stream().map_err(text)?, context.new_stream().map_err(text)?);
-        let pinned = [pinned(&context)?, pinned(&context)?];
+        let processors = context.attribute(Attribute::CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT)?;
         Ok(Driver {
-            compute,
-            copy,
-            pinned,
-            busy: [None, None],
-            next_piece: 0,
+            compute: context.new_stream()?,
+            staging: Staging::new(&context)?,
             memory: BTreeMap::new(),
             kernels: BTreeMap::new(),
             embedded: None,
+            compiler: probe_compiler(&context, capability),
             times: Vec::new(),
-            occupancy: 0.0,
-            has_compiler,
-            arch,
-            blocks: processors * BLOCKS_EACH,
-            // A fifth is left to the driver, to others, and to what a query needs beside its columns.
-            words_max: free as u64 / 8 / 5 * 4,
+            last_launched: None,
+            blocks: u32::try_from(processors).unwrap_or(1) * BLOCKS_EACH,
             context,
         })
     }
 
-    fn kernel(&mut self, code: &Code) -> Result<CudaFunction, String> {
-        let name = match code {
-            Code::Written(source) => source.as_str(),
-            Code::Embedded(name) => name,
-        };
-        if let Some(kernel) = self.kernels.get(name) {
-            return Ok(kernel.clone());
-        }
-        let kernel = match code {
-            Code::Written(source) => {
-                let options = CompileOptions { arch: Some(self.arch), options: options(), ..CompileOptions::default() };
-                let ptx = compile_ptx_with_opts(source, options);
-                let ptx = ptx.map_err(|error| format!("compiling a kernel: {error:?}"))?;
-                self.context.load_module(ptx).and_then(|module| module.load_function("scan"))
-            }
-            Code::Embedded(name) => self.embedded()?.load_function(name),
-        }
-        .map_err(text)?;
-        if self.kernels.len() >= KERNELS_MAX {
-            self.kernels.clear();
-        }
-        self.kernels.insert(name.to_owned(), kernel.clone());
-        Ok(kernel)
-    }
-
-    fn embedded(&mut self) -> Result<Arc<CudaModule>, String> {
+    fn embedded(&mut self) -> Result<Arc<CudaModule>, DriverError> {
         if let Some(module) = &self.embedded {
             return Ok(module.clone());
         }
-        let module = self.context.load_module(Ptx::from_src(PTX)).map_err(text)?;
+        let module = self.context.load_module(Ptx::from_src(PTX))?;
         Ok(self.embedded.insert(module).clone())
     }
 
-    /// A moment on a stream, by the device's clock.
-    fn moment(&self, stream: &CudaStream) -> Result<CudaEvent, String> {
-        stream.record_event(Some(sys::CUevent_flags::CU_EVENT_DEFAULT)).map_err(text)
+    /// Peak memory bandwidth in bytes a second: both clock edges times the width of the bus.
+    fn peak(&self) -> Result<f64, DriverError> {
+        let kilohertz = self.context.attribute(Attribute::CU_DEVICE_ATTRIBUTE_MEMORY_CLOCK_RATE)?;
+        let bits = self.context.attribute(Attribute::CU_DEVICE_ATTRIBUTE_GLOBAL_MEMORY_BUS_WIDTH)?;
+        Ok(f64::from(kilohertz) * 1e3 * 2.0 * f64::from(bits) / 8.0)
     }
 
-    /// What the memory could give at most: its clock, both edges of it, by the width of its bus.
-    fn peak(&self) -> Result<f64, String> {
-        let ask = |attribute| self.context.attribute(attribute).map(f64::from).map_err(text);
-        let kilohertz = ask(sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_MEMORY_CLOCK_RATE)?;
-        let bits = ask(sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_GLOBAL_MEMORY_BUS_WIDTH)?;
-        Ok(kilohertz * 1e3 * 2.0 * bits / 8.0)
+    fn occupancy(&self) -> Result<f64, DriverError> {
+        let Some(kernel) = &self.last_launched else { return Ok(0.0) };
+        let blocks = kernel.occupancy_max_active_blocks_per_multiprocessor(THREADS, 0, None)?;
+        let threads_max = self.context.attribute(Attribute::CU_DEVICE_ATTRIBUTE_MAX_THREADS_PER_MULTIPROCESSOR)?;
+        Ok(f64::from(blocks * THREADS) / f64::from(threads_max))
     }
 
-    fn copy_within(&self, words: usize) -> Result<Duration, String> {
-        let from = self.copy.alloc_zeros::<u64>(words).map_err(text)?;
-        let mut to = self.copy.alloc_zeros::<u64>(words).map_err(text)?;
-        let begin = self.moment(&self.copy)?;
-        self.copy.memcpy_dtod(&from, &mut to).map_err(text)?;
-        between(&begin, &self.moment(&self.copy)?)
+    fn time_copy(&self, words: usize) -> Result<Duration, DriverError> {
+        let stream = &self.staging.stream;
+        let (from, mut to) = (stream.alloc_zeros::<u64>(words)?, stream.alloc_zeros::<u64>(words)?);
+        let begin = timestamp(stream)?;
+        stream.memcpy_dtod(&from, &mut to)?;
+        elapsed(&begin, &timestamp(stream)?)
     }
 
-    /// From pinned memory that is filled already: what a transfer can take at least.
-    fn upload(&self, words: usize) -> Result<Duration, String> {
-        let mut room = self.copy.alloc_zeros::<u64>(words.next_multiple_of(PIECE_WORDS)).map_err(text)?;
-        let begin = self.moment(&self.copy)?;
-        for first in (0..words).step_by(PIECE_WORDS) {
-            let mut target = room.slice_mut(first..first + PIECE_WORDS);
-            self.copy.memcpy_htod(&self.pinned[first / PIECE_WORDS % 2], &mut target).map_err(text)?;
+    /// Uploads as scans do: column by column, through the pinned buffers.
+    fn time_upload(&mut self, words: usize) -> Result<Duration, DriverError> {
+        let column = vec![1; COLUMN_WORDS];
+        let mut target = self.staging.stream.alloc_zeros::<u64>(COLUMN_WORDS)?;
+        let begin = timestamp(&self.staging.stream)?;
+        for first in (0..words).step_by(COLUMN_WORDS) {
+            self.staging.upload(&column[..COLUMN_WORDS.min(words - first)], &mut target)?;
         }
-        between(&begin, &self.moment(&self.copy)?)
+        elapsed(&begin, &timestamp(&self.staging.stream)?)
     }
 }
 
-fn between(begin: &CudaEvent, end: &CudaEvent) -> Result<Duration, String> {
-    let milliseconds = begin.elapsed_ms(end).map_err(text)?;
+/// A point on a stream, by the device's clock.
+fn timestamp(stream: &CudaStream) -> Result<CudaEvent, DriverError> {
+    stream.record_event(Some(sys::CUevent_flags::CU_EVENT_DEFAULT))
+}
+
+fn elapsed(begin: &CudaEvent, end: &CudaEvent) -> Result<Duration, DriverError> {
+    type ElapsedTime = unsafe extern "C" fn(*mut f32, sys::CUevent, sys::CUevent) -> sys::CUresult;
+    end.synchronize()?;
+    let mut milliseconds = 0.0;
+    // `CudaEvent::elapsed_ms` calls the second version of this function, which needs CUDA 12.8.
+    #[expect(unsafe_code, reason = "sound: this is the function's signature, and both events are alive")]
+    unsafe {
+        let function = sys::culib().get::<ElapsedTime>(b"cuEventElapsedTime\0");
+        let function = function.map_err(|_| DriverError(sys::CUresult::CUDA_ERROR_NOT_FOUND))?;
+        function(&raw mut milliseconds, begin.cu_event(), end.cu_event()).result()?;
+    }
     Ok(Duration::from_secs_f64(f64::from(milliseconds.max(0.0)) / 1e3))
-}
-
-/// What every kernel is compiled with: no fused multiply-add, so that f64 round as they do on a processor.
-pub fn options() -> Vec<String> {
-    vec!["--fmad=false".to_owned(), "--std=c++17".to_owned()]
-}
-
-/// Compiles the embedded kernels for every device that is supported.
-///
-/// # Errors
-/// If there is no NVRTC, or it refuses them.
-pub fn compile_embedded() -> Result<String, String> {
-    #[expect(unsafe_code, reason = "sound: it tries to open a library by its name and does nothing else")]
-    let has_compiler = unsafe { cudarc::nvrtc::sys::is_culib_present() };
-    if !has_compiler {
-        return Err("no NVRTC on this machine (libnvrtc.so is not there)".to_owned());
-    }
-    let options = CompileOptions { arch: Some("compute_80"), options: options(), ..CompileOptions::default() };
-    let ptx = compile_ptx_with_opts(super::EMBEDDED, options).map_err(|error| format!("{error:?}"))?;
-    // The hash says which sources these were, so that it can be checked where there is no compiler.
-    Ok(format!("// {:016x}\n{}", crate::intern::text_hash(super::EMBEDDED), ptx.to_src()))
-}
-
-fn pinned(context: &Arc<CudaContext>) -> Result<PinnedHostSlice<u64>, String> {
-    #[expect(unsafe_code, reason = "sound: words of any content are words, and a piece is written before it is copied")]
-    unsafe { context.alloc_pinned(PIECE_WORDS) }.map_err(text)
-}
-
-fn text(error: impl std::fmt::Debug) -> String {
-    format!("{error:?}")
 }
 
 impl Device for Driver {
     fn name(&self) -> String {
-        self.context.name().unwrap_or_else(|_| "a device without a name".to_owned())
+        self.context.name().unwrap_or_else(|_| "unnamed device".to_owned())
     }
 
-    fn words_max(&self) -> u64 {
-        self.words_max
+    fn compiler(&self) -> Result<String, String> {
+        let (Nvrtc { version: (major, minor) }, arch) = self.compiler.clone()?;
+        Ok(format!("NVRTC {major}.{minor} for {arch}"))
     }
 
-    fn allocate(&mut self, words: usize) -> Result<u64, String> {
-        #[expect(
-            unsafe_code,
-            reason = "sound: words of any content are words, and they are written before they are read"
-        )]
-        let room = unsafe { self.copy.alloc::<u64>(words) }.map_err(text)?;
-        let address = room.device_ptr(&self.copy).0;
-        self.memory.insert(address, room);
+    fn free_bytes(&mut self) -> Result<u64, DeviceError> {
+        // Frees are ordered on the copy stream and count only once it has reached them.
+        self.staging.stream.synchronize()?;
+        Ok(self.context.mem_get_info()?.0 as u64)
+    }
+
+    fn allocate(&mut self, words: usize) -> Result<u64, DeviceError> {
+        #[expect(unsafe_code, reason = "sound: any content is valid words, and they are written before they are read")]
+        let memory = unsafe { self.staging.stream.alloc::<u64>(words) }?;
+        let address = memory.device_ptr(&self.staging.stream).0;
+        self.memory.insert(address, memory);
         Ok(address)
     }
 
-    fn write(&mut self, address: u64, words: &[u64]) -> Result<(), String> {
-        let room = self.memory.get_mut(&address).ok_or("no such room")?;
-        let (pieces, rest) = words.as_chunks::<PIECE_WORDS>();
-        for (index, piece) in pieces.iter().enumerate() {
-            let turn = self.next_piece;
-            self.next_piece = 1 - turn;
-            if let Some(on_its_way) = self.busy[turn].take() {
-                on_its_way.synchronize().map_err(text)?;
+    fn write(&mut self, address: u64, words: &[u64]) -> Result<(), DeviceError> {
+        Ok(self.staging.upload(words, self.memory.get_mut(&address).expect("the address is allocated"))?)
+    }
+
+    fn load(&mut self, code: &Code) -> Result<(), DeviceError> {
+        let kernel = match code {
+            Code::Written(source) => {
+                let (nvrtc, arch) = self.compiler.clone().map_err(DeviceError::Kernel)?;
+                let (image, _) = nvrtc.compile(source, &arch, &[]).map_err(DeviceError::Kernel)?;
+                self.context.load_module(Ptx::from_binary(image)).and_then(|module| module.load_function("scan"))
             }
-            let pinned = &mut self.pinned[turn];
-            pinned.as_mut_slice().map_err(text)?.copy_from_slice(piece);
-            let mut target = room.slice_mut(index * PIECE_WORDS..(index + 1) * PIECE_WORDS);
-            self.copy.memcpy_htod(&*pinned, &mut target).map_err(text)?;
-            self.busy[turn] = Some(self.copy.record_event(None).map_err(text)?);
-        }
-        if !rest.is_empty() {
-            let mut target = room.slice_mut(words.len() - rest.len()..words.len());
-            self.copy.memcpy_htod(rest, &mut target).map_err(text)?;
-        }
+            Code::Embedded(name) => self.embedded().and_then(|module| module.load_function(name)),
+        };
+        let kernel = kernel.map_err(|error| match DeviceError::from(error) {
+            // If the context still works, the driver has only rejected this kernel.
+            DeviceError::Lost(reason) if self.context.synchronize().is_ok() => DeviceError::Kernel(reason),
+            error => error,
+        })?;
+        self.kernels.insert(code.clone(), kernel);
         Ok(())
     }
 
-    fn has_compiler(&self) -> bool {
-        self.has_compiler
+    fn unload(&mut self, code: &Code) {
+        // A launch may still run it. If this fails, the next call reports the lost device.
+        let _ = self.compute.synchronize();
+        self.kernels.remove(code);
     }
 
-    fn launch(&mut self, code: &Code, call: &Call) -> Result<(), String> {
-        let kernel = self.kernel(code)?;
-        self.compute.join(&self.copy).map_err(text)?;
+    fn launch(&mut self, code: &Code, call: &Call) -> Result<(), DeviceError> {
+        let kernel = &self.kernels[code];
+        self.compute.join(&self.staging.stream)?;
         let config = LaunchConfig { grid_dim: (self.blocks, 1, 1), block_dim: (THREADS, 1, 1), shared_mem_bytes: 0 };
-        let begin = self.moment(&self.compute)?;
-        let mut arguments = self.compute.launch_builder(&kernel);
+        let begin = timestamp(&self.compute)?;
+        let mut arguments = self.compute.launch_builder(kernel);
         arguments.arg(call);
         #[expect(
             unsafe_code,
-            reason = "sound: every kernel takes one `kv_call`; its addresses are rooms of this device that live \
-                      until the query is over, and the table says how many rows each one holds"
+            reason = "sound: every kernel takes one `kv_call`; its addresses are allocations that are freed only \
+                      after the stream is idle, and the table says how many rows each one holds"
         )]
-        unsafe { arguments.launch(config) }.map_err(text)?;
-        let end = self.moment(&self.compute)?;
+        unsafe { arguments.launch(config) }?;
         if self.times.len() >= TIMES_MAX {
             self.times.clear();
         }
-        self.times.push((begin, end));
-        let blocks = kernel.occupancy_max_active_blocks_per_multiprocessor(THREADS, 0, None).map_err(text)?;
-        self.occupancy = f64::from(blocks * THREADS / 32) / WARPS_MAX;
+        self.times.push((begin, timestamp(&self.compute)?));
+        self.last_launched = Some(kernel.clone());
         Ok(())
     }
 
-    fn measure(&mut self, what: Measured) -> Result<Measurement, String> {
+    fn measure(&mut self, what: Measured) -> Result<Measurement, DeviceError> {
         let took = match what {
             Measured::Launches => {
                 let times = std::mem::take(&mut self.times);
-                times.iter().map(|(begin, end)| between(begin, end)).sum::<Result<Duration, String>>()?
+                times.iter().map(|(begin, end)| elapsed(begin, end)).sum::<Result<Duration, _>>()?
             }
-            Measured::Copy(bytes) => self.copy_within(bytes / 8)?,
-            Measured::Upload(bytes) => self.upload(bytes / 8)?,
+            Measured::Copy(bytes) => self.time_copy(bytes / 8)?,
+            Measured::Upload(bytes) => self.time_upload(bytes / 8)?,
         };
-        Ok(Measurement { took, occupancy: self.occupancy, peak: self.peak()? })
+        Ok(Measurement { took, occupancy: self.occupancy()?, peak: self.peak()? })
     }
 
-    fn read(&mut self, address: u64, words: usize) -> Result<Vec<u64>, String> {
-        self.compute.synchronize().map_err(text)?;
-        let room = self.memory.get(&address).ok_or("no such room")?;
-        let mut out = self.compute.clone_dtoh(room).map_err(text)?;
-        self.compute.synchronize().map_err(text)?;
-        self.context.check_err().map_err(text)?;
-        out.truncate(words);
+    fn read(&mut self, address: u64, words: usize) -> Result<Vec<u64>, DeviceError> {
+        self.compute.synchronize()?;
+        let out = self.compute.clone_dtoh(&self.memory[&address].slice(..words))?;
+        self.compute.synchronize()?;
         Ok(out)
     }
 
     fn free(&mut self, address: u64) {
-        // A launch may still read it: the room goes when the device is done.
-        let _it_is_lost_then = self.compute.synchronize();
+        // A launch may still read it. If this fails, the next call reports the lost device.
+        let _ = self.compute.synchronize();
         self.memory.remove(&address);
     }
 }

@@ -1,353 +1,294 @@
-//! Engine: what the thread that owns the device does with a request.
+//! Engine: runs requests on the thread that owns the device.
 //!
 //! ```text
-//!   chunks ─▶ those with the same layouts together ─▶ batches
-//!     batch: move the columns that are not resident ─▶ table of addresses ─▶ launch    the next one moves meanwhile
-//!   all launches add into the same words; they are read once, at the end
+//!   plan ─▶ admit and evict ─▶ for each batch: upload what is not resident ─▶ launch ─▶ read the output once
 //! ```
 //!
-//! **Invariant.** Columns stay resident within a budget; the least recently used go first, never one of the query under
-//! way. Room is given back whatever happens.
+//! **Invariant.** Resident columns and scratch space together stay within the budget. Scratch space is freed after
+//! every request, whatever its outcome. The shared lock is never held during a call to the device, which may hang.
 
 use super::{
-    Call, Code, Device, Request, Residents,
-    layout::{Signature, table_words},
+    Call, Code, Device, DeviceError, Request, Shared,
+    image::{Batch, Image},
+    plan::{Output, Pass, Plan},
     products::products,
-    program::Program,
-    shape::{ROWS_MAX, Shape},
-    source::Writer,
+    residency::{Buffer, ColumnId, Residency, column_id},
 };
-use crate::{
-    aggregate::{Group, Partial, check_groups},
-    chunk::{Chunk, Encoding},
-    kernel::{
-        Cost, ScanError,
-        cpu::groups::{KeyColumn, Keys},
-        pruned,
+use crate::chunk::Chunk;
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::Ordering,
+        mpsc::{Receiver, RecvTimeoutError, SyncSender},
     },
-    limits::{CHUNK_ROWS, Limits},
-    query::{Expr, Place, Query, QueryError},
+    time::Duration,
 };
-use std::{collections::BTreeMap, sync::Arc};
 
 /// Chunks of one launch.
-const BATCH_CHUNKS: usize = 256;
+const BATCH_CHUNKS_MAX: usize = 256;
 
-/// Words beyond the end that a load may touch.
-const PADDING: usize = 8;
+/// Bytes of one batch, which is assembled in host memory first.
+const BATCH_BYTES_MAX: u64 = 32 << 20;
 
-/// Words of one column of one chunk on the device.
-struct Resident {
-    address: u64,
-    words: usize,
-    /// Where its parts begin: presence, list of values.
-    present: u64,
-    values: u64,
-    used: u64,
-    /// Keeps the column where it is, so that its place in memory stays its name.
-    _chunk: Arc<Chunk>,
-}
+/// A quarter of the budget, but no more than this, is kept free of resident columns.
+const SCRATCH_RESERVE_BYTES_MAX: u64 = 1 << 30;
 
-/// A kernel for one query over one layout, and what its calls need.
-struct Prepared {
-    code: Code,
-    constants: Vec<u64>,
-    /// Places of operators that may overflow, and text tests, both in the order in which the kernel numbers them.
-    places: Vec<Place>,
-    tests: Vec<Expr>,
-}
-
-/// The device, and what is on it.
-pub struct Engine {
+/// The device and what is allocated on it.
+pub(super) struct Engine {
     device: Box<dyn Device>,
-    resident: BTreeMap<Name, Resident>,
-    resident_words: u64,
-    /// The names of what is resident, for those who estimate what a query costs.
-    names: Residents,
-    turn: u64,
+    shared: Arc<Shared>,
+    /// The budget at opening. `budget` is lower while other processes hold the memory.
+    budget_max: u64,
+    budget: u64,
+    /// Address and bytes of what the current request has allocated.
+    scratch: Vec<(u64, u64)>,
+    /// Bytes that the current request may still allocate as scratch space.
+    scratch_free: u64,
+}
+
+/// A fifth of the memory is left to the driver, the kernels' code and other processes.
+fn usable(bytes: u64) -> u64 {
+    bytes / 5 * 4
 }
 
 impl Engine {
-    pub fn new(device: Box<dyn Device>, names: Residents) -> Engine {
-        Engine { device, resident: BTreeMap::new(), resident_words: 0, names, turn: 0 }
+    pub fn new(mut device: Box<dyn Device>, shared: Arc<Shared>, budget: u64) -> Result<Engine, DeviceError> {
+        let budget = budget.min(usable(device.free_bytes()?));
+        let mut engine = Engine { device, shared, budget_max: budget, budget, scratch: Vec::new(), scratch_free: 0 };
+        engine.set_budget(budget);
+        Ok(engine)
     }
 
-    /// Does what is asked.
-    pub fn answer(&mut self, request: Request) {
-        // Who asked may have gone; then nobody waits for the answer.
-        match request {
-            Request::Scan { query, chunks, limits, reply } => {
-                let _nobody_waits = reply.send(self.scan(&query, &chunks, &limits));
-            }
-            Request::Products { columns, reply } => {
-                let _nobody_waits = reply.send(products(self.device.as_mut(), &columns));
-            }
-            Request::Measure { what, reply } => {
-                let _nobody_waits = reply.send(self.device.measure(what));
+    /// Serves requests until the last handle is dropped or the device is lost.
+    pub fn run(mut self, requests: Receiver<Request>, sweep_interval: Duration) {
+        while self.shared.check().is_ok() {
+            match requests.recv_timeout(sweep_interval) {
+                Ok(Request::Scan { plan, reply }) => self.serve(&reply, move |engine| engine.scan(&plan)),
+                Ok(Request::Products { columns, reply }) => self.serve(&reply, |engine| products(engine, &columns)),
+                Ok(Request::Measure { what, reply }) => self.serve(&reply, |engine| engine.device.measure(what)),
+                Err(RecvTimeoutError::Timeout) => {
+                    if let Err(error) = self.sweep() {
+                        self.recover(&error);
+                    }
+                }
+                Err(RecvTimeoutError::Disconnected) => break,
             }
         }
+        self.shared.lock().residency = Residency::default();
     }
 
-    fn scan(&mut self, query: &Query, chunks: &[Arc<Chunk>], limits: &Limits) -> Result<(Partial, Cost), ScanError> {
-        self.turn += 1;
-        let (read, cost) = pruned(query, chunks);
-        let chunks: Vec<&Arc<Chunk>> = read.iter().map(|(chunk, _)| *chunk).collect();
-        if chunks.is_empty() {
-            return Ok((Partial::new(query), cost));
-        }
-        let shape = Shape::new(query, &chunks).map_err(ScanError::Unable)?;
-        if cost.rows > ROWS_MAX {
-            return Err(ScanError::Unable(format!("more than {ROWS_MAX} rows in one scan")));
-        }
-        let keys = Keys::new(query, chunks.iter().copied());
-        let groups = if keys.is_whole() { None } else { Some(dense(&keys, &shape, self.device.words_max())?) };
-        let count = groups.unwrap_or(1);
-        let mut borrowed = Vec::new();
-        let outcome = self.run(query, &chunks, (&shape, &keys, groups), &mut borrowed);
-        for address in borrowed {
-            self.device.free(address);
-        }
-        let words = outcome?;
-        let mut found = Vec::new();
-        for group in 0..count {
-            let words = &words[group * shape.words()..(group + 1) * shape.words()];
-            if words[0] > 0 || keys.is_whole() {
-                found.push(Group { key: keys.key(group as u32, &[]), states: shape.states(query, words) });
-            }
-        }
-        check_groups(found.len(), limits)?;
-        Ok((Partial::of_groups(found), cost))
-    }
-
-    /// Launches over everything; gives the words of all groups.
-    fn run(
+    fn serve<T>(
         &mut self,
-        query: &Query,
-        chunks: &[&Arc<Chunk>],
-        (shape, keys, groups): (&Shape, &Keys, Option<usize>),
-        borrowed: &mut Vec<u64>,
-    ) -> Result<Vec<u64>, ScanError> {
-        let columns = query.columns();
-        let start: Vec<u64> = shape.empty().repeat(groups.unwrap_or(1));
-        let out = self.borrow(&start, borrowed)?;
-        let error = self.borrow(&[i64::MAX.cast_unsigned()], borrowed)?;
-        let key_columns = keys.dense_columns();
-        let mut alike: BTreeMap<Signature, Vec<&Arc<Chunk>>> = BTreeMap::new();
-        for chunk in chunks {
-            alike.entry(Signature::new(chunk, &columns)).or_default().push(chunk);
+        reply: &SyncSender<Result<T, String>>,
+        work: impl FnOnce(&mut Engine) -> Result<T, DeviceError>,
+    ) {
+        let outcome = self.sweep().and_then(|()| work(self));
+        self.free_scratch(0);
+        if let Err(error) = &outcome {
+            self.recover(error);
         }
-        let mut places = Vec::new();
-        for (signature, chunks) in &alike {
-            let prepared = self.prepare(query, shape, (&columns, signature), (&key_columns, groups), borrowed)?;
-            for batch in chunks.chunks(BATCH_CHUNKS) {
-                let table = self.table(batch, &columns, (&prepared.tests, keys, &key_columns), borrowed)?;
-                let call = Call::new([table, batch.len() as u64, out, error], &prepared.constants);
-                self.device.launch(&prepared.code, &call).map_err(ScanError::Unable)?;
-            }
-            // The same query names the same places in the same order, whatever the layouts.
-            places = prepared.places;
-        }
-        let overflow = self.device.read(error, 1).map_err(ScanError::Unable)?[0];
-        if let Some(place) = usize::try_from(overflow).ok().and_then(|number| places.get(number)) {
-            return Err(QueryError::Overflow { place: place.clone() }.into());
-        }
-        self.device.read(out, start.len()).map_err(ScanError::Unable)
+        // The caller may have timed out.
+        let _ = reply.send(outcome.map_err(|error| error.to_string()));
     }
 
-    /// The kernel that was written for this query; where there is no compiler, the one that walks a program.
-    fn prepare(
-        &mut self,
-        query: &Query,
-        shape: &Shape,
-        layout: (&[usize], &Signature),
-        (keys, groups): (&[KeyColumn], Option<usize>),
-        borrowed: &mut Vec<u64>,
-    ) -> Result<Prepared, ScanError> {
-        if self.device.has_compiler() {
-            let mut writer = Writer::new(query, shape, layout, (keys, groups));
-            let code = Code::Written(writer.write().map_err(ScanError::Unable)?);
-            let Writer { constants, places, tests, .. } = writer;
-            return Ok(Prepared { code, constants, places, tests });
+    fn recover(&mut self, error: &DeviceError) {
+        match error {
+            DeviceError::Lost(reason) => drop(self.shared.lose(reason)),
+            DeviceError::OutOfMemory => {
+                if let Err(DeviceError::Lost(reason)) = self.fit_budget() {
+                    self.shared.lose(&reason);
+                }
+            }
+            DeviceError::OverBudget { .. } | DeviceError::Kernel(_) => {}
         }
-        let program = Program::new(query, shape, layout, keys).map_err(ScanError::Unable)?;
-        let address = self.borrow(&program.words, borrowed)?;
-        let constants = program.constants(address, shape, groups.unwrap_or(1), keys.len());
-        let Program { places, tests, .. } = program;
-        Ok(Prepared { code: Code::Embedded("interpret"), constants, places, tests })
     }
 
-    /// Room with these words in it, until the query is over.
-    fn borrow(&mut self, words: &[u64], borrowed: &mut Vec<u64>) -> Result<u64, ScanError> {
-        let address = self.device.allocate(words.len().max(1)).map_err(ScanError::Unable)?;
-        borrowed.push(address);
-        self.device.write(address, words).map_err(ScanError::Unable)?;
-        Ok(address)
-    }
-
-    /// The table of a batch: for each chunk its rows, and where everything is.
-    fn table(
-        &mut self,
-        batch: &[&Arc<Chunk>],
-        columns: &[usize],
-        (tests, keys, key_columns): (&[Expr], &Keys, &[KeyColumn]),
-        borrowed: &mut Vec<u64>,
-    ) -> Result<u64, ScanError> {
-        let stride = table_words(columns.len(), tests.len(), key_columns.len());
-        let mut table = vec![0; stride * batch.len()];
-        // What is needed for this query alone lies behind the table; where that is, is known once there is room.
-        let (mut extra, mut relative) = (Vec::new(), Vec::new());
-        for (chunk, entry) in batch.iter().zip(table.chunks_mut(stride)) {
-            entry[0] = chunk.rows() as u64;
-            let mut behind = |at: usize, words: Vec<u64>| {
-                relative.push((at, extra.len()));
-                extra.extend(words);
-                extra.resize(extra.len().next_multiple_of(2), 0);
-            };
-            if let Some(deleted) = chunk.deleted() {
-                behind(1, padded(deleted.words()));
-            }
-            for (place, index) in columns.iter().enumerate() {
-                let column = self.column(chunk, *index).map_err(ScanError::Unable)?;
-                let at = 2 + place * 4;
-                entry[at..at + 4].copy_from_slice(&column);
-            }
-            for (place, test) in tests.iter().enumerate() {
-                behind(2 + columns.len() * 4 + place, answers(test, chunk));
-            }
-            for place in 0..key_columns.len() {
-                behind(2 + columns.len() * 4 + tests.len() + place, translation(keys, place, chunk));
-            }
-            for (at, from) in relative.drain(..) {
-                // Marked as relative: below any address, and put right below.
-                entry[at] = (from as u64) << 1 | RELATIVE;
-            }
+    /// Frees the columns of dropped chunks, and restores a lowered budget as far as memory allows.
+    fn sweep(&mut self) -> Result<(), DeviceError> {
+        let dropped = self.shared.lock().residency.remove_dropped();
+        dropped.into_iter().for_each(|address| self.device.free(address));
+        if self.budget < self.budget_max {
+            self.fit_budget()?;
         }
-        let words = table.len().next_multiple_of(2) + extra.len() + PADDING;
-        let address = self.device.allocate(words).map_err(ScanError::Unable)?;
-        borrowed.push(address);
-        let behind = address + table.len().next_multiple_of(2) as u64 * 8;
-        fix(&mut table, stride, (columns.len(), tests.len() + key_columns.len()), behind);
-        table.resize(table.len().next_multiple_of(2), 0);
-        table.extend(extra);
-        table.resize(words, 0);
-        self.device.write(address, &table).map_err(ScanError::Unable)?;
-        Ok(address)
-    }
-
-    /// Where a column is on the device: words, presence, base, list of values. It is moved there if it is not.
-    fn column(&mut self, chunk: &Arc<Chunk>, index: usize) -> Result<[u64; 4], String> {
-        let column = &chunk.columns()[index];
-        let name = name_of(chunk, index);
-        let base = if let Encoding::Packed { base, .. } = column.encoding() { base.cast_unsigned() } else { 0 };
-        let turn = self.turn;
-        if let Some(resident) = self.resident.get_mut(&name) {
-            resident.used = turn;
-            return Ok([resident.address, resident.present, base, resident.values]);
-        }
-        let mut words = match column.encoding() {
-            Encoding::Words(words) => words.to_vec(),
-            Encoding::Packed { numbers, .. } => numbers.words().to_vec(),
-            Encoding::Distinct { codes, .. } | Encoding::Text { codes, .. } => codes.words().to_vec(),
-            Encoding::Runs { .. } => {
-                let mut patterns = vec![0; chunk.rows()];
-                column.patterns(0, &mut patterns);
-                patterns
-            }
-        };
-        let mut append = |more: &[u64]| {
-            words.resize((words.len() + PADDING).next_multiple_of(2), 0);
-            let at = words.len() as u64 * 8;
-            words.extend_from_slice(more);
-            at
-        };
-        let present = column.present().map(|present| append(present.words()));
-        let values =
-            if let Encoding::Distinct { values, .. } = column.encoding() { Some(append(values)) } else { None };
-        append(&[]);
-        self.make_room(words.len() as u64)?;
-        let address = self.device.allocate(words.len())?;
-        // It is resident only once its words are on their way: what was not written must not be read by the next query.
-        if let Err(error) = self.device.write(address, &words) {
-            self.device.free(address);
-            return Err(error);
-        }
-        let (present, values) = (present.map_or(0, |at| address + at), values.map_or(0, |at| address + at));
-        let _chunk = chunk.clone();
-        let resident = Resident { address, words: words.len(), present, values, used: turn, _chunk };
-        self.resident_words += words.len() as u64;
-        self.resident.insert(name, resident);
-        self.names.lock().expect("nobody panics while it is held").insert(name);
-        Ok([address, present, base, values])
-    }
-
-    /// Lets go of what was not used for longest, until `words` more fit.
-    fn make_room(&mut self, words: u64) -> Result<(), String> {
-        while self.resident_words + words > self.device.words_max() {
-            let idle = self.resident.iter().filter(|(_, resident)| resident.used < self.turn);
-            let oldest = idle.min_by_key(|(_, resident)| resident.used).map(|(name, _)| *name);
-            let name = oldest.ok_or("the columns of this query do not fit into the device's memory")?;
-            let resident = self.resident.remove(&name).expect("it was just found");
-            self.names.lock().expect("nobody panics while it is held").remove(&name);
-            self.resident_words -= resident.words as u64;
-            self.device.free(resident.address);
-        }
+        self.scratch_free = self.budget - self.shared.lock().residency.bytes();
         Ok(())
     }
-}
 
-/// A column of a chunk, by where it lies in memory: chunks share columns when rows are deleted.
-pub type Name = (usize, usize);
+    /// Sets the budget from the memory that other processes have left.
+    fn fit_budget(&mut self) -> Result<(), DeviceError> {
+        let resident = self.shared.lock().residency.bytes();
+        let budget = self.budget_max.min(usable(resident + self.device.free_bytes()?));
+        self.set_budget(budget);
+        Ok(())
+    }
 
-/// The name of a column, for as long as somebody holds the chunk.
-pub fn name_of(chunk: &Chunk, index: usize) -> Name {
-    (std::ptr::from_ref(&chunk.columns()[index]) as usize, index)
-}
+    fn set_budget(&mut self, budget: u64) {
+        self.budget = budget;
+        let mut state = self.shared.lock();
+        let evicted = state.residency.set_limit(budget - (budget / 4).min(SCRATCH_RESERVE_BYTES_MAX));
+        state.stats.budget_bytes = budget;
+        state.stats.evictions += evicted.len() as u64;
+        drop(state);
+        evicted.into_iter().for_each(|address| self.device.free(address));
+    }
 
-/// Set in table entries that are places behind the table, until the table's address is known. Addresses are even.
-const RELATIVE: u64 = 1;
-
-/// Turns places behind the table into addresses.
-fn fix(table: &mut [u64], stride: usize, (columns, rest): (usize, usize), behind: u64) {
-    for entry in table.chunks_mut(stride) {
-        for at in std::iter::once(1).chain(2 + columns * 4..2 + columns * 4 + rest) {
-            if entry[at] & RELATIVE != 0 {
-                entry[at] = behind + (entry[at] >> 1) * 8;
+    fn scan(&mut self, plan: &Plan) -> Result<Output, DeviceError> {
+        let admitted = self.admit(plan);
+        let words = plan.shape.words() * plan.groups;
+        let out = self.allocate_scratch(words)?;
+        self.write(out, &plan.shape.empty().repeat(plan.groups))?;
+        let error = self.upload_scratch(&[i64::MAX.cast_unsigned()])?;
+        for pass in &plan.passes {
+            self.load(&pass.code)?;
+            let mut call = Call::new([0, 0, out, error], &pass.constants);
+            if let Some(program) = &pass.program {
+                call.constants[0] = self.upload_scratch(program)?;
             }
+            self.run_pass(plan, pass, &admitted, call)?;
+        }
+        Ok(Output { overflow: self.read(error, 1)?[0], words: self.read(out, words)? })
+    }
+
+    /// Evicts for the columns that this scan makes resident, and returns them.
+    fn admit(&mut self, plan: &Plan) -> BTreeSet<ColumnId> {
+        let chunks = plan.chunks();
+        let mut state = self.shared.lock();
+        let admission = state.residency.admission(&chunks, &plan.columns);
+        state.residency.record_use(&chunks, &plan.columns);
+        let evicted: Vec<u64> = admission.victims.iter().map(|id| state.residency.evict(*id)).collect();
+        state.stats.evictions += evicted.len() as u64;
+        self.scratch_free = self.budget - state.residency.bytes() - admission.admitted_bytes;
+        drop(state);
+        evicted.into_iter().for_each(|address| self.device.free(address));
+        admission.admitted
+    }
+
+    /// Launches batch after batch. The next one is uploaded while the previous one runs.
+    fn run_pass(
+        &mut self,
+        plan: &Plan,
+        pass: &Pass,
+        admitted: &BTreeSet<ColumnId>,
+        call: Call,
+    ) -> Result<(), DeviceError> {
+        let kept = self.scratch.len();
+        let batch_bytes_max = self.scratch_free.min(BATCH_BYTES_MAX);
+        let mut batch = Batch::default();
+        for chunk in &pass.chunks {
+            let buffers = plan.columns.iter().map(|index| self.resident(chunk, *index, admitted));
+            let next = Batch::of_chunk(plan, pass, chunk, &buffers.collect::<Result<Vec<_>, _>>()?);
+            if batch.chunks == BATCH_CHUNKS_MAX || (batch.chunks > 0 && batch.bytes() + next.bytes() > batch_bytes_max)
+            {
+                self.launch_batch(std::mem::take(&mut batch), &pass.code, call, kept)?;
+            }
+            batch.append(next);
+        }
+        self.launch_batch(batch, &pass.code, call, kept)?;
+        self.free_scratch(kept);
+        Ok(())
+    }
+
+    /// If scratch space is short, first waits for the earlier batches: all allocations but the first `kept`.
+    fn launch_batch(&mut self, batch: Batch, code: &Code, call: Call, kept: usize) -> Result<(), DeviceError> {
+        if batch.bytes() > self.scratch_free {
+            self.free_scratch(kept);
+        }
+        let (address, chunks) = (self.allocate_scratch(batch.bytes() as usize / 8)?, batch.chunks as u64);
+        let (words, table) = batch.finish(address);
+        self.write(address, &words)?;
+        self.launch(code, &Call { table, chunks, ..call })
+    }
+
+    /// The buffer of a column, uploaded now if it was just admitted; `None` if it travels with its batch.
+    fn resident(
+        &mut self,
+        chunk: &Chunk,
+        index: usize,
+        admitted: &BTreeSet<ColumnId>,
+    ) -> Result<Option<Buffer>, DeviceError> {
+        let id = column_id(chunk, index);
+        let mut state = self.shared.lock();
+        if let Some(buffer) = state.residency.get(id) {
+            state.stats.hits += 1;
+            return Ok(Some(buffer));
+        }
+        state.stats.uploads += 1;
+        drop(state);
+        if !admitted.contains(&id) {
+            return Ok(None);
+        }
+        let mut image = Image::default();
+        let offsets = image.push_column(&chunk.columns()[index]);
+        let address = self.device.allocate(image.words.len())?;
+        self.write(address, &image.words).inspect_err(|_| self.device.free(address))?;
+        let buffer = Buffer { address, bytes: image.words.len() as u64 * 8, offsets };
+        self.shared.lock().residency.insert(id, buffer);
+        Ok(Some(buffer))
+    }
+
+    /// Compiles a kernel unless it is cached.
+    pub fn load(&mut self, code: &Code) -> Result<(), DeviceError> {
+        let mut state = self.shared.lock();
+        if let Some(outcome) = state.kernels.get(code) {
+            return outcome.map_err(DeviceError::Kernel);
+        }
+        state.stats.compilations += 1;
+        state.is_compiling = true;
+        drop(state);
+        let loaded = self.device.load(code);
+        self.shared.progress.fetch_add(1, Ordering::Relaxed);
+        self.shared.lock().is_compiling = false;
+        let outcome = match &loaded {
+            Ok(()) => Ok(()),
+            Err(DeviceError::Kernel(reason)) => Err(reason.clone()),
+            Err(_) => return loaded,
+        };
+        let evicted = self.shared.lock().kernels.insert(code, outcome);
+        evicted.inspect(|code| self.device.unload(code));
+        loaded
+    }
+
+    /// Launches a kernel that [`Engine::load`] has just loaded.
+    pub fn launch(&mut self, code: &Code, call: &Call) -> Result<(), DeviceError> {
+        self.shared.progress.fetch_add(1, Ordering::Relaxed);
+        self.device.launch(code, call)
+    }
+
+    /// Allocates memory that lasts until the end of the request.
+    pub fn allocate_scratch(&mut self, words: usize) -> Result<u64, DeviceError> {
+        let bytes = words.max(1) as u64 * 8;
+        if bytes > self.scratch_free {
+            return Err(DeviceError::OverBudget { bytes, budget: self.budget });
+        }
+        let address = self.device.allocate(words.max(1))?;
+        self.scratch.push((address, bytes));
+        self.scratch_free -= bytes;
+        Ok(address)
+    }
+
+    fn upload_scratch(&mut self, words: &[u64]) -> Result<u64, DeviceError> {
+        let address = self.allocate_scratch(words.len())?;
+        self.write(address, words)?;
+        Ok(address)
+    }
+
+    /// Frees all scratch allocations but the first `kept`.
+    fn free_scratch(&mut self, kept: usize) {
+        for (address, bytes) in self.scratch.drain(kept..) {
+            self.device.free(address);
+            self.scratch_free += bytes;
         }
     }
-}
 
-fn padded(words: &[u64]) -> Vec<u64> {
-    let mut words = words.to_vec();
-    words.resize(words.len() + PADDING, 0);
-    words
-}
-
-/// A byte for each text of the chunk: whether it passes the test. A chunk without texts has one, which nobody looks at.
-fn answers(test: &Expr, chunk: &Chunk) -> Vec<u64> {
-    let Expr::Text { column, test } = test else { return vec![0] };
-    let Some((dictionary, _)) = chunk.columns()[*column].dictionary() else { return vec![0] };
-    let mut bytes: Vec<u8> = dictionary.iter().map(|text| u8::from(test.holds(text))).collect();
-    bytes.resize((bytes.len() + 1).next_multiple_of(8), 0);
-    bytes.chunks_exact(8).map(|word| u64::from_le_bytes(word.try_into().expect("eight bytes"))).collect()
-}
-
-/// The code among all texts of each text of the chunk, two a word.
-fn translation(keys: &Keys, place: usize, chunk: &Chunk) -> Vec<u64> {
-    let mut codes = keys.translation(place, chunk);
-    codes.resize((codes.len() + 1).next_multiple_of(2), 0);
-    codes.chunks_exact(2).map(|pair| u64::from(pair[0]) | u64::from(pair[1]) << 32).collect()
-}
-
-/// How many groups there may be, if the device can hold them.
-fn dense(keys: &Keys, shape: &Shape, words_max: u64) -> Result<usize, ScanError> {
-    let groups = keys.dense().ok_or_else(|| ScanError::Unable("no kernel for groups that are not dense".to_owned()))?;
-    let words = groups as u64 * shape.words() as u64;
-    if words * 4 > words_max {
-        return Err(ScanError::Unable("the groups do not fit into the device's memory".to_owned()));
+    pub fn write(&mut self, address: u64, words: &[u64]) -> Result<(), DeviceError> {
+        self.device.write(address, words)?;
+        self.shared.lock().stats.uploaded_bytes += words.len() as u64 * 8;
+        Ok(())
     }
-    Ok(groups)
-}
 
-// A tile is an eighth of a chunk.
-const _: () = assert!(CHUNK_ROWS == 8 * 8_192, "the kernels cut chunks into eight slices");
+    pub fn read(&mut self, address: u64, words: usize) -> Result<Vec<u64>, DeviceError> {
+        self.shared.progress.fetch_add(1, Ordering::Relaxed);
+        self.device.read(address, words)
+    }
+}

@@ -68,6 +68,15 @@ impl Home {
             Home::Memory
         }
     }
+
+    /// Groups to make room for: rounded up within the same home, so that a few more groups need no new kernel.
+    pub fn capacity(groups: usize, words: usize) -> usize {
+        match Home::new(Some(groups), words) {
+            Home::WarpCopies => groups.next_power_of_two().min(SHARED_BYTES / WARPS / 8 / words),
+            Home::Shared => groups.next_power_of_two().min(SHARED_BYTES / 8 / words),
+            Home::Registers | Home::Memory => groups,
+        }
+    }
 }
 
 impl Home {

@@ -1,64 +1,143 @@
 //! # Cuda: a query as one kernel over all chunks, on a device
 //!
 //! ```text
-//!   Query + layouts ─shape─▶ words a group ─source──▶ kernel ─▶ device: compile (cached), move what is missing, launch
-//!                                          └program─▶ steps for the embedded kernel, where nothing can compile
-//!                                                                │
-//!   Partial ◀── words ◀───────────────────────────────────────── one thread owns the device; others send it requests
+//!   caller         Query + chunks ─▶ plan: a generated kernel for each layout, or steps for the embedded one
+//!                                      │ bounded queue
+//!   device thread  engine: residency ─▶ upload ─▶ compile (cached) ─▶ launch ─▶ read
+//!                                      │
+//!   caller         Partial ◀── words ──┘
 //! ```
 //!
-//! **Invariant.** Whatever goes wrong on the way, from a driver that is not there to a device that is lost, is
-//! [`ScanError::Unable`], never a panic: another kernel answers. Everything kept on the device is whole numbers, so the
-//! same query gives the same bits.
+//! **Invariant.** Every failure, from a missing driver to a lost or hung device, is [`ScanError::Unable`], never a
+//! panic: another kernel answers. A lost device is not called again. The device accumulates integers only, so the same
+//! query gives the same bits.
 //!
-//! **Deliberately absent.** Sketches, variances, sums of f64 expressions, groups by f64: they are left to the
-//! processor.
+//! **Deliberately absent.** Sketches, variances, sums of f64 expressions, groups by f64: they are left to the CPU.
 
 mod device;
+#[cfg(any(test, feature = "suite"))]
+mod emulator;
 mod engine;
+mod image;
+mod kernel_cache;
 mod layout;
+mod nvrtc;
+mod plan;
 mod products;
 mod program;
+mod residency;
 mod shape;
 mod source;
 
-pub use device::compile_embedded;
+#[cfg(any(test, feature = "suite"))]
+pub use emulator::Emulator;
+pub use nvrtc::compile_embedded;
 
-use super::{Cost, Kernel, ScanError, pruned};
+use super::{
+    Cost, Kernel, ScanError,
+    offload::{DeviceStats, Forecast, Offload},
+    pruned,
+};
 use crate::{aggregate::Partial, chunk::Chunk, limits::Limits, query::Query};
-use engine::{Engine, Name, name_of};
+use engine::Engine;
+use kernel_cache::KernelCache;
+use plan::{Output, Plan};
+use residency::{Residency, column_id};
 use source::CONSTANTS_MAX;
 use std::{
     collections::BTreeSet,
+    fmt,
     sync::{
-        Arc, Mutex,
-        mpsc::{SyncSender, sync_channel},
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU32, AtomicU64, Ordering},
+        mpsc::{RecvTimeoutError, SyncSender, TrySendError, sync_channel},
     },
     time::Duration,
 };
+use thiserror::Error;
 
-/// Requests that may wait for the device.
-const WAITING_MAX: usize = 64;
+/// How long the driver may take to open a device.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The kernel for a device, as a handle on the thread that owns it.
-#[derive(Clone, Debug)]
-pub struct Cuda {
-    requests: SyncSender<Request>,
-    name: String,
-    residents: Residents,
+/// The bounds of one device.
+#[derive(Clone, Copy, Debug)]
+struct Settings {
+    budget_bytes: u64,
+    kernels_max: usize,
+    /// Requests that may wait for the device.
+    waiting_max: usize,
+    /// How often an idle device frees the columns of dropped chunks.
+    sweep_interval: Duration,
+    /// A device that makes no progress for this long while a request waits is considered lost.
+    stall_timeout: Duration,
 }
 
-/// The names of the columns that are on the device.
-type Residents = Arc<Mutex<BTreeSet<Name>>>;
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            budget_bytes: u64::MAX,
+            kernels_max: 256,
+            waiting_max: 64,
+            sweep_interval: Duration::from_secs(1),
+            stall_timeout: Duration::from_secs(30),
+        }
+    }
+}
 
-/// What is asked of the thread that owns the device, and where the answer goes.
+/// The kernel for a device, as a handle on the thread that owns it. Any number of threads may use it at once.
+#[derive(Clone)]
+pub struct Cuda {
+    requests: SyncSender<Request>,
+    shared: Arc<Shared>,
+    settings: Settings,
+    name: String,
+    has_compiler: bool,
+}
+
+/// What callers and the device thread share.
+struct Shared {
+    state: Mutex<State>,
+    /// Requests that are running or waiting.
+    pending: AtomicU32,
+    /// Advances with every compilation, launch and read.
+    progress: AtomicU64,
+}
+
+struct State {
+    residency: Residency,
+    kernels: KernelCache,
+    is_compiling: bool,
+    stats: DeviceStats,
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        // A panic of the device thread must end in a fallback, not in a panic of every query.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Fails if the device is lost.
+    fn check(&self) -> Result<(), String> {
+        self.lock().stats.lost.clone().map_or(Ok(()), |reason| Err(DeviceError::Lost(reason).to_string()))
+    }
+
+    /// Marks the device as lost and returns the error for callers. The first reason stays.
+    fn lose(&self, reason: &str) -> String {
+        let mut state = self.lock();
+        let first = state.stats.lost.get_or_insert_with(|| {
+            tracing::error!(reason, "GPU lost; the CPU answers all queries until the process is restarted");
+            reason.to_owned()
+        });
+        DeviceError::Lost(first.clone()).to_string()
+    }
+}
+
+/// Work for the device thread, and where the result goes.
 enum Request {
-    Scan { query: Query, chunks: Vec<Arc<Chunk>>, limits: Limits, reply: SyncSender<Scanned> },
+    Scan { plan: Arc<Plan>, reply: SyncSender<Result<Output, String>> },
     Products { columns: Vec<Vec<f64>>, reply: SyncSender<Result<Vec<f64>, String>> },
     Measure { what: Measured, reply: SyncSender<Result<Measurement, String>> },
 }
-
-type Scanned = Result<(Partial, Cost), ScanError>;
 
 /// What can be measured of a device beside whole scans.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,7 +181,7 @@ impl Call {
 }
 
 /// Which kernel to launch.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Code {
     /// The function `scan` of this source.
     Written(String),
@@ -114,63 +193,102 @@ pub(crate) enum Code {
 pub(crate) const EMBEDDED: &str =
     concat!(include_str!("prelude.cu"), include_str!("interpreter.cu"), include_str!("products.cu"));
 
-/// What has to be implemented to run kernels somewhere: memory of 64-bit words, and launches over it.
-///
-/// Two do: the driver (`device`), and in tests a C++ compiler for the processor.
-pub(crate) trait Device {
-    /// What it is called.
-    fn name(&self) -> String;
-    /// Words that may be kept there.
-    fn words_max(&self) -> u64;
-    /// Room for words; where it is.
-    fn allocate(&mut self, words: usize) -> Result<u64, String>;
-    /// Fills room from its beginning. May return before the words are there; launches wait for them.
-    fn write(&mut self, address: u64, words: &[u64]) -> Result<(), String>;
-    /// Whether it can compile what is written for a query.
-    fn has_compiler(&self) -> bool;
-    /// Runs a kernel.
-    fn launch(&mut self, code: &Code, call: &Call) -> Result<(), String>;
-    /// Waits for everything, and reads room from its beginning.
-    fn read(&mut self, address: u64, words: usize) -> Result<Vec<u64>, String>;
-    /// Gives room back.
-    fn free(&mut self, address: u64);
-    /// Measures something.
-    fn measure(&mut self, what: Measured) -> Result<Measurement, String>;
+/// Why a device did not complete a request.
+#[derive(Debug, Error)]
+enum DeviceError {
+    #[error("the GPU is out of memory")]
+    OutOfMemory,
+    #[error("{bytes} bytes of scratch space do not fit into what is left of the GPU memory budget of {budget} bytes")]
+    OverBudget { bytes: u64, budget: u64 },
+    /// One kernel cannot be compiled or loaded; the device still works.
+    #[error("no usable kernel: {0}")]
+    Kernel(String),
+    #[error("the GPU was lost: {0}")]
+    Lost(String),
 }
 
-/// Looks for a driver and a device, and starts the thread that owns it.
+/// Memory of 64-bit words, and kernel launches over it. Implemented by the driver and by the emulator.
+trait Device {
+    fn name(&self) -> String;
+    /// What compiles [`Code::Written`], or why nothing does.
+    fn compiler(&self) -> Result<String, String>;
+    /// Memory that no process has allocated.
+    fn free_bytes(&mut self) -> Result<u64, DeviceError>;
+    /// Returns the address of new memory.
+    fn allocate(&mut self, words: usize) -> Result<u64, DeviceError>;
+    /// Fills an allocation from its beginning. May return before the words are there; launches wait for them.
+    fn write(&mut self, address: u64, words: &[u64]) -> Result<(), DeviceError>;
+    /// Compiles a kernel and keeps it until it is unloaded.
+    fn load(&mut self, code: &Code) -> Result<(), DeviceError>;
+    fn unload(&mut self, code: &Code);
+    /// Starts a loaded kernel.
+    fn launch(&mut self, code: &Code, call: &Call) -> Result<(), DeviceError>;
+    /// Waits for all launches, and reads an allocation from its beginning.
+    fn read(&mut self, address: u64, words: usize) -> Result<Vec<u64>, DeviceError>;
+    /// Waits for all launches, and frees an allocation.
+    fn free(&mut self, address: u64);
+    fn measure(&mut self, what: Measured) -> Result<Measurement, DeviceError>;
+}
+
+/// Opens the first device, with a budget of four fifths of its free memory.
 ///
 /// # Errors
-/// Says why there is none.
+/// Why there is no usable device.
 pub fn open() -> Result<Cuda, String> {
-    start(|| device::Driver::open().map(|driver| Box::new(driver) as Box<dyn Device>))
+    open_with_budget(u64::MAX)
 }
 
-/// Starts the thread that owns a device; the device is made there, since it may not move.
-fn start(make: impl FnOnce() -> Result<Box<dyn Device>, String> + Send + 'static) -> Result<Cuda, String> {
-    let (requests, received) = sync_channel::<Request>(WAITING_MAX);
-    let (ready, is_ready) = sync_channel(1);
-    let residents = Residents::default();
-    let names = residents.clone();
+/// Like [`open`], and allocates at most `bytes` on the device.
+///
+/// # Errors
+/// Why there is no usable device.
+pub fn open_with_budget(bytes: u64) -> Result<Cuda, String> {
+    start(Settings { budget_bytes: bytes, ..Settings::default() }, || Ok(Box::new(device::Driver::open()?)))
+}
+
+/// Starts the thread that owns a device. The device is created there, because its context is bound to a thread.
+fn start(
+    settings: Settings,
+    create: impl FnOnce() -> Result<Box<dyn Device>, String> + Send + 'static,
+) -> Result<Cuda, String> {
+    let (requests, received) = sync_channel(settings.waiting_max);
+    let (report, opened) = sync_channel(1);
+    let kernels = KernelCache::new(settings.kernels_max);
+    let state = State { residency: Residency::default(), kernels, is_compiling: false, stats: DeviceStats::default() };
+    let shared = Arc::new(Shared { state: Mutex::new(state), pending: AtomicU32::new(0), progress: AtomicU64::new(0) });
+    let for_engine = shared.clone();
     let work = move || {
-        let mut engine = match make() {
-            Ok(device) => {
-                let _ = ready.send(Ok(device.name()));
-                Engine::new(device, names)
+        let engine = create().and_then(|device| {
+            let description = (device.name(), device.compiler());
+            let engine = Engine::new(device, for_engine, settings.budget_bytes).map_err(|error| error.to_string())?;
+            Ok((engine, description))
+        });
+        match engine {
+            Ok((engine, description)) => {
+                let _ = report.send(Ok(description));
+                engine.run(received, settings.sweep_interval);
             }
-            Err(reason) => {
-                let _ = ready.send(Err(reason));
-                return;
-            }
-        };
-        // Ends when the last handle is gone.
-        for request in received {
-            engine.answer(request);
+            Err(reason) => drop(report.send(Err(reason))),
         }
     };
     std::thread::Builder::new().name("cuda".to_owned()).spawn(work).map_err(|error| error.to_string())?;
-    let name = is_ready.recv().map_err(|_| "the driver gave up".to_owned())??;
-    Ok(Cuda { requests, name, residents })
+    let (name, compiler) = opened.recv_timeout(OPEN_TIMEOUT).map_err(|error| match error {
+        RecvTimeoutError::Timeout => format!("the NVIDIA driver did not open a device within {OPEN_TIMEOUT:?}"),
+        RecvTimeoutError::Disconnected => "the NVIDIA driver lacks a function of CUDA 12.0".to_owned(),
+    })??;
+    let has_compiler = compiler.is_ok();
+    let compiler = compiler.unwrap_or_else(|reason| format!("embedded kernel: {reason}"));
+    let mut state = shared.lock();
+    tracing::info!(device = name, compiler, budget_bytes = state.stats.budget_bytes, "GPU opened");
+    (state.stats.name, state.stats.compiler) = (name.clone(), compiler);
+    drop(state);
+    Ok(Cuda { requests, shared, settings, name, has_compiler })
+}
+
+impl fmt::Debug for Cuda {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Cuda").field("name", &self.name).finish_non_exhaustive()
+    }
 }
 
 impl Cuda {
@@ -185,7 +303,7 @@ impl Cuda {
     /// # Errors
     /// Says why the device was not able.
     pub fn products(&self, columns: Vec<Vec<f64>>) -> Result<Vec<f64>, String> {
-        self.ask(|reply| Request::Products { columns, reply })?
+        self.submit(|reply| Request::Products { columns, reply })
     }
 
     /// Measures something.
@@ -193,15 +311,45 @@ impl Cuda {
     /// # Errors
     /// Says why the device was not able.
     pub fn measure(&self, what: Measured) -> Result<Measurement, String> {
-        self.ask(|reply| Request::Measure { what, reply })?
+        self.submit(|reply| Request::Measure { what, reply })
     }
 
-    fn ask<T>(&self, request: impl FnOnce(SyncSender<T>) -> Request) -> Result<T, String> {
-        let lost = "the thread that owns the device is gone";
-        let (reply, answer) = sync_channel(1);
-        self.requests.send(request(reply)).map_err(|_| lost.to_owned())?;
-        answer.recv().map_err(|_| lost.to_owned())
+    /// Queues a request and waits for its result for as long as the device makes progress.
+    fn submit<T>(&self, request: impl FnOnce(SyncSender<Result<T, String>>) -> Request) -> Result<T, String> {
+        const STOPPED: &str = "the device thread has stopped";
+        let Settings { waiting_max, stall_timeout, .. } = self.settings;
+        self.shared.check()?;
+        let (reply, result) = sync_channel(1);
+        self.requests.try_send(request(reply)).map_err(|error| match error {
+            TrySendError::Full(_) => format!("the GPU is busy: {waiting_max} requests are waiting for it"),
+            TrySendError::Disconnected(_) => self.shared.lose(STOPPED),
+        })?;
+        self.shared.pending.fetch_add(1, Ordering::Relaxed);
+        let outcome = loop {
+            let progress = self.shared.progress.load(Ordering::Relaxed);
+            match result.recv_timeout(stall_timeout) {
+                Ok(outcome) => break outcome,
+                Err(RecvTimeoutError::Timeout) if self.shared.progress.load(Ordering::Relaxed) != progress => {}
+                Err(RecvTimeoutError::Timeout) => {
+                    break Err(self.shared.lose(&format!("no progress for {stall_timeout:?}")));
+                }
+                Err(RecvTimeoutError::Disconnected) => break Err(self.shared.lose(STOPPED)),
+            }
+        };
+        self.shared.pending.fetch_sub(1, Ordering::Relaxed);
+        outcome
     }
+
+    fn plan(&self, query: &Query, chunks: &[&Arc<Chunk>]) -> Result<Plan, String> {
+        self.shared.check()?;
+        Plan::new(query, chunks, self.has_compiler)
+    }
+}
+
+/// The chunks that zone maps do not rule out.
+fn chunks_to_read<'a>(query: &Query, chunks: &'a [Arc<Chunk>]) -> (Vec<&'a Arc<Chunk>>, Cost) {
+    let (read, cost) = pruned(query, chunks);
+    (read.into_iter().map(|(chunk, _)| chunk).collect(), cost)
 }
 
 impl Kernel for Cuda {
@@ -210,20 +358,78 @@ impl Kernel for Cuda {
     }
 
     fn bytes_to_move(&self, query: &Query, chunks: &[Arc<Chunk>]) -> u64 {
-        let (read, _) = pruned(query, chunks);
-        let (columns, residents) = (query.columns(), self.residents.lock().expect("nobody panics while it is held"));
+        let ((chunks, _), columns) = (chunks_to_read(query, chunks), query.columns());
+        let state = self.shared.lock();
         let missing = |chunk: &Arc<Chunk>| {
-            let missing = columns.iter().filter(|column| !residents.contains(&name_of(chunk, **column)));
-            missing.map(|column| chunk.columns()[*column].bytes() as u64).sum::<u64>()
+            let missing = columns.iter().filter(|index| state.residency.get(column_id(chunk, **index)).is_none());
+            missing.map(|index| chunk.columns()[*index].bytes() as u64).sum::<u64>()
         };
-        read.iter().map(|(chunk, _)| missing(chunk)).sum()
+        chunks.into_iter().map(missing).sum()
     }
 
     fn scan(&self, query: &Query, chunks: &[Arc<Chunk>], limits: &Limits) -> Result<(Partial, Cost), ScanError> {
-        let (query, chunks, limits) = (query.clone(), chunks.to_vec(), *limits);
-        self.ask(|reply| Request::Scan { query, chunks, limits, reply }).map_err(ScanError::Unable)?
+        let (chunks, cost) = chunks_to_read(query, chunks);
+        if chunks.is_empty() {
+            self.shared.check().map_err(ScanError::Unable)?;
+            return Ok((Partial::new(query), cost));
+        }
+        let plan = Arc::new(self.plan(query, &chunks).map_err(ScanError::Unable)?);
+        let output = self.submit(|reply| Request::Scan { plan: plan.clone(), reply }).map_err(ScanError::Unable)?;
+        Ok((plan.finish(query, &output, limits)?, cost))
+    }
+
+    fn offload(&self) -> Option<&dyn Offload> {
+        Some(self)
     }
 }
 
+impl Offload for Cuda {
+    fn forecast(&self, query: &Query, chunks: &[Arc<Chunk>]) -> Result<Forecast, String> {
+        let (chunks, _) = chunks_to_read(query, chunks);
+        let plan = self.plan(query, &chunks)?;
+        let bitmaps = chunks.iter().filter_map(|chunk| chunk.deleted());
+        let bitmap_bytes: u64 = bitmaps.map(|deleted| deleted.words().len() as u64 * 8).sum();
+        let mut state = self.shared.lock();
+        let admission = state.residency.admission(&plan.chunks(), &plan.columns);
+        let mut forecast = Forecast {
+            upload_bytes: admission.upload_bytes + bitmap_bytes,
+            upload_bytes_amortized: admission.upload_bytes_amortized + bitmap_bytes,
+            requests_ahead: self.shared.pending.load(Ordering::Relaxed),
+            is_compiling: state.is_compiling,
+            ..Forecast::default()
+        };
+        for code in plan.passes.iter().map(|pass| &pass.code).collect::<BTreeSet<_>>() {
+            if let Some(outcome) = state.kernels.get(code) {
+                outcome.map_err(|reason| DeviceError::Kernel(reason).to_string())?;
+            } else {
+                forecast.compilations += 1;
+                forecast.compilations_amortized += 1.0 / f64::from(state.kernels.request(code));
+            }
+        }
+        Ok(forecast)
+    }
+
+    fn record_cpu_scan(&self, query: &Query, chunks: &[Arc<Chunk>]) {
+        let (chunks, _) = chunks_to_read(query, chunks);
+        let mut state = self.shared.lock();
+        if state.stats.lost.is_none() {
+            state.residency.record_use(&chunks, &query.columns());
+        }
+    }
+
+    fn stats(&self) -> DeviceStats {
+        let state = self.shared.lock();
+        let stats = state.stats.clone();
+        if stats.lost.is_some() {
+            return DeviceStats { budget_bytes: 0, ..stats };
+        }
+        DeviceStats { resident_bytes: state.residency.bytes(), kernels: state.kernels.loaded(), ..stats }
+    }
+}
+
+#[cfg(test)]
+mod driver_tests;
+#[cfg(test)]
+mod executor_tests;
 #[cfg(test)]
 mod tests;

@@ -7,7 +7,7 @@
 //! **Invariant.** Rows are cut the same way on every device, and parts are added up in order: the same columns give the
 //! same bits.
 
-use super::{Call, Code, Device};
+use super::{Call, Code, DeviceError, engine::Engine};
 
 /// Columns and rows of a tile; `KV_TILE` in `products.cu`.
 const TILE: usize = 32;
@@ -19,7 +19,7 @@ const PARTS: usize = 1_024;
 const SLICE_ROWS_MIN: usize = 256;
 
 /// The sums of products of every two columns, row by row.
-pub fn products(device: &mut dyn Device, columns: &[Vec<f64>]) -> Result<Vec<f64>, String> {
+pub(super) fn products(engine: &mut Engine, columns: &[Vec<f64>]) -> Result<Vec<f64>, DeviceError> {
     let rows = columns.first().map_or(0, Vec::len).next_multiple_of(TILE);
     let tiles = columns.len().div_ceil(TILE);
     let pairs = tiles * (tiles + 1) / 2;
@@ -27,28 +27,21 @@ pub fn products(device: &mut dyn Device, columns: &[Vec<f64>]) -> Result<Vec<f64
     let slice_rows = rows.div_ceil(slices).next_multiple_of(TILE).max(SLICE_ROWS_MIN);
     let slices = rows.div_ceil(slice_rows);
     let words = [rows * tiles * TILE, pairs * slices * TILE * TILE, pairs * TILE * TILE];
-    if words.iter().sum::<usize>() as u64 > device.words_max() {
-        return Err("the columns do not fit into the device's memory".to_owned());
+    let input = engine.allocate_scratch(words[0])?;
+    let (parts, sums) = (engine.allocate_scratch(words[1])?, engine.allocate_scratch(words[2])?);
+    let mut numbers = Vec::with_capacity(words[0]);
+    for column in columns {
+        numbers.extend(column.iter().map(|number| number.to_bits()));
+        numbers.resize(numbers.len().next_multiple_of(rows.max(1)), 0);
     }
-    let mut rooms = Vec::new();
-    let outcome = (|| {
-        for words in words {
-            rooms.push(device.allocate(words.max(1))?);
-        }
-        let mut numbers = Vec::with_capacity(words[0]);
-        for column in columns {
-            numbers.extend(column.iter().map(|number| number.to_bits()));
-            numbers.resize(numbers.len().next_multiple_of(rows.max(1)), 0);
-        }
-        numbers.resize(words[0], 0);
-        device.write(rooms[0], &numbers)?;
-        let constants = [rows, tiles, slices, slice_rows].map(|number| number as u64);
-        device.launch(&Code::Embedded("multiply"), &Call::new([rooms[0], 0, rooms[1], 0], &constants))?;
-        device.launch(&Code::Embedded("gather"), &Call::new([rooms[1], 0, rooms[2], 0], &constants))?;
-        device.read(rooms[2], words[2])
-    })();
-    rooms.into_iter().for_each(|room| device.free(room));
-    Ok(square(&outcome?, columns.len(), tiles))
+    numbers.resize(words[0], 0);
+    engine.write(input, &numbers)?;
+    let constants = [rows, tiles, slices, slice_rows].map(|number| number as u64);
+    for (name, from, to) in [("multiply", input, parts), ("gather", parts, sums)] {
+        engine.load(&Code::Embedded(name))?;
+        engine.launch(&Code::Embedded(name), &Call::new([from, 0, to, 0], &constants))?;
+    }
+    Ok(square(&engine.read(sums, words[2])?, columns.len(), tiles))
 }
 
 /// Tiles of the pairs (one, other) with one ≤ other, as one square of all columns.

@@ -119,16 +119,23 @@ fn part(aggregate: &Aggregate, chunks: &[&Arc<Chunk>]) -> Option<Part> {
 /// The power of two that turns the largest magnitude of an f64 column into 31 bits; `None` = not known to be finite.
 fn scale(argument: &Expr, chunks: &[&Arc<Chunk>]) -> Option<f64> {
     let Expr::Column { index, .. } = argument else { return None };
-    let mut largest = 0.0_f64;
-    for zone in chunks.iter().map(|chunk| chunk.columns()[*index].zone()) {
-        for end in [&zone.min, &zone.max] {
-            if let Value::F64(number) = end {
-                largest = largest.max(number.abs());
-            }
-        }
+    let mut bounds = Vec::new();
+    for chunk in chunks {
+        let zone = chunk.columns()[*index].zone();
         if zone.nans > 0 {
             return None;
         }
+        let magnitude = |end: &Value| if let Value::F64(number) = end { number.abs() } else { 0.0 };
+        bounds.push((magnitude(&zone.min).max(magnitude(&zone.max)), chunk));
+    }
+    // Zones include deleted rows, and a deleted outlier would round the live values away.
+    bounds.sort_by(|(one, _), (other, _)| other.total_cmp(one));
+    let mut largest = 0.0_f64;
+    for (bound, chunk) in bounds {
+        if bound <= largest {
+            break;
+        }
+        largest = largest.max(largest_alive(chunk, *index).unwrap_or(bound));
     }
     if !largest.is_finite() {
         return None;
@@ -136,6 +143,15 @@ fn scale(argument: &Expr, chunks: &[&Arc<Chunk>]) -> Option<f64> {
     let exponent = if largest == 0.0 { 0 } else { largest.log2().floor() as i32 + 1 };
     // Both scales, and what they undo, must be powers of two that an f64 holds.
     (-900..=900).contains(&exponent).then(|| 2.0_f64.powi(31 - exponent))
+}
+
+/// The largest magnitude among the live rows of an f64 column; `None` if no row is deleted.
+fn largest_alive(chunk: &Chunk, index: usize) -> Option<f64> {
+    let (deleted, column) = (chunk.deleted()?, &chunk.columns()[index]);
+    let mut patterns = vec![0; chunk.rows()];
+    column.patterns(0, &mut patterns);
+    let counts = |row: &usize| !deleted.contains(*row) && column.present().is_none_or(|present| present.contains(*row));
+    Some((0..chunk.rows()).filter(counts).map(|row| f64::from_bits(patterns[row]).abs()).fold(0.0, f64::max))
 }
 
 fn state(aggregate: &Aggregate, part: Part, at: usize, words: &[u64]) -> State {

@@ -105,8 +105,9 @@ impl<'a> Writer<'a> {
             None => format!("__ldg((const u32*)g{place} + c{column}[r])"),
         };
         // A missing value's pattern, and a row that is not wanted, must not be looked up.
-        let (missing, stride) = (key.missing, key.stride);
-        self.line(&format!("group += (in && k{column}[r] ? {code} : {missing}ull) * {stride}ull;"));
+        let missing = self.constant(key.missing);
+        let stride = if place + 1 == self.keys.len() { "1ull".to_owned() } else { self.constant(key.stride) };
+        self.line(&format!("group += (in && k{column}[r] ? {code} : {missing}) * {stride};"));
     }
 
     /// Notes an overflow, if the row counts.
@@ -334,7 +335,10 @@ impl<'a> Writer<'a> {
         let has_bins = self.shape.parts.iter().any(|(part, _)| matches!(part, Part::Bins { .. }));
         // Counts in bins are at a place that is not known beforehand, which registers do not have.
         let home = if self.home == Home::Registers && has_bins { Home::Shared } else { self.home };
-        let _ = write!(out, "#define KV_WORDS {words}u\n#define KV_GROUPS {groups}u\n");
+        let _ = writeln!(out, "#define KV_WORDS {words}u");
+        if home != Home::Memory {
+            let _ = writeln!(out, "#define KV_GROUPS {groups}u");
+        }
         out.push_str("static __device__ __forceinline__ int kv_op(u32 word) { return ");
         // A list of operators would lie in memory; most words add.
         for (word, op) in self.shape.ops.iter().enumerate().filter(|(_, op)| **op != Op::Add) {
@@ -344,7 +348,7 @@ impl<'a> Writer<'a> {
         let (into, at, copies) = home.macros();
         let _ =
             write!(out, "#define KV_INTO(op, at, value) {into}\n#define KV_AT(at) {at}\n#define KV_COPIES {copies}u\n");
-        out.push_str("extern \"C\" __global__ void __launch_bounds__(256, 5) scan(const kv_call call) {\n");
+        out.push_str("extern \"C\" __global__ void __launch_bounds__(256, KV_BLOCKS) scan(const kv_call call) {\n");
         out.push_str(home.begin());
         if home == Home::WarpCopies {
             out.push_str("    u64* mine = kept + (threadIdx.x / KV_LANES) % KV_COPIES * KV_GROUPS * KV_WORDS;\n");

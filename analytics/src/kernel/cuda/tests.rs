@@ -2,136 +2,20 @@
 //! NVRTC they fit the device.
 
 use super::*;
-use crate::{
-    kernel::{cpu::groups::Keys, suite},
-    query::Text,
-    schema::Schema,
-};
-use layout::Signature;
-use shape::Shape;
-use source::Writer;
-use std::{collections::BTreeMap, path::PathBuf, process::Command};
+use crate::{kernel::suite, query::Text, schema::Schema};
+use nvrtc::Nvrtc;
 
-/// Poison: what memory holds before it is written.
-const POISON: u64 = 0xDEAD_BEEF_DEAD_BEEF;
-
-/// What a kernel may put aside, a thread.
+/// Bytes that a kernel may spill, a thread.
 const SPILLED_BYTES_MAX: u32 = 32;
 
-/// Blocks of a launch.
-const BLOCKS: u32 = 3;
-
-/// Words around every room that nobody may touch.
-const FENCE: usize = 8;
-
-/// Runs a kernel's blocks; its threads are fibers.
-const HOST: &str = r#"
-static const kv_call* kv_host_call;
-extern "C" void kv_host(unsigned blocks, const kv_call* call) {
-    kv_host_call = call;
-    emu::launch(blocks, KV_THREADS, [] { KERNEL(*kv_host_call); });
-}
-"#;
-
-/// A device that is the processor: the same sources go through a C++ compiler, and a block is 256 fibers that wait for
-/// each other as threads do (`emulate.h`).
-struct Emulated {
-    directory: tempfile::TempDir,
-    memory: BTreeMap<u64, Vec<u128>>,
-    kernels: BTreeMap<String, libloading::Library>,
-    has_compiler: bool,
-    words_max: u64,
+/// Opens an emulator, unless there is no C++ compiler.
+pub(super) fn open_or_skip(emulator: &Emulator, settings: Settings) -> Option<Cuda> {
+    emulator.open_with(settings).inspect_err(|reason| println!("SKIPPED: {reason}")).ok()
 }
 
-impl Emulated {
-    fn new(has_compiler: bool) -> Emulated {
-        let directory = tempfile::tempdir().expect("a place for what is compiled");
-        Emulated { directory, memory: BTreeMap::new(), kernels: BTreeMap::new(), has_compiler, words_max: 1 << 22 }
-    }
-
-    fn compile(&mut self, source: &str) -> Result<(), String> {
-        if self.kernels.contains_key(source) {
-            return Ok(());
-        }
-        let place =
-            |end: &str| -> PathBuf { self.directory.path().join(format!("kernel{}.{end}", self.kernels.len())) };
-        let text = format!("{}\n{source}", include_str!("emulate.h"));
-        std::fs::write(place("cpp"), text).map_err(|error| error.to_string())?;
-        let flags = ["-std=c++17", "-O1", "-ffp-contract=off", "-w", "-shared", "-fPIC", "-o"];
-        let out = Command::new("c++").args(flags).arg(place("so")).arg(place("cpp")).output();
-        let out = out.map_err(|error| error.to_string())?;
-        assert!(out.status.success(), "{}\n{source}", String::from_utf8_lossy(&out.stderr));
-        #[expect(unsafe_code, reason = "sound: a library we just wrote, without anything that runs when it is opened")]
-        let library = unsafe { libloading::Library::new(place("so")) }.map_err(|error| error.to_string())?;
-        self.kernels.insert(source.to_owned(), library);
-        Ok(())
-    }
-}
-
-impl Device for Emulated {
-    fn name(&self) -> String {
-        "the processor".to_owned()
-    }
-
-    fn words_max(&self) -> u64 {
-        self.words_max
-    }
-
-    fn allocate(&mut self, words: usize) -> Result<u64, String> {
-        // Of 16 bytes each, so that it is aligned as a device's memory is.
-        let room = vec![u128::from(POISON) << 64 | u128::from(POISON); words.div_ceil(2) + FENCE];
-        let address = room.as_ptr() as u64 + FENCE as u64 * 8;
-        self.memory.insert(address, room);
-        Ok(address)
-    }
-
-    fn write(&mut self, address: u64, words: &[u64]) -> Result<(), String> {
-        let room: &mut [u64] = bytemuck::cast_slice_mut(self.memory.get_mut(&address).ok_or("no such room")?);
-        room[FENCE..FENCE + words.len()].copy_from_slice(words);
-        Ok(())
-    }
-
-    fn has_compiler(&self) -> bool {
-        self.has_compiler
-    }
-
-    fn launch(&mut self, code: &Code, call: &Call) -> Result<(), String> {
-        type Host = extern "C" fn(u32, *const Call);
-        let source = match code {
-            Code::Written(source) => format!("{source}\n#define KERNEL scan\n{HOST}"),
-            Code::Embedded(name) => format!("{EMBEDDED}\n#define KERNEL {name}\n{HOST}"),
-        };
-        self.compile(&source)?;
-        #[expect(unsafe_code, reason = "sound: the function has this signature, and the addresses are rooms of ours")]
-        let host = unsafe { self.kernels[&source].get::<Host>(b"kv_host\0") }.map_err(|error| error.to_string())?;
-        host(BLOCKS, call);
-        Ok(())
-    }
-
-    fn read(&mut self, address: u64, words: usize) -> Result<Vec<u64>, String> {
-        let room: &[u64] = bytemuck::cast_slice(self.memory.get(&address).ok_or("no such room")?);
-        Ok(room[FENCE..FENCE + words].to_vec())
-    }
-
-    fn free(&mut self, address: u64) {
-        let room = self.memory.remove(&address).expect("it was allocated, and is freed once");
-        let words: &[u64] = bytemuck::cast_slice(&room);
-        let is_whole = words[..FENCE].iter().chain(&words[words.len() - FENCE..]).all(|word| *word == POISON);
-        assert!(is_whole, "a kernel wrote beside its room");
-    }
-
-    fn measure(&mut self, _: Measured) -> Result<Measurement, String> {
-        Err("a processor that plays a device says nothing about time".to_owned())
-    }
-}
-
-/// A device that is the processor, unless there is nothing to compile for it.
 fn emulated(has_compiler: bool) -> Option<Cuda> {
-    if Command::new("c++").arg("--version").output().is_err() {
-        println!("SKIPPED: there is no C++ compiler `c++` to stand in for the device");
-        return None;
-    }
-    Some(start(move || Ok(Box::new(Emulated::new(has_compiler)))).unwrap())
+    let emulator = Emulator::new(64 << 20);
+    open_or_skip(&if has_compiler { emulator.with_compiler() } else { emulator }, Settings::default())
 }
 
 #[test]
@@ -139,6 +23,7 @@ fn written_kernels_pass_the_suite_on_a_processor_that_plays_a_device() {
     let Some(cuda) = emulated(true) else { return };
     suite::check_shapes(&cuda);
     suite::check_repeats(&cuda, &cuda);
+    assert_eq!(cuda.stats().lost, None);
 }
 
 #[test]
@@ -146,6 +31,7 @@ fn without_a_compiler_the_embedded_kernel_passes_the_same_suite() {
     let Some(cuda) = emulated(false) else { return };
     suite::check_shapes(&cuda);
     suite::check_repeats(&cuda, &cuda);
+    assert_eq!(cuda.stats().lost, None);
 }
 
 #[test]
@@ -198,38 +84,10 @@ fn columns_stay_on_the_device_within_its_memory_and_are_not_moved_again() {
 }
 
 #[test]
-fn what_was_not_used_for_longest_makes_room_and_what_does_not_fit_is_left_to_others() {
-    if emulated(true).is_none() {
-        return;
-    }
-    // One column of 64 bits fits, and little beside it.
-    let small = || Emulated { words_max: 4_500, ..Emulated::new(true) };
-    let cuda = start(move || Ok(Box::new(small()))).unwrap();
-    let (schema, chunks) = suite::chunks(1, &[3_000]);
-    let ask = |aggregates| {
-        let text = Text { aggregates, filter: None, groups: None };
-        Query::parse(text, &schema, &Limits::default()).unwrap()
-    };
-    let (first, second, both) = (ask("sum(y)"), ask("max(wide)"), ask("sum(y), max(wide)"));
-    for query in [&first, &second, &first] {
-        let (there, _) = cuda.scan(query, &chunks, &Limits::default()).unwrap();
-        let (here, _) = crate::kernel::Scalar.scan(query, &chunks, &Limits::default()).unwrap();
-        let value = |partial: &Partial| partial.groups()[0].states[0].finish(&query.aggregates[0].function);
-        match (value(&there), value(&here)) {
-            (crate::Value::F64(there), crate::Value::F64(here)) => assert!((there - here).abs() < 1e-6),
-            (there, here) => assert_eq!(there, here),
-        }
-    }
-    assert_eq!((cuda.bytes_to_move(&first, &chunks), cuda.bytes_to_move(&second, &chunks) > 0), (0, true));
-    let refused = cuda.scan(&both, &chunks, &Limits::default());
-    assert!(matches!(&refused, Err(ScanError::Unable(reason)) if reason.contains("do not fit")), "{refused:?}");
-}
-
-#[test]
 fn without_a_driver_it_says_so_and_does_not_panic() {
     match open() {
         Ok(cuda) => assert!(!cuda.device_name().is_empty()),
-        Err(reason) => assert!(reason.contains("driver") || reason.contains("NVRTC"), "{reason}"),
+        Err(reason) => assert!(reason.contains("driver") || reason.contains("capability"), "{reason}"),
     }
 }
 
@@ -247,14 +105,8 @@ fn sources() -> Vec<(&'static str, String)> {
     ];
     let write = |(name, aggregates, filter, groups)| {
         let query = Query::parse(Text { aggregates, filter, groups }, &schema, &Limits::default()).unwrap();
-        // What is not finite has no fixed point; the shape is what is of interest here.
-        let sound: Vec<&Arc<Chunk>> = chunks.iter().collect();
-        let shape = Shape::new(&query, &sound).unwrap();
-        let (keys, columns) = (Keys::new(&query, sound.iter().copied()), query.columns());
-        let signature = Signature::new(&chunks[0], &columns);
-        let groups = if keys.is_whole() { None } else { keys.dense() };
-        let key_columns = keys.dense_columns();
-        let source = Writer::new(&query, &shape, (&columns, &signature), (&key_columns, groups)).write().unwrap();
+        let mut plan = Plan::new(&query, &[&chunks[0]], true).unwrap();
+        let Code::Written(source) = plan.passes.remove(0).code else { panic!("{name} has no generated kernel") };
         (name, source)
     };
     questions.into_iter().map(write).collect()
@@ -285,36 +137,32 @@ fn resources(log: &str) -> Vec<Resources> {
     log.split("Compiling entry function '").skip(1).map(of_kernel).collect()
 }
 
-/// Devices the kernels are compiled for, and KiB of shared memory of a multiprocessor.
-const DEVICES: [(&str, u32); 2] = [("sm_80", 164), ("sm_90", 228)];
+/// Devices the kernels are compiled for, with the KiB of shared memory and the warps of a multiprocessor.
+const DEVICES: [(&str, u32, u32); 3] = [("sm_75", 64, 32), ("sm_80", 164, 64), ("sm_90", 228, 64)];
 
-/// Warps that a multiprocessor holds, of the 64 it could: by registers, given out in steps of 8 a thread, and by shared
+/// The part of its warps that a multiprocessor can use: by registers, given out in steps of 8 a thread, and by shared
 /// memory, 1 KiB of which each block takes itself.
-fn occupancy(registers: u32, shared: u32, shared_kib: u32) -> f64 {
+fn occupancy(registers: u32, shared: u32, (shared_kib, warps): (u32, u32)) -> f64 {
     let by_registers = 65_536 / (registers.next_multiple_of(8).max(8) * 256);
     let by_shared = shared_kib * 1_024 / (shared + 1_024);
-    f64::from(by_registers.min(by_shared).min(8) * 8) / 64.0
+    f64::from((by_registers.min(by_shared) * 8).min(warps)) / f64::from(warps)
 }
 
 #[test]
 fn every_kernel_compiles_for_devices_and_leaves_room_for_enough_warps() {
-    #[expect(unsafe_code, reason = "sound: it tries to open a library by its name and does nothing else")]
-    let has_compiler = unsafe { cudarc::nvrtc::sys::is_culib_present() };
-    if !has_compiler {
-        println!(
-            "SKIPPED: no NVRTC here (pip install nvidia-cuda-nvrtc==13.0.88, and LD_LIBRARY_PATH to its directory with \
-             libnvrtc.so.13)"
-        );
+    let Ok(nvrtc) = Nvrtc::open().inspect_err(|reason| println!("SKIPPED: {reason}; .ci/run installs one")) else {
         return;
-    }
+    };
     let embedded = ("embedded", EMBEDDED.to_owned());
     for (name, source) in sources().into_iter().chain([embedded]) {
-        for (arch, shared_kib) in DEVICES {
-            let log = compile(&source, arch).unwrap_or_else(|log| panic!("{name} for {arch}:\n{log}\n{source}"));
+        for (arch, shared_kib, warps) in DEVICES {
+            let compiled = nvrtc.compile(&source, arch, &["--ptxas-options=-v"]);
+            let (cubin, log) = compiled.unwrap_or_else(|log| panic!("{name} for {arch}:\n{log}\n{source}"));
+            assert!(cubin.starts_with(b"\x7fELF"), "{name} for {arch} is not machine code");
             let kernels = resources(&log);
             assert!(!kernels.is_empty(), "{log}");
             for Resources { kernel, registers, spilled, shared } in kernels {
-                let occupancy = occupancy(registers, shared, shared_kib);
+                let occupancy = occupancy(registers, shared, (shared_kib, warps));
                 println!(
                     "{name}, {kernel}, {arch}: {registers} registers, {shared} bytes shared, {spilled} put aside, \
                      occupancy {:.0} %",
@@ -349,37 +197,15 @@ fn compiler(ptx: &str) -> Option<&str> {
 }
 
 /// How the embedded kernels are compiled anew.
-const FRESHEN: &str = "cargo run -p kvorum-analytics --bin kernel-bench ptx > embedded.ptx, and put that in place";
+const FRESHEN: &str = "with NVRTC 12.0, cargo run -p kvorum-analytics --bin kernel-bench ptx and replace the file";
 
 /// Holds without NVRTC too: whoever changes a source sees it here.
 #[test]
 fn the_embedded_kernels_were_compiled_from_these_sources() {
     let hash = format!("{:016x}", crate::intern::text_hash(EMBEDDED));
     assert!(device::PTX.contains(&hash), "embedded.ptx lacks the hash {hash} of its sources: {FRESHEN}");
+    assert!(device::PTX.contains(".version 8.0\n.target sm_75\n"), "CUDA 12.0 must load it on a T4: {FRESHEN}");
     for kernel in ["interpret", "multiply", "gather"] {
         assert!(device::PTX.contains(&format!(".entry {kernel}(")), "{kernel} is not in embedded.ptx");
     }
-}
-
-/// Compiles to machine code and gives the assembler's report.
-fn compile(source: &str, arch: &str) -> Result<String, String> {
-    use cudarc::nvrtc::{result, sys};
-    let source = std::ffi::CString::new(source).expect("no source holds a zero");
-    let program = result::create_program(&source, None).map_err(|error| format!("{error:?}"))?;
-    let mut options = device::options();
-    options.extend([format!("--gpu-architecture={arch}"), "--ptxas-options=-v".to_owned()]);
-    let (outcome, log) = {
-        #[expect(unsafe_code, reason = "sound: the program was just created and is destroyed once, below")]
-        unsafe {
-            let outcome = result::compile_program(program, &options);
-            let log = result::get_program_log(program).map_err(|error| format!("{error:?}"))?;
-            let mut size = 0;
-            let code = sys::nvrtcGetCUBINSize(program, &raw mut size);
-            assert!(outcome.is_err() || (code == sys::nvrtcResult::NVRTC_SUCCESS && size > 0), "there is machine code");
-            result::destroy_program(program).map_err(|error| format!("{error:?}"))?;
-            (outcome, log)
-        }
-    };
-    let log: String = log.into_iter().take_while(|letter| *letter != 0).map(|letter| letter as u8 as char).collect();
-    outcome.map(|()| log.clone()).map_err(|_| log)
 }
