@@ -9,9 +9,8 @@
 //!                 └──▶ correlate      how series over time move together
 //! ```
 //!
-//! A library without a server: files go in, answers come out (`kvctl aggregate`, `kvctl correlate`). What a keyspace
-//! needs besides is here too and used by nobody yet: rows from keys and values (`load::keyed`), deletion by row,
-//! partials that merge.
+//! Rows come from files (`load`) or from the keys and JSON values of a keyspace (`keyspace`). Partial aggregates have a
+//! wire format and merge, so that `kvd` can compute them shard by shard.
 //!
 //! **Invariant.** Whole numbers are exact and never wrap; an f64 answer lies within a stated bound and has the same
 //! bits again. Which kernel answered never changes the answer. What is stored carries a version and a checksum.
@@ -25,6 +24,7 @@ pub mod correlate;
 pub mod executor;
 pub mod intern;
 pub mod kernel;
+pub mod keyspace;
 pub mod limits;
 pub mod load;
 pub mod query;

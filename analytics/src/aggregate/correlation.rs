@@ -8,10 +8,10 @@ use crate::value::Value;
 /// What is known of the rows so far.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Correlation {
-    count: u64,
-    means: Vec<f64>,
+    pub(super) count: u64,
+    pub(super) means: Vec<f64>,
     /// Of the pairs (row, column) with column ≤ row, row by row.
-    moments: Vec<f64>,
+    pub(super) moments: Vec<f64>,
 }
 
 fn place(one: usize, other: usize) -> usize {

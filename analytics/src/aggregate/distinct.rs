@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 
 const EXACT_MAX: usize = 1_024;
 const REGISTER_BITS: u32 = 14;
-const REGISTERS: usize = 1 << REGISTER_BITS;
+pub(super) const REGISTERS: usize = 1 << REGISTER_BITS;
 
 /// A sketch of a set of hashes.
 #[derive(Clone, Debug, PartialEq)]

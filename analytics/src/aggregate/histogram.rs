@@ -9,7 +9,7 @@ use crate::value::Value;
 pub struct Histogram {
     low: f64,
     high: f64,
-    counts: Vec<u64>,
+    pub(super) counts: Vec<u64>,
 }
 
 /// The place of a number among `bins` bins: 0 is below the first, `bins + 1` above the last.

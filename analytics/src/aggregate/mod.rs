@@ -13,18 +13,22 @@
 mod correlation;
 mod distinct;
 mod histogram;
+mod merger;
 mod moments;
 mod partial;
 mod quantile;
 mod sum;
+mod wire;
 
 pub use correlation::Correlation;
 pub use distinct::Distinct;
 pub use histogram::{Histogram, bin_of};
+pub use merger::Merger;
 pub use moments::Moments;
 pub use partial::{Group, Partial, check_groups, states};
 pub use quantile::{Quantile, cell_of as quantile_cell};
 pub use sum::FloatSum;
+pub use wire::WireError;
 
 use crate::{
     intern,

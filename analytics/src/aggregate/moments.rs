@@ -8,9 +8,9 @@
 /// Count, mean and sum of squared distances from it.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Moments {
-    count: u64,
-    mean: f64,
-    squares: f64,
+    pub(super) count: u64,
+    pub(super) mean: f64,
+    pub(super) squares: f64,
 }
 
 impl Moments {

@@ -19,8 +19,8 @@ const DROPPED_BITS: u32 = 52 - 9;
 /// Counts of numbers by cell.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Quantile {
-    cells: BTreeMap<i32, u64>,
-    count: u64,
+    pub(super) cells: BTreeMap<i32, u64>,
+    pub(super) count: u64,
 }
 
 /// The cell of a number. Cells are ordered as their numbers are; NaN has the last.

@@ -11,9 +11,9 @@
 /// A sum and how many values it has.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct FloatSum {
-    count: u64,
-    high: f64,
-    low: f64,
+    pub(super) count: u64,
+    pub(super) high: f64,
+    pub(super) low: f64,
 }
 
 impl FloatSum {

@@ -103,7 +103,7 @@ fn format_number(number: f64) -> String {
     if number.is_nan() { "NaN".to_owned() } else { format!("{number:?}") }
 }
 
-fn json_of(value: &Value) -> Json {
+pub(crate) fn json_of(value: &Value) -> Json {
     match value {
         Value::I64(number) => json!(number),
         Value::Wide(number) => json!(number.to_string()),

@@ -98,6 +98,16 @@ impl Chunk {
         Some(Chunk { deleted: Some(Arc::new(deleted)), ..self.clone() })
     }
 
+    /// The same columns with another delete bitmap.
+    ///
+    /// # Panics
+    /// If the bitmap has another number of rows.
+    #[must_use]
+    pub fn with_deleted(self, deleted: Option<Arc<Selection>>) -> Chunk {
+        assert!(deleted.as_ref().is_none_or(|deleted| deleted.rows() == self.rows), "one bit a row");
+        Chunk { deleted, ..self }
+    }
+
     /// Bytes of memory.
     #[must_use]
     pub fn bytes(&self) -> usize {

@@ -44,10 +44,7 @@ pub fn append(store: &mut Store, separator: u8, key: &[u8], value: &[u8]) -> App
                     None => Some(Cell::Missing),
                     Some(value) => json::cell(field.kind, value, scratch),
                 },
-                Origin::KeyPart(part) => match key.split(|byte| *byte == separator).nth(usize::from(*part)) {
-                    None => Some(Cell::Missing),
-                    Some(text) => std::str::from_utf8(text).ok().and_then(|text| cells::read(field.kind, text)),
-                },
+                Origin::KeyPart(part) => key_part(field, key, separator, *part),
                 Origin::Bytes { offset, width } => fixed(field, value, (*offset, *width)),
             };
             malformed += u32::from(cell.is_none());
@@ -61,8 +58,16 @@ fn needs_object(schema: &Schema) -> bool {
     schema.fields().iter().any(|field| field.origin == Origin::Field)
 }
 
+/// One part of a key; `None` if it does not read as the field's kind.
+pub(crate) fn key_part<'a>(field: &Field, key: &'a [u8], separator: u8, part: u16) -> Option<Cell<'a>> {
+    match key.split(|byte| *byte == separator).nth(usize::from(part)) {
+        None => Some(Cell::Missing),
+        Some(text) => cells::read(field.kind, std::str::from_utf8(text).ok()?),
+    }
+}
+
 /// Bytes at a fixed place. Whole numbers are two's complement of 1, 2, 4 or 8 bytes, f64 of 4 or 8.
-fn fixed<'a>(field: &Field, value: &'a [u8], (offset, width): (u32, u32)) -> Option<Cell<'a>> {
+pub(crate) fn fixed<'a>(field: &Field, value: &'a [u8], (offset, width): (u32, u32)) -> Option<Cell<'a>> {
     let start = offset as usize;
     let Some(bytes) = value.get(start..start.saturating_add(width as usize)) else { return Some(Cell::Missing) };
     let whole = || {

@@ -11,7 +11,7 @@
 //! **Invariant.** A cell that does not read as its column's kind is missing, and counted; a row of the wrong width, a
 //! file that ends in the middle, and a schema that most of a column contradicts are errors with their place.
 
-mod cells;
+pub(crate) mod cells;
 mod csv;
 mod infer;
 mod json;

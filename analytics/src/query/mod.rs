@@ -15,6 +15,7 @@
 mod expr;
 mod parse;
 mod prune;
+pub(crate) mod references;
 mod text;
 mod translate;
 

@@ -79,7 +79,7 @@ fn parse_groups(text: &str, schema: &Schema, limits: &Limits) -> Result<Vec<usiz
 }
 
 /// Lets the parser read all of `text`.
-fn parsed<T>(
+pub(super) fn parsed<T>(
     part: &'static str,
     text: &str,
     limits: &Limits,

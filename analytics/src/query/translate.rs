@@ -7,7 +7,7 @@
 //!
 //! **Invariant.** What it does not translate, it refuses by name and place.
 
-use super::{Arithmetic, Comparison, DatePart, Expr, Place, QueryError, TextTest};
+use super::{Arithmetic, Comparison, DatePart, Expr, Place, QueryError, TextTest, references::unknown_column};
 use crate::{
     schema::Schema,
     timestamp,
@@ -39,6 +39,7 @@ impl Translator<'_> {
     pub fn expr(&self, syntax: &Syntax) -> Result<Expr, QueryError> {
         match syntax {
             Syntax::Identifier(name) => self.column(name),
+            Syntax::CompoundIdentifier(parts) => self.column(&dotted_name(parts)),
             Syntax::Nested(inner) => self.expr(inner),
             Syntax::Value(value) => self.literal(&value.value, syntax),
             Syntax::TypedString(typed) => match &typed.value.value {
@@ -77,11 +78,7 @@ impl Translator<'_> {
             return Ok(Expr::Column { index, kind: self.schema.fields()[index].kind });
         }
         let names: Vec<&str> = self.schema.fields().iter().map(|field| field.name.as_str()).collect();
-        let hint = match nearest(&name.value, &names) {
-            Some(nearest) => format!("; did you mean `{nearest}`?"),
-            None => format!("; there are {}", names[..names.len().min(30)].join(", ")),
-        };
-        Err(QueryError::UnknownColumn { name: name.value.clone(), hint, place: self.place(name.span.start) })
+        Err(unknown_column(&name.value, &names, &self.place(name.span.start)))
     }
 
     fn literal(&self, literal: &Literal, syntax: &Syntax) -> Result<Expr, QueryError> {
@@ -384,8 +381,14 @@ fn number(text: &str) -> Option<Value> {
     text.parse().ok().map(Value::I64)
 }
 
+/// `user.age` is one column name.
+pub fn dotted_name(parts: &[Ident]) -> Ident {
+    let names: Vec<&str> = parts.iter().map(|part| part.value.as_str()).collect();
+    Ident { value: names.join("."), ..parts[0].clone() }
+}
+
 /// The known name that differs least, if it differs little.
-fn nearest<'a>(name: &str, known: &[&'a str]) -> Option<&'a str> {
+pub fn nearest<'a>(name: &str, known: &[&'a str]) -> Option<&'a str> {
     let distance = |other: &str| {
         let mut row: Vec<usize> = (0..=other.len()).collect();
         for (above, letter) in name.bytes().enumerate() {

@@ -88,6 +88,11 @@ impl Keys {
         Keys { columns, dense }
     }
 
+    /// Falls back to hashing if dense numbering would allocate more than `groups_max` groups.
+    pub fn dense_up_to(self, groups_max: usize) -> Keys {
+        Keys { dense: self.dense.filter(|size| *size <= groups_max.max(1)), ..self }
+    }
+
     /// How many dense numbers there are.
     pub fn dense(&self) -> Option<usize> {
         self.dense

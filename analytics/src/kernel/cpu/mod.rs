@@ -23,7 +23,7 @@ use crate::{
     aggregate::Partial,
     chunk::Chunk,
     limits::Limits,
-    query::{Query, QueryError},
+    query::{Expr, Query, QueryError},
 };
 use accumulate::Totals;
 use dispatch::Level;
@@ -85,6 +85,23 @@ impl Cpu {
     pub fn threads(&self) -> usize {
         self.threads
     }
+
+    /// The rows of `chunk` that are not deleted and pass `filter`, ascending.
+    ///
+    /// # Errors
+    /// An integer overflows.
+    pub fn select(&self, filter: &Expr, chunk: &Chunk) -> Result<Vec<usize>, QueryError> {
+        let mut selected = Vec::new();
+        for first in (0..chunk.rows()).step_by(PIECE_ROWS) {
+            let piece = Piece { chunk, first, rows: PIECE_ROWS.min(chunk.rows() - first), level: self.level };
+            let mut mask = vec![0xFF; piece.rows];
+            piece.without_deleted(&mut mask);
+            let truth = piece.truth(filter, &mask)?;
+            loops::and(self.level, &mut mask, &truth.holds);
+            selected.extend((first..).zip(mask).filter(|(_, passes)| *passes != 0).map(|(row, _)| row));
+        }
+        Ok(selected)
+    }
 }
 
 /// A chunk to be read, and whether its zones say that every row passes.
@@ -97,7 +114,7 @@ impl Kernel for Cpu {
 
     fn scan(&self, query: &Query, chunks: &[Arc<Chunk>], limits: &Limits) -> Result<(Partial, Cost), ScanError> {
         let (read, cost) = pruned(query, chunks);
-        let keys = Keys::new(query, read.iter().map(|(chunk, _)| *chunk));
+        let keys = Keys::new(query, read.iter().map(|(chunk, _)| *chunk)).dense_up_to(limits.groups_max);
         let spans: Vec<&[Read<'_>]> = read.chunks(span_chunks(read.len(), keys.dense())).collect();
         let scan = Scan { query, limits, keys: &keys, level: self.level };
         let parts = self.on_threads(&spans, |span| scan.span(span));
