@@ -17,9 +17,11 @@ pub mod limits;
 pub mod merge;
 pub mod placement;
 pub mod receipt;
+mod row_cache;
 pub mod token;
 pub mod vector;
 pub mod version;
+mod watch;
 
 pub use error::{AdminError, Effect, ReadError, Refused, Retry, WriteError};
 pub use ids::{Actor, ClusterId, GroupId, KeyspaceId, NodeId, OperatorId, ReplicaId, ShardId, StartCount};
@@ -28,9 +30,11 @@ pub use limits::Limits;
 pub use merge::MergeRule;
 pub use placement::{PlacementRange, Sharding};
 pub use receipt::Receipt;
+pub use row_cache::RowCachePolicy;
 pub use token::{Seen, SessionToken};
 pub use vector::{Dot, Vector};
 pub use version::{LogPosition, Stamp, Version};
+pub use watch::{KeyFilter, WatchPosition};
 
 /// Generated from `api/proto`. Stops at the doors: `server/rpc` and `client`.
 #[allow(missing_docs, clippy::all, clippy::pedantic, reason = "generated code")]

@@ -19,12 +19,14 @@ use crate::{
     retry::{Repeat, Step, next_step},
     write::timed,
 };
-use kvorum_api::{Effect, proto};
+use kvorum_api::proto;
 use proto::admin_client::AdminClient;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
 use tonic::{Status, transport::Channel};
 
+pub use crate::keyspace_options::{KeyspaceOptions, KeyspaceRowCache, RowCacheStats};
+pub use kvorum_api::RowCachePolicy;
 pub use kvorum_api::proto::{
     Capability, KeyspaceDescription, KeyspaceWish, NodeDescription, ShardDescription, ShardReplica,
 };
@@ -55,6 +57,11 @@ pub(crate) trait Request<T>:
 }
 
 impl<T, F: AsyncFn(AdminClient<Channel>, Duration) -> Result<tonic::Response<T>, Status>> Request<T> for F {}
+
+/// One request to any service of a node.
+pub(crate) trait ChannelRequest<T>: AsyncFn(Channel, Duration) -> Result<tonic::Response<T>, Status> {}
+
+impl<T, F: AsyncFn(Channel, Duration) -> Result<tonic::Response<T>, Status>> ChannelRequest<T> for F {}
 
 impl Admin {
     pub(crate) fn new(inner: Arc<Inner>) -> Self {
@@ -157,16 +164,16 @@ impl Admin {
     }
 
     async fn look<T>(&self, repeat: Repeat, send: impl Request<T>) -> Result<T, ClientError> {
-        let lost = |failure| Failure { effect: Effect::None, ..failure };
-        self.ask_anyone(repeat, send).await.map_err(|failure| lost(failure).into())
+        let send = async |channel, budget| send(AdminClient::new(channel), budget).await;
+        self.call(repeat, send).await.map_err(|failure| failure.of_read().into())
     }
 
     pub(crate) async fn change<T>(&self, send: impl Request<T>) -> Result<T, ClientError> {
-        Ok(self.ask_anyone(Repeat::Never, send).await?)
+        Ok(self.call(Repeat::Never, async |channel, budget| send(AdminClient::new(channel), budget).await).await?)
     }
 
     /// Asks one node after the other, as [`next_step`] says.
-    async fn ask_anyone<T>(&self, repeat: Repeat, send: impl Request<T>) -> Result<T, Failure> {
+    pub(crate) async fn call<T>(&self, repeat: Repeat, send: impl ChannelRequest<T>) -> Result<T, Failure> {
         let (nodes, deadline) = (&self.inner.nodes, Instant::now() + self.timeout);
         let mut progress = Progress::new(&self.inner.options, self.timeout);
         loop {
@@ -202,7 +209,7 @@ impl Admin {
         address: &str,
         deadline: Instant,
         repeat: Repeat,
-        send: &impl Request<T>,
+        send: &impl ChannelRequest<T>,
         progress: &mut Progress,
     ) -> Result<T, Failure> {
         let left = || deadline.saturating_duration_since(Instant::now());
@@ -210,7 +217,7 @@ impl Admin {
         // A change waits for the metadata's leader and for the map to come back, so it has all the time there is.
         let budget = if repeat == Repeat::Freely { left().min(self.inner.options.attempt_timeout) } else { left() };
         progress.sends(Instant::now());
-        match timeout(budget, send(AdminClient::new(node.channel.clone()), budget)).await {
+        match timeout(budget, send(node.channel.clone(), budget)).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
             Ok(Err(status)) => Err(Failure::from_status(&status, address)),
             Err(_elapsed) => Err(Failure::no_answer(address, budget)),

@@ -1,6 +1,12 @@
 //! What the nodes say of themselves.
 
-use crate::{admin::Request, failure::Failure, inner::Inner, map::Address, write::timed};
+use crate::{
+    admin::{ChannelRequest, Request},
+    failure::Failure,
+    inner::Inner,
+    map::Address,
+    write::timed,
+};
 use futures::future::join_all;
 use kvorum_api::{Effect, proto};
 use proto::admin_client::AdminClient;
@@ -42,6 +48,15 @@ pub(crate) async fn ask_everybody<T>(
     within: Duration,
     send: impl Request<T>,
 ) -> Vec<(Address, Result<T, Failure>)> {
+    ask_all(inner, within, async |channel, budget| send(AdminClient::new(channel), budget).await).await
+}
+
+/// [`ask_everybody`] for any service.
+pub(crate) async fn ask_all<T>(
+    inner: &Arc<Inner>,
+    within: Duration,
+    send: impl ChannelRequest<T>,
+) -> Vec<(Address, Result<T, Failure>)> {
     let mut answers: Vec<(Address, Result<T, Failure>)> = Vec::new();
     for _endpoints_then_others in 0..2 {
         let is_new = |address: &Address| !answers.iter().any(|(asked, _)| asked == address);
@@ -53,10 +68,9 @@ pub(crate) async fn ask_everybody<T>(
     answers
 }
 
-async fn ask<T>(inner: &Inner, address: &str, within: Duration, send: &impl Request<T>) -> Result<T, Failure> {
+async fn ask<T>(inner: &Inner, address: &str, within: Duration, send: &impl ChannelRequest<T>) -> Result<T, Failure> {
     inner.nodes.greeted(address, None, within).await?;
-    let client = AdminClient::new(inner.nodes.channel(address)?);
-    match timeout(within, send(client, within)).await {
+    match timeout(within, send(inner.nodes.channel(address)?, within)).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) => Err(Failure::from_status(&status, address)),
         Err(_elapsed) => Err(Failure::no_answer(address, within)),

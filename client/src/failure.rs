@@ -252,6 +252,11 @@ impl Failure {
         }
     }
 
+    /// The same failure of a request that changes nothing.
+    pub(crate) fn of_read(self) -> Self {
+        Failure { effect: Effect::None, ..self }
+    }
+
     pub(crate) fn is(&self, reason: &str) -> bool {
         self.reason.eq_ignore_ascii_case(reason)
     }

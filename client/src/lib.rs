@@ -65,6 +65,7 @@ mod gate;
 mod inner;
 mod into_bytes;
 mod keyspace;
+mod keyspace_options;
 mod many;
 mod map;
 mod maps;

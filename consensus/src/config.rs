@@ -4,7 +4,7 @@
 
 use crate::metadata::{ClusterMap, Founding, ReplicaRow, balance::Rules};
 use kvorum_api::{ClusterId, KeyspaceId, MergeRule, NodeId, ReplicaId, ShardId, StartCount};
-use kvorum_storage::command::Settings;
+use kvorum_storage::command::{Images, Settings};
 use std::{collections::BTreeMap, time::Duration};
 
 /// What a node is told before it starts.
@@ -63,6 +63,8 @@ pub struct Merging {
     pub interval: Duration,
     /// In which zone each of its replicas stands.
     pub zones: BTreeMap<ReplicaId, String>,
+    /// The images that each replica's changelog stores; `None` = there is no changelog.
+    pub changes: Option<Images>,
 }
 
 impl ShardConfig {
@@ -151,6 +153,8 @@ pub struct Budget {
     pub change_bytes_max: u64,
     /// Age of the diary that is kept.
     pub change_age_max: Duration,
+    /// Bytes of recent changes that all shards together keep in memory for subscribers.
+    pub change_ring_bytes_max: usize,
     /// Bytes of snapshots that a node sends in a second, all of its shards together; 0 = as fast as it can.
     pub move_bytes_per_second: u64,
     /// How long replicas that were erased may wait for others to share a flush of the engine with: each leaves a file,
@@ -175,6 +179,7 @@ impl Default for Budget {
             snapshot_chunk_bytes: 128 << 10,
             change_bytes_max: 1 << 30,
             change_age_max: Duration::from_secs(24 * 3_600),
+            change_ring_bytes_max: 64 << 20,
             move_bytes_per_second: 64 << 20,
             erased_wait_max: Duration::ZERO,
             recover_after: Duration::from_secs(60),

@@ -21,6 +21,7 @@ pub mod cp;
 mod durable;
 pub mod env;
 pub mod envelope;
+pub mod feed;
 pub mod gather;
 pub mod groups;
 pub mod health;

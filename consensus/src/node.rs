@@ -165,6 +165,7 @@ impl Node {
             addresses: Arc::new(ArcSwap::from_pointee(config.nodes.clone())),
             timing: config.timing,
             budget: config.budget,
+            ring_budget: kvorum_storage::changelog::RingBudget::new(config.budget.change_ring_bytes_max),
             hlc: Arc::clone(&hlc),
             health: Arc::clone(&health),
             peers: Arc::clone(&peers),

@@ -3,6 +3,7 @@
 //! A seam with two sides: `cp` agrees first, `ap` acts first. The router asks for a level or an acknowledgement,
 //! never for a mechanism.
 
+use crate::feed::Subscription;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use kvorum_api::{
@@ -206,6 +207,31 @@ pub trait Replicator: Send + Sync {
         context: RequestContext,
     ) -> BoxFuture<'_, Result<Box<dyn Rows>, ReadError>>;
 
+    /// Waits until the local rows satisfy `level`, on any replica: a CP follower asks the leader for a read index, an
+    /// AP replica asks the others for their version vectors. Afterwards a scan at `Local` or `One`, or a subscription
+    /// read up to its head, is as fresh as that level. An AP replica that needs repair fails within half a second.
+    fn read_barrier(&self, _level: ReadLevel, _context: RequestContext) -> BoxFuture<'_, Result<Receipt, ReadError>> {
+        Box::pin(async { Err(no_feed(self.status().shard)) })
+    }
+
+    /// Subscribes to this replica's changes, from its newest one on.
+    fn subscribe(&self) -> BoxFuture<'_, Result<Subscription, ReadError>> {
+        Box::pin(async { Err(no_feed(self.status().shard)) })
+    }
+
+    /// Checks that changes made elsewhere still reach this replica, as far as it can tell without sending anything.
+    ///
+    /// # Errors
+    /// `Stopped` if it has ended; `NoQuorum` if it seems cut off, which an election also causes for a moment.
+    fn check_feed(&self) -> Result<(), ReadError> {
+        Ok(())
+    }
+
     /// How this replica is doing.
     fn status(&self) -> ReplicaStatus;
+}
+
+/// Only a node's registered replicas have a feed: a bare Raft group does not outlive its hibernation.
+fn no_feed(shard: ShardId) -> ReadError {
+    ReadError::Stopped { shard, why: "this replica offers no change feed".to_owned() }
 }

@@ -11,6 +11,7 @@ mod args;
 mod batch;
 mod cluster;
 mod columns;
+mod commands;
 mod exit;
 mod export;
 mod facts;
@@ -85,6 +86,9 @@ async fn run(cli: Cli, is_keyspace_given: bool) -> anyhow::Result<ExitCode> {
         Command::Operator(operator) => operator::run(&globals, &output, operator).await,
         Command::Recover(command) => recover::run(&globals, &output, command).await,
         Command::Repair(command) => repair::run(&globals, &output, command).await,
+        Command::Cache(commands::cache::Cache::Stats) => {
+            commands::cache::stats(&globals, &output, is_keyspace_given).await
+        }
         Command::Workers(workers) => node::workers(&globals, &output, workers).await,
         Command::Cluster(args::Cluster::Status(status)) | Command::Status(status) => {
             cluster::status(&globals, &output, status).await

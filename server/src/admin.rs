@@ -8,7 +8,6 @@
 
 use crate::{metrics, rpc::status_out::Facts};
 use axum::{Router, extract::State, http::StatusCode, routing::get};
-use kvorum_storage::Engine;
 use metrics_exporter_prometheus::PrometheusHandle;
 use std::sync::Arc;
 
@@ -17,8 +16,6 @@ use std::sync::Arc;
 pub struct Admin {
     /// The node.
     pub facts: Arc<Facts>,
-    /// Its engine, for its figures.
-    pub engine: Arc<dyn Engine>,
     /// The recorder.
     pub recorder: PrometheusHandle,
 }
@@ -33,7 +30,8 @@ pub fn pages(admin: Admin) -> Router {
 }
 
 async fn figures(State(admin): State<Admin>) -> String {
-    metrics::take_readings(&admin.facts, admin.engine.as_ref());
+    metrics::take_readings(&admin.facts, admin.facts.engine.as_ref());
+    crate::row_cache::record_metrics(admin.facts.engine.as_ref(), &admin.facts.door.router.hall());
     admin.recorder.render()
 }
 

@@ -60,6 +60,10 @@ fn open_engine(config: &Config, directory: &Path) -> Result<Arc<dyn Engine>, Sto
     let bytes = config.storage.engine_memory as usize;
     let buffer = BufferOptions { layer_bytes: bytes / LAYER_SHARE, row_bytes: bytes / ROWS_SHARE };
     let memory_bytes = bytes - 2 * buffer.layer_bytes - buffer.row_bytes;
+    let buffer = BufferOptions {
+        row_bytes: config.storage.row_cache.map_or(buffer.row_bytes, |bytes| bytes as usize),
+        ..buffer
+    };
     let engine = Arc::new(RocksEngine::open(directory, &RocksOptions { memory_bytes, ..RocksOptions::default() })?);
     Ok(Arc::new(Buffer::settled_by_a_thread(engine, buffer)))
 }

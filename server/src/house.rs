@@ -34,7 +34,7 @@ use kvorum_consensus::{
     Clock, Env, Node,
     metadata::{Behaviour, ClusterMap, MetadataCommand, too_old_for},
 };
-use kvorum_storage::{Blocking, Engine, shard::BEHAVIOUR};
+use kvorum_storage::{Blocking, shard::BEHAVIOUR};
 use metrics_exporter_prometheus::PrometheusHandle;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
@@ -122,11 +122,18 @@ impl House {
         let copy = RoutingCopy::new(directory.path(), identity.cluster);
         chores.spawn(routing_copy::keep(copy, door.node.watch_map(), env.blocking.clone()));
         chores.spawn(keep_hall(door.clone()));
+        chores.spawn(crate::row_cache::follow_policies(
+            env.engine.clone(),
+            env.blocking.clone(),
+            door.node.watch_map(),
+        ));
         let facts = Arc::new(Facts {
             join_desk: Arc::new(JoinDesk::new(beginning.key.clone(), identity.cluster, let_in(door.node.clone()))),
             gossip: gossip.board(),
             door,
             journal: env.journal.clone(),
+            engine: env.engine.clone(),
+            blocking: env.blocking.clone(),
             start: identity.start,
             started: Instant::now(),
         });
@@ -218,12 +225,6 @@ impl House {
     #[must_use]
     pub fn facts(&self) -> Arc<Facts> {
         self.facts.clone()
-    }
-
-    /// The engine, for its figures.
-    #[must_use]
-    pub fn engine(&self) -> Arc<dyn Engine> {
-        self.env.engine.clone()
     }
 
     /// Numbers on what the doors admit.

@@ -5,6 +5,7 @@
 use crate::{
     admin::{self, Admin},
     config::{Config, Limits},
+    grpc::keyspaces::KeyspacesService,
     rpc::{
         REQUEST_BYTES_MAX, admin::AdminService, kv::KvService, lane::FRAME_BYTES_MAX, peer::PeerService, porch,
         status_out::Facts, stream::StreamService, undecodable::UndecodableLayer,
@@ -101,6 +102,7 @@ pub async fn clients(
         .layer(UndecodableLayer)
         .add_service(kv)
         .add_service(StreamService::new(facts.door.clone()))
+        .add_service(proto::keyspaces_server::KeyspacesServer::new(KeyspacesService::new(facts.clone())))
         .add_service(AdminServer::new(AdminService::new(facts)))
         .add_service(health)
         .add_service(reflection().build_v1().map_err(words)?)

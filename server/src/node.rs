@@ -60,7 +60,7 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
     let (health, _) = tonic_health::server::health_reporter();
     let (stop, stopped) = watch::channel(false);
     let mut doors = JoinSet::new();
-    let admin = Admin { facts: house.facts(), engine: house.engine(), recorder: recorder.clone() };
+    let admin = Admin { facts: house.facts(), recorder: recorder.clone() };
     let limits = house.limits();
     doors.spawn(listen::clients(listeners.client, house.facts(), health.clone(), limits, stopped.clone()));
     doors.spawn(listen::peers(listeners.peer, house.facts(), stopped.clone()));

@@ -68,6 +68,7 @@ pub(crate) fn add(map: &mut ClusterMap, name: &str, sharding: Sharding, shards: 
         limits: Limits::default(),
         images: Images::Keys,
         has_leases: false,
+        options: Default::default(),
         created_ms: 0,
     };
     map.keyspaces.insert(id, row);

@@ -15,12 +15,18 @@
 //! **Invariant.** In CP the record with seq *n* is the same on every replica, so a reader may go on elsewhere. How far
 //! back the diary reaches is each replica's own affair and never replicated.
 //!
-//! **Deliberately absent.** Queues: what a reader has not asked for lies in the engine, not in memory.
+//! Subscribers that keep up read the in-memory ring instead ([`ChangeSource`]), with full images and without an engine
+//! view.
 
 pub(crate) mod page;
 pub mod reader;
+mod ring;
+mod source;
 
 pub use reader::{ChangeReader, ChangesError, Resync};
+pub(crate) use ring::RingSlot;
+pub use ring::{ChangeBatch, Changes, RingBudget, RingMiss, RingReader};
+pub use source::{ChangeSource, Point, RowSnapshot, SourceError};
 
 use crate::{
     codec::{Reader, Writer},
@@ -51,8 +57,8 @@ pub enum ChangeKind {
     Remove = 3,
     /// Its time had come.
     Expire = 4,
-    /// Reserved for AP: an entry of another replica was merged in.
-    Merge = 5,
+    /// AP: a delete of a key that this replica did not hold. A subscriber may have it from another replica.
+    RemoveAbsent = 5,
 }
 
 /// One change to one key.
@@ -100,6 +106,11 @@ impl Change {
         writer.finish()
     }
 
+    /// About the memory it holds.
+    fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.encoded_bytes_max()
+    }
+
     /// Bytes that [`Change::encode`] gives at most.
     fn encoded_bytes_max(&self) -> usize {
         let image_bytes = |image: &Option<Entry>| image.as_ref().map_or(0, |entry| 4 + entry.encoded_bytes());
@@ -139,7 +150,7 @@ impl Change {
             2 => ChangeKind::Modify,
             3 => ChangeKind::Remove,
             4 => ChangeKind::Expire,
-            5 => ChangeKind::Merge,
+            5 => ChangeKind::RemoveAbsent,
             other => return Err(reader.unknown(format!("kind {other}"))),
         };
         let (version, time_ms) = (reader.version()?, reader.u64()?);
@@ -167,7 +178,7 @@ pub(crate) mod tests {
             Just(ChangeKind::Modify),
             Just(ChangeKind::Remove),
             Just(ChangeKind::Expire),
-            Just(ChangeKind::Merge),
+            Just(ChangeKind::RemoveAbsent),
         ];
         let bytes = || proptest::collection::vec(any::<u8>(), 0..9).prop_map(Bytes::from);
         let head = (any::<u64>(), any::<bool>(), kind, bytes(), any_entry());

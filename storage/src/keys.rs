@@ -13,6 +13,7 @@
 //! | `meta` | 7 · shard u64 | the ends of this replica's diary |
 //! | `meta` | 8 · shard u64 | of a leaderless replica: what it is, covers and owes, [`crate::merging`] |
 //! | `meta` | 9 · shard u64 · replica u64 · placement key | the version of a write that the other replica may lack |
+//! | `meta` | 10 · shard u64 | the bounds of an AP replica's changelog |
 //!
 //! Integers are big-endian: byte order is number order, so a range of keys is a range of numbers.
 //!
@@ -51,11 +52,13 @@ pub enum MetaKind {
     Merging = 8,
     /// What a leaderless replica owes to others, key by key.
     Dirty = 9,
+    /// The bounds of an AP replica's changelog.
+    ApChangelog = 10,
 }
 
 impl MetaKind {
     /// Every kind, in number order.
-    pub const ALL: [MetaKind; 9] = [
+    pub const ALL: [MetaKind; 10] = [
         MetaKind::Position,
         MetaKind::State,
         MetaKind::Expiry,
@@ -65,6 +68,7 @@ impl MetaKind {
         MetaKind::Diary,
         MetaKind::Merging,
         MetaKind::Dirty,
+        MetaKind::ApChangelog,
     ];
 
     /// The kinds that a snapshot carries (rule S3), in number order: the replicated ones. Position and diary are each
@@ -295,7 +299,7 @@ pub fn is_meta_key(key: &[u8]) -> bool {
     let Some(kind) = MetaKind::ALL.into_iter().find(|kind| key.first() == Some(&(*kind as u8))) else { return false };
     let Some(more) = key.len().checked_sub(META_PREFIX_BYTES) else { return false };
     match kind {
-        MetaKind::Position | MetaKind::State | MetaKind::Diary | MetaKind::Merging => more == 0,
+        MetaKind::Position | MetaKind::State | MetaKind::Diary | MetaKind::Merging | MetaKind::ApChangelog => more == 0,
         MetaKind::Expiry | MetaKind::Dirty => more >= 8,
         MetaKind::Client => more == 16,
         MetaKind::Outcome | MetaKind::ClientAge => more == 24,

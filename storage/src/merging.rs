@@ -37,6 +37,7 @@
 //!
 //! **Deliberately absent.** The log, clocks, other nodes, levels.
 
+mod changelog;
 mod debts;
 mod floor;
 mod merge;
@@ -58,13 +59,15 @@ pub use scan::MergingScan;
 pub use state::{Debt, MergingSpec, MergingState};
 
 use crate::{
-    engine::{Batch, Cached, Column, Engine, KeyRange, View},
+    changelog::{ChangeBatch, RingSlot},
+    engine::{Batch, Cached, Column, Engine, KeyRange, KeyspaceCache, View},
     entry::Entry,
     error::StorageError,
     keys::{self, MetaKind},
     planted,
 };
 use bytes::Bytes;
+use changelog::{LogState, PendingChanges};
 use debts::Owing;
 use kvorum_api::{KeyspaceId, MergeRule, PlacementRange, ReplicaId, ShardId, Stamp, Vector, Version};
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -77,7 +80,7 @@ use std::{
 };
 
 /// How many runs of an actor's dots a vector keeps. Who misses more than that lacks them until it is handed over.
-const RUNS_MAX: usize = 256;
+pub const RUNS_MAX: usize = 256;
 
 /// A write that changed nothing, because an entry that wins was there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,7 +136,9 @@ pub struct MergingShard {
     spec: MergingSpec,
     engine: Arc<dyn Engine>,
     /// Held by whoever changes rows.
-    writer: Mutex<()>,
+    writer: Mutex<LogState>,
+    ring: RingSlot,
+    row_cache: Arc<KeyspaceCache>,
     standing: RwLock<Standing>,
     debts: Mutex<BTreeMap<ReplicaId, Owing>>,
     /// The lowest floor at which something may go that came since the last sweep began.
@@ -172,9 +177,11 @@ impl MergingShard {
         };
         let debts = state.debts.iter().map(|(replica, debt)| (*replica, Owing::new(*debt, state.merged))).collect();
         Ok(Arc::new(MergingShard {
+            writer: Mutex::new(LogState::load(&*engine, spec.shard, &state.vector)?),
+            ring: RingSlot::default(),
+            row_cache: engine.row_cache().map(|cache| cache.keyspace(spec.keyspace)).unwrap_or_default(),
             spec,
             engine,
-            writer: Mutex::new(()),
             due_meanwhile: Mutex::new(state.due),
             lost_updates: AtomicU64::new(state.lost_updates),
             replaced: Mutex::default(),
@@ -201,20 +208,21 @@ impl MergingShard {
     /// If a record is not the next one, or writes beyond the range of the shard: who logs one has asked
     /// [`Merge::is_within`].
     pub fn merge(&self, records: &[(u64, Merge)]) -> Result<Vec<Vec<Beaten>>, StorageError> {
-        let _writer = self.begin_write()?;
+        let mut log = self.begin_write()?;
         if records.is_empty() {
             return Ok(Vec::new());
         }
         let mut beaten = Vec::with_capacity(records.len());
         let mut state = self.state();
         let (mut batch, mut due) = (Batch::new(), NEVER);
+        let mut pending = (log.is_stored() || self.ring.get().is_some()).then(PendingChanges::default);
         let vector = Arc::make_mut(&mut state.vector);
         for (index, record) in records {
             assert_eq!(*index, state.merged + 1, "a log is merged in order and without a gap");
             assert!(record.is_within(&self.spec.range), "a record writes into its own shard");
             let mut losers = Vec::new();
             for (write, place) in record.writes.iter().zip(0..) {
-                if let Some(by) = self.merge_write(&mut batch, write, state.marks.floor)? {
+                if let Some(by) = self.merge_write(&mut batch, write, state.marks.floor, pending.as_mut())? {
                     let is_new = write.entry.dot().is_some_and(|dot| !vector.has(dot));
                     let is_unseen = is_new && by.actor.node == self.spec.node;
                     losers.push(Beaten { place, by: by.stamp, is_unseen });
@@ -236,10 +244,20 @@ impl MergingShard {
             }
             state.merged = *index;
         }
+        log.note_overflow(vector);
         vector.trim(RUNS_MAX);
+        // On a copy, which counts only if the engine takes the batch.
+        let appended = pending.map(|pending| {
+            let mut after = log.clone();
+            (after.append(&mut batch, self.spec.shard, pending, vector), after)
+        });
+        let (changes, log_after) = appended.unzip();
         state.due = state.due.min(due);
         self.announce(&state);
-        self.write(batch, state)?;
+        self.write_with_changes(batch, state, changes)?;
+        if let Some(after) = log_after {
+            *log = after;
+        }
         let mut meanwhile = self.due_meanwhile.lock();
         *meanwhile = due.min(*meanwhile);
         Ok(beaten)
@@ -252,13 +270,16 @@ impl MergingShard {
         batch: &mut Batch,
         write: &MergeWrite,
         floor: Stamp,
+        pending: Option<&mut PendingChanges>,
     ) -> Result<Option<Version>, StorageError> {
         let key = keys::data_key(self.spec.keyspace, &write.key);
         let held = match batch.get(Column::Data, &key) {
             Some(drafted) => drafted.cloned(),
             None => self.engine.get(Column::Data, &key)?,
         };
-        let entry = match held.map(Entry::decode).transpose()? {
+        let held = held.map(Entry::decode).transpose()?;
+        let old = pending.as_ref().and_then(|_| held.clone());
+        let entry = match held {
             Some(_) if planted!("bug-last-come-wins") => write.entry.clone(),
             Some(held) => {
                 let (version, imprint) = (held.version, held.imprint());
@@ -279,6 +300,9 @@ impl MergingShard {
             None => write.entry.clone(),
         };
         batch.put(Column::Data, key, entry.encode());
+        if let Some(pending) = pending {
+            pending.push(&write.key, old, &entry);
+        }
         Ok(None)
     }
 
@@ -335,7 +359,7 @@ impl MergingShard {
     /// # Errors
     /// The engine's, `Refused` for a key of another shard, or `Installing`.
     pub fn entry(&self, key: &[u8]) -> Result<Option<Entry>, StorageError> {
-        let stored = self.engine.get(Column::Data, &self.data_key(key)?)?;
+        let stored = self.engine.read_row(&self.data_key(key)?, &self.row_cache)?;
         self.require_present()?;
         stored.map(Entry::decode).transpose()
     }
@@ -345,7 +369,7 @@ impl MergingShard {
     /// # Errors
     /// As [`MergingShard::entry`].
     pub fn entry_cached(&self, key: &[u8]) -> Result<MergedLookup, StorageError> {
-        let found = self.engine.get_cached(Column::Data, &self.data_key(key)?)?;
+        let found = self.engine.read_row_cached(&self.data_key(key)?, &self.row_cache)?;
         self.require_present()?;
         MergedLookup::of(found)
     }
@@ -358,7 +382,8 @@ impl MergingShard {
     pub fn entries_cached(&self, keys: &[Bytes]) -> Result<Vec<MergedLookup>, StorageError> {
         keys.iter().try_for_each(|key| self.require_own(key))?;
         let mut room = Vec::new();
-        let found = self.engine.get_all_cached(Column::Data, &keys::data_keys(&mut room, self.spec.keyspace, keys))?;
+        let found =
+            self.engine.read_rows_cached(&keys::data_keys(&mut room, self.spec.keyspace, keys), &self.row_cache)?;
         self.require_present()?;
         found.iter().for_each(Cached::fetch);
         let mut entries = Vec::with_capacity(found.len());
@@ -395,6 +420,7 @@ impl MergingShard {
     pub fn remove(&self) -> Result<(), StorageError> {
         let _writer = self.writer.lock();
         self.is_removed.store(true, Ordering::SeqCst);
+        self.ring.get().iter().for_each(|ring| ring.close());
         let mut batch = Batch::new();
         let rows = (Column::Data, self.rows(&PlacementRange::all()));
         for (column, range) in std::iter::once(rows).chain(keys::own_ranges(self.spec.shard)) {
@@ -411,14 +437,28 @@ impl MergingShard {
     }
 
     /// Writes a batch with the state that goes with it, and shows the state after the rows.
-    fn write(&self, mut batch: Batch, state: MergingState) -> Result<(), StorageError> {
+    fn write(&self, batch: Batch, state: MergingState) -> Result<(), StorageError> {
+        self.write_with_changes(batch, state, None)
+    }
+
+    fn write_with_changes(
+        &self,
+        mut batch: Batch,
+        state: MergingState,
+        changes: Option<ChangeBatch>,
+    ) -> Result<(), StorageError> {
         batch.put(Column::Meta, keys::meta_key(MetaKind::Merging, self.spec.shard), state::encode(&self.spec, &state));
         self.engine.take(batch)?;
+        if let Some(changes) = changes
+            && let Some(ring) = self.ring.get()
+        {
+            ring.push(changes);
+        }
         *self.standing.write() = Standing::of(state);
         Ok(())
     }
 
-    fn begin_write(&self) -> Result<MutexGuard<'_, ()>, StorageError> {
+    fn begin_write(&self) -> Result<MutexGuard<'_, LogState>, StorageError> {
         let writer = self.writer.lock();
         self.require_present().map(|()| writer)
     }

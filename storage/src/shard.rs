@@ -58,6 +58,7 @@ mod remove;
 mod run;
 mod scan;
 mod snapshot;
+mod source;
 #[cfg(test)]
 mod spoiled;
 mod state;
@@ -75,9 +76,9 @@ pub use snapshot::ShardSnapshot;
 pub use state::{Applied, ShardSpec, ShardState};
 
 use crate::{
-    changelog::ChangeReader,
+    changelog::{Change, ChangeBatch, ChangeReader, RingSlot},
     command::{Command, Outcome, WriteCommand},
-    engine::{Cached, Column, Engine, View},
+    engine::{Cached, Column, Engine, KeyspaceCache, View},
     entry::Entry,
     error::StorageError,
     keys::{self, MetaKind},
@@ -132,6 +133,8 @@ pub struct Shard {
     applied: watch::Sender<Option<LogPosition>>,
     /// The seq the next change will get, for readers of the diary that wait.
     tail: watch::Sender<u64>,
+    ring: RingSlot,
+    row_cache: Arc<KeyspaceCache>,
 }
 
 impl Shard {
@@ -147,6 +150,8 @@ impl Shard {
         assert!(is_numbered, "the last shard and the last keyspace are reserved");
         let shard = Shard {
             spec,
+            row_cache: engine.row_cache().map(|cache| cache.keyspace(spec.keyspace)).unwrap_or_default(),
+            ring: RingSlot::default(),
             engine,
             writer: Mutex::new(Clients::new(spec.shard)),
             collecting: Mutex::default(),
@@ -234,10 +239,18 @@ impl Shard {
         clients: &mut Clients,
     ) -> Result<Vec<Vec<Outcome>>, StorageError> {
         let mut run = Run::new(&*self.engine, self.spec, state, clients);
+        if self.ring.get().is_some() {
+            run.collect_changes();
+        }
         let outcomes = entries.iter().map(|entry| run.entry(entry)).collect::<Result<_, _>>()?;
-        let (batch, state) = run.finish()?;
+        let (batch, state, changes) = run.finish()?;
         self.batches.fetch_add(1, Ordering::SeqCst);
-        let written = self.engine.take(batch).map(|()| self.publish(state));
+        let written = self.engine.take(batch).map(|()| {
+            if let Some(changes) = changes {
+                self.push_to_ring(changes, &state);
+            }
+            self.publish(state);
+        });
         self.batches.fetch_add(1, Ordering::SeqCst);
         written.map(|()| outcomes)
     }
@@ -289,7 +302,7 @@ impl Shard {
         let settled = self.unmoved(|| {
             self.between_batches(|| {
                 let Some(basis) = self.basis(key)? else { return Ok(Answer::default()) };
-                basis.judge(self.engine.get(Column::Data, &data_key)?)
+                basis.judge(self.engine.read_row(&data_key, &self.row_cache)?)
             })
         })?;
         match settled {
@@ -307,7 +320,7 @@ impl Shard {
         let settled = self.unmoved(|| {
             self.between_batches(|| {
                 let Some(basis) = self.basis(key)? else { return Ok(Lookup::Known(Answer::default())) };
-                match self.engine.get_cached(Column::Data, &data_key)? {
+                match self.engine.read_row_cached(&data_key, &self.row_cache)? {
                     Cached::Known(stored) => basis.judge(stored).map(Lookup::Known),
                     Cached::WouldBlock => Ok(Lookup::WouldBlock),
                 }
@@ -415,6 +428,12 @@ impl Shard {
         let mut state = ShardState::in_view(&*view, self.spec)?;
         state.next_expiry_ms = ShardState::first_expiry(&*view, self.spec.shard)?;
         Ok(state)
+    }
+
+    fn push_to_ring(&self, changes: Vec<Change>, state: &ShardState) {
+        if let Some(ring) = self.ring.get() {
+            ring.push(ChangeBatch { changes, dots: Vec::new(), end: source::point_of(state) });
+        }
     }
 
     /// Shows a state to readers, after the engine shows its rows.

@@ -21,6 +21,8 @@ use kvorum_api::{
     GroupId, LogPosition, Mode, NodeId, ReadLevel, Receipt, ReplicaId, ShardId, Stamp, Vector, Version, WriteAck,
 };
 use kvorum_storage::{
+    StorageError,
+    command::Images,
     merging::{Debt, MergingShard, MergingSpec},
     shard::{Applied, ShardState},
 };
@@ -58,6 +60,8 @@ pub struct LeaderlessReplica {
     pub(super) abroad: Abroad,
     /// Above all that this node has written here in its former lives.
     pub(super) born: Stamp,
+    /// The images that the changelog was last set to store.
+    pub(super) changelog_images: tokio::sync::Mutex<Option<Images>>,
     config: ArcSwap<ShardConfig>,
     /// Of the newest map that was taken in.
     epoch: watch::Sender<u64>,
@@ -74,7 +78,12 @@ impl LeaderlessReplica {
         let spec =
             MergingSpec { shard: shard_id, keyspace: config.keyspace, range: config.settings.range.clone(), node: me };
         let engine = shared.env.engine.clone();
-        let shard = shared.env.blocking.run(move || MergingShard::open(engine, spec)).await?;
+        let images = super::changelog::images_at_start(&config, me);
+        let open = move || {
+            let shard = MergingShard::open(engine, spec)?;
+            shard.set_changelog(images).map(|()| shard)
+        };
+        let shard = shared.env.blocking.run(open).await?;
         let others: Vec<ReplicaId> = others(&config, me).map(|(replica, _)| replica).collect();
         let founders = config.founders.iter().map(|(replica, _)| *replica).collect();
         let last = take_up(&shared, shard.clone(), others.clone(), founders).await?;
@@ -99,6 +108,7 @@ impl LeaderlessReplica {
             settling: Settling::default(),
             abroad: Abroad::default(),
             born,
+            changelog_images: images.into(),
             epoch: watch::Sender::new(config.settings.epoch),
             config: ArcSwap::from_pointee(config),
             ended: OnceLock::new(),
@@ -139,7 +149,12 @@ impl LeaderlessReplica {
         let others: BTreeSet<ReplicaId> = others(&config, self.shared.me()).map(|(replica, _)| replica).collect();
         let gone = self.meet_newcomers(&others);
         let epoch = config.settings.epoch;
+        let are_changes_altered = self.config.load().merging.changes != config.merging.changes;
         self.config.store(Arc::new(config));
+        if let Some(me) = self.me.upgrade().filter(|_| are_changes_altered) {
+            // A failure is retried and reported by the retention task.
+            self.shared.tasks.spawn(async move { drop(super::changelog::configure(&me).await) });
+        }
         // Whoever hears of it finds it.
         self.epoch.send_replace(epoch);
         // Nobody else may know of some writes that it had told of and that are here: they are looked for.
@@ -265,7 +280,10 @@ impl LeaderlessReplica {
     /// What went wrong, for people.
     pub(crate) async fn retain(&self) -> Result<(), String> {
         let is_over = self.shared.env.journal.status().bytes > self.shared.budget.journal_bytes_max;
-        let retained = self.log.forget_flushed(is_over).await;
+        let retained = self.log.forget_flushed(is_over).await.and(match super::changelog::maintain(self).await {
+            Err(StorageError::Installing) => Ok(()),
+            maintained => maintained,
+        });
         retained.map_err(|error| {
             poison_if_fatal(&self.shared.health, &error);
             format!("shard {}: {error}", self.shard_id())

@@ -1,10 +1,11 @@
 //! What the router sees of a leaderless replica.
 
-use super::replica::LeaderlessReplica;
+use super::{barrier, changelog, replica::LeaderlessReplica};
+use crate::feed::{Subscription, check_majority};
 use crate::replicator::{Found, FoundMany, ReplicaStatus, Replicator, RequestContext, Rows, Written};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum_api::{ReadError, ReadLevel, WriteError};
+use kvorum_api::{Mode, ReadError, ReadLevel, Receipt, WriteError};
 use kvorum_storage::{WriteCommand, shard::ScanRange};
 use tracing::Instrument as _;
 
@@ -44,6 +45,26 @@ impl Replicator for LeaderlessReplica {
     ) -> BoxFuture<'_, Result<Box<dyn Rows>, ReadError>> {
         let span = self.span("scan", &context);
         Box::pin(self.scan_here(range, level, context).instrument(span))
+    }
+
+    fn read_barrier(&self, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, Result<Receipt, ReadError>> {
+        Box::pin(async move { barrier::read_barrier(self, level, &context).await })
+    }
+
+    fn subscribe(&self) -> BoxFuture<'_, Result<Subscription, ReadError>> {
+        Box::pin(async {
+            self.may_read(ReadLevel::One, &RequestContext::default())?;
+            changelog::configure(self).await.map_err(|error| self.unreadable(error))?;
+            Subscription::open(self.shard.clone(), self.shared.clone(), self.shard_id(), Mode::Ap).await
+        })
+    }
+
+    fn check_feed(&self) -> Result<(), ReadError> {
+        self.may_read(ReadLevel::One, &RequestContext::default())?;
+        if let Some(why) = self.shared.health.causes().poisoned {
+            return Err(ReadError::Stopped { shard: self.shard_id(), why });
+        }
+        check_majority(&self.shared, &self.config())
     }
 
     fn status(&self) -> ReplicaStatus {

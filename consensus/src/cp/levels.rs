@@ -82,6 +82,28 @@ impl Group {
         }
     }
 
+    /// As [`Group::read`] without a lookup, except that a follower proves `Linearizable` too, by the leader's read index.
+    pub(super) async fn barrier(
+        &self,
+        level: ReadLevel,
+        context: &RequestContext,
+    ) -> Result<Option<Duration>, ReadError> {
+        if level != ReadLevel::Linearizable || !matches!(self.core.office(), Office::Follows { .. }) {
+            return Ok(self.read(level, context, || async { Ok(()) }).await?.1);
+        }
+        let shard = self.core.shard_id();
+        if let Some((epoch, why)) = self.refuse_older_epoch(context) {
+            return Err(ReadError::StaleEpoch { shard, epoch, why });
+        }
+        let caught_up = async {
+            let Confirmed { index, since } = self.read_index.mark(&self.core).await?;
+            self.until_applied(index).await?;
+            Ok(Some(since.elapsed()))
+        };
+        let late = ReadError::DeadlineExceeded { shard, deadline: context.timeout };
+        timeout_at(Instant::now() + context.timeout, caught_up).await.unwrap_or(Err(late))
+    }
+
     async fn prove(
         &self,
         level: ReadLevel,

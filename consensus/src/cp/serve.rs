@@ -203,6 +203,13 @@ impl Replicator for Group {
         Box::pin(rows.instrument(span))
     }
 
+    fn read_barrier(&self, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, Result<Receipt, ReadError>> {
+        Box::pin(async move {
+            let staleness = self.barrier(level, &context).await?;
+            Ok(Receipt { level: Some(level), ..self.receipt(self.applied(), None, staleness) })
+        })
+    }
+
     fn status(&self) -> ReplicaStatus {
         let journal = self.core.store.journal.group(self.core.group);
         let figures = self.core.look(Metrics::clone);

@@ -32,7 +32,7 @@ mod replica;
 mod rest;
 mod rounds;
 mod serve;
-mod shared;
+pub(crate) mod shared;
 pub mod steps;
 mod transfer;
 mod wish;
@@ -305,7 +305,8 @@ fn merging_of(map: &ClusterMap, keyspace: &KeyspaceRow, row: &ShardRow) -> Mergi
     let zone = |node: NodeId| map.nodes.get(&node).map(|node| node.zone.clone()).unwrap_or_default();
     let zones = row.replicas.iter().map(|row| (row.replica, zone(row.node))).collect();
     let interval = Duration::from_millis(keyspace.interval_ms.into());
-    Merging { rule: keyspace.merge, value_bytes_max: keyspace.limits.value_bytes_max, interval, zones }
+    let changes = keyspace.options.ap_changelog.then_some(keyspace.images);
+    Merging { rule: keyspace.merge, value_bytes_max: keyspace.limits.value_bytes_max, interval, zones, changes }
 }
 
 /// What a map says of one shard; `None` = it names no keyspace of it.

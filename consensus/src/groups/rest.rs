@@ -70,7 +70,7 @@ impl Replica {
         Ok(Box::new(ShardRows::new(portions(scan), self.shard_id(), blocking, receipt)))
     }
 
-    fn refuse_older_epoch(&self, context: &RequestContext) -> Result<(), ReadError> {
+    pub(super) fn refuse_older_epoch(&self, context: &RequestContext) -> Result<(), ReadError> {
         let epoch = self.epoch();
         match context.epoch {
             Some(believed) if believed < epoch => {
@@ -86,7 +86,7 @@ impl Replica {
         self.shard.state().settings.map_or(place.config.settings.epoch, |settings| settings.epoch)
     }
 
-    fn receipt_at_rest(&self, level: ReadLevel, position: LogPosition, version: Option<Version>) -> Receipt {
+    pub(super) fn receipt_at_rest(&self, level: ReadLevel, position: LogPosition, version: Option<Version>) -> Receipt {
         Receipt {
             mode: Mode::Cp,
             level: Some(level),

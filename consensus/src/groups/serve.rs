@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{
     cp::Group,
+    feed::{Subscription, check_majority},
     metadata::ShardStage,
     peers::{MessageKind, Outgoing},
     replicator::{Found, ReplicaStatus, Replicator, RequestContext, Role, Rows, Written},
@@ -19,7 +20,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum_api::{Effect, NodeId, ReadError, ReadLevel, WriteError, error::LeaderHint};
+use kvorum_api::{Effect, Mode, NodeId, ReadError, ReadLevel, Receipt, WriteError, error::LeaderHint};
 use kvorum_storage::{WriteCommand, shard::ScanRange};
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -203,6 +204,41 @@ impl Replicator for Replica {
                 None => self.scan_at_rest(range, level, &context).await,
             }
         })
+    }
+
+    fn read_barrier(&self, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, Result<Receipt, ReadError>> {
+        Box::pin(async move {
+            let began = Instant::now();
+            // Unlike a linearizable read, its barrier needs no leader here.
+            let routed_as = if level == ReadLevel::Linearizable { ReadLevel::Bounded(Duration::ZERO) } else { level };
+            match self.reader(routed_as, &context).await? {
+                Some(reached) => reached.group.read_barrier(level, left(context, began)).await,
+                None => {
+                    self.refuse_older_epoch(&context)?;
+                    Ok(self.receipt_at_rest(level, self.shard.state().applied.position.unwrap_or_default(), None))
+                }
+            }
+        })
+    }
+
+    fn subscribe(&self) -> BoxFuture<'_, Result<Subscription, ReadError>> {
+        Box::pin(async {
+            if let Some(why) = self.ended() {
+                return Err(ReadError::Stopped { shard: self.shard_id(), why });
+            }
+            Subscription::open(self.shard.clone(), self.shared.clone(), self.shard_id(), Mode::Cp).await
+        })
+    }
+
+    fn check_feed(&self) -> Result<(), ReadError> {
+        let (shard, status) = (self.shard_id(), self.status());
+        if let Some(why) = self.ended().or_else(|| self.shared.health.causes().poisoned) {
+            return Err(ReadError::Stopped { shard, why });
+        }
+        if status.leader.is_none_or(|leader| self.shared.liveness.is_lost(leader)) {
+            return Err(ReadError::NoQuorum { shard, why: format!("node {} reaches no leader", self.shared.me()) });
+        }
+        check_majority(&self.shared, &self.place().config)
     }
 
     fn status(&self) -> ReplicaStatus {

@@ -39,6 +39,8 @@ pub(crate) struct Shared {
     pub(crate) addresses: Addresses,
     pub(crate) timing: Timing,
     pub(crate) budget: Budget,
+    /// What the in-memory change rings of all shards share.
+    pub(crate) ring_budget: Arc<kvorum_storage::changelog::RingBudget>,
     pub(crate) hlc: Arc<Hlc>,
     pub(crate) health: Arc<Health>,
     pub(crate) peers: Arc<Peers>,

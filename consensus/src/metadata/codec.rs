@@ -7,7 +7,8 @@
 //!   keyspace │ 1 │ name │ mode │ sharding │ replicas (4) │ level (1), ms (8) │ limits (4 × 8) │ images │ flags
 //!            │ created (8)                       CP; AP is format 2, with the acknowledgement (1) behind,
 //!            │                                   and format 3, with the merge rule (1) and the interval (4) behind
-//!            │                                   that, unless it is lww and 0
+//!            │                                   that, unless it is lww and 0; format 4 (any mode, if an option is set)
+//!            │                                   has all three, then │ flags │ row cache │ schema
 //!   counters │ 2 │ serial (8) │ node (8) │ keyspace (4) │ shard (8) │ replica (8) │ operator (8)
 //!            │                                                                       format 1: up to replica
 //!   behaviour│ 1 │ (4)
@@ -22,6 +23,7 @@
 //! map is none.
 
 use super::{
+    KeyspaceOptions,
     codec_recovery::{put_recovery, recovery},
     codec_shard::{metadata, operator, put_operator, put_replicas, put_shard, shard},
     map::{Behaviour, ClusterMap, Counters, KeyspaceRow, NodeRow, NodeState, Row, RowEdit, RowKey},
@@ -42,7 +44,7 @@ use std::time::Duration;
 const FORMAT: u8 = 1;
 
 /// The newest format of a row that this build knows.
-const ROW_FORMAT_MAX: u8 = 3;
+const ROW_FORMAT_MAX: u8 = 4;
 
 const HAS_LEASES: u8 = 1;
 
@@ -131,6 +133,7 @@ impl Row {
     /// The format this build writes it in.
     fn format(&self) -> u8 {
         match self {
+            Row::Keyspace(row) if row.options != KeyspaceOptions::default() => 4,
             // A build that does not know AP, or other rules than lww, refuses such a row, and reads all others.
             Row::Keyspace(row) if row.merge != MergeRule::Lww || row.interval_ms > 0 => 3,
             Row::Keyspace(row) if row.mode == Mode::Ap => 2,
@@ -264,12 +267,16 @@ fn put_keyspace(writer: &mut Writer, row: &KeyspaceRow) {
     writer.u8(row.images as u8);
     writer.u8(if row.has_leases { HAS_LEASES } else { 0 });
     writer.u64(row.created_ms);
-    if row.mode == Mode::Ap {
+    let has_options = row.options != KeyspaceOptions::default();
+    if row.mode == Mode::Ap || has_options {
         writer.u8(ack_number(row.write_ack));
     }
-    if row.merge != MergeRule::Lww || row.interval_ms > 0 {
+    if row.merge != MergeRule::Lww || row.interval_ms > 0 || has_options {
         writer.u8(merge_number(row.merge));
         writer.u32(row.interval_ms);
+    }
+    if has_options {
+        row.options.encode(writer);
     }
 }
 
@@ -292,6 +299,7 @@ fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> Result<KeyspaceR
         },
         images: images(reader)?,
         has_leases: reader.flags(HAS_LEASES)? & HAS_LEASES != 0,
+        options: KeyspaceOptions::default(),
         created_ms: reader.u64()?,
     };
     match (row.mode, format) {
@@ -300,6 +308,13 @@ fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> Result<KeyspaceR
         (Mode::Ap, 3) => {
             Ok(KeyspaceRow { write_ack: ack(reader)?, merge: merge(reader)?, interval_ms: reader.u32()?, ..row })
         }
+        (_, 4) => Ok(KeyspaceRow {
+            write_ack: ack(reader)?,
+            merge: merge(reader)?,
+            interval_ms: reader.u32()?,
+            options: KeyspaceOptions::decode(reader)?,
+            ..row
+        }),
         (mode, format) => Err(reader.unknown(format!("a keyspace of mode {mode} in format {format}"))),
     }
 }

@@ -134,6 +134,11 @@ fn any_keyspace() -> impl Strategy<Value = KeyspaceRow> {
                 },
                 images,
                 has_leases,
+                options: KeyspaceOptions {
+                    ap_changelog: created_ms & 1 == 1,
+                    columnar: created_ms & 2 == 2,
+                    ..KeyspaceOptions::default()
+                },
                 created_ms,
             }
         },
@@ -367,7 +372,15 @@ fn format_2_is_what_it_was() {
     ap[0] = 3;
     ap.extend([3, 0, 0, 0, 5]);
     assert_eq!(sets.encode(), ap);
-    assert_eq!(Row::decode(sets.key(), ap.into()).unwrap(), sets);
+    assert_eq!(Row::decode(sets.key(), ap.clone().into()).unwrap(), sets);
+    let Row::Keyspace(sets) = sets else { panic!() };
+    let row_cache = kvorum_api::RowCachePolicy::Off;
+    let options = KeyspaceOptions { ap_changelog: true, columnar: true, schema: "a".to_owned(), row_cache };
+    let with_options = Row::Keyspace(KeyspaceRow { options, ..sets });
+    ap[0] = 4;
+    ap.extend([3, 3, 0, 0, 0, 1, b'a']);
+    assert_eq!(with_options.encode(), ap);
+    assert_eq!(Row::decode(with_options.key(), ap.into()).unwrap(), with_options);
 
     let operator = Row::Operator(operator_3());
     assert_eq!(operator.key().encode(), &[b'o', 0, 0, 0, 0, 0, 0, 0, 3][..]);
@@ -433,6 +446,7 @@ fn orders() -> Row {
         limits: Limits { key_bytes_max: 1, value_bytes_max: 2, batch_operations_max: 3, batch_bytes_max: 4 },
         images: Images::NewAndOld,
         has_leases: true,
+        options: KeyspaceOptions::default(),
         created_ms: 5,
     })
 }

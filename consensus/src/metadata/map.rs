@@ -273,6 +273,8 @@ pub struct KeyspaceRow {
     pub images: Images,
     /// Whether linearizable reads may be answered by the leader's lease.
     pub has_leases: bool,
+    /// Changelog (AP), columnar mirror and row cache.
+    pub options: super::KeyspaceOptions,
     /// Unix milliseconds.
     pub created_ms: u64,
 }

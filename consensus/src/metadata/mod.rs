@@ -26,6 +26,7 @@ pub mod map;
 mod nodes;
 mod operate;
 pub mod operator;
+mod options;
 pub mod placement;
 pub mod plan;
 pub mod recover;
@@ -45,6 +46,7 @@ pub use map::{
 pub(crate) use nodes::unknown_node;
 pub use nodes::{common_behaviour, too_old_for, upgrade_obstacles};
 pub use operator::{Ending, OperatorRow, OperatorState, Origin, Task};
+pub use options::{KeyspaceOptions, OptionsSpec, check_feature_version};
 pub use recover::Recovery;
 pub use recovered::{RecoveryId, RecoveryRow, Rescue};
 pub use study::Study;
@@ -211,6 +213,8 @@ pub struct KeyspaceWish {
     pub merge: Option<kvorum_api::MergeRule>,
     /// For how long an acknowledged write may be in memory alone, milliseconds (AP); 0 = it is durable first.
     pub interval_ms: Option<u32>,
+    /// Options that need feature version 4.
+    pub options: OptionsSpec,
 }
 
 /// What the first start of the first nodes makes: every founder is given the same.

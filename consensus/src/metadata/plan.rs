@@ -207,6 +207,8 @@ impl<'a> Draft<'a> {
         wish::check_name(name)?;
         wish::check_values(wish, mode)?;
         self.check_mode(mode)?;
+        super::check_feature_version(self.map, wish, mode)?;
+        let options = super::KeyspaceOptions::default().with(wish, mode)?;
         if self.map.keyspace(name).is_some() {
             return Err(AdminError::Exists { what: format!("keyspace {name:?}") });
         }
@@ -241,6 +243,7 @@ impl<'a> Draft<'a> {
             limits: wish::limits(wish, Limits::default()),
             images: wish.images.unwrap_or(Images::Keys),
             has_leases: wish.has_leases.unwrap_or(false),
+            options,
             created_ms: now_ms,
         };
         wish::check_interval(&row)?;
@@ -298,7 +301,9 @@ impl<'a> Draft<'a> {
         let row = self.existing(name)?;
         wish::check_unalterable(wish, row, self.map.shards_of(row.id).len())?;
         wish::check_values(wish, row.mode)?;
+        super::check_feature_version(self.map, wish, row.mode)?;
         let altered = KeyspaceRow {
+            options: row.options.with(wish, row.mode)?,
             read_level: wish.read_level.unwrap_or(row.read_level),
             write_ack: wish.write_ack.unwrap_or(row.write_ack),
             limits: wish::limits(wish, row.limits),

@@ -3,7 +3,7 @@
 //! **Invariant.** Decoding takes any bytes without a panic. Numbers are append-only.
 
 use super::{
-    Behaviour, Ending, KeyspaceWish, MetadataCommand, OperatorWish,
+    Behaviour, Ending, KeyspaceWish, MetadataCommand, OperatorWish, OptionsSpec,
     codec::{
         ack, ack_number, images, level, merge, merge_number, mode, mode_number, node_state, node_state_number,
         put_level, sharding, sharding_number, text,
@@ -19,6 +19,9 @@ use kvorum_storage::{
     StorageError,
     codec::{Reader, Writer},
 };
+
+/// Keyspace options, followed by the create or alter command that they belong to.
+const WITH_OPTIONS: u8 = 17;
 
 pub(super) fn put_command(writer: &mut Writer, command: &MetadataCommand) {
     let put_node = |writer: &mut Writer, texts: [&String; 3]| {
@@ -131,6 +134,20 @@ pub(super) fn command(reader: &mut Reader) -> Result<MetadataCommand, StorageErr
         13 => MetadataCommand::AlterKeyspace { name: text(reader)?, wish: wish_with_ack(reader)? },
         15 => MetadataCommand::CreateKeyspace { name: text(reader)?, wish: wish_with_more(reader)? },
         16 => MetadataCommand::AlterKeyspace { name: text(reader)?, wish: wish_with_more(reader)? },
+        WITH_OPTIONS => {
+            let options = OptionsSpec::decode(reader)?;
+            let (is_create, name, wish) = match reader.u8()? {
+                number @ (1 | 2) => (number == 1, text(reader)?, wish(reader)?),
+                number @ (12 | 13) => (number == 12, text(reader)?, wish_with_ack(reader)?),
+                number @ (15 | 16) => (number == 15, text(reader)?, wish_with_more(reader)?),
+                other => return Err(reader.unknown(format!("options for command {other}"))),
+            };
+            let wish = KeyspaceWish { options, ..wish };
+            match is_create {
+                true => MetadataCommand::CreateKeyspace { name, wish },
+                false => MetadataCommand::AlterKeyspace { name, wish },
+            }
+        }
         other => return Err(reader.unknown(format!("command {other}"))),
     })
 }
@@ -182,6 +199,10 @@ fn ending(reader: &mut Reader) -> Result<Ending, StorageError> {
 
 /// The numbers are those of a plain wish, of one with an acknowledgement, and of one with more for AP.
 fn put_named_wish(writer: &mut Writer, [plain, with_ack, with_more]: [u8; 3], name: &str, wish: &KeyspaceWish) {
+    if wish.options != OptionsSpec::default() {
+        writer.u8(WITH_OPTIONS);
+        wish.options.encode(writer);
+    }
     let has_more = wish.merge.is_some() || wish.interval_ms.is_some();
     writer.u8(match wish.write_ack {
         _ if has_more => with_more,
@@ -228,6 +249,7 @@ fn wish(reader: &mut Reader) -> Result<KeyspaceWish, StorageError> {
         write_ack: None,
         merge: None,
         interval_ms: None,
+        options: OptionsSpec::default(),
     })
 }
 

@@ -30,6 +30,12 @@ fn any_wish() -> impl Strategy<Value = KeyspaceWish> {
         write_ack: rest.4.0,
         merge: rest.4.1,
         interval_ms: rest.4.2,
+        options: crate::metadata::OptionsSpec {
+            drop_changelog: sharding == Some(true),
+            columnar: mode,
+            schema: shards.map(|shards| shards.to_string()),
+            row_cache: replicas.and_then(|number| kvorum_api::RowCachePolicy::from_number(number as u8 % 4)),
+        },
     })
 }
 

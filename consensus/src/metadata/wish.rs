@@ -102,10 +102,6 @@ pub(super) fn check_values(wish: &KeyspaceWish, mode: Mode) -> Result<(), AdminE
             let problem = "an ap keyspace has no leader who could hold one: leave it out, and read at level one";
             return Err(invalid("leases", problem));
         }
-        Mode::Ap if wish.images.is_some() => {
-            let problem = "an ap keyspace keeps no change records in this build: leave it out, or ask for mode cp";
-            return Err(invalid("changes", problem));
-        }
         Mode::Cp | Mode::Ap => {}
     }
     match wish.value_bytes_max {
@@ -287,8 +283,8 @@ pub(super) fn check_unalterable(wish: &KeyspaceWish, row: &KeyspaceRow, shards: 
     }
     if *wish == KeyspaceWish::default() {
         let settings = match row.mode {
-            Mode::Cp => "read_level, value_bytes_max, changes or leases",
-            Mode::Ap => "read_level, write_ack or value_bytes_max",
+            Mode::Cp => "read_level, value_bytes_max, changes, leases, columnar or row_cache",
+            Mode::Ap => "read_level, write_ack, value_bytes_max, changes, columnar or row_cache",
         };
         return Err(invalid("wish", format!("nothing is asked for: give {settings}")));
     }

@@ -67,6 +67,7 @@ pub fn map_of(shards: u64) -> ClusterMap {
         limits: Limits::default(),
         images: Images::Keys,
         has_leases: false,
+        options: Default::default(),
         created_ms: crate::support::BEGIN_MS,
     };
     let rows = (1..=shards).map(|shard| {

@@ -232,7 +232,7 @@ impl DiaryReader {
                 ChangeKind::Modify | ChangeKind::Remove => is_there,
                 // A map leaves out what is gone by the shard's time, and the diary may tell so later.
                 ChangeKind::Expire => true,
-                ChangeKind::Merge => false,
+                ChangeKind::RemoveAbsent => false,
             };
             if !is_explained {
                 let (id, shard) = (self.id, self.shard.expect("it has read there"));
@@ -242,7 +242,7 @@ impl DiaryReader {
                 ));
             }
             match kind {
-                ChangeKind::Insert | ChangeKind::Modify | ChangeKind::Merge => {
+                ChangeKind::Insert | ChangeKind::Modify | ChangeKind::RemoveAbsent => {
                     let value = new.as_ref().and_then(|entry| entry.value.clone());
                     self.place.content.insert(key.clone(), (*version, value));
                 }

@@ -23,11 +23,7 @@ pub struct Room {
 const NETWORK: [&str; 4] = ["tonic", "prost", "chitchat", "axum"];
 
 pub const ROOMS: &[Room] = &[
-    Room {
-        name: "api",
-        may_import: &[],
-        must_never_know: &["tokio", "rocksdb", "librocksdb-sys", "openraft"],
-    },
+    Room { name: "api", may_import: &[], must_never_know: &["tokio", "rocksdb", "librocksdb-sys", "openraft"] },
     Room {
         name: "storage",
         may_import: &["api"],

@@ -142,6 +142,9 @@ pub enum Command {
     /// Whether the replicas of ap keyspaces are alike, and have them compared
     #[command(subcommand)]
     Repair(Repair),
+    /// The row cache of the nodes
+    #[command(subcommand)]
+    Cache(crate::commands::cache::Cache),
     /// Background chores: their pace, their last error
     Workers(Workers),
     /// The cluster as a whole
@@ -166,7 +169,7 @@ fn unused(command: &Command) -> &'static [&'static str] {
         Command::Put(_) | Command::Del(_) | Command::Cas(_) | Command::Incr(_) | Command::Batch(_) => &["level"],
         Command::Import(_) => &["level", "request_id", "session"],
         Command::Export(_) => &["request_id", "session", "transport"],
-        Command::Shard(Shard::List) => &["level", "request_id", "session", "transport"],
+        Command::Shard(Shard::List) | Command::Cache(_) => &["level", "request_id", "session", "transport"],
         Command::Cluster(_)
         | Command::Status(_)
         | Command::Keyspace(_)
@@ -227,6 +230,7 @@ pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
                 | Command::Operator(_)
                 | Command::Recover(_)
                 | Command::Repair(_)
+                | Command::Cache(_)
                 | Command::Workers(_)
                 | Command::Version
         )

@@ -40,12 +40,15 @@ pub struct Wish {
     /// Bytes of the largest value: 64KiB, 1MiB
     #[arg(long, value_name = "SIZE", value_parser = text::size)]
     pub value_bytes_max: Option<u64>,
-    /// What the change log keeps (cp): keys, new, new_and_old
-    #[arg(long, value_name = "IMAGES")]
+    /// What the changelog keeps for `watch`: keys, new (also without a value), new_and_old; in ap also off [default:
+    /// keys in cp, off in ap]
+    #[arg(long, value_name = "IMAGES", num_args = 0..=1, default_missing_value = "new")]
     pub changes: Option<String>,
     /// The leader may answer linearizable reads by its lease (cp)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub leases: Option<bool>,
+    #[command(flatten)]
+    pub options: crate::keyspace::options::OptionFlags,
 }
 
 #[derive(Debug, Args)]

@@ -22,9 +22,9 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
     let keyspace = find(&admin, name).await?;
     let reports = admin.node_status().await;
-    let facts = Facts::of(&reports);
+    let (facts, options) = (Facts::of(&reports), super::options::of(&admin, name).await?);
     if output.form == Form::Json {
-        output.json(&keyspace_json(&keyspace, Some(&facts)))?;
+        output.json(&super::options::add_to(keyspace_json(&keyspace, Some(&facts)), &options))?;
         return Ok(ExitCode::SUCCESS);
     }
     output.line(&format!(
@@ -32,7 +32,7 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
         keyspace.name,
         keyspace.id,
         keyspace.map_revision,
-        wish_text(&keyspace)
+        wish_text(&keyspace) + &super::options::text(&options)
     ))?;
     output.line(&shards_table([&keyspace], &facts))?;
     if is_last_writer_wins(&keyspace) {

@@ -1,6 +1,7 @@
 //! `kvctl keyspace`: what keyspaces there are, and what they are asked to be.
 
 mod describe;
+pub mod options;
 mod ready;
 mod wish;
 
@@ -63,13 +64,14 @@ pub async fn target(admin: &Admin, name: &str) -> anyhow::Result<KeyspaceDescrip
 
 async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::Result<ExitCode> {
     let name = create.keyspace.name.clone();
+    let options = create.wish.options.to_options();
     let wish = wish::of_create(create).map_err(Usage)?;
     let timeout = globals.timeout.unwrap_or(TIMEOUT_LONG);
     let admin = client(globals, TIMEOUT_LONG)?.admin();
-    let created = admin.create_keyspace(&name, wish).await?;
+    let created = admin.create_keyspace_with(&name, wish, options.clone()).await?;
     let ready = ready::wait(&admin, created, timeout, output).await?;
     match output.form {
-        Form::Json => output.json(&keyspace_json(&ready, None))?,
+        Form::Json => output.json(&options::add_to(keyspace_json(&ready, None), &options))?,
         Form::Table | Form::Raw => {
             let shards = ready.shards.len();
             let plural = if shards == 1 { "" } else { "s" };
@@ -81,13 +83,17 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
 }
 
 async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Result<ExitCode> {
+    let options = alter.wish.options.to_options();
     let wish = wish::of_alter(alter.wish).map_err(Usage)?;
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
-    let altered = admin.alter_keyspace(&alter.keyspace.name, wish).await?;
+    let altered = admin.alter_keyspace_with(&alter.keyspace.name, wish, options.clone()).await?;
+    // The change is made: a failure to read the other options back must not hide that.
+    let options = options::of(&admin, &altered.name).await.unwrap_or(options);
     match output.form {
-        Form::Json => output.json(&keyspace_json(&altered, None))?,
+        Form::Json => output.json(&options::add_to(keyspace_json(&altered, None), &options))?,
         Form::Table | Form::Raw => {
-            output.line(&format!("altered {} (id {}): {}", altered.name, altered.id, describe::wish_text(&altered)))?;
+            let settings = describe::wish_text(&altered) + &options::text(&options);
+            output.line(&format!("altered {} (id {}): {settings}", altered.name, altered.id))?;
         }
     }
     Ok(ExitCode::SUCCESS)

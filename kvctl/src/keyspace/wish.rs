@@ -42,9 +42,10 @@ pub fn of_create(create: Create) -> Result<KeyspaceWish, String> {
 }
 
 pub fn of_alter(wish: Wish) -> Result<KeyspaceWish, String> {
+    let has_options = wish.options.to_options() != Default::default();
     let wish = common(wish)?;
-    if wish == KeyspaceWish::default() {
-        let flags = "--read-level, --write-ack, --value-bytes-max, --changes or --leases";
+    if wish == KeyspaceWish::default() && !has_options {
+        let flags = "--read-level, --write-ack, --value-bytes-max, --changes, --leases, --columnar or --row-cache";
         return Err(format!("nothing to alter: say {flags}. Mode, sharding and replicas are for good"));
     }
     Ok(wish)
@@ -62,8 +63,8 @@ fn common(wish: Wish) -> Result<KeyspaceWish, String> {
         Some(level) => (level.as_str(), 0),
     };
     let changes = wish.changes.unwrap_or_default();
-    if !["", "keys", "new", "new_and_old"].contains(&changes.as_str()) {
-        return Err(format!("--changes {changes:?} is none: use keys, new or new_and_old"));
+    if !["", "keys", "new", "new_and_old", "off"].contains(&changes.as_str()) {
+        return Err(format!("--changes {changes:?} is none: use keys, new or new_and_old; in ap also off"));
     }
     Ok(KeyspaceWish {
         read_level: read_level.to_owned(),

@@ -192,6 +192,11 @@ fn keyspace(place: usize, entry: &Value) -> Result<Keyspace, ConfigError> {
             write_ack,
             merge: text("merge").and_then(MergeRule::parse),
             interval_ms,
+            options: kvorum_consensus::metadata::OptionsSpec {
+                columnar: entry.get("columnar").and_then(Value::as_bool),
+                row_cache: text("row_cache").and_then(kvorum_api::RowCachePolicy::parse),
+                ..Default::default()
+            },
         },
     })
 }

@@ -52,7 +52,10 @@ fn fields(keyspace: &Keyspace, row: &KeyspaceRow, map: &ClusterMap) -> Vec<Strin
     compare("merge", wish.merge.map(|rule| rule.to_string()), row.merge.to_string());
     let bytes_max = row.limits.value_bytes_max;
     compare("value_bytes_max", wish.value_bytes_max.map(|bytes| format!("{bytes}B")), format!("{bytes_max}B"));
-    compare("changes", wish.images.map(changes), changes(row.images));
+    let has_changelog = row.mode == kvorum_api::Mode::Cp || row.options.ap_changelog;
+    compare("changes", wish.images.map(changes), if has_changelog { changes(row.images) } else { "off".to_owned() });
+    compare("columnar", wish.options.columnar.map(|is_on| is_on.to_string()), row.options.columnar.to_string());
+    compare("row_cache", wish.options.row_cache.map(|policy| policy.to_string()), row.options.row_cache.to_string());
     compare("leases", wish.has_leases.map(|leases| leases.to_string()), row.has_leases.to_string());
     fields
 }

@@ -101,6 +101,10 @@ pub struct Limits {
     pub requests_in_flight_max: u64,
     /// Scans running at once.
     pub scans_max: u64,
+    /// Watches at once, counted per shard.
+    pub watches_max: u64,
+    /// Bytes of recent changes kept in memory for subscribers.
+    pub watch_buffer: u64,
     /// Requests in flight on one connection.
     pub streams_per_connection_max: u32,
     /// Deadline of a request that names none.
@@ -122,6 +126,8 @@ pub struct Storage {
     pub ballast: u64,
     /// The engine's cache and write buffers and the rows kept in front of them, together.
     pub engine_memory: u64,
+    /// Bytes of the row cache; `None` = a share of `engine_memory`.
+    pub row_cache: Option<u64>,
     /// Journal entries kept in memory.
     pub journal_cache: u64,
     /// Size of a journal segment.
@@ -384,6 +390,8 @@ fn limits(read: &Reader<'_>) -> Limits {
         request_bytes_in_flight_max: read.size("limits", "request_bytes_in_flight_max"),
         requests_in_flight_max: read.number("limits", "requests_in_flight_max"),
         scans_max: read.number("limits", "scans_max"),
+        watches_max: read.number("limits", "watches_max"),
+        watch_buffer: read.size("limits", "watch_buffer"),
         streams_per_connection_max: read.number("limits", "streams_per_connection_max") as u32,
         request_timeout_default: read.duration("limits", "request_timeout_default"),
         request_timeout_max: read.duration("limits", "request_timeout_max"),
@@ -397,6 +405,7 @@ fn storage(read: &Reader<'_>) -> Storage {
         low_water: read.size("storage", "low_water"),
         ballast: read.size("storage", "ballast"),
         engine_memory: read.size("storage", "engine_memory"),
+        row_cache: read.given("storage", "row_cache").map(|_| read.size("storage", "row_cache")),
         journal_cache: read.size("storage", "journal_cache"),
         journal_segment: read.size("storage", "journal_segment"),
         journal_bytes_max: read.size("storage", "journal_bytes_max"),

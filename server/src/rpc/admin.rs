@@ -19,8 +19,8 @@ use super::{
     upgrade, wish,
 };
 use crate::router::Hall;
-use kvorum_api::{AdminError, Effect, KeyspaceId, OperatorId, capabilities::CAPABILITIES, proto};
-use kvorum_consensus::metadata::{MetadataCommand, MetadataReply};
+use kvorum_api::{AdminError, Effect, KeyspaceId, Mode, OperatorId, capabilities::CAPABILITIES, proto};
+use kvorum_consensus::metadata::{ClusterMap, MetadataCommand, MetadataReply, check_feature_version};
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status, metadata::MetadataMap};
@@ -92,11 +92,25 @@ impl AdminService {
     }
 
     /// Makes a change to a keyspace and describes what became of it.
-    async fn change_keyspace(
+    pub(crate) async fn change_keyspace(
         &self,
         metadata: &MetadataMap,
         command: MetadataCommand,
     ) -> Result<proto::KeyspaceDescription, AdminError> {
+        // The metadata leader checks this too, but one of an older build could not even decode the command.
+        if let MetadataCommand::CreateKeyspace { name, wish } | MetadataCommand::AlterKeyspace { name, wish } = &command
+        {
+            let check = |map: &ClusterMap| {
+                let mode = map.keyspace(name).map(|row| row.mode).or(wish.mode).unwrap_or(Mode::Cp);
+                check_feature_version(map, wish, mode)
+            };
+            let (node, limits) = (&self.door().node, &self.door().limits);
+            if check(&node.map()).is_err() {
+                // The upgrade may have been finalized a moment ago.
+                let _ = node.catch_up_with_map(limits.request_timeout_default / 2).await;
+                check(&node.map())?;
+            }
+        }
         let (reply, hall) = self.change(metadata, command).await?;
         let is_it = |id: KeyspaceId| Some(id) == reply.keyspace;
         let keyspace = hall.keyspaces().find(|keyspace| is_it(keyspace.row.id));
@@ -105,7 +119,7 @@ impl AdminService {
     }
 }
 
-fn answer<T>(result: Result<T, AdminError>) -> Result<Response<T>, Status> {
+pub(crate) fn answer<T>(result: Result<T, AdminError>) -> Result<Response<T>, Status> {
     result.map(Response::new).map_err(|error| status::admin_error(&error))
 }
 

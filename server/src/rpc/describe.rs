@@ -121,7 +121,11 @@ fn wish(keyspace: &Keyspace) -> proto::KeyspaceWish {
             _ => 0,
         },
         value_bytes_max: limits.value_bytes_max as u64,
-        changes: if is_cp { images_word(*images).to_owned() } else { String::new() },
+        changes: if is_cp || keyspace.row.options.ap_changelog {
+            images_word(*images).to_owned()
+        } else {
+            String::new()
+        },
         leases: is_cp.then_some(*has_leases),
         write_ack: if is_cp { String::new() } else { write_ack.to_string() },
         merge: merge_word(&keyspace.row),

@@ -36,7 +36,7 @@ pub mod status_out;
 pub mod stream;
 pub mod undecodable;
 pub mod upgrade;
-mod wish;
+pub(crate) mod wish;
 
 use kvorum_api::limits;
 

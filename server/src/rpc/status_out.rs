@@ -30,6 +30,10 @@ pub struct Facts {
     pub door: Arc<Door>,
     /// Its log.
     pub journal: Arc<dyn Journal>,
+    /// Its storage engine.
+    pub engine: Arc<dyn kvorum_storage::Engine>,
+    /// Threads that may wait for the disk.
+    pub blocking: kvorum_storage::Blocking,
     /// Which life this is.
     pub start: StartCount,
     /// When it began.

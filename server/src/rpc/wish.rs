@@ -3,7 +3,7 @@
 //! **Deliberately absent.** Whether it can be so: the plan decides that, against the map.
 
 use kvorum_api::{AdminError, MergeRule, Mode, ReadLevel, Sharding, WriteAck, proto};
-use kvorum_consensus::metadata::KeyspaceWish;
+use kvorum_consensus::metadata::{KeyspaceWish, OptionsSpec};
 use kvorum_storage::command::Images;
 use std::time::Duration;
 
@@ -33,14 +33,17 @@ fn word<T>(
 /// A word that means nothing, or a bound without a bounded level.
 pub fn read(wish: proto::KeyspaceWish) -> Result<KeyspaceWish, AdminError> {
     let number = |number: u32| (number > 0).then_some(number);
+    let drop_changelog = wish.changes == "off";
+    let changes = if drop_changelog { "" } else { &wish.changes };
     Ok(KeyspaceWish {
+        options: OptionsSpec { drop_changelog, ..OptionsSpec::default() },
         mode: word("mode", &wish.mode, Mode::parse, "cp or ap")?,
         sharding: word("shard_by", &wish.shard_by, Sharding::parse, "range or hash")?,
         shards: number(wish.shards),
         replicas: number(wish.replicas),
         read_level: read_level(&wish.read_level, wish.staleness_ms_max)?,
         value_bytes_max: (wish.value_bytes_max > 0).then_some(wish.value_bytes_max),
-        images: word("changes", &wish.changes, images, "keys, new or new_and_old")?,
+        images: word("changes", changes, images, "keys, new or new_and_old; in ap also off")?,
         has_leases: wish.leases,
         write_ack: word("write_ack", &wish.write_ack, WriteAck::parse, "one, local_quorum, quorum or all")?,
         interval_ms: wish.interval_ms,

@@ -76,20 +76,31 @@ impl ChangeReader {
     /// # Errors
     /// [`ChangesError::Truncated`] if it fell off, or the engine's.
     pub fn read(&mut self, bytes_max: usize, changes_max: usize) -> Result<Vec<Change>, ChangesError> {
-        if self.shard.has_no_change_from(self.next_seq) {
+        let changes = Self::read_from(&self.shard, self.next_seq, bytes_max, changes_max)?;
+        self.next_seq += changes.len() as u64;
+        Ok(changes)
+    }
+
+    pub(crate) fn read_from(
+        shard: &Shard,
+        from_seq: u64,
+        bytes_max: usize,
+        changes_max: usize,
+    ) -> Result<Vec<Change>, ChangesError> {
+        if shard.has_no_change_from(from_seq) {
             return Ok(Vec::new());
         }
-        let (view, state) = self.shard.pinned()?;
-        if self.next_seq < state.change_oldest_seq {
+        let (view, state) = shard.pinned()?;
+        if from_seq < state.change_oldest_seq {
             return Err(ChangesError::Truncated { oldest: state.change_oldest_seq });
         }
         let mut changes = Vec::new();
-        if self.next_seq >= state.change_next_seq {
+        if from_seq >= state.change_next_seq {
             return Ok(changes);
         }
-        let range = keys::changes_from(self.shard.spec().shard, self.next_seq);
+        let range = keys::changes_from(shard.spec().shard, from_seq);
         let mut cursor = view.cursor(Column::Changes, range, Direction::Forward);
-        let (mut bytes, mut next_seq, mut is_full) = (0, self.next_seq, false);
+        let (mut bytes, mut next_seq, mut is_full) = (0, from_seq, false);
         while !is_full && let Some((key, row)) = cursor.next()? {
             let mut page = Changes::open(keys::change_seq(&key), row)?;
             if page.next_seq() > next_seq {
@@ -110,8 +121,6 @@ impl ChangeReader {
                 is_full = changes.len() >= changes_max;
             }
         }
-        // Only now: after an error the same reader finds all of them again.
-        self.next_seq = next_seq;
         Ok(changes)
     }
 

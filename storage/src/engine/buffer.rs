@@ -17,8 +17,10 @@
 //! **Deliberately absent.** Durability: like the memory of the engine behind it, this is what the journal makes good.
 
 mod layer;
-mod rows;
+mod row_cache;
 mod settler;
+
+pub use row_cache::{CacheUsage, KeyspaceCache, ReadSource, RowCache};
 
 use super::{
     Batch, Cached, Column, Cursor, Direction, Edit, Engine, EngineStats, KeyRange, Stage, StageManifest, View,
@@ -27,7 +29,6 @@ use crate::error::StorageError;
 use bytes::Bytes;
 use layer::{Layer, Layers};
 use parking_lot::{Mutex, RwLock};
-use rows::Rows;
 use settler::Settler;
 use std::sync::Arc;
 
@@ -44,7 +45,7 @@ pub struct Buffer {
 struct Shared {
     engine: Arc<dyn Engine>,
     layers: RwLock<Layers>,
-    rows: Rows,
+    rows: RowCache,
     /// Held by whoever takes rows to the engine.
     turn: Mutex<()>,
     /// Of one layer.
@@ -64,7 +65,7 @@ impl Buffer {
     /// A buffer whose writers settle a layer once it is full: for simulation and tests.
     #[must_use]
     pub fn inline(engine: Arc<dyn Engine>, options: BufferOptions) -> Self {
-        let (layers, turn, rows) = (RwLock::default(), Mutex::default(), Rows::new(options.row_bytes));
+        let (layers, turn, rows) = (RwLock::default(), Mutex::default(), RowCache::new(options.row_bytes));
         Buffer {
             shared: Arc::new(Shared { engine, layers, rows, turn, bytes_max: options.layer_bytes }),
             settler: None,
@@ -165,68 +166,106 @@ impl Shared {
         self.layers.write().forget_former();
     }
 
-    /// What is known of a key without the engine, or which turn it is.
-    fn known(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, u64> {
+    /// What the layers or the row cache know of a key, or else the current turn.
+    fn known(&self, column: Column, key: &[u8], reader: Reader<'_>) -> Result<Option<Bytes>, u64> {
         let turn = {
             let layers = self.layers.read();
             if let Some(value) = layers.get(column, key) {
+                count(reader, ReadSource::WriteBuffer);
                 return Ok(value);
             }
             layers.turn
         };
-        self.rows.get(column, key).map(Some).ok_or(turn)
+        self.in_row_cache(column, key, reader).ok_or(turn)
+    }
+
+    fn in_row_cache(&self, column: Column, key: &[u8], reader: Reader<'_>) -> Option<Option<Bytes>> {
+        let value = self.rows.get(column, key)?;
+        count(reader, if value.is_some() { ReadSource::Cache } else { ReadSource::NegativeEntry });
+        Some(value)
+    }
+
+    fn get(&self, column: Column, key: &[u8], reader: Reader<'_>) -> Result<Option<Bytes>, StorageError> {
+        self.known(column, key, reader).or_else(|turn| {
+            let value = self.engine.get(column, key)?;
+            self.keep(column, key, value.as_ref(), turn, reader);
+            Ok(value)
+        })
+    }
+
+    fn get_cached(&self, column: Column, key: &[u8], reader: Reader<'_>) -> Result<Cached, StorageError> {
+        match self.known(column, key, reader) {
+            Ok(value) => Ok(Cached::Known(value)),
+            Err(turn) => self.cached_behind(column, key, turn, reader),
+        }
     }
 
     /// What the engine has in memory of a key that nothing in front of it knew in `turn`.
-    fn cached_behind(&self, column: Column, key: &[u8], turn: u64) -> Result<Cached, StorageError> {
+    fn cached_behind(&self, column: Column, key: &[u8], turn: u64, reader: Reader<'_>) -> Result<Cached, StorageError> {
         let found = self.engine.get_cached(column, key)?;
         if let Cached::Known(value) = &found {
-            self.keep(column, key, value.as_ref(), turn);
+            self.keep(column, key, value.as_ref(), turn, reader);
         }
         Ok(found)
     }
 
     /// Keeps what the engine said, unless a layer has gone since `turn`: it may have hidden something newer.
-    fn keep(&self, column: Column, key: &[u8], value: Option<&Bytes>, turn: u64) {
-        let Some(value) = value else { return };
+    fn keep(&self, column: Column, key: &[u8], value: Option<&Bytes>, turn: u64, reader: Reader<'_>) {
+        if value.is_none() && reader.is_none() {
+            return;
+        }
+        count(reader, ReadSource::Engine);
         let layers = self.layers.read();
         if layers.turn == turn {
-            self.rows.keep(column, key, value);
+            self.rows.fill(column, key, value, reader);
         }
+    }
+}
+
+/// The keyspace on whose behalf a read looks a row up; `None` = a write or the node itself does.
+type Reader<'a> = Option<&'a KeyspaceCache>;
+
+fn count(reader: Reader<'_>, source: ReadSource) {
+    if let Some(keyspace) = reader {
+        keyspace.count(source, 1);
     }
 }
 
 impl Engine for Buffer {
     fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let turn = match self.shared.known(column, key) {
-            Ok(value) => return Ok(value),
-            Err(turn) => turn,
-        };
-        let value = self.shared.engine.get(column, key)?;
-        self.shared.keep(column, key, value.as_ref(), turn);
-        Ok(value)
+        self.shared.get(column, key, None)
     }
 
     fn get_cached(&self, column: Column, key: &[u8]) -> Result<Cached, StorageError> {
-        match self.shared.known(column, key) {
-            Ok(value) => Ok(Cached::Known(value)),
-            Err(turn) => self.shared.cached_behind(column, key, turn),
-        }
+        self.shared.get_cached(column, key, None)
     }
 
-    fn get_all_cached(&self, column: Column, keys: &[&[u8]]) -> Result<Vec<Cached>, StorageError> {
+    fn read_row(&self, key: &[u8], reader: &KeyspaceCache) -> Result<Option<Bytes>, StorageError> {
+        self.shared.get(Column::Data, key, Some(reader))
+    }
+
+    fn read_row_cached(&self, key: &[u8], reader: &KeyspaceCache) -> Result<Cached, StorageError> {
+        self.shared.get_cached(Column::Data, key, Some(reader))
+    }
+
+    fn read_rows_cached(&self, keys: &[&[u8]], reader: &KeyspaceCache) -> Result<Vec<Cached>, StorageError> {
         let (newest, turn) = {
             let layers = self.shared.layers.read();
-            (layers.get_all(column, keys), layers.turn)
+            (layers.get_all(Column::Data, keys), layers.turn)
         };
+        reader.count(ReadSource::WriteBuffer, newest.iter().flatten().count());
         let mut found = Vec::with_capacity(keys.len());
         for (newest, key) in newest.into_iter().zip(keys) {
-            found.push(match newest.or_else(|| self.shared.rows.get(column, key).map(Some)) {
+            found.push(match newest.or_else(|| self.shared.in_row_cache(Column::Data, key, Some(reader))) {
                 Some(value) => Cached::Known(value),
-                None => self.shared.cached_behind(column, key, turn)?,
+                None => self.shared.cached_behind(Column::Data, key, turn, Some(reader))?,
             });
         }
         Ok(found)
+    }
+
+    fn row_cache(&self) -> Option<&RowCache> {
+        Some(&self.shared.rows)
     }
 
     fn get_persisted(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError> {

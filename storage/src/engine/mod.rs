@@ -20,7 +20,7 @@ pub mod rocks;
 pub mod suite;
 
 pub use batch::{Batch, Edit};
-pub use buffer::{Buffer, BufferOptions};
+pub use buffer::{Buffer, BufferOptions, CacheUsage, KeyspaceCache, ReadSource, RowCache};
 
 use crate::error::StorageError;
 use bytes::Bytes;
@@ -186,9 +186,24 @@ pub trait Engine: Send + Sync + 'static {
     /// The value of a key now, without waiting for the disk.
     fn get_cached(&self, column: Column, key: &[u8]) -> Result<Cached, StorageError>;
 
-    /// [`Engine::get_cached`] of each of `keys`, in their order.
-    fn get_all_cached(&self, column: Column, keys: &[&[u8]]) -> Result<Vec<Cached>, StorageError> {
-        keys.iter().map(|key| self.get_cached(column, key)).collect()
+    /// [`Engine::get`] of the `data` column on behalf of a read, which the row cache counts and may cache.
+    fn read_row(&self, key: &[u8], _reader: &KeyspaceCache) -> Result<Option<Bytes>, StorageError> {
+        self.get(Column::Data, key)
+    }
+
+    /// [`Engine::read_row`] without waiting for the disk.
+    fn read_row_cached(&self, key: &[u8], _reader: &KeyspaceCache) -> Result<Cached, StorageError> {
+        self.get_cached(Column::Data, key)
+    }
+
+    /// [`Engine::read_row_cached`] of each of `keys`, in their order.
+    fn read_rows_cached(&self, keys: &[&[u8]], reader: &KeyspaceCache) -> Result<Vec<Cached>, StorageError> {
+        keys.iter().map(|key| self.read_row_cached(key, reader)).collect()
+    }
+
+    /// The row cache, if this engine has one.
+    fn row_cache(&self) -> Option<&RowCache> {
+        None
     }
 
     /// The value of a key as of the last flush: what a crash now would leave behind.

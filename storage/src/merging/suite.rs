@@ -13,6 +13,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a suite is test code that other crates compile")]
 
+mod changelog;
 mod debts;
 mod floor;
 mod rows;
@@ -34,7 +35,7 @@ pub(super) static SHARD: MergingSpec = MergingSpec {
 /// Every promise.
 #[must_use]
 pub fn cases() -> Vec<Case> {
-    [rows::CASES, debts::CASES, floor::CASES].concat()
+    [rows::CASES, debts::CASES, floor::CASES, changelog::CASES].concat()
 }
 
 fn open(engine: &Arc<dyn Engine>) -> Arc<MergingShard> {

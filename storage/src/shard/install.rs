@@ -40,7 +40,9 @@ impl Shard {
         self.engine.ingest(&staged.manifest)?;
         self.put_own_records(staged)?;
         clients.clear();
-        self.publish(self.load()?);
+        let state = self.load()?;
+        self.push_to_ring(Vec::new(), &state);
+        self.publish(state);
         self.end_installing();
         Ok(())
     }

@@ -89,7 +89,7 @@ fn play_back(changes: &[Change]) -> BTreeMap<Bytes, Entry> {
                 rows.insert(change.key.clone(), change.new.clone().expect("images are kept"))
             }
             ChangeKind::Remove | ChangeKind::Expire => rows.remove(&change.key),
-            ChangeKind::Merge => unreachable!("CP does not merge"),
+            ChangeKind::RemoveAbsent => unreachable!("CP does not merge"),
         };
         assert_eq!(before, change.old, "the old image is what the one before left behind");
     }

@@ -29,6 +29,7 @@ impl Shard {
         let mut clients = self.writer.lock();
         self.begin_installing();
         clients.clear();
+        self.ring.get().iter().for_each(|ring| ring.close());
         self.remove_rows(begun.and_then(|begun| begun.range.as_ref()))?;
         stages.iter().try_for_each(|stage| self.engine.discard_stage(*stage))?;
         // Whoever follows the diary looks up and is told.

@@ -29,8 +29,8 @@ use kvorum_api::Version;
 
 /// The newest version of the behaviour of `apply` that this build knows; it knows all before it as well, from 1 on.
 /// 2 applies as 1 does; in a cluster that was raised to it, every node knows AP keyspaces. From 3 on the diary has
-/// pages.
-pub const BEHAVIOUR: u32 = 3;
+/// pages. 4 applies as 3 does; in a cluster that was raised to it, every node knows keyspace options and AP changelogs.
+pub const BEHAVIOUR: u32 = 4;
 
 /// Entries that one `Expire` removes at most.
 pub const EXPIRED_PER_COMMAND_MAX: u32 = 1_024;
@@ -51,6 +51,8 @@ pub(super) struct Run<'a> {
     data_key: Vec<u8>,
     /// What the entry under way has noted in the diary.
     page: Page,
+    /// The changes with full images, if the shard has subscribers.
+    collected: Option<Vec<Change>>,
 }
 
 impl<'a> Run<'a> {
@@ -58,7 +60,22 @@ impl<'a> Run<'a> {
         let expiry_floor_ms = state.next_expiry_ms;
         let before = planted!("bug-position-outside-batch").then(|| state.clone());
         let (draft, data_key, page) = (Draft::new(engine), Vec::new(), Page::default());
-        Run { spec, draft, clients, state, before, expiry_floor_ms, is_expiry_head_moved: false, data_key, page }
+        Run {
+            spec,
+            draft,
+            clients,
+            state,
+            before,
+            expiry_floor_ms,
+            is_expiry_head_moved: false,
+            data_key,
+            page,
+            collected: None,
+        }
+    }
+
+    pub(super) fn collect_changes(&mut self) {
+        self.collected = Some(Vec::new());
     }
 
     /// Applies one entry. One outcome per command.
@@ -88,8 +105,8 @@ impl<'a> Run<'a> {
         Ok(outcomes)
     }
 
-    /// The batch, and the state once it is written.
-    pub(super) fn finish(mut self) -> Result<(Batch, ShardState), StorageError> {
+    /// The batch, the state once it is written, and the collected changes.
+    pub(super) fn finish(mut self) -> Result<(Batch, ShardState, Option<Vec<Change>>), StorageError> {
         self.state.next_expiry_ms = match self.expiry_floor_ms {
             Some(floor_ms) if self.is_expiry_head_moved => {
                 let range = keys::expiry_range(self.spec.shard, floor_ms, u64::MAX);
@@ -100,7 +117,7 @@ impl<'a> Run<'a> {
         };
         let mut batch = self.draft.into_batch();
         self.before.as_ref().unwrap_or(&self.state).put_into(&mut batch, self.spec.shard);
-        Ok((batch, self.state))
+        Ok((batch, self.state, self.collected))
     }
 
     fn proposal(&mut self, proposal: &Proposal) -> Result<Vec<Outcome>, StorageError> {
@@ -281,6 +298,9 @@ impl<'a> Run<'a> {
             old: noted.old,
         };
         self.state.change_next_seq += 1;
+        if let Some(collected) = &mut self.collected {
+            collected.push(change.clone());
+        }
         let behaviour = self.state.settings.as_ref().map_or(0, |settings| settings.behaviour);
         if self.page.add(&change.with_images(images), behaviour) {
             self.end_page();

@@ -66,6 +66,10 @@ impl Scan {
         }
     }
 
+    pub(super) fn into_rows(self) -> Rows {
+        self.rows
+    }
+
     /// Where the replica stood when the view was taken.
     #[must_use]
     pub fn position(&self) -> Option<LogPosition> {

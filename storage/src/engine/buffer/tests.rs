@@ -135,14 +135,14 @@ fn what_was_read_before_a_layer_went_is_not_kept() {
     buffer.write(&put("a", "1")).unwrap();
     buffer.flush().unwrap();
     buffer.shared.layers.write().forget_former();
-    let turn = buffer.shared.known(Column::Data, b"a").unwrap_err();
+    let turn = buffer.shared.known(Column::Data, b"a", None).unwrap_err();
     for value in ["2", "3"] {
         buffer.write(&put("a", value)).unwrap();
         buffer.flush().unwrap();
     }
     buffer.write(&put("b", "1")).unwrap();
     buffer.flush().unwrap();
-    buffer.shared.keep(Column::Data, b"a", Some(&"1".into()), turn);
+    buffer.shared.keep(Column::Data, b"a", Some(&"1".into()), turn, None);
     assert_eq!(buffer.get(Column::Data, b"a").unwrap(), Some("3".into()));
 }
 
@@ -193,7 +193,7 @@ fn rows_are_kept_while_a_diary_is_trimmed() {
     engine.write(&put("a", "1")).unwrap();
     buffer.get(Column::Data, b"a").unwrap();
     assert_eq!(shard.collect_changes(0, 0).unwrap().changes, 1);
-    assert_eq!(buffer.shared.known(Column::Data, b"a"), Ok(Some("1".into())));
+    assert_eq!(buffer.shared.known(Column::Data, b"a", None), Ok(Some("1".into())));
     assert!(keys_of(&*buffer, Column::Changes).is_empty());
 }
 
@@ -268,5 +268,39 @@ proptest! {
         lab.lose_power();
         let left: Vec<u8> = keys_of(lab.engine(), Column::Data).iter().map(|key| key[0]).collect();
         prop_assert_eq!(left, flushed.keys().copied().collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn row_cache_follows_the_policy_of_each_keyspace() {
+    use kvorum_api::{KeyspaceId, RowCachePolicy::*};
+    // Where a written row, the same row again, an absent key and that key again are found.
+    let (hit, negative, miss) = (ReadSource::Cache, ReadSource::NegativeEntry, ReadSource::Engine);
+    let cases =
+        [(WriteThrough, [hit, hit, miss, negative]), (WriteAround, [miss, hit, miss, negative]), (Off, [miss; 4])];
+    for (policy, expected) in cases {
+        let ((_, buffer), id) = (observed(), KeyspaceId(1));
+        buffer.row_cache().unwrap().set_policies(&[(id, policy)].into());
+        let keyspace = buffer.row_cache().unwrap().keyspace(id);
+        let write_out = |key, value| {
+            // The second layer pushes the first one out.
+            for batch in [put(key, value), put("another keyspace", "1")] {
+                buffer.write(&batch).unwrap();
+                buffer.flush().unwrap();
+            }
+        };
+        let (there, absent) = ("\0\0\0\x01there", "\0\0\0\x01absent");
+        write_out(there, "1");
+        for (key, source) in [there, there, absent, absent].into_iter().zip(expected) {
+            let before = keyspace.reads(source);
+            assert_eq!(buffer.read_row(key.as_bytes(), &keyspace).unwrap().is_some(), key == there);
+            assert_eq!(keyspace.reads(source), before + 1, "{policy}, {key:?}");
+        }
+        for key in [there, absent] {
+            write_out(key, "2");
+            assert_eq!(buffer.read_row(key.as_bytes(), &keyspace).unwrap(), Some("2".into()), "{policy} is stale");
+        }
+        buffer.row_cache().unwrap().set_policies(&[(id, Off)].into());
+        assert!(!buffer.row_cache().unwrap().usage_by_keyspace().contains_key(&id));
     }
 }

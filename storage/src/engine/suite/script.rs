@@ -142,11 +142,15 @@ fn look_up(script: &mut Script<'_>, engine: &dyn Engine, model: &Model) {
         let (now, flushed) = (model.now.get(&place), model.flushed.get(&place));
         let (column, key) = (place.0, place.1.as_slice());
         let several = [key, &key[..key.len().div_ceil(2)], key];
-        let found = engine.get_all_cached(column, &several).unwrap();
+        let found = engine.read_rows_cached(&several, &Default::default()).unwrap();
         assert_eq!(found.len(), several.len());
         for (key, found) in several.into_iter().zip(found) {
             if let Cached::Known(value) = found {
-                assert_eq!(value.as_deref(), model.now.get(&(column, key.to_vec())).map(Vec::as_slice), "together");
+                assert_eq!(
+                    value.as_deref(),
+                    model.now.get(&(Column::Data, key.to_vec())).map(Vec::as_slice),
+                    "together"
+                );
             }
         }
         assert_eq!(engine.get(column, key).unwrap().as_deref(), now.map(Vec::as_slice));

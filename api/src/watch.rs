@@ -1,0 +1,82 @@
+//! What a watch selects, and how far it has come in one shard.
+
+use crate::{PlacementRange, Sharding, Vector};
+use bytes::Bytes;
+
+/// The keys that a watch reports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyFilter {
+    /// The key, or the prefix.
+    pub key: Bytes,
+    /// Whether longer keys that start with it match too.
+    pub is_prefix: bool,
+}
+
+impl KeyFilter {
+    /// One key, or every key with a prefix.
+    #[must_use]
+    pub fn new(key: Bytes, is_prefix: bool) -> Self {
+        KeyFilter { key, is_prefix }
+    }
+
+    /// Whether it selects this key.
+    #[must_use]
+    pub fn matches(&self, key: &[u8]) -> bool {
+        if self.is_prefix { key.starts_with(&self.key) } else { *key == *self.key }
+    }
+
+    /// The smallest range of placement keys that holds every match.
+    #[must_use]
+    pub fn placement_range(&self, sharding: Sharding) -> PlacementRange {
+        if !self.is_prefix {
+            let start = sharding.placement_key(&self.key);
+            return PlacementRange { end: Some([&start[..], &[0]].concat().into()), start };
+        }
+        if sharding == Sharding::Hash {
+            return PlacementRange::all();
+        }
+        let end = self.key.iter().rposition(|byte| *byte != u8::MAX).map(|last| {
+            let mut end = self.key[..=last].to_vec();
+            end[last] += 1;
+            Bytes::from(end)
+        });
+        PlacementRange { start: self.key.clone(), end }
+    }
+}
+
+/// How far a watch has come in one shard. It is valid on every replica of that shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WatchPosition {
+    /// CP: the seq of the first change that was not delivered.
+    pub next_seq: u64,
+    /// AP: writes that need not be delivered again.
+    pub delivered: Vector,
+    /// AP: writes that a replica must have before it may continue the watch, or it could deliver an older version of a
+    /// key after a newer one.
+    pub required: Vector,
+    /// While the initial snapshot is being delivered: the placement key of its last row so far, empty before the
+    /// first. The other fields then speak only of keys up to this one.
+    pub snapshot_after: Option<Bytes>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn placement_range_holds_every_match(
+            key in prop::collection::vec(prop::sample::select(vec![0u8, 1, 254, 255]), 0..3),
+            other in prop::collection::vec(prop::sample::select(vec![0u8, 1, 254, 255]), 1..4),
+            is_prefix: bool,
+        ) {
+            let (filter, other) = (KeyFilter::new(key.into(), is_prefix), Bytes::from(other));
+            prop_assert_eq!(filter.placement_range(Sharding::Range).contains(&other), filter.matches(&other));
+            let placed = Sharding::Hash.placement_key(&other);
+            prop_assert!(!filter.matches(&other) || filter.placement_range(Sharding::Hash).contains(&placed));
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! The read barrier of an AP replica: waits until its own rows cover what enough replicas had when the call began.
+
+use super::{
+    message::{Answer, Ask},
+    read::not_offered,
+    replica::LeaderlessReplica,
+    sets::Sets,
+};
+use crate::{hello::majority, message::MessageKind, replicator::RequestContext, transport::Lane};
+use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
+use kvorum_api::{ReadError, ReadLevel, Receipt, Vector};
+use kvorum_storage::merging::RUNS_MAX;
+use std::{collections::BTreeSet, time::Duration};
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// Writes in flight arrive within this. A replica that lacks some for longer needs repair, which takes longer.
+const CATCH_UP_MAX: Duration = Duration::from_millis(500);
+const CATCH_UP_POLL: Duration = Duration::from_millis(1);
+
+pub(super) async fn read_barrier(
+    replica: &LeaderlessReplica,
+    level: ReadLevel,
+    context: &RequestContext,
+) -> Result<Receipt, ReadError> {
+    replica.may_read(level, context)?;
+    let (began, deadline) = (Instant::now(), Instant::now() + context.timeout);
+    let wanted = match level {
+        ReadLevel::One => Vector::new(),
+        ReadLevel::Session => replica.seen_by(context.session.as_ref())?,
+        ReadLevel::Quorum => gather(replica, majority, deadline).await.map_err(|why| replica.refused(level, why))?,
+        ReadLevel::All | ReadLevel::Bounded(_) => {
+            gather(replica, |all| all, deadline).await.map_err(|why| replica.refused(level, why))?
+        }
+        ReadLevel::Linearizable | ReadLevel::Local => return Err(not_offered(level)),
+    };
+    let deadline = deadline.min(Instant::now() + CATCH_UP_MAX);
+    while !replica.shard.vector().covers(&wanted) {
+        if Instant::now() >= deadline {
+            return Err(replica.refused(level, "this replica lacks writes that others have".to_owned()));
+        }
+        sleep(CATCH_UP_POLL).await;
+    }
+    let staleness = matches!(level, ReadLevel::All | ReadLevel::Bounded(_)).then(|| began.elapsed());
+    if matches!((level, staleness), (ReadLevel::Bounded(bound), Some(staleness)) if staleness > bound) {
+        return Err(replica.refused(level, "confirming it with the other replicas took longer".to_owned()));
+    }
+    Ok(Receipt { staleness, ..replica.read_receipt(level, None, Vector::clone(&replica.shard.vector())) })
+}
+
+/// The union of the version vectors of enough replicas, counted as for a read while the membership changes.
+async fn gather(replica: &LeaderlessReplica, needed: fn(usize) -> usize, deadline: Instant) -> Result<Vector, String> {
+    let (sets, mut has_turned) = (Sets::of(&replica.config(), replica.id), replica.has_turned());
+    // Any key will do: the answer to a read carries the vector and says whether it counts.
+    let request = Ask { epoch: sets.epoch, has: None, key: replica.shard.spec().range.start.clone() }.encode();
+    let timeout = deadline.saturating_duration_since(Instant::now());
+    let ask = |seat: (_, _)| {
+        replica.send(MessageKind::Ask, Lane::Data, seat, request.clone(), timeout).map(move |answer| (seat.0, answer))
+    };
+    let mut answers: FuturesUnordered<_> = replica.others().into_iter().map(ask).collect();
+    let (mut heard, mut union, mut problem) = (BTreeSet::from([replica.id]), Vector::new(), "timed out".to_owned());
+    while !sets.are_enough(&heard, needed, has_turned) {
+        let Ok(Some((from, answer))) = timeout_at(deadline, answers.next()).await else {
+            return Err(format!("{} of {} replicas answered: {problem}", heard.len(), sets.len()));
+        };
+        let answer = answer.map_err(|error| error.to_string());
+        match answer.and_then(|answer| Answer::decode(answer).map_err(|error| error.to_string())) {
+            Ok(answer) if answer.word.epoch != sets.epoch => problem = format!("replica {from} is in another epoch"),
+            Ok(answer) if answer.covers.is_full(RUNS_MAX) => problem = format!("replica {from} is being repaired"),
+            Ok(answer) => {
+                has_turned |= answer.word.has_turned;
+                heard.insert(from);
+                union.join(&answer.covers);
+            }
+            Err(why) => problem = why,
+        }
+    }
+    Ok(union)
+}

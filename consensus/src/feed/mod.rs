@@ -1,0 +1,166 @@
+//! The change feed of a replica: the one interface through which watches, caches and mirrors learn what changed.
+//!
+//! ```text
+//!   snapshot ──▶ read_live (the in-memory ring, full images) ──▶ wait ──▶ read_live …
+//!                    │ Behind
+//!                    ├──▶ read (the stored changelog, until the ring is reached again)
+//!                    └──▶ snapshot
+//! ```
+//!
+//! **Invariant.** A subscriber sees each change of its replica once and in order, or an error. It never slows a writer
+//! and never keeps a shard from hibernating.
+
+mod watch;
+
+pub use kvorum_storage::changelog::{Change, ChangeBatch, ChangeKind, Changes, Point};
+pub use watch::{ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate};
+
+use crate::{groups::shared::Shared, rows::unreadable};
+use kvorum_api::{Mode, ReadError, ShardId};
+use kvorum_storage::{
+    StorageError,
+    changelog::{ChangeSource, RingMiss, RingReader, RowSnapshot, SourceError},
+    shard::ScanRange,
+};
+use std::sync::Arc;
+use thiserror::Error;
+
+/// Why a subscriber gets no changes.
+#[derive(Clone, Debug, Error)]
+pub enum FeedError {
+    /// The next change is no longer in memory.
+    #[error("the subscriber fell behind the in-memory changes")]
+    Behind,
+    /// The next change is no longer stored; the changelog starts at this point.
+    #[error("the changelog no longer reaches back that far")]
+    Truncated(Point),
+    /// The replica cannot serve.
+    #[error(transparent)]
+    Unavailable(#[from] ReadError),
+}
+
+/// A position in the changes of one replica. Get one from [`crate::Replicator::subscribe`].
+pub struct Subscription {
+    source: Arc<dyn ChangeSource>,
+    reader: RingReader,
+    context: Arc<Shared>,
+    shard: ShardId,
+    mode: Mode,
+}
+
+impl Subscription {
+    /// Starts at the replica's newest change.
+    pub(crate) async fn open(
+        source: Arc<dyn ChangeSource>,
+        context: Arc<Shared>,
+        shard: ShardId,
+        mode: Mode,
+    ) -> Result<Self, ReadError> {
+        let reader = match source.try_attach() {
+            Some(reader) => reader,
+            None => {
+                let (source, budget) = (source.clone(), context.ring_budget.clone());
+                let attached = context.env.blocking.run(move || source.attach(&budget)).await;
+                attached.map_err(|error| unreadable(shard, error))?
+            }
+        };
+        Ok(Subscription { source, reader, context, shard, mode })
+    }
+
+    /// The seq of the change it reads next.
+    #[must_use]
+    pub fn next_seq(&self) -> u64 {
+        self.reader.next_seq()
+    }
+
+    /// Where the replica stands now. After a read barrier, a subscriber that has read up to here satisfies its level.
+    #[must_use]
+    pub fn head(&self) -> Point {
+        self.reader.head()
+    }
+
+    /// Waits until a read would return a change or an error. Cancel-safe.
+    pub async fn wait(&self) {
+        self.reader.wait().await;
+    }
+
+    /// The next whole batches from memory, with full images, about `bytes_max` of them. Never waits. `end` is exact:
+    /// the rows at that point are the rows before plus these changes.
+    ///
+    /// # Errors
+    /// [`FeedError::Behind`], or the replica was removed.
+    pub fn read_live(&mut self, bytes_max: usize) -> Result<Changes, FeedError> {
+        self.reader.read(bytes_max, u64::MAX).map_err(|miss| match miss {
+            RingMiss::Behind(_) => FeedError::Behind,
+            RingMiss::Closed => self.removed(),
+        })
+    }
+
+    /// Skips every change so far, and returns the point from which it continues.
+    pub fn skip_to_head(&mut self) -> Point {
+        let head = self.head();
+        self.reader.seek(head.next_seq);
+        head
+    }
+
+    /// The rows of a range now; the subscription continues right after them. AP leaves out what has expired by this
+    /// node's clock. Read the rows where waiting for the disk is allowed.
+    ///
+    /// # Errors
+    /// The engine's, or the replica is installing a snapshot or was removed.
+    pub async fn snapshot(&mut self, range: ScanRange) -> Result<RowSnapshot, FeedError> {
+        let snapshot = self.pin_rows(range).await?;
+        self.reader.seek(snapshot.point.next_seq);
+        Ok(snapshot)
+    }
+
+    async fn pin_rows(&self, range: ScanRange) -> Result<RowSnapshot, FeedError> {
+        let now_ms = self.context.hlc.physical_ms();
+        self.blocking(move |source| Ok(source.row_snapshot(&range, now_ms)?)).await
+    }
+
+    /// The next changes below the batch boundary `until_seq`, from memory or else from the stored changelog.
+    async fn read(&mut self, bytes_max: usize, until_seq: u64) -> Result<Changes, FeedError> {
+        let until_seq = match self.reader.read(bytes_max, until_seq) {
+            Ok(changes) => return Ok(changes),
+            Err(RingMiss::Closed) => return Err(self.removed()),
+            Err(RingMiss::Behind(ring_start)) => ring_start.min(until_seq),
+        };
+        let from_seq = self.next_seq();
+        let changes = self.blocking(move |source| source.read_stored(from_seq, until_seq, bytes_max)).await?;
+        self.reader.seek(changes.end.next_seq);
+        Ok(changes)
+    }
+
+    async fn blocking<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&dyn ChangeSource) -> Result<T, SourceError> + Send + 'static,
+    ) -> Result<T, FeedError> {
+        let source = self.source.clone();
+        // Boxed, so that an idle subscriber's future stays small.
+        Box::pin(self.context.env.blocking.run(move || job(&*source))).await.map_err(|error| match error {
+            SourceError::Truncated(oldest) => FeedError::Truncated(oldest),
+            SourceError::Storage(error) => self.unreadable(error),
+        })
+    }
+
+    fn unreadable(&self, error: StorageError) -> FeedError {
+        unreadable(self.shard, error).into()
+    }
+
+    fn removed(&self) -> FeedError {
+        ReadError::Stopped { shard: self.shard, why: "its replica on this node was removed".to_owned() }.into()
+    }
+}
+
+/// Fails if this node reaches no majority of the shard's replicas: it may then miss changes without noticing.
+pub(crate) fn check_majority(context: &Shared, config: &crate::config::ShardConfig) -> Result<(), ReadError> {
+    let lost = config.holders().filter(|node| context.liveness.is_lost(*node)).count();
+    match config.holders().count() {
+        all if lost > 0 && 2 * lost >= all => {
+            let why = format!("node {} reaches only {} of its {all} replicas", context.me(), all - lost);
+            Err(ReadError::NoQuorum { shard: config.shard, why })
+        }
+        _ => Ok(()),
+    }
+}

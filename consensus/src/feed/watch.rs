@@ -1,0 +1,330 @@
+//! One watch on one replica: filters the change feed, and keeps a position from which any replica can continue.
+//!
+//! ```text
+//!   open(position) ─▶ replay up to the snapshot ─▶ rest of the snapshot ─▶ replay ─▶ follow
+//!                     (only keys already sent)     (if one is under way)
+//! ```
+//!
+//! **Invariant.** CP: every matching change once, in order. AP: every matching write, or a newer one of its key, at
+//! least once, and never an older version of a key after a newer one. `docs/adr/010-watch.md` has the argument.
+
+use super::{Change, ChangeKind, Changes, FeedError, Point, Subscription};
+use bytes::Bytes;
+use kvorum_api::{Dot, KeyFilter, MergeRule, Mode, PlacementRange, ReadError, Sharding, Vector, WatchPosition};
+use kvorum_storage::{
+    Entry,
+    changelog::{ChangeSource, RowSnapshot},
+    shard::{Row, ScanRange},
+};
+
+/// Bytes of changes or rows that one update is made from.
+const UPDATE_BYTES: usize = 256 << 10;
+/// Rows of a snapshot in one update.
+const UPDATE_ROWS_MAX: usize = 1_024;
+/// Bytes of values that are looked up for one update. Changes past it are reported without their value.
+const FILLED_BYTES_MAX: usize = 32 << 20;
+
+/// What a watch reports.
+#[derive(Clone, Debug)]
+pub struct WatchSpec {
+    /// Which keys.
+    pub filter: KeyFilter,
+    /// How the keyspace places them.
+    pub sharding: Sharding,
+    /// Whether values matter: a replayed change that was stored without one then gets it from the row, if it can.
+    pub wants_values: bool,
+}
+
+/// Where a watch starts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WatchStart {
+    /// After the replica's newest change.
+    Now,
+    /// With the current rows.
+    Snapshot,
+    /// Where it was before, on any replica.
+    At(WatchPosition),
+}
+
+/// A change, or a row of the snapshot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatchEvent {
+    /// The change. A row of the snapshot is an insert with seq 0.
+    pub change: Change,
+    /// Whether it is a row of the snapshot.
+    pub is_initial: bool,
+    /// AP with last-writer-wins: the write behind the change.
+    pub dot: Option<Dot>,
+}
+
+/// The next step of a watch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatchUpdate {
+    /// In order; may be empty.
+    pub events: Vec<WatchEvent>,
+    /// The position after them.
+    pub position: WatchPosition,
+    /// The newest progress mark that these events complete.
+    pub mark: Option<u64>,
+}
+
+/// A watch on one replica.
+pub struct ShardWatch {
+    subscription: Subscription,
+    spec: WatchSpec,
+    position: WatchPosition,
+    /// The rows still to send, once they are pinned.
+    snapshot: Option<Box<RowSnapshot>>,
+    /// AP: until the feed covers this, the subscriber may hold versions that are newer than its changes.
+    catching_up_to: Option<Vector>,
+    /// AP: a superseded change was skipped, and its successor lies below this seq.
+    superseded_until: u64,
+    /// A progress mark, and the seq that completes it.
+    mark: Option<(u64, u64)>,
+}
+
+impl ShardWatch {
+    /// Starts a watch. In CP, pass a read barrier first unless it resumes: else `Now` may lie in the past.
+    ///
+    /// # Errors
+    /// [`FeedError::Truncated`] if the position is too old for this replica; `SessionNotCovered` if the replica lacks
+    /// what the subscriber has seen already.
+    pub async fn open(mut subscription: Subscription, spec: WatchSpec, start: WatchStart) -> Result<Self, FeedError> {
+        let head = subscription.head();
+        let mut position = match &start {
+            WatchStart::At(position) => position.clone(),
+            WatchStart::Now | WatchStart::Snapshot => Self::position_at(&head, subscription.mode),
+        };
+        if start == WatchStart::Snapshot {
+            (position.snapshot_after, position.delivered) = (Some(Bytes::new()), Vector::new());
+        }
+        if position.snapshot_after.is_some() {
+            // The rows still to come must be no older than the changes that will not be sent again.
+            position.required.join(&position.delivered);
+        }
+        let is_ahead = position.snapshot_after.is_some() && position.next_seq > head.next_seq;
+        if is_ahead || !head.vector.covers(&position.required) {
+            let why = "this replica lacks changes that the watch has delivered".to_owned();
+            return Err(ReadError::SessionNotCovered { shard: subscription.shard, why }.into());
+        }
+        let needs_no_replay = position.snapshot_after.as_ref().is_some_and(Bytes::is_empty)
+            || !matches!(start, WatchStart::At(_))
+            || subscription.mode == Mode::Ap && position.delivered.covers(&head.upper_bound());
+        let from = match needs_no_replay {
+            true => head,
+            false => {
+                let (next_seq, delivered) = (position.next_seq, position.delivered.clone());
+                subscription.blocking(move |source| source.locate(next_seq, &delivered)).await?
+            }
+        };
+        subscription.reader.seek(from.next_seq);
+        let catching_up_to = (!from.vector.covers(&position.required)).then(|| position.required.clone());
+        Ok(ShardWatch { subscription, spec, position, snapshot: None, catching_up_to, superseded_until: 0, mark: None })
+    }
+
+    /// The position of a watch that starts at `point`.
+    #[must_use]
+    pub fn position_at(point: &Point, mode: Mode) -> WatchPosition {
+        let mut position = WatchPosition::default();
+        match mode {
+            Mode::Cp => position.next_seq = point.next_seq,
+            Mode::Ap => position.delivered = point.upper_bound(),
+        }
+        position
+    }
+
+    /// The position after the last update.
+    #[must_use]
+    pub fn position(&self) -> &WatchPosition {
+        &self.position
+    }
+
+    /// Which keys it reports.
+    #[must_use]
+    pub fn filter(&self) -> &KeyFilter {
+        &self.spec.filter
+    }
+
+    /// The replica's seq that it reads next.
+    #[must_use]
+    pub fn next_seq(&self) -> u64 {
+        self.subscription.next_seq()
+    }
+
+    /// Queues a progress mark. Call it after a read barrier that began after the mark arrived. A newer mark replaces
+    /// one that is not complete yet.
+    pub fn mark(&mut self, mark: u64) {
+        self.mark = Some((mark, self.subscription.head().next_seq));
+    }
+
+    /// Whether [`ShardWatch::next`] has work to do.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.mark.is_some() || self.position.snapshot_after.is_some() || self.subscription.reader.has_more()
+    }
+
+    /// Waits until [`ShardWatch::is_ready`]. Cancel-safe.
+    pub async fn ready(&self) {
+        if !self.is_ready() {
+            self.subscription.wait().await;
+        }
+    }
+
+    /// Moves ahead to a point of this replica's feed. The caller has checked that no change in between matches.
+    pub fn skip_to(&mut self, point: &Point) {
+        if point.next_seq > self.next_seq() && self.position.snapshot_after.is_none() {
+            self.subscription.reader.seek(point.next_seq);
+            self.advance(point);
+        }
+    }
+
+    /// The next update, without waiting for new changes. Not cancel-safe.
+    ///
+    /// # Errors
+    /// The changelog was trimmed past this watch, or the replica cannot serve.
+    pub async fn next(&mut self) -> Result<WatchUpdate, FeedError> {
+        let events = match self.position.snapshot_after.clone() {
+            Some(after) => Box::pin(self.next_of_snapshot(after)).await?,
+            None => self.next_changes(u64::MAX).await?,
+        };
+        let reached = if self.position.snapshot_after.is_none() { self.next_seq() } else { 0 };
+        let mark = self.mark.take_if(|(_, seq)| reached >= self.superseded_until.max(*seq)).map(|(mark, _)| mark);
+        Ok(WatchUpdate { events, position: self.position.clone(), mark })
+    }
+
+    async fn next_of_snapshot(&mut self, after: Bytes) -> Result<Vec<WatchEvent>, FeedError> {
+        let mut snapshot = match self.snapshot.take() {
+            Some(snapshot) => snapshot,
+            None => {
+                let PlacementRange { start, end } = self.spec.filter.placement_range(self.spec.sharding);
+                let start = if after.is_empty() { start } else { start.max([&after[..], &[0]].concat().into()) };
+                Box::new(self.subscription.pin_rows(ScanRange { start, end, ..ScanRange::default() }).await?)
+            }
+        };
+        let point = snapshot.point.clone();
+        if !after.is_empty() && self.next_seq() < point.next_seq {
+            // Brings the keys that were sent before up to the snapshot.
+            self.snapshot = Some(snapshot);
+            return self.next_changes(point.next_seq).await;
+        }
+        self.subscription.reader.seek(point.next_seq);
+        self.advance(&point);
+        self.position.required.join(&point.upper_bound());
+        let read = move |_: &dyn ChangeSource| Ok((snapshot.next(UPDATE_BYTES, UPDATE_ROWS_MAX)?, snapshot));
+        let (rows, snapshot) = self.subscription.blocking(read).await?;
+        self.position.snapshot_after = rows.last().map(|row| row.key.clone());
+        self.snapshot = (!rows.is_empty()).then_some(snapshot);
+        Ok(rows.into_iter().filter(|row| self.matches(&row.key)).map(initial_event).collect())
+    }
+
+    async fn next_changes(&mut self, until_seq: u64) -> Result<Vec<WatchEvent>, FeedError> {
+        let changes = self.subscription.read(UPDATE_BYTES, until_seq).await?;
+        let (mut events, suspect) = self.select(&changes);
+        if suspect > 0 || self.spec.wants_values && events.iter().any(lacks_value) {
+            events = Box::pin(self.compare_with_rows(events, suspect)).await?;
+        }
+        if self.subscription.mode == Mode::Ap && !events.is_empty() {
+            self.position.required.join(&changes.end.upper_bound());
+        }
+        self.advance(&changes.end);
+        Ok(events)
+    }
+
+    /// The matching changes, and how many of them, from the first on, may be older than what the subscriber holds.
+    fn select(&mut self, changes: &Changes) -> (Vec<WatchEvent>, usize) {
+        let (mut events, mut suspect) = (Vec::new(), 0);
+        for batch in &changes.batches {
+            for (place, change) in batch.changes.iter().enumerate() {
+                let dot = batch.dots.get(place).copied();
+                let is_new = change.seq >= changes.first_seq && dot.is_none_or(|dot| !self.position.delivered.has(dot));
+                let is_sent = self.position.snapshot_after.as_ref().is_none_or(|after| change.key <= *after);
+                if is_new && is_sent && self.matches(&change.key) {
+                    events.push(WatchEvent { change: change.clone(), is_initial: false, dot });
+                }
+            }
+            if let Some(required) = &self.catching_up_to {
+                suspect = events.len();
+                if batch.end.vector.covers(required) {
+                    self.catching_up_to = None;
+                }
+            }
+        }
+        (events, suspect)
+    }
+
+    /// Drops those of the first `suspect` events that are superseded, and fills in values that were not stored.
+    async fn compare_with_rows(
+        &mut self,
+        events: Vec<WatchEvent>,
+        suspect: usize,
+    ) -> Result<Vec<WatchEvent>, FeedError> {
+        let wants_values = self.spec.wants_values;
+        let compare = move |source: &dyn ChangeSource| {
+            let (all, mut kept, mut filled_bytes) = (events.len(), Vec::with_capacity(events.len()), 0);
+            for (place, mut event) in events.into_iter().enumerate() {
+                let needs_value = wants_values && lacks_value(&event) && filled_bytes < FILLED_BYTES_MAX;
+                if place < suspect || needs_value {
+                    let row = source.current_row(&event.change.key)?;
+                    if is_current(&event.change, row.as_ref()) {
+                        // CRDT states with one version may differ, so only a plain value can stand in for the image.
+                        let value = row.filter(|row| needs_value && row.rule == MergeRule::Lww);
+                        filled_bytes += value.as_ref().and_then(|row| row.value.as_ref()).map_or(0, Bytes::len);
+                        event.change.new = event.change.new.or(value);
+                    } else if place < suspect {
+                        continue;
+                    }
+                }
+                kept.push(event);
+            }
+            let superseded_until = (kept.len() < all).then(|| source.next_seq());
+            Ok((kept, superseded_until))
+        };
+        let (events, superseded_until) = self.subscription.blocking(compare).await?;
+        self.superseded_until = superseded_until.unwrap_or(self.superseded_until);
+        Ok(events)
+    }
+
+    fn advance(&mut self, point: &Point) {
+        match self.subscription.mode {
+            Mode::Cp => self.position.next_seq = self.position.next_seq.max(point.next_seq),
+            // A skipped change counts as delivered only once its successor is.
+            Mode::Ap if point.next_seq >= self.superseded_until => self.position.delivered.join(&point.vector),
+            Mode::Ap => {}
+        }
+        self.catching_up_to.take_if(|required| point.vector.covers(required));
+    }
+
+    fn matches(&self, placement: &Bytes) -> bool {
+        self.spec.filter.matches(&self.spec.sharding.key(placement))
+    }
+}
+
+fn lacks_value(event: &WatchEvent) -> bool {
+    event.change.new.is_none() && matches!(event.change.kind, ChangeKind::Insert | ChangeKind::Modify)
+}
+
+/// Whether the row is still what the change made it. A missing row is a delete whose tombstone was collected.
+fn is_current(change: &Change, row: Option<&Entry>) -> bool {
+    let is_delete = matches!(change.kind, ChangeKind::Remove | ChangeKind::RemoveAbsent);
+    match (row, &change.new) {
+        (None, _) => is_delete,
+        (Some(row), Some(new)) => row == new,
+        (Some(row), None) => row.version == change.version && row.is_deleted() == is_delete,
+    }
+}
+
+fn initial_event(Row { key, entry }: Row) -> WatchEvent {
+    let change = Change {
+        seq: 0,
+        is_last_of_batch: true,
+        kind: ChangeKind::Insert,
+        key,
+        version: entry.version,
+        request: None,
+        principal: Bytes::new(),
+        time_ms: 0,
+        new: Some(entry),
+        old: None,
+    };
+    WatchEvent { change, is_initial: true, dot: None }
+}

@@ -1,0 +1,135 @@
+//! Keyspace options that need feature version 4: the AP changelog, the columnar mirror and the row cache policy.
+
+use super::{Behaviour, ClusterMap, KeyspaceWish, codec::text, wire::option, wire::put_option, wish::invalid};
+use kvorum_api::{AdminError, Mode, RowCachePolicy};
+use kvorum_storage::{
+    StorageError,
+    codec::{Reader, Writer},
+};
+
+/// The first feature version in which every node knows these options.
+const FEATURE_VERSION_MIN: Behaviour = Behaviour(4);
+
+/// Bytes of a declared schema. Every node holds it in its copy of the cluster map.
+const SCHEMA_BYTES_MAX: usize = 16 << 10;
+
+const HAS_CHANGELOG: u8 = 1;
+const IS_COLUMNAR: u8 = 2;
+
+/// The options of a keyspace.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyspaceOptions {
+    /// Whether the replicas of an AP keyspace keep a changelog. CP replicas always do.
+    pub ap_changelog: bool,
+    /// Whether each replica keeps a columnar mirror.
+    pub columnar: bool,
+    /// The mirror's declared schema; empty = inferred.
+    pub schema: String,
+    /// How the row cache treats the keyspace.
+    pub row_cache: RowCachePolicy,
+}
+
+/// Requested changes to [`KeyspaceOptions`]; `None` keeps the current value.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OptionsSpec {
+    /// Drops the changelog of an AP keyspace. Naming change images switches it on.
+    pub drop_changelog: bool,
+    /// See [`KeyspaceOptions::columnar`].
+    pub columnar: Option<bool>,
+    /// See [`KeyspaceOptions::schema`].
+    pub schema: Option<String>,
+    /// See [`KeyspaceOptions::row_cache`].
+    pub row_cache: Option<RowCachePolicy>,
+}
+
+impl KeyspaceOptions {
+    /// These options after `spec` is applied to a keyspace of that mode.
+    pub(super) fn with(&self, spec: &KeyspaceWish, mode: Mode) -> Result<Self, AdminError> {
+        let options = &spec.options;
+        if options.drop_changelog && mode == Mode::Cp {
+            return Err(invalid("changes", "a cp keyspace always keeps a changelog: use keys for the smallest one"));
+        }
+        let columnar = options.columnar.unwrap_or(self.columnar);
+        let schema = match &options.schema {
+            Some(schema) if schema.len() > SCHEMA_BYTES_MAX => {
+                let problem = format!("{} bytes, the limit is {SCHEMA_BYTES_MAX}: declare fewer columns", schema.len());
+                return Err(invalid("schema", problem));
+            }
+            Some(schema) if !columnar && !schema.is_empty() => {
+                return Err(invalid("schema", "a schema describes the columnar mirror: switch columnar on as well"));
+            }
+            Some(schema) => schema.clone(),
+            None if columnar => self.schema.clone(),
+            None => String::new(),
+        };
+        let ap_changelog = mode == Mode::Ap && !options.drop_changelog && (self.ap_changelog || spec.images.is_some());
+        Ok(KeyspaceOptions { ap_changelog, columnar, schema, row_cache: options.row_cache.unwrap_or(self.row_cache) })
+    }
+
+    pub(super) fn encode(&self, writer: &mut Writer) {
+        let flag = |bit, is_set| if is_set { bit } else { 0 };
+        writer.u8(flag(HAS_CHANGELOG, self.ap_changelog) | flag(IS_COLUMNAR, self.columnar));
+        writer.u8(self.row_cache as u8);
+        writer.bytes(self.schema.as_bytes());
+    }
+
+    pub(super) fn decode(reader: &mut Reader) -> Result<Self, StorageError> {
+        let flags = reader.flags(HAS_CHANGELOG | IS_COLUMNAR)?;
+        Ok(KeyspaceOptions {
+            ap_changelog: flags & HAS_CHANGELOG != 0,
+            columnar: flags & IS_COLUMNAR != 0,
+            row_cache: row_cache(reader)?,
+            schema: text(reader)?,
+        })
+    }
+}
+
+impl OptionsSpec {
+    pub(super) fn encode(&self, writer: &mut Writer) {
+        writer.u8(self.drop_changelog.into());
+        put_option(writer, self.columnar.as_ref(), |writer, columnar| writer.u8((*columnar).into()));
+        put_option(writer, self.row_cache.as_ref(), |writer, policy| writer.u8(*policy as u8));
+        put_option(writer, self.schema.as_ref(), |writer, schema| writer.bytes(schema.as_bytes()));
+    }
+
+    pub(super) fn decode(reader: &mut Reader) -> Result<Self, StorageError> {
+        let flag = |reader: &mut Reader| Ok(reader.flags(1)? == 1);
+        let spec = OptionsSpec {
+            drop_changelog: flag(reader)?,
+            columnar: option(reader, flag)?,
+            row_cache: option(reader, row_cache)?,
+            schema: option(reader, text)?,
+        };
+        if spec == OptionsSpec::default() { Err(reader.unknown("empty keyspace options")) } else { Ok(spec) }
+    }
+}
+
+fn row_cache(reader: &mut Reader) -> Result<RowCachePolicy, StorageError> {
+    let number = reader.u8()?;
+    RowCachePolicy::from_number(number).ok_or_else(|| reader.unknown(format!("row cache policy {number}")))
+}
+
+/// Refuses options while the cluster may still have nodes that cannot read them.
+///
+/// # Errors
+/// `spec` sets an option and the upgrade is not finalized.
+pub fn check_feature_version(map: &ClusterMap, spec: &KeyspaceWish, mode: Mode) -> Result<(), AdminError> {
+    let options = &spec.options;
+    let set = [
+        ("columnar", options.columnar.is_some()),
+        ("schema", options.schema.is_some()),
+        ("row_cache", options.row_cache.is_some()),
+        ("changes", mode == Mode::Ap && (spec.images.is_some() || options.drop_changelog)),
+    ];
+    match set.into_iter().find(|(_, is_set)| *is_set) {
+        Some((field, _)) if map.behaviour < FEATURE_VERSION_MIN => Err(invalid(
+            field,
+            format!(
+                "needs feature version {}, and the cluster is at {}: upgrade every node, then run `kvctl cluster \
+                 upgrade finalize`",
+                FEATURE_VERSION_MIN.0, map.behaviour.0
+            ),
+        )),
+        _ => Ok(()),
+    }
+}

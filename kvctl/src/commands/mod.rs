@@ -1,0 +1,3 @@
+//! Subcommands, each with its arguments.
+
+pub mod cache;

@@ -1,0 +1,93 @@
+//! The `kv.v1.Keyspaces` service: keyspace options and row cache statistics.
+
+use crate::{
+    row_cache,
+    rpc::{
+        admin::{AdminService, answer},
+        status_out::Facts,
+        wish,
+    },
+};
+use kvorum_api::{AdminError, RowCachePolicy, proto};
+use kvorum_consensus::metadata::{KeyspaceWish, MetadataCommand};
+use std::sync::Arc;
+use tonic::{Request, Response, Status};
+
+/// Serves `kv.v1.Keyspaces`.
+pub struct KeyspacesService {
+    facts: Arc<Facts>,
+}
+
+impl KeyspacesService {
+    /// The service of this node.
+    #[must_use]
+    pub fn new(facts: Arc<Facts>) -> Self {
+        KeyspacesService { facts }
+    }
+
+    async fn change(
+        &self,
+        request: Request<proto::ChangeKeyspaceRequest>,
+        command: fn(String, KeyspaceWish) -> MetadataCommand,
+    ) -> Result<proto::KeyspaceDescription, AdminError> {
+        let (metadata, _, request) = request.into_parts();
+        let (mut spec, options) = (wish::read(request.spec.unwrap_or_default())?, request.options.unwrap_or_default());
+        spec.options.columnar = options.columnar;
+        spec.options.schema = options.schema;
+        spec.options.row_cache = options.row_cache.as_deref().map(row_cache_policy).transpose()?;
+        AdminService::new(self.facts.clone()).change_keyspace(&metadata, command(request.name, spec)).await
+    }
+}
+
+fn row_cache_policy(name: &str) -> Result<RowCachePolicy, AdminError> {
+    RowCachePolicy::parse(name).ok_or_else(|| AdminError::Invalid {
+        field: "row_cache",
+        problem: format!(
+            "{:?} is not a policy: use write-through, write-around or off",
+            name.chars().take(64).collect::<String>()
+        ),
+    })
+}
+
+#[tonic::async_trait]
+impl proto::keyspaces_server::Keyspaces for KeyspacesService {
+    async fn create(
+        &self,
+        request: Request<proto::ChangeKeyspaceRequest>,
+    ) -> Result<Response<proto::KeyspaceDescription>, Status> {
+        answer(self.change(request, |name, wish| MetadataCommand::CreateKeyspace { name, wish }).await)
+    }
+
+    async fn alter(
+        &self,
+        request: Request<proto::ChangeKeyspaceRequest>,
+    ) -> Result<Response<proto::KeyspaceDescription>, Status> {
+        answer(self.change(request, |name, wish| MetadataCommand::AlterKeyspace { name, wish }).await)
+    }
+
+    async fn list_options(
+        &self,
+        _: Request<proto::ListOptionsRequest>,
+    ) -> Result<Response<proto::ListOptionsReply>, Status> {
+        let table = self.facts.door.router.hall();
+        let keyspaces = table.keyspaces().map(|keyspace| {
+            let options = &keyspace.row.options;
+            let options = proto::KeyspaceOptions {
+                columnar: Some(options.columnar),
+                schema: Some(options.schema.clone()),
+                row_cache: Some(options.row_cache.to_string()),
+            };
+            (keyspace.row.name.clone(), options)
+        });
+        Ok(Response::new(proto::ListOptionsReply { keyspaces: keyspaces.collect() }))
+    }
+
+    async fn row_cache_stats(
+        &self,
+        _: Request<proto::RowCacheStatsRequest>,
+    ) -> Result<Response<proto::RowCacheStatsReply>, Status> {
+        let (engine, table) = (self.facts.engine.clone(), self.facts.door.router.hall());
+        let stats = self.facts.blocking.run(move || row_cache::stats(&*engine, &table)).await;
+        Ok(Response::new(proto::RowCacheStatsReply { node: self.facts.door.id.0, ..stats }))
+    }
+}
