@@ -95,7 +95,7 @@ pub const CAPABILITIES: &[Capability] = {
         Capability::of("merge rule set", Refused, Yes),
         Capability::of("time to live", Yes, Yes),
         Capability::of("scan", Yes, Yes),
-        Capability::of("change streams", Later, Later),
+        Capability::of("change streams", Yes, Yes),
         Capability::of("caches", Later, Later),
         Capability::of("aggregates", Later, Later),
         Capability::of("durability synced", Always, Default),

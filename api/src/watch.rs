@@ -1,6 +1,6 @@
 //! What a watch selects, and how far it has come in one shard.
 
-use crate::{PlacementRange, Sharding, Vector};
+use crate::{PlacementRange, Sharding, Vector, proto};
 use bytes::Bytes;
 
 /// The keys that a watch reports.
@@ -59,6 +59,45 @@ pub struct WatchPosition {
     /// While the initial snapshot is being delivered: the placement key of its last row so far, empty before the
     /// first. The other fields then speak only of keys up to this one.
     pub snapshot_after: Option<Bytes>,
+}
+
+/// Bytes of a position's version vector, far above what replicas produce.
+const VECTOR_BYTES_MAX: usize = 256 << 10;
+
+impl WatchPosition {
+    /// Reads the protocol's form; `None` if it is damaged.
+    #[must_use]
+    pub fn from_proto(position: &proto::ShardPosition) -> Option<Self> {
+        let vector = |mut bytes: &[u8]| match bytes.len() {
+            0 => Some(Vector::new()),
+            1..=VECTOR_BYTES_MAX => Vector::decode_from(&mut bytes).filter(|_| bytes.is_empty()),
+            _ => None,
+        };
+        Some(WatchPosition {
+            next_seq: position.next_seq,
+            delivered: vector(&position.delivered)?,
+            required: vector(&position.required)?,
+            snapshot_after: position.snapshot_after.clone(),
+        })
+    }
+}
+
+impl From<&WatchPosition> for proto::ShardPosition {
+    fn from(position: &WatchPosition) -> Self {
+        let encode = |vector: &Vector| {
+            let mut bytes = Vec::new();
+            if !vector.is_empty() {
+                vector.encode_into(&mut bytes);
+            }
+            Bytes::from(bytes)
+        };
+        proto::ShardPosition {
+            next_seq: position.next_seq,
+            delivered: encode(&position.delivered),
+            required: encode(&position.required),
+            snapshot_after: position.snapshot_after.clone(),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -91,6 +91,7 @@ mod stream;
 mod unanswered;
 mod unknown;
 pub mod upgrade;
+pub mod watch;
 mod write;
 
 pub use admin::Admin;

@@ -83,6 +83,12 @@ impl KeyspaceMap {
         self.place_of(placement).map(|place| &self.shards[place])
     }
 
+    /// The shards that hold a part of a range, in placement order.
+    pub(crate) fn shards_in(&self, range: &PlacementRange) -> impl Iterator<Item = &ShardEntry> {
+        let first = self.place_of(&range.start).unwrap_or_default();
+        self.shards[first..].iter().take_while(|shard| range.end.as_ref().is_none_or(|end| shard.range.start < *end))
+    }
+
     /// As [`KeyspaceMap::shard_of`], to note who leads it.
     pub(crate) fn shard_of_mut(&mut self, placement: &[u8]) -> Option<&mut ShardEntry> {
         self.place_of(placement).map(|place| &mut self.shards[place])

@@ -16,6 +16,7 @@ use crate::{
     options::{Options, Transport},
     routing::Look,
     stream::{Pump, Stream, Words},
+    watch::connection::WatchConnection,
 };
 use kvorum_api::proto;
 use parking_lot::Mutex;
@@ -58,6 +59,7 @@ pub(crate) struct Node {
     opening: tokio::sync::Mutex<()>,
     stream: Mutex<Option<Arc<Stream>>>,
     is_unary: AtomicBool,
+    pub(crate) watches: tokio::sync::Mutex<Option<Arc<WatchConnection>>>,
 }
 
 impl Node {
@@ -74,6 +76,7 @@ impl Node {
             breaker: Mutex::new(Breaker::new(options.avoid, options.connect_timeout, options.slow)),
             opening: tokio::sync::Mutex::new(()),
             stream: Mutex::default(),
+            watches: tokio::sync::Mutex::default(),
             is_unary: AtomicBool::new(options.transport == Transport::Unary),
         }
     }
@@ -85,11 +88,16 @@ impl Node {
 
     /// A client for its scans.
     pub(crate) fn scans(&self) -> KvClient<Channel> {
+        KvClient::new(self.bulk_channel()).max_decoding_message_size(REPLY_BYTES_MAX)
+    }
+
+    /// The connection for streams whose readers may be slow.
+    pub(crate) fn bulk_channel(&self) -> Channel {
         let channel = self.scans.get_or_init(|| {
             let endpoint = self.endpoint.clone().initial_stream_window_size(SCAN_WINDOW_BYTES);
             endpoint.initial_connection_window_size(SCANS_WINDOW_BYTES).connect_lazy()
         });
-        KvClient::new(channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX)
+        channel.clone()
     }
 
     pub(crate) fn is_greeted(&self) -> bool {

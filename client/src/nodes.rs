@@ -25,6 +25,7 @@ use crate::{
     session::Memory,
     stream::{Stream, Words},
     unanswered::Unanswered,
+    watch::connection::WatchConnection,
 };
 use kvorum_api::{Effect, NodeId, ReadLevel, Refused, Retry, Stamp, proto};
 use parking_lot::Mutex;
@@ -185,6 +186,22 @@ impl Nodes {
             Ok(stream) => stream,
             Err(_elapsed) => Err(without_effect(Failure::no_answer(&node.address, within))),
         }
+    }
+
+    /// The watch stream to a node, opened if need be.
+    pub(crate) async fn watch_connection(&self, node: &Node) -> Result<Arc<WatchConnection>, Failure> {
+        let mut slot = node.watches.lock().await;
+        if let Some(connection) = slot.as_ref().filter(|connection| connection.is_open()) {
+            return Ok(connection.clone());
+        }
+        let (connection, deliver) = WatchConnection::open(node.bulk_channel(), node.address.clone()).await?;
+        self.spawn(deliver);
+        Ok(slot.insert(connection).clone())
+    }
+
+    /// The cluster's id, once a node has answered.
+    pub(crate) fn cluster(&self) -> Option<String> {
+        self.known.lock().cluster.clone()
     }
 
     /// The channel to a node, for the other services.

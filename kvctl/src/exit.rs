@@ -12,7 +12,7 @@
 //! | 7 | outcome unknown |
 //! | 8 | denied |
 //! | 9 | throttled |
-//! | 130 | interrupted by Ctrl-C, in an export or import that can be resumed |
+//! | 130 | interrupted by Ctrl-C, in a watch, export or import that can be resumed |
 
 use crate::output::OutputClosed;
 use kvorum_client::{ClientError, Effect, FailureKind};

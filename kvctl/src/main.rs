@@ -75,6 +75,7 @@ async fn run(cli: Cli, is_keyspace_given: bool) -> anyhow::Result<ExitCode> {
         Command::Incr(increment) => single::increment(&globals, &output, increment).await,
         Command::Set(set) => merged::run(&globals, &output, set).await,
         Command::Scan(scan) => scan::run(&globals, &output, scan).await,
+        Command::Watch(watch) => commands::watch::run(&globals, &output, watch).await,
         Command::Batch(batch) => batch::run(&globals, &output, batch).await,
         Command::Import(import) => import::run(&globals, &output, import).await,
         Command::Export(export) => export::run(&globals, &output, export).await,

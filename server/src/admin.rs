@@ -32,6 +32,7 @@ pub fn pages(admin: Admin) -> Router {
 async fn figures(State(admin): State<Admin>) -> String {
     metrics::take_readings(&admin.facts, admin.facts.engine.as_ref());
     crate::row_cache::record_metrics(admin.facts.engine.as_ref(), &admin.facts.door.router.hall());
+    admin.facts.watches.record_metrics();
     admin.recorder.render()
 }
 

@@ -130,6 +130,7 @@ impl House {
         let facts = Arc::new(Facts {
             join_desk: Arc::new(JoinDesk::new(beginning.key.clone(), identity.cluster, let_in(door.node.clone()))),
             gossip: gossip.board(),
+            watches: crate::watch::Watches::new(door.clone()),
             door,
             journal: env.journal.clone(),
             engine: env.engine.clone(),

@@ -24,6 +24,7 @@ pub mod config;
 pub mod disk;
 mod durable;
 mod founding;
+pub mod frontend;
 pub mod gossip;
 pub mod grpc;
 mod house;
@@ -39,6 +40,7 @@ mod row_cache;
 pub mod rpc;
 pub mod telemetry;
 pub mod transport;
+pub mod watch;
 
 /// What this build is called, in status and handshakes.
 pub const BUILD: &str = concat!("kvd ", env!("CARGO_PKG_VERSION"));

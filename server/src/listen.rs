@@ -5,7 +5,8 @@
 use crate::{
     admin::{self, Admin},
     config::{Config, Limits},
-    grpc::keyspaces::KeyspacesService,
+    frontend::cluster_client::ClusterClient,
+    grpc::{keyspaces::KeyspacesService, watch::WatchService},
     rpc::{
         REQUEST_BYTES_MAX, admin::AdminService, kv::KvService, lane::FRAME_BYTES_MAX, peer::PeerService, porch,
         status_out::Facts, stream::StreamService, undecodable::UndecodableLayer,
@@ -97,6 +98,8 @@ pub async fn clients(
             .register_encoded_file_descriptor_set(proto::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
+    let cluster = Arc::new(ClusterClient::new(facts.door.id));
+    let watch = WatchService { frontend: facts.door.clone(), watches: facts.watches.clone(), cluster };
     let words = |error: tonic_reflection::server::Error| format!("reflection: {error}");
     server(limits.streams_per_connection_max)
         .layer(UndecodableLayer)
@@ -104,6 +107,8 @@ pub async fn clients(
         .add_service(StreamService::new(facts.door.clone()))
         .add_service(proto::keyspaces_server::KeyspacesServer::new(KeyspacesService::new(facts.clone())))
         .add_service(AdminServer::new(AdminService::new(facts)))
+        .add_service(proto::watch_server::WatchServer::new(watch.clone()))
+        .add_service(proto::shard_watch_server::ShardWatchServer::new(watch))
         .add_service(health)
         .add_service(reflection().build_v1().map_err(words)?)
         .add_service(reflection().build_v1alpha().map_err(words)?)

@@ -114,6 +114,8 @@ pub enum Command {
     Set(SetCommand),
     /// List keys and values in key order
     Scan(Scan),
+    /// Print the changes to a key or prefix as they happen
+    Watch(crate::commands::watch::Watch),
     /// Apply operations of which all happen or none, from JSON Lines
     Batch(Batch),
     /// Load CSV, TSV or JSON Lines, each row as one JSON value, or what `export` wrote
@@ -167,6 +169,7 @@ fn unused(command: &Command) -> &'static [&'static str] {
         // A scan has a stream of its own, whatever carries the other requests.
         Command::Scan(_) => &["request_id", "transport"],
         Command::Put(_) | Command::Del(_) | Command::Cas(_) | Command::Incr(_) | Command::Batch(_) => &["level"],
+        Command::Watch(_) => &["level", "request_id", "session", "transport"],
         Command::Import(_) => &["level", "request_id", "session"],
         Command::Export(_) => &["request_id", "session", "transport"],
         Command::Shard(Shard::List) | Command::Cache(_) => &["level", "request_id", "session", "transport"],

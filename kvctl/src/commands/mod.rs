@@ -1,3 +1,4 @@
 //! Subcommands, each with its arguments.
 
 pub mod cache;
+pub mod watch;

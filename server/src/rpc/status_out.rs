@@ -34,6 +34,8 @@ pub struct Facts {
     pub engine: Arc<dyn kvorum_storage::Engine>,
     /// Threads that may wait for the disk.
     pub blocking: kvorum_storage::Blocking,
+    /// Its watch subscriptions.
+    pub watches: Arc<crate::watch::Watches>,
     /// Which life this is.
     pub start: StartCount,
     /// When it began.

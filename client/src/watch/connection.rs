@@ -1,0 +1,138 @@
+//! The watch stream to one node, shared by all subscriptions of a client.
+//!
+//! The queues here have no limit of their own: a node sends a subscription no more than its window, so one watch that
+//! is not read never blocks the others.
+
+use crate::failure::Failure;
+use futures::{
+    StreamExt as _,
+    channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded},
+};
+use kvorum_api::proto::{self, follow_request::Kind, shard_watch_client::ShardWatchClient};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, sync::Arc};
+use tonic::{Streaming, transport::Channel};
+
+/// Bytes of one update: a batch of the largest size with its previous values.
+const UPDATE_BYTES_MAX: usize = 256 << 20;
+
+#[derive(Debug)]
+pub(crate) struct WatchConnection {
+    address: Arc<str>,
+    requests: UnboundedSender<proto::FollowRequest>,
+    routes: Mutex<Routes>,
+}
+
+#[derive(Debug, Default)]
+struct Routes {
+    next_id: u64,
+    subscriptions: BTreeMap<u64, UnboundedSender<proto::ShardUpdate>>,
+    /// Why the stream has ended.
+    failure: Option<Failure>,
+}
+
+/// One subscription; dropping it cancels it.
+#[derive(Debug)]
+pub(super) struct Subscription {
+    connection: Arc<WatchConnection>,
+    id: u64,
+    updates: UnboundedReceiver<proto::ShardUpdate>,
+    window_bytes: u64,
+    /// Consumed, and not yet reported to the node.
+    consumed_bytes: u64,
+}
+
+impl WatchConnection {
+    /// Opens the stream. The returned future delivers its updates, and must be run.
+    pub(crate) async fn open(
+        channel: Channel,
+        address: Arc<str>,
+    ) -> Result<(Arc<Self>, impl Future<Output = ()> + Send + 'static), Failure> {
+        let (requests, outgoing) = unbounded();
+        let mut client = ShardWatchClient::new(channel).max_decoding_message_size(UPDATE_BYTES_MAX);
+        let updates = client.follow(outgoing).await.map_err(|status| Failure::from_status(&status, &address))?;
+        let connection = Arc::new(WatchConnection { address, requests, routes: Mutex::default() });
+        Ok((connection.clone(), connection.deliver(updates.into_inner())))
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.routes.lock().failure.is_none()
+    }
+
+    pub(super) fn subscribe(self: Arc<Self>, request: proto::ShardSubscribe) -> Subscription {
+        let (sender, updates) = unbounded();
+        let mut routes = self.routes.lock();
+        routes.next_id += 1;
+        let (id, window_bytes) = (routes.next_id, request.window_bytes.into());
+        if routes.failure.is_none() {
+            routes.subscriptions.insert(id, sender);
+        }
+        drop(routes);
+        let subscription = Subscription { connection: self, id, updates, window_bytes, consumed_bytes: 0 };
+        subscription.send(Kind::Subscribe(request));
+        subscription
+    }
+
+    async fn deliver(self: Arc<Self>, mut updates: Streaming<proto::ShardUpdate>) {
+        let failure = loop {
+            match updates.message().await {
+                Ok(Some(update)) => {
+                    if let Some(subscription) = self.routes.lock().subscriptions.get(&update.id) {
+                        let _ = subscription.unbounded_send(update);
+                    }
+                }
+                Ok(None) => break Failure::broken(&self.address, "the node ended it"),
+                Err(status) => break Failure::from_status(&status, &self.address),
+            }
+        };
+        self.requests.close_channel();
+        let mut routes = self.routes.lock();
+        routes.failure = Some(failure);
+        routes.subscriptions.clear();
+    }
+}
+
+impl Subscription {
+    pub(super) fn address(&self) -> &Arc<str> {
+        &self.connection.address
+    }
+
+    /// The next update. Cancel-safe.
+    pub(super) async fn next(&mut self) -> Result<proto::ShardUpdate, Failure> {
+        let Some(mut update) = self.updates.next().await else {
+            let failure = self.connection.routes.lock().failure.clone();
+            return Err(failure.unwrap_or_else(|| Failure::broken(self.address(), "it was closed")));
+        };
+        if let Some(proto::ShardFailure { code, reason, message, metadata }) = update.failure.take() {
+            let failure = kvorum_api::frame::Failure {
+                code: code as u8,
+                reason,
+                message,
+                metadata: metadata.into_iter().collect(),
+            };
+            return Err(Failure::from_frame(&failure, self.address()));
+        }
+        self.consumed_bytes += u64::from(update.bytes);
+        if 2 * self.consumed_bytes >= self.window_bytes {
+            let consumed_bytes = std::mem::take(&mut self.consumed_bytes);
+            self.send(Kind::CreditBytes(consumed_bytes));
+        }
+        Ok(update)
+    }
+
+    pub(super) fn mark(&self, mark: u64) {
+        self.send(Kind::Mark(mark));
+    }
+
+    /// A stream that has ended reports that through [`Subscription::next`].
+    fn send(&self, kind: Kind) {
+        let _ = self.connection.requests.unbounded_send(proto::FollowRequest { id: self.id, kind: Some(kind) });
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.connection.routes.lock().subscriptions.remove(&self.id);
+        self.send(Kind::Cancel(true));
+    }
+}

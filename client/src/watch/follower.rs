@@ -1,0 +1,188 @@
+//! Follows one shard for one watch, and fails over to another replica from the last position.
+
+use super::{CursorError, connection::Subscription, cursor::ShardScope};
+use crate::{
+    failure::{Failure, UNKNOWN_KEYSPACE},
+    inner::Inner,
+    keyspace_options::needs_upgrade,
+    map::{Address, Target},
+    progress::Progress,
+    routing::Route,
+};
+use kvorum_api::{KeyspaceId, Retry, proto};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
+
+/// What all followers of one watch share.
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) inner: Arc<Inner>,
+    pub(super) keyspace: KeyspaceId,
+    /// How long a shard may be unreachable before that is reported.
+    pub(super) timeout: Duration,
+    /// The subscription, but for its shard and position.
+    pub(super) request: proto::ShardSubscribe,
+}
+
+/// Why a shard is not being followed.
+#[derive(Debug)]
+pub(super) enum Interruption {
+    /// No replica could serve within the timeout. Trying again may help.
+    Unavailable(Box<Failure>),
+    /// The request is refused for good.
+    Refused(Box<Failure>),
+    /// No replica has the changes any more; this is the oldest position that one has.
+    Truncated(proto::ShardPosition),
+    Cursor(CursorError),
+}
+
+#[derive(Debug)]
+pub(super) struct Follower {
+    shared: Arc<Shared>,
+    shard: ShardScope,
+    /// After the last update that was handed on; `None` before the first.
+    pub(super) position: Option<proto::ShardPosition>,
+    subscription: Option<Subscription>,
+    /// The node whose subscription failed last, which is asked after the others.
+    avoid: Option<Address>,
+    marks: watch::Receiver<u64>,
+}
+
+impl Follower {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        shard: ShardScope,
+        position: Option<proto::ShardPosition>,
+        marks: watch::Receiver<u64>,
+    ) -> Self {
+        Follower { shared, shard, position, subscription: None, avoid: None, marks }
+    }
+
+    /// The next update, from whichever replica can give it.
+    pub(super) async fn next(&mut self) -> Result<proto::ShardUpdate, Interruption> {
+        while let Some(subscription) = &mut self.subscription {
+            let received = tokio::select! {
+                biased;
+                Ok(()) = self.marks.changed() => {
+                    subscription.mark(*self.marks.borrow_and_update());
+                    continue;
+                }
+                received = subscription.next() => received,
+            };
+            match received {
+                Ok(update) if !update.truncated => {
+                    self.position.clone_from(&update.position);
+                    return Ok(update);
+                }
+                // Subscribing again finds out what it means.
+                Ok(_) | Err(_) => self.avoid = self.subscription.take().map(|ended| ended.address().clone()),
+            }
+        }
+        Box::pin(self.subscribe(true)).await
+    }
+
+    /// Finds a replica that continues from the position, and returns its first update. With `wait_for_all`, a position
+    /// counts as truncated only once every replica has said so or the timeout has passed.
+    pub(super) async fn subscribe(&mut self, wait_for_all: bool) -> Result<proto::ShardUpdate, Interruption> {
+        let shared = self.shared.clone();
+        let (inner, name, target) =
+            (&shared.inner, &shared.request.keyspace, Target::Placement(self.shard.start.clone()));
+        let (deadline, mut retry) = (Instant::now() + shared.timeout, Progress::new(&inner.options, shared.timeout));
+        let (mut oldest, mut reason) = (BTreeMap::new(), None::<Failure>);
+        loop {
+            let mut round = inner.nodes.round(name, &target, Route::Leader);
+            if retry.rounds > 0 {
+                // Every replica may have moved to nodes that the cached map does not name.
+                round.extend(
+                    inner.nodes.addresses().into_iter().filter(|address| !round.contains(address)).collect::<Vec<_>>(),
+                );
+            }
+            round.make_contiguous().sort_by_key(|address| Some(address) == self.avoid.as_ref());
+            retry.begin_round(round, false);
+            while let Some(address) = retry.round.pop_front() {
+                let asked = Instant::now();
+                match self.try_node(&address).await {
+                    Ok(update) if update.truncated => drop(oldest.insert(address, update.position.unwrap_or_default())),
+                    Ok(update) => return Ok(update),
+                    Err(Interruption::Unavailable(failure)) => {
+                        inner.nodes.failed(&address, &failure, asked);
+                        inner.nodes.forget_greeting(&address);
+                        // What a replica says explains more than a node that is down or holds none.
+                        let is_vague = failure.trouble().is_some() || failure.is(crate::failure::NOT_LEADER);
+                        reason = reason.filter(|_| is_vague).or(Some(*failure));
+                    }
+                    Err(interruption) => return Err(interruption),
+                }
+            }
+            let replicas = inner.nodes.maps.aim(name, &target).map(|aim| aim.replicas).unwrap_or_default();
+            let have_all_answered = replicas.iter().all(|address| oldest.contains_key(address));
+            let is_decided = !oldest.is_empty() && (have_all_answered && retry.rounds > 1 || !wait_for_all);
+            if !is_decided && retry.may_go_on(inner, deadline).await {
+                // A map that was learned again may name a replica that reaches further back.
+                oldest.keys().for_each(|address| inner.nodes.forget_greeting(address));
+                continue;
+            }
+            let unknown = || Failure::not_sent("UNAVAILABLE", "no node is known".to_owned(), None);
+            return Err(match oldest.into_values().min_by_key(|position| position.next_seq) {
+                Some(oldest) => Interruption::Truncated(oldest),
+                None => Interruption::Unavailable(Box::new(reason.unwrap_or_else(unknown).of_read())),
+            });
+        }
+    }
+
+    async fn try_node(&mut self, address: &Address) -> Result<proto::ShardUpdate, Interruption> {
+        let Shared { inner, request, .. } = &*self.shared;
+        let within = inner.options.attempt_timeout;
+        let node = inner.nodes.greeted(address, Some(&request.keyspace), within).await.map_err(classify)?;
+        self.check_map()?;
+        let subscribed = async {
+            let request = proto::ShardSubscribe {
+                shard: self.shard.id.0,
+                incarnation: self.shard.incarnation,
+                from: self.position.clone(),
+                initial: request.initial && self.position.is_none(),
+                ..request.clone()
+            };
+            let mut subscription = inner.nodes.watch_connection(&node).await?.subscribe(request);
+            Ok((subscription.next().await?, subscription))
+        };
+        let (update, subscription) = timeout(within, subscribed)
+            .await
+            .unwrap_or_else(|_| Err(Failure::unanswered(address, within)))
+            .map_err(classify)?;
+        if !update.truncated {
+            // The newest mark may have been lost with the last subscription.
+            Some(*self.marks.borrow_and_update())
+                .filter(|mark| *mark > 0)
+                .into_iter()
+                .for_each(|mark| subscription.mark(mark));
+            (self.position, self.subscription) = (update.position.clone(), Some(subscription));
+        }
+        Ok(update)
+    }
+
+    /// Refuses to go on if the newest map shows another keyspace of that name, or another history of the shard.
+    fn check_map(&self) -> Result<(), Interruption> {
+        let (maps, name) = (&self.shared.inner.nodes.maps, &self.shared.request.keyspace);
+        let now = maps.read(name, |map| (map.id, map.shard_of(&self.shard.start).map(|shard| shard.incarnation)));
+        match now {
+            Some((keyspace, _)) if keyspace > self.shared.keyspace => {
+                Err(Interruption::Cursor(CursorError::Foreign("keyspace of that name, which was dropped")))
+            }
+            Some((_, Some(incarnation))) if incarnation > self.shard.incarnation => {
+                Err(Interruption::Cursor(CursorError::Recovered(self.shard.id)))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn classify(failure: Failure) -> Interruption {
+    // In a rolling upgrade, another replica may know the service.
+    let is_final = failure.retry == Retry::Never && !failure.is("UNIMPLEMENTED") || failure.is(UNKNOWN_KEYSPACE);
+    let failure = Box::new(needs_upgrade(failure).of_read());
+    if is_final { Interruption::Refused(failure) } else { Interruption::Unavailable(failure) }
+}

@@ -1,0 +1,371 @@
+//! The stream of a watch: merges the updates of its shards into events, and keeps the cursor.
+//!
+//! **Invariant.** The cursor never passes an event that was not returned.
+
+use super::{
+    Change, ChangeKind, Cursor, Event, Image, Start, Watch, WatchError,
+    cursor::{Scope, ShardScope},
+    follower::{Follower, Interruption, Shared},
+};
+use crate::{
+    ClientError, Entry, Failure,
+    reply::{entry_from, mismatched},
+};
+use futures::{
+    Stream, StreamExt as _,
+    stream::{self, BoxStream, SelectAll},
+};
+use kvorum_api::{
+    Dot, Mode, Refused, Sharding, WatchPosition, limits,
+    proto::{self, watch_event::Kind},
+};
+use std::{
+    collections::VecDeque,
+    fmt,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+use tokio::{sync::watch, time::Instant};
+
+/// Bytes of events that may wait in the client for one watch, shared between its shards within the two bounds.
+const BUFFER_BYTES: u32 = 16 << 20;
+const WINDOW_BYTES: std::ops::RangeInclusive<u32> = 64 << 10..=2 << 20;
+/// Shards that are subscribed to at once.
+const OPENING_MAX: usize = 64;
+
+type ShardResult = (usize, Result<proto::ShardUpdate, Interruption>);
+
+/// The events of a watch. It ends only after an error; dropping it cancels the watch.
+pub struct WatchStream {
+    shards: SelectAll<BoxStream<'static, ShardResult>>,
+    cursor: Cursor,
+    /// The update whose events are being returned.
+    current: Option<Current>,
+    /// Events that follow it.
+    notices: VecDeque<Event>,
+    marker: Marker,
+    /// The newest mark that each shard has confirmed, and the newest that was reported for all.
+    confirmed: (Vec<u64>, u64),
+    shards_in_snapshot: usize,
+    is_history_trimmed: bool,
+    mode: Mode,
+    sharding: Sharding,
+    with_values: bool,
+    with_previous: bool,
+}
+
+struct Current {
+    shard: usize,
+    events: std::vec::IntoIter<proto::WatchEvent>,
+    end: WatchPosition,
+    mark: u64,
+}
+
+/// Sends progress marks for a watch; cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Marker {
+    epoch: Instant,
+    /// A mark is the microseconds from the epoch until it was made, plus one.
+    marks: watch::Sender<u64>,
+}
+
+impl Marker {
+    /// Asks for an [`Event::Progress`] of this moment or a later one. The stream must be polled for the mark to leave.
+    /// Each mark costs a read index in every shard (AP: a round to all replicas) and keeps the shards awake. A mark
+    /// that cannot be confirmed is dropped, so repeat it while you wait.
+    pub fn mark(&self) {
+        let mark = self.epoch.elapsed().as_micros() as u64 + 1;
+        self.marks.send_modify(|newest| *newest = mark.max(*newest));
+    }
+}
+
+impl WatchStream {
+    pub(super) async fn open(watch: Watch) -> Result<Self, WatchError> {
+        let (mut scope, mode, sharding) = resolve(&watch).await?;
+        let starts: Vec<Option<proto::ShardPosition>> = match &watch.start {
+            Start::Now => vec![None; scope.shards.len()],
+            Start::Begin => {
+                let first = proto::ShardPosition { next_seq: u64::from(mode == Mode::Cp), ..Default::default() };
+                vec![Some(first); scope.shards.len()]
+            }
+            Start::Cursor(cursor) => {
+                scope.continues(&cursor.scope)?;
+                scope = Scope::clone(&cursor.scope);
+                cursor.positions.iter().map(|position| Some(position.into())).collect()
+            }
+        };
+        let marker = Marker { epoch: Instant::now(), marks: watch::Sender::new(0) };
+        let shared = Arc::new(shared_of(&watch, &scope));
+        let followers: Vec<_> = (scope.shards.iter().zip(starts))
+            .map(|(shard, start)| Follower::new(shared.clone(), shard.clone(), start, marker.marks.subscribe()))
+            .collect();
+        let positions = Arc::new(vec![WatchPosition::default(); followers.len()]);
+        let mut stream = WatchStream {
+            shards: SelectAll::new(),
+            cursor: Cursor { scope: Arc::new(scope), positions },
+            current: None,
+            notices: VecDeque::new(),
+            marker,
+            confirmed: (vec![0; followers.len()], 0),
+            shards_in_snapshot: 0,
+            is_history_trimmed: false,
+            mode,
+            sharding,
+            with_values: !watch.keys_only,
+            with_previous: watch.previous,
+        };
+        stream.subscribe(followers, watch.start == Start::Begin).await?;
+        Ok(stream)
+    }
+
+    async fn subscribe(&mut self, followers: Vec<Follower>, is_from_begin: bool) -> Result<(), WatchError> {
+        let subscribe = move |mut follower: Follower| async move {
+            let (mut first, mut was_trimmed) = (follower.subscribe(!is_from_begin).await, false);
+            // The changelog may be trimmed again before the next attempt.
+            for _ in 0..3 {
+                let (true, Err(Interruption::Truncated(oldest))) = (is_from_begin, &first) else { break };
+                (follower.position, was_trimmed) = (Some(oldest.clone()), true);
+                first = follower.subscribe(false).await;
+            }
+            (follower, first, was_trimmed)
+        };
+        let (mut opened, mut truncated) =
+            (stream::iter(followers).map(subscribe).buffered(OPENING_MAX).enumerate(), None);
+        while let Some((shard, (follower, first, was_trimmed))) = opened.next().await {
+            let position = match first {
+                Ok(first) => position_of(first.position.as_ref())?,
+                // The oldest cursor must skip the gap in every shard, so the others are still asked.
+                Err(Interruption::Truncated(oldest)) => {
+                    truncated = truncated.or(Some(self.cursor.scope.shards[shard].id));
+                    position_of(Some(&oldest))?
+                }
+                Err(interruption) => return Err(self.error_of(shard, interruption)),
+            };
+            self.is_history_trimmed |= was_trimmed;
+            self.shards_in_snapshot += usize::from(position.snapshot_after.is_some());
+            *self.cursor.position_mut(shard) = position;
+            let next = move |mut follower: Follower| async move { Some(((shard, follower.next().await), follower)) };
+            self.shards.push(stream::unfold(follower, next).boxed());
+        }
+        truncated.map_or(Ok(()), |shard| Err(WatchError::Truncated { shard, oldest: self.cursor() }))
+    }
+
+    /// Resumes after everything that was returned so far. It advances also while no change matches.
+    #[must_use]
+    pub fn cursor(&self) -> Cursor {
+        self.cursor.clone()
+    }
+
+    /// Whether the next event is a change that has arrived already. Use it to process changes in batches.
+    #[must_use]
+    pub fn has_buffered_change(&self) -> bool {
+        self.current.as_ref().is_some_and(|current| current.events.len() > 0)
+    }
+
+    /// A handle that sends progress marks.
+    #[must_use]
+    pub fn marker(&self) -> Marker {
+        self.marker.clone()
+    }
+
+    /// Whether a watch from [`Start::Begin`] starts later than the keyspace's first change.
+    #[must_use]
+    pub fn is_history_trimmed(&self) -> bool {
+        self.is_history_trimmed
+    }
+
+    fn error_of(&self, shard: usize, interruption: Interruption) -> WatchError {
+        match interruption {
+            Interruption::Unavailable(failure) | Interruption::Refused(failure) => ClientError::Failed(failure).into(),
+            Interruption::Cursor(error) => error.into(),
+            Interruption::Truncated(oldest) => position_of(Some(&oldest)).map_or_else(
+                |error| error,
+                |position| {
+                    let mut oldest = self.cursor();
+                    *oldest.position_mut(shard) = position;
+                    WatchError::Truncated { shard: self.cursor.scope.shards[shard].id, oldest }
+                },
+            ),
+        }
+    }
+
+    /// The next event of the current update, if it has one left.
+    fn next_change(&mut self) -> Result<Option<Change>, WatchError> {
+        let Some(current) = &mut self.current else { return Ok(None) };
+        let Some(event) = current.events.next() else {
+            self.finish_update();
+            return Ok(None);
+        };
+        let kind = match event.kind() {
+            Kind::Insert => ChangeKind::Insert,
+            Kind::Modify => ChangeKind::Modify,
+            Kind::Remove => ChangeKind::Remove,
+            Kind::Expire => ChangeKind::Expire,
+        };
+        let (entry, previous) = (entry_from(event.entry.ok_or_else(damaged)?), event.previous.map(entry_from));
+        let (key, version) = (entry.key.clone(), entry.version);
+        if current.events.len() == 0 {
+            self.finish_update();
+        } else {
+            let position = self.cursor.position_mut(current.shard);
+            match self.mode {
+                _ if event.initial => {
+                    position.clone_from(&current.end);
+                    position.snapshot_after = Some(self.sharding.placement_key(&key));
+                }
+                Mode::Cp => position.next_seq = event.seq + 1,
+                Mode::Ap => {
+                    position.required.clone_from(&current.end.required);
+                    if event.seq > 0 {
+                        position.delivered.add(Dot { actor: version.actor, number: event.seq });
+                    }
+                }
+            }
+        }
+        let has_entry = matches!(kind, ChangeKind::Insert | ChangeKind::Modify);
+        Ok(Some(Change {
+            kind,
+            key,
+            version,
+            entry: image(event.has_value.then_some(entry), has_entry, self.with_values),
+            previous: image(previous, !event.previous_absent, self.with_previous),
+            is_initial: event.initial,
+            cursor: self.cursor(),
+        }))
+    }
+
+    fn finish_update(&mut self) {
+        let Some(Current { shard, end, mark, .. }) = self.current.take() else { return };
+        let position = self.cursor.position_mut(shard);
+        if position.snapshot_after.is_some() && end.snapshot_after.is_none() {
+            self.shards_in_snapshot -= 1;
+            self.notices.extend((self.shards_in_snapshot == 0).then_some(Event::SnapshotDone));
+        }
+        *position = end;
+        let (confirmed, reported) = &mut self.confirmed;
+        if mark > confirmed[shard] {
+            confirmed[shard] = mark;
+            if let Some(all) = confirmed.iter().min().copied().filter(|all| all > reported) {
+                *reported = all;
+                self.notices.push_back(Event::Progress(self.marker.epoch + Duration::from_micros(all - 1)));
+            }
+        }
+    }
+
+    fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Event>, WatchError>> {
+        loop {
+            if let Some(change) = self.next_change()? {
+                return Poll::Ready(Ok(Some(Event::Change(change))));
+            }
+            if let Some(notice) = self.notices.pop_front() {
+                return Poll::Ready(Ok(Some(notice)));
+            }
+            match ready!(self.shards.poll_next_unpin(context)) {
+                None => return Poll::Ready(Ok(None)),
+                Some((shard, Ok(update))) => {
+                    let end = position_of(update.position.as_ref())?;
+                    self.current = Some(Current { shard, events: update.events.into_iter(), end, mark: update.mark });
+                }
+                Some((shard, Err(Interruption::Unavailable(failure)))) => {
+                    self.notices.push_back(Event::Stalled(self.cursor.scope.shards[shard].id, failure));
+                }
+                Some((shard, Err(interruption))) => return Poll::Ready(Err(self.error_of(shard, interruption))),
+            }
+        }
+    }
+}
+
+impl Stream for WatchStream {
+    type Item = Result<Event, WatchError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let event = ready!(self.poll_event(context));
+        if event.is_err() {
+            self.current = None;
+            self.shards.clear();
+        }
+        Poll::Ready(event.transpose())
+    }
+}
+
+impl fmt::Debug for WatchStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WatchStream").field("cursor", &self.cursor).finish_non_exhaustive()
+    }
+}
+
+fn image(entry: Option<Entry>, exists: bool, is_requested: bool) -> Image {
+    match entry {
+        Some(entry) => Image::Present(entry),
+        None if !exists => Image::Absent,
+        None if is_requested => Image::NotKept,
+        None => Image::NotRequested,
+    }
+}
+
+fn damaged() -> WatchError {
+    ClientError::from(mismatched("a replica")).into()
+}
+
+fn position_of(position: Option<&proto::ShardPosition>) -> Result<WatchPosition, WatchError> {
+    position.and_then(WatchPosition::from_proto).ok_or_else(damaged)
+}
+
+fn shared_of(watch: &Watch, scope: &Scope) -> Shared {
+    let request = proto::ShardSubscribe {
+        keyspace: watch.reading.keyspace.to_string(),
+        key: watch.filter.key.clone(),
+        prefix: watch.filter.is_prefix,
+        initial: watch.initial,
+        previous: watch.previous,
+        keys_only: watch.keys_only,
+        window_bytes: (BUFFER_BYTES / scope.shards.len().max(1) as u32)
+            .clamp(*WINDOW_BYTES.start(), *WINDOW_BYTES.end()),
+        ..Default::default()
+    };
+    Shared { inner: watch.reading.inner.clone(), keyspace: scope.keyspace, timeout: watch.reading.timeout, request }
+}
+
+/// Checks the request, and finds the shards that it covers.
+async fn resolve(watch: &Watch) -> Result<(Scope, Mode, Sharding), ClientError> {
+    let (inner, name, filter) = (&watch.reading.inner, &watch.reading.keyspace, &watch.filter);
+    if watch.initial && watch.start == Start::Begin {
+        let problem = "starts with the current rows, and `begin` with the oldest change: choose one".to_owned();
+        return Err(Refused::Malformed { field: "initial", problem }.into());
+    }
+    if filter.key.is_empty() && !filter.is_prefix {
+        return Err(Refused::KeyEmpty.into());
+    }
+    if filter.key.len() > limits::KEY_BYTES_MAX {
+        let (actual, max) = (filter.key.len() as u64, limits::KEY_BYTES_MAX as u64);
+        return Err(
+            Refused::OverLimit { field: "key", actual, limit: "key_bytes_max", max, fix: "no key is longer" }.into()
+        );
+    }
+    let from_map = || {
+        let cluster = inner.nodes.cluster()?;
+        inner.nodes.maps.read(name, |map| {
+            let range = filter.placement_range(map.sharding);
+            let shards = map.shards_in(&range).map(|shard| ShardScope {
+                id: shard.id,
+                incarnation: shard.incarnation,
+                start: shard.range.start.clone(),
+            });
+            (Scope::new(&cluster, map.id, filter, shards.collect()), map.mode, map.sharding)
+        })
+    };
+    if let Some(resolved) = from_map() {
+        return Ok(resolved);
+    }
+    // A read learns the map with the usual retries, and its refusal lists the keyspaces that exist.
+    let probe = crate::read::Get::new(watch.reading.clone(), "\0".into()).await;
+    match (from_map(), probe) {
+        (Some(resolved), _) => Ok(resolved),
+        (None, Err(error)) => Err(error),
+        (None, Ok(_)) => {
+            Err(Failure::not_sent("UNAVAILABLE", format!("the shards of {name} are not known"), None).into())
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! `kvctl watch`: prints the changes to a key or prefix as they happen.
+
+use crate::{
+    TIMEOUT_DEFAULT,
+    args::{Form, Globals},
+    client,
+    exit::{self, Usage, complain},
+    output::{Output, Stdout, bytes_json, escaped},
+    text,
+};
+use clap::{ArgGroup, Args};
+use futures::{FutureExt as _, TryStreamExt as _};
+use kvorum_client::{
+    Entry,
+    watch::{Change, Event, Image, Start, WatchError, WatchStream},
+};
+use serde_json::{Value, json};
+use std::{ffi::OsString, process::ExitCode};
+use tokio::signal::unix::{SignalKind, signal};
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("keys").required(true).args(["key", "prefix"])))]
+pub struct Watch {
+    /// The key to watch
+    key: Option<OsString>,
+    /// Watch every key that starts with this; '' matches all
+    #[arg(long, value_name = "PREFIX")]
+    prefix: Option<OsString>,
+    /// Where to start: now, begin (the oldest change that is kept), or the cursor of an earlier watch
+    #[arg(long, value_name = "now|begin|CURSOR", default_value = "now")]
+    from: String,
+    /// Start with the current rows, then follow their changes without a gap
+    #[arg(long)]
+    initial: bool,
+    /// Also print what each change replaced
+    #[arg(long)]
+    prev: bool,
+    /// Stop after so many events
+    #[arg(long, value_name = "N")]
+    count: Option<u64>,
+}
+
+pub async fn run(globals: &Globals, output: &Output, args: Watch) -> anyhow::Result<ExitCode> {
+    if args.prev && output.form == Form::Raw {
+        return Err(Usage("-o raw prints only keys and values: use --prev with -o table or -o json".to_owned()).into());
+    }
+    let start: Start =
+        args.from.parse().map_err(|error| Usage(format!("--from takes now, begin or a cursor; {error}")))?;
+    let note = |text: &str| (!output.quiet).then(|| complain(text));
+    if args.initial && matches!(start, Start::Cursor(_)) {
+        note("note: with a cursor, --initial prints only the initial rows that its watch had not printed yet");
+    }
+    let keyspace = client(globals, TIMEOUT_DEFAULT)?.keyspace(&globals.keyspace);
+    let mut watch = match args.prefix {
+        Some(prefix) => keyspace.watch_prefix(text::key(prefix)),
+        None => keyspace.watch(text::key(args.key.unwrap_or_default())),
+    }
+    .from(start);
+    if args.initial {
+        watch = watch.initial();
+    }
+    if args.prev {
+        watch = watch.previous();
+    }
+    let mut stream = watch.await.map_err(explain)?;
+    if stream.is_history_trimmed() {
+        complain("warning: older changes are no longer kept; starting with the oldest that is");
+    }
+    note(&format!("watching {}", globals.keyspace));
+    let mut printer =
+        Printer { stdout: Stdout::new(), output, keyspace: &globals.keyspace, prev: args.prev, hinted: [false; 2] };
+    let followed = printer.follow(&mut stream, args.count.unwrap_or(u64::MAX)).await;
+    printer.stdout.flush()?;
+    if followed.is_ok() {
+        note(&format!("resume with --from {}", stream.cursor()));
+    }
+    followed
+}
+
+/// Gives each kind of error its exit code, and names the flags that get past it.
+fn explain(error: WatchError) -> anyhow::Error {
+    match error {
+        WatchError::Client(error) => error.into(),
+        WatchError::Truncated { ref oldest, .. } => {
+            exit::NotFound(format!("{error}\nhint: use --initial without --from, or --from {oldest}")).into()
+        }
+        error => Usage(error.to_string()).into(),
+    }
+}
+
+struct Printer<'a> {
+    stdout: Stdout,
+    output: &'a Output,
+    keyspace: &'a str,
+    prev: bool,
+    /// Whether the hint for a missing value, and for a missing previous value, was given.
+    hinted: [bool; 2],
+}
+
+impl Printer<'_> {
+    async fn follow(&mut self, stream: &mut WatchStream, mut left: u64) -> anyhow::Result<ExitCode> {
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        while left > 0 {
+            let mut next = std::pin::pin!(async {
+                tokio::select! {
+                    biased;
+                    _ = interrupt.recv() => None,
+                    event = stream.try_next() => Some(event),
+                }
+            });
+            // Output is flushed only when nothing is waiting, so that a burst is written in large pieces.
+            let event = match next.as_mut().now_or_never() {
+                Some(event) => event,
+                None => {
+                    self.stdout.flush()?;
+                    next.await
+                }
+            };
+            match event.transpose().map_err(explain)? {
+                None => return Ok(ExitCode::from(exit::INTERRUPTED)),
+                Some(None) => break,
+                Some(Some(Event::Change(change))) => {
+                    self.print(&change)?;
+                    left -= 1;
+                }
+                Some(Some(Event::SnapshotDone)) if !self.output.quiet => {
+                    self.stdout.flush()?;
+                    complain("all initial rows are printed; following changes");
+                }
+                Some(Some(Event::Stalled(shard, failure))) => {
+                    complain(&format!("warning: shard {shard} cannot be followed, still trying: {failure}"));
+                }
+                Some(Some(_)) => {}
+            }
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn print(&mut self, change: &Change) -> anyhow::Result<()> {
+        for (side, image, images) in [(0, &change.entry, "new"), (1, &change.previous, "new_and_old")] {
+            if *image == Image::NotKept && !std::mem::replace(&mut self.hinted[side], true) {
+                let (what, name) = (["values", "previous values"][side], self.keyspace);
+                complain(&format!(
+                    "warning: the changelog did not keep some {what} of replayed changes; to keep them from now on: \
+                     kvctl keyspace alter {name} --changes {images}"
+                ));
+            }
+        }
+        let mut line = match self.output.form {
+            Form::Json => change_json(change).to_string().into_bytes(),
+            Form::Raw => match change.entry.entry() {
+                Some(entry) => [&change.key[..], b"\t", &values(entry).join(&b'\t')].concat(),
+                None => change.key.to_vec(),
+            },
+            Form::Table => {
+                let previous = if self.prev { format!("\t{}", image_text(&change.previous)) } else { String::new() };
+                let line =
+                    format!("{}\t{}\t{}{previous}", change.kind, escaped(&change.key), image_text(&change.entry));
+                line.trim_end_matches('\t').as_bytes().to_vec()
+            }
+        };
+        // In one write, so that the buffer is never flushed in the middle of a line.
+        line.push(b'\n');
+        self.stdout.write(&line)
+    }
+}
+
+/// The value, or the siblings or elements.
+fn values(entry: &Entry) -> Vec<&[u8]> {
+    if entry.values.is_empty() { vec![&entry.value] } else { entry.values.iter().map(|value| &value[..]).collect() }
+}
+
+fn image_text(image: &Image) -> String {
+    match image {
+        Image::Present(entry) => values(entry).into_iter().map(escaped).collect::<Vec<_>>().join(" | "),
+        Image::NotKept => "(not kept)".to_owned(),
+        _ => String::new(),
+    }
+}
+
+fn change_json(change: &Change) -> Value {
+    let (entry, previous) = (change.entry.entry(), change.previous.entry());
+    let mut document = json!({
+        "kind": change.kind.to_string(),
+        "key": bytes_json(&change.key),
+        "value": entry.map(|entry| bytes_json(&entry.value)),
+        "previous": previous.map(|entry| bytes_json(&entry.value)),
+        "version": change.version.to_string(),
+        "expires_ms": entry.and_then(|entry| entry.expires_ms),
+        "initial": change.is_initial,
+        "cursor": change.cursor.to_string(),
+    });
+    for (image, values, not_kept) in
+        [(&change.entry, "values", "value_not_kept"), (&change.previous, "previous_values", "previous_not_kept")]
+    {
+        match image {
+            Image::NotKept => document[not_kept] = json!(true),
+            Image::Present(entry) if !entry.values.is_empty() => {
+                document[values] = entry.values.iter().map(|value| bytes_json(value)).collect();
+            }
+            _ => {}
+        }
+    }
+    document
+}

@@ -1,0 +1,246 @@
+//! The dispatcher of a watched shard: reads each change once, and wakes only the subscriptions that it matches.
+//!
+//! So a write costs nothing for the idle watches of other keys. It also notices when its replica stops receiving
+//! changes, and ends the subscriptions so that their clients move to another one.
+//!
+//! **Invariant.** A subscription is moved ahead only over changes that were examined and did not match.
+
+use super::subscription::{Control, check_changelog};
+use crate::rpc::door::Door;
+use bytes::Bytes;
+use kvorum_api::{KeyFilter, ReadError, ShardId, Sharding};
+use kvorum_consensus::{
+    Replicator,
+    feed::{Changes, FeedError, Point, ShardWatch, Subscription},
+};
+use parking_lot::Mutex;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::time::{MissedTickBehavior, interval};
+
+/// How often the replica is checked, and idle subscriptions are moved ahead.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// Checks in a row that may find the replica cut off. An election takes fewer.
+const FAILED_CHECKS_MAX: u32 = 3;
+/// Bytes of changes that are examined at once.
+const READ_BYTES: usize = 256 << 10;
+/// Changes after which idle subscriptions are moved ahead early, so that they do not hold the ring's memory.
+const UNREPORTED_CHANGES_MAX: u64 = 16_384;
+
+/// The dispatchers of a node.
+#[derive(Default)]
+pub(super) struct Dispatchers(Arc<Mutex<BTreeMap<ShardId, Arc<Dispatcher>>>>);
+
+struct Dispatcher {
+    replicator: Arc<dyn Replicator>,
+    sharding: Sharding,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Every change before this point was examined.
+    examined: Point,
+    /// Why the subscriptions must end.
+    failure: Option<ReadError>,
+    next_id: u64,
+    members: BTreeMap<u64, Member>,
+    /// Members by their key, and by their prefix.
+    index: [BTreeMap<Bytes, BTreeSet<u64>>; 2],
+    /// How many prefixes there are of each length.
+    prefix_lengths: BTreeMap<usize, usize>,
+}
+
+struct Member {
+    control: Arc<Control>,
+    /// No examined change from this seq on matches.
+    unmatched_from: u64,
+    /// The run of changes without a match that came before the last match.
+    gap: Option<Box<(u64, Point)>>,
+}
+
+/// A subscription's entry in its dispatcher, until dropped.
+pub(super) struct Registration {
+    dispatcher: Arc<Dispatcher>,
+    id: u64,
+    filter: KeyFilter,
+}
+
+impl Dispatchers {
+    /// Has `control` woken whenever a change matches `filter`.
+    pub(super) async fn register(
+        &self,
+        frontend: &Arc<Door>,
+        (shard, sharding): (ShardId, Sharding),
+        replicator: &Arc<dyn Replicator>,
+        filter: KeyFilter,
+        control: Arc<Control>,
+    ) -> Result<Registration, ReadError> {
+        let subscription = replicator.subscribe().await?;
+        let mut all = self.0.lock();
+        let is_usable = |found: &&Arc<Dispatcher>| {
+            Arc::ptr_eq(&found.replicator, replicator) && found.state.lock().failure.is_none()
+        };
+        let dispatcher = all.get(&shard).filter(is_usable).cloned().unwrap_or_else(|| {
+            let state =
+                State { examined: Point { next_seq: subscription.next_seq(), ..Point::default() }, ..State::default() };
+            let dispatcher =
+                Arc::new(Dispatcher { replicator: replicator.clone(), sharding, state: Mutex::new(state) });
+            frontend.tasks.spawn(dispatcher.clone().run(
+                subscription,
+                frontend.clone(),
+                shard,
+                Dispatchers(self.0.clone()),
+            ));
+            all.insert(shard, dispatcher.clone());
+            dispatcher
+        });
+        let id = dispatcher.state.lock().insert(&filter, control);
+        Ok(Registration { dispatcher, id, filter })
+    }
+}
+
+impl Dispatcher {
+    async fn run(
+        self: Arc<Self>,
+        mut subscription: Subscription,
+        frontend: Arc<Door>,
+        shard: ShardId,
+        all: Dispatchers,
+    ) {
+        let (mut checks, mut failed_checks, mut reported_seq) = (interval(CHECK_EVERY), 0, subscription.next_seq());
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let is_check = tokio::select! {
+                () = subscription.wait() => false,
+                _ = checks.tick() => true,
+            };
+            let mut failure = self.examine(&mut subscription).err();
+            if is_check {
+                let table = frontend.router.hall();
+                let checked =
+                    self.replicator.check_feed().and(table.keyspace_of(shard).map_or(Ok(()), check_changelog));
+                failed_checks = if checked.is_ok() { 0 } else { failed_checks + 1 };
+                let is_final = |error: &ReadError| !matches!(error, ReadError::NoQuorum { .. });
+                failure =
+                    failure.or(checked.err().filter(|error| is_final(error) || failed_checks > FAILED_CHECKS_MAX));
+            }
+            let unreported = subscription.next_seq() - reported_seq;
+            if failure.is_none() && !is_check && unreported < UNREPORTED_CHANGES_MAX {
+                continue;
+            }
+            // In this order, as in `register`: a member must not join a dispatcher that is ending.
+            let (mut dispatchers, mut state) = (all.0.lock(), self.state.lock());
+            if failure.is_some() || unreported > 0 {
+                state.members.values().for_each(|member| member.control.wake());
+                reported_seq = subscription.next_seq();
+            }
+            state.failure = failure;
+            if state.failure.is_some() || state.members.is_empty() {
+                if dispatchers.get(&shard).is_some_and(|found| Arc::ptr_eq(found, &self)) {
+                    dispatchers.remove(&shard);
+                }
+                return;
+            }
+        }
+    }
+
+    fn examine(&self, subscription: &mut Subscription) -> Result<(), ReadError> {
+        match subscription.read_live(READ_BYTES) {
+            Ok(changes) => self.state.lock().examine(&changes, self.sharding),
+            Err(FeedError::Unavailable(error)) => return Err(error),
+            // The missed changes may match anything: every member reads them itself.
+            Err(FeedError::Behind | FeedError::Truncated(_)) => {
+                let (head, mut state) = (subscription.skip_to_head(), self.state.lock());
+                for member in state.members.values_mut() {
+                    (member.unmatched_from, member.gap) = (head.next_seq, None);
+                    member.control.wake();
+                }
+                state.examined = head;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl State {
+    fn insert(&mut self, filter: &KeyFilter, control: Arc<Control>) -> u64 {
+        self.next_id += 1;
+        self.members.insert(self.next_id, Member { control, unmatched_from: self.examined.next_seq, gap: None });
+        self.index[usize::from(filter.is_prefix)].entry(filter.key.clone()).or_default().insert(self.next_id);
+        if filter.is_prefix {
+            *self.prefix_lengths.entry(filter.key.len()).or_default() += 1;
+        }
+        self.next_id
+    }
+
+    fn remove(&mut self, id: u64, filter: &KeyFilter) {
+        self.members.remove(&id);
+        let index = &mut self.index[usize::from(filter.is_prefix)];
+        if index.get_mut(&filter.key).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
+            index.remove(&filter.key);
+        }
+        if let Some(count) = self.prefix_lengths.get_mut(&filter.key.len()).filter(|_| filter.is_prefix) {
+            *count -= 1;
+            if *count == 0 {
+                self.prefix_lengths.remove(&filter.key.len());
+            }
+        }
+    }
+
+    fn examine(&mut self, changes: &Changes, sharding: Sharding) {
+        let ([keys, prefixes], mut matched) = (&self.index, BTreeMap::new());
+        for change in changes.iter() {
+            let key = sharding.key(&change.key);
+            let lengths = self.prefix_lengths.range(..=key.len()).map(|(length, _)| *length);
+            let by_prefix = lengths.filter_map(|length| prefixes.get(&key[..length]));
+            // By its first id, so that a set of many members is visited once however many changes match it.
+            matched.extend(keys.get(&key).into_iter().chain(by_prefix).map(|ids| (ids.first(), ids)));
+        }
+        for id in matched.into_values().flatten() {
+            let Some(member) = self.members.get_mut(id) else { continue };
+            let has_gap = member.unmatched_from < self.examined.next_seq;
+            member.gap = has_gap.then(|| Box::new((member.unmatched_from, self.examined.clone())));
+            member.unmatched_from = changes.end.next_seq;
+            member.control.wake();
+        }
+        self.examined = changes.end.clone();
+    }
+}
+
+impl Registration {
+    /// Moves the watch over the changes that are known not to match it.
+    ///
+    /// # Errors
+    /// The replica can no longer be followed.
+    pub(super) fn fast_forward(&self, watch: &mut ShardWatch) -> Result<(), ReadError> {
+        let state = self.dispatcher.state.lock();
+        if let Some(failure) = &state.failure {
+            return Err(failure.clone());
+        }
+        let member = &state.members[&self.id];
+        let gap = member.gap.as_deref().filter(|(from, _)| watch.next_seq() >= *from).map(|(_, end)| end);
+        let point = if watch.next_seq() >= member.unmatched_from { Some(&state.examined) } else { gap };
+        point.into_iter().for_each(|point| watch.skip_to(point));
+        Ok(())
+    }
+
+    /// The replica that is followed.
+    pub(super) fn replicator(&self) -> &Arc<dyn Replicator> {
+        &self.dispatcher.replicator
+    }
+
+    /// How the keyspace places its keys.
+    pub(super) fn sharding(&self) -> Sharding {
+        self.dispatcher.sharding
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.dispatcher.state.lock().remove(self.id, &self.filter);
+    }
+}

@@ -1,0 +1,322 @@
+//! One subscription of a watch stream: opens a watch on the local replica, and sends its updates within the window.
+
+use super::{STALL_MAX, Updates, Watches, dispatcher::Registration};
+use crate::rpc::{convert::proto_out, door::Asked, status};
+use bytes::Bytes;
+use kvorum_api::{
+    KeyFilter, Mode, ReadError, ReadLevel, Refused, ShardId, WatchPosition, frame::Failure, proto,
+    proto::watch_event::Kind,
+};
+use kvorum_consensus::{
+    RequestContext,
+    feed::{ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate},
+    metadata::KeyspaceRow,
+};
+use kvorum_storage::shard::Row;
+use prost::Message as _;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicI64, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+use tokio::{
+    sync::{Notify, OwnedSemaphorePermit},
+    time::{Instant, timeout},
+};
+
+/// How long a read barrier may take, at the start and for a progress mark.
+const BARRIER_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How often a position is sent without events, so that the cursor of a quiet watch does not grow too old.
+const POSITION_EVERY: Duration = Duration::from_secs(5);
+/// The window of a client that names none.
+const WINDOW_BYTES_DEFAULT: u32 = 1 << 20;
+/// What an entry or an update costs a client in memory, besides keys and values.
+const ENTRY_BYTES: usize = 160;
+
+/// What the stream and the dispatcher tell a subscription.
+pub(super) struct Control {
+    credit_bytes: AtomicI64,
+    /// The newest progress mark that was not taken yet; 0 = none.
+    mark: AtomicU64,
+    wakeup: Notify,
+}
+
+impl Control {
+    pub(super) fn new(window_bytes: u32) -> Self {
+        let window_bytes = if window_bytes == 0 { WINDOW_BYTES_DEFAULT } else { window_bytes };
+        Control { credit_bytes: AtomicI64::new(window_bytes.into()), mark: AtomicU64::new(0), wakeup: Notify::new() }
+    }
+
+    pub(super) fn wake(&self) {
+        self.wakeup.notify_one();
+    }
+
+    pub(super) fn add_credit(&self, bytes: u64) {
+        self.credit_bytes.fetch_add(bytes.min(u32::MAX.into()) as i64, Ordering::Relaxed);
+        self.wake();
+    }
+
+    pub(super) fn set_mark(&self, mark: u64) {
+        self.mark.fetch_max(mark, Ordering::Relaxed);
+        self.wake();
+    }
+
+    async fn until_credit(&self) {
+        while self.credit_bytes.load(Ordering::Relaxed) <= 0 {
+            self.wakeup.notified().await;
+        }
+    }
+}
+
+/// Why a subscription ends.
+enum End {
+    Feed(FeedError),
+    /// The client granted no credit in time.
+    NoCredit,
+    /// The connection took nothing in time, or is gone.
+    Stalled,
+}
+
+impl<E: Into<FeedError>> From<E> for End {
+    fn from(error: E) -> Self {
+        End::Feed(error.into())
+    }
+}
+
+struct Follower {
+    id: u64,
+    watch: ShardWatch,
+    registration: Registration,
+    control: Arc<Control>,
+    updates: Updates,
+    mode: Mode,
+    with_values: bool,
+    with_previous: bool,
+    /// When the position was last sent, and the replica's seq then.
+    reported: (Instant, u64),
+}
+
+/// Serves a subscription until it fails. Returns its id, or `None` if the failure could not be sent.
+pub(super) async fn run(
+    watches: Arc<Watches>,
+    (id, request): (u64, Box<proto::ShardSubscribe>),
+    control: Arc<Control>,
+    updates: Updates,
+    _permit: OwnedSemaphorePermit,
+) -> Option<u64> {
+    // What runs rarely is boxed, so that an idle subscription is small.
+    let mut mode = Mode::Cp;
+    let end = match Box::pin(open(&watches, (id, request), control, updates.clone(), &mut mode)).await {
+        Ok(mut follower) => follower.follow(&watches).await,
+        Err(end) => end,
+    };
+    let last = match end {
+        End::Stalled => return None,
+        End::NoCredit => {
+            let refused = Refused::Overloaded { limit: "watch_stall_ms_max", max: STALL_MAX.as_millis() as u64 };
+            failed(id, status::refusal(&refused))
+        }
+        End::Feed(FeedError::Truncated(oldest)) => {
+            let position = Some((&ShardWatch::position_at(&oldest, mode)).into());
+            proto::ShardUpdate { id, position, truncated: true, ..Default::default() }
+        }
+        End::Feed(FeedError::Unavailable(error)) => {
+            failed(id, status::read_failure(&error, Some(&watches.frontend.router.hall())))
+        }
+        End::Feed(FeedError::Behind) => unreachable!("a watch that is behind reads the stored changelog"),
+    };
+    Box::pin(updates.send_timeout(Ok(last), STALL_MAX)).await.ok().map(|()| id)
+}
+
+pub(super) fn failed(id: u64, Failure { code, reason, message, metadata }: Failure) -> proto::ShardUpdate {
+    let failure = proto::ShardFailure { code: code.into(), reason, message, metadata: metadata.into_iter().collect() };
+    proto::ShardUpdate { id, failure: Some(failure), ..Default::default() }
+}
+
+fn malformed(field: &'static str, problem: String) -> ReadError {
+    Refused::Malformed { field, problem }.into()
+}
+
+/// Refuses an AP keyspace that keeps no changelog.
+pub(super) fn check_changelog(keyspace: &KeyspaceRow) -> Result<(), ReadError> {
+    if keyspace.mode == Mode::Cp || keyspace.options.ap_changelog {
+        return Ok(());
+    }
+    let name = &keyspace.name;
+    Err(malformed(
+        "keyspace",
+        format!("{name} is ap and keeps no changelog: run `kvctl keyspace alter {name} --changes`"),
+    ))
+}
+
+fn start_of(request: &proto::ShardSubscribe) -> Result<WatchStart, ReadError> {
+    match (&request.from, request.initial) {
+        (None, false) => Ok(WatchStart::Now),
+        (None, true) => Ok(WatchStart::Snapshot),
+        (Some(_), true) => Err(malformed("initial", "starts a new watch: leave `from` out".to_owned())),
+        (Some(from), false) => WatchPosition::from_proto(from)
+            .map(WatchStart::At)
+            .ok_or_else(|| malformed("from", "is damaged".to_owned())),
+    }
+}
+
+async fn open(
+    watches: &Watches,
+    (id, request): (u64, Box<proto::ShardSubscribe>),
+    control: Arc<Control>,
+    updates: Updates,
+    mode: &mut Mode,
+) -> Result<Box<Follower>, End> {
+    let (frontend, shard, mut budget) = (&watches.frontend, ShardId(request.shard), BARRIER_TIMEOUT);
+    let header = Asked { keyspace: request.keyspace.clone(), ..Asked::default() };
+    let mut resolved =
+        frontend.enter_surely(header.clone(), request.encoded_len(), &mut budget).await.map_err(ReadError::from)?;
+    if check_changelog(&resolved.keyspace.row).is_err() {
+        // It may have been switched on a moment ago.
+        let _ = frontend.node.catch_up_with_map(budget).await;
+        frontend.router.take_in(&frontend.node.map());
+        resolved = frontend.enter(header).map_err(ReadError::from)?;
+    }
+    let (row, start) = (&resolved.keyspace.row, start_of(&request)?);
+    *mode = row.mode;
+    check_changelog(row)?;
+    // Copied, so that the watch does not hold the connection's buffer.
+    let filter = KeyFilter::new(Bytes::copy_from_slice(&request.key), request.prefix);
+    if !filter.is_prefix || !filter.key.is_empty() {
+        crate::rpc::convert::command::placement(&filter.key, &row.limits, row.sharding).map_err(ReadError::from)?;
+    }
+    let route = resolved.hall.route_to(shard).filter(|route| route.row.keyspace == row.id);
+    let Some(route) = route.filter(|route| route.row.incarnation == request.incarnation) else {
+        let why = format!("keyspace {} has no such shard in incarnation {}", row.name, request.incarnation);
+        return Err(ReadError::StaleEpoch { shard, epoch: 0, why }.into());
+    };
+    let replicator = frontend.open_for_scan(&resolved, route, ReadLevel::Local, 0)?;
+    if row.mode == Mode::Cp && !matches!(start, WatchStart::At(_)) {
+        replicator.read_barrier(ReadLevel::Linearizable, barrier_context()).await?;
+    }
+    let place = (shard, row.sharding);
+    let registration =
+        watches.dispatchers.register(frontend, place, &replicator, filter.clone(), control.clone()).await?;
+    let spec = WatchSpec { filter, sharding: row.sharding, wants_values: !request.keys_only };
+    let watch = ShardWatch::open(replicator.subscribe().await?, spec, start).await?;
+    let mut follower = Box::new(Follower {
+        id,
+        reported: (Instant::now(), watch.next_seq()),
+        watch,
+        registration,
+        control,
+        updates,
+        mode: row.mode,
+        with_values: !request.keys_only,
+        with_previous: request.previous,
+    });
+    follower.send_position().await?;
+    Ok(follower)
+}
+
+fn barrier_context() -> RequestContext {
+    RequestContext { timeout: BARRIER_TIMEOUT, ..RequestContext::default() }
+}
+
+impl Follower {
+    async fn follow(&mut self, watches: &Watches) -> End {
+        if let Err(end) = Box::pin(self.send_snapshot(watches)).await {
+            return end;
+        }
+        loop {
+            match Box::pin(self.step()).await {
+                Ok(true) => {}
+                Ok(false) => self.control.wakeup.notified().await,
+                Err(end) => return end,
+            }
+        }
+    }
+
+    async fn send_snapshot(&mut self, watches: &Watches) -> Result<(), End> {
+        if self.watch.position().snapshot_after.is_some() {
+            let _pinned_view = watches.snapshots.acquire().await;
+            while self.watch.position().snapshot_after.is_some() {
+                self.step().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Does what there is to do. Returns whether there may be more.
+    async fn step(&mut self) -> Result<bool, End> {
+        let mark = self.control.mark.swap(0, Ordering::Relaxed);
+        if mark > 0 {
+            let level = if self.mode == Mode::Cp { ReadLevel::Linearizable } else { ReadLevel::All };
+            if self.registration.replicator().read_barrier(level, barrier_context()).await.is_ok() {
+                self.watch.mark(mark);
+            }
+        }
+        self.registration.fast_forward(&mut self.watch)?;
+        if !self.watch.is_ready() {
+            if self.reported.1 != self.watch.next_seq() && self.reported.0.elapsed() >= POSITION_EVERY {
+                self.send_position().await?;
+                return Ok(true);
+            }
+            return Ok(false);
+        }
+        let was_in_snapshot = self.watch.position().snapshot_after.is_some();
+        let update = self.watch.next().await?;
+        if !update.events.is_empty() || update.mark.is_some() || was_in_snapshot {
+            self.send(update).await?;
+        }
+        // Reading from memory never waits: other tasks must get their turn.
+        tokio::task::consume_budget().await;
+        Ok(true)
+    }
+
+    async fn send_position(&mut self) -> Result<(), End> {
+        self.send(WatchUpdate { events: Vec::new(), position: self.watch.position().clone(), mark: None }).await
+    }
+
+    async fn send(&mut self, WatchUpdate { events, position, mark }: WatchUpdate) -> Result<(), End> {
+        if self.control.credit_bytes.load(Ordering::Relaxed) <= 0 {
+            timeout(STALL_MAX, self.control.until_credit()).await.map_err(|_| End::NoCredit)?;
+        }
+        let permit = match self.updates.try_reserve() {
+            Ok(permit) => permit,
+            Err(_) => timeout(STALL_MAX, self.updates.reserve()).await.ok().and_then(Result::ok).ok_or(End::Stalled)?,
+        };
+        let events: Vec<_> = events.into_iter().map(|event| self.encode(event)).collect();
+        let entry_bytes = |entry: &proto::Entry| {
+            ENTRY_BYTES + entry.key.len() + entry.value.len() + entry.values.iter().map(Bytes::len).sum::<usize>()
+        };
+        let entries = events.iter().flat_map(|event| event.entry.iter().chain(&event.previous));
+        let bytes = (ENTRY_BYTES + entries.map(entry_bytes).sum::<usize>()) as u32;
+        self.control.credit_bytes.fetch_sub(bytes.into(), Ordering::Relaxed);
+        let (position, mark) = (Some((&position).into()), mark.unwrap_or(0));
+        permit.send(Ok(proto::ShardUpdate { id: self.id, events, position, mark, bytes, ..Default::default() }));
+        self.reported = (Instant::now(), self.watch.next_seq());
+        Ok(())
+    }
+
+    fn encode(&self, WatchEvent { change, is_initial, dot }: WatchEvent) -> proto::WatchEvent {
+        let sharding = self.registration.sharding();
+        let image = |entry| proto_out::row(Row { key: change.key.clone(), entry }, sharding);
+        let new = change.new.filter(|_| self.with_values).map(image);
+        let kind = match change.kind {
+            ChangeKind::Insert => Kind::Insert,
+            ChangeKind::Modify => Kind::Modify,
+            ChangeKind::Remove | ChangeKind::RemoveAbsent => Kind::Remove,
+            ChangeKind::Expire => Kind::Expire,
+        };
+        proto::WatchEvent {
+            kind: kind.into(),
+            has_value: new.is_some(),
+            entry: new.or_else(|| {
+                let version = Some(proto_out::version(change.version));
+                Some(proto::Entry { key: sharding.key(&change.key), version, ..Default::default() })
+            }),
+            previous: change.old.filter(|_| self.with_previous).map(image),
+            previous_absent: matches!(change.kind, ChangeKind::Insert | ChangeKind::RemoveAbsent),
+            initial: is_initial,
+            seq: if self.mode == Mode::Cp { change.seq } else { dot.map_or(0, |dot| dot.number) },
+        }
+    }
+}
