@@ -185,7 +185,7 @@ impl IntoFuture for Scan {
 }
 
 /// Waits until the keyspace's map is known: without it nobody knows which shards there are.
-async fn known_sharding(inner: &Inner, reading: &Reading) -> Result<Sharding, ClientError> {
+pub(crate) async fn known_sharding(inner: &Inner, reading: &Reading) -> Result<Sharding, ClientError> {
     let deadline = Instant::now() + reading.timeout;
     let (mut progress, mut reasons) = (Progress::new(&inner.options, reading.timeout), Vec::new());
     if let Some((_, sharding)) = inner.nodes.maps.kind(&reading.keyspace) {

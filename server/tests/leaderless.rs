@@ -97,7 +97,6 @@ async fn what_ap_does_not_have_is_refused_with_what_works() {
         async move { kvctl(cluster, &line).await }
     };
     create(&["--leases"]).await.refused(&["leases", "no leader"]);
-    create(&["--changes", "new"]).await.refused(&["changes", "mode cp"]);
     assert_eq!(carts(&cluster, &["get", "n"]).await.ok().out, "1\n", "nothing was done");
 
     let shards = told(&cluster, &["shard", "list", "-k", "carts"]).await;

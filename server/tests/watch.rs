@@ -139,6 +139,11 @@ async fn live_events_carry_values_and_replayed_ones_say_what_was_not_kept() {
     kvctl(&cluster, &["keyspace", "drop", "k", "--yes"]).await.ok();
     assert!(next_event(&mut watch).await.unwrap_err().to_string().contains("keyspace"));
     assert!(watch.next().await.is_none());
+    let (cached, name) = (connect(&cluster).await.keyspace("full"), "full");
+    drop(cached.watch("a").await.unwrap());
+    kvctl(&cluster, &["keyspace", "drop", name, "--yes"]).await.ok();
+    kvctl(&cluster, &["keyspace", "create", name]).await.ok();
+    cached.watch("a").await.expect("a cached map of the dropped keyspace is replaced");
 }
 
 #[tokio::test]

@@ -83,7 +83,18 @@ impl Marker {
 
 impl WatchStream {
     pub(super) async fn open(watch: Watch) -> Result<Self, WatchError> {
-        let (mut scope, mode, sharding) = resolve(&watch).await?;
+        match Self::try_open(&watch).await {
+            // The cached map may be that of a dropped keyspace, or older than a recovery.
+            Err(WatchError::Cursor(_)) => {
+                watch.reading.inner.nodes.maps.forget(&watch.reading.keyspace);
+                Self::try_open(&watch).await
+            }
+            opened => opened,
+        }
+    }
+
+    async fn try_open(watch: &Watch) -> Result<Self, WatchError> {
+        let (mut scope, mode, sharding) = resolve(watch).await?;
         let starts: Vec<Option<proto::ShardPosition>> = match &watch.start {
             Start::Now => vec![None; scope.shards.len()],
             Start::Begin => {
@@ -97,7 +108,7 @@ impl WatchStream {
             }
         };
         let marker = Marker { epoch: Instant::now(), marks: watch::Sender::new(0) };
-        let shared = Arc::new(shared_of(&watch, &scope));
+        let shared = Arc::new(shared_of(watch, &scope));
         let followers: Vec<_> = (scope.shards.iter().zip(starts))
             .map(|(shard, start)| Follower::new(shared.clone(), shard.clone(), start, marker.marks.subscribe()))
             .collect();
@@ -356,10 +367,11 @@ async fn resolve(watch: &Watch) -> Result<(Scope, Mode, Sharding), ClientError> 
             (Scope::new(&cluster, map.id, filter, shards.collect()), map.mode, map.sharding)
         })
     };
+    crate::scan::known_sharding(inner, &watch.reading).await?;
     if let Some(resolved) = from_map() {
         return Ok(resolved);
     }
-    // A read learns the map with the usual retries, and its refusal lists the keyspaces that exist.
+    // A read waits for a keyspace that is a moment old, and its refusal lists the keyspaces that exist.
     let probe = crate::read::Get::new(watch.reading.clone(), "\0".into()).await;
     match (from_map(), probe) {
         (Some(resolved), _) => Ok(resolved),

@@ -84,7 +84,7 @@ pub struct ShardWatch {
 }
 
 impl ShardWatch {
-    /// Starts a watch. In CP, pass a read barrier first unless it resumes: else `Now` may lie in the past.
+    /// Starts a watch. In CP, pass a read barrier first: else `Now` may lie in the past.
     ///
     /// # Errors
     /// [`FeedError::Truncated`] if the position is too old for this replica; `SessionNotCovered` if the replica lacks

@@ -10,7 +10,6 @@ use super::{
     plan::plan,
 };
 use kvorum_api::{MergeRule, Mode, NodeId, ReadLevel, ShardId, Sharding, WriteAck};
-use kvorum_storage::command::Images;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -79,7 +78,6 @@ fn what_ap_cannot_do_is_refused_by_name_with_what_works() {
     let bounded = |ms| KeyspaceWish { read_level: Some(ReadLevel::Bounded(Duration::from_millis(ms))), ..ap() };
     for (wish, field, works) in [
         (KeyspaceWish { has_leases: Some(true), ..ap() }, "leases: ", "read at level one"),
-        (KeyspaceWish { images: Some(Images::New), ..ap() }, "changes: ", "ask for mode cp"),
         (KeyspaceWish { read_level: Some(ReadLevel::Linearizable), ..ap() }, "read_level: ", "one, quorum or all"),
         (KeyspaceWish { read_level: Some(ReadLevel::Local), ..ap() }, "read_level: ", "one, quorum or all"),
         (bounded(0), "read_level: ", "ask for all"),

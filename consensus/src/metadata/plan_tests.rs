@@ -375,9 +375,9 @@ proptest! {
     }
 }
 
-/// Three nodes of which the second can apply more, and the third less, than this build.
+/// A cluster at feature version 2, whose second and third node support these versions.
 fn mixed(seconds: u32, thirds: u32) -> ClusterMap {
-    let mut map = founded(3);
+    let mut map = ClusterMap { behaviour: Behaviour(2), ..founded(3) };
     map.nodes.get_mut(&NodeId(1)).unwrap().behaviour = Behaviour(9);
     map.nodes.get_mut(&NodeId(2)).unwrap().behaviour = Behaviour(seconds);
     map.nodes.get_mut(&NodeId(3)).unwrap().behaviour = Behaviour(thirds);
@@ -444,7 +444,27 @@ fn settings_take_their_behaviour_from_the_map_not_from_the_build() {
         let (keyspace, shard) = (map.keyspaces.values().next().unwrap(), map.shards.values().next().unwrap());
         crate::groups::settings_of(keyspace, shard, map.behaviour)
     };
-    assert_eq!(settings(&map).behaviour, kvorum_storage::shard::BEHAVIOUR, "who founds together begins with it");
+    assert_eq!(founded(3).behaviour.0, kvorum_storage::shard::BEHAVIOUR, "a new cluster starts at the highest");
+    assert_eq!(settings(&map).behaviour, 2);
     done(&mut map, &FINALIZE);
     assert_eq!(settings(&map).behaviour, 3);
+}
+
+#[test]
+fn keyspace_options_are_refused_until_the_upgrade_is_finalized() {
+    let with = |options| KeyspaceWish { options, ..KeyspaceWish::default() };
+    let specs = [
+        with(crate::metadata::OptionsSpec { columnar: Some(true), ..Default::default() }),
+        with(crate::metadata::OptionsSpec { row_cache: Some(kvorum_api::RowCachePolicy::Off), ..Default::default() }),
+        KeyspaceWish { mode: Some(Mode::Ap), images: Some(Images::New), ..KeyspaceWish::default() },
+    ];
+    for spec in specs {
+        let mut map = mixed(4, 4);
+        map.behaviour = Behaviour(3);
+        let refused = ask(&map, &create("k", spec.clone())).unwrap_err().to_string();
+        assert!(refused.contains("kvctl cluster upgrade finalize"), "{refused}");
+        done(&mut map, &FINALIZE);
+        done(&mut map, &create("k", spec));
+        assert_ne!(map.keyspace("k").unwrap().options, Default::default());
+    }
 }

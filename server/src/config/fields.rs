@@ -160,7 +160,7 @@ pub const FIELDS: &[Field] = &[
     field("storage", "engine_memory", Kind::Size, Some("256MiB"),
         "the engine's cache and write buffers and the rows kept in front of them, together; taken as it is used"),
     field("storage", "row_cache", Kind::Size, None,
-        "size of the row cache, on top of the engine's share of `engine_memory`; an eighth of that unless given"),
+        "size of the row cache; an eighth of `engine_memory` unless given"),
     field("storage", "journal_cache", Kind::Size, Some("16MiB"),
         "journal entries kept in memory for followers, besides those not yet synced"),
     field("storage", "journal_segment", Kind::Size, Some("64MiB"),

@@ -10,10 +10,9 @@ use kvorum_api::{
 use kvorum_consensus::{
     RequestContext,
     feed::{ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate},
-    metadata::KeyspaceRow,
+    metadata::{ClusterMap, KeyspaceRow},
 };
 use kvorum_storage::shard::Row;
-use prost::Message as _;
 use std::{
     sync::{
         Arc,
@@ -169,16 +168,18 @@ async fn open(
     updates: Updates,
     mode: &mut Mode,
 ) -> Result<Box<Follower>, End> {
-    let (frontend, shard, mut budget) = (&watches.frontend, ShardId(request.shard), BARRIER_TIMEOUT);
-    let header = Asked { keyspace: request.keyspace.clone(), ..Asked::default() };
-    let mut resolved =
-        frontend.enter_surely(header.clone(), request.encoded_len(), &mut budget).await.map_err(ReadError::from)?;
-    if check_changelog(&resolved.keyspace.row).is_err() {
-        // It may have been switched on a moment ago.
-        let _ = frontend.node.catch_up_with_map(budget).await;
-        frontend.router.take_in(&frontend.node.map());
-        resolved = frontend.enter(header).map_err(ReadError::from)?;
+    let (frontend, shard) = (&watches.frontend, ShardId(request.shard));
+    let is_watchable =
+        |map: &ClusterMap| map.keyspace(&request.keyspace).is_some_and(|row| check_changelog(row).is_ok());
+    if !is_watchable(&frontend.node.map()) {
+        // The keyspace or its changelog may be a moment old. A stale map must not end the watch for good.
+        let caught_up = frontend.node.catch_up_with_map(BARRIER_TIMEOUT).await;
+        caught_up
+            .map_err(|why| ReadError::NoQuorum { shard, why: format!("the cluster map is out of date: {why}") })?;
     }
+    frontend.router.take_in(&frontend.node.map());
+    let resolved =
+        frontend.enter(Asked { keyspace: request.keyspace.clone(), ..Asked::default() }).map_err(ReadError::from)?;
     let (row, start) = (&resolved.keyspace.row, start_of(&request)?);
     *mode = row.mode;
     check_changelog(row)?;
@@ -193,7 +194,8 @@ async fn open(
         return Err(ReadError::StaleEpoch { shard, epoch: 0, why }.into());
     };
     let replicator = frontend.open_for_scan(&resolved, route, ReadLevel::Local, 0)?;
-    if row.mode == Mode::Cp && !matches!(start, WatchStart::At(_)) {
+    // Also when resuming: a replica that is cut off, or hibernated and behind, would stay silent.
+    if row.mode == Mode::Cp {
         replicator.read_barrier(ReadLevel::Linearizable, barrier_context()).await?;
     }
     let place = (shard, row.sharding);
