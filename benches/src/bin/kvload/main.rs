@@ -32,6 +32,7 @@ mod open_loop;
 mod peers;
 mod slow;
 mod suite;
+mod watch;
 mod workload;
 
 use anyhow::{Result, bail};
@@ -65,6 +66,8 @@ enum Command {
     Groups(groups::GroupsArguments),
     /// Starts Kvorum, makes one replica slow and measures what readers of an AP keyspace notice.
     Slow(slow::SlowArguments),
+    /// Starts Kvorum and etcd, and measures the CPU of many watchers and the memory of idle ones.
+    Watch(watch::WatchArguments),
     /// Starts Kvorum, adds a node and loses one, and measures how it fills up and heals.
     Grow(grow::GrowArguments),
 }
@@ -154,6 +157,7 @@ async fn run(command: Command) -> Result<()> {
         Command::Run(run) => run_one(run).await,
         Command::Compare(compare) => compare::run(compare).await,
         Command::Calibrate(calibrate) => calibrate::run(calibrate).await,
+        Command::Watch(watch) => watch::run(watch).await,
         Command::Slow(slow) => slow::run(slow).await,
         Command::Groups(groups) => groups::run(groups).await,
         Command::Grow(grow) => grow::run(grow).await,

@@ -9,7 +9,7 @@ use tonic::transport::Channel;
 
 /// Generated.
 #[allow(missing_docs, clippy::all, clippy::pedantic, reason = "generated code")]
-mod interface {
+pub mod interface {
     tonic::include_proto!("etcdserverpb");
 }
 
@@ -40,7 +40,8 @@ pub async fn callers(endpoints: &[String], values: Values, is_local: bool, clien
     Ok((0..clients).map(caller).collect())
 }
 
-async fn leader(endpoints: &[String]) -> Result<String> {
+/// The address of the member that leads.
+pub async fn leader(endpoints: &[String]) -> Result<String> {
     for address in endpoints {
         let mut maintenance = MaintenanceClient::new(channel(address).await?);
         let status = maintenance.status(StatusRequest {}).await?.into_inner();

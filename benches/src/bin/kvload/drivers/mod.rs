@@ -12,7 +12,7 @@
 //! named, a put is durable on a majority and a get is the strongest that the driver has. Each kind goes where it is
 //! answered without a detour: to the leader, or to any replica where there is none.
 
-mod etcd;
+pub mod etcd;
 mod library;
 mod redis;
 mod unary;
@@ -34,7 +34,7 @@ use tonic::transport::{Channel, Endpoint};
 use values::Values;
 
 /// Connections that the clients of one cell share, where a connection carries many requests.
-const CONNECTIONS_MAX: usize = 8;
+pub const CONNECTIONS_MAX: usize = 8;
 
 /// A request that takes longer counts as an error.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -249,7 +249,7 @@ pub fn word(sentence: &str) -> String {
     sentence.split([':', ',']).next().unwrap_or(sentence).chars().take(60).collect()
 }
 
-async fn channel(address: &str) -> Result<Channel> {
+pub async fn channel(address: &str) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .with_context(|| format!("{address:?} is no host:port"))?
         .tcp_nodelay(true)

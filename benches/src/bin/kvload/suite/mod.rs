@@ -17,7 +17,7 @@ mod file;
 mod machine;
 mod plot;
 mod report;
-mod spread;
+pub mod spread;
 
 pub use file::{Many, Started, Suite, Written};
 pub use report::cells as table;
