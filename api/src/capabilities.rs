@@ -96,7 +96,7 @@ pub const CAPABILITIES: &[Capability] = {
         Capability::of("time to live", Yes, Yes),
         Capability::of("scan", Yes, Yes),
         Capability::of("change streams", Yes, Yes),
-        Capability::of("caches", Later, Later),
+        Capability::of("caches", Yes, Yes),
         Capability::of("aggregates", Later, Later),
         Capability::of("durability synced", Always, Default),
         Capability::of("durability interval (write-behind)", Refused, Yes),

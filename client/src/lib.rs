@@ -53,6 +53,7 @@ pub mod admin;
 #[doc(hidden)]
 pub mod bench;
 mod breaker;
+pub mod cache;
 mod call;
 mod client;
 mod clock;

@@ -19,6 +19,8 @@ pub(crate) type Address = Arc<str>;
 pub(crate) struct KeyspaceMap {
     pub(crate) id: KeyspaceId,
     pub(crate) mode: Mode,
+    /// The merge rule; empty in CP.
+    pub(crate) merge: String,
     pub(crate) value_bytes_max: u64,
     pub(crate) sharding: Sharding,
     /// Of a read that names none.
@@ -61,6 +63,7 @@ impl KeyspaceMap {
         KeyspaceMap {
             id,
             mode: Mode::parse(&keyspace.mode).unwrap_or(Mode::Cp),
+            merge: keyspace.merge.clone(),
             value_bytes_max: keyspace.value_bytes_max,
             sharding: Sharding::parse(&keyspace.shard_by).unwrap_or(Sharding::Range),
             read_level: level_of(&keyspace.read_level),

@@ -1,0 +1,115 @@
+//! The task that applies the backend's invalidations, sends progress marks, and subscribes again after a gap.
+
+use super::{Backend, Invalidation, Subscription, shared::Shared};
+use futures::StreamExt as _;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use tokio::{
+    sync::Notify,
+    task::coop::consume_budget,
+    time::{Instant, sleep},
+};
+
+/// Marks within one staleness bound. A mark may then take three quarters of the bound before hits stop.
+const MARKS_PER_BOUND: u32 = 4;
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+/// Whether the cache was read since the task last looked.
+#[derive(Default)]
+pub(super) struct Activity {
+    was_read: AtomicBool,
+    wakeup: Notify,
+}
+
+impl Activity {
+    #[inline]
+    pub(super) fn note_read(&self) {
+        if !self.was_read.load(Ordering::Relaxed) {
+            self.was_read.store(true, Ordering::Relaxed);
+            self.wakeup.notify_one();
+        }
+    }
+
+    fn take(&self) -> bool {
+        self.was_read.swap(false, Ordering::Relaxed)
+    }
+
+    async fn until_read(&self) {
+        while !self.take() {
+            self.wakeup.notified().await;
+        }
+    }
+}
+
+pub(super) async fn run<B: Backend>(shared: Arc<Shared<B>>, mut subscription: Subscription) {
+    loop {
+        let Subscription { mut events, mark } = subscription;
+        let apply = async {
+            while let Some(event) = events.next().await {
+                apply(&shared, event);
+                consume_budget().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = send_marks(&shared, mark) => {}
+            () = apply => {}
+        }
+        drop(events);
+        shared.table.clear();
+        shared.table.lock().stats.resets += 1;
+        subscription = subscribe_again(&shared).await;
+        // Entries filled in the gap were served by their age alone. The new marks prove nothing about them.
+        shared.table.clear();
+    }
+}
+
+fn apply<B: Backend>(shared: &Arc<Shared<B>>, event: Invalidation) {
+    match event {
+        Invalidation::Key(key, version) => {
+            let was_hot = shared.table.invalidate(&mut shared.table.lock(), &key, version);
+            if was_hot {
+                shared.refresh(&key);
+            }
+        }
+        Invalidation::Progress(instant) => shared.table.advance(instant),
+    }
+}
+
+/// Never returns.
+async fn send_marks<B: Backend>(shared: &Shared<B>, mut mark: impl FnMut()) {
+    let options = &shared.table.options;
+    loop {
+        shared.activity.until_read().await;
+        let mut last_read = Instant::now();
+        loop {
+            mark();
+            shared.table.lock().stats.marks += 1;
+            sleep(options.staleness_max / MARKS_PER_BOUND).await;
+            if shared.activity.take() {
+                last_read = Instant::now();
+            } else if last_read.elapsed() >= options.idle_after {
+                break;
+            }
+        }
+    }
+}
+
+async fn subscribe_again<B: Backend>(shared: &Shared<B>) -> Subscription {
+    let mut backoff = BACKOFF_MIN;
+    loop {
+        sleep(backoff).await;
+        shared.activity.until_read().await;
+        match shared.backend.subscribe().await {
+            Ok(subscription) => return subscription,
+            Err(error) => tracing::warn!(%error, "a cache could not subscribe to invalidations"),
+        }
+        backoff = BACKOFF_MAX.min(2 * backoff);
+    }
+}

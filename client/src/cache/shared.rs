@@ -1,0 +1,105 @@
+//! What the handles and tasks of one cache share: the calls to the backend, and their effect on the table.
+
+use super::{
+    Backend, BackendError, Fill, Record, Stored,
+    invalidator::Activity,
+    table::{LoadJob, Table},
+    write_buffer::Write,
+};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use tokio::task::JoinSet;
+
+pub(super) struct Shared<B> {
+    pub(super) backend: B,
+    pub(super) table: Arc<Table>,
+    pub(super) activity: Activity,
+    /// `None` once the cache is dropped.
+    tasks: Mutex<Option<JoinSet<()>>>,
+}
+
+/// An acknowledged write whose value can still be cached.
+pub(super) struct Written {
+    fill: Fill,
+    /// `None` = only a load tells what the key holds.
+    record: Option<Record>,
+    pub(super) was_hot: bool,
+}
+
+/// Invalidates the key of a write that fails or is cancelled: it may have happened.
+struct InvalidateOnDrop<'a> {
+    table: &'a Table,
+    key: Option<&'a [u8]>,
+}
+
+impl Drop for InvalidateOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(key) = self.key {
+            self.table.invalidate_own(&mut self.table.lock(), key, None);
+        }
+    }
+}
+
+impl<B: Backend> Shared<B> {
+    pub(super) fn new(backend: B, table: Arc<Table>) -> Self {
+        Shared { backend, table, activity: Activity::default(), tasks: Mutex::new(Some(JoinSet::new())) }
+    }
+
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        if let Some(tasks) = &mut *self.tasks.lock() {
+            while tasks.try_join_next().is_some() {}
+            tasks.spawn(task);
+        }
+    }
+
+    pub(super) fn abort_tasks(&self) {
+        let tasks = self.tasks.lock().take();
+        drop(tasks);
+    }
+
+    /// Runs a load as a task, so that it outlives a reader that is cancelled.
+    pub(super) fn spawn_load(self: &Arc<Self>, LoadJob { fill, result }: LoadJob) {
+        let shared = self.clone();
+        self.spawn(async move {
+            let loaded = shared.backend.load(fill.key().clone()).await;
+            if let Ok(record) = &loaded {
+                fill.insert(record);
+            } else {
+                drop(fill);
+                shared.table.lock().stats.failed_loads += 1;
+            }
+            let _ = result.send(loaded);
+        });
+    }
+
+    pub(super) fn refresh(self: &Arc<Self>, key: &[u8]) {
+        if let Some(job) = self.table.refresh(key) {
+            self.spawn_load(job);
+        }
+    }
+
+    /// Sends a write, and invalidates what is older.
+    pub(super) async fn store(&self, Write { key, value, ttl }: Write) -> Result<Written, BackendError> {
+        let fill = self.table.begin_write(key.clone());
+        let mut guard = InvalidateOnDrop { table: &self.table, key: Some(&key) };
+        let stored = match value.clone() {
+            Some(value) => self.backend.store(key.clone(), value, ttl).await?,
+            None => self.backend.delete(key.clone()).await?,
+        };
+        let record = match stored {
+            Stored::Newest(version) => Some(Record { value, version, ttl }),
+            Stored::Unordered => None,
+        };
+        let was_hot = fill.invalidate_others(record.as_ref().and_then(|record| record.version));
+        guard.key = None;
+        Ok(Written { fill, record, was_hot })
+    }
+
+    /// Caches what a write has left under its key.
+    pub(super) fn cache_written(self: &Arc<Self>, Written { fill, record, .. }: Written) {
+        match record {
+            Some(record) => drop(fill.insert(&record)),
+            None => self.refresh(fill.key()),
+        }
+    }
+}
