@@ -97,7 +97,7 @@ pub const CAPABILITIES: &[Capability] = {
         Capability::of("scan", Yes, Yes),
         Capability::of("change streams", Yes, Yes),
         Capability::of("caches", Yes, Yes),
-        Capability::of("aggregates", Later, Later),
+        Capability::of("aggregates", Yes, Yes),
         Capability::of("durability synced", Always, Default),
         Capability::of("durability interval (write-behind)", Refused, Yes),
     ]

@@ -77,6 +77,7 @@ mod operation;
 pub mod operators;
 mod options;
 mod progress;
+pub mod query;
 mod read;
 pub mod recovery;
 pub mod repair;

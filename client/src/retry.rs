@@ -98,6 +98,11 @@ pub(crate) trait Call: Sync {
     /// It is being sent there.
     fn goes_to(&self, _node: &Address) {}
 
+    /// The node to ask first, if it is healthy.
+    fn prefers(&self) -> Option<&Address> {
+        None
+    }
+
     /// Whom to ask last.
     fn avoids(&self) -> Option<&Address> {
         None
@@ -206,6 +211,10 @@ fn round<C: Call>(inner: &Inner, call: &C) -> std::collections::VecDeque<Address
         Some(Mode::Cp) | None => call.route(maps.default_level(call.keyspace())),
     };
     let mut round = inner.nodes.round(call.keyspace(), call.target(), route);
+    if let Some(preferred) = call.prefers().filter(|address| inner.nodes.health(address) <= Health::Slow) {
+        round.retain(|address| address != preferred);
+        round.push_front(preferred.clone());
+    }
     if let Some(avoided) = call.avoids().and_then(|avoided| round.iter().position(|address| address == avoided)) {
         let avoided = round.remove(avoided);
         round.extend(avoided);

@@ -8,7 +8,7 @@ use crate::{
     text,
 };
 use bytes::Bytes;
-use kvorum_client::Entry;
+use kvorum_client::{ClientError, Entry, Receipt, ScanStream, query::FilteredStream};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
@@ -46,7 +46,38 @@ pub async fn run(globals: &Globals, output: &Output, scan: Scan) -> anyhow::Resu
     if parts == Parts::Keys {
         request = request.keys_only();
     }
-    let mut stream = request.await?;
+    let stream = match (scan.filter, scan.select) {
+        (None, select) if select.is_empty() => Source::Plain(Box::new(request.await?)),
+        (filter, select) => {
+            let request = request.filter(filter.unwrap_or_default()).select(select.iter().map(|name| name.trim()));
+            Source::Filtered(Box::new(request.await?))
+        }
+    };
+    print_all(&access, output, parts, stream).await
+}
+
+enum Source {
+    Plain(Box<ScanStream>),
+    Filtered(Box<FilteredStream>),
+}
+
+impl Source {
+    async fn next(&mut self) -> Result<Option<Entry>, ClientError> {
+        match self {
+            Source::Plain(stream) => stream.next().await,
+            Source::Filtered(stream) => stream.next().await,
+        }
+    }
+
+    fn receipts(&self) -> &[Receipt] {
+        match self {
+            Source::Plain(stream) => stream.receipts(),
+            Source::Filtered(stream) => stream.receipts(),
+        }
+    }
+}
+
+async fn print_all(access: &Access, output: &Output, parts: Parts, mut stream: Source) -> anyhow::Result<ExitCode> {
     let mut stdout = Stdout::new();
     let mut entries = 0_u64;
     loop {
@@ -72,6 +103,9 @@ pub async fn run(globals: &Globals, output: &Output, scan: Scan) -> anyhow::Resu
     }
     stdout.flush()?;
     access.keep()?;
+    if let Source::Filtered(stream) = &stream {
+        crate::columns::warn_of_skipped(stream.skipped());
+    }
     for receipt in stream.receipts() {
         output.receipt(receipt);
     }

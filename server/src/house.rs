@@ -16,10 +16,12 @@ use crate::{
     config::{self, Config},
     disk::DiskWatch,
     founding::node_config,
+    frontend::cluster_client::ClusterClient,
     gossip::{self, Gossip, GossipConfig, Summary},
     identity::DataDirectory,
     join::Applicant,
     metrics,
+    query::Queries,
     router::Router,
     routing_copy::{self, RoutingCopy},
     rpc::{
@@ -127,7 +129,11 @@ impl House {
             env.blocking.clone(),
             door.node.watch_map(),
         ));
+        let queries = Arc::new(Queries::new(config.query, &env).map_err(Fatal::of)?);
+        chores.spawn(queries.clone().maintain_mirrors(door.clone()));
         let facts = Arc::new(Facts {
+            queries,
+            cluster_client: Arc::new(ClusterClient::new(identity.node)),
             join_desk: Arc::new(JoinDesk::new(beginning.key.clone(), identity.cluster, let_in(door.node.clone()))),
             gossip: gossip.board(),
             watches: crate::watch::Watches::new(door.clone()),

@@ -34,6 +34,7 @@ mod listen;
 pub mod metrics;
 pub mod node;
 mod processor;
+pub mod query;
 pub mod router;
 pub mod routing_copy;
 mod row_cache;

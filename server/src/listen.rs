@@ -5,8 +5,7 @@
 use crate::{
     admin::{self, Admin},
     config::{Config, Limits},
-    frontend::cluster_client::ClusterClient,
-    grpc::{keyspaces::KeyspacesService, watch::WatchService},
+    grpc::{keyspaces::KeyspacesService, query::QueryService, watch::WatchService},
     rpc::{
         REQUEST_BYTES_MAX, admin::AdminService, kv::KvService, lane::FRAME_BYTES_MAX, peer::PeerService, porch,
         status_out::Facts, stream::StreamService, undecodable::UndecodableLayer,
@@ -98,7 +97,7 @@ pub async fn clients(
             .register_encoded_file_descriptor_set(proto::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    let cluster = Arc::new(ClusterClient::new(facts.door.id));
+    let cluster = facts.cluster_client.clone();
     let watch = WatchService { frontend: facts.door.clone(), watches: facts.watches.clone(), cluster };
     let words = |error: tonic_reflection::server::Error| format!("reflection: {error}");
     server(limits.streams_per_connection_max)
@@ -106,6 +105,7 @@ pub async fn clients(
         .add_service(kv)
         .add_service(StreamService::new(facts.door.clone()))
         .add_service(proto::keyspaces_server::KeyspacesServer::new(KeyspacesService::new(facts.clone())))
+        .add_service(proto::query_server::QueryServer::new(QueryService::new(facts.clone())))
         .add_service(AdminServer::new(AdminService::new(facts)))
         .add_service(proto::watch_server::WatchServer::new(watch.clone()))
         .add_service(proto::shard_watch_server::ShardWatchServer::new(watch))

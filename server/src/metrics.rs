@@ -224,6 +224,7 @@ pub fn take_readings(facts: &Facts, engine: &dyn Engine) {
     gauge!("kv_storage_engine_cache_bytes").set(engine.cache_bytes as f64);
     gauge!("kv_storage_engine_stalled_state").set(f64::from(engine.is_stalled));
 
+    crate::query::metrics::take_readings(&facts.queries);
     take_readings_of_moves(facts);
     take_readings_of_replicas(facts);
 }

@@ -40,3 +40,4 @@ pub use error::StorageError;
 pub use journal::Journal;
 pub use merging::MergingShard;
 pub use shard::Shard;
+pub use turns::stand_back;

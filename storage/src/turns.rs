@@ -26,7 +26,7 @@ const SHORT_NS: u64 = 100_000;
 const LONG_NS: u64 = 100_000_000;
 
 /// Lets those who serve requests go before this thread from now on, as far as the system can.
-pub(crate) fn stand_back() {
+pub fn stand_back() {
     ask_for(LONG_NS);
 }
 

@@ -5,7 +5,7 @@
 //!
 //! **Invariant.** No key or value makes it panic. Of a field that occurs twice, the last occurrence counts.
 
-use super::{KEY_COLUMN, VALUE_COLUMN, table::COLUMNS_MAX};
+use super::{KEY_COLUMN, VALUE_COLUMN, flat, table::COLUMNS_MAX};
 use crate::{
     answer::json_of,
     chunk::Cell,
@@ -74,6 +74,8 @@ struct Action {
     column: Option<usize>,
     /// Whether a wanted column is nested in it.
     descend: bool,
+    /// The name that followed it the last time.
+    successor: usize,
 }
 
 #[derive(Debug, Default)]
@@ -90,8 +92,9 @@ pub struct Decoder {
     names: TextInterner,
     actions: Vec<Action>,
     names_max: usize,
-    /// Rows usually list their fields in the same order, so this name is tried before hashing.
-    next_name: usize,
+    /// The name of the last field. Rows usually list their fields in the same order, so its successor is tried before
+    /// hashing.
+    last_name: usize,
     rows: u64,
     path: String,
     /// Where each column's JSON text lies in the current row; empty if it is absent.
@@ -172,7 +175,15 @@ impl Decoder {
         self.rows += 1;
         self.path.clear();
         let text = std::str::from_utf8(value).ok()?.trim_matches([' ', '\t', '\n', '\r']);
-        let parsed = if text.starts_with('{') {
+        let is_flat = flat::scan(text, |name, span| {
+            if let Some(column) = self.look_up(name).column {
+                self.set(column, span);
+            }
+        });
+        let parsed = if is_flat.is_some() {
+            Ok(())
+        } else if text.starts_with('{') {
+            self.clear();
             ObjectVisitor { decoder: self, row: text, depth: 0 }.parse(text)
         } else {
             serde_json::from_str::<IgnoredAny>(text).map(drop)
@@ -199,35 +210,33 @@ impl Decoder {
         }
     }
 
-    /// The action for the field at `path`.
+    /// The action for the field with this full name.
     #[inline]
-    fn look_up(&mut self) -> Action {
-        let texts = self.names.texts();
-        let predicted = if self.next_name < texts.len() { self.next_name } else { 0 };
-        let id = if !texts.is_empty() && texts.get(predicted) == self.path {
-            Some(predicted)
-        } else if self.path.len() > NAME_BYTES_MAX {
-            return Action::default();
-        } else {
-            self.names.find(&self.path).map(|id| id as usize).or_else(|| self.learn_name())
+    fn look_up(&mut self, name: &str) -> Action {
+        let predicted = self.actions.get(self.last_name).map(|action| action.successor);
+        let id = match predicted.filter(|id| self.names.texts().get(*id) == name) {
+            Some(id) => Some(id),
+            None if name.len() > NAME_BYTES_MAX => return Action::default(),
+            None => self.names.find(name).map(|id| id as usize).or_else(|| self.learn_name(name)),
         };
-        self.next_name = id.map_or(self.next_name, |id| id + 1);
-        let action = id.map(|id| self.actions[id]).unwrap_or_default();
+        let action = id.map_or_else(Action::default, |id| {
+            self.actions[std::mem::replace(&mut self.last_name, id)].successor = id;
+            self.actions[id]
+        });
         Action { descend: action.descend || self.discovers || self.rows <= SAMPLE_ROWS, ..action }
     }
 
     #[cold]
-    fn learn_name(&mut self) -> Option<usize> {
-        let name = self.path.clone();
+    fn learn_name(&mut self, name: &str) -> Option<usize> {
         let is_wanted = self.discovers && name != KEY_COLUMN && name != VALUE_COLUMN;
         if is_wanted && self.columns.len() >= COLUMNS_MAX {
             self.has_overflowed = true;
             return None;
         }
         if is_wanted {
-            self.add_column(ColumnSpec::Inferred(name));
+            self.add_column(ColumnSpec::Inferred(name.to_owned()));
         } else if self.actions.len() < self.names_max {
-            self.action_mut(&name);
+            self.action_mut(name);
         } else {
             return None;
         }
@@ -302,9 +311,12 @@ impl Visitor<'_> for NameVisitor<'_> {
 
     #[inline]
     fn visit_str<E>(self, name: &str) -> Result<Action, E> {
-        self.decoder.path.truncate(self.prefix);
-        self.decoder.path.push_str(name);
-        Ok(self.decoder.look_up())
+        let mut path = std::mem::take(&mut self.decoder.path);
+        path.truncate(self.prefix);
+        path.push_str(name);
+        let action = self.decoder.look_up(&path);
+        self.decoder.path = path;
+        Ok(action)
     }
 }
 

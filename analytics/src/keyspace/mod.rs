@@ -13,6 +13,7 @@
 //! shards or segments, and not on whether they come from a [`Batch`] or a [`Table`].
 
 mod decode;
+mod flat;
 mod plan;
 mod segment;
 mod table;

@@ -155,13 +155,14 @@ enum Step {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let field = prop::sample::select(
-        &["1", "-7", "2.5", "true", "null", r#""a""#, r#""2013-01-01""#, r#"{"y":2}"#, r#"{"y":"\ud800"}"#, "[", ""][..],
-    );
+    const FIELDS: &[&str] =
+        &["1", "-7", "2.5", "true", "null", r#""a""#, r#""2013-01-01""#, r#"{"y":2}"#, r#"{"y":"\ud800"}"#, "[", ""];
+    let field = prop::sample::select(FIELDS);
     let value = (field.clone(), field)
         .prop_map(|(x, g)| if x.is_empty() { g.to_owned() } else { format!(r#"{{"x":{x},"g":{g}}}"#) });
+    let put = (0..24_u8, value, prop::option::weighted(0.2, 0..30_u64));
     let step = prop_oneof![
-        6 => (0..24_u8, value, prop::option::weighted(0.2, 0..30_u64)).prop_map(|(key, value, ttl)| Step::Put(key, value, ttl)),
+        6 => put.prop_map(|(key, value, ttl)| Step::Put(key, value, ttl)),
         2 => (0..24_u8).prop_map(Step::Delete),
         2 => Just(Step::Settle),
         1 => any::<bool>().prop_map(Step::Compact),
@@ -194,9 +195,10 @@ proptest! {
         for (aggregates, groups) in [("count(x), min(x), max(_key)", Some("g")), ("max(x.y), count(_value)", None)] {
             let plan = plan(aggregates, None, groups, None);
             let rows = || model.iter().map(|(key, (value, _))| (key.as_str(), value.as_str()));
-            let views: Vec<View> = (0..shards).map(|shard| scanned(&plan, rows().skip(shard).step_by(shards))).collect();
+            let views: Vec<_> = (0..shards).map(|shard| scanned(&plan, rows().skip(shard).step_by(shards))).collect();
             // Suggestions may name fields of deleted rows.
-            let outcome = |views: &[View]| answer(&plan, views).map_err(|error| error.split(';').next().map(str::to_owned));
+            let cause = |error: String| error.split(';').next().map(str::to_owned);
+            let outcome = |views: &[View]| answer(&plan, views).map_err(cause);
             prop_assert_eq!(outcome(&[table.view(&plan).unwrap()]), outcome(&views));
         }
     }

@@ -18,14 +18,17 @@ pub struct Aggregate {
     /// Which kernel answers
     #[arg(long, value_enum, value_name = "KERNEL", default_value_t = Kernel::Auto)]
     pub executor: Kernel,
-    /// Threads of the processor [default: all cores]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
+    /// Which replica of each shard answers [default: dynamic]
+    #[arg(long, value_enum, value_name = "RULE", conflicts_with = "from")]
+    pub distribution: Option<Distribution>,
+    /// Threads of the processor, with --from [default: all cores]
+    #[arg(long, value_name = "N", requires = "from", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub threads: Option<u16>,
-    /// Say on stderr what it took: executor, rows, bytes, chunks skipped, time of each stage
+    /// Print on stderr the node, source, executor, rows and time of each shard, or the stages of a file
     #[arg(long)]
     pub explain: bool,
     /// Write the columns to this file, which --from reads back faster
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", requires = "from")]
     pub keep: Option<PathBuf>,
     /// Print the answer as CSV, or as an Arrow IPC stream, instead of a table
     #[arg(long = "as", value_enum, value_name = "FORM")]
@@ -35,18 +38,18 @@ pub struct Aggregate {
 /// Where rows come from.
 #[derive(Debug, Args)]
 pub struct Source {
-    /// CSV, TSV or JSON Lines, also gzipped, or columns that --keep wrote
+    /// CSV, TSV or JSON Lines, also gzipped, or columns that --keep wrote [default: the keyspace]
     #[arg(long, value_name = "FILE")]
-    pub from: PathBuf,
+    pub from: Option<PathBuf>,
     /// Columns and kinds, instead of looking at the data: "origin:text,distance:i64"; the kinds are i64, f64, bool,
     /// timestamp, text
     #[arg(long, value_name = "COLUMNS")]
     pub schema: Option<String>,
     /// A cell of this text is missing, like an empty one; may be given more than once (CSV and TSV) [default: NA]
-    #[arg(long, value_name = "TEXT")]
+    #[arg(long, value_name = "TEXT", requires = "from")]
     pub null: Vec<String>,
     /// Format of the file [default: from its name and first bytes]
-    #[arg(long, value_enum, value_name = "FORMAT")]
+    #[arg(long, value_enum, value_name = "FORMAT", requires = "from")]
     pub format: Option<ColumnsFormat>,
 }
 
@@ -84,6 +87,18 @@ pub enum Kernel {
     Cpu,
     /// One row after the other: the specification
     Scalar,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Distribution {
+    /// Small mirrors on the node that is asked, the rest as load-balanced
+    Dynamic,
+    /// The replicas in turn
+    RoundRobin,
+    /// The node with the fewest shards in flight
+    LoadBalanced,
+    /// The same replica every time, which keeps its caches and GPU memory warm
+    Affinity,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

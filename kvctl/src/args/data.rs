@@ -150,6 +150,12 @@ pub struct Scan {
     /// Read every shard for the bounds, in a keyspace that is sharded by hash
     #[arg(long)]
     pub full_scan: bool,
+    /// Only rows whose JSON fields pass this SQL expression, evaluated on the nodes: "origin = 'JFK' and user.age > 30"
+    #[arg(long = "where", value_name = "EXPRESSION", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub filter: Option<String>,
+    /// Print a JSON object of these fields, separated by commas, instead of each value
+    #[arg(long, value_name = "COLUMNS", value_delimiter = ',', conflicts_with = "keys_only")]
+    pub select: Vec<String>,
 }
 
 #[derive(Debug, Args)]

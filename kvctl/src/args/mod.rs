@@ -13,7 +13,7 @@ mod repair;
 use crate::text;
 use clap::{ArgMatches, Args, Parser, Subcommand, ValueEnum, parser::ValueSource};
 pub use cluster::{Cluster, ClusterStatus, RollingRestart, Upgrade};
-pub use columns::{Aggregate, AnswerForm, ColumnsFormat, Correlate, Kernel, Measure, Source};
+pub use columns::{Aggregate, AnswerForm, ColumnsFormat, Correlate, Distribution, Kernel, Measure, Source};
 pub use data::{Batch, CompareAndSet, Delete, Element, Get, If, Increment, Put, Scan, SetCommand};
 pub use files::{Export, Import, Rows};
 use kvorum_client::{ReadLevel, RequestId};
@@ -59,7 +59,7 @@ pub struct Globals {
     #[arg(long, global = true, value_name = "LEVEL", value_parser = text::level)]
     pub level: Option<ReadLevel>,
     /// Total time of one request over all its attempts: 300ms, 5s, 2m [default: 5s; import, export
-    /// and keyspace create: 30s]
+    /// and keyspace create: 30s; aggregate: as long as the nodes work on it]
     #[arg(long, global = true, value_name = "TIME", value_parser = text::duration)]
     pub timeout: Option<Duration>,
     /// Form of the output
@@ -122,9 +122,9 @@ pub enum Command {
     Import(Import),
     /// Write keys and values as JSON Lines, which `import` takes back
     Export(Export),
-    /// Answer a question about a file of rows: counts, sums, averages, quantiles, by groups
+    /// Counts, sums, averages and quantiles, by groups, over a keyspace of JSON values or a file
     Aggregate(Aggregate),
-    /// How the columns of a file move together: a correlation matrix
+    /// How the columns of a keyspace or a file move together: a correlation matrix
     Correlate(Correlate),
     /// Create, describe, alter, drop keyspaces
     #[command(subcommand)]
@@ -182,8 +182,11 @@ fn unused(command: &Command) -> &'static [&'static str] {
         | Command::Repair(_)
         | Command::Shard(Shard::Describe { .. } | Shard::Move(_) | Shard::TransferLeader(_))
         | Command::Workers(_) => &["level", "request_id", "keyspace", "session", "transport"],
-        Command::Aggregate(_) | Command::Correlate(_) => {
-            &["level", "request_id", "keyspace", "endpoints", "timeout", "session", "transport"]
+        Command::Aggregate(Aggregate { source, .. }) | Command::Correlate(Correlate { source, .. }) => {
+            match source.from {
+                Some(_) => &["level", "request_id", "keyspace", "endpoints", "timeout", "session", "transport"],
+                None => &["request_id", "transport"],
+            }
         }
         Command::Completions { .. } => {
             &["level", "request_id", "keyspace", "endpoints", "timeout", "output", "quiet", "session", "transport"]

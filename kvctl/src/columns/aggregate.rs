@@ -1,10 +1,10 @@
-//! `kvctl aggregate`: a question about a file, answered from columns.
+//! `kvctl aggregate`: a question about a file or a keyspace, answered from columns.
 
 use super::{read, usage};
 use crate::{
     args::{Aggregate, AnswerForm, Form, Globals, Kernel},
     exit::complain,
-    output::{Output, Stdout},
+    output::{Output, Stdout, escaped},
 };
 use anyhow::Context as _;
 use comfy_table::{CellAlignment, Table, presets};
@@ -21,13 +21,16 @@ use kvorum_analytics::{
 use std::{fs::File, io::BufWriter, io::Write as _, path::Path, process::ExitCode, time::Duration};
 use tokio::time::Instant;
 
-pub fn run(globals: &Globals, output: &Output, aggregate: &Aggregate) -> anyhow::Result<ExitCode> {
+pub async fn run(globals: &Globals, output: &Output, aggregate: &Aggregate) -> anyhow::Result<ExitCode> {
     if aggregate.form.is_some() && globals.output == Form::Json {
         return Err(usage("--as and -o json ask for two forms at once: leave one out"));
     }
+    let Some(path) = &aggregate.source.from else {
+        return super::keyspace::aggregate(globals, output, aggregate).await.map(|()| ExitCode::SUCCESS);
+    };
     let start = Instant::now();
     let executor = executor(aggregate);
-    let store = read(&aggregate.source, output)?;
+    let store = read(path, &aggregate.source, output)?;
     let loaded = start.elapsed();
     if let Some(path) = &aggregate.keep {
         keep(&store, path).with_context(|| path.display().to_string())?;
@@ -41,6 +44,9 @@ pub fn run(globals: &Globals, output: &Output, aggregate: &Aggregate) -> anyhow:
     let outcome = executor.execute((store.schema(), &chunks), &query, choice, &limits, &|| start.elapsed());
     let (answer, explain) = outcome.map_err(|error: ExecuteError| usage(error))?;
     print(globals, output, aggregate, &answer)?;
+    if aggregate.executor == Kernel::Cuda {
+        explain.fallbacks.iter().for_each(|why| complain(&format!("warning: fell back to the CPU from {why}")));
+    }
     if aggregate.explain {
         complain(&explanation(&explain, chunks.len(), loaded));
     }
@@ -58,12 +64,7 @@ fn choice(kernel: Kernel) -> Choice {
 
 fn executor(aggregate: &Aggregate) -> Executor {
     let cpu = aggregate.threads.map_or_else(Cpu::default, |threads| Cpu::new(usize::from(threads)));
-    // The driver is not even looked for by those who do not want it: it takes a third of a second to wake up.
-    let device = match aggregate.executor {
-        Kernel::Auto | Kernel::Cuda => open_device(),
-        Kernel::Cpu | Kernel::Scalar => Err("not asked for".to_owned()),
-    };
-    Executor::new(cpu, device)
+    Executor::on_demand(cpu, open_device)
 }
 
 fn keep(store: &Store, path: &Path) -> anyhow::Result<()> {
@@ -74,7 +75,7 @@ fn keep(store: &Store, path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn print(globals: &Globals, output: &Output, aggregate: &Aggregate, answer: &Answer) -> anyhow::Result<()> {
+pub fn print(globals: &Globals, output: &Output, aggregate: &Aggregate, answer: &Answer) -> anyhow::Result<()> {
     match (aggregate.form, globals.output) {
         (Some(AnswerForm::Csv), _) => {
             let mut bytes = Vec::new();
@@ -99,9 +100,10 @@ fn print(globals: &Globals, output: &Output, aggregate: &Aggregate, answer: &Ans
 pub fn table(answer: &Answer) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
-    table.set_header(answer.names());
+    let safe = |text: String| if text.contains(char::is_control) { escaped(text.as_bytes()) } else { text };
+    table.set_header(answer.names().iter().cloned().map(safe));
     for row in answer.rows() {
-        table.add_row(row.iter().map(|value| if value.is_missing() { "-".to_owned() } else { text_of(value) }));
+        table.add_row(row.iter().map(|value| if value.is_missing() { "-".to_owned() } else { safe(text_of(value)) }));
     }
     for (index, column) in table.column_iter_mut().enumerate() {
         let is_number = |row: &Vec<Value>| matches!(row[index], Value::I64(_) | Value::Wide(_) | Value::F64(_));

@@ -1,4 +1,4 @@
-//! `kvctl correlate`: how the columns of a file move together.
+//! `kvctl correlate`: how the columns of a file or a keyspace move together.
 
 use super::{aggregate::table, read, usage};
 use crate::{
@@ -12,35 +12,50 @@ use kvorum_analytics::{
     store::Store,
     value::{Kind, Value},
 };
-use std::process::ExitCode;
+use std::{path::Path, process::ExitCode};
 
-pub fn run(globals: &Globals, output: &Output, correlate: &Correlate) -> anyhow::Result<ExitCode> {
-    let computer = computer(correlate)?;
-    let store = read(&correlate.source, output)?;
+/// The series to correlate.
+pub struct Input {
+    pub names: Vec<String>,
+    pub series: Series,
+    /// What each row is called; may be empty.
+    pub labels: Vec<Value>,
+}
+
+fn read_file(path: &Path, output: &Output, correlate: &Correlate) -> anyhow::Result<Input> {
+    let store = read(path, &correlate.source, output)?;
     let columns = columns(&store, &correlate.columns)?;
     let named: Vec<(usize, &str)> = columns.iter().map(|(index, name)| (*index, name.as_str())).collect();
-    let chunks = store.chunks();
-    let series = Series::of_chunks(&chunks, &named).map_err(usage)?;
+    let series = Series::of_chunks(&store.chunks(), &named).map_err(usage)?;
+    Ok(Input { names: columns.into_iter().map(|(_, name)| name).collect(), series, labels: labels(&store) })
+}
+
+pub async fn run(globals: &Globals, output: &Output, correlate: &Correlate) -> anyhow::Result<ExitCode> {
+    let computer = computer(correlate)?;
+    let Input { names: named, series, labels } = match (&correlate.source.from, &correlate.source.schema) {
+        (Some(path), _) => read_file(path, output, correlate)?,
+        (None, Some(_)) => return Err(usage("`kvctl correlate` takes --schema only with --from: use --columns")),
+        (None, None) => super::keyspace::series(globals, output, &correlate.columns).await?,
+    };
     let measure = if correlate.of == Measure::Returns { Of::Returns } else { Of::Levels };
-    let labels = labels(&store);
     let series = series.measured(measure);
     let window = correlate.window.unwrap_or(series.rows());
     let step = correlate.step.map_or(series.rows(), |step| step as usize);
     let starts = series.windows(window, step).map_err(usage)?;
     // A return belongs to the row it leads to.
     let shift = usize::from(measure == Of::Returns);
-    let mut rows = Vec::new();
+    let (mut rows, mut has_warned) = (Vec::new(), false);
     for first in starts {
         let (matrix, fallback) = computer.matrix(&series, first, window);
-        if let (Some(reason), false) = (fallback, output.quiet) {
-            complain(&format!("the GPU was not able, the processor answers: {reason}"));
+        if let Some(reason) = fallback.filter(|_| !std::mem::replace(&mut has_warned, true)) {
+            complain(&format!("warning: fell back to the CPU from cuda: {reason}"));
         }
         let label = labels.get(first + window - 1 + shift).cloned().unwrap_or(Value::I64((first + window) as i64));
         rows.extend(rows_of(&matrix, &named, correlate.step.map(|_| label)));
     }
     let mut names: Vec<String> = correlate.step.map(|_| "until".to_owned()).into_iter().collect();
     names.push("series".to_owned());
-    names.extend(named.iter().map(|(_, name)| (*name).to_owned()));
+    names.extend(named);
     let answer = Answer::of_rows(names, rows);
     match globals.output {
         Form::Json => output.json(&answer.json())?,
@@ -90,10 +105,10 @@ fn labels(store: &Store) -> Vec<Value> {
     chunks.iter().flat_map(|chunk| (0..chunk.rows()).map(|row| chunk.columns()[column].get(row))).collect()
 }
 
-fn rows_of(matrix: &Matrix, named: &[(usize, &str)], label: Option<Value>) -> Vec<Vec<Value>> {
-    let row = |(one, (_, name)): (usize, &(usize, &str))| {
+fn rows_of(matrix: &Matrix, named: &[String], label: Option<Value>) -> Vec<Vec<Value>> {
+    let row = |(one, name): (usize, &String)| {
         let cells = (0..named.len()).map(|other| matrix.get(one, other).map_or(Value::Missing, Value::F64));
-        label.iter().cloned().chain([Value::Text((*name).into())]).chain(cells).collect()
+        label.iter().cloned().chain([Value::Text(name.as_str().into())]).chain(cells).collect()
     };
     named.iter().enumerate().map(row).collect()
 }

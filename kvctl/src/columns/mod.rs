@@ -5,9 +5,11 @@
 
 mod aggregate;
 mod correlate;
+mod keyspace;
 
 pub use aggregate::run as aggregate;
 pub use correlate::run as correlate;
+pub use keyspace::warn_of_skipped;
 
 use crate::{
     args::{ColumnsFormat, Source},
@@ -19,13 +21,14 @@ use kvorum_analytics::{
     schema::Schema,
     store::Store,
 };
+use std::path::Path;
 
 /// Wrong in itself: exit code 2.
 fn usage(error: impl ToString) -> anyhow::Error {
     Usage(error.to_string()).into()
 }
 
-fn read(source: &Source, output: &Output) -> anyhow::Result<Store> {
+fn read(path: &Path, source: &Source, output: &Output) -> anyhow::Result<Store> {
     let schema =
         source.schema.as_deref().map(Schema::parse).transpose().map_err(|e| usage(format!("--schema: {e}")))?;
     let format = source.format.map(|format| match format {
@@ -35,11 +38,11 @@ fn read(source: &Source, output: &Output) -> anyhow::Result<Store> {
         ColumnsFormat::Chunks => Format::Chunks,
     });
     let options = Options { schema, format, missing: source.null.clone() };
-    let (store, report) = load(&source.from, &options).map_err(|error| match error {
+    let (store, report) = load(path, &options).map_err(|error| match error {
         LoadError::File { .. } => anyhow::Error::from(error),
         // The errors of rows do not know their file.
         LoadError::Gzip { .. } | LoadError::Chunks { .. } | LoadError::Empty(_) => usage(error),
-        error => usage(format!("{}: {error}", source.from.display())),
+        error => usage(format!("{}: {error}", path.display())),
     })?;
     if !output.quiet {
         tell_malformed(&store, &report);

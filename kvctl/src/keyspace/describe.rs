@@ -23,8 +23,10 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
     let keyspace = find(&admin, name).await?;
     let reports = admin.node_status().await;
     let (facts, options) = (Facts::of(&reports), super::options::of(&admin, name).await?);
+    let mirrors = super::mirrors::of(&admin, name, &options).await;
     if output.form == Form::Json {
-        output.json(&super::options::add_to(keyspace_json(&keyspace, Some(&facts)), &options))?;
+        let document = super::options::add_to(keyspace_json(&keyspace, Some(&facts)), &options);
+        output.json(&super::mirrors::add_to(document, mirrors.as_deref()))?;
         return Ok(ExitCode::SUCCESS);
     }
     output.line(&format!(
@@ -35,6 +37,9 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
         wish_text(&keyspace) + &super::options::text(&options)
     ))?;
     output.line(&shards_table([&keyspace], &facts))?;
+    if let Some(mirrors) = &mirrors {
+        output.line(&format!("\n{}", super::mirrors::text(mirrors)))?;
+    }
     if is_last_writer_wins(&keyspace) {
         let lost = facts.lost_updates(&keyspace);
         output.line(&format!("\nlost updates: at least {lost}, replaced by writes that had not seen them"))?;

@@ -1,6 +1,7 @@
 //! `kvctl keyspace`: what keyspaces there are, and what they are asked to be.
 
 mod describe;
+mod mirrors;
 pub mod options;
 mod ready;
 mod wish;

@@ -19,6 +19,7 @@ pub use cluster::{FIRST_NODE, KEYSPACE_NAME_BYTES_MAX, Keyspace, Member};
 pub use difference::differences;
 pub use layers::{ConfigError, ENVIRONMENT_PREFIX};
 
+use crate::query::QueryConfig;
 use kvorum_api::{
     ClusterId, NodeId,
     limits::{BATCH_BYTES_MAX, VALUE_BYTES_CEILING},
@@ -62,6 +63,8 @@ pub struct Config {
     pub leaderless: Leaderless,
     /// Moves of replicas.
     pub balance: Balance,
+    /// Queries and columnar mirrors.
+    pub query: QueryConfig,
     /// Logs.
     pub log: Log,
     /// Faults, for tests.
@@ -262,6 +265,7 @@ impl Config {
             raft: raft(&read),
             leaderless: leaderless(&read),
             balance: balance(&read),
+            query: query(&read),
             log: Log {
                 filter: read.text("log", "filter").to_owned(),
                 format: match read.text("log", "format") {
@@ -349,6 +353,9 @@ impl Config {
         if self.balance.recover_after < REPLACE_AFTER_MIN {
             return invalid("balance.recover_after", "must be at least 2s: a node that restarts is not lost".into());
         }
+        if self.query.replica_timeout.is_zero() {
+            return invalid("query.replica_timeout", "must be above 0".into());
+        }
         let pace = self.balance.move_bytes_per_second;
         if pace > 0 && pace < self.raft.snapshot_chunk {
             let problem = "must be at least raft.snapshot_chunk, or 0B for no limit".to_owned();
@@ -431,6 +438,21 @@ fn raft(read: &Reader<'_>) -> Raft {
 
 fn leaderless(read: &Reader<'_>) -> Leaderless {
     Leaderless { forget_after: read.duration("leaderless", "forget_after") }
+}
+
+fn query(read: &Reader<'_>) -> QueryConfig {
+    QueryConfig {
+        threads: match read.number("query", "threads") {
+            0 => std::thread::available_parallelism().map_or(1, usize::from),
+            threads => threads as usize,
+        },
+        concurrent_max: read.number("query", "concurrent_max") as usize,
+        memory_max: read.size("query", "memory_max"),
+        groups_max: read.number("query", "groups_max") as usize,
+        mirror_bytes_max: read.size("query", "mirror_bytes_max"),
+        replica_timeout: read.duration("query", "replica_timeout"),
+        gpu: read.flag("query", "gpu"),
+    }
 }
 
 fn balance(read: &Reader<'_>) -> Balance {

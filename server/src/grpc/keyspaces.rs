@@ -1,6 +1,7 @@
 //! The `kv.v1.Keyspaces` service: keyspace options and row cache statistics.
 
 use crate::{
+    query::shard::check_merge_rule,
     row_cache,
     rpc::{
         admin::{AdminService, answer},
@@ -8,6 +9,7 @@ use crate::{
         wish,
     },
 };
+use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::{AdminError, RowCachePolicy, proto};
 use kvorum_consensus::metadata::{KeyspaceWish, MetadataCommand};
 use std::sync::Arc;
@@ -32,6 +34,16 @@ impl KeyspacesService {
     ) -> Result<proto::KeyspaceDescription, AdminError> {
         let (metadata, _, request) = request.into_parts();
         let (mut spec, options) = (wish::read(request.spec.unwrap_or_default())?, request.options.unwrap_or_default());
+        if let Some(schema) = &options.schema {
+            parse_schema(schema)
+                .map_err(|error| AdminError::Invalid { field: "schema", problem: error.to_string() })?;
+        }
+        if options.columnar == Some(true) {
+            let existing =
+                self.facts.door.router.hall().keyspace(&request.name).map(|keyspace| keyspace.row.merge).ok();
+            let checked = spec.merge.or(existing).map_or(Ok(()), check_merge_rule);
+            checked.map_err(|problem| AdminError::Invalid { field: "columnar", problem })?;
+        }
         spec.options.columnar = options.columnar;
         spec.options.schema = options.schema;
         spec.options.row_cache = options.row_cache.as_deref().map(row_cache_policy).transpose()?;

@@ -30,7 +30,7 @@ pub mod porch;
 pub mod recover;
 pub mod repair;
 pub mod scan;
-mod scan_plan;
+pub(crate) mod scan_plan;
 pub mod status;
 pub mod status_out;
 pub mod stream;

@@ -36,6 +36,10 @@ pub struct Facts {
     pub blocking: kvorum_storage::Blocking,
     /// Its watch subscriptions.
     pub watches: Arc<crate::watch::Watches>,
+    /// Queries and columnar mirrors.
+    pub queries: Arc<crate::query::Queries>,
+    /// Reaches shards on other nodes.
+    pub cluster_client: Arc<crate::frontend::cluster_client::ClusterClient>,
     /// Which life this is.
     pub start: StartCount,
     /// When it began.

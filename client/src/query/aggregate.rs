@@ -1,0 +1,167 @@
+//! The aggregate request.
+
+use super::{
+    answer::{Aggregated, ShardReport, Skipped, Value},
+    call::{QueryCall, QueryRequest, header},
+};
+use crate::{
+    error::ClientError, failure::Failure, keyspace::Keyspace, read::Reading, reply::mismatched, retry::Sending,
+};
+use kvorum_api::{
+    ReadLevel,
+    proto::{self, query_client::QueryClient},
+};
+use std::{pin::Pin, time::Duration};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status, Streaming, transport::Channel};
+
+/// Which kernels compute on the nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Executor {
+    /// The one that is expected to be fastest.
+    #[default]
+    Auto,
+    /// The GPU. Where that fails the CPU answers, and [`ShardReport::fallbacks`] says why.
+    Cuda,
+    /// The CPU.
+    Cpu,
+    /// The slow reference implementation.
+    Scalar,
+}
+
+/// Which replica of each shard answers. If it fails, another one does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Distribution {
+    /// Small mirrors on the coordinating node itself; the rest as [`Distribution::LoadBalanced`].
+    #[default]
+    Dynamic,
+    /// The replicas in turn.
+    RoundRobin,
+    /// The node with the fewest shards in flight from the coordinating node.
+    LoadBalanced,
+    /// The same replica every time, which keeps its caches and GPU memory warm.
+    Affinity,
+}
+
+/// An aggregate that has not been sent: set its options, then `.await` it.
+#[must_use = "an aggregate is sent when it is awaited"]
+#[derive(Debug)]
+pub struct Aggregate {
+    reading: Reading,
+    request: proto::AggregateRequest,
+    timeout: Option<Duration>,
+}
+
+impl<M> Keyspace<M> {
+    /// Computes aggregates such as `count(), avg(user.age) as age` over the JSON values of all shards. See
+    /// [`crate::query`] for an example.
+    ///
+    /// It has no total deadline unless [`Aggregate::timeout`] sets one. The handle's timeout bounds the search for a
+    /// node that answers.
+    pub fn aggregate(&self, aggregates: impl Into<String>) -> Aggregate {
+        let request = proto::AggregateRequest { aggregates: aggregates.into(), ..Default::default() };
+        Aggregate { reading: self.reading(), request, timeout: None }
+    }
+}
+
+impl Aggregate {
+    /// Only rows for which this SQL expression is true.
+    pub fn filter(mut self, expression: impl Into<String>) -> Self {
+        self.request.filter = expression.into();
+        self
+    }
+
+    /// One result row for each combination of these comma-separated columns.
+    pub fn group_by(mut self, columns: impl Into<String>) -> Self {
+        self.request.group_by = columns.into();
+        self
+    }
+
+    /// Declares column types, as in `zip:text,day:timestamp=key[0]`, in place of the keyspace's schema.
+    pub fn schema(mut self, schema: impl Into<String>) -> Self {
+        self.request.schema = schema.into();
+        self
+    }
+
+    /// How fresh each shard's rows must be. The default is the keyspace's level, except that `session` on an AP
+    /// keyspace becomes `quorum` outside of a [`crate::Session`].
+    pub fn level(mut self, level: ReadLevel) -> Self {
+        self.reading.level = Some(level);
+        self
+    }
+
+    /// Total time over all attempts; the nodes stop working when it is over.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        (self.timeout, self.reading.timeout) = (Some(timeout), timeout);
+        self
+    }
+
+    /// Which kernels compute.
+    pub fn executor(mut self, executor: Executor) -> Self {
+        self.request.set_executor(match executor {
+            Executor::Auto => proto::QueryExecutor::Auto,
+            Executor::Cuda => proto::QueryExecutor::Cuda,
+            Executor::Cpu => proto::QueryExecutor::Cpu,
+            Executor::Scalar => proto::QueryExecutor::Scalar,
+        });
+        self
+    }
+
+    /// Which replicas answer.
+    pub fn distribution(mut self, distribution: Distribution) -> Self {
+        self.request.set_distribution(match distribution {
+            Distribution::Dynamic => proto::QueryDistribution::Dynamic,
+            Distribution::RoundRobin => proto::QueryDistribution::RoundRobin,
+            Distribution::LoadBalanced => proto::QueryDistribution::LoadBalanced,
+            Distribution::Affinity => proto::QueryDistribution::Affinity,
+        });
+        self
+    }
+
+    async fn run(self) -> Result<Aggregated, Failure> {
+        let deadline = self.timeout.map(|timeout| Instant::now() + timeout);
+        let (messages, node) =
+            QueryCall::to_coordinator(self.reading.clone(), self.request, deadline).collect().await?;
+        let (mut columns, mut rows, mut summary) = (Vec::new(), Vec::new(), None);
+        for message in messages {
+            columns.extend(message.columns);
+            rows.extend(message.rows.into_iter().map(Value::row));
+            summary = message.summary.or(summary);
+        }
+        let rows: Option<Vec<Vec<Value>>> = rows.into_iter().collect();
+        let rows = rows.filter(|rows| rows.iter().all(|row| row.len() == columns.len()));
+        let (rows, mut summary) = rows.zip(summary).ok_or_else(|| mismatched(&node))?;
+        let reports = std::mem::take(&mut summary.shards).into_iter();
+        let shards = reports.map(|report| ShardReport::read(report, &self.reading, &node)).collect::<Result<_, _>>()?;
+        Ok(Aggregated { columns, rows, shards, skipped: Skipped::read(summary) })
+    }
+}
+
+impl IntoFuture for Aggregate {
+    type Output = Result<Aggregated, ClientError>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            self.reading.check()?;
+            Ok(self.run().await.map_err(Failure::of_read)?)
+        })
+    }
+}
+
+impl QueryRequest for proto::AggregateRequest {
+    type Reply = proto::AggregateReply;
+
+    fn prepare(&mut self, reading: &Reading, sending: &Sending) {
+        (self.header, self.level) = header(reading, sending);
+    }
+
+    async fn open(
+        mut client: QueryClient<Channel>,
+        request: Request<Self>,
+    ) -> Result<Response<Streaming<Self::Reply>>, Status> {
+        client.aggregate(request).await
+    }
+}

@@ -1,0 +1,149 @@
+//! The results of queries.
+
+use crate::{failure::Failure, read::Reading, reply::delivered_from};
+use kvorum_api::{
+    Receipt,
+    proto::{self, query_value::Kind},
+};
+use std::time::Duration;
+
+/// The result of an aggregate.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Aggregated {
+    /// The names of the group columns, then those of the aggregates.
+    pub columns: Vec<String>,
+    /// One row for each group, in ascending order of the group columns; null comes last.
+    pub rows: Vec<Vec<Value>>,
+    /// One report for each shard, with its receipt.
+    pub shards: Vec<ShardReport>,
+    /// Values that counted as null because they could not be read.
+    pub skipped: Skipped,
+}
+
+/// One cell of a result.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub enum Value {
+    /// No value.
+    Null,
+    /// An integer; only sums exceed 64 bits.
+    Integer(i128),
+    /// A floating-point number.
+    Float(f64),
+    /// True or false.
+    Bool(bool),
+    /// Microseconds since 1970-01-01T00:00:00Z.
+    Timestamp(i64),
+    /// Text.
+    Text(String),
+    /// The result of `top_k`, `histogram` or `correlation`.
+    List(Vec<Value>),
+}
+
+impl Value {
+    /// The integer, if it is one and fits.
+    #[must_use]
+    pub fn as_i64(&self) -> Option<i64> {
+        if let Value::Integer(number) = self { i64::try_from(*number).ok() } else { None }
+    }
+
+    /// The number, if it is a float or an integer.
+    #[must_use]
+    pub fn as_f64(&self) -> Option<f64> {
+        match self {
+            Value::Float(number) => Some(*number),
+            Value::Integer(number) => Some(*number as f64),
+            _ => None,
+        }
+    }
+
+    /// The text, if it is one.
+    #[must_use]
+    pub fn as_str(&self) -> Option<&str> {
+        if let Value::Text(text) = self { Some(text) } else { None }
+    }
+
+    /// `None` if a value is malformed.
+    pub(super) fn row(row: proto::QueryRow) -> Option<Vec<Value>> {
+        let read = |value: proto::QueryValue| {
+            Some(match value.kind {
+                None => Value::Null,
+                Some(Kind::Integer(number)) => Value::Integer(number.into()),
+                Some(Kind::WideInteger(digits)) => Value::Integer(digits.parse().ok()?),
+                Some(Kind::Number(number)) => Value::Float(number),
+                Some(Kind::Boolean(flag)) => Value::Bool(flag),
+                Some(Kind::TimestampMicros(micros)) => Value::Timestamp(micros),
+                Some(Kind::Text(text)) => Value::Text(text),
+                Some(Kind::List(list)) => Value::List(Value::row(list)?),
+            })
+        };
+        row.values.into_iter().map(read).collect()
+    }
+}
+
+/// How one shard answered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ShardReport {
+    /// The shard, the node, the level, and the position that the rows are of.
+    pub receipt: Receipt,
+    /// `mirror` or `scan`.
+    pub source: String,
+    /// Why the mirror did not answer; empty if it did, or if the keyspace has none.
+    pub source_reason: String,
+    /// `cuda`, `cpu` or `scalar`; empty if the shard has no rows.
+    pub executor: String,
+    /// Why the executor that was chosen first did not answer.
+    pub fallbacks: Vec<String>,
+    /// Live rows examined.
+    pub rows: u64,
+    /// Time on that node.
+    pub elapsed: Duration,
+    /// More than 1 if the shard had to run again because other shards changed the type of a column.
+    pub rounds: u32,
+}
+
+impl ShardReport {
+    pub(super) fn read(report: proto::ShardReport, reading: &Reading, node: &str) -> Result<Self, Failure> {
+        let proto::ShardReport { receipt, source, source_reason, executor, fallbacks, rows, micros, rounds } = report;
+        let (receipt, elapsed) = (note_receipt(receipt, reading, node)?, Duration::from_micros(micros));
+        Ok(ShardReport { receipt, source, source_reason, executor, fallbacks, rows, elapsed, rounds })
+    }
+}
+
+/// Decodes a receipt and adds it to the session.
+pub(super) fn note_receipt(receipt: Option<proto::Receipt>, reading: &Reading, node: &str) -> Result<Receipt, Failure> {
+    let (delivered, nodes) = (delivered_from(receipt, node)?, &reading.inner.nodes);
+    nodes.saw(&reading.keyspace, &delivered, nodes.memory(&reading.keyspace, reading.session.as_ref(), &reading.own));
+    Ok(delivered.receipt)
+}
+
+/// Values that a query treated as null because it could not read them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Skipped {
+    /// Rows whose value is not JSON. Counted only if the query names a JSON field.
+    pub not_json: u64,
+    /// Columns with values of another type.
+    pub mismatches: Vec<Mismatch>,
+}
+
+/// A column in which some values do not have the column's type.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Mismatch {
+    /// The column.
+    pub column: String,
+    /// Its type: `i64`, `f64`, `bool`, `timestamp` or `text`.
+    pub column_type: String,
+    /// How many values have another type.
+    pub values: u64,
+}
+
+impl Skipped {
+    pub(super) fn read(summary: proto::QuerySummary) -> Skipped {
+        let read = |it: proto::TypeMismatch| Mismatch { column: it.column, column_type: it.r#type, values: it.values };
+        Skipped { not_json: summary.not_json, mismatches: summary.mismatches.into_iter().map(read).collect() }
+    }
+}

@@ -1,0 +1,246 @@
+//! The streaming calls of the `Query` service: routing, and restarting one that breaks off.
+//!
+//! A query may run far longer than a request. The server sends keepalives, so a node is given up when it is silent,
+//! not when it is slow.
+
+use crate::{
+    client::Client,
+    failure::{DEADLINE_EXCEEDED, Failure},
+    inner::Inner,
+    keyspace_options::needs_upgrade,
+    map::{Address, Target},
+    read::Reading,
+    reply::{level_to_proto, mismatched},
+    retry::{Call, Repeat, Sending, Step, next_step, run},
+    routing::Route,
+};
+use bytes::Bytes;
+use kvorum_api::{
+    Mode, ReadLevel,
+    frame::{Body, Outcome},
+    proto::{self, query_client::QueryClient},
+};
+use rand::Rng as _;
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::{Request, Response, Status, Streaming, transport::Channel};
+
+/// Four keepalives.
+pub(super) const SILENCE_MIN: Duration = Duration::from_secs(2);
+
+/// How often a call that broke off is restarted after its time for finding a node is over.
+const RESTARTS_MAX: u32 = 3;
+
+const REPLY_BYTES_MAX: usize = 64 << 20;
+
+/// A request of the `Query` service.
+pub(super) trait QueryRequest: Clone + Send + Sync {
+    type Reply: Send;
+
+    /// Fills in what changes from attempt to attempt.
+    fn prepare(&mut self, reading: &Reading, sending: &Sending);
+
+    fn open(
+        client: QueryClient<Channel>,
+        request: Request<Self>,
+    ) -> impl Future<Output = Result<Response<Streaming<Self::Reply>>, Status>> + Send;
+}
+
+/// The header and level of a query for a coordinator.
+pub(super) fn header(reading: &Reading, sending: &Sending) -> (Option<proto::RequestHeader>, Option<proto::ReadLevel>) {
+    let maps = &reading.inner.nodes.maps;
+    // Without a token an AP keyspace answers at quorum, which also covers the writes of other clients.
+    let uses_own = reading.level.is_none()
+        && maps.mode(&reading.keyspace) == Some(Mode::Cp)
+        && reading.own.keyspace() == sending.aim.as_ref().map(|aim| aim.keyspace);
+    let memory = reading.session.as_ref().or(uses_own.then_some(&reading.own));
+    let token = memory.map(|memory| memory.for_read(None)).unwrap_or_default();
+    (Some(reading.inner.header(&reading.keyspace, 0, token)), Some(level_to_proto(reading.level_sent(sending.elapsed))))
+}
+
+pub(super) struct QueryCall<Q> {
+    reading: Reading,
+    request: Q,
+    target: Target,
+    preferred: Option<Address>,
+    avoided: Option<Address>,
+    /// For the whole query; `None` = as long as the server allows.
+    deadline: Option<Instant>,
+}
+
+impl<Q: QueryRequest> Call for QueryCall<Q> {
+    type Reply = (Option<Q::Reply>, Streaming<Q::Reply>);
+
+    fn keyspace(&self) -> &Arc<str> {
+        &self.reading.keyspace
+    }
+
+    fn target(&self) -> &Target {
+        &self.target
+    }
+
+    fn route(&self, _default: Option<ReadLevel>) -> Route {
+        Route::Any
+    }
+
+    fn repeat(&self) -> Repeat {
+        Repeat::Freely
+    }
+
+    fn bytes(&self) -> usize {
+        0
+    }
+
+    fn prefers(&self) -> Option<&Address> {
+        self.preferred.as_ref()
+    }
+
+    fn avoids(&self) -> Option<&Address> {
+        self.avoided.as_ref()
+    }
+
+    fn is_framed(&self) -> bool {
+        false
+    }
+
+    fn framed(&self, _sending: &Sending) -> Option<Body> {
+        None
+    }
+
+    fn unframed(&self, _outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
+        Err(mismatched(node))
+    }
+
+    async fn send(&self, _inner: &Inner, sending: &Sending) -> Result<Self::Reply, Failure> {
+        let mut request = Request::new(self.request.clone());
+        request.get_mut().prepare(&self.reading, sending);
+        if let Some(deadline) = self.deadline {
+            request.set_timeout(deadline.saturating_duration_since(Instant::now()));
+        }
+        let client = QueryClient::new(sending.node.bulk_channel()).max_decoding_message_size(REPLY_BYTES_MAX);
+        let failed = |status| needs_upgrade(Failure::from_status(&status, &sending.node.address));
+        let mut messages = Q::open(client, request).await.map_err(failed)?.into_inner();
+        Ok((messages.message().await.map_err(failed)?, messages))
+    }
+}
+
+/// The messages of one attempt.
+#[derive(Debug)]
+pub(super) struct Replies<T> {
+    pub(super) node: Address,
+    first: Option<T>,
+    rest: Streaming<T>,
+}
+
+impl<T> Replies<T> {
+    pub(super) async fn next(&mut self, silence_max: Duration) -> Result<Option<T>, Failure> {
+        if let Some(first) = self.first.take() {
+            return Ok(Some(first));
+        }
+        match timeout(silence_max, self.rest.message()).await {
+            Ok(message) => message.map_err(|status| Failure::from_status(&status, &self.node)),
+            Err(_elapsed) => Err(Failure::no_answer(&self.node, silence_max)),
+        }
+    }
+}
+
+impl<Q: QueryRequest> QueryCall<Q> {
+    /// A call to any node that holds a part of the keyspace.
+    pub(super) fn to_coordinator(reading: Reading, request: Q, deadline: Option<Instant>) -> Self {
+        let placement: [u8; 2] = reading.inner.chance.lock().random();
+        let target = Target::Placement(Bytes::copy_from_slice(&placement));
+        QueryCall { reading, request, target, preferred: None, avoided: None, deadline }
+    }
+
+    /// Tries nodes until one has sent its first message.
+    pub(super) async fn open(&self) -> Result<Replies<Q::Reply>, Failure> {
+        let answered = run(&self.reading.inner, self, self.reading.timeout).await.map_err(|lost| lost.failure)?;
+        let (first, rest) = answered.reply;
+        Ok(Replies { node: answered.node, first, rest })
+    }
+
+    /// All messages of one complete attempt, and the node that sent them.
+    pub(super) async fn collect(mut self) -> Result<(Vec<Q::Reply>, Address), Failure> {
+        let started = Instant::now();
+        let Some(deadline) = self.deadline else { return self.collect_with_restarts(started).await };
+        // A little later than the other timers, whose errors say more.
+        timeout_at(deadline + Duration::from_millis(100), self.collect_with_restarts(started)).await.unwrap_or_else(
+            |_| {
+                let message = format!("the query did not finish within {:?}: raise its timeout", deadline - started);
+                Err(Failure::not_sent(DEADLINE_EXCEEDED, message, None))
+            },
+        )
+    }
+
+    async fn collect_with_restarts(&mut self, started: Instant) -> Result<(Vec<Q::Reply>, Address), Failure> {
+        let (inner, mut restarts) = (self.reading.inner.clone(), 0);
+        loop {
+            let (mut replies, mut messages, asked) = (self.open().await?, Vec::new(), Instant::now());
+            let failure = loop {
+                match replies.next(inner.options.attempt_timeout.max(SILENCE_MIN)).await {
+                    Ok(Some(message)) => messages.push(message),
+                    Ok(None) => return Ok((messages, replies.node)),
+                    Err(failure) => break failure,
+                }
+            };
+            inner.nodes.failed(&replies.node, &failure, asked);
+            restarts += 1;
+            let has_time = |pause| started.elapsed() + pause < self.reading.timeout;
+            match next_step(&failure, Repeat::Freely) {
+                Step::Pause(pause) if has_time(pause) => sleep(pause).await,
+                Step::Next | Step::Leader(_) if restarts <= RESTARTS_MAX => {}
+                Step::GiveUp | Step::Pause(_) | Step::Next | Step::Leader(_) => return Err(failure),
+            }
+            (self.preferred, self.avoided) = (None, Some(replies.node));
+        }
+    }
+}
+
+impl QueryRequest for proto::ShardQueryRequest {
+    type Reply = proto::ShardQueryReply;
+
+    fn prepare(&mut self, _reading: &Reading, sending: &Sending) {
+        let header = self.rows.as_mut().and_then(|rows| rows.scan.as_mut()?.header.as_mut());
+        header.into_iter().for_each(|header| header.epoch = sending.epoch());
+    }
+
+    async fn open(
+        mut client: QueryClient<Channel>,
+        request: Request<Self>,
+    ) -> Result<Response<Streaming<Self::Reply>>, Status> {
+        client.run_shard(request).await
+    }
+}
+
+impl Client {
+    /// For `kvd` only: runs one shard's part of a query on a replica of the shard that starts at `placement`, trying
+    /// `preferred` first and looking for a replica for at most `timeout`.
+    #[doc(hidden)]
+    pub async fn run_shard_query(
+        &self,
+        keyspace: &str,
+        placement: Bytes,
+        request: proto::ShardQueryRequest,
+        preferred: Option<&str>,
+        timeout: Duration,
+    ) -> Result<Vec<proto::ShardQueryReply>, Failure> {
+        let reading = self.keyspace(keyspace).with_timeout(timeout).reading();
+        let (target, preferred) = (Target::Placement(placement), preferred.map(Address::from));
+        let mut call = QueryCall { reading, request, target, preferred, avoided: None, deadline: None };
+        let outcome = match call.collect_with_restarts(Instant::now()).await {
+            // The cached routing table was of a dropped keyspace of the same name.
+            Err(failure) if failure.is_foreign_shard() => {
+                self.inner.nodes.maps.forget(keyspace);
+                call.collect_with_restarts(Instant::now()).await
+            }
+            outcome => outcome,
+        };
+        outcome.map(|(messages, _)| messages)
+    }
+}
+
+/// For `kvd` only: decodes the receipt in a reply of [`Client::run_shard_query`].
+#[must_use]
+pub fn read_receipt(receipt: Option<proto::Receipt>) -> Option<kvorum_api::Receipt> {
+    crate::reply::delivered_from(receipt, "").ok().map(|delivered| delivered.receipt)
+}

@@ -1,0 +1,44 @@
+//! The state of a keyspace's columnar mirrors.
+
+use crate::{admin::Admin, cluster::ask_all, write::timed};
+use kvorum_api::{
+    NodeId, ShardId,
+    proto::{self, query_client::QueryClient},
+};
+use std::{collections::BTreeMap, time::Duration};
+
+/// The columnar mirror of one replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MirrorStatus {
+    /// The shard.
+    pub shard: ShardId,
+    /// The node that holds the replica.
+    pub node: NodeId,
+    /// `building`, `ready`, `over_budget` or `unavailable`. Unless it is `ready`, queries scan the rows instead.
+    pub state: String,
+    /// Why it is not ready; may be empty.
+    pub detail: String,
+    /// Live rows.
+    pub rows: u64,
+    /// Bytes of memory, including the key index.
+    pub bytes: u64,
+    /// Age of the oldest change of the replica that the mirror has not applied. Queries wait for those changes.
+    pub lag: Duration,
+}
+
+impl Admin {
+    /// The mirrors of a keyspace, by shard and node. Nodes that do not answer are left out.
+    pub async fn mirrors(&self, keyspace: &str) -> Vec<MirrorStatus> {
+        let request = proto::MirrorsRequest { keyspace: keyspace.to_owned() };
+        let send = async |channel, budget| QueryClient::new(channel).mirrors(timed(request.clone(), budget)).await;
+        let mut mirrors = BTreeMap::new();
+        for reply in ask_all(self.inner(), self.timeout(), send).await.into_iter().filter_map(|(_, reply)| reply.ok()) {
+            for proto::MirrorStatus { shard, state, detail, rows, bytes, lag_micros } in reply.mirrors {
+                let (shard, node, lag) = (ShardId(shard), NodeId(reply.node), Duration::from_micros(lag_micros));
+                mirrors.insert((shard, node), MirrorStatus { shard, node, state, detail, rows, bytes, lag });
+            }
+        }
+        mirrors.into_values().collect()
+    }
+}

@@ -1,0 +1,234 @@
+//! The coordinator of a query: scatters it to the shards, agrees on column types, and merges in shard order.
+//!
+//! Each shard computes with the types that it sees and returns its type counts. If the counts of all shards resolve to
+//! other types, the shards that guessed wrong run again. The resolved types are remembered as the next query's guess,
+//! so a query normally takes one round.
+//!
+//! **Invariant.** Partials are merged only if every shard answered, with the types that the counts of exactly those
+//! answers resolve to.
+
+use super::{
+    QueryFailure,
+    shard::{FAN_OUT, Job, Payload, ShardOutput, ShardRunner, ShardStats, Task},
+};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kvorum_analytics::{
+    Kind,
+    aggregate::{Merger, Partial},
+    answer::Answer,
+    keyspace::{Plan, Profile},
+};
+use kvorum_api::{KeyspaceId, Receipt, proto};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, sync::Arc};
+
+/// More rounds than this mean that concurrent writes keep changing the type of a column.
+const ROUNDS_MAX: u32 = 5;
+
+/// Column types that a node remembers.
+const CACHED_TYPES_MAX: usize = 4_096;
+
+/// The shards of one query, in the order of its result.
+pub trait Shards: Sync {
+    /// How many there are.
+    fn count(&self) -> usize;
+
+    /// Runs a task on some replica of a shard, trying others if one fails.
+    fn run(&self, index: usize, task: Task) -> impl Future<Output = Result<ShardOutput, QueryFailure>> + Send;
+}
+
+/// Values that counted as null because they could not be read.
+#[derive(Debug, Default)]
+pub struct Skipped {
+    /// Rows whose value is not JSON.
+    pub not_json: u64,
+    /// A column, its type, and how many of its values have another type.
+    pub mismatches: Vec<(String, Kind, u64)>,
+}
+
+impl Skipped {
+    fn new(plan: &Plan, profile: &Profile, kinds: &[Kind]) -> Skipped {
+        let not_json = if plan.reads_json() { profile.not_json } else { 0 };
+        Skipped { not_json, mismatches: plan.mismatches(profile, kinds) }
+    }
+}
+
+/// The result of an aggregate.
+#[derive(Debug)]
+pub struct Aggregated {
+    /// The rows.
+    pub answer: Answer,
+    /// For each shard: its receipt, how it answered, and its live rows.
+    pub shards: Vec<(Receipt, ShardStats, u64)>,
+    /// What could not be read.
+    pub skipped: Skipped,
+    /// The types of the plan's columns.
+    pub kinds: Vec<Kind>,
+    /// Accounts for the rows until they are sent.
+    _memory: super::budget::Reservation,
+}
+
+async fn scatter(
+    shards: &impl Shards,
+    indices: Vec<usize>,
+    task: &Task,
+) -> Result<BTreeMap<usize, ShardOutput>, QueryFailure> {
+    let run = |index| async move { Ok((index, shards.run(index, task.clone()).await?)) };
+    stream::iter(indices).map(run).buffer_unordered(FAN_OUT).try_collect().await
+}
+
+fn total_profile(outputs: &BTreeMap<usize, ShardOutput>) -> Profile {
+    let mut profile = Profile::default();
+    outputs.values().for_each(|output| profile.add(&output.profile));
+    profile
+}
+
+/// Runs a [`Job::Aggregate`] on all shards. `task.kinds` is a guess.
+///
+/// # Errors
+/// The query is invalid, exceeds a limit, or a shard does not answer.
+pub async fn aggregate(
+    runner: &Arc<ShardRunner>,
+    shards: &impl Shards,
+    mut task: Task,
+) -> Result<Aggregated, QueryFailure> {
+    let (plan, mut outputs) = (task.plan.clone(), BTreeMap::new());
+    let mut pending: Vec<usize> = (0..shards.count()).collect();
+    for round in 1..=ROUNDS_MAX {
+        for (index, mut output) in scatter(shards, pending, &task).await? {
+            output.stats.rounds = round;
+            outputs.insert(index, output);
+        }
+        let profile = total_profile(&outputs);
+        let kinds = plan.resolve(&profile)?;
+        outputs.retain(|_, output| output.profile.rows == 0 || output.kinds == kinds);
+        pending = (0..shards.count()).filter(|index| !outputs.contains_key(index)).collect();
+        if pending.is_empty() {
+            let is_heavy =
+                plan.is_long() || outputs.len() > FAN_OUT || outputs.values().any(|it| it.payload.is_large());
+            let merging = runner.clone();
+            return runner.pool().run_if(is_heavy, move || merge(&merging, &plan, outputs, &profile, kinds)).await;
+        }
+        check_types(runner, &plan, &kinds).await?;
+        task.kinds = kinds.into_iter().map(Some).collect();
+    }
+    let message = "concurrent writes keep changing the type of a column: declare it in a schema, or try again";
+    Err(QueryFailure::Invalid(message.to_owned()))
+}
+
+async fn check_types(runner: &ShardRunner, plan: &Arc<Plan>, kinds: &[Kind]) -> Result<(), QueryFailure> {
+    let (plan, kinds) = (plan.clone(), kinds.to_vec());
+    Ok(runner.pool().run_if(plan.is_long(), move || plan.bind(&kinds).map(drop)).await?)
+}
+
+fn merge(
+    runner: &ShardRunner,
+    plan: &Plan,
+    outputs: BTreeMap<usize, ShardOutput>,
+    profile: &Profile,
+    kinds: Vec<Kind>,
+) -> Result<Aggregated, QueryFailure> {
+    let bound = plan.bind(&kinds)?;
+    let (limits, mut merger, mut shards) = (runner.limits(&bound), Merger::default(), Vec::new());
+    let mut memory = runner.memory().reservation();
+    for ShardOutput { receipt, profile, payload, stats, _memory: shard_memory, .. } in outputs.into_values() {
+        let unreadable = |why: String| QueryFailure::ShardUnavailable { shard: receipt.shard, why };
+        let partial = match payload {
+            Payload::Partial(partial) => partial,
+            Payload::Encoded(bytes) => {
+                Partial::decode(&bytes, &bound.query).map_err(|it| unreadable(it.to_string()))?
+            }
+            Payload::Failed(failure) => return Err(failure),
+            Payload::None if profile.rows == 0 => Partial::new(&bound.query),
+            Payload::None | Payload::Page(..) => return Err(unreadable("its reply has no aggregate".to_owned())),
+        };
+        merger.push(partial, &limits).map_err(|error| runner.explain(error))?;
+        drop(shard_memory);
+        runner.reserve(&mut memory, merger.bytes())?;
+        shards.push((receipt, stats, profile.rows));
+    }
+    let partial = merger.finish(&limits).map_err(|error| runner.explain(error))?;
+    let answer = Answer::new(&bound.query, &bound.schema, &partial.unwrap_or_else(|| Partial::new(&bound.query)));
+    Ok(Aggregated { answer, shards, skipped: Skipped::new(plan, profile, &kinds), kinds, _memory: memory })
+}
+
+/// A filtered scan, read page by page and shard by shard.
+pub struct FilterCursor<'a, S> {
+    shards: &'a S,
+    task: Task,
+    kinds: Vec<Kind>,
+    /// The shard of the next page.
+    index: usize,
+    examined: Profile,
+}
+
+impl<'a, S: Shards> FilterCursor<'a, S> {
+    /// Resolves the types of the columns of a [`Job::Filter`], which takes a pass over all shards unless they are
+    /// declared.
+    ///
+    /// # Errors
+    /// As [`aggregate`].
+    pub async fn open(runner: &ShardRunner, shards: &'a S, mut task: Task) -> Result<Self, QueryFailure> {
+        let mut profile = Profile::default();
+        if !task.plan.is_resolved_by(&profile) {
+            let counting = Task { job: Job::Profile, ..task.clone() };
+            profile = total_profile(&scatter(shards, (0..shards.count()).collect(), &counting).await?);
+        }
+        let kinds = task.plan.resolve(&profile)?;
+        check_types(runner, &task.plan, &kinds).await?;
+        task.kinds = kinds.iter().copied().map(Some).collect();
+        Ok(FilterCursor { shards, task, kinds, index: 0, examined: Profile::default() })
+    }
+
+    /// The next page, which may be empty, with its receipt; `None` at the end.
+    ///
+    /// # Errors
+    /// An integer overflows in the filter, or the shard does not answer.
+    pub async fn next(&mut self) -> Result<Option<(Vec<proto::Entry>, Receipt)>, QueryFailure> {
+        if self.index == self.shards.count() || matches!(self.task.job, Job::Filter { limit: 0, .. }) {
+            return Ok(None);
+        }
+        let ShardOutput { receipt, profile, payload, .. } = self.shards.run(self.index, self.task.clone()).await?;
+        let (Payload::Page(entries, resume_after), Job::Filter { limit, after, .. }) = (payload, &mut self.task.job)
+        else {
+            return Err(QueryFailure::ShardUnavailable {
+                shard: receipt.shard,
+                why: "its reply has no rows".to_owned(),
+            });
+        };
+        *limit = limit.saturating_sub(entries.len() as u64);
+        // A key of an earlier shard excludes nothing from later ones, so `after` stays as it is.
+        self.index += usize::from(resume_after.is_none());
+        *after = resume_after.unwrap_or_else(|| Bytes::clone(after));
+        self.examined.add(&profile);
+        Ok(Some((entries, receipt)))
+    }
+
+    /// What could not be read among the rows examined so far.
+    #[must_use]
+    pub fn skipped(&self) -> Skipped {
+        Skipped::new(&self.task.plan, &self.examined, &self.kinds)
+    }
+}
+
+/// The types that columns had in earlier queries. Only a guess: a wrong one costs a round.
+#[derive(Debug, Default)]
+pub struct TypeCache(Mutex<BTreeMap<(KeyspaceId, String), Kind>>);
+
+impl TypeCache {
+    /// The guess for [`Task::kinds`].
+    pub fn guess(&self, keyspace: KeyspaceId, plan: &Plan) -> Vec<Option<Kind>> {
+        let types = self.0.lock();
+        plan.names().map(|name| types.get(&(keyspace, name.to_owned())).copied()).collect()
+    }
+
+    /// Remembers the types of a query that was answered.
+    pub fn remember(&self, keyspace: KeyspaceId, plan: &Plan, kinds: &[Kind]) {
+        let mut types = self.0.lock();
+        if types.len() > CACHED_TYPES_MAX {
+            types.clear();
+        }
+        types.extend(plan.names().map(|name| (keyspace, name.to_owned())).zip(kinds.iter().copied()));
+    }
+}

@@ -1,0 +1,214 @@
+//! Dispatch: checks a query against its keyspace, and brings each shard's task to a replica, local or remote.
+
+use super::{
+    Queries, QueryFailure,
+    coordinator::Shards,
+    distribution::Candidates,
+    mirror::MirrorState,
+    shard::{Job, KeyFilter, LocalShard, ShardOutput, Task, check_merge_rule},
+    wire,
+};
+use crate::{
+    router::ShardRoute,
+    rpc::{
+        convert::{asked, command},
+        door::{Asked, Entered},
+        scan_plan::{self, Wanted},
+        status_out::Facts,
+    },
+};
+use kvorum_analytics::{
+    keyspace::{Plan, parse_schema},
+    query::Text,
+};
+use kvorum_api::{
+    Mode, NodeId, ReadLevel, Refused, Retry, ShardId,
+    proto::{self, QueryDistribution, shard_query_request},
+};
+use kvorum_client::Failure;
+use prost::Message as _;
+use std::sync::Arc;
+
+/// A request that was checked against its keyspace and parsed.
+pub struct Prepared {
+    facts: Arc<Facts>,
+    pub entered: Entered,
+    /// With the level and the schema that are in force.
+    request: proto::ShardQueryRequest,
+    pub task: Task,
+}
+
+impl Prepared {
+    /// All three query methods are expressed as a shard request; for a coordinator its shard is 0.
+    pub async fn new(facts: Arc<Facts>, mut request: proto::ShardQueryRequest) -> Result<Prepared, QueryFailure> {
+        let (door, bytes) = (&facts.door, request.encoded_len());
+        let job = shard_query_request::Job::try_from(request.job).map_err(|_| wire::unknown("job", request.job))?;
+        let executor = wire::choice(request.executor)?;
+        let rows = request.rows.get_or_insert_default();
+        let scan = rows.scan.get_or_insert_default();
+        let (header, terms) = Asked::of(scan.header.clone())?;
+        terms.of_read()?;
+        let entered = door.enter_surely(header, bytes, &mut door.limits.request_timeout_default.clone()).await?;
+        let keyspace = &entered.keyspace.row;
+        check_merge_rule(keyspace.merge).map_err(QueryFailure::Invalid)?;
+        let level = match asked::read_level(scan.level)? {
+            // Without a token, `session` would not show what was acknowledged a moment ago.
+            None if keyspace.mode == Mode::Ap
+                && keyspace.read_level == ReadLevel::Session
+                && entered.session.is_none() =>
+            {
+                scan.level.insert(proto::ReadLevel::default()).set_kind(proto::read_level::Kind::Quorum);
+                ReadLevel::Quorum
+            }
+            asked => command::read_level(asked, keyspace)?,
+        };
+        let job = match job {
+            shard_query_request::Job::Aggregate => Job::Aggregate,
+            shard_query_request::Job::Profile => Job::Profile,
+            shard_query_request::Job::Filter => {
+                let limit = if scan.limit == 0 { u64::MAX } else { scan.limit };
+                Job::Filter { limit, after: scan.after.clone(), keys_only: scan.keys_only }
+            }
+        };
+        if rows.schema.is_empty() && scan.shard == 0 {
+            rows.schema.clone_from(&keyspace.options.schema);
+        }
+        let length = rows.filter.len() + rows.schema.len() + rows.select.len();
+        let (is_long, text) =
+            (length + request.aggregates.len() + request.group_by.len() > Plan::LONG_BYTES, request.clone());
+        let plan = Arc::new(facts.queries.runner.pool().run_if(is_long, move || parse(&text)).await?);
+        let task = Task { plan, job, kinds: wire::kinds(&request.types)?, executor, level };
+        Ok(Prepared { facts, entered, request, task })
+    }
+
+    fn queries(&self) -> &Queries {
+        &self.facts.queries
+    }
+
+    fn scan(&self) -> &proto::ScanRequest {
+        self.request.rows.as_ref().and_then(|rows| rows.scan.as_ref()).expect("inserted when it was prepared")
+    }
+
+    /// The rows that `task` reads of one shard.
+    fn scan_of(&self, shard: ShardId, task: &Task) -> proto::ScanRequest {
+        let scan = proto::ScanRequest { shard: shard.0, keys_only: false, ..self.scan().clone() };
+        match task.job.clone() {
+            Job::Filter { limit, after, keys_only } => proto::ScanRequest { limit, after, keys_only, ..scan },
+            // Types are resolved over all rows within the bounds, so that a resumed scan uses the same ones.
+            Job::Aggregate | Job::Profile => proto::ScanRequest { after: bytes::Bytes::new(), ..scan },
+        }
+    }
+
+    /// Runs the request on the local replica of the shard that it names.
+    pub async fn run_named_shard(&self) -> Result<ShardOutput, QueryFailure> {
+        let epoch = self.scan().header.as_ref().map_or(0, |header| header.epoch);
+        self.run_local(ShardId(self.scan().shard), epoch, self.task.clone()).await
+    }
+
+    async fn run_local(&self, id: ShardId, epoch: u64, task: Task) -> Result<ShardOutput, QueryFailure> {
+        let (keyspace, scan, runner) = (&self.entered.keyspace, self.scan_of(id, &task), &self.queries().runner);
+        let wanted = Wanted::of(&scan, &keyspace.row)?;
+        let part = scan_plan::plan(keyspace, &wanted, id)?.swap_remove(0);
+        // Any replica can prove any level with a read barrier, so this does not ask for the leader.
+        let replicator = self.facts.door.open_for_scan(&self.entered, &part.route, ReadLevel::Local, epoch)?;
+        let shard = LocalShard {
+            id,
+            replicator,
+            mirror: self.queries().mirrors.get(id).filter(|_| scan.start.is_empty() && scan.end.is_empty()),
+            mode: keyspace.row.mode,
+            sharding: keyspace.row.sharding,
+            range: part.range,
+            keys: (!wanted.takes_all()).then(|| Arc::new(move |key: &_| wanted.takes(key)) as KeyFilter),
+            context: self.entered.context(&part.route, part.route.row.epoch, runner.config().replica_timeout / 2),
+        };
+        runner.run(shard, task).await
+    }
+
+    async fn run_remote(
+        &self,
+        route: &ShardRoute,
+        node: Option<NodeId>,
+        task: &Task,
+    ) -> Result<ShardOutput, QueryFailure> {
+        let (table, shard, runner) = (&self.entered.hall, route.row.shard, &self.queries().runner);
+        let unavailable = |why: String| QueryFailure::ShardUnavailable { shard, why };
+        let mut request = self.request.clone();
+        request.rows.get_or_insert_default().scan = Some(self.scan_of(shard, task));
+        request.types = task.kinds.iter().map(|kind| kind.map_or("", |kind| kind.word()).to_owned()).collect();
+        request.set_job(match task.job {
+            Job::Aggregate => shard_query_request::Job::Aggregate,
+            Job::Profile => shard_query_request::Job::Profile,
+            Job::Filter { .. } => shard_query_request::Job::Filter,
+        });
+        let client = self.facts.cluster_client.get(table).map_err(|error| unavailable(error.to_string()))?;
+        let preferred = node.and_then(|node| table.map.nodes.get(&node)).map(|row| row.client.as_str());
+        let (keyspace, start) = (&self.entered.keyspace.row.name, route.row.range.start.clone());
+        let replies =
+            client.run_shard_query(keyspace, start, request, preferred, runner.config().replica_timeout).await;
+        let replies = replies.map_err(|failure| match failure {
+            Failure { retry: Retry::Never, limit: Some(limit), message, .. } => {
+                QueryFailure::Limit { message, limit: limit.into(), max: None }
+            }
+            Failure { reason, message, .. } if reason == wire::QUERY_INVALID => QueryFailure::Invalid(message),
+            failure => unavailable(failure.to_string()),
+        })?;
+        wire::read_output(replies, shard, task, runner)
+    }
+
+    /// The shards within the bounds, each with the replica to ask first.
+    pub fn shards(&self, distribution: QueryDistribution) -> Result<RoutedShards<'_>, Refused> {
+        let (keyspace, door) = (&self.entered.keyspace, &self.facts.door);
+        let unresumed = proto::ScanRequest { after: bytes::Bytes::new(), ..self.scan().clone() };
+        let parts = scan_plan::plan(keyspace, &Wanted::of(&unresumed, &keyspace.row)?, ShardId(0))?;
+        let candidates = |route: &ShardRoute| {
+            let nodes = route.row.replicas.iter().filter(|replica| replica.is_in()).map(|replica| replica.node);
+            let mut nodes: Vec<NodeId> =
+                nodes.filter(|node| *node == door.id || door.node.liveness().is_alive(*node)).collect();
+            nodes.sort_unstable();
+            let status = self.queries().mirrors.get(route.row.shard).map(|mirror| mirror.status());
+            Candidates {
+                nodes,
+                local_mirror_rows: status.filter(|it| it.state == MirrorState::Ready).map(|it| it.rows),
+            }
+        };
+        let candidates: Vec<Candidates> = parts.iter().map(|part| candidates(&part.route)).collect();
+        let nodes = self.queries().balancer.assign(distribution, door.id, &candidates);
+        Ok(RoutedShards { prepared: self, shards: parts.into_iter().map(|part| part.route).zip(nodes).collect() })
+    }
+}
+
+fn parse(request: &proto::ShardQueryRequest) -> Result<Plan, QueryFailure> {
+    let rows = request.rows.as_ref().expect("inserted when it was prepared");
+    let schema = parse_schema(&rows.schema).map_err(|error| QueryFailure::Invalid(format!("schema: {error}")))?;
+    let (filter, groups) = (Some(rows.filter.as_str()), Some(request.group_by.as_str()));
+    let is_given = |text: &&str| !text.trim().is_empty();
+    let text =
+        Text { aggregates: &request.aggregates, filter: filter.filter(is_given), groups: groups.filter(is_given) };
+    Ok(Plan::new(text, &rows.select, schema.as_ref())?)
+}
+
+/// The shards of a query in a real cluster.
+pub struct RoutedShards<'a> {
+    prepared: &'a Prepared,
+    shards: Vec<(Arc<ShardRoute>, Option<NodeId>)>,
+}
+
+impl Shards for RoutedShards<'_> {
+    fn count(&self) -> usize {
+        self.shards.len()
+    }
+
+    async fn run(&self, index: usize, task: Task) -> Result<ShardOutput, QueryFailure> {
+        let (prepared, (route, mut node)) = (self.prepared, self.shards[index].clone());
+        let _in_flight = node.map(|node| prepared.queries().balancer.begin(node));
+        if node.take_if(|node| *node == prepared.facts.door.id).is_some() {
+            match prepared.run_local(route.row.shard, 0, task.clone()).await {
+                Err(failure) if failure.is_transient() => {
+                    tracing::debug!(shard = %route.row.shard, %failure, "local replica failed a query; trying others");
+                }
+                outcome => return outcome,
+            }
+        }
+        Box::pin(prepared.run_remote(&route, node, &task)).await
+    }
+}

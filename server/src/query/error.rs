@@ -1,0 +1,81 @@
+//! Why a query has no answer.
+
+use kvorum_analytics::query::QueryError;
+use kvorum_api::{ReadError, Refused, ShardId};
+use std::time::Duration;
+use thiserror::Error;
+
+/// Why a query, or one shard's part of it, has no answer.
+#[derive(Clone, Debug, Error)]
+pub enum QueryFailure {
+    /// The request was refused, or this replica cannot serve it.
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// The query is wrong, or does not fit the data.
+    #[error("{0}")]
+    Invalid(String),
+    /// The query needs more than a limit allows.
+    #[error("{message}")]
+    Limit {
+        /// What exceeds the limit, and what to do.
+        message: String,
+        /// The limit as the configuration spells it.
+        limit: String,
+        /// Its value, if known.
+        max: Option<u64>,
+    },
+    /// No replica of a shard answered.
+    #[error("shard {shard} did not answer, so the query has no result: {why}")]
+    ShardUnavailable {
+        /// The shard.
+        shard: ShardId,
+        /// The last failure.
+        why: String,
+    },
+    /// The deadline passed.
+    #[error("the query did not finish within {0:?}: raise its timeout, or make the keyspace --columnar")]
+    Deadline(Duration),
+}
+
+impl QueryFailure {
+    pub(super) fn memory(max: u64) -> Self {
+        let message = format!(
+            "the query needs more memory than query.memory_max ({max} bytes, shared by the queries on a node): use \
+             fewer groups or aggregates, or raise the limit"
+        );
+        QueryFailure::Limit { message, limit: "query.memory_max".to_owned(), max: Some(max) }
+    }
+
+    /// Whether another replica might answer.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        matches!(self, QueryFailure::Read(error) if error.retry() != kvorum_api::Retry::Never)
+    }
+}
+
+impl From<Refused> for QueryFailure {
+    fn from(refused: Refused) -> Self {
+        QueryFailure::Read(refused.into())
+    }
+}
+
+impl From<QueryError> for QueryFailure {
+    fn from(error: QueryError) -> Self {
+        match error {
+            QueryError::Limit { limit: "groups_max", limit_value, .. } => QueryFailure::Limit {
+                message: format!(
+                    "the result has more groups than query.groups_max ({limit_value}): group by fewer columns, filter, \
+                     or raise the limit"
+                ),
+                limit: "query.groups_max".to_owned(),
+                max: Some(limit_value as u64),
+            },
+            QueryError::Limit { limit, limit_value, .. } => QueryFailure::Limit {
+                message: error.to_string(),
+                limit: limit.to_owned(),
+                max: Some(limit_value as u64),
+            },
+            error => QueryFailure::Invalid(error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! The mirrors of a node: one for each local replica of a columnar keyspace, following the cluster map.
+
+use super::{
+    mirror::{Mirror, MirrorEnv, MirrorSpec, MirrorStatus},
+    shard::check_merge_rule,
+};
+use crate::rpc::door::Door;
+use kvorum_analytics::keyspace::parse_schema;
+use kvorum_api::ShardId;
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::{
+    task::{AbortHandle, JoinSet},
+    time::sleep,
+};
+
+/// A replica is created some time after the map names it, so the map alone does not say when to look again.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+pub struct Mirrors {
+    env: MirrorEnv,
+    running: Mutex<BTreeMap<ShardId, (Arc<Mirror>, AbortHandle)>>,
+}
+
+impl Mirrors {
+    pub fn new(env: MirrorEnv) -> Self {
+        Mirrors { env, running: Mutex::default() }
+    }
+
+    pub fn get(&self, shard: ShardId) -> Option<Arc<Mirror>> {
+        self.running.lock().get(&shard).map(|(mirror, _)| mirror.clone())
+    }
+
+    pub fn statuses(&self) -> Vec<(ShardId, MirrorStatus)> {
+        self.running.lock().iter().map(|(shard, (mirror, _))| (*shard, mirror.status())).collect()
+    }
+
+    pub async fn maintain(&self, door: &Door) {
+        let (mut maps, mut tasks) = (door.node.watch_map(), JoinSet::new());
+        loop {
+            let map = Arc::clone(&maps.borrow_and_update());
+            door.router.take_in(&map);
+            let has_columnar = self.reconcile(door, &mut tasks);
+            tokio::select! {
+                biased;
+                changed = maps.changed() => if changed.is_err() { return },
+                Some(_) = tasks.join_next() => sleep(RECHECK_INTERVAL).await,
+                () = sleep(RECHECK_INTERVAL), if has_columnar => {}
+            }
+        }
+    }
+
+    /// Starts and stops mirrors. Returns whether any keyspace is columnar.
+    fn reconcile(&self, door: &Door, tasks: &mut JoinSet<()>) -> bool {
+        while tasks.try_join_next().is_some() {}
+        let (table, mut running) = (door.router.hall(), self.running.lock());
+        let (mut previous, mut has_columnar) = (std::mem::take(&mut *running), false);
+        for keyspace in table.keyspaces().filter(|keyspace| keyspace.row.options.columnar) {
+            let row = &keyspace.row;
+            // Queries report both of these errors.
+            let (Ok(schema), Ok(())) = (parse_schema(&row.options.schema), check_merge_rule(row.merge)) else {
+                continue;
+            };
+            let spec = MirrorSpec { mode: row.mode, sharding: row.sharding, schema };
+            has_columnar = true;
+            for shard in keyspace.shards().iter().filter(|route| route.is_here()).map(|route| route.row.shard) {
+                let Some(replicator) = door.node.replicator(shard) else { continue };
+                let is_current = |(mirror, task): &(Arc<Mirror>, AbortHandle)| {
+                    mirror.is_of(&replicator, &spec) && !task.is_finished()
+                };
+                if previous.get(&shard).is_some_and(is_current) {
+                    running.extend(previous.remove_entry(&shard));
+                } else {
+                    let mirror = Mirror::new(replicator, spec.clone(), self.env.clone());
+                    running.insert(shard, (mirror.clone(), tasks.spawn(mirror.run())));
+                }
+            }
+        }
+        previous.values().for_each(|(_, task)| task.abort());
+        has_columnar
+    }
+}

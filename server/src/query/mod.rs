@@ -1,0 +1,96 @@
+//! # Queries: aggregates and filtered scans over a keyspace
+//!
+//! ```text
+//!   grpc::query ─▶ coordinator ─▶ dispatch ─┬─ local replica ─────────────▶ shard ─┬─ mirror ─┬─▶ kernels on the pool
+//!                  (types, merge)           └─ cluster client ─▶ RunShard ─┘       └─ scan ───┘
+//! ```
+//!
+//! [`coordinator`], [`shard`] and [`mirror`] use no network, no threads of their own and no ambient clock, so that the
+//! simulator can run them with [`Pool::inline`].
+//!
+//! **Invariant.** An aggregate is the fold of every shard's rows at the position in that shard's receipt, or an error.
+
+mod budget;
+pub mod coordinator;
+pub(crate) mod dispatch;
+mod distribution;
+mod error;
+pub(crate) mod metrics;
+pub mod mirror;
+mod mirrors;
+mod pool;
+pub mod shard;
+mod sink;
+pub(crate) mod wire;
+
+pub use budget::Budget;
+pub use error::QueryFailure;
+pub use pool::Pool;
+
+use crate::rpc::door::Door;
+use coordinator::TypeCache;
+use distribution::Balancer;
+use kvorum_analytics::{
+    executor::{Executor, open_device},
+    kernel::Cpu,
+};
+use kvorum_consensus::Env;
+use mirror::MirrorEnv;
+use mirrors::Mirrors;
+use shard::ShardRunner;
+use std::{sync::Arc, time::Duration};
+use tokio::sync::Semaphore;
+
+/// The `[query]` section of the configuration.
+#[derive(Clone, Copy, Debug)]
+pub struct QueryConfig {
+    /// Threads of the query pool; at least 1.
+    pub threads: usize,
+    /// Queries that this node coordinates at once.
+    pub concurrent_max: usize,
+    /// Bytes that all running queries may hold on this node.
+    pub memory_max: u64,
+    /// Groups of one result.
+    pub groups_max: usize,
+    /// Bytes of all mirrors on this node.
+    pub mirror_bytes_max: u64,
+    /// How long a query looks for a replica of a shard.
+    pub replica_timeout: Duration,
+    /// Whether to look for a GPU.
+    pub gpu: bool,
+}
+
+/// The query state of one node.
+pub struct Queries {
+    pub(crate) runner: Arc<ShardRunner>,
+    pub(crate) mirrors: Mirrors,
+    pub(crate) types: TypeCache,
+    pub(crate) balancer: Balancer,
+    /// Admission of the queries that this node coordinates.
+    pub(crate) running: Arc<Semaphore>,
+}
+
+impl Queries {
+    /// Starts no thread and loads no GPU driver until a query needs it.
+    ///
+    /// # Errors
+    /// The thread pool cannot be created.
+    pub fn new(config: QueryConfig, env: &Env) -> std::io::Result<Queries> {
+        // The pool supplies the parallelism, one shard a thread.
+        let open = move || if config.gpu { open_device() } else { Err("query.gpu is false".to_owned()) };
+        let executor = Executor::on_demand(Cpu::new(1), open);
+        let budget = Budget::new(config.mirror_bytes_max);
+        Ok(Queries {
+            runner: ShardRunner::new(config, Pool::low_priority(config.threads)?, executor),
+            mirrors: Mirrors::new(MirrorEnv::new(env.blocking.background(), env.clock.clone(), budget, env.seed)),
+            types: TypeCache::default(),
+            balancer: Balancer::default(),
+            running: Arc::new(Semaphore::new(config.concurrent_max)),
+        })
+    }
+
+    /// Runs a mirror for each local replica of a columnar keyspace, until the future is dropped.
+    pub async fn maintain_mirrors(self: Arc<Self>, door: Arc<Door>) {
+        self.mirrors.maintain(&door).await;
+    }
+}

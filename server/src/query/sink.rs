@@ -1,0 +1,222 @@
+//! What a shard does with its rows: fold them into a partial aggregate, or filter them into a page. All of it runs on
+//! the query pool.
+
+use super::{
+    QueryFailure,
+    budget::Reservation,
+    shard::{
+        Job, KeyFilter, LocalShard, PORTION_ROWS, Payload, ShardOutput, ShardRunner, ShardStats, Task, shown_value,
+        user_key,
+    },
+};
+use crate::rpc::convert::proto_out;
+use bytes::Bytes;
+use kvorum_analytics::{
+    Kind,
+    aggregate::Merger,
+    executor::{Choice, ExecuteError},
+    kernel::Cpu,
+    keyspace::{Batch, Profile, Projection, View},
+    limits::{CHUNK_ROWS, Limits},
+    query::QueryError,
+};
+use kvorum_api::{Receipt, Sharding, proto};
+use kvorum_storage::shard::Row;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// Decoded columns that a scan holds before it runs the kernel.
+const BATCH_BYTES_MAX: usize = 8 << 20;
+
+/// A page ends after this many bytes of output, or this many rows examined.
+const PAGE_BYTES: usize = 1 << 20;
+const PAGE_ROWS_EXAMINED: u64 = 1 << 20;
+
+/// Bytes of a partial above which merging it is handed to the pool.
+pub(super) const LARGE_PARTIAL_BYTES: usize = 32 << 10;
+
+/// Consumes the rows of a scan.
+pub trait Sink: Send + 'static {
+    /// Takes the next rows; none = the end. Returns whether it needs no more.
+    fn accept(&mut self, rows: Vec<Row>) -> Result<bool, QueryFailure>;
+
+    fn finish(self, receipt: Receipt) -> Result<ShardOutput, QueryFailure>;
+}
+
+/// Counts types and, for [`Job::Aggregate`], aggregates.
+pub struct Fold {
+    runner: Arc<ShardRunner>,
+    task: Task,
+    sharding: Sharding,
+    keys: Option<KeyFilter>,
+    /// Made by the first rows of a scan.
+    batch: Option<Box<Batch>>,
+    profile: Profile,
+    /// Fixed by the first rows. The coordinator asks again if they turn out to be wrong.
+    kinds: Vec<Kind>,
+    limits: Limits,
+    merger: Merger,
+    /// After an error only types are counted: the error may be due to wrong types.
+    error: Option<QueryError>,
+    stats: ShardStats,
+    memory: Reservation,
+}
+
+impl Fold {
+    pub fn new(runner: Arc<ShardRunner>, shard: &LocalShard, task: Task) -> Fold {
+        let (sharding, keys, memory) = (shard.sharding, shard.keys.clone(), runner.memory().reservation());
+        let (batch, profile, kinds, limits, merger, error, stats) = Default::default();
+        Fold { runner, task, sharding, keys, batch, profile, kinds, limits, merger, error, stats, memory }
+    }
+
+    pub fn add(&mut self, view: &View) -> Result<(), QueryFailure> {
+        let is_first = self.profile.rows == 0;
+        self.profile.add(&view.profile());
+        if is_first {
+            self.kinds = self.task.plan.kinds(&self.profile, &self.task.kinds);
+        }
+        if self.task.job == Job::Aggregate && self.error.is_none() && view.rows() > 0 {
+            self.error = self.aggregate(view).err();
+        }
+        if self.error.is_some() {
+            self.merger = Merger::default();
+        }
+        self.runner.reserve(&mut self.memory, self.merger.bytes())
+    }
+
+    fn aggregate(&mut self, view: &View) -> Result<(), QueryError> {
+        let (bound, started) = (self.task.plan.bind(&self.kinds)?, Instant::now());
+        self.limits = self.runner.limits(&bound);
+        let (chunks, clock) = (view.chunks(&self.kinds), || started.elapsed());
+        let mut choice = self.task.executor;
+        let (partial, explain) = loop {
+            match self.runner.executor().execute_partial(&chunks, &bound.query, choice, &self.limits, &clock) {
+                Ok(result) => break result,
+                Err(ExecuteError::Query(error)) => return Err(error),
+                Err(ExecuteError::NotThere { name, reason }) => {
+                    note(&mut self.stats.fallbacks, format!("{name}: {reason}"));
+                    choice = Choice::Cpu;
+                }
+            }
+        };
+        explain.executor.clone_into(&mut self.stats.executor);
+        explain.fallbacks.into_iter().for_each(|fallback| note(&mut self.stats.fallbacks, fallback));
+        self.merger.push(partial, &self.limits)
+    }
+
+    /// Whether [`Sink::finish`] has much to merge.
+    pub fn is_large(&self) -> bool {
+        self.merger.bytes() > LARGE_PARTIAL_BYTES
+    }
+}
+
+fn note(fallbacks: &mut Vec<String>, fallback: String) {
+    if fallbacks.len() < 4 && !fallbacks.contains(&fallback) {
+        fallbacks.push(fallback);
+    }
+}
+
+impl Sink for Fold {
+    fn accept(&mut self, rows: Vec<Row>) -> Result<bool, QueryFailure> {
+        let batch = self.batch.get_or_insert_with(|| Box::new(Batch::new(&self.task.plan)));
+        for row in &rows {
+            if self.keys.as_ref().is_none_or(|is_wanted| is_wanted(&self.sharding.key(&row.key))) {
+                batch.push(user_key(self.sharding, &row.key), &shown_value(&row.entry));
+            }
+        }
+        let only_types = self.task.job == Job::Profile;
+        let is_full = batch.rows() + PORTION_ROWS > CHUNK_ROWS || batch.bytes() > BATCH_BYTES_MAX;
+        if rows.is_empty() || is_full || only_types {
+            let view = batch.take();
+            self.add(&view)?;
+        }
+        Ok(rows.is_empty() || (only_types && self.task.plan.is_resolved_by(&self.profile)))
+    }
+
+    fn finish(self, receipt: Receipt) -> Result<ShardOutput, QueryFailure> {
+        let payload = match self.error.map_or_else(|| self.merger.finish(&self.limits), Err) {
+            Ok(partial) => partial.map_or(Payload::None, Payload::Partial),
+            Err(error) => Payload::Failed(self.runner.explain(error)),
+        };
+        Ok(ShardOutput {
+            receipt,
+            profile: self.profile,
+            kinds: self.kinds,
+            payload,
+            stats: self.stats,
+            _memory: self.memory,
+        })
+    }
+}
+
+/// Collects one page of the rows that pass the filter.
+pub struct Page {
+    runner: Arc<ShardRunner>,
+    task: Task,
+    sharding: Sharding,
+    keys: Option<KeyFilter>,
+    batch: Box<Batch>,
+    projection: Option<Box<Projection>>,
+    profile: Profile,
+    entries: Vec<proto::Entry>,
+    bytes: usize,
+    /// The last key examined, if the page ended before the shard did.
+    resume_after: Option<Bytes>,
+}
+
+impl Page {
+    pub fn new(runner: Arc<ShardRunner>, shard: &LocalShard, task: Task) -> Page {
+        let (batch, projection) = (Box::new(Batch::new(&task.plan)), task.plan.projection().map(Box::new));
+        let (sharding, keys) = (shard.sharding, shard.keys.clone());
+        let (profile, entries, bytes, resume_after) = Default::default();
+        Page { runner, task, sharding, keys, batch, projection, profile, entries, bytes, resume_after }
+    }
+
+    fn decode(&mut self, entries: &[proto::Entry]) -> View {
+        entries.iter().for_each(|entry| self.batch.push(&entry.key, &entry.value));
+        self.batch.take()
+    }
+
+    fn matching(&self, view: &View) -> Result<Vec<usize>, QueryError> {
+        let kinds = self.task.plan.kinds(&self.profile, &self.task.kinds);
+        match (&self.task.plan.bind(&kinds)?.query.filter, view.chunks(&kinds).first()) {
+            (Some(filter), Some(chunk)) => Cpu::new(1).select(filter, chunk),
+            _ => Ok((0..view.rows()).collect()),
+        }
+    }
+}
+
+impl Sink for Page {
+    fn accept(&mut self, rows: Vec<Row>) -> Result<bool, QueryFailure> {
+        let Job::Filter { limit, keys_only, .. } = self.task.job else { unreachable!("a page is made for a filter") };
+        let Some(mut last_key) = rows.last().map(|row| self.sharding.key(&row.key)) else { return Ok(true) };
+        let mut entries: Vec<proto::Entry> = rows.into_iter().map(|row| proto_out::row(row, self.sharding)).collect();
+        entries.retain(|entry| self.keys.as_ref().is_none_or(|is_wanted| is_wanted(&entry.key)));
+        let (mut view, mut is_full) = (self.decode(&entries), false);
+        for index in self.matching(&view)? {
+            let entry = &entries[index];
+            let value = match &mut self.projection {
+                _ if keys_only => Bytes::new(),
+                Some(projection) => projection.apply(&entry.key, &entry.value).into(),
+                None => entry.value.clone(),
+            };
+            self.bytes += entry.key.len() + value.len() + size_of::<proto::Entry>();
+            self.entries.push(proto::Entry { value, ..entry.clone() });
+            if self.bytes >= PAGE_BYTES || self.entries.len() as u64 >= limit {
+                // The next page examines the rest, and must not count it twice.
+                (view, last_key, is_full) = (self.decode(&entries[..=index]), entry.key.clone(), true);
+                break;
+            }
+        }
+        self.profile.add(&view.profile());
+        self.resume_after = (is_full || self.profile.rows >= PAGE_ROWS_EXAMINED).then_some(last_key);
+        Ok(self.resume_after.is_some())
+    }
+
+    fn finish(self, receipt: Receipt) -> Result<ShardOutput, QueryFailure> {
+        let mut memory = self.runner.memory().reservation();
+        self.runner.reserve(&mut memory, self.bytes)?;
+        let (payload, stats) = (Payload::Page(self.entries, self.resume_after), ShardStats::default());
+        Ok(ShardOutput { receipt, profile: self.profile, kinds: Vec::new(), payload, stats, _memory: memory })
+    }
+}

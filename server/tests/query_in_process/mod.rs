@@ -1,0 +1,229 @@
+//! The mirror, the shard runner and the coordinator on one in-memory node, without network or threads: what a real
+//! process cannot be made to do on demand.
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use kvorum_analytics::{
+    Value,
+    executor::{Choice, Executor},
+    kernel::{Cpu, cuda::Emulator},
+    keyspace::Plan,
+    query::Text,
+};
+use kvorum_api::{ClusterId, Mode, NodeId, ReadLevel, Sharding, StartCount};
+use kvorum_consensus::{
+    Clock, Env, Node, NodeConfig, Processor, RequestContext,
+    metadata::{Founding, KeyspaceWish, METADATA_KEYSPACE, NodeRow},
+    transport::{Lane, Transport, TransportError},
+};
+use kvorum_server::query::{
+    Budget, Pool, QueryConfig, QueryFailure,
+    coordinator::{self, Aggregated, Shards},
+    mirror::{Mirror, MirrorEnv, MirrorSpec, MirrorState},
+    shard::{Job, LocalShard, ShardOutput, ShardRunner, ShardStats, Task},
+};
+use kvorum_storage::{
+    Blocking, Operation, WriteCommand,
+    command::Condition,
+    engine::mem::MemDisk,
+    journal::{self, JournalOptions, MemJournal},
+    shard::ScanRange,
+};
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
+use tokio::task::JoinSet;
+
+use crate::cluster::until;
+
+struct NoPeers;
+
+impl Transport for NoPeers {
+    fn call(&self, node: NodeId, _: Lane, _: Bytes, _: Duration) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+        Box::pin(async move { Err(TransportError::Unreachable { node, why: "no peers".to_owned() }) })
+    }
+
+    fn set_peers(&self, _: &BTreeMap<NodeId, String>) {}
+}
+
+/// One CP shard with a mirror that does not run yet.
+struct OneShard {
+    _node: Arc<Node>,
+    shard: LocalShard,
+    mirror: Arc<Mirror>,
+    budget: Arc<Budget>,
+    runner: Arc<ShardRunner>,
+}
+
+impl Shards for OneShard {
+    fn count(&self) -> usize {
+        1
+    }
+
+    async fn run(&self, _: usize, task: Task) -> Result<ShardOutput, QueryFailure> {
+        self.runner.run(self.shard.clone(), task).await
+    }
+}
+
+async fn start_node(clock: Clock) -> Arc<Node> {
+    let env = Env {
+        engine: MemDisk::new().open(),
+        journal: MemJournal::open(journal::MemDisk::new(), JournalOptions::default()).unwrap(),
+        transport: Arc::new(NoPeers),
+        clock,
+        blocking: Blocking::inline(),
+        processor: Processor::idle(),
+        seed: 1,
+    };
+    let row = NodeRow::of_this_build(NodeId(1), "node:1".to_owned(), "node:2".to_owned(), String::new(), 0);
+    let config = NodeConfig {
+        cluster: ClusterId::default(),
+        node: NodeId(1),
+        start: StartCount(1),
+        boot_nonce: 1,
+        founding: Founding { nodes: vec![row], keyspaces: vec![("rows".to_owned(), KeyspaceWish::default())] },
+        map: None,
+        nodes: BTreeMap::from([(NodeId(1), "node:1".to_owned())]),
+        shards: Vec::new(),
+        timing: Default::default(),
+        budget: kvorum_consensus::node::Budget { change_ring_bytes_max: 0, ..Default::default() },
+    };
+    Node::start(env, config).await.unwrap()
+}
+
+impl OneShard {
+    async fn start(executor: Executor) -> OneShard {
+        let started = tokio::time::Instant::now();
+        let clock = Clock::new(move || 1_700_000_000_000 + started.elapsed().as_millis() as u64);
+        let node = start_node(clock.clone()).await;
+        let context = RequestContext { timeout: Duration::from_secs(30), ..RequestContext::default() };
+        let (id, replicator) = until("the shard", || async {
+            let id = node.map().shards.values().find(|row| row.keyspace != METADATA_KEYSPACE)?.shard;
+            let replicator = node.replicator(id)?;
+            let barrier = replicator.read_barrier(ReadLevel::Linearizable, context.clone()).await;
+            barrier.ok().filter(|receipt| receipt.epoch > 0).map(|_| (id, replicator))
+        })
+        .await;
+        let (mode, sharding, budget) = (Mode::Cp, Sharding::Range, Budget::new(1 << 30));
+        let env = MirrorEnv::new(Blocking::inline(), clock, budget.clone(), 1);
+        let mirror = Mirror::new(replicator.clone(), MirrorSpec { mode, sharding, schema: None }, env);
+        let (range, keys) = (ScanRange::default(), None);
+        let shard = LocalShard { id, replicator, mirror: Some(mirror.clone()), mode, sharding, range, keys, context };
+        let config = QueryConfig {
+            threads: 1,
+            concurrent_max: 1,
+            memory_max: 1 << 30,
+            groups_max: 1_000,
+            mirror_bytes_max: 1 << 30,
+            replica_timeout: Duration::from_secs(30),
+            gpu: true,
+        };
+        OneShard { _node: node, shard, mirror, budget, runner: ShardRunner::new(config, Pool::inline(), executor) }
+    }
+
+    async fn write(&self, operations: impl Iterator<Item = Operation>) {
+        for operations in operations.collect::<Vec<_>>().chunks(500) {
+            let command = WriteCommand { request: None, operations: operations.to_vec() };
+            self.shard.replicator.write(command, self.shard.context.clone()).await.unwrap();
+        }
+    }
+
+    /// Row `n` is `{"a": n, "b": 2n}`.
+    async fn put(&self, rows: Range<i64>) {
+        self.write(rows.map(|n| Operation::Put {
+            key: n.to_string().into(),
+            value: format!(r#"{{"a":{n},"b":{}}}"#, 2 * n).into(),
+            ttl_ms: None,
+            condition: Condition::Always,
+            return_previous: false,
+        }))
+        .await;
+    }
+
+    async fn delete(&self, rows: Range<i64>) {
+        let delete = |n: i64| Operation::Delete {
+            key: n.to_string().into(),
+            condition: Condition::Always,
+            return_previous: false,
+        };
+        self.write(rows.map(delete)).await;
+    }
+
+    async fn ready(&self) {
+        until("the mirror", || async { (self.mirror.status().state == MirrorState::Ready).then_some(()) }).await;
+    }
+
+    /// Checks the sum of a column, and returns how it was answered.
+    async fn sum(&self, column: &str, executor: Choice, expected: i64) -> ShardStats {
+        let text = Text { aggregates: &format!("sum({column})"), filter: None, groups: None };
+        let plan = Arc::new(Plan::new(text, &[], None).unwrap());
+        let task = Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor, level: ReadLevel::Linearizable };
+        let Aggregated { answer, mut shards, .. } = coordinator::aggregate(&self.runner, self, task).await.unwrap();
+        assert_eq!(answer.rows(), [[Value::I64(expected)]]);
+        shards.remove(0).1
+    }
+}
+
+#[tokio::test]
+async fn mirror_that_fell_off_the_feed_is_rebuilt_while_the_scan_answers() {
+    let fixture = OneShard::start(Executor::new(Cpu::new(1), Err("none".to_owned()))).await;
+    fixture.put(0..10).await;
+    let mut mirror = Box::pin(fixture.mirror.clone().run());
+    tokio::select! {
+        biased;
+        () = &mut mirror => unreachable!("it runs until it is dropped"),
+        () = fixture.ready() => {}
+    }
+    // The mirror is not polled while the ring of changes overflows.
+    fixture.put(10..5_000).await;
+    let mut tasks = JoinSet::new();
+    tasks.spawn(mirror);
+    let stats = fixture.sum("a", Choice::Cpu, (0..5_000).sum()).await;
+    assert!(!stats.is_mirror && stats.source_reason.contains("fell behind"), "{stats:?}");
+    fixture.ready().await;
+    fixture.delete(0..100).await;
+    assert!(fixture.sum("a", Choice::Cpu, (100..5_000).sum()).await.is_mirror);
+    assert!(fixture.budget.used() > 0);
+    tasks.shutdown().await;
+    assert_eq!(fixture.budget.used(), 0);
+}
+
+#[tokio::test]
+async fn mirror_columns_stay_on_the_device_until_evicted_and_a_lost_device_changes_no_answer() {
+    const ROWS: i64 = 8_000;
+    // A column takes 16 kB; the part of this device that is for resident columns holds one of them.
+    let emulator = Emulator::new(48_000);
+    let fixture = OneShard::start(Executor::new(Cpu::new(1), emulator.open_device())).await;
+    let device = || fixture.runner.executor().stats().device.unwrap();
+    let on_device = async |column, expected| {
+        let stats = fixture.sum(column, Choice::Cuda, expected).await;
+        assert!(stats.is_mirror && stats.executor == "cuda", "{stats:?}");
+    };
+    fixture.put(0..ROWS).await;
+    let mut tasks = JoinSet::new();
+    tasks.spawn(fixture.mirror.clone().run());
+    fixture.ready().await;
+
+    on_device("a", (0..ROWS).sum()).await;
+    let first = device();
+    assert!(first.uploads == 1 && first.resident_bytes >= 16_000, "{first:?}");
+    on_device("a", (0..ROWS).sum()).await;
+    fixture.delete(0..100).await;
+    on_device("a", (100..ROWS).sum()).await;
+    let after_deletes = device();
+    assert_eq!((after_deletes.uploads, after_deletes.hits), (1, 2));
+    assert!(after_deletes.uploaded_bytes - first.uploaded_bytes < 4_000, "only the delete bitmap moved");
+
+    fixture.put(0..10).await;
+    let sum = (0..10).chain(100..ROWS).sum::<i64>();
+    on_device("a", sum).await;
+    assert_eq!(device().uploads, 2, "only the new rows moved");
+    for _ in 0..2 {
+        on_device("b", 2 * sum).await;
+    }
+    assert!(device().evictions > 0, "{:?}", device());
+
+    emulator.lose_device();
+    let stats = fixture.sum("a", Choice::Cuda, sum).await;
+    assert!(stats.executor == "cpu" && stats.fallbacks[0].contains("lost"), "{stats:?}");
+    let stats = fixture.sum("b", Choice::Auto, 2 * sum).await;
+    assert!(stats.executor == "cpu" && stats.fallbacks.is_empty(), "{stats:?}");
+}
