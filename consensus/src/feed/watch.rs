@@ -13,9 +13,10 @@ use bytes::Bytes;
 use kvorum_api::{Dot, KeyFilter, MergeRule, Mode, PlacementRange, ReadError, Sharding, Vector, WatchPosition};
 use kvorum_storage::{
     Entry,
-    changelog::{ChangeSource, RowSnapshot},
+    changelog::{ChangeSource, RowSnapshot, SourceError},
     shard::{Row, ScanRange},
 };
+use std::collections::BTreeMap;
 
 /// Bytes of changes or rows that one update is made from.
 const UPDATE_BYTES: usize = 256 << 10;
@@ -96,14 +97,15 @@ impl ShardWatch {
             WatchStart::Now | WatchStart::Snapshot => Self::position_at(&head, subscription.mode),
         };
         if start == WatchStart::Snapshot {
-            (position.snapshot_after, position.delivered) = (Some(Bytes::new()), Vector::new());
+            (position.delivered, position.required) = (Vector::new(), Vector::new());
+            position.snapshot_after = Some(Bytes::new());
         }
         if position.snapshot_after.is_some() {
             // The rows still to come must be no older than the changes that will not be sent again.
             position.required.join(&position.delivered);
         }
         let is_ahead = position.snapshot_after.is_some() && position.next_seq > head.next_seq;
-        if is_ahead || !head.vector.covers(&position.required) {
+        if is_ahead || matches!(start, WatchStart::At(_)) && !head.vector.covers(&position.required) {
             let why = "this replica lacks changes that the watch has delivered".to_owned();
             return Err(ReadError::SessionNotCovered { shard: subscription.shard, why }.into());
         }
@@ -128,7 +130,9 @@ impl ShardWatch {
         let mut position = WatchPosition::default();
         match mode {
             Mode::Cp => position.next_seq = point.next_seq,
-            Mode::Ap => position.delivered = point.upper_bound(),
+            // Required too: a replica that lacks one of these writes could deliver an older one of its key, and the
+            // newer one would never follow.
+            Mode::Ap => (position.delivered, position.required) = (point.upper_bound(), point.upper_bound()),
         }
         position
     }
@@ -221,7 +225,7 @@ impl ShardWatch {
         let changes = self.subscription.read(UPDATE_BYTES, until_seq).await?;
         let (mut events, suspect) = self.select(&changes);
         if suspect > 0 || self.spec.wants_values && events.iter().any(lacks_value) {
-            events = Box::pin(self.compare_with_rows(events, suspect)).await?;
+            events = Box::pin(self.compare_with_rows(events, suspect, changes.first_seq)).await?;
         }
         if self.subscription.mode == Mode::Ap && !events.is_empty() {
             self.position.required.join(&changes.end.upper_bound());
@@ -257,15 +261,30 @@ impl ShardWatch {
         &mut self,
         events: Vec<WatchEvent>,
         suspect: usize,
+        first_seq: u64,
     ) -> Result<Vec<WatchEvent>, FeedError> {
-        let wants_values = self.spec.wants_values;
+        let (wants_values, required) = (self.spec.wants_values, self.position.required.clone());
         let compare = move |source: &dyn ChangeSource| {
             let (all, mut kept, mut filled_bytes) = (events.len(), Vec::with_capacity(events.len()), 0);
+            let mut last_seqs: BTreeMap<Bytes, u64> =
+                events[..suspect].iter().map(|event| (event.change.key.clone(), 0)).collect();
+            let mut has_read_ahead = false;
             for (place, mut event) in events.into_iter().enumerate() {
                 let needs_value = wants_values && lacks_value(&event) && filled_bytes < FILLED_BYTES_MAX;
                 if place < suspect || needs_value {
                     let row = source.current_row(&event.change.key)?;
-                    if is_current(&event.change, row.as_ref()) {
+                    let is_current = match &row {
+                        Some(row) => is_current(&event.change, row),
+                        None if place >= suspect => false,
+                        // The row was collected, so only the changelog knows whether this was its last change.
+                        None => {
+                            if !std::mem::replace(&mut has_read_ahead, true) {
+                                read_ahead(source, first_seq, &required, &mut last_seqs)?;
+                            }
+                            last_seqs[&event.change.key] <= event.change.seq
+                        }
+                    };
+                    if is_current {
                         // CRDT states with one version may differ, so only a plain value can stand in for the image.
                         let value = row.filter(|row| needs_value && row.rule == MergeRule::Lww);
                         filled_bytes += value.as_ref().and_then(|row| row.value.as_ref()).map_or(0, Bytes::len);
@@ -303,14 +322,29 @@ fn lacks_value(event: &WatchEvent) -> bool {
     event.change.new.is_none() && matches!(event.change.kind, ChangeKind::Insert | ChangeKind::Modify)
 }
 
-/// Whether the row is still what the change made it. A missing row is a delete whose tombstone was collected.
-fn is_current(change: &Change, row: Option<&Entry>) -> bool {
+/// Whether the row is still what the change made it.
+fn is_current(change: &Change, row: &Entry) -> bool {
     let is_delete = matches!(change.kind, ChangeKind::Remove | ChangeKind::RemoveAbsent);
-    match (row, &change.new) {
-        (None, _) => is_delete,
-        (Some(row), Some(new)) => row == new,
-        (Some(row), None) => row.version == change.version && row.is_deleted() == is_delete,
+    change.new.as_ref().map_or(row.version == change.version && row.is_deleted() == is_delete, |new| row == new)
+}
+
+/// Notes the seq of the last change of each key, from `from_seq` until the changelog covers `required`. The subscriber
+/// holds nothing newer than these changes.
+fn read_ahead(
+    source: &dyn ChangeSource,
+    mut from_seq: u64,
+    required: &Vector,
+    last_seqs: &mut BTreeMap<Bytes, u64>,
+) -> Result<(), SourceError> {
+    let head = source.next_seq();
+    while from_seq < head {
+        let changes = source.read_stored(from_seq, head, UPDATE_BYTES)?;
+        for change in changes.iter() {
+            last_seqs.get_mut(&change.key).into_iter().for_each(|seq| *seq = change.seq);
+        }
+        from_seq = if changes.end.vector.covers(required) { head } else { changes.end.next_seq };
     }
+    Ok(())
 }
 
 fn initial_event(Row { key, entry }: Row) -> WatchEvent {

@@ -9,4 +9,5 @@ mod many;
 mod merged;
 mod partitions;
 mod table;
+mod watch;
 mod writes;
