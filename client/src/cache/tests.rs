@@ -438,6 +438,20 @@ async fn dropped_cache_hands_back_its_pending_writes() {
     assert_eq!(Arc::strong_count(&backend.0), 1, "a task still runs");
 }
 
+/// Runs itself as a child process, to read its stderr.
+#[tokio::test]
+async fn uncollected_writes_are_reported_without_a_logger() {
+    const IS_CHILD: &str = "KVORUM_CACHE_TEST_CHILD";
+    if std::env::var_os(IS_CHILD).is_some() {
+        let (_backend, cache) = open(Strategy::WriteBehind(manual())).await;
+        return cache.put("forgotten", "1").await.unwrap();
+    }
+    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+    let output = child.arg("uncollected_writes_are_reported_without_a_logger").env(IS_CHILD, "1").output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("1 write-behind writes are lost") && stderr.contains("forgotten"), "{stderr}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn panic_of_the_backend_fails_the_flush() {
     let (_backend, cache) = open(Strategy::WriteBehind(manual())).await;

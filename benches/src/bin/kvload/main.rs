@@ -21,6 +21,7 @@
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command-line program")]
 
 mod accounting;
+mod cache;
 mod calibrate;
 mod cell;
 mod compare;
@@ -68,6 +69,8 @@ enum Command {
     Slow(slow::SlowArguments),
     /// Starts Kvorum and etcd, and measures the CPU of many watchers and the memory of idle ones.
     Watch(watch::WatchArguments),
+    /// Starts Kvorum, and measures each cache strategy and row cache policy under zipf.
+    Cache(cache::CacheArguments),
     /// Starts Kvorum, adds a node and loses one, and measures how it fills up and heals.
     Grow(grow::GrowArguments),
 }
@@ -158,6 +161,7 @@ async fn run(command: Command) -> Result<()> {
         Command::Compare(compare) => compare::run(compare).await,
         Command::Calibrate(calibrate) => calibrate::run(calibrate).await,
         Command::Watch(watch) => watch::run(watch).await,
+        Command::Cache(cache) => cache::run(cache).await,
         Command::Slow(slow) => slow::run(slow).await,
         Command::Groups(groups) => groups::run(groups).await,
         Command::Grow(grow) => grow::run(grow).await,

@@ -19,6 +19,7 @@ mod unary;
 mod values;
 mod zookeeper;
 
+pub use values::Values;
 pub use zookeeper::tell as zookeeper_says;
 
 use crate::{
@@ -31,7 +32,6 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
-use values::Values;
 
 /// Connections that the clients of one cell share, where a connection carries many requests.
 pub const CONNECTIONS_MAX: usize = 8;
