@@ -82,7 +82,7 @@ impl Group {
         }
     }
 
-    /// As [`Group::read`] without a lookup, except that a follower proves `Linearizable` too, by the leader's read index.
+    /// As [`Group::read`] without a lookup, except that a follower proves `Linearizable` too, by read index.
     pub(super) async fn barrier(
         &self,
         level: ReadLevel,

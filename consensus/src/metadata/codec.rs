@@ -7,7 +7,7 @@
 //!   keyspace │ 1 │ name │ mode │ sharding │ replicas (4) │ level (1), ms (8) │ limits (4 × 8) │ images │ flags
 //!            │ created (8)                       CP; AP is format 2, with the acknowledgement (1) behind,
 //!            │                                   and format 3, with the merge rule (1) and the interval (4) behind
-//!            │                                   that, unless it is lww and 0; format 4 (any mode, if an option is set)
+//!            │                                   that, unless it is lww and 0; format 4 (any mode with options)
 //!            │                                   has all three, then │ flags │ row cache │ schema
 //!   counters │ 2 │ serial (8) │ node (8) │ keyspace (4) │ shard (8) │ replica (8) │ operator (8)
 //!            │                                                                       format 1: up to replica

@@ -119,7 +119,7 @@ async fn measure_kvorum(cluster: &Cluster, arguments: &WatchArguments) -> Result
         deliveries.push((watch.map(|event| Ok(usize::from(matches!(event?, Event::Change(_))))).boxed(), 1));
     }
     let keyspace = connect(cluster).await?.keyspace("load");
-    measure(cluster, arguments, deliveries, async |key, value| Ok(drop(keyspace.put(key, value).await?))).await
+    measure(cluster, arguments, deliveries, async |key, value| Ok(keyspace.put(key, value).await.map(drop)?)).await
 }
 
 async fn measure_etcd(cluster: &Cluster, arguments: &WatchArguments) -> Result<f64> {
@@ -136,7 +136,7 @@ async fn measure_etcd(cluster: &Cluster, arguments: &WatchArguments) -> Result<f
         deliveries.push((replies.map(|reply| Ok(reply?.events.len())).boxed(), watchers));
     }
     let kv = etcd::kv_client::KvClient::new(channel(&leader).await?);
-    let put = async |key, value| Ok(drop(kv.clone().put(etcd::PutRequest { key, value }).await?));
+    let put = async |key, value| Ok(kv.clone().put(etcd::PutRequest { key, value }).await.map(drop)?);
     measure(cluster, arguments, deliveries, put).await
 }
 
