@@ -461,7 +461,7 @@ mod tests {
             assert!(!is_meta_key(&key[..key.len() - 1]), "{key:?}");
         }
         assert!(is_meta_key(&expiry_key(ShardId(2), 4, b"key")));
-        assert!(!is_meta_key(b"") && !is_meta_key(&[0; 9]) && !is_meta_key(&[10; 9]));
+        assert!(!is_meta_key(b"") && !is_meta_key(&[0; 9]) && !is_meta_key(&[11; 9]));
         assert!(!is_meta_key(&[&meta_key(MetaKind::State, ShardId(2))[..], b"x"].concat()));
     }
 

@@ -184,7 +184,8 @@ mod tests {
 
     #[test]
     fn format_1_golden_text() {
-        let text = "GOLDEN";
+        let text =
+            "AQ1v37kGEAcdG98FpSIKCAQiBgisAiIBayItCAUaAW0iJhIkAAEAAAAAAAAAAgAAAAAAAAABAAEAAAAAAAAAAQAAAAAAAAAJfHq2Fg";
         assert_eq!(cursor().to_string(), text);
         assert_eq!(text.parse(), Ok(cursor()));
     }

@@ -1,4 +1,5 @@
 //! A watch that resumes on a replica which merged the writes of a key in another order.
+#![allow(clippy::unwrap_used, reason = "helpers of tests panic as tests do")]
 
 use super::table::{Table, delete};
 use crate::support::{put, wait_until};
