@@ -92,6 +92,24 @@ pub const COMPILED_IN: &[&str] = &[
     "digest-ignores-deletes",
     #[cfg(feature = "bug-joined-by-sum")]
     "joined-by-sum",
+    #[cfg(feature = "bug-watch-skips-replay")]
+    "watch-skips-replay",
+    #[cfg(feature = "bug-watch-position-behind")]
+    "watch-position-behind",
+    #[cfg(feature = "bug-watch-resumes-anywhere")]
+    "watch-resumes-anywhere",
+    #[cfg(feature = "bug-barrier-not-awaited")]
+    "barrier-not-awaited",
+    #[cfg(feature = "bug-cache-ignores-bound")]
+    "cache-ignores-bound",
+    #[cfg(feature = "bug-stale-fill-kept")]
+    "stale-fill-kept",
+    #[cfg(feature = "bug-flush-returns-early")]
+    "flush-returns-early",
+    #[cfg(feature = "bug-mirror-keeps-deleted")]
+    "mirror-keeps-deleted",
+    #[cfg(feature = "bug-mirror-not-caught-up")]
+    "mirror-not-caught-up",
 ];
 
 /// What the variable says, read once.

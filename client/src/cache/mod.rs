@@ -20,6 +20,13 @@
 //!
 //! Apart from the near cache's backend, this module uses only tokio's time and tasks, so a simulation can run it.
 
+/// Whether a planted bug acts: constant `false` unless its feature is on. `KVORUM_PLANTED` chooses among those that are.
+macro_rules! planted {
+    ($bug:literal) => {
+        cfg!(feature = $bug) && std::env::var("KVORUM_PLANTED").map_or(true, |names| names.contains(&$bug[4..]))
+    };
+}
+
 mod backend;
 mod error;
 mod invalidator;

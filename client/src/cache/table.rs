@@ -154,6 +154,7 @@ impl Table {
         let progress = self.progress.load(Ordering::Acquire);
         let (entry, now) = (self.entries.get(key)?, self.time_of(now));
         let staleness = Duration::from_nanos(now.saturating_sub(progress.max(entry.filled_at)));
+        let staleness = if planted!("bug-cache-ignores-bound") { staleness.min(bound / 2) } else { staleness };
         if staleness >= bound || now >= entry.expires_at {
             return None;
         }
@@ -337,8 +338,8 @@ impl Fill {
         }
         let (key, entry) = (Bytes::copy_from_slice(&self.key), table.entry_of(record, self.began));
         let mut state = table.lock();
-        if !state.floor_of(&self).is_some_and(|floor| floor.admits(record.version)) || state.buffer.get(&key).is_some()
-        {
+        let is_current = state.floor_of(&self).is_some_and(|floor| floor.admits(record.version));
+        if !(is_current || planted!("bug-stale-fill-kept")) || state.buffer.get(&key).is_some() {
             state.stats.dropped_fills += 1;
             return false;
         }

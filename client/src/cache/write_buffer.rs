@@ -162,7 +162,8 @@ impl WriteBuffer {
 
     /// The outcome of a flush, once its writes have ended.
     pub(super) fn flush_outcome(&self, point: &FlushPoint) -> Option<Result<(), CacheError>> {
-        let ended_batches = self.started_batches - u64::from(!self.flushing.writes.is_empty());
+        let is_flushing = !(self.flushing.writes.is_empty() || planted!("bug-flush-returns-early"));
+        let ended_batches = self.started_batches - u64::from(is_flushing);
         let count = self.failures - point.collected;
         (ended_batches >= point.batch).then(|| match self.last_error.clone().filter(|_| count > 0) {
             Some(last) => Err(CacheError::Unflushed { count, last }),

@@ -9,7 +9,7 @@ use super::{
 use crate::{hello::majority, message::MessageKind, replicator::RequestContext, transport::Lane};
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use kvorum_api::{ReadError, ReadLevel, Receipt, Vector};
-use kvorum_storage::merging::RUNS_MAX;
+use kvorum_storage::{merging::RUNS_MAX, planted};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -34,7 +34,7 @@ pub(super) async fn read_barrier(
         ReadLevel::Linearizable | ReadLevel::Local => return Err(not_offered(level)),
     };
     let deadline = deadline.min(Instant::now() + CATCH_UP_MAX);
-    while !replica.shard.vector().covers(&wanted) {
+    while !replica.shard.vector().covers(&wanted) && !planted!("bug-barrier-not-awaited") {
         if Instant::now() >= deadline {
             return Err(replica.refused(level, "this replica lacks writes that others have".to_owned()));
         }

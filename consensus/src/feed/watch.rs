@@ -14,6 +14,7 @@ use kvorum_api::{Dot, KeyFilter, MergeRule, Mode, PlacementRange, ReadError, Sha
 use kvorum_storage::{
     Entry,
     changelog::{ChangeSource, RowSnapshot, SourceError},
+    planted,
     shard::{Row, ScanRange},
 };
 use std::collections::BTreeMap;
@@ -104,6 +105,9 @@ impl ShardWatch {
             // The rows still to come must be no older than the changes that will not be sent again.
             position.required.join(&position.delivered);
         }
+        if planted!("bug-watch-resumes-anywhere") {
+            position.required = Vector::new();
+        }
         let is_ahead = position.snapshot_after.is_some() && position.next_seq > head.next_seq;
         if is_ahead || matches!(start, WatchStart::At(_)) && !head.vector.covers(&position.required) {
             let why = "this replica lacks changes that the watch has delivered".to_owned();
@@ -111,6 +115,7 @@ impl ShardWatch {
         }
         let needs_no_replay = position.snapshot_after.as_ref().is_some_and(Bytes::is_empty)
             || !matches!(start, WatchStart::At(_))
+            || planted!("bug-watch-skips-replay")
             || subscription.mode == Mode::Ap && position.delivered.covers(&head.upper_bound());
         let from = match needs_no_replay {
             true => head,
@@ -168,7 +173,7 @@ impl ShardWatch {
     }
 
     /// Waits until [`ShardWatch::is_ready`]. Cancel-safe.
-    pub async fn ready(&self) {
+    pub async fn ready(&mut self) {
         if !self.is_ready() {
             self.subscription.wait().await;
         }
@@ -305,6 +310,7 @@ impl ShardWatch {
 
     fn advance(&mut self, point: &Point) {
         match self.subscription.mode {
+            Mode::Cp if planted!("bug-watch-position-behind") => self.position.next_seq = point.next_seq.max(2) - 1,
             Mode::Cp => self.position.next_seq = self.position.next_seq.max(point.next_seq),
             // A skipped change counts as delivered only once its successor is.
             Mode::Ap if point.next_seq >= self.superseded_until => self.position.delivered.join(&point.vector),

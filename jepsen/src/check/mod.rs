@@ -5,6 +5,7 @@
 //!      linearizable   one order per key explains every answer: search (any model), zones (registers with unique
 //! values)
 //!      set, counter, unique_ids, monotonic, sessions, diary, hashes, versions, receipts     one pass each
+//!      watch, cache, aggregate     answers compared with the writes of the history
 //!   report   verdict, reasons, coverage, findings ──▶ window (text), timeline (HTML)
 //! ```
 //!
@@ -16,6 +17,8 @@
 //!
 //! **Deliberately absent.** Transactions over several keys.
 
+mod aggregate;
+mod cache;
 pub mod command;
 mod counter;
 mod coverage;
@@ -36,7 +39,9 @@ pub(crate) mod testing;
 mod timeline;
 mod unique_ids;
 mod versions;
+mod watch;
 mod window;
+mod writes;
 mod zones;
 
 pub use coverage::Coverage;

@@ -3,17 +3,18 @@
 //! **Invariant.** A name nobody knows is answered with the nearest ones that exist.
 
 use super::{
-    counter, diary, hashes,
+    aggregate, cache, counter, diary, hashes,
     linearizable::{Method, linearizable, register},
     monotonic, receipts,
     report::{Options, Report, Unfit},
-    sessions, set, unique_ids, versions,
+    sessions, set, unique_ids, versions, watch,
 };
 use crate::{
     history::History,
     model::{CounterModel, KvModel, SetModel},
     spelling::distance,
 };
+use kvorum_api::Mode;
 
 /// One check.
 pub struct Check {
@@ -65,6 +66,22 @@ pub const REGISTRY: &[Check] = &[
     Check { name: "hashes", about: "hash: replicas at one position have the same", judge: hashes::check },
     Check { name: "versions", about: "versions in receipts name writes and grow with time", judge: versions::check },
     Check { name: "receipts", about: "replies deliver the level and the staleness they claim", judge: receipts::check },
+    Check {
+        name: "watch",
+        about: "a CP watch delivers every change once and in order",
+        judge: |history, _| watch::check(Mode::Cp, history),
+    },
+    Check {
+        name: "ap-watch",
+        about: "an AP watch never goes back, and converges",
+        judge: |history, _| watch::check(Mode::Ap, history),
+    },
+    Check { name: "cache", about: "cached reads keep their bound; flushed writes are stored", judge: cache::check },
+    Check {
+        name: "aggregate",
+        about: "totals are those of the rows at the receipt's positions",
+        judge: aggregate::check,
+    },
 ];
 
 /// A name that no check has.
@@ -95,6 +112,9 @@ pub fn fitting(history: &History) -> Option<&'static Check> {
         history.operations.iter().any(|operation| operation.result.as_list().is_some() && operation.name == "read");
     let name = match () {
         () if history.operations.is_empty() => "register",
+        () if has("aggregate") => "aggregate",
+        // The operations do not say which mode a watch had, or that gets went through a cache.
+        () if has("poll") || has("buffer") || has("flush") => return None,
         () if has("append") => "kv",
         () if has("generate") => "unique-ids",
         () if has("read-changes") => "diary",

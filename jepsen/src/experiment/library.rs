@@ -11,6 +11,8 @@ pub const LIBRARY: &[(&str, &str)] = &[
     ("disk-full", include_str!("../../experiments/disk-full.yaml")),
     ("everything", include_str!("../../experiments/everything.yaml")),
     ("failing-sync", include_str!("../../experiments/failing-sync.yaml")),
+    ("feed", include_str!("../../experiments/feed.yaml")),
+    ("feed-moves", include_str!("../../experiments/feed-moves.yaml")),
     ("grow-and-drain", include_str!("../../experiments/grow-and-drain.yaml")),
     ("leader-isolated", include_str!("../../experiments/leader-isolated.yaml")),
     ("leader-killed", include_str!("../../experiments/leader-killed.yaml")),

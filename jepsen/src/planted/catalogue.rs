@@ -52,6 +52,15 @@ pub const CATALOGUE: &[Bug] = &[
     Bug { name: "floor-not-agreed", what: "the floor is raised although a replica lacks what lies below it" },
     Bug { name: "digest-ignores-deletes", what: "a walk passes over tombstones" },
     Bug { name: "joined-by-sum", what: "of two joined states all items stay, those that one has seen go among them" },
+    Bug { name: "watch-skips-replay", what: "a resumed watch continues at the newest change" },
+    Bug { name: "watch-position-behind", what: "a CP position points at the last change that was delivered" },
+    Bug { name: "watch-resumes-anywhere", what: "an AP watch resumes on a replica that is behind it" },
+    Bug { name: "barrier-not-awaited", what: "an AP read barrier does not wait for the writes it found" },
+    Bug { name: "cache-ignores-bound", what: "a cache serves hits without a recent progress mark" },
+    Bug { name: "stale-fill-kept", what: "a fill is kept although its key was invalidated meanwhile" },
+    Bug { name: "flush-returns-early", what: "a flush does not wait for the batch in flight" },
+    Bug { name: "mirror-keeps-deleted", what: "the mirror ignores deletes" },
+    Bug { name: "mirror-not-caught-up", what: "the mirror answers before it applies pending changes" },
 ];
 
 /// The bugs of a build: those of the catalogue whose names are compiled in, in its order.
@@ -83,6 +92,7 @@ mod tests {
         let jepsen = features(include_str!("../../Cargo.toml"));
         let server = features(include_str!("../../../server/Cargo.toml"));
         let storage = features(include_str!("../../../storage/Cargo.toml"));
+        let client = features(include_str!("../../../client/Cargo.toml"));
         let consensus = features(include_str!("../../../consensus/Cargo.toml"));
         for (of, features) in [("jepsen", &jepsen), ("server", &server), ("storage", &storage)] {
             assert_eq!(bugs(features), known, "{of}");
@@ -93,10 +103,15 @@ mod tests {
         }
         for bug in &known {
             let crate_of_site = if bugs(&consensus).contains(bug) { "kvorum-consensus" } else { "kvorum-storage" };
-            let turned_on = vec![Value::from(format!("{crate_of_site}/bug-{bug}"))];
-            for (of, features) in [("jepsen", &jepsen), ("server", &server)] {
-                assert_eq!(features[&format!("bug-{bug}")].as_array(), Some(&turned_on), "{of}");
-            }
+            let of = |name: &str| Value::from(format!("{name}/bug-{bug}"));
+            let feature = format!("bug-{bug}");
+            assert_eq!(server[&feature], Value::from(vec![of(crate_of_site)]));
+            let expected = match () {
+                () if bugs(&client).contains(bug) => vec![of("kvorum-client"), of("kvorum-storage")],
+                () if bug.starts_with("mirror-") => vec![of("kvorum-server")],
+                () => vec![of(crate_of_site)],
+            };
+            assert_eq!(jepsen[&feature], Value::from(expected));
         }
         for (name, turned_on) in consensus.iter().filter(|(name, _)| name.starts_with("bug-")) {
             let turned_on: Vec<&str> = turned_on.as_array().unwrap().iter().filter_map(Value::as_str).collect();

@@ -5,12 +5,13 @@
 use super::{
     chance::Chance,
     crowd::{self, Crowd},
+    feed,
     leaderless::draw::Leaderless,
     machine::timing_at,
     moving::Moving,
 };
 use bytes::Bytes;
-use kvorum_api::{NodeId, Sharding};
+use kvorum_api::{Mode, NodeId, Sharding};
 use kvorum_consensus::{
     metadata::KeyspaceWish,
     node::{Budget, Timing},
@@ -39,6 +40,8 @@ pub struct Drawn {
     pub moving: Option<Moving>,
     /// How the keyspace without leaders is used, if there is one.
     pub leaderless: Option<Leaderless>,
+    /// The watch, cache and aggregate workloads that run.
+    pub feed: Vec<&'static feed::Spec>,
     /// What makes it crowded, if it is.
     pub crowd: Option<Crowd>,
     /// Clients at work.
@@ -84,12 +87,14 @@ impl Drawn {
         let (crowd, orders) = (Crowd::new(seed), hashed(&mut chance));
         let shards = crowd.map(|crowd| crowd.shards).or(orders.shards);
         let orders = KeyspaceWish { replicas: replicas[1], shards, ..orders };
+        let leaderless = Leaderless::new(seed, moving.as_ref(), nodes);
         Drawn {
             nodes,
             crowd,
             clients: crowd.map_or(CLIENTS, |_| crowd::CLIENTS),
             registers: crowd.map_or(2, |_| crowd::REGISTERS),
-            leaderless: Leaderless::new(seed, moving.as_ref(), nodes),
+            feed: feed::draw(seed, leaderless.is_some()),
+            leaderless,
             moving,
             diary_readers: diaries.within(1..4),
             diary_bytes: *diaries.pick(&[None, Some(0), Some(1 << 10)]),
@@ -124,6 +129,12 @@ fn size(seed: u64, moving: Option<&Moving>) -> (u64, [Option<u32>; 2]) {
 }
 
 impl Drawn {
+    /// Whether the AP keyspace needs a changelog.
+    #[must_use]
+    pub fn has_ap_changelog(&self) -> bool {
+        self.feed.iter().any(|workload| workload.mode == Mode::Ap)
+    }
+
     /// What a node keeps to when it moves replicas.
     #[must_use]
     pub fn budget(&self) -> Budget {
@@ -165,6 +176,7 @@ impl fmt::Display for Drawn {
         if let Some(leaderless) = &self.leaderless {
             write!(f, ", {leaderless}")?;
         }
+        self.feed.iter().try_for_each(|workload| write!(f, ", workload {}", workload.name))?;
         for (name, wish) in &self.keyspaces {
             let shards = wish.shards.unwrap_or(wish.split_at.len() as u32 + 1);
             let leases = if wish.has_leases == Some(true) { " with leases" } else { "" };

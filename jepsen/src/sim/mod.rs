@@ -12,6 +12,7 @@
 //!                    ├─ leaderless  a keyspace without leaders: guests, and what they were told
 //!                    ├─ joined     another one, which loses no write: clerks, and what they were told
 //!                    ├─ diary_reader  follows the diary of a shard ─▶ diary: what it was handed; trimmer
+//!                    ├─ feed       watches, caches and aggregates
 //!                    ├─ steward    makes keyspaces and drops them ─▶ ledger: what was answered, and what is
 //!                    ├─ moving     who comes and who is lost ─▶ members: how; crew: people who move replicas
 //!                    ├─ settle     what must be true once the world is whole again ─▶ rest: of members
@@ -39,6 +40,7 @@ pub mod diary_reader;
 pub mod disk;
 pub mod draw;
 pub mod faults;
+pub mod feed;
 pub mod freshness;
 pub mod history;
 pub mod joined;

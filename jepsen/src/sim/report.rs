@@ -53,6 +53,10 @@ impl fmt::Display for Report {
         if let Some(visited) = self.visited {
             write!(f, ", {visited} decided without a leader")?;
         }
+        match super::feed::answered(&self.histories) {
+            0 => {}
+            answered => write!(f, ", {answered} of watches, caches and aggregates")?,
+        }
         write!(f, ", {} resyncs, {crashes} crashes, {closings} groups closed and {openings} opened", self.resyncs)?;
         if self.lulls > 0 {
             write!(f, ", {} convoys", self.lulls)?;

@@ -54,6 +54,7 @@ impl World {
         let mut last = Client::new(self.drawn.clients + 1, self.seed, desk.clone());
         desk.ledger.lock().leaving.retain(|keyspace| !map.keyspaces.contains_key(keyspace));
         last.touch_every_shard(&map).await;
+        self.finish_feed().await;
         let finally = self.read_everything(desk, &map, &mut last).await;
         let history = desk.history.lock().clone();
         for violation in violations(&history, &finally).into_iter().chain(verdict::judge(&history, &finally)) {
@@ -73,6 +74,19 @@ impl World {
         if !self.wait_until(PATIENCE, World::is_swept).await {
             let found: Vec<String> = self.strangers().map(|(id, found)| format!("node {id}: {found:?}")).collect();
             self.complain(format!("what was dropped is still on disk after {PATIENCE:?}: {}", found.join("; ")));
+        }
+    }
+
+    async fn finish_feed(&mut self) {
+        for workload in std::mem::take(&mut self.feed) {
+            let mut violations = Vec::new();
+            let (file, history) = workload.finish(&mut violations).await;
+            // Makes the history part of the trace, which must repeat.
+            let hash = xxhash_rust::xxh3::xxh3_64(format!("{history:?}").as_bytes());
+            self.audit.event(format_args!("{file} has {} records, hash {hash:016x}", history.len()));
+            self.feed_histories.push((file, history));
+            violations.into_iter().for_each(|violation| self.complain(violation));
+            self.look();
         }
     }
 

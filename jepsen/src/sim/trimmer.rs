@@ -33,6 +33,11 @@ impl Trimmer {
                 continue;
             }
             for status in node.status().replicas {
+                let ap = node.groups().leaderless(status.shard).filter(|_| self.desk.drawn.has_ap_changelog());
+                if let Some(replica) = ap.filter(|_| self.chance.hits(200)) {
+                    let trimmed = replica.shard().trim_changelog(0, bytes_max);
+                    self.desk.audit.event(format_args!("node {id}: changelog of shard {}: {trimmed:?}", status.shard));
+                }
                 let replica = node.replica(status.shard).filter(|_| self.chance.hits(500));
                 let Some(replica) = replica else { continue };
                 let trimmed = replica.shard().collect_changes(u64::MAX, bytes_max);

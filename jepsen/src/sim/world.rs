@@ -23,6 +23,7 @@ use super::{
     disk::Opened,
     draw::Drawn,
     faults::{Fault, around_leader},
+    feed,
     history::{self, Told},
     leaderless::{guests, visits::Visit},
     machine::{Machine, Running, node_config, node_row},
@@ -83,6 +84,9 @@ pub struct World {
     /// What guests were told.
     pub(super) visits: Arc<Mutex<Vec<Visit>>>,
     pub(super) born: Instant,
+    /// The feed workloads while they run, and then their histories.
+    pub(super) feed: Vec<feed::Running>,
+    pub(super) feed_histories: Vec<(&'static str, Vec<crate::history::Record>)>,
 }
 
 impl World {
@@ -110,6 +114,8 @@ impl World {
             finally: Vec::new(),
             visits: Arc::default(),
             born: began,
+            feed: Vec::new(),
+            feed_histories: Vec::new(),
         }
     }
 
@@ -148,6 +154,7 @@ impl World {
         let (changes, resyncs) = diary::counted(&handed);
         let mut histories = verdict::files(&history, &self.finally);
         histories.push(("diary.jsonl", diary::written(&handed)));
+        histories.append(&mut self.feed_histories);
         let unknown = history.iter().filter(|record| record.told == Told::Unknown).count();
         Report {
             seed: self.seed,
@@ -206,6 +213,7 @@ impl World {
         clients.spawn(Steward::new(self.seed, desk.clone()).run());
         clients.spawn(Crew::new(self.seed, desk.clone()).run());
         guests::invite(&mut clients, self.seed, desk);
+        self.feed = feed::start(&mut clients, self.seed, desk);
         let began = Instant::now();
         for (at, fault) in plan.steps {
             self.look_until(began + at).await;

@@ -6,7 +6,7 @@
 use super::recorder::Recorder;
 use crate::history::{Kind, Process, Rank, Receipt, Record, Value};
 use anyhow::{Result, bail};
-use kvorum_client::{Client, ClientError, Cp, Effect, Keyspace, Options, ReadLevel};
+use kvorum_client::{Admin, Client, ClientError, Cp, Effect, Keyspace, Options, ReadLevel};
 use rand::{Rng as _, rngs::SmallRng};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -67,6 +67,22 @@ impl Call {
 /// What a call was told.
 pub type Told = Result<(Value, Option<kvorum_client::Receipt>), ClientError>;
 
+/// Why an operation has no answer.
+#[derive(Clone, Debug)]
+pub struct Failed {
+    /// The error's text.
+    pub reason: String,
+    /// Whether a write may have happened.
+    pub effect: Effect,
+}
+
+impl From<ClientError> for Failed {
+    fn from(error: ClientError) -> Self {
+        let reason = error.failure().map(|failure| format!("{}: ", failure.reason)).unwrap_or_default();
+        Failed { reason: format!("{reason}{error}"), effect: error.effect() }
+    }
+}
+
 /// One client.
 pub struct Caller {
     /// Its number among all callers, from 0.
@@ -108,6 +124,18 @@ impl Caller {
         self.clients[node % self.clients.len()].keyspace(name)
     }
 
+    /// The admin calls, through the node this client is bound to.
+    #[must_use]
+    pub fn admin(&self) -> Admin {
+        self.clients[self.number as usize % self.clients.len()].admin()
+    }
+
+    /// The longest wait for one operation.
+    #[must_use]
+    pub fn deadline(&self) -> Duration {
+        self.setting.deadline
+    }
+
     /// How many nodes there are.
     #[must_use]
     pub fn nodes(&self) -> usize {
@@ -127,6 +155,15 @@ impl Caller {
 
     /// Records that a call begins, makes it, records how it ended.
     pub async fn record(&mut self, call: Call, made: impl Future<Output = Told>) -> Option<Value> {
+        self.record_with(call, async { Ok(made.await?) }).await
+    }
+
+    /// As [`Caller::record`], for an operation that has other errors than the client library's.
+    pub async fn record_with(
+        &mut self,
+        call: Call,
+        made: impl Future<Output = Result<(Value, Option<kvorum_client::Receipt>), Failed>>,
+    ) -> Option<Value> {
         let record = |kind| Record {
             key: call.key.clone(),
             session: call.session.clone(),
@@ -140,12 +177,10 @@ impl Caller {
                 let receipt = receipt.as_ref().map(receipt_of);
                 (Record { value: value.clone(), receipt, ..record(Kind::Ok) }, shard, Some(value))
             }
-            Err(error) => {
+            Err(Failed { reason, effect }) => {
                 // A read has no effect, whatever became of it.
-                let effect = if call.is_write { error.effect() } else { Effect::None };
+                let effect = if call.is_write { effect } else { Effect::None };
                 let kind = if effect == Effect::None { Kind::Fail } else { Kind::Info };
-                let reason = error.failure().map(|failure| format!("{}: ", failure.reason)).unwrap_or_default();
-                let reason = format!("{reason}{error}");
                 (Record { error: Some(reason), effect: Some(effect), ..record(kind) }, None, None)
             }
         };

@@ -9,13 +9,12 @@
 //!
 //! **Invariant.** Every operation is recorded before it is sent, and as it ended: the effect of the error decides
 //! between "did not happen" and "nobody knows". Values written are unique wherever a check can use it.
-//!
-//! **Deliberately absent.** Readers of the diary: the product does not offer it to clients.
 
 mod bounded;
 mod caller;
 mod cas_register;
 mod conditional_put;
+pub mod feed;
 mod increment;
 mod keys;
 mod leaderless;
@@ -26,11 +25,13 @@ mod scan;
 mod sessions;
 mod set;
 
-pub use caller::{Call, Caller, Setting, receipt_of, value_of};
+pub use caller::{Call, Caller, Failed, Setting, receipt_of, value_of};
 pub use recorder::{Recorder, Sample};
 
 use anyhow::Result;
+use feed::{Aggregates, Caches, ClusterStore, Watches};
 use futures::future::BoxFuture;
+use kvorum_api::Mode;
 
 /// What the clients of one workload do.
 pub trait Workload: Send + Sync {
@@ -152,6 +153,48 @@ pub const KINDS: &[Kind] = &[
         checks: &["sessions"],
         clients: 5,
         make: || Box::new(leaderless::Roam::default()),
+    },
+    Kind {
+        name: "watch",
+        about: "writes, and watches that are polled, confirmed and resumed from their cursors",
+        checks: &["watch"],
+        clients: 4,
+        make: || Box::new(Watches::new(ClusterStore::new(Mode::Cp))),
+    },
+    Kind {
+        name: "ap-watch",
+        about: "ap: writes, and watches that must never go back and must converge",
+        checks: &["ap-watch"],
+        clients: 4,
+        make: || Box::new(Watches::new(ClusterStore::new(Mode::Ap))),
+    },
+    Kind {
+        name: "cache",
+        about: "reads and writes through near caches of every strategy, and flushes of write-behind",
+        checks: &["cache"],
+        clients: 4,
+        make: || Box::new(Caches::new(ClusterStore::new(Mode::Cp))),
+    },
+    Kind {
+        name: "ap-cache",
+        about: "ap: reads, writes and flushes through near caches",
+        checks: &["cache"],
+        clients: 4,
+        make: || Box::new(Caches::new(ClusterStore::new(Mode::Ap))),
+    },
+    Kind {
+        name: "aggregate",
+        about: "writes of JSON rows, and their counts and sums by group, with and without the mirror",
+        checks: &["aggregate"],
+        clients: 4,
+        make: || Box::new(Aggregates(ClusterStore::new(Mode::Cp))),
+    },
+    Kind {
+        name: "ap-aggregate",
+        about: "ap: writes of JSON rows, and their counts and sums at quorum",
+        checks: &["aggregate"],
+        clients: 4,
+        make: || Box::new(Aggregates(ClusterStore::new(Mode::Ap))),
     },
 ];
 

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use parking_lot::Mutex;
 use std::{
     fs::File,
-    io::{BufWriter, Write as _},
+    io::{BufWriter, Write},
     path::{Path, PathBuf},
 };
 use tokio::time::Instant;
@@ -29,7 +29,7 @@ pub struct Sample {
 }
 
 struct Written {
-    file: BufWriter<File>,
+    file: Box<dyn Write + Send>,
     records: Vec<Record>,
     samples: Vec<Sample>,
     failure: Option<std::io::Error>,
@@ -46,8 +46,18 @@ impl Recorder {
     /// Into a file; times count from `begun`.
     pub fn create(path: &Path, begun: Instant) -> Result<Self> {
         let file = BufWriter::new(File::create(path).with_context(|| path.display().to_string())?);
+        Ok(Recorder::new(Box::new(file), path.to_owned(), begun))
+    }
+
+    /// Without a file.
+    #[must_use]
+    pub fn in_memory(begun: Instant) -> Self {
+        Recorder::new(Box::new(std::io::sink()), PathBuf::new(), begun)
+    }
+
+    fn new(file: Box<dyn Write + Send>, path: PathBuf, begun: Instant) -> Self {
         let written = Written { file, records: Vec::new(), samples: Vec::new(), failure: None };
-        Ok(Recorder { begun, path: path.to_owned(), written: Mutex::new(written) })
+        Recorder { begun, path, written: Mutex::new(written) }
     }
 
     /// Where it is written.
@@ -70,6 +80,8 @@ impl Recorder {
     fn put(&self, record: Record, sample: impl FnOnce(u64) -> Option<Sample>) -> u64 {
         let mut written = self.written.lock();
         let time_ns = u64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        // Simulated time stands still between events, and the checks need their order.
+        let time_ns = written.records.last().map_or(time_ns, |last| time_ns.max(last.time_ns + 1));
         let record = Record { time_ns, ..record };
         if let Err(error) = writeln!(written.file, "{}", to_json(&record)) {
             written.failure.get_or_insert(error);

@@ -10,6 +10,7 @@ use kvorum_consensus::{
     Node,
     metadata::{ClusterMap, KeyspaceWish, METADATA_SHARD, MetadataCommand, ShardRow},
 };
+use kvorum_storage::command::Images;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -23,11 +24,15 @@ impl World {
             return false;
         }
         let Some(replicas) = self.drawn.leaderless.as_ref().map(|drawn| drawn.replicas) else { return true };
+        let images = if self.seed.is_multiple_of(2) { Images::Keys } else { Images::NewAndOld };
         let deadline = Instant::now() + PATIENCE;
         while Instant::now() < deadline {
             if let Some((node, _)) = self.leader_of(METADATA_SHARD).and_then(|leader| self.network.node(leader)) {
                 for (name, merge) in [(NAME, MergeRule::Lww), (joined::NAME, joined::rule_of(self.seed))] {
-                    let told = put_on_map(&node, name, merge, replicas).await;
+                    let images = (name == NAME && self.drawn.has_ap_changelog()).then_some(images);
+                    let (mode, merge, replicas) = (Some(Mode::Ap), Some(merge), Some(replicas));
+                    let spec = KeyspaceWish { mode, merge, replicas, images, ..KeyspaceWish::default() };
+                    let told = put_on_map(&node, name, spec).await;
                     self.audit.event(format_args!("keyspace {name} is put on the map: {told:?}"));
                 }
             }
@@ -63,12 +68,10 @@ pub(super) fn shard_in<'a>(map: &'a ClusterMap, name: &str) -> Option<&'a ShardR
 }
 
 /// Asks for it; an attempt that was made before is seen on the map.
-async fn put_on_map(node: &Node, name: &str, merge: MergeRule, replicas: u32) -> Result<(), String> {
+async fn put_on_map(node: &Node, name: &str, wish: KeyspaceWish) -> Result<(), String> {
     if node.map().keyspace(name).is_some() {
         return Ok(());
     }
-    let (mode, merge, replicas) = (Some(Mode::Ap), Some(merge), Some(replicas));
-    let wish = KeyspaceWish { mode, merge, replicas, ..KeyspaceWish::default() };
     let command = MetadataCommand::CreateKeyspace { name: name.to_owned(), wish };
     node.metadata(command, ATTEMPT).await.map(drop).map_err(|error| error.to_string())
 }

@@ -1,0 +1,123 @@
+//! Runs the watch, cache and aggregate workloads in a simulated world, and judges their histories.
+//!
+//! The shard watch, the cache, the mirror and the query coordinator are the product's. What connects them over gRPC is
+//! replaced here, and tested on real nodes.
+
+mod query;
+mod store;
+mod watch;
+
+use super::{chance::Chance, leaderless, verdict::convict_events, workload::Desk};
+use crate::{
+    history::{Kind, Record},
+    workload::{
+        Caller, Recorder, Setting, Workload,
+        feed::{Aggregates, Caches, Watches},
+    },
+};
+use kvorum_api::Mode;
+use rand::{SeedableRng as _, rngs::SmallRng};
+use std::{sync::Arc, time::Duration};
+use store::SimStore;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+
+/// Of a thousand worlds, those that run a given workload.
+const WORKLOAD_PER_MILLE: u32 = 250;
+const CLIENTS: u64 = 4;
+/// The hash-sharded CP keyspace that every world has.
+const CP_KEYSPACE: &str = "orders";
+
+/// A workload that a world may run.
+#[derive(Debug)]
+pub struct Spec {
+    /// Its name on real nodes.
+    pub name: &'static str,
+    /// The mode of its keyspace.
+    pub mode: Mode,
+    file: &'static str,
+    check: &'static str,
+    make: fn(SimStore) -> Arc<dyn Workload>,
+}
+
+const fn spec(name: &'static str, mode: Mode, file: &'static str, check: &'static str) -> Spec {
+    Spec { name, mode, file, check, make: |store| Arc::new(Watches::new(store)) }
+}
+
+const CACHES: fn(SimStore) -> Arc<dyn Workload> = |store| Arc::new(Caches::new(store));
+const AGGREGATES: fn(SimStore) -> Arc<dyn Workload> = |store| Arc::new(Aggregates(store));
+
+static SPECS: [Spec; 6] = [
+    spec("watch", Mode::Cp, "watch.jsonl", "watch"),
+    spec("ap-watch", Mode::Ap, "ap-watch.jsonl", "ap-watch"),
+    Spec { make: CACHES, ..spec("cache", Mode::Cp, "cache.jsonl", "cache") },
+    Spec { make: CACHES, ..spec("ap-cache", Mode::Ap, "ap-cache.jsonl", "cache") },
+    Spec { make: AGGREGATES, ..spec("aggregate", Mode::Cp, "aggregate.jsonl", "aggregate") },
+    Spec { make: AGGREGATES, ..spec("ap-aggregate", Mode::Ap, "ap-aggregate.jsonl", "aggregate") },
+];
+
+/// The workloads of a seed. `has_ap`: whether its world has an AP keyspace.
+#[must_use]
+pub fn draw(seed: u64, has_ap: bool) -> Vec<&'static Spec> {
+    let mut rng = Chance::new(seed, "feed workloads");
+    SPECS.iter().filter(|spec| rng.hits(WORKLOAD_PER_MILLE) && (has_ap || spec.mode == Mode::Cp)).collect()
+}
+
+/// A workload that has started.
+pub struct Running {
+    spec: &'static Spec,
+    workload: Arc<dyn Workload>,
+    recorder: Arc<Recorder>,
+    /// The client of the final operations.
+    last: Caller,
+}
+
+/// Starts the clients of every workload that was drawn.
+pub fn start(clients: &mut JoinSet<()>, seed: u64, desk: &Desk) -> Vec<Running> {
+    let start = |spec: &&'static Spec| {
+        let mut rng = Chance::new(seed, spec.name);
+        let keyspace = if spec.mode == Mode::Cp { CP_KEYSPACE } else { leaderless::NAME };
+        let workload = (spec.make)(SimStore::new(desk, keyspace, rng.any())?);
+        let recorder = Arc::new(Recorder::in_memory(desk.began));
+        let (endpoints, deadline, callers) = (Vec::new(), Duration::ZERO, CLIENTS + 1);
+        let setting = Setting { endpoints, knows_all: false, deadline, recorder: recorder.clone(), callers };
+        let think_ms = *rng.pick(&[30, 100, 300]);
+        let mut caller = |number| Caller::new(number, SmallRng::seed_from_u64(rng.any()), setting.clone()).ok();
+        for number in 0..CLIENTS {
+            let rng = Chance::new(seed, &format!("{} {number}", spec.name));
+            clients.spawn(work(workload.clone(), caller(number)?, rng, think_ms, desk.until));
+        }
+        Some(Running { spec, workload, recorder, last: caller(CLIENTS)? })
+    };
+    desk.drawn.feed.iter().filter_map(start).collect()
+}
+
+async fn work(workload: Arc<dyn Workload>, mut caller: Caller, mut rng: Chance, think_ms: u64, until: Instant) {
+    while Instant::now() < until {
+        workload.step(&mut caller).await;
+        // A long pause lets a watcher fall behind, and a cache stop its marks.
+        let pause_ms = if rng.hits(10) { 3_000 } else { think_ms };
+        sleep(rng.millis(0..pause_ms)).await;
+    }
+}
+
+impl Running {
+    /// Runs the final operations in a healed world. Returns the history with its file name.
+    pub async fn finish(mut self, violations: &mut Vec<String>) -> (&'static str, Vec<Record>) {
+        if let Err(error) = self.workload.last(&mut self.last).await {
+            violations.push(format!("{}: {error:#}", self.spec.name));
+        }
+        let history = self.recorder.finish().expect("a history in memory cannot fail");
+        convict_events(history.clone(), &[self.spec.check], violations);
+        (self.spec.file, history)
+    }
+}
+
+/// The operations of these workloads that were answered, among the histories of a run.
+#[must_use]
+pub fn answered(histories: &[(&'static str, Vec<Record>)]) -> usize {
+    let own = histories.iter().filter(|(file, _)| SPECS.iter().any(|spec| spec.file == *file));
+    own.flat_map(|(_, history)| history).filter(|record| record.kind == Kind::Ok).count()
+}

@@ -1,0 +1,248 @@
+//! A keyspace of the simulated world, as the store of the feed workloads and as the backend of their caches.
+
+use super::{query::Queries, watch::SimWatch};
+use crate::{
+    sim::{
+        attempt::Reached,
+        chance::Chance,
+        history::Key,
+        network::Life,
+        workload::{Client, Desk},
+    },
+    workload::{
+        Caller, Failed,
+        feed::{Aggregated, Event, Store, Watch as _},
+    },
+};
+use bytes::Bytes;
+use futures::stream;
+use kvorum_api::{Effect, Mode, NodeId, ReadLevel, Receipt, ShardId};
+use kvorum_client::cache::{Backend, BackendError, Cache, CacheOptions, Invalidation, Record, Stored, Subscription};
+use kvorum_consensus::{Replicator, RequestContext, metadata::KeyspaceRow};
+use kvorum_storage::{Condition, Operation, WriteCommand};
+use parking_lot::Mutex;
+use std::{fmt::Display, sync::Arc, time::Duration};
+use tokio::time::{sleep, timeout};
+
+/// How long one request waits for a node.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Nodes that are tried for one operation.
+pub(super) const ATTEMPTS_MAX: usize = 6;
+
+/// A handle to the keyspace; clones share it.
+#[derive(Clone)]
+pub struct SimStore {
+    pub(super) desk: Desk,
+    pub(super) keyspace: Arc<KeyspaceRow>,
+    pub(super) shards: Arc<[ShardId]>,
+    rng: Arc<Mutex<Chance>>,
+    queries: Arc<Queries>,
+}
+
+/// A replica on a running node.
+pub(super) struct Replica {
+    pub(super) node: NodeId,
+    pub(super) life: Life,
+    pub(super) replicator: Arc<dyn Replicator>,
+}
+
+/// A failure without effect.
+pub(super) fn failed(reason: impl Display) -> Failed {
+    Failed { reason: reason.to_string(), effect: Effect::None }
+}
+
+pub(super) fn context() -> RequestContext {
+    RequestContext { timeout: ATTEMPT_TIMEOUT, ..RequestContext::default() }
+}
+
+impl SimStore {
+    /// `None` if no running node knows the keyspace.
+    pub(super) fn new(desk: &Desk, name: &str, seed: u64) -> Option<Self> {
+        let mut maps = desk.nodes().into_iter().filter_map(|node| Some(desk.network.node(node)?.0.map()));
+        let map = maps.find(|map| map.keyspace(name).is_some())?;
+        let keyspace = Arc::new(map.keyspace(name)?.clone());
+        let shards = map.shards_of(keyspace.id).into_iter().map(|row| row.shard).collect();
+        let rng = Arc::new(Mutex::new(Chance::new(seed, "store")));
+        Some(SimStore { desk: desk.clone(), keyspace, shards, rng, queries: Arc::new(Queries::new(seed)) })
+    }
+
+    /// A new stream of random numbers.
+    pub(super) fn rng(&self) -> Chance {
+        Chance::new(self.rng.lock().any(), "request")
+    }
+
+    /// The level that proves freshness: `linearizable` in CP.
+    pub(super) fn level(&self, in_ap: ReadLevel) -> ReadLevel {
+        if self.keyspace.mode == Mode::Cp { ReadLevel::Linearizable } else { in_ap }
+    }
+
+    /// The shard's replica on a random node that has one.
+    pub(super) fn any_replica(&self, shard: ShardId, rng: &mut Chance) -> Result<Replica, Failed> {
+        let replica = |node| {
+            let (running, life) = self.desk.network.node(node)?;
+            Some(Replica { node, life, replicator: running.replicator(shard)? })
+        };
+        let mut replicas: Vec<Replica> = self.desk.nodes().into_iter().filter_map(replica).collect();
+        match replicas.len() as u64 {
+            0 => Err(failed("no replica is running")),
+            count => Ok(replicas.swap_remove(rng.within(0..count) as usize)),
+        }
+    }
+
+    /// The result of a request, unless its node crashes or is paused for too long.
+    pub(super) async fn call<T>(&self, node: NodeId, life: &Life, request: impl Future<Output = T>) -> Option<T> {
+        let is_awake = async || timeout(ATTEMPT_TIMEOUT, self.desk.network.awake(node)).await.is_ok();
+        let answered = async {
+            is_awake().await.then_some(())?;
+            let reply = request.await;
+            sleep(self.rng().millis(0..3)).await;
+            is_awake().await.then_some(reply)
+        };
+        tokio::select! {
+            biased;
+            () = life.ended() => None,
+            reply = answered => reply,
+        }
+    }
+
+    /// Sends a request to one replica after another, until one answers or it may have had an effect.
+    async fn send<T, F: Future<Output = Result<T, Failed>>>(
+        &self,
+        name: Bytes,
+        if_unanswered: Effect,
+        request: impl Fn(Reached) -> F,
+    ) -> Result<T, Failed> {
+        let (key, mut rng) = (Key { keyspace: self.keyspace.id, name }, self.rng());
+        let (mut client, mut last) = (Client::new(0, rng.any(), self.desk.clone()), failed("no replica was reached"));
+        for _ in 0..ATTEMPTS_MAX {
+            let Some(reached) = client.reach(&key, false).await else { continue };
+            let (node, life) = (reached.node, reached.life.clone());
+            last = match self.call(node, &life, request(reached)).await {
+                Some(Ok(reply)) => return Ok(reply),
+                Some(Err(failure)) => failure,
+                None => Failed { effect: if_unanswered, ..failed("no answer") },
+            };
+            if last.effect == Effect::Unknown {
+                break;
+            }
+        }
+        Err(last)
+    }
+
+    async fn put(self, key: Bytes, value: Option<Bytes>) -> Result<Receipt, Failed> {
+        let request = |Reached { replicator, placement: key, context, .. }| {
+            let (condition, return_previous) = (Condition::Always, false);
+            let operation = match value.clone() {
+                Some(value) => Operation::Put { key, value, ttl_ms: None, condition, return_previous },
+                None => Operation::Delete { key, condition, return_previous },
+            };
+            async move {
+                let written = replicator.write(WriteCommand { request: None, operations: vec![operation] }, context);
+                written.await.map(|it| it.receipt).map_err(|error| Failed { effect: error.effect(), ..failed(error) })
+            }
+        };
+        self.send(key, Effect::Unknown, request).await
+    }
+
+    async fn get(self, key: Bytes) -> Result<(Option<Bytes>, Receipt), Failed> {
+        let level = self.level(ReadLevel::All);
+        let request = |Reached { replicator, placement, context, .. }| async move {
+            let found = replicator.get(placement, level, context).await.map_err(failed)?;
+            Ok((found.entry.and_then(|entry| entry.value), found.receipt))
+        };
+        self.send(key, Effect::None, request).await
+    }
+}
+
+impl Store for SimStore {
+    type Backend = SimBackend;
+    type Watch = SimWatch;
+
+    fn write(
+        &self,
+        _: &Caller,
+        key: &str,
+        value: Option<String>,
+    ) -> impl Future<Output = Result<(Receipt, bool), Failed>> + Send + use<> {
+        let put = self.clone().put(key.to_owned().into(), value.map(Bytes::from));
+        async { Ok((put.await?, false)) }
+    }
+
+    fn read(
+        &self,
+        _: &Caller,
+        key: &str,
+    ) -> impl Future<Output = Result<(Option<Bytes>, Receipt), Failed>> + Send + use<> {
+        self.clone().get(key.to_owned().into())
+    }
+
+    fn watch(
+        &self,
+        _: &Caller,
+        prefix: &'static str,
+        initial: bool,
+    ) -> impl Future<Output = Result<SimWatch, Failed>> + Send + use<> {
+        SimWatch::open(self.clone(), prefix, initial)
+    }
+
+    fn cache(
+        &self,
+        _: &Caller,
+        prefix: &'static str,
+        options: CacheOptions,
+    ) -> impl Future<Output = Result<Cache<SimBackend>, Failed>> + Send + use<> {
+        let backend = SimBackend { store: self.clone(), prefix };
+        async { Ok(Cache::new(backend, options).await?) }
+    }
+
+    fn aggregate(&self, _: &Caller) -> impl Future<Output = Result<Aggregated, Failed>> + Send + use<> {
+        let store = self.clone();
+        async move { store.queries.aggregate(&store).await }
+    }
+}
+
+/// The keys of a prefix, behind a cache.
+pub struct SimBackend {
+    store: SimStore,
+    prefix: &'static str,
+}
+
+fn backend_error(Failed { reason, effect }: Failed) -> BackendError {
+    if effect == Effect::None { BackendError::unavailable(reason) } else { BackendError::unknown(reason) }
+}
+
+impl SimBackend {
+    async fn write(&self, key: Bytes, value: Option<Bytes>) -> Result<Stored, BackendError> {
+        let receipt = self.store.clone().put(key, value).await.map_err(backend_error)?;
+        Ok(if receipt.mode == Mode::Cp { Stored::Newest(receipt.version) } else { Stored::Unordered })
+    }
+}
+
+impl Backend for SimBackend {
+    async fn load(&self, key: Bytes) -> Result<Record, BackendError> {
+        let (value, receipt) = self.store.clone().get(key).await.map_err(backend_error)?;
+        let version = value.as_ref().and(receipt.version);
+        Ok(Record::new(value).version(version))
+    }
+
+    async fn store(&self, key: Bytes, value: Bytes, _ttl: Option<Duration>) -> Result<Stored, BackendError> {
+        self.write(key, Some(value)).await
+    }
+
+    async fn delete(&self, key: Bytes) -> Result<Stored, BackendError> {
+        self.write(key, None).await
+    }
+
+    async fn subscribe(&self) -> Result<Subscription, BackendError> {
+        let watch = SimWatch::open(self.store.clone(), self.prefix, false).await.map_err(backend_error)?;
+        let mark = watch.marker();
+        let events = stream::unfold(watch, |mut watch| async move {
+            let invalidation = match watch.next().await.ok()? {
+                Event::Change { key, version, .. } => Invalidation::Key(key, Some(version)),
+                Event::Progress(instant) => Invalidation::Progress(instant),
+            };
+            Some((invalidation, watch))
+        });
+        Ok(Subscription::new(events, mark))
+    }
+}

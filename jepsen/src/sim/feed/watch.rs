@@ -1,0 +1,168 @@
+//! A watch in the simulated world: follows each shard on one replica after another, from the position it has reached.
+
+use super::store::{ATTEMPTS_MAX, Replica, SimStore, context, failed};
+use crate::{
+    sim::chance::Chance,
+    workload::{
+        Failed,
+        feed::{Event, Watch},
+    },
+};
+use bytes::Bytes;
+use futures::{
+    StreamExt as _,
+    future::try_join_all,
+    stream::{self, BoxStream, SelectAll},
+};
+use kvorum_api::{KeyFilter, Mode, ReadLevel, ShardId, Sharding};
+use kvorum_consensus::feed::{ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate};
+use std::{collections::VecDeque, time::Duration};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, sleep_until},
+};
+
+/// How long a replica is followed before another one is tried, in milliseconds.
+const STAY_MS: std::ops::Range<u64> = 1..3_000;
+
+/// The merged updates of all shards.
+pub struct SimWatch {
+    shards: SelectAll<BoxStream<'static, (usize, Result<WatchUpdate, Failed>)>>,
+    sharding: Sharding,
+    events: VecDeque<Event>,
+    /// A mark is the microseconds since `epoch`; 0 = none.
+    epoch: Instant,
+    marks: watch::Sender<u64>,
+    confirmed: Vec<u64>,
+}
+
+struct Follower {
+    store: SimStore,
+    shard: ShardId,
+    spec: WatchSpec,
+    start: WatchStart,
+    marks: watch::Receiver<u64>,
+    rng: Chance,
+    /// The replica that is followed, and until when.
+    current: Option<(Replica, Box<ShardWatch>, Instant)>,
+}
+
+impl SimWatch {
+    pub(super) async fn open(store: SimStore, prefix: &'static str, initial: bool) -> Result<Self, Failed> {
+        let (sharding, marks) = (store.keyspace.sharding, watch::Sender::new(0));
+        let spec = WatchSpec { filter: KeyFilter::new(Bytes::from(prefix), true), sharding, wants_values: true };
+        let start = if initial { WatchStart::Snapshot } else { WatchStart::Now };
+        let open = |shard: &ShardId| {
+            let (store, spec, start, marks) = (store.clone(), spec.clone(), start.clone(), marks.subscribe());
+            let mut follower = Follower { rng: store.rng(), store, shard: *shard, spec, start, marks, current: None };
+            async move {
+                follower.connect().await?;
+                if follower.current.is_some() { Ok(follower) } else { Err(failed("no replica starts the watch")) }
+            }
+        };
+        let followers = try_join_all(store.shards.iter().map(open)).await?;
+        let (confirmed, mut shards) = (vec![0; followers.len()], SelectAll::new());
+        for (index, follower) in followers.into_iter().enumerate() {
+            let next = move |mut follower: Follower| async move { Some(((index, follower.next().await), follower)) };
+            shards.push(stream::unfold(follower, next).boxed());
+        }
+        Ok(SimWatch { shards, sharding, events: VecDeque::new(), epoch: Instant::now(), marks, confirmed })
+    }
+
+    pub(super) fn marker(&self) -> impl Fn() + Send + use<> {
+        let (epoch, marks) = (self.epoch, self.marks.clone());
+        move || {
+            marks.send_replace(epoch.elapsed().as_micros() as u64);
+        }
+    }
+
+    fn event_of(&self, WatchEvent { change, is_initial, .. }: WatchEvent) -> Event {
+        let kind = match change.kind {
+            _ if is_initial => "initial",
+            ChangeKind::Insert => "insert",
+            ChangeKind::Modify => "modify",
+            ChangeKind::Remove | ChangeKind::RemoveAbsent | ChangeKind::Expire => "remove",
+        };
+        let (key, value) = (self.sharding.key(&change.key), change.new.and_then(|entry| entry.value));
+        Event::Change { key, kind: kind.to_owned(), version: change.version, value }
+    }
+}
+
+impl Watch for SimWatch {
+    fn mark(&mut self) {
+        self.marker()();
+    }
+
+    async fn next(&mut self) -> Result<Event, Failed> {
+        loop {
+            if let Some(event) = self.events.pop_front() {
+                return Ok(event);
+            }
+            let (shard, update) = self.shards.next().await.expect("followers never end");
+            let WatchUpdate { events, mark, .. } = update?;
+            self.events = events.into_iter().map(|event| self.event_of(event)).collect();
+            if let Some(mark) = mark {
+                self.confirmed[shard] = mark;
+                let progress = self.confirmed.iter().min().filter(|all| **all > 0);
+                self.events.extend(progress.map(|all| Event::Progress(self.epoch + Duration::from_micros(*all))));
+            }
+        }
+    }
+}
+
+impl Follower {
+    /// Tries some replicas. Fails only if those that answer have trimmed their changelogs past the position.
+    async fn connect(&mut self) -> Result<(), Failed> {
+        let mut trimmed = 0;
+        for _ in 0..ATTEMPTS_MAX {
+            sleep(self.rng.millis(1..60)).await;
+            let Ok(replica) = self.store.any_replica(self.shard, &mut self.rng) else { continue };
+            let (mode, spec, start) = (self.store.keyspace.mode, self.spec.clone(), self.start.clone());
+            let open = async {
+                if mode == Mode::Cp {
+                    replica.replicator.read_barrier(ReadLevel::Linearizable, context()).await?;
+                }
+                ShardWatch::open(replica.replicator.subscribe().await?, spec, start).await
+            };
+            match self.store.call(replica.node, &replica.life, open).await {
+                Some(Ok(watch)) => {
+                    self.start = WatchStart::At(watch.position().clone());
+                    self.current = Some((replica, Box::new(watch), Instant::now() + self.rng.millis(STAY_MS)));
+                    self.marks.mark_changed();
+                    return Ok(());
+                }
+                Some(Err(FeedError::Truncated(_))) => trimmed += 1,
+                Some(Err(_)) | None => {}
+            }
+        }
+        if 2 * trimmed > ATTEMPTS_MAX { Err(failed("the changelog was trimmed")) } else { Ok(()) }
+    }
+
+    /// The next update. One that is lost with its node leaves the position where it was.
+    async fn next(&mut self) -> Result<WatchUpdate, Failed> {
+        loop {
+            let Some((replica, mut watch, until)) = self.current.take() else {
+                self.connect().await?;
+                continue;
+            };
+            let mark = tokio::select! {
+                biased;
+                () = sleep_until(until) => continue,
+                Ok(()) = self.marks.changed() => *self.marks.borrow_and_update(),
+                () = watch.ready() => 0,
+            };
+            let level = self.store.level(ReadLevel::All);
+            let step = async {
+                if mark > 0 && replica.replicator.read_barrier(level, context()).await.is_ok() {
+                    watch.mark(mark);
+                }
+                watch.next().await
+            };
+            if let Some(Ok(update)) = self.store.call(replica.node, &replica.life, step).await {
+                self.start = WatchStart::At(update.position.clone());
+                self.current = Some((replica, watch, until));
+                return Ok(update);
+            }
+        }
+    }
+}

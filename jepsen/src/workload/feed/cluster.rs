@@ -1,0 +1,182 @@
+//! The store of the feed workloads on real nodes, through the client library.
+
+use super::{AGGREGATES, Aggregated, Event, FILTER, GROUP_BY, Store, Watch};
+use crate::workload::{Caller, Failed};
+use anyhow::Result;
+use bytes::Bytes;
+use futures::StreamExt as _;
+use kvorum_api::{Effect, Mode, ReadLevel, Receipt};
+use kvorum_client::{
+    ClientError, Cp, Keyspace,
+    admin::{KeyspaceOptions, KeyspaceWish},
+    cache::{CacheOptions, KeyspaceBackend, NearCache},
+    query::Value,
+    watch::{self, Start, WatchError, WatchStream},
+};
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+
+const SHARDS: u32 = 3;
+const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
+/// After this many aggregates the columnar mirror is switched off, or on again.
+const AGGREGATES_PER_PHASE: u64 = 100;
+
+/// A columnar keyspace that the feed workloads of one mode share.
+pub struct ClusterStore {
+    mode: Mode,
+    name: &'static str,
+    aggregates: AtomicU64,
+}
+
+/// A watch of the client library, and what is needed to open it again.
+pub struct ClusterWatch {
+    stream: WatchStream,
+    keyspace: Keyspace<Cp>,
+    prefix: &'static str,
+}
+
+impl ClusterStore {
+    /// The keyspace of this mode.
+    #[must_use]
+    pub fn new(mode: Mode) -> Self {
+        ClusterStore { mode, name: if mode == Mode::Cp { "feed" } else { "ap-feed" }, aggregates: AtomicU64::new(0) }
+    }
+
+    fn level(&self, in_ap: ReadLevel) -> ReadLevel {
+        if self.mode == Mode::Cp { ReadLevel::Linearizable } else { in_ap }
+    }
+}
+
+/// Runs an admin call, whose future is not `Send`.
+async fn on_own_thread<F: Future<Output: Send + 'static>>(call: impl FnOnce() -> F + Send + 'static) -> F::Output {
+    let runtime = tokio::runtime::Handle::current();
+    tokio::task::spawn_blocking(move || runtime.block_on(call())).await.expect("an admin call does not panic")
+}
+
+impl From<WatchError> for Failed {
+    fn from(error: WatchError) -> Self {
+        Failed { effect: Effect::None, reason: error.to_string() }
+    }
+}
+
+impl Store for ClusterStore {
+    type Backend = KeyspaceBackend;
+    type Watch = ClusterWatch;
+
+    async fn prepare(&self, caller: &Caller) -> Result<()> {
+        let admin = caller.admin().with_timeout(CREATE_TIMEOUT);
+        let (name, mode) = (self.name, self.mode.to_string());
+        let create = move || async move {
+            if !admin.keyspace_options().await?.contains_key(name) {
+                let (shard_by, changes) = ("hash".to_owned(), "keys".to_owned());
+                let spec = KeyspaceWish { mode, shard_by, shards: SHARDS, changes, ..KeyspaceWish::default() };
+                admin.create_keyspace_with(name, spec, KeyspaceOptions::default().columnar(true)).await?;
+            }
+            Ok::<_, ClientError>(())
+        };
+        on_own_thread(create).await?;
+        // Waits until every shard serves.
+        let keyspace = caller.keyspace(self.name);
+        keyspace.aggregate("count()").level(self.level(ReadLevel::All)).timeout(CREATE_TIMEOUT).await?;
+        Ok(())
+    }
+
+    fn write(
+        &self,
+        caller: &Caller,
+        key: &str,
+        value: Option<String>,
+    ) -> impl Future<Output = Result<(Receipt, bool), Failed>> + Send + use<> {
+        let (keyspace, key) = (caller.keyspace(self.name), key.to_owned());
+        async move {
+            let written = match value {
+                Some(value) => keyspace.put(key, value).await?,
+                None => keyspace.delete(key).await?,
+            };
+            Ok((written.receipt, written.repeated))
+        }
+    }
+
+    fn read(
+        &self,
+        caller: &Caller,
+        key: &str,
+    ) -> impl Future<Output = Result<(Option<Bytes>, Receipt), Failed>> + Send + use<> {
+        let get = caller.keyspace(self.name).get(key).level(self.level(ReadLevel::All));
+        async { Ok(get.await.map(|reply| (reply.entry.map(|entry| entry.value), reply.receipt))?) }
+    }
+
+    fn watch(
+        &self,
+        caller: &Caller,
+        prefix: &'static str,
+        initial: bool,
+    ) -> impl Future<Output = Result<ClusterWatch, Failed>> + Send + use<> {
+        let keyspace = caller.keyspace(self.name);
+        async move {
+            let watch = keyspace.watch_prefix(prefix);
+            let stream = if initial { watch.initial() } else { watch }.await?;
+            Ok(ClusterWatch { stream, keyspace, prefix })
+        }
+    }
+
+    fn cache(
+        &self,
+        caller: &Caller,
+        prefix: &'static str,
+        options: CacheOptions,
+    ) -> impl Future<Output = Result<NearCache, Failed>> + Send + use<> {
+        let keyspace = caller.keyspace(self.name);
+        async move { Ok(keyspace.near_cache_of_prefix(prefix, options).await?) }
+    }
+
+    fn aggregate(&self, caller: &Caller) -> impl Future<Output = Result<Aggregated, Failed>> + Send + use<> {
+        let (admin, name, count) = (caller.admin(), self.name, self.aggregates.fetch_add(1, Ordering::Relaxed) + 1);
+        let query = caller.keyspace(name).aggregate(AGGREGATES).filter(FILTER).group_by(GROUP_BY);
+        let query = query.level(self.level(ReadLevel::Quorum)).timeout(caller.deadline());
+        async move {
+            if count.is_multiple_of(AGGREGATES_PER_PHASE) {
+                let options = KeyspaceOptions::default().columnar((count / AGGREGATES_PER_PHASE).is_multiple_of(2));
+                let spec = KeyspaceWish::default();
+                on_own_thread(move || async move { admin.alter_keyspace_with(name, spec, options).await }).await?;
+            }
+            let answer = query.await?;
+            let group = |row: &Vec<Value>| match &row[..] {
+                [name, count, sum] => Some((name.as_str()?.to_owned(), count.as_i64()?, sum.as_i64()?)),
+                _ => None,
+            };
+            // A row of another shape becomes a group that the check does not know.
+            let groups = answer.rows.iter().map(|row| group(row).unwrap_or_else(|| (format!("{row:?}"), 1, 0)));
+            Ok((groups.collect(), answer.shards.into_iter().map(|shard| shard.receipt).collect()))
+        }
+    }
+}
+
+impl Watch for ClusterWatch {
+    fn mark(&mut self) {
+        self.stream.marker().mark();
+    }
+
+    async fn next(&mut self) -> Result<Event, Failed> {
+        loop {
+            match self.stream.next().await.expect("a watch ends only after an error")? {
+                watch::Event::Change(change) => {
+                    let kind = if change.is_initial { "initial".to_owned() } else { change.kind.to_string() };
+                    let value = change.entry.entry().map(|entry| entry.value.clone());
+                    return Ok(Event::Change { key: change.key, kind, version: change.version, value });
+                }
+                watch::Event::Progress(instant) => return Ok(Event::Progress(instant)),
+                _ => {}
+            }
+        }
+    }
+
+    async fn reopen(&mut self) {
+        let start: Start = self.stream.cursor().to_string().parse().expect("a cursor can be read back");
+        if let Ok(stream) = self.keyspace.watch_prefix(self.prefix).from(start).await {
+            self.stream = stream;
+        }
+    }
+}
