@@ -50,18 +50,28 @@ pub struct Admin {
     timeout: Duration,
 }
 
+/// The generated client of the admin service.
+pub(crate) type Stub = AdminClient<Channel>;
+
 /// One request, as the generated client sends it.
-pub(crate) trait Request<T>:
-    AsyncFn(AdminClient<Channel>, Duration) -> Result<tonic::Response<T>, Status>
-{
+pub(crate) trait Request<T>: Fn(AdminClient<Channel>, Duration) -> Self::Reply {
+    type Reply: Future<Output = Result<tonic::Response<T>, Status>>;
 }
 
-impl<T, F: AsyncFn(AdminClient<Channel>, Duration) -> Result<tonic::Response<T>, Status>> Request<T> for F {}
+impl<T, F: Fn(AdminClient<Channel>, Duration) -> R, R: Future<Output = Result<tonic::Response<T>, Status>>> Request<T>
+    for F
+{
+    type Reply = R;
+}
 
-/// One request to any service of a node.
-pub(crate) trait ChannelRequest<T>: AsyncFn(Channel, Duration) -> Result<tonic::Response<T>, Status> {}
+/// One request to any service of a node. Not `AsyncFn`, under which the futures of [`Admin`] would not be `Send`.
+pub(crate) trait ChannelRequest<T>: Fn(Channel, Duration) -> Self::Reply {
+    type Reply: Future<Output = Result<tonic::Response<T>, Status>>;
+}
 
-impl<T, F: AsyncFn(Channel, Duration) -> Result<tonic::Response<T>, Status>> ChannelRequest<T> for F {}
+impl<T, F: Fn(Channel, Duration) -> R, R: Future<Output = Result<tonic::Response<T>, Status>>> ChannelRequest<T> for F {
+    type Reply = R;
+}
 
 impl Admin {
     pub(crate) fn new(inner: Arc<Inner>) -> Self {
@@ -92,7 +102,7 @@ impl Admin {
     /// it may have been created.
     pub async fn create_keyspace(&self, name: &str, wish: KeyspaceWish) -> Result<KeyspaceDescription, ClientError> {
         let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish: Some(wish) };
-        self.change(async |mut admin, budget| admin.create_keyspace(timed(request.clone(), budget)).await).await
+        self.change(async |mut admin: Stub, budget| admin.create_keyspace(timed(request.clone(), budget)).await).await
     }
 
     /// Alters a keyspace. What the wish leaves out stays as it is.
@@ -101,7 +111,7 @@ impl Admin {
     /// As [`Admin::create_keyspace`]; of kind [`crate::FailureKind::Request`] also if there is none of that name.
     pub async fn alter_keyspace(&self, name: &str, wish: KeyspaceWish) -> Result<KeyspaceDescription, ClientError> {
         let request = proto::AlterKeyspaceRequest { name: name.to_owned(), wish: Some(wish) };
-        self.change(async |mut admin, budget| admin.alter_keyspace(timed(request.clone(), budget)).await).await
+        self.change(async |mut admin: Stub, budget| admin.alter_keyspace(timed(request.clone(), budget)).await).await
     }
 
     /// Drops a keyspace and everything in it. Answers its number, which never comes back.
@@ -110,8 +120,9 @@ impl Admin {
     /// As [`Admin::alter_keyspace`].
     pub async fn drop_keyspace(&self, name: &str) -> Result<u32, ClientError> {
         let request = proto::DropKeyspaceRequest { name: name.to_owned() };
-        let reply: proto::DropKeyspaceReply =
-            self.change(async |mut admin, budget| admin.drop_keyspace(timed(request.clone(), budget)).await).await?;
+        let reply: proto::DropKeyspaceReply = self
+            .change(async |mut admin: Stub, budget| admin.drop_keyspace(timed(request.clone(), budget)).await)
+            .await?;
         self.inner.nodes.maps.forget(name);
         Ok(reply.id)
     }
@@ -122,8 +133,9 @@ impl Admin {
     /// Nobody answered, or there is none of a name.
     pub async fn keyspaces(&self, names: &[&str]) -> Result<Vec<KeyspaceDescription>, ClientError> {
         let request = proto::ListKeyspacesRequest { names: names.iter().map(|name| (*name).to_owned()).collect() };
-        let reply: proto::ListKeyspacesReply =
-            self.look_up(async |mut admin, budget| admin.list_keyspaces(timed(request.clone(), budget)).await).await?;
+        let reply: proto::ListKeyspacesReply = self
+            .look_up(async |mut admin: Stub, budget| admin.list_keyspaces(timed(request.clone(), budget)).await)
+            .await?;
         Ok(reply.keyspaces)
     }
 
@@ -134,7 +146,7 @@ impl Admin {
     pub async fn nodes(&self) -> Result<Vec<NodeDescription>, ClientError> {
         let request = proto::ListNodesRequest {};
         let reply: proto::ListNodesReply =
-            self.look_up(async |mut admin, budget| admin.list_nodes(timed(request, budget)).await).await?;
+            self.look_up(async |mut admin: Stub, budget| admin.list_nodes(timed(request, budget)).await).await?;
         Ok(reply.nodes)
     }
 
@@ -145,7 +157,7 @@ impl Admin {
     pub async fn capabilities(&self) -> Result<Vec<Capability>, ClientError> {
         let request = proto::CapabilitiesRequest {};
         let reply: proto::CapabilitiesReply =
-            self.look_up(async |mut admin, budget| admin.capabilities(timed(request, budget)).await).await?;
+            self.look_up(async |mut admin: Stub, budget| admin.capabilities(timed(request, budget)).await).await?;
         Ok(reply.rows)
     }
 
@@ -164,12 +176,12 @@ impl Admin {
     }
 
     async fn look<T>(&self, repeat: Repeat, send: impl Request<T>) -> Result<T, ClientError> {
-        let send = async |channel, budget| send(AdminClient::new(channel), budget).await;
+        let send = |channel, budget| send(AdminClient::new(channel), budget);
         self.call(repeat, send).await.map_err(|failure| failure.of_read().into())
     }
 
     pub(crate) async fn change<T>(&self, send: impl Request<T>) -> Result<T, ClientError> {
-        Ok(self.call(Repeat::Never, async |channel, budget| send(AdminClient::new(channel), budget).await).await?)
+        Ok(self.call(Repeat::Never, |channel, budget| send(AdminClient::new(channel), budget)).await?)
     }
 
     /// Asks one node after the other, as [`next_step`] says.

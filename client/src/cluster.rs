@@ -48,7 +48,7 @@ pub(crate) async fn ask_everybody<T>(
     within: Duration,
     send: impl Request<T>,
 ) -> Vec<(Address, Result<T, Failure>)> {
-    ask_all(inner, within, async |channel, budget| send(AdminClient::new(channel), budget).await).await
+    ask_all(inner, within, |channel, budget| send(AdminClient::new(channel), budget)).await
 }
 
 /// [`ask_everybody`] for any service.

@@ -3,7 +3,11 @@
 //!
 //! **Invariant.** What is asked with `is_dry_run` changes nothing, and is refused for the same reasons as the change.
 
-use crate::{admin::Admin, error::ClientError, write::timed};
+use crate::{
+    admin::{Admin, Stub},
+    error::ClientError,
+    write::timed,
+};
 use kvorum_api::{NodeId, OperatorId, ShardId, proto};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -43,8 +47,9 @@ impl Admin {
     /// # Errors
     /// Nobody answered, or there is none of what the request names.
     pub async fn operators(&self, wanted: ListOperatorsRequest) -> Result<Vec<OperatorDescription>, ClientError> {
-        let reply: proto::ListOperatorsReply =
-            self.look_up(async |mut admin, budget| admin.list_operators(timed(wanted.clone(), budget)).await).await?;
+        let reply: proto::ListOperatorsReply = self
+            .look_up(async |mut admin: Stub, budget| admin.list_operators(timed(wanted.clone(), budget)).await)
+            .await?;
         let mut operators = reply.operators;
         if operators.iter().any(|operator| is_open(operator) && operator.waits_for.is_empty()) {
             let reports = self.node_status().await;
@@ -70,7 +75,7 @@ impl Admin {
     ) -> Result<ChangeReply, ClientError> {
         let request =
             proto::MoveReplicaRequest { shard: shard.0, from_node: from.0, to_node: to.0, dry_run: is_dry_run };
-        self.change(async |mut admin, budget| admin.move_replica(timed(request, budget)).await).await
+        self.change(async |mut admin: Stub, budget| admin.move_replica(timed(request, budget)).await).await
     }
 
     /// Lets another replica of a shard lead, `None` = whichever is best: makes an operator, and does not wait for it.
@@ -85,7 +90,7 @@ impl Admin {
     ) -> Result<ChangeReply, ClientError> {
         let to_node = to.map_or(0, |node| node.0);
         let request = proto::TransferLeaderRequest { shard: shard.0, to_node, dry_run: is_dry_run };
-        self.change(async |mut admin, budget| admin.transfer_leader(timed(request, budget)).await).await
+        self.change(async |mut admin: Stub, budget| admin.transfer_leader(timed(request, budget)).await).await
     }
 
     /// Has an operator undone, unless it is too late for that: then it is finished.
@@ -94,7 +99,7 @@ impl Admin {
     /// As [`Admin::move_replica`].
     pub async fn cancel_operator(&self, id: OperatorId, is_dry_run: bool) -> Result<ChangeReply, ClientError> {
         let request = proto::CancelOperatorRequest { id: id.0, dry_run: is_dry_run };
-        self.change(async |mut admin, budget| admin.cancel_operator(timed(request, budget)).await).await
+        self.change(async |mut admin: Stub, budget| admin.cancel_operator(timed(request, budget)).await).await
     }
 
     /// Drains a node, takes it back, or forgets it.
@@ -108,7 +113,7 @@ impl Admin {
         is_dry_run: bool,
     ) -> Result<ChangeReply, ClientError> {
         let request = proto::ChangeNodeRequest { node: node.0, state: fate.as_str().to_owned(), dry_run: is_dry_run };
-        self.change(async |mut admin, budget| admin.change_node(timed(request.clone(), budget)).await).await
+        self.change(async |mut admin: Stub, budget| admin.change_node(timed(request.clone(), budget)).await).await
     }
 
     /// Waits until an operator has ended, at most `patience`; gives it as it was seen last.
@@ -123,8 +128,9 @@ impl Admin {
         let began = Instant::now();
         let wanted = || ListOperatorsRequest { ids: vec![id.0], ..ListOperatorsRequest::default() };
         loop {
-            let seen: proto::ListOperatorsReply =
-                self.look_up(async |mut admin, budget| admin.list_operators(timed(wanted(), budget)).await).await?;
+            let seen: proto::ListOperatorsReply = self
+                .look_up(async |mut admin: Stub, budget| admin.list_operators(timed(wanted(), budget)).await)
+                .await?;
             let is_late = patience.is_some_and(|patience| began.elapsed() >= patience);
             match seen.operators.into_iter().next() {
                 Some(operator) if !is_open(&operator) => return Ok(operator),

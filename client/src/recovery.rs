@@ -4,7 +4,11 @@
 //! **Invariant.** Looking changes nothing. Recovering is refused by the server unless the request accepts that data is
 //! lost, and is finished by asking again if its answer was lost.
 
-use crate::{admin::Admin, error::ClientError, write::timed};
+use crate::{
+    admin::{Admin, Stub},
+    error::ClientError,
+    write::timed,
+};
 use kvorum_api::{NodeId, proto};
 
 pub use kvorum_api::proto::{
@@ -18,7 +22,8 @@ impl Admin {
     /// Nobody answered, or there is none of these nodes.
     pub async fn foresee_recovery(&self, lost: &[NodeId]) -> Result<RecoveryForecast, ClientError> {
         let request = proto::ForeseeRecoveryRequest { lost: lost.iter().map(|node| node.0).collect() };
-        self.look_once(async |mut admin, budget| admin.foresee_recovery(timed(request.clone(), budget)).await).await
+        self.look_once(async |mut admin: Stub, budget| admin.foresee_recovery(timed(request.clone(), budget)).await)
+            .await
     }
 
     /// Goes on with what survived the loss of nodes.
@@ -26,7 +31,7 @@ impl Admin {
     /// # Errors
     /// Of kind [`crate::FailureKind::Request`] if the loss of data is not accepted, or with what is in the way.
     pub async fn recover(&self, request: RecoverRequest) -> Result<RecoveryDescription, ClientError> {
-        self.change(async |mut admin, budget| admin.recover(timed(request.clone(), budget)).await).await
+        self.change(async |mut admin: Stub, budget| admin.recover(timed(request.clone(), budget)).await).await
     }
 
     /// Every recovery there was, the oldest first, by the answering node's map.
@@ -36,7 +41,7 @@ impl Admin {
     pub async fn recoveries(&self) -> Result<Vec<RecoveryDescription>, ClientError> {
         let request = proto::ListRecoveriesRequest {};
         let reply: proto::ListRecoveriesReply =
-            self.look_up(async |mut admin, budget| admin.list_recoveries(timed(request, budget)).await).await?;
+            self.look_up(async |mut admin: Stub, budget| admin.list_recoveries(timed(request, budget)).await).await?;
         Ok(reply.recoveries)
     }
 }
