@@ -67,6 +67,17 @@ fn a_killed_and_an_isolated_leader_cost_no_acknowledged_write() {
     assert_eq!(again.status.code(), Some(0), "{}", text(&again.stdout));
 }
 
+#[test]
+fn watches_caches_and_aggregates_hold_under_kills_pauses_and_partitions() {
+    let Some(_kvd) = kvd() else { return };
+    let home = tempfile::tempdir().unwrap();
+    let output = jepsen(home.path(), &["run", "feed", "--seed", "1", "--seconds", "30", "--out", "run"]);
+    // An ok needs answers that each check has judged, and every fault installed.
+    assert_eq!(output.status.code(), Some(0), "{}\n{}", text(&output.stdout), text(&output.stderr));
+    let again = jepsen(home.path(), &["check", "run/history-ap-aggregate.jsonl"]);
+    assert_eq!(again.status.code(), Some(0), "{}", text(&again.stdout));
+}
+
 /// The run's `result.json`.
 fn result_of(run: &Path) -> Value {
     serde_json::from_str(&fs::read_to_string(run.join("result.json")).unwrap()).unwrap()

@@ -1,10 +1,14 @@
 //! A few seeds of the simulation, as a test of every day.
 
-use kvorum_jepsen::sim::{
-    replay::{self, LENGTH, Options},
-    report::Report,
+use kvorum_jepsen::{
+    check,
+    history::History,
+    sim::{
+        replay::{self, LENGTH, Options},
+        report::Report,
+    },
 };
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 /// Whether this build has a planted bug: then the one thing asked of the simulation is that it finds it.
 const HAS_BUG: bool = !kvorum_storage::planted::COMPILED_IN.is_empty();
@@ -80,4 +84,31 @@ fn a_planted_bug_is_found() {
     });
     println!("{}", found.as_deref().unwrap_or("nothing found"));
     assert_eq!(found.is_some(), HAS_BUG, "within {SEEDS_MAX} seeds: {found:?}");
+}
+
+/// Every check of watches, caches and aggregates has answers to judge, in both modes.
+#[test]
+fn seeds_exercise_every_feed_workload() {
+    let options = Options { length: Duration::from_secs(8), prints: false };
+    let mut missing = BTreeMap::from([
+        ("watch.jsonl", "watch"),
+        ("ap-watch.jsonl", "ap-watch"),
+        ("cache.jsonl", "cache"),
+        ("ap-cache.jsonl", "cache"),
+        ("aggregate.jsonl", "aggregate"),
+        ("ap-aggregate.jsonl", "aggregate"),
+    ]);
+    for seed in 1..=30 {
+        for (file, records) in replay::run(seed, options).histories {
+            let Some(model) = missing.get(file) else { continue };
+            let history = History::from_records(records).unwrap();
+            if (check::find(model).unwrap().judge)(&history, &check::Options::default()).unwrap().coverage.judged > 5 {
+                missing.remove(file);
+            }
+        }
+        if missing.is_empty() {
+            return;
+        }
+    }
+    panic!("nothing to judge in {missing:?}");
 }

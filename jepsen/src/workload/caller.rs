@@ -6,6 +6,7 @@
 use super::recorder::Recorder;
 use crate::history::{Kind, Process, Rank, Receipt, Record, Value};
 use anyhow::{Result, bail};
+use futures::TryFutureExt as _;
 use kvorum_client::{Admin, Client, ClientError, Cp, Effect, Keyspace, Options, ReadLevel};
 use rand::{Rng as _, rngs::SmallRng};
 use std::{sync::Arc, time::Duration};
@@ -154,8 +155,8 @@ impl Caller {
     }
 
     /// Records that a call begins, makes it, records how it ended.
-    pub async fn record(&mut self, call: Call, made: impl Future<Output = Told>) -> Option<Value> {
-        self.record_with(call, async { Ok(made.await?) }).await
+    pub fn record(&mut self, call: Call, made: impl Future<Output = Told>) -> impl Future<Output = Option<Value>> {
+        self.record_with(call, made.err_into())
     }
 
     /// As [`Caller::record`], for an operation that has other errors than the client library's.

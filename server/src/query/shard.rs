@@ -1,7 +1,7 @@
 //! One shard's part of a query, on a local replica: from its mirror if that can answer, else by scanning its rows.
 //!
-//! **Invariant.** The receipt names the exact position of the rows. The exception is an AP replica that lacks writes
-//! its level needs: it scans with read repair, and its rows may be newer than its receipt.
+//! **Invariant.** A CP receipt names the exact position of the rows. AP rows include at least the writes of their
+//! receipt; read repair may have added later ones.
 
 use super::{
     Pool, QueryConfig, QueryFailure,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use kvorum_api::{Effect, Mode, ReadLevel, Receipt};
 use kvorum_client::{
-    ClientError, Cp, Keyspace,
+    Cp, Keyspace,
     admin::{KeyspaceOptions, KeyspaceWish},
     cache::{CacheOptions, KeyspaceBackend, NearCache},
     query::Value,
@@ -49,12 +49,6 @@ impl ClusterStore {
     }
 }
 
-/// Runs an admin call, whose future is not `Send`.
-async fn on_own_thread<F: Future<Output: Send + 'static>>(call: impl FnOnce() -> F + Send + 'static) -> F::Output {
-    let runtime = tokio::runtime::Handle::current();
-    tokio::task::spawn_blocking(move || runtime.block_on(call())).await.expect("an admin call does not panic")
-}
-
 impl From<WatchError> for Failed {
     fn from(error: WatchError) -> Self {
         Failed { effect: Effect::None, reason: error.to_string() }
@@ -67,16 +61,11 @@ impl Store for ClusterStore {
 
     async fn prepare(&self, caller: &Caller) -> Result<()> {
         let admin = caller.admin().with_timeout(CREATE_TIMEOUT);
-        let (name, mode) = (self.name, self.mode.to_string());
-        let create = move || async move {
-            if !admin.keyspace_options().await?.contains_key(name) {
-                let (shard_by, changes) = ("hash".to_owned(), "keys".to_owned());
-                let spec = KeyspaceWish { mode, shard_by, shards: SHARDS, changes, ..KeyspaceWish::default() };
-                admin.create_keyspace_with(name, spec, KeyspaceOptions::default().columnar(true)).await?;
-            }
-            Ok::<_, ClientError>(())
-        };
-        on_own_thread(create).await?;
+        if !admin.keyspace_options().await?.contains_key(self.name) {
+            let (mode, shard_by, changes) = (self.mode.to_string(), "hash".to_owned(), "keys".to_owned());
+            let spec = KeyspaceWish { mode, shard_by, shards: SHARDS, changes, ..KeyspaceWish::default() };
+            admin.create_keyspace_with(self.name, spec, KeyspaceOptions::default().columnar(true)).await?;
+        }
         // Waits until every shard serves.
         let keyspace = caller.keyspace(self.name);
         keyspace.aggregate("count()").level(self.level(ReadLevel::All)).timeout(CREATE_TIMEOUT).await?;
@@ -139,8 +128,7 @@ impl Store for ClusterStore {
         async move {
             if count.is_multiple_of(AGGREGATES_PER_PHASE) {
                 let options = KeyspaceOptions::default().columnar((count / AGGREGATES_PER_PHASE).is_multiple_of(2));
-                let spec = KeyspaceWish::default();
-                on_own_thread(move || async move { admin.alter_keyspace_with(name, spec, options).await }).await?;
+                admin.alter_keyspace_with(name, KeyspaceWish::default(), options).await?;
             }
             let answer = query.await?;
             let group = |row: &Vec<Value>| match &row[..] {
