@@ -69,7 +69,7 @@ pub(crate) async fn ask_all<T>(
 }
 
 async fn ask<T>(inner: &Inner, address: &str, within: Duration, send: &impl ChannelRequest<T>) -> Result<T, Failure> {
-    inner.nodes.greeted(address, None, within).await?;
+    inner.nodes.greeted_alone(address, None, within).await?;
     match timeout(within, send(inner.nodes.channel(address)?, within)).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) => Err(Failure::from_status(&status, address)),

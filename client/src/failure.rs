@@ -130,6 +130,11 @@ impl Failure {
         Self::lost("UNAVAILABLE", format!("the stream broke: {why}"), node)
     }
 
+    /// Another endpoint answered the handshake first. That is no proof that this one is down.
+    pub(crate) fn overtaken(node: &str) -> Self {
+        Self::lost("UNAVAILABLE", "another endpoint answered first".to_owned(), node)
+    }
+
     /// Handed over, and not answered.
     fn lost(reason: &str, message: String, node: &str) -> Self {
         let failure = Self::not_sent(reason, message, Some(node));

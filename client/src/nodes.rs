@@ -27,10 +27,12 @@ use crate::{
     unanswered::Unanswered,
     watch::connection::WatchConnection,
 };
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use kvorum_api::{Effect, NodeId, ReadLevel, Refused, Retry, Stamp, proto};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, VecDeque},
+    future::pending,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -39,13 +41,16 @@ use std::{
 };
 use tokio::{
     task::JoinSet,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tonic::transport::{Channel, Endpoint};
 
 /// A connection with a stream on it that is silent for this long is asked for a sign of life, and given up after as
 /// long again: else one that a partition swallowed would hang for minutes after the partition is over.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
+
+/// The head start of the first endpoint over the others, at the first handshake.
+const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]
 struct Known {
@@ -145,7 +150,8 @@ impl Nodes {
         self.forget_greetings();
     }
 
-    /// The node at `address`, greeted if it was not since it last failed, or not about this keyspace.
+    /// As [`Nodes::greeted_alone`]. Before the first contact with the cluster, a slow node is raced against the other
+    /// endpoints, and fails if one of them answers first.
     pub(crate) async fn greeted(
         &self,
         address: &str,
@@ -153,7 +159,47 @@ impl Nodes {
         within: Duration,
     ) -> Result<Arc<Node>, Failure> {
         let node = self.node(address)?;
-        let is_ready = || node.is_greeted() && keyspace.is_none_or(|keyspace| self.maps.knows(keyspace));
+        if self.is_greeted(&node, keyspace) {
+            return Ok(node);
+        }
+        let others = async {
+            if self.cluster().is_none() {
+                sleep(HEDGE_DELAY).await;
+                let others = self.endpoints.iter().filter(|other| ***other != *address);
+                let mut greetings: FuturesUnordered<_> =
+                    others.map(|other| self.greeted_alone(other, keyspace, within)).collect();
+                while let Some(greeting) = greetings.next().await {
+                    if greeting.is_ok() {
+                        return;
+                    }
+                }
+            }
+            pending::<()>().await;
+        };
+        let race = async {
+            tokio::select! {
+                biased;
+                greeting = self.greeted_alone(address, keyspace, within) => greeting,
+                () = others => Err(without_effect(Failure::overtaken(address))),
+            }
+        };
+        // Boxed, so that the future of every request stays small.
+        Box::pin(race).await
+    }
+
+    fn is_greeted(&self, node: &Node, keyspace: Option<&str>) -> bool {
+        node.is_greeted() && keyspace.is_none_or(|keyspace| self.maps.knows(keyspace))
+    }
+
+    /// The node at `address`, greeted if it was not since it last failed, or not about this keyspace.
+    pub(crate) async fn greeted_alone(
+        &self,
+        address: &str,
+        keyspace: Option<&str>,
+        within: Duration,
+    ) -> Result<Arc<Node>, Failure> {
+        let node = self.node(address)?;
+        let is_ready = || self.is_greeted(&node, keyspace);
         if is_ready() {
             return Ok(node);
         }
@@ -320,7 +366,7 @@ impl Nodes {
     /// The same for whoever asks one after the other.
     pub(crate) fn addresses_silent_last(&self) -> Vec<Address> {
         let mut all = self.addresses();
-        all.sort_by_key(|address| self.health(address) == Health::Silent);
+        all.sort_by_key(|address| self.health(address).max(Health::Slow));
         all
     }
 

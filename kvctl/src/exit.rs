@@ -61,7 +61,8 @@ pub fn code_of(outcome: anyhow::Result<ExitCode>) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let client = error.chain().find_map(|cause| cause.downcast_ref::<ClientError>());
-    complain(&format!("error: {error:#}"));
+    // The library and the server name the field of the request, not the flag.
+    complain(&format!("error: {error:#}").replace("say full_scan", "say --full-scan"));
     if let Some(id) = client.and_then(ClientError::request_id) {
         complain(&format!(
             "hint: it may have happened, or may still. The same command with --request-id {id} settles it: it is applied \

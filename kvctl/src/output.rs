@@ -67,23 +67,21 @@ impl Output {
 
     /// One JSON document.
     pub fn json(&self, value: &Value) -> anyhow::Result<()> {
-        let mut stdout = Stdout::new();
-        stdout.json(value)?;
-        stdout.flush()
+        self.line(&value.to_string())
     }
 
     /// One line for people.
     pub fn line(&self, text: &str) -> anyhow::Result<()> {
-        let mut stdout = Stdout::new();
-        stdout.line(text)?;
-        stdout.flush()
+        self.raw(format!("{text}\n").as_bytes())
     }
 
-    /// Bytes as they are.
+    /// Bytes as they are. A closed pipe is ignored, so that the command ends with its own exit code.
     pub fn raw(&self, bytes: &[u8]) -> anyhow::Result<()> {
         let mut stdout = Stdout::new();
-        stdout.write(bytes)?;
-        stdout.flush()
+        match stdout.write(bytes).and_then(|()| stdout.flush()) {
+            Err(error) if error.is::<OutputClosed>() => Ok(()),
+            written => written,
+        }
     }
 
     /// What a reply guaranteed, on stderr, for people.

@@ -588,7 +588,7 @@ fn a_whole_file_is_not_touched_by_an_export_that_cannot_begin() {
         let again = kvctl(&fake, &["export", shown]);
         assert!(again.code == 2 && again.err.contains("--overwrite"), "{}", again.err);
         let bounds = kvctl(&fake, &["export", shown, "--prefix", "a", "--overwrite"]);
-        assert!(bounds.code == 2 && bounds.err.contains("full_scan"), "{}", bounds.err);
+        assert!(bounds.code == 2 && bounds.err.contains("--full-scan"), "{}", bounds.err);
         fake.fault(0, told(Code::PermissionDenied, "none", "never"));
         assert_eq!(kvctl(&fake, &["export", shown, "--overwrite"]).code, 8);
         assert_eq!(std::fs::read(&path).unwrap(), whole);

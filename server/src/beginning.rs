@@ -21,7 +21,12 @@ use crate::{
 use kvorum_api::{ClusterId, NodeId};
 use kvorum_consensus::{Clock, metadata::ClusterMap};
 use rand::{TryRngCore as _, rngs::OsRng};
-use std::{collections::BTreeSet, path::PathBuf, time::Duration};
+use std::{
+    collections::BTreeSet,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    path::PathBuf,
+    time::Duration,
+};
 
 /// How long a joining node asks to be let in.
 const JOIN_PATIENCE: Duration = Duration::from_secs(60);
@@ -58,6 +63,8 @@ pub struct Beginning {
     pub client: String,
     /// Where nodes reach it.
     pub peer: String,
+    /// The peer addresses of `--join`.
+    pub seeds: Vec<String>,
     /// The newest map it has; `None` = the cluster is being founded.
     pub map: Option<ClusterMap>,
 }
@@ -75,6 +82,8 @@ pub async fn begin(
     let standing = directory.standing().map_err(Fatal::of)?;
     let key = key(config, options, directory, &standing)?;
     let (client, peer) = addresses(config);
+    let (client, peer) =
+        (without_wildcard(client, "node.advertise_client"), without_wildcard(peer, "node.advertise_peer"));
     let (role, map) = match standing {
         Standing::Empty if options.join.is_empty() => (founder(config)?, None),
         Standing::Member { cluster, node, founders } => {
@@ -97,7 +106,7 @@ pub async fn begin(
         // Later starts need neither flag: the directory has all it takes.
         key.keep(directory.path()).map_err(Fatal::of)?;
     }
-    Ok(Beginning { identity, key, client, peer, map })
+    Ok(Beginning { identity, key, client, peer, seeds: options.join.clone(), map })
 }
 
 /// What a directory says of itself.
@@ -190,7 +199,8 @@ fn refuse_other_cluster(
         return Ok(());
     }
     Err(Fatal::of(format!(
-        "data directory {}: node {} founded cluster {} here, and the nodes of --join are none of it: leave --join out, or          join with an empty data directory",
+        "data directory {}: node {} founded cluster {} here, and the nodes of --join are none of it: leave --join out, or \
+         join with an empty data directory",
         directory.path().display(),
         member.node,
         member.cluster
@@ -272,6 +282,25 @@ fn addresses(config: &Config) -> (String, String) {
     )
 }
 
+/// Replaces `0.0.0.0` or `[::]` by the address of this host on its default route, or else by loopback.
+fn without_wildcard(address: String, field: &str) -> String {
+    let Some(mut socket) = address.parse::<SocketAddr>().ok().filter(|it| it.ip().is_unspecified()) else {
+        return address;
+    };
+    // Connecting a UDP socket only looks up the route; these addresses are reserved for documentation.
+    let routed = |(local, remote): (&str, &str)| {
+        let probe = UdpSocket::bind(local).ok()?;
+        probe.connect(remote).and_then(|()| probe.local_addr()).ok().map(|local| local.ip())
+    };
+    let (v4, v6) = (("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9"));
+    socket.set_ip(match socket {
+        SocketAddr::V4(_) => routed(v4).unwrap_or(Ipv4Addr::LOCALHOST.into()),
+        SocketAddr::V6(_) => routed(v6).or_else(|| routed(v4)).unwrap_or(Ipv6Addr::LOCALHOST.into()),
+    });
+    tracing::warn!(advertised = %socket, "{address} cannot be advertised; set {field} to choose another address");
+    socket.to_string()
+}
+
 /// The cluster's key: as given, or as the directory keeps it, or made by a founder that is alone.
 fn key(
     config: &Config,
@@ -329,4 +358,18 @@ pub fn random_number() -> Result<u128, Fatal> {
 
 fn no_chance(error: impl ToString) -> Fatal {
     Fatal::of(format!("the system gives no random numbers: {}", error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wildcard_is_replaced_and_other_addresses_stay() {
+        for wildcard in ["0.0.0.0:7101", "[::]:7101"] {
+            let advertised: SocketAddr = without_wildcard(wildcard.to_owned(), "field").parse().unwrap();
+            assert!(!advertised.ip().is_unspecified() && advertised.port() == 7101, "{advertised}");
+        }
+        assert_eq!(without_wildcard("db1.example:7101".to_owned(), "field"), "db1.example:7101");
+    }
 }

@@ -13,7 +13,9 @@
 
 use crate::durable;
 use hmac::{Hmac, Mac as _};
+use rustix::process::{getegid, getgroups};
 use sha2::Sha256;
+use std::os::unix::fs::PermissionsExt;
 use std::{
     fmt,
     fs::{self, File},
@@ -29,8 +31,9 @@ pub const FILE: &str = "cluster.key";
 /// Bytes of a key.
 pub const KEY_BYTES: usize = 32;
 
-/// Bits of a mode that let others than the owner in.
-const MODE_OTHERS: u32 = 0o077;
+/// Bits of a mode that let the file's group in, and those for all other users.
+const MODE_GROUP: u32 = 0o070;
+const MODE_OTHERS: u32 = 0o007;
 
 /// Why there is no key. Each is one sentence.
 #[derive(Debug, Error)]
@@ -103,7 +106,11 @@ impl ClusterKey {
     pub fn read(file: &Path) -> Result<Self, KeyError> {
         let failed = |operation| move |why| KeyError::Io { file: file.to_owned(), operation, why };
         let text = fs::read_to_string(file).map_err(failed("read it"))?;
-        if fs::metadata(file).map_err(failed("look at it"))?.mode() & MODE_OTHERS != 0 {
+        let metadata = fs::metadata(file).map_err(failed("look at it"))?;
+        // Kubernetes gives a volume to a process through one of its groups.
+        let mut groups = getgroups().unwrap_or_default().into_iter().chain([getegid()]);
+        let is_own_group = groups.any(|group| group.as_raw() == metadata.gid());
+        if metadata.mode() & if is_own_group { MODE_OTHERS } else { MODE_GROUP | MODE_OTHERS } != 0 {
             return Err(KeyError::Open(file.to_owned()));
         }
         let digits = text.trim_end();
@@ -147,7 +154,11 @@ impl ClusterKey {
     pub fn kept(data: &Path) -> Result<Option<Self>, KeyError> {
         let file = data.join(FILE);
         match file.exists() {
-            true => ClusterKey::read(&file).map(Some),
+            true => {
+                // The platform may have opened the whole volume. If this fails, reading judges the mode.
+                let _ = fs::set_permissions(&file, PermissionsExt::from_mode(0o600));
+                ClusterKey::read(&file).map(Some)
+            }
             false => Ok(None),
         }
     }
@@ -195,7 +206,6 @@ mod tests {
     use super::*;
     use kvorum_storage::spoil::raw_and_spoiled;
     use proptest::prelude::*;
-    use std::os::unix::fs::PermissionsExt as _;
 
     fn key() -> ClusterKey {
         ClusterKey::new(std::array::from_fn(|index| index as u8))
@@ -220,6 +230,8 @@ mod tests {
         let file = root.path().join("key");
         key().write_new(&file).unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(0o640)).unwrap();
+        assert_eq!(ClusterKey::read(&file).unwrap(), key(), "the group is one of this process");
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
         let why = ClusterKey::read(&file).unwrap_err().to_string();
         assert!(why.contains("chmod 600") && !why.contains("000102"), "{why}");
         fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();

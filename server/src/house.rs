@@ -90,7 +90,8 @@ impl House {
             return Err(Fatal::of(why));
         }
         let cellar = Cellar::open(&config, directory.path()).map_err(|error| Fatal::of(disk.explain(&error)))?;
-        let transport = TcpTransport::default();
+        let listed = config.founders.iter().map(|member| (member.id, member.peer.clone()));
+        let transport = TcpTransport::new(identity.cluster, listed.collect(), beginning.seeds.clone());
         let env = Env {
             engine: cellar.engine,
             journal: cellar.journal,

@@ -15,6 +15,7 @@
 //! **Deliberately absent.** Decisions. This crate wires, converts and serves; what a write or a level means is decided
 //! in `consensus` and `storage`.
 
+mod acceptor;
 pub mod admin;
 pub mod admission;
 pub mod beginning;
@@ -33,8 +34,10 @@ pub mod join;
 mod listen;
 pub mod metrics;
 pub mod node;
+pub mod open_files;
 mod processor;
 pub mod query;
+pub mod reload;
 pub mod router;
 pub mod routing_copy;
 mod row_cache;

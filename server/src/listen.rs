@@ -3,17 +3,20 @@
 //! **Invariant.** A port that is taken is noticed before the data directory counts a start.
 
 use crate::{
+    acceptor::{self, Acceptor, HTTP2_PREFACE_BYTES},
     admin::{self, Admin},
     config::{Config, Limits},
     grpc::{keyspaces::KeyspacesService, query::QueryService, watch::WatchService},
+    open_files::OpenFiles,
     rpc::{
         REQUEST_BYTES_MAX, admin::AdminService, kv::KvService, lane::FRAME_BYTES_MAX, peer::PeerService, porch,
         status_out::Facts, stream::StreamService, undecodable::UndecodableLayer,
     },
     transport::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
 };
+use futures::{StreamExt as _, stream};
 use kvorum_api::proto::{self, admin_server::AdminServer, kv_server::KvServer, peer_server::PeerServer};
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{net::TcpListener, sync::watch};
 use tonic::transport::{Server, server::TcpIncoming};
 use tonic_health::server::HealthReporter;
@@ -64,12 +67,10 @@ fn server(streams_max: u32) -> Server {
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(streams_max)
+        // After a stall, every call may have been cancelled before it is read. That must not end the connection.
+        .http2_max_pending_accept_reset_streams(Some(streams_max as usize))
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-}
-
-fn incoming(listener: TcpListener) -> TcpIncoming {
-    TcpIncoming::from(listener).with_nodelay(Some(true)).with_keepalive(Some(KEEPALIVE_INTERVAL))
 }
 
 async fn told(mut stop: watch::Receiver<bool>) {
@@ -100,6 +101,9 @@ pub async fn clients(
     let cluster = facts.cluster_client.clone();
     let watch = WatchService { frontend: facts.door.clone(), watches: facts.watches.clone(), cluster };
     let words = |error: tonic_reflection::server::Error| format!("reflection: {error}");
+    let acceptor = Acceptor::new(listener, "client", OpenFiles::of_process().clients, HTTP2_PREFACE_BYTES);
+    let incoming =
+        stream::unfold(acceptor, |mut acceptor| async { Some((io::Result::Ok(acceptor.next().await.0), acceptor)) });
     server(limits.streams_per_connection_max)
         .layer(UndecodableLayer)
         .add_service(kv)
@@ -112,7 +116,7 @@ pub async fn clients(
         .add_service(health)
         .add_service(reflection().build_v1().map_err(words)?)
         .add_service(reflection().build_v1alpha().map_err(words)?)
-        .serve_with_incoming_shutdown(incoming(listener), told(stop))
+        .serve_with_incoming_shutdown(incoming, told(stop))
         .await
         .map_err(|error| format!("client door: {error}"))
 }
@@ -129,10 +133,12 @@ pub async fn peers(listener: TcpListener, facts: Arc<Facts>, stop: watch::Receiv
         let node = facts.door.node.clone();
         async move { node.handle(envelope).await }
     };
+    let incoming = TcpIncoming::from(listener).with_nodelay(Some(true)).with_keepalive(Some(KEEPALIVE_INTERVAL));
+    let incoming = incoming.filter_map(acceptor::or_back_off).map(Ok).boxed();
     server(PEER_STREAMS_MAX)
         .layer(UndecodableLayer)
         .add_service(peer)
-        .serve_with_incoming_shutdown(porch::sort(incoming(listener), handle, stop.clone()), told(stop))
+        .serve_with_incoming_shutdown(porch::sort(incoming, handle, stop.clone()), told(stop))
         .await
         .map_err(|error| format!("peer door: {error}"))
 }
@@ -142,7 +148,7 @@ pub async fn peers(listener: TcpListener, facts: Arc<Facts>, stop: watch::Receiv
 /// # Errors
 /// The port cannot be served any more.
 pub async fn admins(listener: TcpListener, admin: Admin, stop: watch::Receiver<bool>) -> Result<(), String> {
-    axum::serve(listener, admin::pages(admin))
+    axum::serve(Acceptor::new(listener, "admin", OpenFiles::of_process().admins, usize::MAX), admin::pages(admin))
         .with_graceful_shutdown(told(stop))
         .await
         .map_err(|error| format!("admin door: {error}"))

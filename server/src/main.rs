@@ -5,9 +5,10 @@
 
 use clap::Parser;
 use kvorum_server::{
-    beginning::{self, Options},
+    beginning::{self, Fatal, Options},
     config::{self, Config},
-    metrics, node, telemetry,
+    metrics, node, open_files, reload,
+    telemetry::Logger,
 };
 use kvorum_storage::planted;
 use std::{
@@ -70,29 +71,40 @@ fn main() -> ExitCode {
             Err(error) => fail(1, &error),
         };
     }
-    if let Err(error) = telemetry::start(&config.log) {
-        return fail(EXIT_USAGE, &error);
-    }
+    let logger = match Logger::start(&config.log) {
+        Ok(logger) => logger,
+        Err(error) => return fail(EXIT_USAGE, &error),
+    };
     if !bugs.is_empty() {
         tracing::warn!(?bugs, "planted bugs act: this is no node to keep anything in");
     }
-    let recorder = match metrics::install() {
-        Ok(recorder) => recorder,
-        Err(error) => return fail(1, &error),
-    };
-    let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    // Answers become ready together: whoever writes them to their connection must come after all of them, not after the
-    // first.
-    runtime.thread_name("kvd").enable_all().disable_lifo_slot();
-    let runtime = match runtime.build() {
-        Ok(runtime) => runtime,
-        Err(error) => return fail(1, &error),
-    };
-    let options = Options { join: arguments.join, cluster_key: arguments.cluster_key };
-    match runtime.block_on(node::run(config, options, recorder)) {
+    match serve(arguments, config, &logger) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => fail(1, &error),
+        Err(error) => {
+            logger.write_line(&format!("kvd: {error}"));
+            ExitCode::FAILURE
+        }
     }
+}
+
+#[allow(unexpected_cfgs, reason = "tokio's own switch, which .cargo/config.toml sets")]
+fn serve(arguments: Arguments, config: Config, logger: &Logger) -> Result<(), Fatal> {
+    let recorder = metrics::install().map_err(Fatal::of)?;
+    open_files::raise_limit();
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    runtime.thread_name("kvd").enable_all();
+    // Replies become ready together, and the task that writes them should run after all of them, not after the first.
+    // A build outside the checkout lacks this flag, and batches less.
+    #[cfg(tokio_unstable)]
+    runtime.disable_lifo_slot();
+    let options = Options { join: arguments.join, cluster_key: arguments.cluster_key };
+    runtime.build().map_err(Fatal::of)?.block_on(async {
+        tokio::select! {
+            biased;
+            error = reload::on_hangup(arguments.config.as_deref(), &config, logger) => Err(Fatal::of(error)),
+            outcome = Box::pin(node::run(config.clone(), options, recorder)) => outcome,
+        }
+    })
 }
 
 fn peer_address(text: &str) -> Result<String, String> {

@@ -6,8 +6,6 @@
 //! ```
 //!
 //! **Invariant.** A `Config` is consistent: whoever holds one checks nothing again.
-//!
-//! **Deliberately absent.** Reloading. A changed file is read at the next start.
 
 mod cluster;
 mod difference;
@@ -25,6 +23,7 @@ use kvorum_api::{
     limits::{BATCH_BYTES_MAX, VALUE_BYTES_CEILING},
 };
 use std::{
+    collections::BTreeSet,
     fs,
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -288,6 +287,22 @@ impl Config {
     #[must_use]
     pub fn to_toml(&self) -> String {
         toml::to_string(&self.effective).expect("a table that was read can be written")
+    }
+
+    /// The keys whose values differ in another configuration, as `section.field`.
+    #[must_use]
+    pub fn changed_keys(&self, other: &Config) -> BTreeSet<String> {
+        let (mut changed, tables) = (BTreeSet::new(), [&self.effective, &other.effective]);
+        for (section, value) in tables.into_iter().flatten() {
+            let [ours, theirs] = tables.map(|table| table.get(section));
+            let Some(fields) = value.as_table() else {
+                changed.extend((ours != theirs).then(|| section.clone()));
+                continue;
+            };
+            let differs = |name: &&String| ours.and_then(|it| it.get(*name)) != theirs.and_then(|it| it.get(*name));
+            changed.extend(fields.keys().filter(differs).map(|name| format!("{section}.{name}")));
+        }
+        changed
     }
 
     /// Addresses that anybody on the network can reach without encryption.

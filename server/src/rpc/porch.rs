@@ -4,7 +4,7 @@
 //! [`plain::SILENCE_MAX`]. Plain lanes end with the door.
 
 use super::lane;
-use crate::{metrics, transport::plain};
+use crate::{acceptor, metrics, open_files::OpenFiles, transport::plain};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, future::ready, stream};
 use std::io;
@@ -21,6 +21,7 @@ where
     H: Fn(Bytes) -> F + Clone + Send + Sync + 'static,
     F: Future<Output = Bytes> + Send + 'static,
 {
+    let connections_max = OpenFiles::of_process().peers;
     stream::unfold((connections, JoinSet::new()), move |(mut connections, mut visits)| {
         let (handle, stop) = (handle.clone(), stop.clone());
         async move {
@@ -32,6 +33,7 @@ where
                         break Ok(connection);
                     },
                     connection = connections.next() => match connection? {
+                        Ok(_) if visits.len() >= connections_max => acceptor::count_refusal("peer"),
                         Ok(connection) => drop(visits.spawn(visit(connection, handle.clone(), stop.clone()))),
                         Err(why) => break Err(why),
                     },

@@ -10,6 +10,7 @@
 //!
 //! **Deliberately absent.** Retrying: the layers above know what may be repeated.
 
+mod addresses;
 mod frames;
 mod lane;
 pub mod plain;
@@ -17,13 +18,14 @@ pub mod plain;
 #[cfg(test)]
 mod tests;
 
+use addresses::AddressBook;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum_api::NodeId;
+use kvorum_api::{ClusterId, NodeId};
 use kvorum_consensus::{Lane, Transport, TransportError};
 use lane::LaneEnd;
 use parking_lot::RwLock;
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
@@ -41,6 +43,7 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 #[derive(Default)]
 pub struct TcpTransport {
     peers: RwLock<BTreeMap<NodeId, Peer>>,
+    addresses: Arc<AddressBook>,
 }
 
 /// One other node.
@@ -49,20 +52,23 @@ struct Peer {
     lanes: BTreeMap<Lane, LaneEnd>,
 }
 
-impl Peer {
-    fn at(address: &str) -> Result<Self, tonic::transport::Error> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))?
-            .connect_timeout(CONNECT_TIMEOUT)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-            .keep_alive_while_idle(true)
-            .tcp_nodelay(true);
-        let lanes = [Lane::Control, Lane::Data, Lane::Bulk]
-            .map(|lane| (lane, LaneEnd::to(address.to_owned(), endpoint.clone(), lane != Lane::Control)));
-        Ok(Peer { address: address.to_owned(), lanes: BTreeMap::from(lanes) })
+impl TcpTransport {
+    /// `listed` and `seeds` are dialled when a peer does not answer at its address in the cluster map.
+    #[must_use]
+    pub fn new(cluster: ClusterId, listed: BTreeMap<NodeId, String>, seeds: Vec<String>) -> Self {
+        TcpTransport { peers: RwLock::default(), addresses: Arc::new(AddressBook::new(cluster, listed, seeds)) }
     }
+}
+
+fn grpc_endpoint(address: SocketAddr) -> Result<Endpoint, tonic::transport::Error> {
+    Ok(Endpoint::from_shared(format!("http://{address}"))?
+        .connect_timeout(CONNECT_TIMEOUT)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .keep_alive_while_idle(true)
+        .tcp_nodelay(true))
 }
 
 impl Transport for TcpTransport {
@@ -93,16 +99,13 @@ impl Transport for TcpTransport {
     fn set_peers(&self, peers: &BTreeMap<NodeId, String>) {
         let mut known = self.peers.write();
         known.retain(|node, peer| peers.get(node) == Some(&peer.address));
+        self.addresses.set_mapped(peers);
         for (node, address) in peers {
-            if known.contains_key(node) {
-                continue;
-            }
-            match Peer::at(address) {
-                Ok(peer) => {
-                    known.insert(*node, peer);
-                }
-                Err(error) => tracing::error!(%node, address, %error, "the address of a peer is none"),
-            }
+            known.entry(*node).or_insert_with(|| {
+                let open =
+                    |lane| (lane, LaneEnd::to(*node, address.clone(), self.addresses.clone(), lane != Lane::Control));
+                Peer { address: address.clone(), lanes: [Lane::Control, Lane::Data, Lane::Bulk].map(open).into() }
+            });
         }
     }
 }

@@ -83,6 +83,8 @@ pub struct Kvd {
     pub idle_close_after: &'static str,
     /// How long it remembers what was deleted in ap keyspaces.
     pub forget_after: &'static str,
+    /// Shell commands that run before `kvd` in its process: limits and redirections.
+    pub shell_prefix: String,
     child: Option<Child>,
 }
 
@@ -97,6 +99,7 @@ impl Kvd {
             flags: Vec::new(),
             idle_close_after: "0s",
             forget_after: "10m",
+            shell_prefix: String::new(),
             child: None,
         }
     }
@@ -125,6 +128,10 @@ impl Kvd {
         assert!(self.child.is_none(), "node {} runs already", self.id);
         let log = File::options().create(true).append(true).open(self.directory.join("kvd.log")).unwrap();
         let mut command = kvd();
+        if !self.shell_prefix.is_empty() {
+            command = Command::new("sh");
+            command.arg("-c").arg(format!("{}; exec \"$0\" \"$@\"", self.shell_prefix)).arg(env!("CARGO_BIN_EXE_kvd"));
+        }
         command.arg("--config").arg(self.directory.join("node.toml")).args(&self.flags);
         command.env("KV__RAFT__IDLE_CLOSE_AFTER", self.idle_close_after);
         command.env("KV__LEADERLESS__FORGET_AFTER", self.forget_after);
@@ -270,6 +277,12 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    /// Nodes that are neither configured nor started.
+    pub fn prepare(root: TempDir, count: u64) -> Cluster {
+        let nodes = (1..=count).map(|id| Kvd::new(id, &root.path().join(format!("node{id}")))).collect();
+        Cluster { nodes, root }
+    }
+
     /// Starts `count` nodes and waits until each is ready.
     pub async fn start(count: u64) -> Cluster {
         Cluster::start_with(count, |_| String::new()).await
@@ -278,9 +291,7 @@ impl Cluster {
     /// The same with more configuration, by node id.
     pub async fn start_with(count: u64, more: impl Fn(u64) -> String) -> Cluster {
         'starts: for _ in 0..STARTS_MAX {
-            let root = tempfile::tempdir().unwrap();
-            let nodes = (1..=count).map(|id| Kvd::new(id, &root.path().join(format!("node{id}")))).collect();
-            let mut cluster = Cluster { nodes, root };
+            let mut cluster = Cluster::prepare(tempfile::tempdir().unwrap(), count);
             for node in &cluster.nodes {
                 node.configure(&cluster.configuration(&more(node.id)));
             }

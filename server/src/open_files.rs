@@ -1,0 +1,41 @@
+//! The budget of file descriptors. Connections are capped so that they leave room for the files of storage.
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// More than a node needs, and what Linux allows by default.
+const LIMIT_MAX: u64 = 1 << 20;
+
+/// Descriptors for incoming connections. Almost half stay free for the engine, the journal and outgoing connections.
+#[derive(Clone, Copy, Debug)]
+pub struct OpenFiles {
+    /// The limit of the process.
+    pub limit: usize,
+    /// Connections to the client port.
+    pub clients: usize,
+    /// Connections to the peer port.
+    pub peers: usize,
+    /// Connections to the admin port.
+    pub admins: usize,
+}
+
+impl OpenFiles {
+    /// The budget under the current limit.
+    #[must_use]
+    pub fn of_process() -> Self {
+        let limit = getrlimit(Resource::Nofile).current.unwrap_or(LIMIT_MAX).min(LIMIT_MAX) as usize;
+        OpenFiles { limit, clients: limit * 3 / 8, peers: limit / 8, admins: limit / 32 }
+    }
+}
+
+/// Raises the soft limit to the hard one, which service managers leave to the service.
+pub fn raise_limit() {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let wanted = maximum.unwrap_or(LIMIT_MAX).min(LIMIT_MAX);
+    if current.is_some_and(|current| current < wanted)
+        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum })
+    {
+        tracing::warn!(%error, "could not raise the limit of open files");
+    }
+    let OpenFiles { limit, clients, .. } = OpenFiles::of_process();
+    tracing::info!(limit, client_connections_max = clients, "open files");
+}
