@@ -272,6 +272,8 @@ async fn check_people(fixture: &Fixture, name: &str) {
     assert_eq!(scan("--where|score >= 1|--keys-only|--reverse|--limit|2").await.ok().out, "t/5\na/2\n");
     let selected = scan("--prefix|a/|--where|user.age > 35|--select|city,user.age|--values-only").await.ok();
     assert_eq!(selected.out, "{\"city\":\"Oslo\",\"user.age\":40}\n");
+    scan("--prefix|a/|--where|only_here").await.refused(&["within the key bounds"]);
+    aggregate("min(score) as v, max(score) as v|-o|json").await.refused(&["two columns are named `v`"]);
     scan("--select|citty").await.refused(&["did you mean `city`?"]);
 }
 
@@ -287,6 +289,9 @@ async fn types_and_errors_are_the_same_for_every_sharding_and_source() {
         fixture.mirrors_are(name, if name == "mirrored" { 4 } else { 0 }, "ready").await;
         check_people(&fixture, name).await;
     }
+    fixture.put_all("one", &[("z/6", r#"{"formula":"=1+2","n":-1}"#)]).await;
+    let csv = fixture.run("-k|one|aggregate|max(formula) as f, min(n) as n|--as|csv").await.ok().out;
+    assert_eq!(csv, "f,n\n'=1+2,-1\n");
     let explained = fixture.run("-k|mirrored|aggregate|sum(score)|--explain|--executor|scalar").await.ok().err;
     assert_eq!(explained.matches("mirror  scalar").count(), 3, "{explained}");
     assert!(!explained.contains("ran again"), "the types of the previous query are the first guess: {explained}");

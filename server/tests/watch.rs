@@ -276,6 +276,17 @@ async fn ap_watch_needs_a_changelog_and_never_goes_back() {
 }
 
 #[tokio::test]
+async fn count_zero_prints_a_cursor_that_resumes_from_a_file() {
+    let (cluster, keyspace) = start(1, "", &[]).await;
+    let file = cluster.root().join("cursor");
+    let from = format!("@{}", file.display());
+    run(&cluster, &["watch", "a", "--from", &from]).await.code_is(1);
+    std::fs::write(&file, run(&cluster, &["watch", "a", "--count", "0", "-q"]).await.ok().out).unwrap();
+    keyspace.put("a", "1").await.unwrap();
+    assert_eq!(run(&cluster, &["watch", "a", "--from", &from, "--count", "1"]).await.ok().out, "insert\ta\t1\n");
+}
+
+#[tokio::test]
 async fn trimmed_cursor_is_refused_with_the_oldest_position() {
     let mut cluster = Cluster::start(1).await;
     cluster.node(1).stop().await;

@@ -4,6 +4,7 @@
 //! not when it is slow.
 
 use crate::{
+    breaker::Trouble,
     client::Client,
     failure::{DEADLINE_EXCEEDED, Failure},
     inner::Inner,
@@ -164,12 +165,16 @@ impl<Q: QueryRequest> QueryCall<Q> {
         let started = Instant::now();
         let Some(deadline) = self.deadline else { return self.collect_with_restarts(started).await };
         // A little later than the other timers, whose errors say more.
-        timeout_at(deadline + Duration::from_millis(100), self.collect_with_restarts(started)).await.unwrap_or_else(
-            |_| {
-                let message = format!("the query did not finish within {:?}: raise its timeout", deadline - started);
-                Err(Failure::not_sent(DEADLINE_EXCEEDED, message, None))
-            },
-        )
+        let outcome = timeout_at(deadline + Duration::from_millis(100), self.collect_with_restarts(started)).await;
+        let message = format!("the query did not finish within {:?}: raise its timeout", self.reading.timeout);
+        match outcome {
+            // A node that is still computing looks silent.
+            Ok(Err(failure)) if failure.trouble() == Some(Trouble::Silent) && Instant::now() >= deadline => {
+                Err(Failure { message: format!("{message} ({})", failure.message), ..failure })
+            }
+            Ok(outcome) => outcome,
+            Err(_elapsed) => Err(Failure::not_sent(DEADLINE_EXCEEDED, message, None)),
+        }
     }
 
     async fn collect_with_restarts(&mut self, started: Instant) -> Result<(Vec<Q::Reply>, Address), Failure> {

@@ -18,7 +18,14 @@ use kvorum_analytics::{
     store::Store,
     value::Value,
 };
-use std::{fs::File, io::BufWriter, io::Write as _, path::Path, process::ExitCode, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fs::File,
+    io::{BufWriter, IsTerminal as _, Write as _},
+    path::Path,
+    process::ExitCode,
+    time::Duration,
+};
 use tokio::time::Instant;
 
 pub async fn run(globals: &Globals, output: &Output, aggregate: &Aggregate) -> anyhow::Result<ExitCode> {
@@ -77,23 +84,43 @@ fn keep(store: &Store, path: &Path) -> anyhow::Result<()> {
 
 pub fn print(globals: &Globals, output: &Output, aggregate: &Aggregate, answer: &Answer) -> anyhow::Result<()> {
     match (aggregate.form, globals.output) {
-        (Some(AnswerForm::Csv), _) => {
-            let mut bytes = Vec::new();
-            answer.write_csv(&mut bytes)?;
-            output.raw(&bytes)
-        }
+        (Some(AnswerForm::Csv), _) => output.raw(&csv(answer, std::io::stdout().is_terminal())?),
         (Some(AnswerForm::Arrow), _) => {
             let mut bytes = Vec::new();
             answer.write_arrow(&mut bytes)?;
             output.raw(&bytes)
         }
-        (None, Form::Json) => output.json(&answer.json()),
+        (None, Form::Json) => {
+            let mut names = BTreeSet::new();
+            match answer.names().iter().find(|name| !names.insert(*name)) {
+                Some(name) => Err(usage(format!(
+                    "two columns are named `{}`, and a JSON object holds only one: rename one with `as`",
+                    escaped(name.as_bytes())
+                ))),
+                None => output.json(&answer.json()),
+            }
+        }
         (None, Form::Table | Form::Raw) => {
             let mut stdout = Stdout::new();
             stdout.line(&table(answer))?;
             stdout.flush()
         }
     }
+}
+
+/// Text that a spreadsheet would run as a formula gets a leading apostrophe. A terminal gets no control characters.
+fn csv(answer: &Answer, is_terminal: bool) -> anyhow::Result<Vec<u8>> {
+    let inert = |text: &str| {
+        let is_formula = text.starts_with(['=', '+', '-', '@', '\t', '\r']) && text.parse::<f64>().is_err();
+        let text = if is_formula { format!("'{text}") } else { text.to_owned() };
+        if is_terminal { escaped(text.as_bytes()) } else { text }
+    };
+    let mut writer = csv::Writer::from_writer(Vec::new());
+    writer.write_record(answer.names().iter().map(|name| inert(name)))?;
+    for row in answer.rows() {
+        writer.write_record(row.iter().map(|value| inert(&text_of(value))))?;
+    }
+    Ok(writer.into_inner()?)
 }
 
 /// Numbers to the right, under names.

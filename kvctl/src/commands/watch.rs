@@ -8,15 +8,18 @@ use crate::{
     output::{Output, Stdout, bytes_json, escaped},
     text,
 };
+use anyhow::Context as _;
 use clap::{ArgGroup, Args};
 use futures::{FutureExt as _, TryStreamExt as _};
 use kvorum_client::{
-    Entry,
+    ClientError, Entry,
     watch::{Change, Event, Image, Start, WatchError, WatchStream},
 };
 use serde_json::{Value, json};
-use std::{ffi::OsString, process::ExitCode};
+use std::{ffi::OsString, fs::File, io::Read as _, process::ExitCode};
 use tokio::signal::unix::{SignalKind, signal};
+
+const CURSOR_FILE_BYTES_MAX: u64 = 64 << 20;
 
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("keys").required(true).args(["key", "prefix"])))]
@@ -26,7 +29,7 @@ pub struct Watch {
     /// Watch every key that starts with this; '' matches all
     #[arg(long, value_name = "PREFIX")]
     prefix: Option<OsString>,
-    /// Where to start: now, begin (the oldest change that is kept), or the cursor of an earlier watch
+    /// Where to start: now, begin (the oldest change that is kept), the cursor of an earlier watch, or @FILE with one
     #[arg(long, value_name = "now|begin|CURSOR", default_value = "now")]
     from: String,
     /// Start with the current rows, then follow their changes without a gap
@@ -35,7 +38,7 @@ pub struct Watch {
     /// Also print what each change replaced
     #[arg(long)]
     prev: bool,
-    /// Stop after so many events
+    /// Stop after so many events; 0 prints only the cursor
     #[arg(long, value_name = "N")]
     count: Option<u64>,
 }
@@ -44,8 +47,7 @@ pub async fn run(globals: &Globals, output: &Output, args: Watch) -> anyhow::Res
     if args.prev && output.form == Form::Raw {
         return Err(Usage("-o raw prints only keys and values: use --prev with -o table or -o json".to_owned()).into());
     }
-    let start: Start =
-        args.from.parse().map_err(|error| Usage(format!("--from takes now, begin or a cursor; {error}")))?;
+    let start = start_of(&args.from)?;
     let note = |text: &str| (!output.quiet).then(|| complain(text));
     if args.initial && matches!(start, Start::Cursor(_)) {
         note("note: with a cursor, --initial prints only the initial rows that its watch had not printed yet");
@@ -66,15 +68,35 @@ pub async fn run(globals: &Globals, output: &Output, args: Watch) -> anyhow::Res
     if stream.is_history_trimmed() {
         complain("warning: older changes are no longer kept; starting with the oldest that is");
     }
+    if args.count == Some(0) {
+        let cursor = stream.cursor().to_string();
+        output.line(&if output.form == Form::Json { json!({ "cursor": cursor }).to_string() } else { cursor })?;
+        return Ok(ExitCode::SUCCESS);
+    }
     note(&format!("watching {}", globals.keyspace));
     let mut printer =
         Printer { stdout: Stdout::new(), output, keyspace: &globals.keyspace, prev: args.prev, hinted: [false; 2] };
     let followed = printer.follow(&mut stream, args.count.unwrap_or(u64::MAX)).await;
     printer.stdout.flush()?;
-    if followed.is_ok() {
+    // After another error the cursor is unusable, or past events that were not printed.
+    if followed.as_ref().err().is_none_or(|error| error.is::<ClientError>()) {
         note(&format!("resume with --from {}", stream.cursor()));
     }
     followed
+}
+
+/// A cursor of many shards can be too long for an argument, so it may come from a file.
+fn start_of(from: &str) -> anyhow::Result<Start> {
+    let mut text = String::new();
+    match from.strip_prefix('@') {
+        Some(path) => File::open(path)
+            .and_then(|file| file.take(CURSOR_FILE_BYTES_MAX).read_to_string(&mut text))
+            .map(drop)
+            .with_context(|| format!("--from: cannot read {}", escaped(path.as_bytes())))?,
+        None => text.push_str(from),
+    }
+    let start = text.trim_start_matches('\u{feff}').trim().parse();
+    Ok(start.map_err(|error| Usage(format!("--from takes now, begin or a cursor; {error}")))?)
 }
 
 /// Gives each kind of error its exit code, and names the flags that get past it.
@@ -99,12 +121,13 @@ struct Printer<'a> {
 
 impl Printer<'_> {
     async fn follow(&mut self, stream: &mut WatchStream, mut left: u64) -> anyhow::Result<ExitCode> {
-        let mut interrupt = signal(SignalKind::interrupt())?;
+        let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
         while left > 0 {
             let mut next = std::pin::pin!(async {
                 tokio::select! {
                     biased;
                     _ = interrupt.recv() => None,
+                    _ = terminate.recv() => None,
                     event = stream.try_next() => Some(event),
                 }
             });

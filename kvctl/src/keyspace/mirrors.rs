@@ -21,7 +21,7 @@ pub fn text(mirrors: &[MirrorStatus]) -> String {
         [shard.to_string(), node.to_string(), state.clone(), rows, bytes, millis(*lag), detail.clone()]
     };
     format!(
-        "columnar mirror: {} of {} ready, {} on all nodes, lag at most {}\n{}",
+        "columnar mirror: {} of {} ready, {} on the nodes that answered, lag at most {}\n{}",
         mirrors.iter().filter(|mirror| mirror.state == "ready").count(),
         mirrors.len(),
         text::bytes(mirrors.iter().map(|mirror| mirror.bytes).sum()),

@@ -157,11 +157,22 @@ async fn filter(
         let problem = "must be 0: a filtered scan reads every shard within its bounds".to_owned();
         return Err(Refused::Malformed { field: "scan.shard", problem }.into());
     }
+    let is_bounded = request
+        .scan
+        .as_ref()
+        .is_some_and(|scan| [&scan.start, &scan.end, &scan.after].iter().any(|bound| !bound.is_empty()));
     let (job, aggregates) = (Job::Filter.into(), NO_AGGREGATES.to_owned());
     let request = proto::ShardQueryRequest { job, rows: Some(request), aggregates, ..Default::default() };
     let prepared = Prepared::new(facts.clone(), request).await?;
     let shards = prepared.shards(QueryDistribution::Dynamic)?;
-    let mut cursor = FilterCursor::open(&facts.queries.runner, &shards, prepared.task.clone()).await?;
+    let cursor = FilterCursor::open(&facts.queries.runner, &shards, prepared.task.clone()).await;
+    let mut cursor = cursor.map_err(|failure| match failure {
+        QueryFailure::Invalid(problem) if is_bounded => QueryFailure::Invalid(format!(
+            "{problem} (columns and their types come from the rows within the key bounds, unless the keyspace \
+             declares them with --columnar --schema)"
+        )),
+        failure => failure,
+    })?;
     while let Some((entries, receipt)) = cursor.next().await? {
         let receipts = vec![wire::receipt(receipt, prepared.entered.keyspace_id())];
         send(&sender, proto::FilterReply { entries, receipts, summary: None }).await;
