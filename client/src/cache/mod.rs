@@ -20,7 +20,7 @@
 //!
 //! Apart from the near cache's backend, this module uses only tokio's time and tasks, so a simulation can run it.
 
-/// Whether a planted bug acts: constant `false` unless its feature is on. `KVORUM_PLANTED` chooses among those that are.
+/// Whether a planted bug acts: constant `false` unless its feature is on. `KVORUM_PLANTED` chooses among those.
 macro_rules! planted {
     ($bug:literal) => {
         cfg!(feature = $bug) && std::env::var("KVORUM_PLANTED").map_or(true, |names| names.contains(&$bug[4..]))
