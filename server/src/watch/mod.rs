@@ -12,6 +12,8 @@
 mod dispatcher;
 mod subscription;
 
+pub use subscription::open_watch;
+
 use crate::rpc::{door::Door, status};
 use dispatcher::Dispatchers;
 use kvorum_api::{

@@ -8,7 +8,7 @@ use kvorum_api::{
     proto::watch_event::Kind,
 };
 use kvorum_consensus::{
-    RequestContext,
+    Replicator, RequestContext,
     feed::{ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate},
     metadata::{ClusterMap, KeyspaceRow},
 };
@@ -202,7 +202,7 @@ async fn open(
     let registration =
         watches.dispatchers.register(frontend, place, &replicator, filter.clone(), control.clone()).await?;
     let spec = WatchSpec { filter, sharding: row.sharding, wants_values: !request.keys_only };
-    let watch = ShardWatch::open(replicator.subscribe().await?, spec, start).await?;
+    let watch = open_watch(&*replicator, row.mode, spec, start).await?;
     let mut follower = Box::new(Follower {
         id,
         reported: (Instant::now(), watch.next_seq()),
@@ -216,6 +216,30 @@ async fn open(
     });
     follower.send_position().await?;
     Ok(follower)
+}
+
+/// Opens a watch on a replica. In CP, pass a read barrier first.
+///
+/// # Errors
+/// As [`ShardWatch::open`]. An AP position with writes that no replica has any more counts as truncated: they were lost
+/// with their node, so waiting would never end, and going on could deliver older versions.
+pub async fn open_watch(
+    replicator: &dyn Replicator,
+    mode: Mode,
+    spec: WatchSpec,
+    start: WatchStart,
+) -> Result<ShardWatch, FeedError> {
+    let is_behind = |error: &FeedError| matches!(error, FeedError::Unavailable(ReadError::SessionNotCovered { .. }));
+    match ShardWatch::open(replicator.subscribe().await?, spec.clone(), start.clone()).await {
+        Err(error) if mode == Mode::Ap && is_behind(&error) => {
+            replicator.read_barrier(ReadLevel::All, barrier_context()).await.map_err(|_| error)?;
+        }
+        opened => return opened,
+    }
+    let subscription = replicator.subscribe().await?;
+    let head = subscription.head();
+    let opened = ShardWatch::open(subscription, spec, start).await;
+    opened.map_err(|error| if is_behind(&error) { FeedError::Truncated(head) } else { error })
 }
 
 fn barrier_context() -> RequestContext {

@@ -16,6 +16,7 @@ use futures::{
 };
 use kvorum_api::{KeyFilter, Mode, ReadLevel, ShardId, Sharding};
 use kvorum_consensus::feed::{ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate};
+use kvorum_server::watch::open_watch;
 use std::{collections::VecDeque, time::Duration};
 use tokio::{
     sync::watch,
@@ -122,7 +123,7 @@ impl Follower {
                 if mode == Mode::Cp {
                     replica.replicator.read_barrier(ReadLevel::Linearizable, context()).await?;
                 }
-                ShardWatch::open(replica.replicator.subscribe().await?, spec, start).await
+                open_watch(&*replica.replicator, mode, spec, start).await
             };
             match self.store.call(replica.node, &replica.life, open).await {
                 Some(Ok(watch)) => {
