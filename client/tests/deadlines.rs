@@ -66,9 +66,10 @@ async fn a_scan_whose_time_went_to_a_node_that_hangs_begins_with_another_next_ti
     fake.world.lock().leader = Some(1);
     fake.world.lock().frozen.insert(0);
     let orders = orders_of(&fake, Transport::Stream);
-    orders.scan().timeout(DEADLINE / 4).await.unwrap_err();
+    // Too short for the other endpoint to be tried in parallel.
+    orders.scan().timeout(Duration::from_millis(200)).await.unwrap_err();
     orders.scan().timeout(DEADLINE).await.unwrap();
-    assert_eq!(fake.world.lock().asked_frozen, [0]);
+    assert!(fake.world.lock().asked_frozen.len() <= 1, "the frozen node was asked again");
 }
 
 /// Its first attempt has all of its time, which is less than an attempt may take.

@@ -17,5 +17,7 @@ faults:
   - {fault: drain, every: 15s, hold: 8s..12s}
   - {fault: kill, target: one, every: 12s, hold: 500ms..3s}
   - {fault: partition, target: one, every: 15s, hold: 2s..5s}
+steady_state:
+  - {probe: p99_ms, below: 3000}
 hypothesis:
   - {probe: availability_percent, above: 20}

@@ -15,5 +15,7 @@ faults:
   - {fault: kill, target: one, every: 6s, hold: 500ms..3s}
   - {fault: pause, target: one, every: 6s, hold: 1s..3s}
   - {fault: partition, target: one, every: 6s, hold: 2s..5s}
+steady_state:
+  - {probe: p99_ms, below: 3000}
 hypothesis:
   - {probe: availability_percent, above: 20}

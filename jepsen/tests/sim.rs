@@ -25,7 +25,7 @@ fn seeds_pass_and_repeat_to_the_last_event() {
         return;
     }
     // What these once found is told in docs/testing.md.
-    for seed in (1..=8).chain([35, 73, 84, 142, 144]) {
+    for seed in (1..=8).chain([35, 73, 84, 122, 142, 144]) {
         let report = replay::run_twice(seed, OPTIONS);
         assert!(report.violations.is_empty(), "{:#?}\nreplay: {}", report.violations, replay::command(seed, OPTIONS));
         assert!(report.decided > 30, "seed {seed} decided {} operations: it shows nothing", report.decided);

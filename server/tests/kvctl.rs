@@ -258,7 +258,7 @@ async fn what_is_exported_and_imported_elsewhere_is_exported_the_same() {
     assert!(text.contains("{\"key_base64\":\"/wA=\",\"value_base64\":\"gA==\"}\n"));
     assert!(!Path::new(&format!("{second}.resume")).exists() && !Path::new(&format!("{first}.two.import")).exists());
 
-    kvctl(&cluster, &["-k", "one", "export", "--prefix", "2013"]).await.refused(&["full_scan"]);
+    kvctl(&cluster, &["-k", "one", "export", "--prefix", "2013"]).await.refused(&["--full-scan"]);
     kvctl(&cluster, &["keyspace", "create", "one"]).await.code_is(5);
     kvctl(&cluster, &["keyspace", "drop", "one"]).await.refused(&["--yes"]);
     kvctl(&cluster, &["keyspace", "drop", "one", "--yes"]).await.ok();

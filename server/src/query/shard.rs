@@ -333,8 +333,10 @@ async fn open(
     barrier: Option<Receipt>,
 ) -> Result<(RowSource, Receipt), ReadError> {
     let Some(receipt) = barrier else {
+        // The scan's own vector is an upper bound, which may name writes that its rows lack.
+        let before = shard.replicator.read_barrier(ReadLevel::One, shard.context.clone()).await?;
         let rows = shard.replicator.scan(range, task.level, shard.context.clone()).await?;
-        let receipt = rows.receipt().clone();
+        let receipt = Receipt { seen: before.seen, ..rows.receipt().clone() };
         return Ok((RowSource::Repairing(rows), receipt));
     };
     // Unlike `Replicator::scan`, a snapshot can be read on the low-priority pool.
