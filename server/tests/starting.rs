@@ -199,7 +199,7 @@ async fn without_arguments_it_is_one_node_in_the_current_directory() {
     assert!(root.path().join("kvorum-data/identity").exists());
     let first: serde_json::Value =
         serde_json::from_str(fs::read_to_string(root.path().join("kvd.log")).unwrap().lines().next().unwrap()).unwrap();
-    assert_eq!(first["message"], "node starts", "logs are JSON when nobody watches");
+    assert_eq!(first["message"], "open files", "logs are JSON when nobody watches");
     child.kill().unwrap();
     child.wait().unwrap();
     assert!(!node.is_running());
