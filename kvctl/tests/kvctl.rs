@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails here")]
 
-#[path = "../../client/tests/fake/mod.rs"]
+#[path = "../../client/tests/integration/fake/mod.rs"]
 mod fake;
 
 use fake::{Fake, Fault, Told};

@@ -239,8 +239,10 @@ pub fn short(hall: &Hall, here: &Node) -> Vec<String> {
         let (shard, name, living) = (row.shard, &keyspace.row.name, living(row, here));
         format!("shard {shard} of {name} has {living} of {wished} replicas{why}")
     };
-    let mut sentences: Vec<String> = shards.filter(is_short).take(SHORT_MAX).map(sentence).collect();
-    let more = short_count(hall, here) - sentences.len();
+    // One pass: liveness may change between two.
+    let mut short = shards.filter(is_short);
+    let mut sentences: Vec<String> = short.by_ref().take(SHORT_MAX).map(sentence).collect();
+    let more = short.count();
     if more > 0 {
         sentences.push(format!("and {more} shards more"));
     }

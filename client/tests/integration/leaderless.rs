@@ -1,0 +1,129 @@
+//! The library against a scripted cluster with an ap keyspace: any replica will do, and nothing is written twice.
+
+use crate::fake::{Fake, Fault, Told};
+use kvorum_api::SessionToken;
+use kvorum_client::{Ap, Client, ClientError, Effect, Keyspace, Options, Transport, WriteAck};
+use std::{collections::BTreeSet, time::Duration};
+use tonic::Code;
+
+/// Long enough for any machine.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Three nodes, the second of which leads what is led.
+fn fake() -> Fake {
+    let fake = Fake::start(3);
+    let mut world = fake.world.lock();
+    world.keyspaces.push(("carts", "ap"));
+    world.leader = Some(1);
+    drop(world);
+    fake
+}
+
+async fn carts(fake: &Fake, transport: Transport) -> Keyspace<Ap> {
+    let options = Options { timeout: PATIENCE, attempt_timeout: PATIENCE, ..Options::default() };
+    let client = Client::connect(fake.endpoints(), options.transport(transport)).await.unwrap();
+    client.keyspace("carts").leaderless()
+}
+
+#[tokio::test]
+async fn any_replica_takes_a_write_without_an_id_and_hears_what_it_waits_for() {
+    for transport in [Transport::Stream, Transport::Unary] {
+        let fake = fake();
+        let carts = carts(&fake, transport).await;
+        for (key, ack) in [("a", WriteAck::One), ("b", WriteAck::Quorum), ("c", WriteAck::All)] {
+            let written = carts.put(key, "v").ack(ack).await.unwrap();
+            assert_eq!(written.request_id, None);
+        }
+        carts.delete("a").await.unwrap();
+        let seen: Vec<_> = fake.world.lock().seen.iter().map(|seen| (seen.ack.clone(), seen.sequence)).collect();
+        let expected = ["one", "quorum", "all", ""].map(|ack| (ack.to_owned(), 0));
+        assert_eq!(seen, expected, "each is sent once, to whoever is near, {transport:?}");
+    }
+}
+
+/// Whoever was not measured lately is tried; from then on the fastest is asked.
+#[tokio::test]
+async fn every_replica_is_measured_and_none_is_left_out() {
+    let fake = fake();
+    let carts = carts(&fake, Transport::Stream).await;
+    for key in 0..12 {
+        carts.put(key.to_string(), "v").await.unwrap();
+    }
+    let asked: BTreeSet<usize> = fake.world.lock().seen.iter().map(|seen| seen.node).collect();
+    assert_eq!(asked.len(), 3, "{asked:?}");
+}
+
+/// Rule I4: nothing remembers a write of an ap keyspace, so one in doubt is the caller's to judge.
+#[tokio::test]
+async fn a_write_in_doubt_is_not_repeated() {
+    for transport in [Transport::Stream, Transport::Unary] {
+        let fake = fake();
+        let carts = carts(&fake, transport).await;
+        (0..3).for_each(|node| fake.fault(node, Fault::ApplyThenLose));
+        let lost = carts.put("k", "v").await.unwrap_err();
+        assert!(matches!(&lost, ClientError::Failed(failure) if failure.effect == Effect::Unknown), "{lost:?}");
+        assert_eq!((fake.applied(), fake.seen("put").len(), lost.request_id()), (1, 1, None), "{transport:?}");
+    }
+}
+
+#[tokio::test]
+async fn what_provably_was_not_written_goes_to_another_replica() {
+    let mut fake = fake();
+    let carts = carts(&fake, Transport::Stream).await;
+    let told = || Told::new(Code::Unavailable, "INSTALLING", &[("effect", "none"), ("retry", "elsewhere")]);
+    fake.fault(0, Fault::Refuse(told()));
+    fake.fault(2, Fault::Refuse(told()));
+    carts.put("k", "1").await.unwrap();
+    assert_eq!(fake.applied(), 1);
+    fake.stop(1);
+    fake.stop(2);
+    carts.put("k", "2").await.unwrap();
+    assert_eq!(fake.value("k").as_deref(), Some("2"), "one is left, and nobody leads");
+}
+
+/// Who answers fastest is asked; when it does not answer, another one is asked as well.
+#[tokio::test]
+async fn a_read_that_takes_longer_than_usual_is_asked_of_another_replica() {
+    let fake = fake();
+    let carts = carts(&fake, Transport::Stream).await;
+    carts.put("k", "v").await.unwrap();
+    // On a busy machine one read may find the savings spent, or be slow before it is sent.
+    for _ in 0..20 {
+        fake.world.lock().faults.clear();
+        for _ in 0..40 {
+            carts.get("k").await.unwrap();
+        }
+        let nearest = fake.seen("get").last().unwrap().node;
+        fake.fault(nearest, Fault::Hang);
+        let Ok(found) = tokio::time::timeout(Duration::from_secs(1), carts.get("k")).await else { continue };
+        assert_eq!(&found.unwrap().entry.unwrap().value[..], b"v");
+        if fake.world.lock().faults.values().all(|faults| faults.is_empty()) {
+            return;
+        }
+    }
+    panic!("no read that met a node that hangs was answered by another");
+}
+
+/// What a handle has seen may be gone with a node for ever: it is told so once. A session that was asked for is not
+/// weakened.
+#[tokio::test]
+async fn a_handle_that_cannot_have_what_it_saw_begins_anew() {
+    let fake = fake();
+    fake.world.lock().read_level = "session";
+    let carts = carts(&fake, Transport::Stream).await;
+    let session = carts.session();
+    carts.put("k", "v").await.unwrap();
+    session.put("k", "v").await.unwrap();
+    for (is_session, has_seen) in [(false, false), (true, true)] {
+        let get = || if is_session { session.get("k") } else { carts.get("k") };
+        let has_token = || !SessionToken::decode(&fake.seen("get").last().unwrap().token).unwrap().shards.is_empty();
+        get().await.unwrap();
+        assert!(has_token());
+        let told = || Told::new(Code::FailedPrecondition, "SESSION_NOT_MET", &[("effect", "none"), ("retry", "never")]);
+        (0..3).for_each(|node| fake.fault(node, Fault::Refuse(told())));
+        get().await.unwrap_err();
+        fake.world.lock().faults.clear();
+        get().await.unwrap();
+        assert_eq!(has_token(), has_seen, "session: {is_session}");
+    }
+}

@@ -1,0 +1,220 @@
+//! What ordinary operation does to a node: changed addresses, exhausted descriptors, broken logs, signals, upgrades.
+
+use crate::cluster;
+use crate::cluster::{
+    CLUSTER, Cluster, Kvd, Ports, calls, http,
+    program::{self, kvctl},
+    small, until,
+};
+use rustix::process::Signal;
+use std::{
+    fs,
+    io::Read as _,
+    net::{Ipv4Addr, TcpListener, TcpStream},
+    os::unix::fs::PermissionsExt as _,
+    path::Path,
+    process::{Command, Stdio},
+};
+
+async fn start_alone(root: &Path, shell_prefix: &str) -> Kvd {
+    let mut node = Kvd::new(1, root);
+    node.configure(small());
+    node.shell_prefix = shell_prefix.to_owned();
+    node.start();
+    node.ready().await;
+    node
+}
+
+async fn until_written(endpoints: &[String], key: &str) {
+    until("a write", || async { (program::at(endpoints, &["put", key, "blue"]).await.code == 0).then_some(()) }).await;
+}
+
+async fn until_metric(node: &Kvd, name: &str) {
+    until(name, || async { http(node.ports.admin, "/metrics").filter(|(_, page)| page.contains(name)) }).await;
+}
+
+/// Waits until the map has the nodes' current addresses, and the old data is served.
+async fn assert_formed_again(cluster: &Cluster) {
+    let has_addresses = || async {
+        let listed = kvctl(cluster, &["node", "list", "-o", "json"]).await.out;
+        cluster.endpoints().iter().all(|address| listed.contains(address)).then_some(())
+    };
+    until("the new addresses", has_addresses).await;
+    until_written(&cluster.endpoints(), "sail").await;
+    assert_eq!(kvctl(cluster, &["get", "boat", "-o", "raw"]).await.ok().out, "blue");
+}
+
+#[tokio::test]
+async fn cluster_forms_again_when_all_addresses_change_or_are_swapped() {
+    let mut cluster = Cluster::start(3).await;
+    until_written(&cluster.endpoints(), "boat").await;
+    let (a, b, c) = (Ports::free(), Ports::free(), Ports::free());
+    for ports in [[a, b, c], [b, c, a]] {
+        for (node, ports) in cluster.nodes.iter_mut().zip(ports) {
+            node.kill();
+            node.ports = ports;
+        }
+        let configuration = cluster.configuration("");
+        for node in &mut cluster.nodes {
+            node.configure(&configuration);
+            node.start();
+        }
+        assert_formed_again(&cluster).await;
+    }
+}
+
+#[tokio::test]
+async fn joined_node_finds_its_moved_cluster_through_join() {
+    let mut cluster = Cluster::start(3).await;
+    until_written(&cluster.endpoints(), "boat").await;
+    cluster.join().await;
+    for node in &mut cluster.nodes {
+        node.kill();
+        node.ports = Ports::free();
+    }
+    let mut joined = cluster.nodes.pop().unwrap();
+    let configuration = cluster.configuration("");
+    cluster.nodes.iter().for_each(|node| node.configure(&configuration));
+    joined.flags = vec!["--join".to_owned(), format!("127.0.0.1:{}", cluster.node(2).ports.peer)];
+    joined.configure(small());
+    cluster.nodes.push(joined);
+    cluster.nodes.iter_mut().for_each(Kvd::start);
+    assert_formed_again(&cluster).await;
+}
+
+#[tokio::test]
+async fn frozen_first_endpoint_does_not_use_up_the_deadline() {
+    let root = tempfile::tempdir().unwrap();
+    let node = start_alone(root.path(), "").await;
+    let frozen = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let endpoints = [frozen.local_addr().unwrap().to_string(), node.address()];
+    // Shorter than the connect timeout, so only a parallel handshake can meet it.
+    for command in [&["put", "boat", "blue"][..], &["scan"], &["keyspace", "list"]] {
+        let arguments = [command, &["--timeout", "1900ms"]].concat();
+        until(command[0], || async { (program::at(&endpoints, &arguments).await.code == 0).then_some(()) }).await;
+    }
+}
+
+#[tokio::test]
+async fn idle_connections_are_capped_and_closed_while_writes_go_on() {
+    let root = tempfile::tempdir().unwrap();
+    let mut node = start_alone(root.path(), "ulimit -n 256").await;
+    let mut kv = node.kv();
+    kv.put(calls::put("boat", "blue")).await.unwrap();
+    let connect = |port| (0..120).map(move |_| TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap());
+    let idle: Vec<TcpStream> =
+        [node.ports.client, node.ports.peer, node.ports.admin].into_iter().flat_map(connect).collect();
+    kv.put(calls::put("boat", "green")).await.unwrap();
+    for mut connection in idle {
+        connection.set_read_timeout(Some(cluster::PATIENCE)).unwrap();
+        connection.read_to_end(&mut Vec::new()).expect("the node closes it");
+    }
+    for port in ["client", "peer", "admin"] {
+        until_metric(&node, &format!("kv_server_connections_refused_total{{port=\"{port}\"}}")).await;
+    }
+    until_written(&[node.address()], "sail").await;
+    assert!(node.stop().await.success());
+}
+
+#[tokio::test]
+async fn soft_limit_of_open_files_is_raised() {
+    let root = tempfile::tempdir().unwrap();
+    let node = start_alone(root.path(), "ulimit -n 800; ulimit -Sn 64").await;
+    until("the raised limit", || async { (node.log_count("limit=800") == 1).then_some(()) }).await;
+}
+
+#[tokio::test]
+async fn log_destination_that_is_full_or_never_read_costs_only_lines() {
+    for (redirect, drops_at_once) in [("exec 2>/dev/full", true), ("mkfifo \"$PIPE\"; exec 2<>\"$PIPE\"", false)] {
+        let root = tempfile::tempdir().unwrap();
+        let prefix = format!("PIPE='{}/pipe'; export KV__LOG__FILTER=trace; {redirect}", root.path().display());
+        let mut node = start_alone(root.path(), &prefix).await;
+        program::at(&[node.address()], &["keyspace", "create", "more"]).await.ok();
+        program::at(&[node.address()], &["-k", "more", "put", "boat", "blue"]).await.ok();
+        if drops_at_once {
+            until_metric(&node, "kv_server_log_dropped_total").await;
+        }
+        assert!(node.stop().await.success());
+    }
+}
+
+#[tokio::test]
+async fn sighup_reloads_the_log_filter_and_names_what_needs_a_restart() {
+    let root = tempfile::tempdir().unwrap();
+    let node = start_alone(root.path(), "").await;
+    let reload = async |more: &str, expected: &str| {
+        node.configure(&format!("{}{more}", small()));
+        node.signal(Signal::HUP);
+        until(expected, || async { (node.log_count(expected) > 0).then_some(()) }).await;
+    };
+    reload("nonsense", "was not reloaded").await;
+    reload("[limits]\nscans_max = 7\n", "need a restart keys={\"limits.scans_max\"}").await;
+    assert_eq!(node.log_count("DEBUG"), 0);
+    reload("filter = \"debug\"\n", "filter=\"debug\"").await;
+    until_written(&[node.address()], "boat").await;
+    until("a debug line", || async { (node.log_count("DEBUG") > 0).then_some(()) }).await;
+}
+
+#[tokio::test]
+async fn node_restarts_after_its_volume_was_made_group_writable() {
+    let root = tempfile::tempdir().unwrap();
+    let mut node = start_alone(root.path(), "").await;
+    node.stop().await;
+    assert!(Command::new("chmod").args(["-R", "g+rwX"]).arg(node.data()).status().unwrap().success());
+    node.start();
+    node.ready().await;
+    assert_eq!(fs::metadata(node.data().join("cluster.key")).unwrap().permissions().mode() & 0o777, 0o600);
+}
+
+#[tokio::test]
+async fn closed_stdout_keeps_the_exit_code_of_the_command() {
+    let root = tempfile::tempdir().unwrap();
+    let node = start_alone(root.path(), "").await;
+    until_written(&[node.address()], "boat").await;
+    for (arguments, code) in
+        [(&["cas", "boat", "red", "green"][..], 4), (&["get", "absent", "-o", "json"], 3), (&["scan"], 0)]
+    {
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        let mut command = Command::new(program::program());
+        command.env("KVCTL_ENDPOINTS", node.address()).args(arguments).stdout(writer).stderr(Stdio::null());
+        assert_eq!(command.status().unwrap().code(), Some(code), "{arguments:?}");
+    }
+}
+
+/// The archive has the directories of three nodes of release 6dbf6f1, two of which were killed. The expected text is
+/// what that release printed.
+#[tokio::test]
+async fn released_data_directories_open_whole() {
+    let (root, fixtures) = (tempfile::tempdir().unwrap(), Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released"));
+    let mut tar = Command::new("tar");
+    assert!(tar.arg("-xzf").arg(fixtures.join("6dbf6f1.tar.gz")).current_dir(root.path()).status().unwrap().success());
+    let id = fs::read_to_string(root.path().join("cluster.id")).unwrap();
+    let mut cluster = Cluster::prepare(root, 3);
+    let configuration = cluster.configuration("").replace(CLUSTER, id.trim());
+    for node in &cluster.nodes {
+        fs::rename(cluster.root().join(format!("data{}", node.id)), node.data()).unwrap();
+        node.configure(&configuration);
+    }
+    cluster.nodes.iter_mut().for_each(Kvd::start);
+    let read = async |command: &str| {
+        let arguments: Vec<&str> = command.split(' ').collect();
+        until(command, || async { Some(kvctl(&cluster, &arguments).await).filter(|run| run.code == 0) }).await
+    };
+    let sorted = |run: program::Run| {
+        let mut lines: Vec<&str> = run.out.split_inclusive('\n').collect();
+        lines.sort_unstable();
+        lines.concat()
+    };
+    let printed = [
+        read("-k ranged export").await.out,
+        read("-k hashed export").await.out,
+        format!("{{\"version\":{}}}\n", read("-k ranged get greeting -o json").await.json()["version"]),
+        read("-k carts export --level all").await.out,
+        read("-k fast export --level all").await.out,
+        read("-k likes get article -o raw --level all").await.out + "\n",
+        sorted(read("-k tags set list article -o raw --level all").await),
+        sorted(read("-k drafts get page -o raw --level all").await),
+    ];
+    assert!(printed.concat() == fs::read_to_string(fixtures.join("6dbf6f1.expected")).unwrap(), "{printed:#?}");
+}
