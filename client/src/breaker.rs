@@ -31,6 +31,9 @@ const LATENCY_WEIGHT: u32 = 8;
 /// slow for ever, since nobody asks the slow.
 const LATENCY_AGE_MAX: Duration = Duration::from_secs(5);
 
+/// A node that has failed for this long is not just restarting or being replaced as leader.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
+
 /// What went wrong with a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trouble {
@@ -62,6 +65,10 @@ pub(crate) struct Breaker {
     broken_in_a_row: u32,
     openings: u32,
     failed: Option<Instant>,
+    /// The first failure after its last answer.
+    failing_since: Option<Instant>,
+    /// Whether it has ever answered.
+    was_reached: bool,
     /// When something was heard of it last, good or bad.
     noted: Option<Instant>,
     /// Mean time to an answer, and when the last one came.
@@ -79,6 +86,8 @@ impl Breaker {
             broken_in_a_row: 0,
             openings: 0,
             failed: None,
+            failing_since: None,
+            was_reached: false,
             noted: None,
             latency: None,
         }
@@ -93,6 +102,16 @@ impl Breaker {
             State::Closed if self.latency(now).is_some_and(|latency| latency >= self.slow) => Health::Slow,
             State::Closed => Health::Good,
         }
+    }
+
+    pub(crate) fn was_reached(&self) -> bool {
+        self.was_reached
+    }
+
+    /// Whether its address seems to be of no use from here: it has only ever failed, or has failed for long.
+    pub(crate) fn is_unreachable(&self, now: Instant) -> bool {
+        let is_lasting = |since| !self.was_reached || now.saturating_duration_since(since) >= UNREACHABLE_AFTER;
+        self.failing_since.is_some_and(is_lasting) && self.health(now) >= Health::Failed
     }
 
     /// Mean time to an answer; `None` = not measured lately.
@@ -115,7 +134,7 @@ impl Breaker {
     pub(crate) fn greeted(&mut self, now: Instant) {
         self.state = State::Closed;
         self.broken_in_a_row = 0;
-        self.failed = None;
+        (self.failed, self.failing_since, self.was_reached) = (None, None, true);
         self.noted = Some(now);
     }
 
@@ -151,6 +170,7 @@ impl Breaker {
             return;
         }
         self.failed = Some(now);
+        self.failing_since.get_or_insert(now);
         self.noted = Some(now);
         self.broken_in_a_row = self.broken_in_a_row.saturating_add(1);
         let opens = match (self.state, trouble) {

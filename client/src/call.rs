@@ -94,10 +94,11 @@ impl WriteCall {
         let inner = &self.writing.inner;
         let answered = run(inner, self, within).await?;
         self.settle();
+        let served_at = answered.served_at();
         let WriteAnswer { delivered, applied, repeated, results } = answered.reply;
         let Writing { keyspace, session, own, .. } = &self.writing;
         if inner.nodes.saw(keyspace, &delivered, inner.nodes.memory(keyspace, session.as_ref(), own)) {
-            inner.nodes.maps.learn_leader(&self.writing.keyspace, &self.target, &answered.node);
+            inner.nodes.learn_leader(keyspace, &self.target, served_at.as_deref(), delivered.receipt.node);
         }
         let written = Written { receipt: delivered.receipt, request_id: self.id(), repeated, results };
         Ok(if applied { Ok(written) } else { Err(ClientError::NotApplied(Box::new(NotApplied { answer: written }))) })
@@ -121,18 +122,23 @@ impl WriteCall {
         }
     }
 
-    fn settle(&self) {
+    pub(crate) fn settle(&self) {
         self.ticket.get().into_iter().for_each(Ticket::settle);
     }
 
-    async fn send_one(&self, inner: &Inner, sending: &Sending) -> Result<proto::WriteReply, Status> {
+    /// Its id for a unary call.
+    pub(crate) fn id_on_wire(&self, inner: &Inner, sending: &Sending) -> Option<proto::RequestId> {
         // An id of another client says nothing about what that client still waits for: the shard forgets nothing.
         let shard = sending.aim.as_ref().map(|aim| aim.shard);
         let lowest = self.ticket.get().map_or(1, |_ticket| inner.unanswered.floor(shard).lowest);
+        self.id().map(|id| id.to_proto(lowest))
+    }
+
+    async fn send_one(&self, inner: &Inner, sending: &Sending) -> Result<proto::WriteReply, Status> {
         let write_ack = self.writing.ack.map(|ack| ack.to_string()).unwrap_or_default();
         let header = inner.header(&self.writing.keyspace, sending.epoch(), bytes::Bytes::new());
         let header = Some(proto::RequestHeader { write_ack, ..header });
-        let request_id = self.id().map(|id| id.to_proto(lowest));
+        let request_id = self.id_on_wire(inner, sending);
         let (mut client, budget) = (sending.node.kv(), sending.budget);
         let reply = match &self.body {
             Body::Put(put) => {

@@ -6,7 +6,7 @@ use crate::{
     failure::Failure,
     inner::Inner,
     keyspace::{Cp, Keyspace},
-    options::Options,
+    options::{Options, Routing},
 };
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -38,6 +38,13 @@ impl Client {
         let client = Self::new(endpoints, options)?;
         client.greet_anyone().await?;
         Ok(client)
+    }
+
+    /// Chooses which nodes gets, writes, scans, watches and queries are sent to, for this client and all its clones.
+    #[must_use]
+    pub fn with_routing(self, routing: Routing) -> Self {
+        self.inner.nodes.set_routing(routing);
+        self
     }
 
     /// A keyspace of mode `cp`; of one of mode `ap`, [`Keyspace::leaderless`] is the handle.

@@ -83,8 +83,8 @@ pub struct Failure {
     pub leader: Option<Box<LeaderHint>>,
     /// Address of the node that was asked last.
     pub node: Option<Box<str>>,
-    /// What a shard is now, when the asker's knowledge of it was out of date.
-    pub(crate) shard_entry: Option<Box<proto::Shard>>,
+    /// The status code and error metadata, if a server sent them.
+    pub(crate) details: Option<Box<(Code, BTreeMap<String, String>)>>,
     /// What of the request belongs to another keyspace than the node's of that name.
     pub(crate) foreign: Option<Foreign>,
 }
@@ -182,7 +182,7 @@ impl Failure {
             limit: None,
             leader: None,
             node: node.map(Box::from),
-            shard_entry: None,
+            details: None,
             foreign: None,
         }
     }
@@ -194,9 +194,9 @@ impl Failure {
         metadata: impl IntoIterator<Item = (&'a String, &'a String)>,
         node: &str,
     ) -> Self {
-        let metadata: BTreeMap<&str, &str> =
-            metadata.into_iter().map(|(name, word)| (name.as_str(), word.as_str())).collect();
-        let word = |name: &str| metadata.get(name).copied().filter(|word| !word.is_empty());
+        let metadata: BTreeMap<String, String> =
+            metadata.into_iter().map(|(name, word)| (name.clone(), word.clone())).collect();
+        let word = |name: &str| metadata.get(name).map(String::as_str).filter(|word| !word.is_empty());
         // A server that does not say "none" has proven nothing.
         let effect = if word("effect") == Some("none") { Effect::None } else { Effect::Unknown };
         let later = word("retry_after_ms").and_then(|ms| ms.parse().ok()).map_or(LATER_DEFAULT, Duration::from_millis);
@@ -218,7 +218,7 @@ impl Failure {
             limit: word("limit").map(Box::from),
             leader: leader.map(|(id, address)| Box::new(LeaderHint { node: NodeId(id), address: address.to_owned() })),
             node: Some(node.into()),
-            shard_entry: word("shard_entry").and_then(shard_from),
+            details: Some(Box::new((code, metadata.clone()))),
             foreign: word("field").filter(|_| reason == MALFORMED).and_then(foreign_of),
         }
     }
@@ -243,9 +243,22 @@ impl Failure {
             limit: None,
             leader: None,
             node: Some(node.into()),
-            shard_entry: None,
+            details: None,
             foreign: None,
         }
+    }
+
+    /// For `kvd` only: the status code and error metadata, if a server sent them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn details(&self) -> Option<&(Code, BTreeMap<String, String>)> {
+        self.details.as_deref()
+    }
+
+    /// What a shard is now, when the caller's map was out of date.
+    pub(crate) fn shard_entry(&self) -> Option<proto::Shard> {
+        let encoded = STANDARD.decode(self.details()?.1.get("shard_entry")?).ok()?;
+        proto::Shard::decode(encoded.as_slice()).ok()
     }
 
     /// What the failure says of the node: a reason of its own shows that it is there.
@@ -298,11 +311,6 @@ fn foreign_of(field: &str) -> Option<Foreign> {
         "shard" => Some(Foreign::Shard),
         _ => None,
     }
-}
-
-/// The entry of a shard, as error details carry it: the message in base64.
-fn shard_from(word: &str) -> Option<Box<proto::Shard>> {
-    proto::Shard::decode(STANDARD.decode(word).ok()?.as_slice()).ok().map(Box::new)
 }
 
 fn kind_of(code: Code, reason: &str, effect: Effect, retry: Retry) -> FailureKind {
@@ -462,6 +470,6 @@ mod tests {
         let (reason, message) = ("REASON".to_owned(), "text".to_owned());
         let framed = frame::Failure { code: 9, reason, message, metadata: metadata.into() };
         assert_eq!(Failure::from_frame(&framed, "n1"), told);
-        assert_eq!(told.shard_entry.as_deref(), Some(&shard));
+        assert_eq!(told.shard_entry(), Some(shard));
     }
 }

@@ -60,6 +60,8 @@ mod clock;
 mod cluster;
 mod error;
 mod failure;
+#[doc(hidden)]
+pub mod forward;
 mod framed;
 mod frames;
 mod gate;
@@ -109,7 +111,7 @@ pub use kvorum_api::{
 pub use merged::{Counters, Element, Sets, Siblings};
 pub use operation::{Condition, Delete, Increment, Operation, Put};
 pub use operators::NodeFate;
-pub use options::{Options, Transport};
+pub use options::{Options, Routing, Transport};
 pub use read::Get;
 pub use reply::{Entry, GetReply, Incremented, OperationResult, OperationStatus, Written};
 pub use request_id::{RequestId, RequestIdUnreadable};

@@ -54,6 +54,8 @@ pub(crate) struct Node {
     /// One greeting at a time.
     pub(crate) greeting: tokio::sync::Mutex<()>,
     greeted: AtomicBool,
+    /// Whether its first handshake was continued in the background.
+    pub(crate) was_probed: AtomicBool,
     breaker: Mutex<Breaker>,
     /// One opening at a time.
     opening: tokio::sync::Mutex<()>,
@@ -73,6 +75,7 @@ impl Node {
             gate: Gate::new(options.in_flight_operations_max, options.in_flight_bytes_max),
             greeting: tokio::sync::Mutex::new(()),
             greeted: AtomicBool::new(false),
+            was_probed: AtomicBool::new(false),
             breaker: Mutex::new(Breaker::new(options.avoid, options.connect_timeout, options.slow)),
             opening: tokio::sync::Mutex::new(()),
             stream: Mutex::default(),
@@ -129,6 +132,14 @@ impl Node {
     pub(crate) fn failed(&self, trouble: Trouble, asked: Instant) {
         self.forget_greeting();
         self.breaker.lock().failed(trouble, asked, Instant::now());
+    }
+
+    pub(crate) fn was_reached(&self) -> bool {
+        self.breaker.lock().was_reached()
+    }
+
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.breaker.lock().is_unreachable(Instant::now())
     }
 
     pub(crate) fn look(&self) -> Look {

@@ -19,7 +19,7 @@ use crate::{
     map::{Address, Target},
     maps::Maps,
     node::Node,
-    options::Options,
+    options::{Options, Routing},
     reply::Delivered,
     routing::{Health, Knowledge, Look, Route, order},
     session::Memory,
@@ -35,7 +35,7 @@ use std::{
     future::pending,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -49,7 +49,7 @@ use tonic::transport::{Channel, Endpoint};
 /// long again: else one that a partition swallowed would hang for minutes after the partition is over.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
-/// The head start of the first endpoint over the others, at the first handshake.
+/// How long a first handshake may take before other nodes are tried too.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]
@@ -58,6 +58,7 @@ struct Known {
     nodes: BTreeMap<Address, Arc<Node>>,
     /// Whom the cluster names as its nodes.
     members: BTreeMap<NodeId, Address>,
+    routing: Routing,
 }
 
 /// All nodes of one cluster, as far as this client knows them.
@@ -68,6 +69,8 @@ pub(crate) struct Nodes {
     known: Mutex<Known>,
     words: Arc<Words>,
     turn: AtomicUsize,
+    /// False as long as no request can need forwarding, which spares each of them the check.
+    may_forward: AtomicBool,
     options: Options,
     /// Streams and probes; they end with the client.
     tasks: Mutex<JoinSet<()>>,
@@ -102,9 +105,51 @@ impl Nodes {
             known: Mutex::default(),
             words: Arc::new(words),
             turn: AtomicUsize::new(0),
+            may_forward: AtomicBool::new(false),
             options: options.clone(),
             tasks: Mutex::default(),
         })
+    }
+
+    pub(crate) fn set_routing(&self, routing: Routing) {
+        self.known.lock().routing = routing;
+        self.may_forward.fetch_or(routing == Routing::Endpoints, Ordering::Relaxed);
+    }
+
+    /// Whether the node that is asked must forward a request, because the nodes that can serve it are out of reach.
+    pub(crate) fn needs_forwarding(&self, keyspace: &str, target: &Target, route: impl FnOnce() -> Route) -> bool {
+        if !self.may_forward.load(Ordering::Relaxed) {
+            return false;
+        }
+        let (aim, needs_leader) = (self.maps.aim(keyspace, target), route() == Route::Leader);
+        let known = self.known.lock();
+        let is_unreachable = |address: &Address| known.nodes.get(address).is_some_and(|node| node.is_unreachable());
+        match (known.routing, aim) {
+            (Routing::Endpoints, _) => true,
+            (Routing::Auto, Some(aim)) => match aim.leader.filter(|_| needs_leader) {
+                Some(leader) => is_unreachable(&leader),
+                None => aim.replicas.iter().all(is_unreachable),
+            },
+            (Routing::Auto | Routing::Direct, _) => false,
+        }
+    }
+
+    /// Moves the nodes that have never answered to the end of a round.
+    pub(crate) fn prefer_reached(&self, round: &mut VecDeque<Address>) {
+        let known = self.known.lock();
+        if known.routing == Routing::Auto {
+            let was_reached = |address: &Address| known.nodes.get(address).is_some_and(|node| node.was_reached());
+            round.make_contiguous().sort_by_cached_key(|address| !was_reached(address));
+        }
+    }
+
+    /// Takes note that only the leader could give this answer. `asked` is the node it came from, unless that node may
+    /// have forwarded the request.
+    pub(crate) fn learn_leader(&self, keyspace: &str, target: &Target, asked: Option<&str>, served_by: NodeId) {
+        let advertised = asked.is_none().then(|| self.known.lock().members.get(&served_by).cloned()).flatten();
+        if let Some(leader) = asked.or(advertised.as_deref()) {
+            self.maps.learn_leader(keyspace, target, leader);
+        }
     }
 
     fn stamps(&self) -> &Stamps {
@@ -187,6 +232,31 @@ impl Nodes {
         Box::pin(race).await
     }
 
+    /// As [`Nodes::greeted`], for a request that another node could forward. An advertised address may drop packets
+    /// from here, so its first handshake is not waited for long: it goes on in the background.
+    pub(crate) async fn greeted_soon(
+        &self,
+        address: &str,
+        keyspace: &str,
+        within: Duration,
+    ) -> Result<Arc<Node>, Failure> {
+        let node = self.node(address)?;
+        if self.is_greeted(&node, Some(keyspace)) {
+            return Ok(node);
+        }
+        let greeting = Box::pin(self.greeted(address, Some(keyspace), within));
+        let is_endpoint = self.endpoints.contains(&node.address);
+        if is_endpoint || node.was_reached() || self.known.lock().routing != Routing::Auto {
+            return greeting.await;
+        }
+        timeout(HEDGE_DELAY, greeting).await.unwrap_or_else(|_elapsed| {
+            if !node.was_probed.swap(true, Ordering::Relaxed) {
+                self.probe(node, keyspace);
+            }
+            Err(without_effect(Failure::no_answer(address, HEDGE_DELAY)))
+        })
+    }
+
     fn is_greeted(&self, node: &Node, keyspace: Option<&str>) -> bool {
         node.is_greeted() && keyspace.is_none_or(|keyspace| self.maps.knows(keyspace))
     }
@@ -260,6 +330,7 @@ impl Nodes {
         let node = self.known.lock().nodes.get(address).cloned();
         if let Some((node, trouble)) = node.zip(failure.trouble()) {
             node.failed(trouble, asked);
+            self.may_forward.store(true, Ordering::Relaxed);
         }
     }
 
@@ -268,6 +339,7 @@ impl Nodes {
         let node = self.known.lock().nodes.get(address).cloned();
         if let Some(node) = node.filter(|_| failure.trouble().is_some()) {
             node.failed(Trouble::Broken, asked);
+            self.may_forward.store(true, Ordering::Relaxed);
         }
     }
 
@@ -305,15 +377,18 @@ impl Nodes {
     /// Whom to ask, in which order.
     pub(crate) fn round(&self, keyspace: &str, target: &Target, route: Route) -> VecDeque<Address> {
         let aim = self.maps.aim(keyspace, target);
-        let turn = if route == Route::Leader { 0 } else { self.turn.fetch_add(1, Ordering::Relaxed) };
+        let nodes = self.known.lock();
+        let is_direct = nodes.routing != Routing::Endpoints;
+        let aim = aim.filter(|_| is_direct);
+        let turn = if is_direct && route == Route::Leader { 0 } else { self.turn.fetch_add(1, Ordering::Relaxed) };
         let known = Knowledge {
             leader: aim.as_ref().and_then(|aim| aim.leader.as_ref()),
             replicas: aim.as_ref().map_or(&[], |aim| &aim.replicas),
             endpoints: &self.endpoints,
             turn,
         };
-        let nodes = self.known.lock();
-        let resting = known.replicas.iter().filter_map(|address| nodes.nodes.get(address));
+        let endpoints = if self.may_forward.load(Ordering::Relaxed) { known.endpoints } else { &[] };
+        let resting = known.replicas.iter().chain(endpoints).filter_map(|address| nodes.nodes.get(address));
         let to_probe: Vec<Arc<Node>> = resting.filter(|node| node.takes_probe()).cloned().collect();
         let round = order(route, &known, |address| look(&nodes, address));
         drop(nodes);
@@ -361,6 +436,12 @@ impl Nodes {
             }
         }
         all
+    }
+
+    /// The addresses that requests may be sent to.
+    pub(crate) fn routable_addresses(&self) -> Vec<Address> {
+        let routing = self.known.lock().routing;
+        if routing == Routing::Endpoints { self.endpoints.clone() } else { self.addresses() }
     }
 
     /// The same for whoever asks one after the other.

@@ -13,6 +13,20 @@ pub enum Transport {
     Unary,
 }
 
+/// Which nodes a client connects to; see [`crate::Client::with_routing`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Routing {
+    /// Each request goes to a node that can serve it. If none of those can be reached at its advertised address,
+    /// another node is asked to forward it.
+    #[default]
+    Auto,
+    /// Each request goes to a node that can serve it, and is never forwarded.
+    Direct,
+    /// Requests go to the given endpoints only, in turn, and those forward them: for clients behind a load balancer.
+    Endpoints,
+}
+
 /// How a [`crate::Client`] behaves. Start from [`Options::default`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
@@ -20,7 +34,7 @@ pub struct Options {
     /// message, and the longest silence after it.
     pub timeout: Duration,
     /// Longest wait for one node's answer (sent along as the request's deadline) before the same request (writes: under
-    /// the same id) goes to another node.
+    /// the same id) goes to another node. A request gets two more seconds for each MiB of its size.
     pub attempt_timeout: Duration,
     /// Longest wait for a connection and the first words on it.
     pub connect_timeout: Duration,

@@ -65,11 +65,11 @@ impl Reading {
     }
 
     /// Takes note of an answer, and says in its receipt what the call asked for.
-    pub(crate) fn answered(&self, target: &Target, delivered: &mut Delivered, node: &str) {
+    pub(crate) fn answered(&self, target: &Target, delivered: &mut Delivered, served_at: Option<&str>) {
         let nodes = &self.inner.nodes;
         let is_map_right = nodes.saw(&self.keyspace, delivered, self.memory());
         if is_map_right && matches!(delivered.receipt.level, Some(ReadLevel::Linearizable)) {
-            nodes.maps.learn_leader(&self.keyspace, target, node);
+            nodes.learn_leader(&self.keyspace, target, served_at, delivered.receipt.node);
         }
         if let (Some(ReadLevel::Bounded(_)), Some(asked @ ReadLevel::Bounded(_))) =
             (delivered.receipt.level, self.level)
@@ -218,8 +218,9 @@ impl IntoFuture for Get {
             self.reading.check()?;
             let answered = run_get(&self).await.inspect_err(|lost| self.reading.failed(&lost.failure));
             let answered = answered.map_err(|lost| Failure { effect: Effect::None, ..lost.failure })?;
+            let served_at = answered.served_at();
             let (mut delivered, entry, context) = answered.reply;
-            self.reading.answered(&self.target, &mut delivered, &answered.node);
+            self.reading.answered(&self.target, &mut delivered, served_at.as_deref());
             Ok(GetReply { entry, receipt: delivered.receipt, context })
         })
     }

@@ -35,6 +35,9 @@ use tokio::{
     time::{Instant, timeout},
 };
 
+/// A request gets as much more time as its bytes take at this rate: to the leader, and from there to its followers.
+const SLOW_LINK_BYTES_PER_SECOND: u64 = 512 << 10;
+
 /// What makes a request safe to send again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Repeat {
@@ -56,11 +59,14 @@ pub(crate) struct Sending {
     /// How long this attempt may take. Travels along, so that a server that can answer nothing else answers in time
     /// what became of it.
     pub(crate) budget: Duration,
+    /// Whether the node may forward it.
+    pub(crate) may_forward: bool,
 }
 
 impl Sending {
+    /// Naming an epoch asks for a redirect instead of forwarding.
     pub(crate) fn epoch(&self) -> u64 {
-        self.aim.as_ref().map_or(0, |aim| aim.epoch)
+        self.aim.as_ref().filter(|_| !self.may_forward).map_or(0, |aim| aim.epoch)
     }
 }
 
@@ -119,13 +125,19 @@ pub(crate) trait Call: Sync {
     }
 
     /// Whether it can ride in a frame.
-    fn is_framed(&self) -> bool;
+    fn is_framed(&self) -> bool {
+        false
+    }
 
     /// As a call of a frame; `None` if it cannot ride in one.
-    fn framed(&self, sending: &Sending) -> Option<Body>;
+    fn framed(&self, _sending: &Sending) -> Option<Body> {
+        None
+    }
 
     /// What a frame's answer says.
-    fn unframed(&self, outcome: Outcome, node: &str) -> Result<Self::Reply, Failure>;
+    fn unframed(&self, _outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
+        Err(mismatched(node))
+    }
 
     /// Sends it by itself.
     fn send(&self, inner: &Inner, sending: &Sending) -> impl Future<Output = Result<Self::Reply, Failure>> + Send;
@@ -135,6 +147,15 @@ pub(crate) trait Call: Sync {
 pub(crate) struct Answered<T> {
     pub(crate) reply: T,
     pub(crate) node: Address,
+    /// Whether that node may have forwarded the request.
+    pub(crate) may_be_forwarded: bool,
+}
+
+impl<T> Answered<T> {
+    /// The address of the node that served the request, if that is known.
+    pub(crate) fn served_at(&self) -> Option<Address> {
+        (!self.may_be_forwarded).then(|| self.node.clone())
+    }
 }
 
 /// What to do after a failure.
@@ -181,7 +202,7 @@ pub(crate) async fn run<C: Call>(inner: &Inner, call: &C, within: Duration) -> R
         };
         let asked = Instant::now();
         let failure = match attempt(inner, call, &address, deadline, &mut progress).await {
-            Ok(Some(reply)) => return Ok(Answered { reply, node: address }),
+            Ok(Some(answered)) => return Ok(answered),
             Ok(None) => {
                 progress.reroute(round(inner, call));
                 continue;
@@ -190,6 +211,9 @@ pub(crate) async fn run<C: Call>(inner: &Inner, call: &C, within: Duration) -> R
         };
         tracing::debug!(node = &*address, reason = failure.reason, "attempt failed");
         progress.failed(&inner.nodes, &address, asked, &failure, call.repeat());
+        if failure.trouble().is_some() && needs_forwarding(inner, call) {
+            inner.nodes.prefer_reached(&mut progress.round);
+        }
         if !learn(inner, call, &address, &failure, &mut progress) {
             match next_step(&failure, call.repeat()) {
                 Step::GiveUp => return Err(progress.lost(within, false)),
@@ -204,13 +228,23 @@ pub(crate) async fn run<C: Call>(inner: &Inner, call: &C, within: Duration) -> R
     }
 }
 
-fn round<C: Call>(inner: &Inner, call: &C) -> std::collections::VecDeque<Address> {
+fn route<C: Call>(inner: &Inner, call: &C) -> Route {
     let maps = &inner.nodes.maps;
-    let route = match maps.mode(call.keyspace()) {
+    match maps.mode(call.keyspace()) {
         Some(Mode::Ap) => Route::Nearest,
         Some(Mode::Cp) | None => call.route(maps.default_level(call.keyspace())),
-    };
-    let mut round = inner.nodes.round(call.keyspace(), call.target(), route);
+    }
+}
+
+fn needs_forwarding<C: Call>(inner: &Inner, call: &C) -> bool {
+    inner.nodes.needs_forwarding(call.keyspace(), call.target(), || route(inner, call))
+}
+
+fn round<C: Call>(inner: &Inner, call: &C) -> std::collections::VecDeque<Address> {
+    let mut round = inner.nodes.round(call.keyspace(), call.target(), route(inner, call));
+    if needs_forwarding(inner, call) {
+        inner.nodes.prefer_reached(&mut round);
+    }
     if let Some(preferred) = call.prefers().filter(|address| inner.nodes.health(address) <= Health::Slow) {
         round.retain(|address| address != preferred);
         round.push_front(preferred.clone());
@@ -229,9 +263,9 @@ async fn attempt<C: Call>(
     address: &Address,
     deadline: Instant,
     progress: &mut Progress,
-) -> Result<Option<C::Reply>, Failure> {
+) -> Result<Option<Answered<C::Reply>>, Failure> {
     let left = || deadline.saturating_duration_since(Instant::now());
-    let node = inner.nodes.greeted(address, Some(call.keyspace()), left()).await?;
+    let node = inner.nodes.greeted_soon(address, call.keyspace(), left()).await?;
     if progress.is_blind && inner.nodes.maps.knows(call.keyspace()) {
         return Ok(None);
     }
@@ -239,18 +273,22 @@ async fn attempt<C: Call>(
         return Err(unknown.clone());
     }
     call.admitted(inner, address, deadline).await?;
-    let stream = if call.is_framed() { inner.nodes.stream(&node, left()).await? } else { None };
-    let budget = left().min(inner.options.attempt_timeout);
+    // Calls in a frame are never forwarded.
+    let may_forward = needs_forwarding(inner, call);
+    let stream = if call.is_framed() && !may_forward { inner.nodes.stream(&node, left()).await? } else { None };
+    let bytes = call.bytes();
+    let transfer = Duration::from_millis(bytes as u64 * 1_000 / SLOW_LINK_BYTES_PER_SECOND);
+    let budget = left().min(inner.options.attempt_timeout.saturating_add(transfer));
     if budget.is_zero() {
         let text = "the deadline passed before the request was sent".to_owned();
         return Err(Failure::not_sent(DEADLINE_EXCEEDED, text, Some(address)));
     }
-    let _pass = node.gate.admit(call.bytes(), address).await?;
+    let _pass = node.gate.admit(bytes, address).await?;
     let now = Instant::now();
     let elapsed = now.saturating_duration_since(*progress.first_sent.get_or_insert(now));
     progress.sends(now);
     call.goes_to(address);
-    let sending = Sending { aim: call.aim(inner), elapsed, budget, node };
+    let sending = Sending { aim: call.aim(inner), elapsed, budget, node, may_forward };
     let reply = match stream {
         Some(stream) => send_framed(call, &sending, &stream).await,
         None => match timeout(budget, call.send(inner, &sending)).await {
@@ -259,7 +297,7 @@ async fn attempt<C: Call>(
         },
     }?;
     sending.node.answered(now.elapsed());
-    Ok(Some(reply))
+    Ok(Some(Answered { reply, node: address.clone(), may_be_forwarded: sending.epoch() == 0 }))
 }
 
 async fn send_framed<C: Call>(
@@ -321,7 +359,7 @@ fn learn<C: Call>(inner: &Inner, call: &C, address: &Address, failure: &Failure,
         return true;
     }
     if failure.is(STALE_EPOCH) && progress.may_follow() {
-        let fits = failure.shard_entry.as_ref().is_some_and(|shard| inner.nodes.maps.replace(keyspace, shard));
+        let fits = failure.shard_entry().is_some_and(|shard| inner.nodes.maps.replace(keyspace, &shard));
         progress.reroute(round(inner, call));
         if !fits {
             // Its map is better than ours: ask it for the whole, then for the way.

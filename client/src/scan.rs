@@ -266,6 +266,8 @@ pub struct ScanStream {
 #[derive(Debug)]
 struct Open {
     node: std::sync::Arc<str>,
+    /// The same node, unless it may have forwarded the scan.
+    served_at: Option<std::sync::Arc<str>>,
     messages: Streaming<proto::ScanReply>,
     target: Target,
 }
@@ -341,8 +343,9 @@ impl ScanStream {
                 return Err(Failure { effect: Effect::None, ..lost.failure }.into());
             }
         };
+        let served_at = answered.served_at();
         let (first, messages) = answered.reply;
-        self.open = Some(Open { node: answered.node, messages, target: call.target });
+        self.open = Some(Open { node: answered.node, served_at, messages, target: call.target });
         match first {
             Some(message) => self.take(message),
             None => {
@@ -397,7 +400,7 @@ impl ScanStream {
                         let text = "the keyspace was dropped and made anew while it was read".to_owned();
                         return Err(self.broken(Failure::not_sent("UNKNOWN_KEYSPACE", text, None)));
                     }
-                    self.reading.answered(&open.target, &mut delivered, &open.node);
+                    self.reading.answered(&open.target, &mut delivered, open.served_at.as_deref());
                     self.receipts.push(delivered.receipt);
                 }
                 Err(failure) => return Err(self.broken(failure)),

@@ -5,14 +5,13 @@ use crate::{
     inner::Inner,
     map::Target,
     read::Reading,
-    reply::{level_to_proto, mismatched},
+    reply::level_to_proto,
     retry::{Call, Repeat, Sending},
     routing::Route,
 };
 use bytes::Bytes;
 use kvorum_api::{
     ReadLevel,
-    frame::{Body, Outcome},
     proto,
 };
 use std::sync::Arc;
@@ -53,28 +52,22 @@ impl Call for ShardScan {
         self.reading.session_token(sending)
     }
 
-    /// Its answer is a stream of its own.
-    fn is_framed(&self) -> bool {
-        false
-    }
-
-    fn framed(&self, _sending: &Sending) -> Option<Body> {
-        None
-    }
-
-    fn unframed(&self, _outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
-        Err(mismatched(node))
-    }
-
     async fn send(&self, inner: &Inner, sending: &Sending) -> Result<Self::Reply, Failure> {
         let header = Some(inner.header(&self.reading.keyspace, sending.epoch(), self.session_token(sending)));
         let level = Some(level_to_proto(self.reading.level_sent(sending.elapsed)));
-        let request = proto::ScanRequest { header, level, ..self.request.clone() };
-        // The budget is for the first message, and `grpc-timeout` would end the whole stream: the caller waits, not the
-        // server, and a stream that is dropped ends there too.
-        let failed = |status| Failure::from_status(&status, &sending.node.address);
-        let mut messages = sending.node.scans().scan(request).await.map_err(failed)?.into_inner();
-        let first = messages.message().await.map_err(failed)?;
-        Ok((first, messages))
+        open(sending, proto::ScanRequest { header, level, ..self.request.clone() }).await
     }
+}
+
+/// Starts a scan on a node and waits for its first message.
+pub(crate) async fn open(
+    sending: &Sending,
+    request: proto::ScanRequest,
+) -> Result<(Option<proto::ScanReply>, Streaming<proto::ScanReply>), Failure> {
+    // The budget is for the first message, and `grpc-timeout` would end the whole stream: the caller waits, not the
+    // server, and a stream that is dropped ends there too.
+    let failed = |status| Failure::from_status(&status, &sending.node.address);
+    let mut messages = sending.node.scans().scan(request).await.map_err(failed)?.into_inner();
+    let first = messages.message().await.map_err(failed)?;
+    Ok((first, messages))
 }

@@ -16,7 +16,7 @@ use crate::{
     config::{self, Config},
     disk::DiskWatch,
     founding::node_config,
-    frontend::cluster_client::ClusterClient,
+    frontend::forward::Forwarder,
     gossip::{self, Gossip, GossipConfig, Summary},
     identity::DataDirectory,
     join::Applicant,
@@ -113,6 +113,7 @@ impl House {
                 config.limits.requests_in_flight_max,
                 config.limits.scans_max,
             ),
+            forwarder: Forwarder::new(identity.node, &config.limits),
             cluster: identity.cluster,
             id: identity.node,
             limits: config.limits,
@@ -134,7 +135,6 @@ impl House {
         chores.spawn(queries.clone().maintain_mirrors(door.clone()));
         let facts = Arc::new(Facts {
             queries,
-            cluster_client: Arc::new(ClusterClient::new(identity.node)),
             join_desk: Arc::new(JoinDesk::new(beginning.key.clone(), identity.cluster, let_in(door.node.clone()))),
             gossip: gossip.board(),
             watches: crate::watch::Watches::new(door.clone()),
@@ -242,7 +242,8 @@ impl House {
     }
 
     async fn finish_requests(&self, until: Instant) {
-        while self.facts.door.admission.in_flight().requests > 0 && Instant::now() < until {
+        let frontend = &self.facts.door;
+        while frontend.admission.in_flight().requests + frontend.forwarder.in_flight() > 0 && Instant::now() < until {
             sleep(DRAIN_LOOK_EVERY).await;
         }
     }

@@ -98,8 +98,7 @@ pub async fn clients(
             .register_encoded_file_descriptor_set(proto::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    let cluster = facts.cluster_client.clone();
-    let watch = WatchService { frontend: facts.door.clone(), watches: facts.watches.clone(), cluster };
+    let watch = WatchService { frontend: facts.door.clone(), watches: facts.watches.clone() };
     let words = |error: tonic_reflection::server::Error| format!("reflection: {error}");
     let acceptor = Acceptor::new(listener, "client", OpenFiles::of_process().clients, HTTP2_PREFACE_BYTES);
     let incoming =

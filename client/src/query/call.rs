@@ -11,14 +11,13 @@ use crate::{
     keyspace_options::needs_upgrade,
     map::{Address, Target},
     read::Reading,
-    reply::{level_to_proto, mismatched},
+    reply::level_to_proto,
     retry::{Call, Repeat, Sending, Step, next_step, run},
     routing::Route,
 };
 use bytes::Bytes;
 use kvorum_api::{
     Mode, ReadLevel,
-    frame::{Body, Outcome},
     proto::{self, query_client::QueryClient},
 };
 use rand::Rng as _;
@@ -98,18 +97,6 @@ impl<Q: QueryRequest> Call for QueryCall<Q> {
 
     fn avoids(&self) -> Option<&Address> {
         self.avoided.as_ref()
-    }
-
-    fn is_framed(&self) -> bool {
-        false
-    }
-
-    fn framed(&self, _sending: &Sending) -> Option<Body> {
-        None
-    }
-
-    fn unframed(&self, _outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
-        Err(mismatched(node))
     }
 
     async fn send(&self, _inner: &Inner, sending: &Sending) -> Result<Self::Reply, Failure> {

@@ -97,7 +97,7 @@ impl Follower {
             if retry.rounds > 0 {
                 // Every replica may have moved to nodes that the cached map does not name.
                 round.extend(
-                    inner.nodes.addresses().into_iter().filter(|address| !round.contains(address)).collect::<Vec<_>>(),
+                    inner.nodes.routable_addresses().into_iter().filter(|address| !round.contains(address)).collect::<Vec<_>>(),
                 );
             }
             round.make_contiguous().sort_by_key(|address| Some(address) == self.avoid.as_ref());
@@ -136,14 +136,16 @@ impl Follower {
     async fn try_node(&mut self, address: &Address) -> Result<proto::ShardUpdate, Interruption> {
         let Shared { inner, request, .. } = &*self.shared;
         let within = inner.options.attempt_timeout;
-        let node = inner.nodes.greeted(address, Some(&request.keyspace), within).await.map_err(classify)?;
+        let node = inner.nodes.greeted_soon(address, &request.keyspace, within).await.map_err(classify)?;
         self.check_map()?;
+        let target = Target::Placement(self.shard.start.clone());
         let subscribed = async {
             let request = proto::ShardSubscribe {
                 shard: self.shard.id.0,
                 incarnation: self.shard.incarnation,
                 from: self.position.clone(),
                 initial: request.initial && self.position.is_none(),
+                forward: inner.nodes.needs_forwarding(&request.keyspace, &target, || Route::Any),
                 ..request.clone()
             };
             let mut subscription = inner.nodes.watch_connection(&node).await?.subscribe(request);

@@ -21,6 +21,7 @@
 pub(crate) mod connection;
 mod cursor;
 mod follower;
+pub(crate) mod relay;
 mod stream;
 
 pub use cursor::{Cursor, CursorError};

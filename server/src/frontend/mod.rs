@@ -1,3 +1,3 @@
 //! What the protocol adapters share on the way to a shard.
 
-pub mod cluster_client;
+pub mod forward;

@@ -3,7 +3,6 @@
 //! `Watch` is the client library's watch, run inside the node for clients that do not route by themselves.
 
 use crate::{
-    frontend::cluster_client::ClusterClient,
     rpc::{convert::proto_out, door::Door, status},
     watch::Watches,
 };
@@ -35,8 +34,6 @@ pub struct WatchService {
     pub frontend: Arc<Door>,
     /// Its subscriptions.
     pub watches: Arc<Watches>,
-    /// Its client of the cluster.
-    pub cluster: Arc<ClusterClient>,
 }
 
 #[tonic::async_trait]
@@ -84,7 +81,7 @@ impl WatchService {
         let (frontend, timeout) = (&self.frontend, self.frontend.limits.request_timeout_default);
         let table = frontend.hall_for(&request.keyspace, request.encoded_len(), timeout).await;
         let table = table.and_then(|table| table.keyspace(&request.keyspace).map(drop).map(|()| table));
-        let keyspace = self.cluster.get(&*table.map_err(ClientError::from)?)?.keyspace(&request.keyspace);
+        let keyspace = self.frontend.forwarder.client(&*table.map_err(ClientError::from)?)?.keyspace(&request.keyspace);
         let watch = if request.prefix { keyspace.watch_prefix(request.key) } else { keyspace.watch(request.key) };
         let watch = if request.initial { watch.initial() } else { watch };
         let watch = if request.previous { watch.previous() } else { watch };

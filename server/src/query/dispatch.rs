@@ -140,7 +140,7 @@ impl Prepared {
             Job::Profile => shard_query_request::Job::Profile,
             Job::Filter { .. } => shard_query_request::Job::Filter,
         });
-        let client = self.facts.cluster_client.get(table).map_err(|error| unavailable(error.to_string()))?;
+        let client = self.facts.door.forwarder.client(table).map_err(|error| unavailable(error.to_string()))?;
         let preferred = node.and_then(|node| table.map.nodes.get(&node)).map(|row| row.client.as_str());
         let (keyspace, start) = (&self.entered.keyspace.row.name, route.row.range.start.clone());
         let replies =

@@ -20,6 +20,9 @@ use kvorum_storage::WriteCommand;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
+/// Why a shard that the map places on this node is not served yet.
+pub const REPLICA_NOT_READY: &str = "its replica on this node is being made";
+
 /// Where a read goes.
 pub struct Way<'a> {
     /// Its shard.
@@ -185,12 +188,10 @@ impl Door {
 }
 
 impl Barred {
-    const NOT_YET: &str = "its replica on this node is being made";
-
     fn for_read(self, shard: ShardId, epoch: u64) -> ReadError {
         match self {
             Barred::Elsewhere(leader) => ReadError::NotLeader { shard, leader },
-            Barred::NotYet => ReadError::NoQuorum { shard, why: Self::NOT_YET.to_owned() },
+            Barred::NotYet => ReadError::NoQuorum { shard, why: REPLICA_NOT_READY.to_owned() },
             Barred::Stale { why } => ReadError::StaleEpoch { shard, epoch, why },
         }
     }
@@ -198,7 +199,7 @@ impl Barred {
     fn for_write(self, shard: ShardId, epoch: u64) -> WriteError {
         match self {
             Barred::Elsewhere(leader) => WriteError::NotLeader { shard, leader },
-            Barred::NotYet => WriteError::NoQuorum { shard, why: Self::NOT_YET.to_owned() },
+            Barred::NotYet => WriteError::NoQuorum { shard, why: REPLICA_NOT_READY.to_owned() },
             Barred::Stale { why } => WriteError::StaleEpoch { shard, epoch, why },
         }
     }

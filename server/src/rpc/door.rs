@@ -10,6 +10,7 @@ use super::convert::asked;
 use crate::{
     admission::{Admission, Permit},
     config::Limits,
+    frontend::forward::Forwarder,
     router::{Hall, Keyspace, Router, ShardRoute},
 };
 use bytes::Bytes;
@@ -32,6 +33,8 @@ pub struct Door {
     pub router: Router,
     /// What is being worked on.
     pub admission: Arc<Admission>,
+    /// Reaches shards on other nodes.
+    pub forwarder: Forwarder,
     /// The cluster.
     pub cluster: ClusterId,
     /// This node.

@@ -182,6 +182,7 @@ impl World {
                 limits.requests_in_flight_max,
                 limits.scans_max,
             ),
+            forwarder: crate::frontend::forward::Forwarder::new(HERE, &limits),
             cluster: ClusterId::default(),
             id: HERE,
             limits,

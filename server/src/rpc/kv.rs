@@ -5,18 +5,19 @@
 
 use super::{
     calls::{AskedWrite, Changes, Patience},
-    convert::{asked, proto_out},
+    convert::{asked, command, proto_out},
     deadline, describe,
-    door::{Asked, Door, Entered},
+    door::{Asked, Door},
     scan, status,
 };
-use crate::metrics::{Op, RequestFigures};
+use crate::{frontend::forward::{can_forward_read, can_forward_write}, metrics::{Op, RequestFigures}};
 use bytes::Bytes;
 use kvorum_api::{
-    ReadError, Stamp, WriteError,
-    frame::{Operation, Outcome},
+    ReadError, Stamp,
+    frame::{Failure, Operation, Outcome},
     proto,
 };
+use kvorum_client::forward::Reply;
 use prost::Message as _;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -52,72 +53,92 @@ impl KvService {
     }
 
     async fn write(&self, write: Write) -> Result<Response<proto::WriteReply>, Status> {
-        let started = Instant::now();
-        let op = write.op;
-        let mut seen = None;
-        let result = self.try_write(write, &mut seen).await;
-        let hall = seen.as_ref().map(|entered: &Entered| entered.hall.as_ref());
-        let result = result.map_err(|error| status::of(status::write_failure(&error, hall)));
+        let (started, op) = (Instant::now(), write.op);
+        let result = self.try_write(write).await.map_err(status::of);
         self.figures.request(op, started, &result);
         result.map(Response::new)
     }
 
-    async fn try_write(&self, write: Write, seen: &mut Option<Entered>) -> Result<proto::WriteReply, WriteError> {
-        let (mut header, terms) = Asked::of(write.header)?;
-        let id = write.request_id.as_ref().map(asked::request_id).transpose()?;
+    async fn try_write(&self, write: Write) -> Result<proto::WriteReply, Failure> {
+        let refused = |error| status::refusal(&error);
+        let (mut header, terms) = Asked::of(write.header).map_err(refused)?;
+        let id = write.request_id.as_ref().map(asked::request_id).transpose().map_err(refused)?;
         // The first attempt's stamp is a stamp like any other: one from the future would outlive the window of its id.
         header.stamp = header.stamp.max(id.map_or(Stamp::default(), |id| id.parts.first_sent));
-        let mut patience = self.patience(&write.metadata)?;
-        let entered = &*seen.insert(self.door.enter_surely(header, write.bytes, &mut patience.shard).await?);
-        let permit = self.door.admit(write.bytes)?;
-        let operations: Vec<Operation> =
-            write.operations.into_iter().map(asked::operation).collect::<Result<_, _>>()?;
+        let mut patience = self.patience(&write.metadata).map_err(refused)?;
+        let entered = &self.door.enter_surely(header, write.bytes, &mut patience.shard).await.map_err(refused)?;
+        let permit = self.door.admit(write.bytes).map_err(refused)?;
+        let operations = write.operations.iter().cloned().map(asked::operation);
+        let operations: Vec<Operation> = operations.collect::<Result<_, _>>().map_err(refused)?;
         let keys: Vec<Bytes> = operations.iter().map(|operation| operation.key().clone()).collect();
-        let asked = AskedWrite { id, changes: Changes::Batch(operations), terms };
-        let call = self.door.prepare_write(entered, asked)?;
-        let span = tracing::debug_span!(
-            "write", op = write.op.as_str(), keyspace = %entered.keyspace.row.name, shard = %call.route.row.shard,
-            trace = %entered.trace
-        );
-        let outcome = call.run(entered, patience).instrument(span).await?;
-        drop(permit);
-        let Outcome::Written { delivered, applied, repeated, results } = outcome else {
-            unreachable!("a write is answered as one")
+        let local = async {
+            let call = self.door.prepare_write(entered, AskedWrite { id, changes: Changes::Batch(operations), terms })?;
+            let span = tracing::debug_span!(
+                "write", op = write.op.as_str(), keyspace = %entered.keyspace.row.name, shard = %call.route.row.shard,
+                trace = %entered.trace
+            );
+            call.run(entered, patience).instrument(span).await
         };
-        Ok(proto::WriteReply {
-            receipt: Some(proto_out::receipt(&delivered)),
-            applied,
-            results: keys.into_iter().zip(results).map(|(key, result)| proto_out::result(key, result)).collect(),
-            repeated_request: repeated,
-        })
+        let local = local.await;
+        drop(permit);
+        let reply = match local {
+            Ok(outcome) => Reply::Framed(outcome),
+            Err(error) if terms.epoch == 0 && can_forward_write(&error) => {
+                let (size, terms) = ((write.op, write.bytes), (write.request_id, terms.ack));
+                Box::pin(self.door.forwarder.write(entered, size, terms, write.operations, patience)).await?
+            }
+            Err(error) => return Err(status::write_failure(&error, Some(&entered.hall))),
+        };
+        match reply {
+            Reply::Unary(reply) => Ok(reply),
+            Reply::Framed(Outcome::Written { delivered, applied, repeated, results }) => Ok(proto::WriteReply {
+                receipt: Some(proto_out::receipt(&delivered)),
+                applied,
+                results: keys.into_iter().zip(results).map(|(key, result)| proto_out::result(key, result)).collect(),
+                repeated_request: repeated,
+            }),
+            Reply::Framed(_) => unreachable!("a write is answered as one"),
+        }
     }
 
-    async fn try_get(
-        &self,
-        request: Request<proto::GetRequest>,
-        seen: &mut Option<Entered>,
-    ) -> Result<proto::GetReply, ReadError> {
+    async fn try_get(&self, request: Request<proto::GetRequest>) -> Result<proto::GetReply, Failure> {
+        let refused = |error| status::refusal(&error);
         let (metadata, _, request) = request.into_parts();
         let bytes = request.encoded_len();
-        let (header, terms) = Asked::of(request.header)?;
-        let mut patience = self.patience(&metadata)?;
-        let entered = &*seen.insert(self.door.enter_surely(header, bytes, &mut patience.shard).await?);
-        let permit = self.door.admit(bytes)?;
-        let level = asked::read_level(request.level)?;
-        let epoch = terms.of_read()?;
-        let call = self.door.prepare_get(entered, &request.key, level, epoch)?.taken(epoch);
-        let span = tracing::debug_span!(
-            "get", keyspace = %entered.keyspace.row.name, shard = %call.route.row.shard, level = %call.level,
-            trace = %entered.trace
-        );
-        let outcome = call.run(entered, patience).instrument(span).await?;
+        let (header, terms) = Asked::of(request.header).map_err(refused)?;
+        let mut patience = self.patience(&metadata).map_err(refused)?;
+        let entered = &self.door.enter_surely(header, bytes, &mut patience.shard).await.map_err(refused)?;
+        let permit = self.door.admit(bytes).map_err(refused)?;
+        let level = asked::read_level(request.level).map_err(refused)?;
+        let (epoch, key, keyspace) = (terms.of_read().map_err(refused)?, request.key, &entered.keyspace);
+        let local = async {
+            let call = self.door.prepare_get(entered, &key, level, epoch)?.taken(epoch);
+            let span = tracing::debug_span!(
+                "get", keyspace = %keyspace.row.name, shard = %call.route.row.shard, level = %call.level,
+                trace = %entered.trace
+            );
+            call.run(entered, patience).instrument(span).await
+        };
+        let local = local.await;
         drop(permit);
-        let Outcome::Found { delivered, entry, context } = outcome else { unreachable!("a read is answered as one") };
-        Ok(proto::GetReply {
-            receipt: Some(proto_out::receipt(&delivered)),
-            entry: entry.map(|entry| proto_out::entry(request.key, entry)),
-            context,
-        })
+        let reply = match local {
+            Ok(outcome) => Reply::Framed(outcome),
+            Err(error) if epoch == 0 && can_forward_read(&error) => {
+                let level = command::read_level(level, &keyspace.row).map_err(refused)?;
+                let shard = keyspace.shard_of(&keyspace.row.sharding.placement_key(&key)).row.shard;
+                Box::pin(self.door.forwarder.get(entered, (shard, key.clone()), level, patience)).await?
+            }
+            Err(error) => return Err(status::read_failure(&error, Some(&entered.hall))),
+        };
+        match reply {
+            Reply::Unary(reply) => Ok(reply),
+            Reply::Framed(Outcome::Found { delivered, entry, context }) => Ok(proto::GetReply {
+                receipt: Some(proto_out::receipt(&delivered)),
+                entry: entry.map(|entry| proto_out::entry(key, entry)),
+                context,
+            }),
+            Reply::Framed(_) => unreachable!("a read is answered as one"),
+        }
     }
 
     async fn try_handshake(&self, request: &proto::HandshakeRequest) -> Result<proto::HandshakeReply, ReadError> {
@@ -157,10 +178,7 @@ impl proto::kv_server::Kv for KvService {
 
     async fn get(&self, request: Request<proto::GetRequest>) -> Result<Response<proto::GetReply>, Status> {
         let started = Instant::now();
-        let mut seen = None;
-        let result = self.try_get(request, &mut seen).await;
-        let hall = seen.as_ref().map(|entered: &Entered| entered.hall.as_ref());
-        let result = result.map_err(|error| status::of(status::read_failure(&error, hall)));
+        let result = self.try_get(request).await.map_err(status::of);
         self.figures.request(Op::Get, started, &result);
         result.map(Response::new)
     }

@@ -22,9 +22,10 @@ use super::{
     scan_plan::{self, Part, Wanted},
     status,
 };
-use crate::{admission::Permit, metrics};
-use kvorum_api::{ReadError, ReadLevel, ShardId, limits, proto};
-use kvorum_consensus::{Replicator, replicator::Rows};
+use crate::{admission::Permit, frontend::forward::can_forward_read, metrics};
+use kvorum_api::{ReadError, ReadLevel, Refused, ShardId, frame::Failure, limits, proto};
+use kvorum_client::forward::ForwardedRows;
+use kvorum_consensus::replicator::Rows;
 use prost::Message as _;
 use std::{
     collections::VecDeque,
@@ -49,6 +50,9 @@ const PORTION_ROWS_MAX: usize = 4_096;
 /// The longest that a scan says nothing while it walks rows that nobody wants.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
+/// After so long without a message, the node that serves a forwarded scan counts as failed.
+const FORWARDED_SILENCE_MAX: Duration = Duration::from_secs(10);
+
 /// What the feeder hands over.
 enum Portion {
     Message(Box<proto::ScanReply>),
@@ -64,12 +68,21 @@ pub struct ScanStream {
     is_over: bool,
 }
 
-/// One shard's part of a scan, and the replica that serves it.
-type Opened = (Part, Arc<dyn Replicator>);
+/// Where the rows of one shard come from.
+enum Source {
+    Local(Box<dyn Rows>),
+    /// The first message from another node, and the remaining ones.
+    Forwarded(Option<proto::ScanReply>, Box<ForwardedRows>),
+}
 
 struct Feeder {
+    frontend: Arc<Door>,
     entered: Entered,
-    parts: VecDeque<Opened>,
+    /// Without its header.
+    request: proto::ScanRequest,
+    /// The caller's; 0 allows forwarding.
+    epoch: u64,
+    parts: VecDeque<Part>,
     wanted: Wanted,
     level: ReadLevel,
     /// What a shard is given to open its part.
@@ -84,38 +97,39 @@ struct Feeder {
 ///
 /// # Errors
 /// Refused at the door, or the first shard does not answer at that level.
-pub async fn open(door: &Door, request: Request<proto::ScanRequest>) -> Result<ScanStream, Status> {
-    let mut seen = None;
-    let opened = try_open(door, request, &mut seen).await;
-    let hall = seen.as_ref().map(|entered: &Entered| entered.hall.as_ref());
-    opened.map_err(|error| status::of(status::read_failure(&error, hall)))
+pub async fn open(door: &Arc<Door>, request: Request<proto::ScanRequest>) -> Result<ScanStream, Status> {
+    let (mut feeder, patience) = plan(door, request).await.map_err(|refused| status::refused(&refused))?;
+    if feeder.epoch > 0 {
+        // The caller is redirected before it gets any row.
+        for part in &feeder.parts {
+            let opened = door.open_for_scan(&feeder.entered, &part.route, feeder.level, feeder.epoch);
+            opened.map_err(|error| status::of(feeder.failure(&error)))?;
+        }
+    }
+    // One message on the wire, one waiting.
+    let permit = door.admission.scan(2 * limits::SCAN_MESSAGE_BYTES_MAX as u64);
+    let permit = permit.map_err(|refused| status::refused(&refused))?;
+    let first = feeder.parts.pop_front().expect("every range lies in at least one shard");
+    let source = feeder.open_part(&first).await.map_err(status::of)?;
+    let (sender, portions) = mpsc::channel(1);
+    door.tasks.spawn(feeder.run(source, sender, permit));
+    Ok(ScanStream { portions, shard: first.route.row.shard, patience, is_over: false })
 }
 
-async fn try_open(
-    door: &Door,
-    request: Request<proto::ScanRequest>,
-    seen: &mut Option<Entered>,
-) -> Result<ScanStream, ReadError> {
+/// Validates a request. Also returns how long the scan may take.
+async fn plan(door: &Arc<Door>, request: Request<proto::ScanRequest>) -> Result<(Feeder, Duration), Refused> {
     let (metadata, _, mut request) = request.into_parts();
     let bytes = request.encoded_len();
     let (header, terms) = Asked::of(request.header.take())?;
     let epoch = terms.of_read()?;
     let mut patience = deadline::scan(&metadata, &door.limits)?;
-    let entered = seen.insert(door.enter_surely(header, bytes, &mut patience).await?).clone();
+    let entered = door.enter_surely(header, bytes, &mut patience).await?;
     let row = &entered.keyspace.row;
     let level = command::read_level(asked::read_level(request.level)?, row)?;
     let wanted = Wanted::of(&request, row)?;
-    let mut parts = VecDeque::new();
-    for part in scan_plan::plan(&entered.keyspace, &wanted, ShardId(request.shard))? {
-        let replicator = door.open_for_scan(&entered, &part.route, level, epoch)?;
-        parts.push_back((part, replicator));
-    }
-    // One message on the wire, one waiting.
-    let permit = door.admission.scan(2 * limits::SCAN_MESSAGE_BYTES_MAX as u64)?;
-    let first = parts.pop_front().expect("every range lies in at least one shard");
-    let shard = first.0.route.row.shard;
-    let mut feeder = Feeder {
-        parts,
+    let feeder = Feeder {
+        frontend: door.clone(),
+        parts: scan_plan::plan(&entered.keyspace, &wanted, ShardId(request.shard))?.into(),
         wanted,
         level,
         timeout: patience.min(door.limits.request_timeout_max),
@@ -123,15 +137,37 @@ async fn try_open(
         rows_left: (request.limit > 0).then_some(request.limit),
         portion_bytes: FIRST_PORTION_BYTES,
         entered,
+        request,
+        epoch,
     };
-    let rows = feeder.open_part(&first).await?;
-    let (sender, portions) = mpsc::channel(1);
-    door.tasks.spawn(async move { feeder.run(rows, sender, permit).await });
-    Ok(ScanStream { portions, shard, patience, is_over: false })
+    Ok((feeder, patience))
 }
 
 impl Feeder {
-    async fn open_part(&mut self, (part, replicator): &Opened) -> Result<Box<dyn Rows>, ReadError> {
+    fn failure(&self, error: &ReadError) -> Failure {
+        status::read_failure(error, Some(&self.entered.hall))
+    }
+
+    async fn open_part(&self, part: &Part) -> Result<Source, Failure> {
+        match self.open_local(part).await {
+            Ok(rows) => Ok(Source::Local(rows)),
+            Err(error) if self.epoch == 0 && can_forward_read(&error) => {
+                let row = &part.route.row;
+                let request =
+                    proto::ScanRequest { shard: row.shard.0, limit: self.rows_left.unwrap_or(0), ..self.request.clone() };
+                let left = self.deadline.saturating_duration_since(Instant::now());
+                let within = left.min(self.frontend.limits.request_timeout_default);
+                let forwarder = &self.frontend.forwarder;
+                let opening = forwarder.scan(&self.entered, (row.range.start.clone(), self.level), request, within);
+                let (first, rest) = Box::pin(opening).await?;
+                Ok(Source::Forwarded(first, Box::new(rest)))
+            }
+            Err(error) => Err(self.failure(&error)),
+        }
+    }
+
+    async fn open_local(&self, part: &Part) -> Result<Box<dyn Rows>, ReadError> {
+        let replicator = self.frontend.open_for_scan(&self.entered, &part.route, self.level, self.epoch)?;
         let context = self.entered.context(&part.route, part.route.row.epoch, self.timeout);
         let opening = replicator.scan(part.range.clone(), self.level, context);
         match timeout_at(self.deadline, opening).await {
@@ -140,32 +176,45 @@ impl Feeder {
         }
     }
 
-    async fn run(mut self, mut rows: Box<dyn Rows>, sender: mpsc::Sender<Portion>, _permit: Permit) {
+    async fn run(mut self, first: Source, sender: mpsc::Sender<Portion>, _permit: Permit) {
+        let last = match self.feed_all(first, &sender).await {
+            Ok(true) => Portion::End,
+            // Nobody listens any more, or the deadline has passed: the stream notices the missing end.
+            Ok(false) => return,
+            Err(failure) => Portion::Failed(status::of(failure)),
+        };
+        self.send(&sender, last).await.unwrap_or(());
+    }
+
+    /// Sends the rows of all shards; false = the other side is gone or too slow.
+    async fn feed_all(&mut self, mut source: Source, sender: &mpsc::Sender<Portion>) -> Result<bool, Failure> {
         loop {
-            let error = match self.feed(rows, &sender).await {
-                Ok(true) => {
-                    let next = match self.rows_left {
-                        Some(0) => None,
-                        _ => self.parts.pop_front(),
-                    };
-                    let Some(part) = next else {
-                        return self.send(&sender, Portion::End).await.unwrap_or(());
-                    };
-                    match self.open_part(&part).await {
-                        Ok(next) => {
-                            rows = next;
-                            continue;
-                        }
-                        Err(error) => error,
-                    }
-                }
-                // Nobody listens any more, or the deadline has passed: the stream notices the missing end.
-                Ok(false) => return,
-                Err(error) => error,
+            let is_complete = match source {
+                Source::Local(rows) => self.feed(rows, sender).await.map_err(|error| self.failure(&error))?,
+                Source::Forwarded(first, rest) => self.relay(first, rest, sender).await?,
             };
-            let failed = status::of(status::read_failure(&error, Some(&self.entered.hall)));
-            return self.send(&sender, Portion::Failed(failed)).await.unwrap_or(());
+            match self.parts.pop_front().filter(|_| is_complete && self.rows_left != Some(0)) {
+                Some(part) => source = self.open_part(&part).await?,
+                None => return Ok(is_complete),
+            }
         }
+    }
+
+    /// As [`Feeder::feed`], for a shard on another node.
+    async fn relay(
+        &mut self,
+        mut next: Option<proto::ScanReply>,
+        mut rest: Box<ForwardedRows>,
+        sender: &mpsc::Sender<Portion>,
+    ) -> Result<bool, Failure> {
+        while let Some(message) = next {
+            self.rows_left = self.rows_left.map(|left| left.saturating_sub(message.entries.len() as u64));
+            if self.send(sender, Portion::Message(Box::new(message))).await.is_err() {
+                return Ok(false);
+            }
+            next = rest.next(FORWARDED_SILENCE_MAX).await.map_err(|failure| status::forwarded(&failure))?;
+        }
+        Ok(true)
     }
 
     /// Sends all rows of one shard; false = the other side is gone or too slow.
@@ -308,8 +357,11 @@ mod tests {
         let entered = world.door.enter(Asked { keyspace: "hashed".into(), ..Asked::default() }).unwrap();
         let request = proto::ScanRequest { start: "x".into(), full_scan: true, ..proto::ScanRequest::default() };
         let mut feeder = Feeder {
+            frontend: world.door.clone(),
+            epoch: 0,
             parts: VecDeque::new(),
             wanted: Wanted::of(&request, &entered.keyspace.row).unwrap(),
+            request,
             level: ReadLevel::Local,
             timeout: Duration::from_secs(5),
             deadline: Instant::now() + Duration::from_secs(60),

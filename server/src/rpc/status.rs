@@ -34,6 +34,8 @@ use tonic_types::{ErrorInfo, StatusExt as _};
 /// Domain of every `ErrorInfo`.
 pub const DOMAIN: &str = "kvorum";
 
+const RETRY_SOON: Retry = Retry::Later(std::time::Duration::from_millis(100));
+
 /// What goes into a status besides its sentence.
 struct Shape {
     code: Code,
@@ -116,6 +118,33 @@ pub fn read_failure(error: &ReadError, hall: Option<&Hall>) -> Failure {
         failure.metadata.extend(shard_entry(hall, *shard).map(|entry| ("shard_entry".to_owned(), entry)));
     }
     failure
+}
+
+/// A forwarded request that failed. The caller cannot use the routing hints of the second hop, so they are left out.
+#[must_use]
+pub fn forwarded(failure: &kvorum_client::Failure) -> Failure {
+    let is_redirect = ["NOT_LEADER", "STALE_EPOCH"].contains(&failure.reason.as_str());
+    let (message, effect) = (format!("forwarded: {failure}"), failure.effect);
+    if let Some((code, metadata)) = failure.details().filter(|_| !is_redirect) {
+        let mut passed = Shape::new(*code, "").finish(message, effect, failure.retry);
+        for (name, value) in metadata.iter().filter(|(name, _)| !name.starts_with("leader")) {
+            passed.metadata.entry(name.clone()).or_insert_with(|| value.clone());
+        }
+        return Failure { reason: failure.reason.clone(), ..passed };
+    }
+    match (effect, &failure.limit) {
+        (Effect::Unknown, _) => Shape::new(Code::Unavailable, "FORWARD_FAILED").finish(message, effect, failure.retry),
+        (Effect::None, Some(limit)) => {
+            Shape::new(Code::ResourceExhausted, "OVERLOADED").with("limit", limit).finish(message, effect, RETRY_SOON)
+        }
+        (Effect::None, None) => Shape::new(Code::Unavailable, "NO_QUORUM").finish(message, effect, RETRY_SOON),
+    }
+}
+
+/// A request that could not be forwarded, because the map has no usable address.
+#[must_use]
+pub fn not_forwarded(error: &kvorum_client::ClientError) -> Failure {
+    Shape::new(Code::Unavailable, "NO_QUORUM").finish(format!("not forwarded: {error}"), Effect::None, RETRY_SOON)
 }
 
 /// Refused before its shard was known.

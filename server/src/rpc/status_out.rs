@@ -38,8 +38,6 @@ pub struct Facts {
     pub watches: Arc<crate::watch::Watches>,
     /// Queries and columnar mirrors.
     pub queries: Arc<crate::query::Queries>,
-    /// Reaches shards on other nodes.
-    pub cluster_client: Arc<crate::frontend::cluster_client::ClusterClient>,
     /// Which life this is.
     pub start: StartCount,
     /// When it began.

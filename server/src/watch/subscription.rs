@@ -7,6 +7,7 @@ use kvorum_api::{
     KeyFilter, Mode, ReadError, ReadLevel, Refused, ShardId, WatchPosition, frame::Failure, proto,
     proto::watch_event::Kind,
 };
+use kvorum_client::forward::ShardRelay;
 use kvorum_consensus::{
     Replicator, RequestContext,
     feed::{ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate},
@@ -14,6 +15,8 @@ use kvorum_consensus::{
 };
 use kvorum_storage::shard::Row;
 use std::{
+    convert::Infallible,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicI64, AtomicU64, Ordering},
@@ -21,9 +24,10 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{Notify, OwnedSemaphorePermit},
+    sync::{Notify, OwnedSemaphorePermit, mpsc::Permit, watch},
     time::{Instant, timeout},
 };
+use tonic::Status;
 
 /// How long a read barrier may take, at the start and for a progress mark.
 const BARRIER_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -67,6 +71,17 @@ impl Control {
             self.wakeup.notified().await;
         }
     }
+
+    /// Waits until the client's window and the connection have room for an update.
+    async fn reserve<'a>(&self, updates: &'a Updates) -> Result<Permit<'a, Result<proto::ShardUpdate, Status>>, End> {
+        if self.credit_bytes.load(Ordering::Relaxed) <= 0 {
+            timeout(STALL_MAX, self.until_credit()).await.map_err(|_| End::NoCredit)?;
+        }
+        match updates.try_reserve() {
+            Ok(permit) => Ok(permit),
+            Err(_) => timeout(STALL_MAX, updates.reserve()).await.ok().and_then(Result::ok).ok_or(End::Stalled),
+        }
+    }
 }
 
 /// Why a subscription ends.
@@ -76,6 +91,8 @@ enum End {
     NoCredit,
     /// The connection took nothing in time, or is gone.
     Stalled,
+    /// The last update of a relayed subscription.
+    Relayed(Box<proto::ShardUpdate>),
 }
 
 impl<E: Into<FeedError>> From<E> for End {
@@ -107,11 +124,18 @@ pub(super) async fn run(
 ) -> Option<u64> {
     // What runs rarely is boxed, so that an idle subscription is small.
     let mut mode = Mode::Cp;
-    let end = match Box::pin(open(&watches, (id, request), control, updates.clone(), &mut mode)).await {
-        Ok(mut follower) => follower.follow(&watches).await,
-        Err(end) => end,
+    let forwardable = request.forward.then(|| (request.clone(), control.clone()));
+    let opened = Box::pin(open(&watches, (id, request), control, updates.clone(), &mut mode)).await;
+    let end = match (opened, forwardable) {
+        (Ok(mut follower), _) => follower.follow(&watches).await,
+        (Err(End::Feed(FeedError::Unavailable(ReadError::NotLeader { .. }))), Some((request, control))) => {
+            let Err(end) = Box::pin(relay(&watches, (id, *request), &control, &updates)).await;
+            end
+        }
+        (Err(end), _) => end,
     };
     let last = match end {
+        End::Relayed(last) => *last,
         End::Stalled => return None,
         End::NoCredit => {
             let refused = Refused::Overloaded { limit: "watch_stall_ms_max", max: STALL_MAX.as_millis() as u64 };
@@ -218,6 +242,42 @@ async fn open(
     Ok(follower)
 }
 
+/// Passes on the updates of a replica on another node, and the client's progress marks to it.
+async fn relay(
+    watches: &Watches,
+    (id, request): (u64, proto::ShardSubscribe),
+    control: &Control,
+    updates: &Updates,
+) -> Result<Infallible, End> {
+    let end = |failure| End::Relayed(Box::new(failed(id, failure)));
+    let (table, shard) = (watches.frontend.router.hall(), ShardId(request.shard));
+    let row = &table.route_to(shard).ok_or(ReadError::NotLeader { shard, leader: None })?.row;
+    let client = watches.frontend.forwarder.client(&table).map_err(|error| end(status::not_forwarded(&error)))?;
+    let (marks, relayed_marks) = watch::channel(0);
+    let place = (row.keyspace, row.range.start.clone());
+    let mut relay = ShardRelay::new(client, request, place, relayed_marks, BARRIER_TIMEOUT);
+    loop {
+        let mut next = pin!(relay.next());
+        let update = loop {
+            let mark = control.mark.swap(0, Ordering::Relaxed);
+            if mark > 0 {
+                marks.send_replace(mark);
+            }
+            tokio::select! {
+                update = &mut next => break update.map_err(|failure| end(status::forwarded(&failure)))?,
+                () = control.wakeup.notified() => {}
+            }
+        };
+        let update = proto::ShardUpdate { id, ..update };
+        if update.truncated {
+            return Err(End::Relayed(Box::new(update)));
+        }
+        let permit = control.reserve(updates).await?;
+        control.credit_bytes.fetch_sub(update.bytes.into(), Ordering::Relaxed);
+        permit.send(Ok(update));
+    }
+}
+
 /// Opens a watch on a replica. In CP, pass a read barrier first.
 ///
 /// # Errors
@@ -302,13 +362,7 @@ impl Follower {
     }
 
     async fn send(&mut self, WatchUpdate { events, position, mark }: WatchUpdate) -> Result<(), End> {
-        if self.control.credit_bytes.load(Ordering::Relaxed) <= 0 {
-            timeout(STALL_MAX, self.control.until_credit()).await.map_err(|_| End::NoCredit)?;
-        }
-        let permit = match self.updates.try_reserve() {
-            Ok(permit) => permit,
-            Err(_) => timeout(STALL_MAX, self.updates.reserve()).await.ok().and_then(Result::ok).ok_or(End::Stalled)?,
-        };
+        let permit = self.control.reserve(&self.updates).await?;
         let events: Vec<_> = events.into_iter().map(|event| self.encode(event)).collect();
         let entry_bytes = |entry: &proto::Entry| {
             ENTRY_BYTES + entry.key.len() + entry.value.len() + entry.values.iter().map(Bytes::len).sum::<usize>()

@@ -1,0 +1,326 @@
+//! For `kvd` only: requests that a node passes on to the node that can serve them.
+//!
+//! **Invariant.** A forwarded request always names an epoch or travels in a frame, so the next node redirects it and
+//! never forwards it again. A write is repeated only under a request id: the caller's, or else one of this client.
+
+use crate::{
+    call::WriteCall,
+    client::Client,
+    failure::{Failure, REQUEST_ID_EXPIRED},
+    inner::Inner,
+    map::Target,
+    maps::Aim,
+    reply::{level_to_proto, mismatched},
+    retry::{Answered, Call, Repeat, Sending, run},
+    routing::Route,
+    write::{Body, Identity, Writing, timed},
+};
+use bytes::Bytes;
+use kvorum_api::{
+    KeyspaceId, ReadLevel, Stamp, WriteAck,
+    frame::{self, Outcome},
+    proto,
+};
+use std::{sync::Arc, time::Duration};
+use tokio::time::Instant;
+use tonic::Streaming;
+
+pub use crate::watch::relay::ShardRelay;
+
+/// The header of a request to forward, already validated.
+#[derive(Clone, Debug)]
+pub struct Header {
+    /// The keyspace's name.
+    pub keyspace: Arc<str>,
+    /// Its number, which tells it from a dropped keyspace of that name.
+    pub keyspace_id: KeyspaceId,
+    /// The highest stamp in the request.
+    pub stamp: Stamp,
+    /// W3C trace context; empty = none.
+    pub traceparent: String,
+    /// The caller's session token; empty = none.
+    pub session_token: Bytes,
+}
+
+/// A reply, in the form in which it arrived.
+#[derive(Debug)]
+pub enum Reply<T> {
+    /// In a frame: an outcome of the request's kind.
+    Framed(Outcome),
+    /// From a unary call.
+    Unary(T),
+}
+
+impl Header {
+    fn to_proto(&self, sending: &Sending, ack: Option<WriteAck>) -> Option<proto::RequestHeader> {
+        Some(proto::RequestHeader {
+            keyspace: self.keyspace.to_string(),
+            stamp: self.stamp.0,
+            traceparent: self.traceparent.clone(),
+            epoch: sending.epoch().max(1),
+            session_token: self.session_token.clone(),
+            write_ack: ack.map(|ack| ack.to_string()).unwrap_or_default(),
+        })
+    }
+
+    /// A frame carries the client's stamp, which must not be lower than the caller's.
+    fn observe(&self, inner: &Inner) {
+        if self.stamp > Stamp::default() {
+            inner.nodes.observe(self.stamp);
+        }
+    }
+
+    async fn run<C: Call>(&self, inner: &Inner, call: &C, within: Duration) -> Result<Answered<C::Reply>, Failure> {
+        inner.nodes.maps.confirm(&self.keyspace, self.keyspace_id);
+        run(inner, call, within).await.map_err(|lost| lost.failure)
+    }
+}
+
+impl Client {
+    /// Forwards a write.
+    #[doc(hidden)]
+    pub async fn forward_write(
+        &self,
+        header: &Header,
+        (id, ack): (Option<proto::RequestId>, Option<WriteAck>),
+        operations: Vec<proto::Operation>,
+        within: Duration,
+    ) -> Result<Reply<proto::WriteReply>, Failure> {
+        let (inner, started) = (&*self.inner, Instant::now());
+        let identity = if id.is_some() { Identity::None } else { Identity::Fresh };
+        let writing = Writing { identity, ack, ..self.keyspace(&header.keyspace).writing() };
+        let write = WriteCall::new(writing, Body::Batch(operations.clone()));
+        let mut call = ForwardedWrite { header, id, operations, write };
+        inner.nodes.maps.confirm(&header.keyspace, header.keyspace_id);
+        let mut outcome = run(inner, &call, within).await;
+        // Refused at its first attempt, so never executed: the client's stamp was out of date.
+        if call.id.is_none() && outcome.as_ref().is_err_and(|lost| lost.sent == 1 && lost.failure.is(REQUEST_ID_EXPIRED))
+        {
+            call.write.renew();
+            outcome = run(inner, &call, within.saturating_sub(started.elapsed())).await;
+        }
+        let Answered { reply, node, .. } = outcome.map_err(|lost| lost.failure)?;
+        call.write.settle();
+        inner.nodes.maps.learn_leader(&header.keyspace, call.target(), &node);
+        inner.nodes.observe(match &reply {
+            Reply::Framed(Outcome::Written { delivered, .. }) => delivered.receipt.stamp,
+            Reply::Unary(proto::WriteReply { receipt: Some(receipt), .. }) => Stamp(receipt.stamp),
+            Reply::Framed(_) | Reply::Unary(_) => Stamp::default(),
+        });
+        Ok(reply)
+    }
+
+    /// Forwards a get.
+    #[doc(hidden)]
+    pub async fn forward_get(
+        &self,
+        header: &Header,
+        key: Bytes,
+        level: ReadLevel,
+        within: Duration,
+    ) -> Result<Reply<proto::GetReply>, Failure> {
+        let call = ForwardedGet { header, target: Target::Key(key.clone()), key, level };
+        Ok(header.run(&self.inner, &call, within).await?.reply)
+    }
+
+    /// Forwards the scan of the shard that starts at `placement`. Returns its first message and the remaining ones.
+    #[doc(hidden)]
+    pub async fn forward_scan(
+        &self,
+        header: &Header,
+        (placement, level): (Bytes, ReadLevel),
+        request: proto::ScanRequest,
+        within: Duration,
+    ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Failure> {
+        let call = ForwardedScan { header, target: Target::Placement(placement), level, request };
+        let Answered { reply: (first, messages), node, .. } = header.run(&self.inner, &call, within).await?;
+        Ok((first, ForwardedRows { messages, node }))
+    }
+}
+
+/// The messages of a forwarded scan.
+#[derive(Debug)]
+pub struct ForwardedRows {
+    messages: Streaming<proto::ScanReply>,
+    node: Arc<str>,
+}
+
+impl ForwardedRows {
+    /// The next message; `None` at the end. Fails if the other node sends nothing for `silence_max`.
+    pub async fn next(&mut self, silence_max: Duration) -> Result<Option<proto::ScanReply>, Failure> {
+        let failure = match tokio::time::timeout(silence_max, self.messages.message()).await {
+            Ok(Ok(message)) => return Ok(message),
+            Ok(Err(status)) => Failure::from_status(&status, &self.node),
+            Err(_elapsed) => Failure::no_answer(&self.node, silence_max),
+        };
+        Err(failure.of_read())
+    }
+}
+
+struct ForwardedWrite<'a> {
+    header: &'a Header,
+    /// The caller's request id.
+    id: Option<proto::RequestId>,
+    operations: Vec<proto::Operation>,
+    /// Routes the write, and gives it an id if the caller has none.
+    write: WriteCall,
+}
+
+impl Call for ForwardedWrite<'_> {
+    type Reply = Reply<proto::WriteReply>;
+
+    fn keyspace(&self) -> &Arc<str> {
+        &self.header.keyspace
+    }
+
+    fn target(&self) -> &Target {
+        self.write.target()
+    }
+
+    fn route(&self, _default: Option<ReadLevel>) -> Route {
+        Route::Leader
+    }
+
+    fn repeat(&self) -> Repeat {
+        if self.id.is_some() { Repeat::UnderItsId } else { self.write.repeat() }
+    }
+
+    fn bytes(&self) -> usize {
+        self.write.bytes()
+    }
+
+    fn aim(&self, inner: &Inner) -> Option<Aim> {
+        self.write.aim(inner)
+    }
+
+    async fn admitted(&self, inner: &Inner, node: &str, deadline: Instant) -> Result<(), Failure> {
+        self.header.observe(inner);
+        self.write.admitted(inner, node, deadline).await
+    }
+
+    fn restamp(&self) {
+        self.write.restamp();
+    }
+
+    fn ack(&self) -> Option<WriteAck> {
+        self.write.ack()
+    }
+
+    /// A frame names one client and one trace context.
+    fn is_framed(&self) -> bool {
+        self.id.is_none() && self.header.traceparent.is_empty()
+    }
+
+    fn framed(&self, sending: &Sending) -> Option<frame::Body> {
+        self.write.framed(sending)
+    }
+
+    fn unframed(&self, outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
+        if matches!(outcome, Outcome::Written { .. }) { Ok(Reply::Framed(outcome)) } else { Err(mismatched(node)) }
+    }
+
+    async fn send(&self, inner: &Inner, sending: &Sending) -> Result<Self::Reply, Failure> {
+        let request = proto::BatchRequest {
+            header: self.header.to_proto(sending, self.ack()),
+            request_id: self.id.clone().or_else(|| self.write.id_on_wire(inner, sending)),
+            operations: self.operations.clone(),
+        };
+        let reply = sending.node.kv().batch(timed(request, sending.budget)).await;
+        Ok(Reply::Unary(reply.map_err(|status| Failure::from_status(&status, &sending.node.address))?.into_inner()))
+    }
+}
+
+struct ForwardedGet<'a> {
+    header: &'a Header,
+    target: Target,
+    key: Bytes,
+    level: ReadLevel,
+}
+
+impl Call for ForwardedGet<'_> {
+    type Reply = Reply<proto::GetReply>;
+
+    fn keyspace(&self) -> &Arc<str> {
+        &self.header.keyspace
+    }
+
+    fn target(&self) -> &Target {
+        &self.target
+    }
+
+    fn route(&self, _default: Option<ReadLevel>) -> Route {
+        Route::of(Some(self.level))
+    }
+
+    fn repeat(&self) -> Repeat {
+        Repeat::Freely
+    }
+
+    fn bytes(&self) -> usize {
+        self.key.len()
+    }
+
+    async fn admitted(&self, inner: &Inner, _node: &str, _deadline: Instant) -> Result<(), Failure> {
+        self.header.observe(inner);
+        Ok(())
+    }
+
+    fn session_token(&self, _sending: &Sending) -> Bytes {
+        self.header.session_token.clone()
+    }
+
+    fn is_framed(&self) -> bool {
+        self.header.traceparent.is_empty()
+    }
+
+    fn framed(&self, _sending: &Sending) -> Option<frame::Body> {
+        Some(frame::Body::Get { key: self.key.clone(), level: Some(self.level) })
+    }
+
+    fn unframed(&self, outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
+        if matches!(outcome, Outcome::Found { .. }) { Ok(Reply::Framed(outcome)) } else { Err(mismatched(node)) }
+    }
+
+    async fn send(&self, _inner: &Inner, sending: &Sending) -> Result<Self::Reply, Failure> {
+        let (header, level) = (self.header.to_proto(sending, None), Some(level_to_proto(Some(self.level))));
+        let request = timed(proto::GetRequest { header, key: self.key.clone(), level }, sending.budget);
+        let reply = sending.node.kv().get(request).await;
+        Ok(Reply::Unary(reply.map_err(|status| Failure::from_status(&status, &sending.node.address))?.into_inner()))
+    }
+}
+
+struct ForwardedScan<'a> {
+    header: &'a Header,
+    target: Target,
+    level: ReadLevel,
+    request: proto::ScanRequest,
+}
+
+impl Call for ForwardedScan<'_> {
+    type Reply = (Option<proto::ScanReply>, Streaming<proto::ScanReply>);
+
+    fn keyspace(&self) -> &Arc<str> {
+        &self.header.keyspace
+    }
+
+    fn target(&self) -> &Target {
+        &self.target
+    }
+
+    fn route(&self, _default: Option<ReadLevel>) -> Route {
+        Route::of(Some(self.level))
+    }
+
+    fn repeat(&self) -> Repeat {
+        Repeat::Freely
+    }
+
+    fn bytes(&self) -> usize {
+        self.request.start.len() + self.request.end.len()
+    }
+
+    async fn send(&self, _inner: &Inner, sending: &Sending) -> Result<Self::Reply, Failure> {
+        let (header, level) = (self.header.to_proto(sending, None), Some(level_to_proto(Some(self.level))));
+        crate::shard_scan::open(sending, proto::ScanRequest { header, level, ..self.request.clone() }).await
+    }
+}

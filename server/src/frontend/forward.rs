@@ -1,0 +1,161 @@
+//! Forwarding: a request that this node cannot serve goes to a node that can, through the embedded client.
+//!
+//! Only requests that name no epoch are forwarded. A caller that names one routes by itself and is redirected.
+//!
+//! **Invariant.** A request is forwarded only after a local attempt without effect. The reported effect covers every
+//! attempt of the second hop.
+
+use crate::{
+    admission::{Admission, Permit},
+    config::Limits,
+    metrics::Op,
+    router::Hall,
+    rpc::{
+        calls::{self, Patience},
+        door::Entered,
+        status,
+    },
+};
+use bytes::Bytes;
+use kvorum_api::{Effect, NodeId, ReadError, ReadLevel, Retry, ShardId, WriteAck, WriteError, frame::Failure, proto};
+use kvorum_client::{
+    Client, ClientError, Options, Routing,
+    forward::{ForwardedRows, Header, Reply},
+};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// Reaches shards on other nodes, with the client library's routing and retries.
+#[derive(Debug)]
+pub struct Forwarder {
+    node: NodeId,
+    client: OnceLock<Client>,
+    /// Separate from the node's own: nodes whose permits all wait for each other could not serve the second hop.
+    admission: Arc<Admission>,
+}
+
+/// Whether another node may serve a write that failed here.
+#[must_use]
+pub fn can_forward_write(error: &WriteError) -> bool {
+    match error {
+        WriteError::Refused(_) => false,
+        WriteError::NoQuorum { why, .. } => why == calls::REPLICA_NOT_READY,
+        error => error.effect() == Effect::None && error.retry() == Retry::Elsewhere,
+    }
+}
+
+/// Whether another node may serve a read that failed here.
+#[must_use]
+pub fn can_forward_read(error: &ReadError) -> bool {
+    match error {
+        ReadError::Refused(_) => false,
+        ReadError::NoQuorum { why, .. } => why == calls::REPLICA_NOT_READY,
+        error => error.retry() == Retry::Elsewhere,
+    }
+}
+
+impl Forwarder {
+    /// For this node. Opens no connection.
+    #[must_use]
+    pub fn new(node: NodeId, limits: &Limits) -> Self {
+        let admission = Admission::new(limits.request_bytes_in_flight_max, limits.requests_in_flight_max, 0);
+        Forwarder { node, client: OnceLock::new(), admission }
+    }
+
+    /// The embedded client. Its endpoints are the nodes in `table` at the first call; it learns of later ones from
+    /// them.
+    ///
+    /// # Errors
+    /// The routing table has no node, or an address that is not `host:port`.
+    pub fn client(&self, table: &Hall) -> Result<&Client, ClientError> {
+        if let Some(client) = self.client.get() {
+            return Ok(client);
+        }
+        let mut nodes: Vec<_> = table.map.nodes.values().filter(|row| !row.client.is_empty()).collect();
+        nodes.sort_by_key(|row| row.node != self.node);
+        let client = Client::new(nodes.iter().map(|row| row.client.clone()), Options::default())?;
+        Ok(self.client.get_or_init(|| client.with_routing(Routing::Direct)))
+    }
+
+    /// Forwarded gets and writes that wait for their answer.
+    #[must_use]
+    pub fn in_flight(&self) -> u64 {
+        self.admission.in_flight().requests
+    }
+
+    /// Forwards a write of `bytes` bytes.
+    ///
+    /// # Errors
+    /// No node acknowledged it in time, or one refused it.
+    pub async fn write(
+        &self,
+        entered: &Entered,
+        (op, bytes): (Op, usize),
+        terms: (Option<proto::RequestId>, Option<WriteAck>),
+        operations: Vec<proto::Operation>,
+        patience: Patience,
+    ) -> Result<Reply<proto::WriteReply>, Failure> {
+        let (client, _permit) = self.admit(entered, op, bytes)?;
+        let reply = client.forward_write(&header(entered, None), terms, operations, time_left(patience)).await;
+        reply.map_err(|failure| status::forwarded(&failure))
+    }
+
+    /// Forwards a get from `shard`.
+    ///
+    /// # Errors
+    /// No node answered in time, or one refused it.
+    pub async fn get(
+        &self,
+        entered: &Entered,
+        (shard, key): (ShardId, Bytes),
+        level: ReadLevel,
+        patience: Patience,
+    ) -> Result<Reply<proto::GetReply>, Failure> {
+        let (client, _permit) = self.admit(entered, Op::Get, key.len())?;
+        let reply = client.forward_get(&header(entered, Some(shard)), key, level, time_left(patience)).await;
+        reply.map_err(|failure| status::forwarded(&failure))
+    }
+
+    /// Forwards the scan of the shard that `request` names, which starts at `placement`.
+    ///
+    /// # Errors
+    /// No node opened it in time, or one refused it.
+    pub async fn scan(
+        &self,
+        entered: &Entered,
+        (placement, level): (Bytes, ReadLevel),
+        request: proto::ScanRequest,
+        within: Duration,
+    ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Failure> {
+        let (client, _permit) = self.admit(entered, Op::Scan, 0)?;
+        let header = header(entered, Some(ShardId(request.shard)));
+        let opened = client.forward_scan(&header, (placement, level), request, within).await;
+        opened.map_err(|failure| status::forwarded(&failure))
+    }
+
+    fn admit(&self, entered: &Entered, op: Op, bytes: usize) -> Result<(&Client, Permit), Failure> {
+        let permit = self.admission.request(bytes as u64).map_err(|refused| status::refusal(&refused))?;
+        let client = self.client(&entered.hall).map_err(|error| status::not_forwarded(&error))?;
+        metrics::counter!("kv_server_forwarded_total", "op" => op.as_str()).increment(1);
+        Ok((client, permit))
+    }
+}
+
+/// `read_from` is the shard whose part of the session token a read needs.
+fn header(entered: &Entered, read_from: Option<ShardId>) -> Header {
+    let token = entered.session.as_ref().zip(read_from).map(|(token, shard)| token.of_shard(shard).encode());
+    Header {
+        keyspace: entered.keyspace.row.name.as_str().into(),
+        keyspace_id: entered.keyspace_id(),
+        stamp: entered.stamp,
+        traceparent: entered.trace.clone(),
+        session_token: token.unwrap_or_default(),
+    }
+}
+
+fn time_left(patience: Patience) -> Duration {
+    patience.shard.min(patience.until.saturating_duration_since(Instant::now()))
+}
