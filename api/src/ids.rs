@@ -52,9 +52,35 @@ id!(
     OperatorId(u64)
 );
 id!(
-    /// How often a data directory was started; synced before the node serves.
+    /// Names one run of a data directory, and grows with every start; synced before the node serves.
     StartCount(u64)
 );
+
+impl StartCount {
+    /// The low bits count starts.
+    const COUNT_BITS: u32 = 14;
+    /// The high bits are eighths of a second since 2026. All fit into the 48 bits that gossip has for them.
+    const TIME_BITS: u32 = 34;
+    const EPOCH_MS: u64 = 1_767_225_600_000;
+
+    /// The run after this one, starting at `now_ms` (Unix). It depends on the time, so that a restored copy of a
+    /// directory does not repeat a run of the original and give AP writes the same dots.
+    #[must_use]
+    pub fn next(self, now_ms: u64) -> Self {
+        let counted = StartCount(self.0 + 1);
+        let time = now_ms.saturating_sub(Self::EPOCH_MS) / 125;
+        if self.0 == 0 || time >= (1 << Self::TIME_BITS) - 1 {
+            return counted;
+        }
+        counted.max(StartCount(time << Self::COUNT_BITS | counted.count()))
+    }
+
+    /// How often the directory was started, modulo 16,384.
+    #[must_use]
+    pub const fn count(self) -> u64 {
+        self.0 % (1 << Self::COUNT_BITS)
+    }
+}
 
 impl From<ShardId> for GroupId {
     fn from(shard: ShardId) -> Self {

@@ -73,3 +73,10 @@ impl Default for Limits {
         }
     }
 }
+
+/// The time that is added to a timeout for moving `bytes` bytes: two seconds for each MiB, which is enough for a leader
+/// to feed four followers through one link of 20 Mbit/s.
+#[must_use]
+pub const fn transfer_time(bytes: usize) -> std::time::Duration {
+    std::time::Duration::from_millis((bytes as u64).saturating_mul(2_000) >> 20)
+}

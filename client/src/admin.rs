@@ -176,12 +176,12 @@ impl Admin {
     }
 
     async fn look<T>(&self, repeat: Repeat, send: impl Request<T>) -> Result<T, ClientError> {
-        let send = |channel, budget| send(AdminClient::new(channel), budget);
+        let send = |channel, budget| send(stub(channel), budget);
         self.call(repeat, send).await.map_err(|failure| failure.of_read().into())
     }
 
     pub(crate) async fn change<T>(&self, send: impl Request<T>) -> Result<T, ClientError> {
-        Ok(self.call(Repeat::Never, |channel, budget| send(AdminClient::new(channel), budget)).await?)
+        Ok(self.call(Repeat::Never, |channel, budget| send(stub(channel), budget)).await?)
     }
 
     /// Asks one node after the other, as [`next_step`] says.
@@ -243,4 +243,9 @@ impl Client {
     pub fn admin(&self) -> Admin {
         Admin::new(self.inner.clone())
     }
+}
+
+/// A client of the admin service. The list of a large cluster's shards exceeds tonic's default limit of 4 MiB.
+pub(crate) fn stub(channel: Channel) -> Stub {
+    AdminClient::new(channel).max_decoding_message_size(crate::node::REPLY_BYTES_MAX)
 }

@@ -1,7 +1,7 @@
 //! What the nodes say of themselves.
 
 use crate::{
-    admin::{ChannelRequest, Request},
+    admin::{ChannelRequest, Request, stub},
     failure::Failure,
     inner::Inner,
     map::Address,
@@ -48,7 +48,7 @@ pub(crate) async fn ask_everybody<T>(
     within: Duration,
     send: impl Request<T>,
 ) -> Vec<(Address, Result<T, Failure>)> {
-    ask_all(inner, within, |channel, budget| send(AdminClient::new(channel), budget)).await
+    ask_all(inner, within, |channel, budget| send(stub(channel), budget)).await
 }
 
 /// [`ask_everybody`] for any service.

@@ -44,6 +44,7 @@ pub struct Header {
 
 /// A reply, in the form in which it arrived.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "it is taken apart at once")]
 pub enum Reply<T> {
     /// In a frame: an outcome of the request's kind.
     Framed(Outcome),
@@ -94,7 +95,8 @@ impl Client {
         inner.nodes.maps.confirm(&header.keyspace, header.keyspace_id);
         let mut outcome = run(inner, &call, within).await;
         // Refused at its first attempt, so never executed: the client's stamp was out of date.
-        if call.id.is_none() && outcome.as_ref().is_err_and(|lost| lost.sent == 1 && lost.failure.is(REQUEST_ID_EXPIRED))
+        if call.id.is_none()
+            && outcome.as_ref().is_err_and(|lost| lost.sent == 1 && lost.failure.is(REQUEST_ID_EXPIRED))
         {
             call.write.renew();
             outcome = run(inner, &call, within.saturating_sub(started.elapsed())).await;

@@ -32,7 +32,7 @@ use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
 /// Bytes of one reply: a full batch of previous values, with room for its frame.
-const REPLY_BYTES_MAX: usize = 64 << 20;
+pub(crate) const REPLY_BYTES_MAX: usize = 64 << 20;
 
 /// Bytes of one scan that may lie unread on this side.
 const SCAN_WINDOW_BYTES: u32 = 1 << 20;
@@ -54,8 +54,6 @@ pub(crate) struct Node {
     /// One greeting at a time.
     pub(crate) greeting: tokio::sync::Mutex<()>,
     greeted: AtomicBool,
-    /// Whether its first handshake was continued in the background.
-    pub(crate) was_probed: AtomicBool,
     breaker: Mutex<Breaker>,
     /// One opening at a time.
     opening: tokio::sync::Mutex<()>,
@@ -75,7 +73,6 @@ impl Node {
             gate: Gate::new(options.in_flight_operations_max, options.in_flight_bytes_max),
             greeting: tokio::sync::Mutex::new(()),
             greeted: AtomicBool::new(false),
-            was_probed: AtomicBool::new(false),
             breaker: Mutex::new(Breaker::new(options.avoid, options.connect_timeout, options.slow)),
             opening: tokio::sync::Mutex::new(()),
             stream: Mutex::default(),

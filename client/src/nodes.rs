@@ -26,8 +26,9 @@ use crate::{
     stream::{Stream, Words},
     unanswered::Unanswered,
     watch::connection::WatchConnection,
+    write::timed,
 };
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use kvorum_api::{Effect, NodeId, ReadLevel, Refused, Retry, Stamp, proto};
 use parking_lot::Mutex;
 use std::{
@@ -51,6 +52,8 @@ const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// How long a first handshake may take before other nodes are tried too.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
+
+type Handshake = BoxFuture<'static, Result<proto::HandshakeReply, Failure>>;
 
 #[derive(Debug, Default)]
 struct Known {
@@ -244,17 +247,17 @@ impl Nodes {
         if self.is_greeted(&node, Some(keyspace)) {
             return Ok(node);
         }
-        let greeting = Box::pin(self.greeted(address, Some(keyspace), within));
         let is_endpoint = self.endpoints.contains(&node.address);
         if is_endpoint || node.was_reached() || self.known.lock().routing != Routing::Auto {
-            return greeting.await;
+            return Box::pin(self.greeted(address, Some(keyspace), within)).await;
         }
-        timeout(HEDGE_DELAY, greeting).await.unwrap_or_else(|_elapsed| {
-            if !node.was_probed.swap(true, Ordering::Relaxed) {
-                self.probe(node, keyspace);
-            }
-            Err(without_effect(Failure::no_answer(address, HEDGE_DELAY)))
-        })
+        let (wait, mut handshake) = (within.min(HEDGE_DELAY), None);
+        let greeting = self.greet(&node, Some(keyspace), self.options.connect_timeout, &mut handshake);
+        let outcome = Box::pin(timeout(wait, greeting)).await.unwrap_or_else(|_elapsed| {
+            handshake.into_iter().for_each(|handshake| self.await_as_probe(node.clone(), handshake));
+            Err(Failure::no_answer(address, wait))
+        });
+        outcome.map(|()| node).map_err(without_effect)
     }
 
     fn is_greeted(&self, node: &Node, keyspace: Option<&str>) -> bool {
@@ -269,30 +272,44 @@ impl Nodes {
         within: Duration,
     ) -> Result<Arc<Node>, Failure> {
         let node = self.node(address)?;
-        let is_ready = || self.is_greeted(&node, keyspace);
-        if is_ready() {
+        if self.is_greeted(&node, keyspace) {
             return Ok(node);
         }
         let within = within.min(self.options.connect_timeout);
-        let greeting = async {
-            let _one_at_a_time = node.greeting.lock().await;
-            if is_ready() {
-                return Ok(());
-            }
-            let keyspaces = keyspace.map(str::to_owned).into_iter().collect();
-            let mut request = tonic::Request::new(proto::HandshakeRequest { stamp: self.stamp().0, keyspaces });
-            request.set_timeout(within);
-            let reply = node.kv().handshake(request).await;
-            let reply = reply.map_err(|status| Failure::from_status(&status, address))?.into_inner();
-            self.learn(reply, address, keyspace)?;
+        let outcome = timeout(within, self.greet(&node, keyspace, within, &mut None)).await;
+        let outcome = outcome.unwrap_or_else(|_elapsed| Err(Failure::no_answer(address, within)));
+        outcome.map(|()| node).map_err(without_effect)
+    }
+
+    /// Greets a node, unless another caller does so first. The call in `handshake` can outlast this future.
+    async fn greet(
+        &self,
+        node: &Node,
+        keyspace: Option<&str>,
+        within: Duration,
+        handshake: &mut Option<Handshake>,
+    ) -> Result<(), Failure> {
+        let _one_at_a_time = node.greeting.lock().await;
+        if !self.is_greeted(node, keyspace) {
+            let reply = handshake.insert(self.handshake(node, keyspace, within)).await?;
+            self.learn(reply, &node.address, keyspace)?;
             node.greeted();
-            Ok(())
-        };
-        let outcome = match timeout(within, greeting).await {
-            Ok(outcome) => outcome,
-            Err(_elapsed) => Err(Failure::no_answer(address, within)),
-        };
-        outcome.map(|()| node.clone()).map_err(without_effect)
+        }
+        Ok(())
+    }
+
+    fn handshake(&self, node: &Node, keyspace: Option<&str>, within: Duration) -> Handshake {
+        let keyspaces = keyspace.map(str::to_owned).into_iter().collect();
+        let request = timed(proto::HandshakeRequest { stamp: self.stamp().0, keyspaces }, within);
+        let (mut kv, address) = (node.kv(), node.address.clone());
+        Box::pin(async move {
+            match timeout(within, kv.handshake(request)).await {
+                Ok(reply) => {
+                    reply.map(tonic::Response::into_inner).map_err(|status| Failure::from_status(&status, &address))
+                }
+                Err(_elapsed) => Err(Failure::no_answer(&address, within)),
+            }
+        })
     }
 
     /// The stream of a greeted node, if it offers one.
@@ -405,18 +422,14 @@ impl Nodes {
 
     /// Finds out whether a node is back. Nobody waits for it.
     fn probe(&self, node: Arc<Node>, keyspace: &str) {
-        let within = self.options.connect_timeout;
-        let keyspaces = vec![keyspace.to_owned()];
-        let mut request = tonic::Request::new(proto::HandshakeRequest { stamp: self.stamp().0, keyspaces });
-        request.set_timeout(within);
+        let handshake = self.handshake(&node, Some(keyspace), self.options.connect_timeout);
+        self.await_as_probe(node, handshake);
+    }
+
+    fn await_as_probe(&self, node: Arc<Node>, handshake: Handshake) {
         self.spawn(async move {
-            let answer = match timeout(within, node.kv().handshake(request)).await {
-                Ok(Ok(_reply)) => Ok(()),
-                Ok(Err(status)) => Err(Failure::from_status(&status, &node.address)),
-                Err(_elapsed) => Err(Failure::no_answer(&node.address, within)),
-            };
             // A refusal of its own shows that it is there.
-            node.probed(answer.or_else(|failure| failure.trouble().map_or(Ok(()), Err)));
+            node.probed(handshake.await.err().and_then(|failure| failure.trouble()).map_or(Ok(()), Err));
         });
     }
 

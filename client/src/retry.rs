@@ -35,9 +35,6 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// A request gets as much more time as its bytes take at this rate: to the leader, and from there to its followers.
-const SLOW_LINK_BYTES_PER_SECOND: u64 = 512 << 10;
-
 /// What makes a request safe to send again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Repeat {
@@ -277,8 +274,7 @@ async fn attempt<C: Call>(
     let may_forward = needs_forwarding(inner, call);
     let stream = if call.is_framed() && !may_forward { inner.nodes.stream(&node, left()).await? } else { None };
     let bytes = call.bytes();
-    let transfer = Duration::from_millis(bytes as u64 * 1_000 / SLOW_LINK_BYTES_PER_SECOND);
-    let budget = left().min(inner.options.attempt_timeout.saturating_add(transfer));
+    let budget = left().min(inner.options.attempt_timeout.saturating_add(kvorum_api::limits::transfer_time(bytes)));
     if budget.is_zero() {
         let text = "the deadline passed before the request was sent".to_owned();
         return Err(Failure::not_sent(DEADLINE_EXCEEDED, text, Some(address)));

@@ -10,10 +10,7 @@ use crate::{
     routing::Route,
 };
 use bytes::Bytes;
-use kvorum_api::{
-    ReadLevel,
-    proto,
-};
+use kvorum_api::{ReadLevel, proto};
 use std::sync::Arc;
 use tonic::Streaming;
 

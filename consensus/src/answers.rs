@@ -151,8 +151,8 @@ impl Node {
             return Err("this node does not stand for election now".to_owned());
         }
         let place = replica.place();
-        // A group that was founded is protected by the identity of its nodes: no directory comes back emptied.
-        if replica.is_settled() || place.stage == ShardStage::Ready {
+        // Once the cluster is founded, the identity of its nodes protects a group: no directory comes back emptied.
+        if replica.is_settled() || place.stage == ShardStage::Ready || !place.is_kept {
             return Ok(());
         }
         let is_pristine = replica.is_pristine();

@@ -20,9 +20,10 @@
 //! them out. Groups are served beside each other, so that one without a majority holds up nobody.
 
 use crate::{
-    hello::{Founding, founding},
+    hello::{Founding, founding, initializes_shard},
     metadata::ShardStage,
     node::{HELLO_TIMEOUT, Node},
+    peers::Seen,
     suspect::{self, Judgement},
     worker::{Step, Workers},
 };
@@ -30,7 +31,7 @@ use futures::future::{BoxFuture, join_all};
 use kvorum_api::NodeId;
 use parking_lot::Mutex;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -119,17 +120,25 @@ impl Node {
         self.hellos.verdict()
     }
 
-    /// Founds the groups whose first founder is here, once every founder has said that it is pristine (rule G8).
+    /// Initializes the new groups for which that is this node's task (rule G8).
     async fn found(self: Arc<Self>) -> Step {
         let answers = self.peers.answers();
         let mut unfounded = Vec::new();
         for replica in self.groups.open() {
             let (place, group) = (replica.place(), replica.group_id());
-            if place.stage != ShardStage::Creating || replica.is_settled() {
+            if place.stage != ShardStage::Creating || replica.has_log() {
                 continue;
             }
-            match founding(group, replica.is_pristine(), &place.config.founders, self.config.node, &answers) {
+            let (founders, me) = (&place.config.founders, self.config.node);
+            let is_lost = |node| self.liveness().is_lost(node);
+            let step = match place.is_kept {
+                true => founding(group, replica.is_pristine(), founders, me, &answers),
+                false if initializes_shard(group, founders, me, &answers, is_lost) => Founding::Initialize,
+                false => Founding::Over,
+            };
+            match step {
                 Founding::Over => {}
+                Founding::Initialize if !replica.is_pristine() => replica.initialize_after_vote(),
                 Founding::Wait(why) => unfounded.push(format!("group {group}: {why}")),
                 Founding::Initialize => {
                     tracing::info!(%group, "founds the group");
@@ -170,6 +179,15 @@ impl Node {
         let pending = Duration::from_micros(journal.sync_pending_us);
         let sync_overdue =
             (pending > timing.election_max).then(|| format!("the journal has been syncing for {pending:?}"));
+
+        let seen = self.peers.seen();
+        let is_full = |seen: &Seen| seen.hello.as_ref().is_some_and(|(hello, _)| hello.is_disk_full);
+        let full_peers: BTreeSet<NodeId> =
+            seen.iter().filter(|(_, seen)| is_full(seen)).map(|(node, _)| *node).collect();
+        // Lost peers matter only while some disk is full.
+        let is_any_full = !full_peers.is_empty() || self.health.causes().disk_full.is_some();
+        let lost_peers = seen.keys().copied().filter(|node| is_any_full && self.liveness().is_lost(*node)).collect();
+        self.health.set_peers_without_room(full_peers, lost_peers);
 
         let causes = self.health.causes();
         let full_since = {

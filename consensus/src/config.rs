@@ -42,7 +42,7 @@ pub struct ShardConfig {
     pub keyspace: KeyspaceId,
     /// Which incarnation of the shard: grows when a lost majority is recovered by a new group (rule G9).
     pub incarnation: u32,
-    /// The founding replicas, immutable: replica id and node. The first one initializes the group (rule G8).
+    /// The founding replicas, immutable: replica id and node. The first that lives initializes the group (rule G8).
     pub founders: Vec<(ReplicaId, NodeId)>,
     /// Its replicas now, as the map says: who comes and who goes among them.
     pub replicas: Vec<ReplicaRow>,

@@ -2,6 +2,8 @@
 //!
 //! **Invariant.** Poison is for ever: the first failure is kept, and only a restart clears it.
 
+use kvorum_api::NodeId;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 
@@ -28,6 +30,10 @@ pub struct Causes {
     pub clock_suspect: Option<String>,
     /// Too little space: no new data; deletes, reads and votes stay.
     pub disk_full: Option<String>,
+    /// Other nodes whose disks are full.
+    pub full_peers: BTreeSet<NodeId>,
+    /// Other nodes that do not answer; noted only while some disk is full.
+    pub lost_peers: BTreeSet<NodeId>,
     /// The process is stopping: no new requests.
     pub draining: bool,
 }
@@ -57,6 +63,13 @@ impl Health {
         !self.is_clear() && self.causes.borrow().poisoned.is_some()
     }
 
+    /// How much changelog a shard keeps now. A full disk keeps little, or deleted values would go on taking room.
+    #[must_use]
+    pub fn changelog_bytes_max(&self, configured: u64) -> u64 {
+        const WHILE_FULL: u64 = 16 << 20;
+        if self.causes.borrow().disk_full.is_some() { configured.min(WHILE_FULL) } else { configured }
+    }
+
     /// Keeps the first failure.
     pub fn poison(&self, why: String) {
         self.change(|causes| {
@@ -72,6 +85,11 @@ impl Health {
     /// Says whether there is space.
     pub fn set_disk_full(&self, why: Option<String>) {
         self.change(|causes| causes.disk_full = why);
+    }
+
+    /// Says which other nodes cannot take data.
+    pub fn set_peers_without_room(&self, full: BTreeSet<NodeId>, lost: BTreeSet<NodeId>) {
+        self.change(|causes| (causes.full_peers, causes.lost_peers) = (full, lost));
     }
 
     /// No new requests from now on.

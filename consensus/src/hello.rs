@@ -156,8 +156,8 @@ pub enum Founding {
     Over,
 }
 
-/// Only the first founder initializes a group, only while every founder is pristine. One that comes back with an empty
-/// directory never does: the others are not pristine any more.
+/// For the groups that found a cluster. Only the first founder initializes one, only while every founder is pristine.
+/// One that comes back with an empty directory never does: the others are not pristine any more.
 #[must_use]
 pub fn founding(
     group: GroupId,
@@ -183,6 +183,24 @@ pub fn founding(
         }
     }
     Founding::Initialize
+}
+
+/// Whether this node initializes a shard of a cluster that is founded, now: it is the first founder that is not lost,
+/// and all those hold the group and are a majority. Every founder writes the same first entry, so it is safe if several
+/// do; the conditions only avoid needless elections.
+#[must_use]
+pub fn initializes_shard(
+    group: GroupId,
+    founders: &[(ReplicaId, NodeId)],
+    me: NodeId,
+    answers: &BTreeMap<NodeId, Hello>,
+    is_lost: impl Fn(NodeId) -> bool,
+) -> bool {
+    let living: Vec<_> = founders.iter().filter(|(_, node)| *node == me || !is_lost(*node)).collect();
+    let holds = |(replica, node): &&(ReplicaId, NodeId)| {
+        answers.get(node).and_then(|hello| hello.groups.get(&group)).is_some_and(|held| held.replica == *replica)
+    };
+    living.len() >= majority(founders.len()) && living[0].1 == me && living[1..].iter().all(holds)
 }
 
 #[cfg(test)]
@@ -237,6 +255,17 @@ mod tests {
     fn a_founder_that_holds_another_replica_is_waited_for() {
         let answers = BTreeMap::from([(NodeId(2), hello(99, true)), (NodeId(3), hello(13, true))]);
         assert!(matches!(founding(GROUP, true, &FOUNDERS, NodeId(1), &answers), Founding::Wait(_)));
+    }
+
+    /// Rule G8.
+    #[test]
+    fn first_living_founder_initializes_a_shard_with_a_majority() {
+        let answers = BTreeMap::from([(NodeId(3), hello(13, false))]);
+        let initializes =
+            |me, lost: &[u64]| initializes_shard(GROUP, &FOUNDERS, NodeId(me), &answers, |node| lost.contains(&node.0));
+        assert!(initializes(1, &[2]) && initializes(2, &[1]));
+        assert!(!initializes(1, &[]), "node 2 lives and does not hold the group yet");
+        assert!(!initializes(2, &[]) && !initializes(1, &[2, 3]));
     }
 
     #[test]

@@ -129,8 +129,8 @@ pub fn judge(node: NodeId, seen: Option<Life>, said: Life, past: Option<&[PastLi
         return Verdict::Refused(format!(
             "node {node} shows start count {}, but {} was seen before: its data directory was emptied, restored or \
              cloned; {}",
-            said.start,
-            seen.start,
+            said.start.count(),
+            seen.start.count(),
             way_back(node)
         ));
     }
@@ -141,7 +141,7 @@ pub fn judge(node: NodeId, seen: Option<Life>, said: Life, past: Option<&[PastLi
         return Verdict::Refused(format!(
             "node {node} was started twice with start count {}: two processes run with one id, or its data directory \
              was emptied or cloned; stop the second one, or {}",
-            said.start,
+            said.start.count(),
             way_out(node)
         ));
     }
@@ -150,7 +150,7 @@ pub fn judge(node: NodeId, seen: Option<Life>, said: Life, past: Option<&[PastLi
 
 fn judge_new_life(node: NodeId, seen: Life, said: Life, past: Option<&[PastLife]>) -> Verdict {
     let Some(past) = past else {
-        return Verdict::Unproven(format!("node {node} has begun a new life, {}: say hello first", said.start));
+        return Verdict::Unproven(format!("node {node} has begun a new life, {}: say hello first", said.start.count()));
     };
     let is_seen = |life: &&PastLife| match life.boot_nonce {
         UNNOTED => life.start >= seen.start,
@@ -161,14 +161,14 @@ fn judge_new_life(node: NodeId, seen: Life, said: Life, past: Option<&[PastLife]
             return Verdict::Refused(format!(
                 "node {node} has lived more than {PAST_LIVES_MAX} lives since its life {} was seen, and remembers no \
                  more: nobody can tell its data directory from one that was emptied, restored or cloned; {}",
-                seen.start,
+                seen.start.count(),
                 way_out(node)
             ));
         }
         return Verdict::Refused(format!(
             "node {node} does not remember its life {} that was seen before: its data directory was emptied, restored \
              or cloned; {}",
-            seen.start,
+            seen.start.count(),
             way_back(node)
         ));
     };
@@ -178,7 +178,7 @@ fn judge_new_life(node: NodeId, seen: Life, said: Life, past: Option<&[PastLife]
             "node {node} shows journal batch {} of its life {}, but {} of it was seen durable: its data directory is an \
              older copy; {}",
             found.0,
-            seen.start,
+            seen.start.count(),
             seen.last_synced.0,
             way_back(node)
         ));

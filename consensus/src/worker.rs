@@ -5,8 +5,7 @@
 //!                     └──────▶ failed    until a step succeeds; said once, and tried again
 //! ```
 //!
-//! The last failure stays in the face when the chore has succeeded since, with its age: the state says whether it fails
-//! now, the failure what it has been through.
+//! The state says whether a worker fails now. Its last failure stays in the status, with its age.
 //!
 //! **Invariant.** Every background task of a node is listed here, and none outlives [`Workers::stop`].
 
@@ -19,6 +18,9 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep},
 };
+
+/// Between two log lines of one worker: the text of an error about a dead peer changes from attempt to attempt.
+const LOG_INTERVAL_MIN: Duration = Duration::from_secs(30);
 
 /// What came of one step.
 pub type Step = Result<(), String>;
@@ -35,10 +37,12 @@ struct Face {
     name: &'static str,
     is_running: bool,
     runs: u64,
-    /// Why the last step failed, if it did.
-    failing: Option<String>,
+    /// Whether the last step failed.
+    is_failing: bool,
     /// The last failure of all, and when that was.
-    last_failure: Option<(String, Instant)>,
+    failure: Option<(String, Instant)>,
+    /// The failure that was logged last, and when.
+    logged: Option<(String, Instant)>,
 }
 
 impl Default for Workers {
@@ -102,37 +106,38 @@ impl Workers {
 
 impl Face {
     fn new(name: &'static str) -> Self {
-        Face { name, is_running: false, runs: 0, failing: None, last_failure: None }
+        Face { name, is_running: false, runs: 0, is_failing: false, failure: None, logged: None }
     }
 
-    /// Notes how a step ended. Gives the failure if it is news: one that repeats is said once, so that it does not
-    /// drown what happens meanwhile, and again when it comes back after a success.
+    /// Notes how a step ended. Returns the failure if it is to be logged: when it begins or its text changes, and at
+    /// most once in [`LOG_INTERVAL_MIN`].
     fn note(&mut self, outcome: Step) -> Option<String> {
         self.runs += 1;
         self.is_running = false;
-        let failed = outcome.err();
-        let is_news = failed != self.failing;
-        self.failing.clone_from(&failed);
-        let why = failed?;
-        self.last_failure = Some((why.clone(), Instant::now()));
-        is_news.then_some(why)
+        self.is_failing = outcome.is_err();
+        let is_recent = |(_, at): &(String, Instant)| at.elapsed() < LOG_INTERVAL_MIN;
+        let Err(why) = outcome else {
+            self.logged.take_if(|logged| !is_recent(logged));
+            return None;
+        };
+        self.failure = Some((why.clone(), Instant::now()));
+        if self.logged.as_ref().is_some_and(|logged| is_recent(logged) || logged.0 == why) {
+            return None;
+        }
+        self.logged.clone_from(&self.failure);
+        Some(why)
     }
 
     fn status(&self) -> WorkerStatus {
         // One that has failed is shown as failed until a step succeeds: a chore that tries again at once would never be
         // seen.
-        let state = match (&self.failing, self.is_running) {
-            (Some(_), _) => "failed",
-            (None, true) => "running",
-            (None, false) => "idle",
+        let state = match (self.is_failing, self.is_running) {
+            (true, _) => "failed",
+            (false, true) => "running",
+            (false, false) => "idle",
         };
-        let last_failure = self.last_failure.as_ref();
-        WorkerStatus {
-            name: self.name,
-            state,
-            runs: self.runs,
-            last_failure: last_failure.map(|(why, at)| WorkerFailure { why: why.clone(), ago: at.elapsed() }),
-        }
+        let last_failure = self.failure.as_ref().map(|(why, at)| WorkerFailure { why: why.clone(), ago: at.elapsed() });
+        WorkerStatus { name: self.name, state, runs: self.runs, last_failure }
     }
 }
 
@@ -161,11 +166,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_failure_is_news_once_until_it_is_another_or_comes_back() {
+    async fn failure_is_logged_on_change_and_rate_limited() {
         let mut face = Face::new("hello");
-        let said = [Ok(()), Err("a"), Err("a"), Err("b"), Ok(()), Err("b"), Err("b")]
-            .map(|outcome| face.note(outcome.map_err(str::to_owned)));
-        assert_eq!(said.map(|said| said.is_some()), [false, true, false, true, false, true, false]);
+        let mut is_logged = |outcome: Result<(), &str>| face.note(outcome.map_err(str::to_owned)).is_some();
+        assert_eq!(
+            [Ok(()), Err("a"), Err("b"), Ok(()), Err("a")].map(&mut is_logged),
+            [false, true, false, false, false]
+        );
+        sleep(LOG_INTERVAL_MIN).await;
+        assert_eq!([Err("a"), Err("b")].map(&mut is_logged), [false, true]);
+        sleep(LOG_INTERVAL_MIN).await;
+        assert_eq!([Ok(()), Err("b")].map(&mut is_logged), [false, true]);
     }
 
     #[tokio::test(start_paused = true)]

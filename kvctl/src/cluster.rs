@@ -12,7 +12,7 @@ use crate::{
     status::{journal_text, leads, node_json, state_text},
     table::{or_dash, staleness_text, table, text_or_dash},
 };
-use kvorum_api::proto::{NodeStatusReply, ReplicaStatus};
+use kvorum_api::proto::{KeyspaceDescription, NodeStatusReply, ReplicaStatus};
 use kvorum_client::NodeReport;
 use serde_json::{Value, json};
 use std::process::ExitCode;
@@ -20,8 +20,12 @@ use std::process::ExitCode;
 /// Shards that are named in a warning; the rest is counted.
 const NAMED_MAX: usize = 10;
 
+/// The fewest replicas that survive the loss of a node.
+const REPLICAS_SAFE: u32 = 3;
+
 pub async fn status(globals: &Globals, output: &Output, flags: ClusterStatus) -> anyhow::Result<ExitCode> {
-    let mut reports = client(globals, TIMEOUT_DEFAULT)?.cluster_status().await;
+    let client = client(globals, TIMEOUT_DEFAULT)?;
+    let mut reports = client.cluster_status().await;
     reports.sort_by_key(|report| report.status.as_ref().map_or(u64::MAX, |status| status.node));
     let answered = reports.iter().filter(|report| report.status.is_ok()).count();
     // The default endpoints fit a cluster of three: with fewer nodes, nobody misses the rest.
@@ -43,7 +47,21 @@ pub async fn status(globals: &Globals, output: &Output, flags: ClusterStatus) ->
         return Ok(ExitCode::from(UNAVAILABLE));
     }
     warn(output, &reports, &strangers);
+    if reports.len() >= REPLICAS_SAFE as usize {
+        // The status is printed; a list that cannot be had only costs this advice.
+        client.admin().keyspaces(&[]).await.unwrap_or_default().iter().for_each(warn_of_few_replicas);
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+fn warn_of_few_replicas(keyspace: &KeyspaceDescription) {
+    if keyspace.wish.as_ref().is_some_and(|spec| spec.replicas < REPLICAS_SAFE) {
+        let name = &keyspace.name;
+        complain(&format!(
+            "warning: keyspace {name} has 1 replica and is lost with one node, though the cluster could hold \
+             {REPLICAS_SAFE}: run `kvctl keyspace alter {name} --replicas {REPLICAS_SAFE}`"
+        ));
+    }
 }
 
 fn warn(output: &Output, reports: &[NodeReport], strangers: &[NodeReport]) {

@@ -44,9 +44,11 @@ pub async fn get(globals: &Globals, output: &Output, get: Get) -> anyhow::Result
 
 pub async fn put(globals: &Globals, output: &Output, put: Put) -> anyhow::Result<ExitCode> {
     let access = Access::open(globals)?;
+    let value = text::value(&put.value)?;
+    let timeout = globals.timeout.unwrap_or(crate::TIMEOUT_DEFAULT + kvorum_api::limits::transfer_time(value.len()));
     if let Some(context) = put.context {
         check_plain("--context", globals, put.prev, &put.condition)?;
-        let mut write = access.siblings().put(text::key(put.key), text::value(&put.value)?, context);
+        let mut write = access.siblings().put(text::key(put.key), value, context).timeout(timeout);
         if let Some(ack) = put.ack {
             write = write.ack(ack);
         }
@@ -57,13 +59,13 @@ pub async fn put(globals: &Globals, output: &Output, put: Put) -> anyhow::Result
     }
     if let Some(ack) = put.ack {
         check_plain("--ack", globals, put.prev, &put.condition)?;
-        let mut write = access.leaderless().put(text::key(put.key), text::value(&put.value)?).ack(ack);
+        let mut write = access.leaderless().put(text::key(put.key), value).timeout(timeout).ack(ack);
         if let Some(ttl) = put.ttl {
             write = write.ttl(ttl);
         }
         return answer(output, false, &access, write.await);
     }
-    let mut write = access.put(text::key(put.key), text::value(&put.value)?);
+    let mut write = access.put(text::key(put.key), value).timeout(timeout);
     if let Some(ttl) = put.ttl {
         write = write.ttl(ttl);
     }
@@ -77,10 +79,13 @@ pub async fn put(globals: &Globals, output: &Output, put: Put) -> anyhow::Result
 }
 
 pub async fn delete(globals: &Globals, output: &Output, delete: Delete) -> anyhow::Result<ExitCode> {
+    let Some(key) = delete.key.clone().map(text::key) else {
+        return crate::commands::delete_range::run(globals, output, delete).await;
+    };
     let access = Access::open(globals)?;
     if let Some(context) = delete.context {
         check_plain("--context", globals, delete.prev, &delete.condition)?;
-        let mut write = access.siblings().delete(text::key(delete.key), context);
+        let mut write = access.siblings().delete(key, context);
         if let Some(ack) = delete.ack {
             write = write.ack(ack);
         }
@@ -88,9 +93,9 @@ pub async fn delete(globals: &Globals, output: &Output, delete: Delete) -> anyho
     }
     if let Some(ack) = delete.ack {
         check_plain("--ack", globals, delete.prev, &delete.condition)?;
-        return answer(output, false, &access, access.leaderless().delete(text::key(delete.key)).ack(ack).await);
+        return answer(output, false, &access, access.leaderless().delete(key).ack(ack).await);
     }
-    let mut write = access.delete(text::key(delete.key));
+    let mut write = access.delete(key);
     if let Some(condition) = condition(delete.condition) {
         write = write.condition(condition);
     }

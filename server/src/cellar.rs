@@ -64,7 +64,9 @@ fn open_engine(config: &Config, directory: &Path) -> Result<Arc<dyn Engine>, Sto
         row_bytes: config.storage.row_cache.map_or(buffer.row_bytes, |bytes| bytes as usize),
         ..buffer
     };
-    let engine = Arc::new(RocksEngine::open(directory, &RocksOptions { memory_bytes, ..RocksOptions::default() })?);
+    let open_files_max = crate::open_files::OpenFiles::of_process().tables;
+    let options = RocksOptions { memory_bytes, open_files_max, ..RocksOptions::default() };
+    let engine = Arc::new(RocksEngine::open(directory, &options)?);
     Ok(Arc::new(Buffer::settled_by_a_thread(engine, buffer)))
 }
 

@@ -5,17 +5,33 @@
 //!    all is well  │  new data refused  │  ballast given up: room for votes, deletes, compaction
 //! ```
 //!
+//! The mark is `low_water` plus what the engine's next flush and compaction may need. Below it, the engine is flushed
+//! and compacted, so that deletes free their space.
+//!
 //! **Invariant.** Refusing is undone by the next look that finds enough space: nobody has to restart anything.
 
-use kvorum_storage::StorageError;
+use kvorum_consensus::{Env, Node};
+use kvorum_storage::{Engine, StorageError};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use std::{
     fs::{self, File},
     io,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
 };
+use tokio::{task::JoinSet, time::sleep};
 
 const BALLAST: &str = "ballast";
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Writers can fill this much between two checks, so they are ten times as frequent above the mark.
+const NEAR_BYTES: u64 = 2 << 30;
+
+/// What a flush needs besides the bytes of its rows.
+const FLUSH_MARGIN_BYTES: u64 = 16 << 20;
 
 /// Looks after the disk of one data directory.
 #[derive(Debug)]
@@ -79,11 +95,42 @@ impl DiskWatch {
         }
     }
 
-    /// Looks once, and moves the ballast if it is time. May wait for the disk.
+    /// Checks the disk once and tells the node the result. Returns the free bytes, and whether that is too little.
+    pub async fn check(self: &Arc<Self>, env: &Env, node: &Node) -> (u64, bool) {
+        let (disk, engine) = (self.clone(), env.engine.clone());
+        let report = env.blocking.run(move || disk.look(engine.work_bytes())).await.unwrap_or_else(|error| {
+            // Space that cannot be asked for is not taken as space.
+            DiskReport {
+                free: 0,
+                full: Some(format!("free space of {} is unknown: {error}", self.directory.display())),
+            }
+        });
+        let is_full = report.full.is_some();
+        crate::metrics::disk(report.free, is_full);
+        node.set_disk_full(report.full);
+        (report.free, is_full)
+    }
+
+    /// Checks the disk until dropped, and frees space while it is full.
+    pub async fn run(self: Arc<Self>, env: Env, node: Arc<Node>) {
+        let mut reclaiming = JoinSet::new();
+        loop {
+            let (free, is_full) = self.check(&env, &node).await;
+            while reclaiming.try_join_next().is_some() {}
+            if is_full && reclaiming.is_empty() {
+                let (blocking, engine) = (env.blocking.clone(), env.engine.clone());
+                reclaiming.spawn(async move { blocking.upkeep().run(move || reclaim(&*engine, free)).await });
+            }
+            let is_near = !is_full && free < self.low_water.saturating_add(NEAR_BYTES);
+            sleep(if is_near { CHECK_INTERVAL / 10 } else { CHECK_INTERVAL }).await;
+        }
+    }
+
+    /// Looks once, and moves the ballast if it is time. `work_bytes` is what the engine may need. May block.
     ///
     /// # Errors
     /// The system's, with what was tried.
-    pub fn look(&self) -> io::Result<DiskReport> {
+    pub fn look(&self, work_bytes: u64) -> io::Result<DiskReport> {
         let free = self.free()?;
         let path = self.directory.join(BALLAST);
         match ballast_step(free, self.low_water, self.ballast, path.exists()) {
@@ -91,8 +138,9 @@ impl DiskWatch {
             BallastStep::Release => fs::remove_file(&path)?,
             BallastStep::TakeIn => self.take_in(&path)?,
         }
-        let full = (free < self.low_water).then(|| {
-            format!("{} of {} free, low_water is {}", mib(free), self.directory.display(), mib(self.low_water))
+        let full = (free < self.low_water.saturating_add(work_bytes)).then(|| {
+            let (free, low_water, work) = (mib(free), mib(self.low_water), mib(work_bytes));
+            format!("{free} of {} free, low_water is {low_water} and compaction needs {work}", self.directory.display())
         });
         Ok(DiskReport { free, full })
     }
@@ -100,6 +148,10 @@ impl DiskWatch {
     fn take_in(&self, path: &Path) -> io::Result<()> {
         let taken = File::create(path).and_then(|file| {
             fallocate(&file, FallocateFlags::empty(), 0, self.ballast).map_err(io::Error::from)?;
+            // ZFS reports success and reserves nothing.
+            if file.metadata()?.blocks() * 512 < self.ballast {
+                tracing::warn!("this file system cannot reserve space, so the ballast frees none: raise low_water");
+            }
             file.sync_all()
         });
         // A file system that cannot reserve space gets no ballast rather than a file that only looks like one.
@@ -116,6 +168,14 @@ impl DiskWatch {
         }
         let space = statvfs(&self.directory).map_err(io::Error::from)?;
         Ok(space.f_bavail * space.f_frsize)
+    }
+}
+
+/// Flushes the deletes if there is space for that, and compacts them with the rows that they remove.
+fn reclaim(engine: &dyn Engine, free: u64) {
+    // A failure is kept by the engine, and poisons the node.
+    if free > engine.stats().memory_bytes + FLUSH_MARGIN_BYTES && engine.flush().is_ok() {
+        engine.reclaim();
     }
 }
 
@@ -157,20 +217,21 @@ mod tests {
         let free = root.path().join("free");
         let watch = DiskWatch::new(root.path(), Some(free.clone()), 256 * MIB, MIB);
         fs::write(&free, "1073741824").unwrap();
-        assert_eq!(watch.look().unwrap().full, None);
+        assert_eq!(watch.look(0).unwrap().full, None);
         assert_eq!(fs::metadata(root.path().join(BALLAST)).unwrap().len(), MIB);
         fs::write(&free, "1000").unwrap();
-        let full = watch.look().unwrap().full.expect("full");
+        let full = watch.look(0).unwrap().full.expect("full");
         assert!(full.contains("low_water is 256 MiB"), "{full}");
         assert!(!root.path().join(BALLAST).exists());
         fs::write(&free, "1073741824").unwrap();
-        assert_eq!(watch.look().unwrap().full, None);
+        assert_eq!(watch.look(0).unwrap().full, None);
+        assert!(watch.look(900 * MIB).unwrap().full.is_some_and(|why| why.ends_with("compaction needs 900 MiB")));
     }
 
     #[test]
     fn the_file_system_itself_is_asked() {
         let root = tempfile::tempdir().unwrap();
         let watch = DiskWatch::new(root.path(), None, 0, 0);
-        assert!(watch.look().unwrap().free > 0);
+        assert!(watch.look(0).unwrap().free > 0);
     }
 }

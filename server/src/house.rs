@@ -20,7 +20,6 @@ use crate::{
     gossip::{self, Gossip, GossipConfig, Summary},
     identity::DataDirectory,
     join::Applicant,
-    metrics,
     query::Queries,
     router::Router,
     routing_copy::{self, RoutingCopy},
@@ -51,7 +50,7 @@ use tonic_health::{ServingStatus, server::HealthReporter};
 /// Jobs that may wait for the blocking pool.
 const BLOCKING_QUEUE_MAX: usize = 1_024;
 
-/// How often the disk, the node's verdicts and its readiness are looked at.
+/// How often the node's verdicts and its readiness are looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// How long letting a node in may take, and how long until this node's copy of the map shows it.
@@ -63,9 +62,7 @@ const DRAIN_LOOK_EVERY: Duration = Duration::from_millis(10);
 /// Everything a running process holds.
 pub struct House {
     config: Config,
-    env: Env,
     facts: Arc<Facts>,
-    disk: Arc<DiskWatch>,
     // These end with the house.
     _gossip: Gossip,
     _chores: JoinSet<()>,
@@ -85,7 +82,8 @@ impl House {
         clock: Clock,
     ) -> Result<House, Fatal> {
         let identity = &beginning.identity;
-        let advertised = gossip::resolve(&beginning.peer).await.unwrap_or(config.node.listen_peer);
+        let advertised =
+            gossip::resolve(&beginning.peer, config.node.listen_peer).await.unwrap_or(config.node.listen_peer);
         if let Some(why) = beginning.map.as_ref().and_then(too_old) {
             return Err(Fatal::of(why));
         }
@@ -145,13 +143,13 @@ impl House {
             start: identity.start,
             started: Instant::now(),
         });
-        let house = House { config, env, facts, disk, _gossip: gossip, _chores: chores };
-        // The first look comes before the first request: a node that starts on a full disk admits nothing.
-        house.look_at_disk().await;
-        Ok(house)
+        // The first check comes before the first request: a node that starts on a full disk admits nothing.
+        disk.check(&env, &facts.door.node).await;
+        chores.spawn(disk.run(env, facts.door.node.clone()));
+        Ok(House { config, facts, _gossip: gossip, _chores: chores })
     }
 
-    /// Looks at the disk and at the node's verdicts, until one says that it must not go on.
+    /// Looks at the node's verdicts, until one says that it must not go on.
     pub async fn look_after(&self, health: &HealthReporter, recorder: &PrometheusHandle) -> String {
         let mut is_compared = false;
         loop {
@@ -164,7 +162,6 @@ impl House {
             say_serving(health, reasons.is_empty()).await;
             recorder.run_upkeep();
             sleep(LOOK_EVERY).await;
-            self.look_at_disk().await;
         }
     }
 
@@ -177,21 +174,6 @@ impl House {
         *is_compared = true;
         for why in config::differences(&self.config, &map) {
             tracing::warn!(%why, "[[keyspaces]] is not in force");
-        }
-    }
-
-    async fn look_at_disk(&self) {
-        let disk = self.disk.clone();
-        match self.env.blocking.run(move || disk.look()).await {
-            Ok(report) => {
-                metrics::disk(report.free, report.full.is_some());
-                self.facts.door.node.set_disk_full(report.full);
-            }
-            // Space that cannot be asked for is not taken as space.
-            Err(error) => {
-                let why = format!("free space of {} is unknown: {error}", self.config.node.data.display());
-                self.facts.door.node.set_disk_full(Some(why));
-            }
         }
     }
 

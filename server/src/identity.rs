@@ -286,7 +286,7 @@ impl DataDirectory {
             return Err(IdentityError::NotYetIn(self.path.clone()));
         }
         self.check(&identity, claim)?;
-        identity.start = StartCount(identity.start.0 + 1);
+        identity.start = identity.start.next(claim.now_ms);
         self.write(&Written {
             directory: Some(identity.directory),
             member: Some((identity.cluster, identity.node)),

@@ -118,7 +118,7 @@ fn wall_clock(offset_ms: i64) -> Clock {
 fn announce(config: &Config, identity: &Identity) {
     let node = &config.node;
     tracing::info!(
-        build = crate::BUILD, cluster = %identity.cluster, node = %identity.node, start = %identity.start,
+        build = crate::BUILD, cluster = %identity.cluster, node = %identity.node, start = identity.start.count(),
         data = %node.data.display(), client = %node.listen_client, peer = %node.listen_peer, admin = %node.listen_admin,
         zone = %node.zone, "node starts"
     );

@@ -16,6 +16,8 @@ pub struct OpenFiles {
     pub peers: usize,
     /// Connections to the admin port.
     pub admins: usize,
+    /// Table files of the engine; `None` = the limit is high enough to keep all open, which is faster.
+    pub tables: Option<u32>,
 }
 
 impl OpenFiles {
@@ -23,7 +25,8 @@ impl OpenFiles {
     #[must_use]
     pub fn of_process() -> Self {
         let limit = getrlimit(Resource::Nofile).current.unwrap_or(LIMIT_MAX).min(LIMIT_MAX) as usize;
-        OpenFiles { limit, clients: limit * 3 / 8, peers: limit / 8, admins: limit / 32 }
+        let tables = (limit < LIMIT_MAX as usize / 4).then_some(limit as u32 / 4);
+        OpenFiles { limit, clients: limit * 3 / 8, peers: limit / 8, admins: limit / 32, tables }
     }
 }
 

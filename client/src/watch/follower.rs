@@ -97,7 +97,12 @@ impl Follower {
             if retry.rounds > 0 {
                 // Every replica may have moved to nodes that the cached map does not name.
                 round.extend(
-                    inner.nodes.routable_addresses().into_iter().filter(|address| !round.contains(address)).collect::<Vec<_>>(),
+                    inner
+                        .nodes
+                        .routable_addresses()
+                        .into_iter()
+                        .filter(|address| !round.contains(address))
+                        .collect::<Vec<_>>(),
                 );
             }
             round.make_contiguous().sort_by_key(|address| Some(address) == self.avoid.as_ref());

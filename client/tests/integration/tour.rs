@@ -2,13 +2,13 @@
 
 #[path = "../../examples/tour.rs"]
 #[allow(dead_code, reason = "its `main` is for people")]
-mod tour;
+mod example;
 
 use crate::fake::Fake;
 
 #[tokio::test]
 async fn the_tour_of_the_library_does_what_it_shows() {
     let fake = Fake::start(3);
-    tour::tour(fake.endpoints()).await.unwrap();
+    example::tour(fake.endpoints()).await.unwrap();
     assert!(fake.applied() > 10);
 }

@@ -147,7 +147,7 @@ impl LeaderlessReplica {
     }
 
     /// Whether this copy may answer for the shard: a newcomer once it has everything.
-    pub(super) fn is_ready(&self) -> bool {
+    pub fn is_ready(&self) -> bool {
         self.standing() != Standing::Joining || self.arrival.is_ready.load(Ordering::Acquire)
     }
 

@@ -35,7 +35,8 @@ pub(super) async fn maintain(replica: &LeaderlessReplica) -> Result<(), StorageE
     let (context, until) = (&replica.shared, Instant::now() + TRIM_TIME_MAX);
     let keep_from_ms = context.hlc.physical_ms().saturating_sub(context.budget.change_age_max.as_millis() as u64);
     while replica.config().merging.changes.is_some() && Instant::now() < until {
-        let (shard, bytes_max) = (replica.shard.clone(), context.budget.change_bytes_max);
+        let (shard, bytes_max) =
+            (replica.shard.clone(), context.health.changelog_bytes_max(context.budget.change_bytes_max));
         if !context.env.blocking.upkeep().run(move || shard.trim_changelog(keep_from_ms, bytes_max)).await?.more {
             break;
         }

@@ -137,7 +137,7 @@ impl LeaderlessReplica {
     }
 
     /// What the map says of the shard.
-    pub(crate) fn config(&self) -> Arc<ShardConfig> {
+    pub fn config(&self) -> Arc<ShardConfig> {
         self.config.load_full()
     }
 

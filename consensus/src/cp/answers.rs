@@ -15,7 +15,10 @@ use super::{
     core::Office,
     group::Group,
 };
-use crate::peers::{Incoming, MessageKind};
+use crate::{
+    metadata::METADATA_SHARD,
+    peers::{Incoming, MessageKind},
+};
 use bytes::Bytes;
 use openraft::raft::AppendEntriesResponse;
 use std::sync::atomic::Ordering;
@@ -91,8 +94,11 @@ impl Group {
     async fn answer_append(&self, from: u64, payload: Bytes) -> Result<Bytes, String> {
         let (request, notes) = decode_append(payload).map_err(unreadable)?;
         speaks_for(from, request.vote.leader_id.voted_for)?;
-        if !request.entries.is_empty() {
-            self.refuse_if_full()?;
+        if !request.entries.is_empty()
+            && let Err(full) = self.refuse_if_full()
+            && !self.is_needed_though_full()
+        {
+            return Err(full);
         }
         self.promise(request.vote.leader_id.term);
         let commit = request.leader_commit.map(|log_id| log_id.index);
@@ -131,6 +137,12 @@ impl Group {
     fn refuse_if_poisoned(&self) -> Result<(), String> {
         let health = &self.core.context.health;
         if health.is_poisoned() { Err("this node is poisoned".to_owned()) } else { Ok(()) }
+    }
+
+    /// Whether a full follower takes entries, so that deletes and drops can commit (rule S5). A leader without a
+    /// majority that has room proposes no new data, so this adds no more than the log that it has kept.
+    fn is_needed_though_full(&self) -> bool {
+        self.core.shard_id() == METADATA_SHARD || self.core.majority_without_room().is_some()
     }
 
     /// A full follower refuses data and is not poisoned (rule S5).

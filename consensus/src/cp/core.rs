@@ -101,6 +101,20 @@ impl Core {
         })
     }
 
+    /// Why the group cannot take new data, if no majority of its voters is without a full disk.
+    pub(crate) fn majority_without_room(&self) -> Option<String> {
+        let (causes, me) = (self.context.health.causes(), self.context.actor.node);
+        let voters: Vec<NodeId> = self.look(|metrics| {
+            let membership = metrics.membership_config.membership();
+            membership.voter_ids().filter_map(|voter| Some(membership.get_node(&voter)?.node)).collect()
+        })?;
+        let is_full = |node: &&NodeId| causes.full_peers.contains(node) || **node == me && causes.disk_full.is_some();
+        let full: Vec<String> = voters.iter().filter(is_full).map(ToString::to_string).collect();
+        let with_room = voters.iter().filter(|node| !is_full(node) && !causes.lost_peers.contains(node)).count();
+        (!full.is_empty() && with_room < crate::hello::majority(voters.len()))
+            .then(|| format!("too few replicas have room: the disk of node {} is full", full.join(", ")))
+    }
+
     pub(crate) fn shard_id(&self) -> ShardId {
         self.context.config.shard
     }

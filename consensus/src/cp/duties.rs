@@ -141,10 +141,11 @@ impl Group {
     async fn trim_diary(&self) -> Result<(), StorageError> {
         let budget = self.core.context.budget;
         let age_ms_max = budget.change_age_max.as_millis() as u64;
+        let bytes_max = self.core.context.health.changelog_bytes_max(budget.change_bytes_max);
         let until = Instant::now() + TRIM_PATIENCE;
         loop {
             let shard = self.shard().clone();
-            let step = move || shard.collect_changes(age_ms_max, budget.change_bytes_max);
+            let step = move || shard.collect_changes(age_ms_max, bytes_max);
             match self.core.context.env.blocking.upkeep().run(step).await {
                 Ok(collected) if collected.more && Instant::now() < until => {}
                 Ok(_) | Err(StorageError::Installing) => return Ok(()),

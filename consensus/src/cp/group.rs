@@ -205,7 +205,7 @@ impl Group {
     }
 
     /// Makes the founding membership (rule G8). Whoever then leads proposes the founding `Configure` before anything
-    /// else (rule C1). Only the first founder calls it, only after every founder said it is pristine.
+    /// else (rule C1). Every founder that calls it writes the same entry.
     ///
     /// # Errors
     /// What openraft refuses.
@@ -317,7 +317,8 @@ fn raft_config(context: &GroupContext, opening: &Opening) -> Config {
     let timing = context.timing;
     Config {
         cluster_name: format!("shard {}", GroupId::from(context.config.shard)),
-        heartbeat_interval: timing.heartbeat.as_millis() as u64,
+        // openraft waits this long for the answer to a heartbeat, so it must exceed the round trip. `pulse` sends them.
+        heartbeat_interval: timing.heartbeat.max(timing.election_min / 2).as_millis() as u64,
         election_timeout_min: timing.election_min.as_millis() as u64,
         election_timeout_max: timing.election_max.as_millis() as u64,
         enable_pre_vote: Some(true),

@@ -24,6 +24,7 @@ use super::{
     types::{Answer, Encoded, LogId, Types, position},
 };
 use crate::gather::Gather;
+use crate::metadata::METADATA_SHARD;
 use bytes::Bytes;
 use futures::{
     StreamExt,
@@ -166,7 +167,11 @@ impl Proposer {
             if let Some(why) = causes.clock_suspect {
                 return Some(WriteError::ClockSuspect { why });
             }
-            if let (Some(why), true) = (causes.disk_full, takes_room(command)) {
+            if shard != METADATA_SHARD
+                && takes_room(command)
+                && matches!(self.core.office(), Office::Leads { .. })
+                && let Some(why) = causes.disk_full.or_else(|| self.core.majority_without_room())
+            {
                 return Some(WriteError::DiskFull { why });
             }
             if causes.draining && matches!(command, Command::Write(_)) {

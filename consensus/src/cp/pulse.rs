@@ -3,7 +3,7 @@
 //! ```text
 //!   leads                        every heartbeat ─▶ it sends one, together with all other leaders of the node
 //!   follows, hears its leader    nothing
-//!   follows, silence             its own clock ticks some twenty times a second, until it has a leader again
+//!   follows, silence             its own clock ticks some ten times a second, until it has a leader again
 //! ```
 //!
 //! openraft looks at its timers at every tick, in every replica, and tells everybody who follows its figures: with a

@@ -115,3 +115,23 @@ pub(crate) async fn refound(
     tracing::info!(shard = %config.shard, replica = %heir, "founded a new group on the log of a former one");
     Ok(())
 }
+
+/// Writes the entry that openraft's `initialize` would, into the empty log of a founder whose Raft instance has ended.
+///
+/// # Errors
+/// The journal's.
+pub(crate) async fn write_first_entry(
+    env: &Env,
+    health: &Arc<Health>,
+    shard: Arc<Shard>,
+    (me, founders): (ReplicaId, &[(ReplicaId, NodeId)]),
+) -> std::io::Result<()> {
+    let (parts, health) = ((env.journal.clone(), env.engine.clone(), env.blocking.clone()), health.clone());
+    let store =
+        env.blocking.run(move || ReplicaStore::open(parts, shard, health, PORTION_BYTES)).await.map_err(to_io)?;
+    let members: BTreeMap<_, _> = founders.iter().map(|(replica, node)| (replica.0, Member { node: *node })).collect();
+    let members = Membership::new(vec![members.keys().copied().collect()], members).map_err(std::io::Error::other)?;
+    let entry = Entry { log_id: LogId::new_term_index(0, 0), payload: EntryPayload::Membership(members) };
+    LogStore::new(store.clone()).append([entry], IOFlushed::noop()).await?;
+    store.mark_durably(Mark::Replica(me.0), None).await.map_err(to_io)
+}

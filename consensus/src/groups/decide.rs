@@ -36,6 +36,8 @@ pub enum How {
     Follow,
     /// As any replica that starts: nobody has led yet.
     Begin,
+    /// It writes the group's first entry if its log is empty, and stands for election (rule G8).
+    Initialize,
 }
 
 /// Who should open a group that somebody needs.
@@ -198,18 +200,12 @@ pub fn opens_for_expiry(leader: Option<(NodeId, Life)>, founders: &[(NodeId, Lif
     }
 }
 
-/// Why nobody can lead a group now, if it lies with the nodes of others: too few live, or, while it is being founded,
-/// one is lost (rule G8 asks for every founder). A node of which nothing is known yet may live.
-pub fn why_held_up(founders: &[(NodeId, Life)], is_being_founded: bool) -> Option<String> {
+/// Why nobody can lead a group now, if too few of its nodes live. A node of which nothing is known yet may live.
+pub fn why_held_up(founders: &[(NodeId, Life)]) -> Option<String> {
     let lost: Vec<String> =
         founders.iter().filter(|(_, life)| *life == Life::Lost).map(|(node, _)| node.to_string()).collect();
-    let living = founders.len() - lost.len();
-    let names = lost.join(", ");
-    match () {
-        () if is_being_founded && !lost.is_empty() => Some(format!("being founded: waits for node {names}")),
-        () if living < majority(founders.len()) => Some(format!("no majority of its nodes lives: lost {names}")),
-        () => None,
-    }
+    let has_majority = founders.len() - lost.len() >= majority(founders.len());
+    (!has_majority).then(|| format!("no majority of its nodes lives: lost {}", lost.join(", ")))
 }
 
 #[cfg(test)]
@@ -310,13 +306,10 @@ mod tests {
     async fn a_group_is_held_up_by_those_who_are_lost_and_by_nobody_else() {
         let nodes = |lives: [Life; 3]| [ME, OTHER, NodeId(3)].into_iter().zip(lives).collect::<Vec<_>>();
         let (lost, unknown) = (Life::Lost, Life::Unknown);
-        assert_eq!(why_held_up(&nodes([alive(), alive(), lost]), false), None);
-        assert_eq!(why_held_up(&nodes([alive(), unknown, lost]), false), None, "it may live");
-        let held_up = why_held_up(&nodes([alive(), lost, lost]), false);
+        assert_eq!(why_held_up(&nodes([alive(), alive(), lost])), None);
+        assert_eq!(why_held_up(&nodes([alive(), unknown, lost])), None, "it may live");
+        let held_up = why_held_up(&nodes([alive(), lost, lost]));
         assert_eq!(held_up.as_deref(), Some("no majority of its nodes lives: lost 2, 3"));
-        assert_eq!(why_held_up(&nodes([alive(), unknown, alive()]), true), None);
-        let held_up = why_held_up(&nodes([alive(), alive(), lost]), true);
-        assert_eq!(held_up.as_deref(), Some("being founded: waits for node 3"), "rule G8");
     }
 
     /// Rule T3.

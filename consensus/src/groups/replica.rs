@@ -18,6 +18,7 @@ use super::{
     liveness::Life,
     shared::Shared,
 };
+use crate::cp::refound::write_first_entry;
 use crate::{
     config::ShardConfig,
     cp::{
@@ -212,10 +213,33 @@ impl Replica {
 
     /// Whether this replica has ever voted, logged or applied anything.
     pub(crate) fn is_pristine(&self) -> bool {
+        self.shared.env.journal.group(self.group_id()).vote.is_none() && !self.has_log()
+    }
+
+    /// Whether this replica has ever logged or applied anything.
+    pub(crate) fn has_log(&self) -> bool {
         let state = self.shared.env.journal.group(self.group_id());
-        let is_unlogged =
-            state.vote.is_none() && state.purged.is_none() && state.entries.is_none() && state.installing.is_none();
-        is_unlogged && self.shard.state().applied.position.is_none()
+        let is_logged = state.purged.is_some() || state.entries.is_some() || state.installing.is_some();
+        is_logged || self.shard.state().applied.position.is_some()
+    }
+
+    /// Initializes the group although this replica has voted: the candidate was lost before it sent the first entry.
+    /// openraft refuses that, so the entry is written while its instance is stopped.
+    pub(crate) fn initialize_after_vote(&self) {
+        let Some(me) = self.me.upgrade().filter(|me| me.shared.health.causes().disk_full.is_none()) else { return };
+        if me.is_opening.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        self.shared.tasks.spawn(async move {
+            let _shut = me.gate.try_shut();
+            if let Some(group) = me.group() {
+                me.end_instance(&group, "its first entry is written", Vec::new()).await;
+            }
+            if let Err(why) = me.clone().open_in_turn(How::Initialize).await {
+                tracing::warn!(shard = %me.shard_id(), why, "could not initialize the group");
+            }
+            me.is_opening.store(false, Ordering::Release);
+        });
     }
 
     /// Whether it was found to be no newcomer: then it takes part for the rest of this life.
@@ -362,6 +386,12 @@ impl Replica {
         let _opening = shared.openings.acquire().await.map_err(|error| error.to_string())?;
         let was_closed_in_order = std::mem::take(&mut self.record.lock().was_closed_in_order);
         let how = if how == How::Lead && !was_closed_in_order { How::Stand } else { how };
+        if how == How::Initialize && !self.has_log() {
+            let founders = (self.id(), &self.place().config.founders[..]);
+            let written = write_first_entry(&shared.env, &shared.health, self.shard.clone(), founders).await;
+            written.map_err(|error| error.to_string())?;
+        }
+        let how = if how == How::Initialize { How::Stand } else { how };
         let may_restore = how == How::Lead || planted!("bug-open-restores-always");
         let promised_before = *self.promised_before.lock();
         let opening = Opening { pass: self.door.open(), may_restore, may_stand: how != How::Follow, promised_before };

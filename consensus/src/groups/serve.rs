@@ -13,7 +13,6 @@ use super::{
 use crate::{
     cp::Group,
     feed::{Subscription, check_majority},
-    metadata::ShardStage,
     peers::{MessageKind, Outgoing},
     replicator::{Found, ReplicaStatus, Replicator, RequestContext, Role, Rows, Written},
     transport::Lane,
@@ -153,7 +152,7 @@ impl Replica {
         let place = self.place();
         let lives: Vec<(NodeId, Life)> =
             place.config.holders().map(|node| (node, self.shared.liveness.of(node))).collect();
-        why_held_up(&lives, place.stage == ShardStage::Creating && !place.is_kept)
+        why_held_up(&lives)
     }
 }
 

@@ -207,10 +207,16 @@ impl<'a> Desk<'a> {
                 None => self.metadata_wish(),
                 Some(row) => self.map.keyspaces.get(&row.keyspace).map_or(replicas.len(), |row| row.replicas as usize),
             };
-            if self.busy.contains(&shard) || self.is_creating(shard) || replicas.len() == wished || !self.rules.is_on {
+            if self.busy.contains(&shard) || self.is_creating(shard) || replicas.len() == wished {
                 continue;
             }
             let cause = format!("it has {} replicas and should have {wished}", replicas.len());
+            if !self.rules.is_on {
+                if shard != METADATA_SHARD {
+                    self.advice.held_up.push(format!("shard {shard}: {cause}, and balance.enabled is false"));
+                }
+                continue;
+            }
             if replicas.len() < wished {
                 match self.best_target(replicas, NodeId(0)) {
                     Ok(to) => self.advise(shard, OperatorWish::Add(to), Origin::Repair, cause),

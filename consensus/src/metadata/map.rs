@@ -321,11 +321,14 @@ impl ClusterMap {
         self.counters.serial > 0
     }
 
-    /// The nodes that hold something: a replica, or a part of the metadata.
+    /// The nodes that hold something: a replica, or a part of the metadata. Not one that was let in and has never
+    /// announced itself: it may need the others to finish joining, so they must not wait for it.
     #[must_use]
     pub fn holders(&self) -> BTreeSet<NodeId> {
         let replicas = self.shards.values().flat_map(|row| &row.replicas);
-        replicas.chain(&self.metadata).filter(|replica| replica.is_in()).map(|replica| replica.node).collect()
+        let has_started = |node: &NodeId| self.nodes.get(node).is_none_or(|row| !row.build.is_empty());
+        let holders = replicas.chain(&self.metadata).filter(|replica| replica.is_in()).map(|replica| replica.node);
+        holders.collect::<BTreeSet<_>>().into_iter().filter(has_started).collect()
     }
 
     /// The replicas of a shard, be it the metadata's; none of one that there is not.

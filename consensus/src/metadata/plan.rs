@@ -222,8 +222,7 @@ impl<'a> Draft<'a> {
             );
             return Err(wish::invalid("shards", problem));
         }
-        let active = self.map.nodes.values().filter(|row| row.state == NodeState::Active).count();
-        let replicas = wish::replicas(wish, active)?;
+        let replicas = wish::replicas(wish, self.active_nodes())?;
         let id = self.counters.next_keyspace;
         self.counters.next_keyspace = KeyspaceId(id.0 + 1);
         self.keyspace = Some(id);
@@ -258,6 +257,10 @@ impl<'a> Draft<'a> {
             }));
         }
         Ok(())
+    }
+
+    fn active_nodes(&self) -> usize {
+        self.map.nodes.values().filter(|row| row.state == NodeState::Active).count()
     }
 
     fn check_mode(&self, mode: Mode) -> Result<(), AdminError> {
@@ -302,7 +305,12 @@ impl<'a> Draft<'a> {
         wish::check_unalterable(wish, row, self.map.shards_of(row.id).len())?;
         wish::check_values(wish, row.mode)?;
         super::check_feature_version(self.map, wish, row.mode)?;
+        let replicas = match wish.replicas {
+            Some(replicas) if replicas != row.replicas => wish::replicas(wish, self.active_nodes())?,
+            Some(_) | None => row.replicas,
+        };
         let altered = KeyspaceRow {
+            replicas,
             options: row.options.with(wish, row.mode)?,
             read_level: wish.read_level.unwrap_or(row.read_level),
             write_ack: wish.write_ack.unwrap_or(row.write_ack),

@@ -194,7 +194,6 @@ fn what_cannot_be_altered_is_said() {
         ("shard_by", KeyspaceWish { sharding: Some(Sharding::Range), ..KeyspaceWish::default() }),
         ("shards", hash(5)),
         ("split_at", split(&["a"])),
-        ("replicas", replicas(1)),
     ] {
         let said = ask(&map, &alter(wish)).unwrap_err().to_string();
         assert!(said.starts_with(field) && said.contains("cannot be altered: create another keyspace"), "{said}");
@@ -467,4 +466,19 @@ fn keyspace_options_are_refused_until_the_upgrade_is_finalized() {
         done(&mut map, &create("k", spec));
         assert_ne!(map.keyspace("k").unwrap().options, Default::default());
     }
+}
+
+/// Otherwise two of three old nodes could not restart, and the new one could not finish joining without them.
+#[test]
+fn node_that_never_started_does_not_count_for_the_majority_of_nodes() {
+    let mut map = founded(3);
+    let (client, peer) = ("new:1".to_owned(), "new:2".to_owned());
+    let join = MetadataCommand::Join { directory: 9, client: client.clone(), peer: peer.clone(), zone: String::new() };
+    let node = done(&mut map, &join).node.unwrap();
+    done(&mut map, &create("k", hash(4)));
+    assert!(map.shards.keys().any(|shard| map.replica_on(*shard, node).is_some()));
+    assert!(!map.holders().contains(&node));
+    let (zone, behaviour, build) = (String::new(), map.behaviour, "kvd".to_owned());
+    done(&mut map, &MetadataCommand::Announce { node, client, peer, zone, behaviour, build });
+    assert!(map.holders().contains(&node));
 }

@@ -278,13 +278,10 @@ pub(super) fn check_unalterable(wish: &KeyspaceWish, row: &KeyspaceRow, shards: 
     if !wish.split_at.is_empty() {
         return refuse("split_at", format!("{shards} shards"));
     }
-    if wish.replicas.is_some_and(|replicas| replicas != row.replicas) {
-        return refuse("replicas", format!("{} replicas", row.replicas));
-    }
     if *wish == KeyspaceWish::default() {
         let settings = match row.mode {
-            Mode::Cp => "read_level, value_bytes_max, changes, leases, columnar or row_cache",
-            Mode::Ap => "read_level, write_ack, value_bytes_max, changes, columnar or row_cache",
+            Mode::Cp => "replicas, read_level, value_bytes_max, changes, leases, columnar or row_cache",
+            Mode::Ap => "replicas, read_level, write_ack, value_bytes_max, changes, columnar or row_cache",
         };
         return Err(invalid("wish", format!("nothing is asked for: give {settings}")));
     }

@@ -272,7 +272,7 @@ impl Peers {
     }
 
     /// Why this node may be an old copy of itself, until a majority has confirmed that it is not. Such a copy knows
-    /// only former lives of its peers, so it cannot believe their refusals at once; and it would give dots twice.
+    /// only former lives of its peers, so it cannot believe their refusals at once; and what it acknowledges is lost.
     pub(crate) fn doubt(&self) -> Option<String> {
         if self.is_admitted.load(Ordering::Acquire) {
             return None;

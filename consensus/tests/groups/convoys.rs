@@ -152,9 +152,10 @@ async fn followers_that_answer_convoys_get_no_heartbeats() {
         }
         let counting = async {
             sleep(100 * MS).await;
-            let before = *town.wire.on_control_lane.lock();
+            let sent = || *town.wire.on_control_lane.lock() - town.wire.departed(MessageKind::Hello);
+            let before = sent();
             sleep(Timing::default().heartbeat).await;
-            *town.wire.on_control_lane.lock() - before
+            sent() - before
         };
         heartbeats.push(tokio::join!(counting, crowd(&town)).0);
     }

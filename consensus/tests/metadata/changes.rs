@@ -9,6 +9,7 @@ use kvorum_api::{AdminError, Effect, NodeId, ReadLevel, ReplicaId};
 use kvorum_consensus::{
     Node,
     metadata::{Counters, KeyspaceWish, METADATA_SHARD, MetadataCommand, ReplicaRow, Row, RowKey, ShardStage},
+    peers::MessageKind,
 };
 use kvorum_storage::{Condition, Operation, Outcome, WriteCommand};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -235,6 +236,27 @@ async fn shards_are_founded_and_told_ready_once() {
     assert_eq!(shards.len(), 3);
     let again = change(&house.nodes[&3], MetadataCommand::ShardsReady { shards }).await.unwrap();
     assert_eq!(again.revision, revision);
+}
+
+/// Rule G8: the others have voted, so openraft would not let them initialize, and they have no entry.
+#[tokio::test(start_paused = true)]
+async fn shard_is_founded_although_its_first_founder_is_lost_after_the_votes() {
+    let mut house = House::founded(3).await;
+    let made = change(&house.nodes[&1], create("k", 1)).await.unwrap();
+    house.wait_for_revision(made.revision).await;
+    house.wire.lose_requests(MessageKind::Append, u32::MAX);
+    let row = house.nodes[&1].map().shards.values().next().unwrap().clone();
+    let [first, others @ ..] = [0, 1, 2].map(|place| row.founders[place].1.0);
+    let status = |id| house.nodes[&id].status().replicas.into_iter().find(|replica| replica.shard == row.shard);
+    wait_until("the votes", || others.iter().all(|id| status(*id).is_some_and(|replica| replica.term > 0))).await;
+    assert!(others.iter().all(|id| status(*id).unwrap().state.applied.position.is_none()));
+    house.crash(first).await;
+    house.wire.lose_requests(MessageKind::Append, 0);
+    let is_ready = |house: &House, id| house.nodes[&id].map().shards[&row.shard].stage == ShardStage::Ready;
+    wait_until("the shard", || is_ready(&house, others[0])).await;
+    house.start(first).await;
+    let applied = || house.nodes[&first].replica(row.shard)?.shard().state().applied.position;
+    wait_until("the first founder to catch up", || applied().is_some()).await;
 }
 
 /// The revision of a watcher's map only grows, through restarts and losses of leaders.

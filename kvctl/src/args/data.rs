@@ -79,8 +79,12 @@ pub struct Put {
 }
 
 #[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("bounds").args(["prefix", "start", "end"]).multiple(true))]
 pub struct Delete {
-    pub key: OsString,
+    #[arg(required_unless_present_any = ["bounds", "full_scan", "dry_run"], conflicts_with_all = ["bounds", "full_scan", "dry_run"])]
+    pub key: Option<OsString>,
+    #[command(flatten)]
+    pub range: DeleteRange,
     /// What `get` said was read: removes that (keyspaces that merge by siblings)
     #[arg(long, value_name = "CONTEXT", value_parser = text::context)]
     pub context: Option<Bytes>,
@@ -93,6 +97,27 @@ pub struct Delete {
     /// Print what was there before
     #[arg(long)]
     pub prev: bool,
+}
+
+/// Many keys instead of one.
+#[derive(Debug, Args)]
+#[group(conflicts_with_all = ["context", "prev", "if_absent", "if_present", "if_version", "if_value"])]
+pub struct DeleteRange {
+    /// Delete every key that begins with this, one by one
+    #[arg(long, conflicts_with_all = ["start", "end"])]
+    pub prefix: Option<OsString>,
+    /// Delete every key at or above this
+    #[arg(long)]
+    pub start: Option<OsString>,
+    /// Delete every key below this
+    #[arg(long)]
+    pub end: Option<OsString>,
+    /// Read every shard for the bounds, in a keyspace that is sharded by hash
+    #[arg(long)]
+    pub full_scan: bool,
+    /// List the keys in the prefix or range, and delete nothing
+    #[arg(long)]
+    pub dry_run: bool,
 }
 
 #[derive(Debug, Args)]

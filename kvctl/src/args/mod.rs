@@ -103,7 +103,7 @@ pub enum Command {
     Get(Get),
     /// Store a value
     Put(Put),
-    /// Remove a key; removing what is not there succeeds
+    /// Remove a key, a prefix or a range; removing what is not there succeeds
     Del(Delete),
     /// Store NEW only if the key holds OLD
     Cas(CompareAndSet),
@@ -168,6 +168,7 @@ fn unused(command: &Command) -> &'static [&'static str] {
         Command::Set(SetCommand::Add(_) | SetCommand::Remove(_)) => &["level", "request_id"],
         // A scan has a stream of its own, whatever carries the other requests.
         Command::Scan(_) => &["request_id", "transport"],
+        Command::Del(delete) if delete.key.is_none() => &["level", "request_id"],
         Command::Put(_) | Command::Del(_) | Command::Cas(_) | Command::Incr(_) | Command::Batch(_) => &["level"],
         Command::Watch(_) => &["level", "request_id", "session", "transport"],
         Command::Import(_) => &["level", "request_id", "session"],
@@ -371,7 +372,7 @@ mod tests {
     fn what_contradicts_itself_is_refused() {
         let lines = [
             "kvctl put a b --if-absent --if-present",
-            "kvctl keyspace alter orders --replicas 3",
+            "kvctl keyspace alter orders --replicas 0",
             "kvctl scan --prefix a --start b",
             "kvctl scan --keys-only --values-only",
             "kvctl scan --limit 0",

@@ -86,6 +86,9 @@ pub struct Create {
 pub struct Alter {
     #[command(flatten)]
     pub keyspace: Name,
+    /// Replicas of each shard, an odd number; they are added or removed in the background
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub replicas: Option<u32>,
     #[command(flatten)]
     pub wish: Wish,
 }

@@ -85,7 +85,7 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
 
 async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Result<ExitCode> {
     let options = alter.wish.options.to_options();
-    let wish = wish::of_alter(alter.wish).map_err(Usage)?;
+    let wish = wish::of_alter(alter.wish, alter.replicas).map_err(Usage)?;
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
     let altered = admin.alter_keyspace_with(&alter.keyspace.name, wish, options.clone()).await?;
     // The change is made: a failure to read the other options back must not hide that.
@@ -96,6 +96,13 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
             let settings = describe::wish_text(&altered) + &options::text(&options);
             output.line(&format!("altered {} (id {}): {settings}", altered.name, altered.id))?;
         }
+    }
+    let is_changing = |count| altered.shards.iter().any(|shard| shard.replicas.len() != count as usize);
+    if alter.replicas.is_some_and(is_changing) && !output.quiet {
+        complain(&format!(
+            "note: the balancer adds or removes the replicas in the background; `kvctl keyspace describe {}` shows them",
+            altered.name
+        ));
     }
     Ok(ExitCode::SUCCESS)
 }

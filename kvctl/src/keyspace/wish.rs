@@ -41,12 +41,13 @@ pub fn of_create(create: Create) -> Result<KeyspaceWish, String> {
     Ok(wish)
 }
 
-pub fn of_alter(wish: Wish) -> Result<KeyspaceWish, String> {
+pub fn of_alter(wish: Wish, replicas: Option<u32>) -> Result<KeyspaceWish, String> {
     let has_options = wish.options.to_options() != Default::default();
-    let wish = common(wish)?;
+    let wish = KeyspaceWish { replicas: replicas.unwrap_or(0), ..common(wish)? };
     if wish == KeyspaceWish::default() && !has_options {
-        let flags = "--read-level, --write-ack, --value-bytes-max, --changes, --leases, --columnar or --row-cache";
-        return Err(format!("nothing to alter: say {flags}. Mode, sharding and replicas are for good"));
+        let flags =
+            "--replicas, --read-level, --write-ack, --value-bytes-max, --changes, --leases, --columnar or --row-cache";
+        return Err(format!("nothing to alter: say {flags}. Mode and sharding cannot be changed"));
     }
     Ok(wish)
 }
@@ -211,8 +212,8 @@ mod tests {
 
     #[test]
     fn an_alteration_alters_something() {
-        assert!(of_alter(Wish::default()).unwrap_err().contains("nothing to alter"));
-        let wish = of_alter(Wish { leases: Some(false), ..Wish::default() }).unwrap();
+        assert!(of_alter(Wish::default(), None).unwrap_err().contains("nothing to alter"));
+        let wish = of_alter(Wish { leases: Some(false), ..Wish::default() }, None).unwrap();
         assert_eq!(wish.leases, Some(false));
     }
 }

@@ -220,7 +220,7 @@ pub const FIELDS: &[Field] = &[
         "how long a query looks for a replica of a shard before it fails"),
     field("query", "gpu", Kind::Flag, Some("true"),
         "whether queries may use an NVIDIA GPU, if there is one"),
-    field("log", "filter", Kind::Text, Some("info,openraft=warn"),
+    field("log", "filter", Kind::Text, Some("info,openraft=error"),
         "levels by module, e.g. `info,kvorum_consensus=debug`"),
     field("log", "format", Kind::Word(&["auto", "text", "json"]), Some("auto"),
         "`auto`: text on a terminal, JSON otherwise"),

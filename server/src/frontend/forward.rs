@@ -32,6 +32,7 @@ use tokio::time::Instant;
 #[derive(Debug)]
 pub struct Forwarder {
     node: NodeId,
+    options: Options,
     client: OnceLock<Client>,
     /// Separate from the node's own: nodes whose permits all wait for each other could not serve the second hop.
     admission: Arc<Admission>,
@@ -62,7 +63,12 @@ impl Forwarder {
     #[must_use]
     pub fn new(node: NodeId, limits: &Limits) -> Self {
         let admission = Admission::new(limits.request_bytes_in_flight_max, limits.requests_in_flight_max, 0);
-        Forwarder { node, client: OnceLock::new(), admission }
+        let options = Options {
+            in_flight_operations_max: limits.requests_in_flight_max as usize,
+            in_flight_bytes_max: limits.request_bytes_in_flight_max as usize,
+            ..Options::default()
+        };
+        Forwarder { node, options, client: OnceLock::new(), admission }
     }
 
     /// The embedded client. Its endpoints are the nodes in `table` at the first call; it learns of later ones from
@@ -76,7 +82,7 @@ impl Forwarder {
         }
         let mut nodes: Vec<_> = table.map.nodes.values().filter(|row| !row.client.is_empty()).collect();
         nodes.sort_by_key(|row| row.node != self.node);
-        let client = Client::new(nodes.iter().map(|row| row.client.clone()), Options::default())?;
+        let client = Client::new(nodes.iter().map(|row| row.client.clone()), self.options.clone())?;
         Ok(self.client.get_or_init(|| client.with_routing(Routing::Direct)))
     }
 

@@ -218,7 +218,7 @@ impl Keeper {
     async fn call_on(&self, handle: &ChitchatHandle, nodes: &BTreeMap<NodeId, String>, view: &GossipView) {
         let silent = |node: &NodeId| view.peers.get(node).is_none_or(|peer| !peer.is_alive);
         for (_, address) in nodes.iter().filter(|(node, _)| **node != self.config.node && silent(node)) {
-            if let Some(address) = resolve(address).await
+            if let Some(address) = resolve(address, self.config.advertised).await
                 && handle.gossip(address).is_err()
             {
                 // It ended: the watcher says so next.
@@ -228,11 +228,11 @@ impl Keeper {
     }
 }
 
-/// The socket address of a `host:port`.
-pub async fn resolve(address: &str) -> Option<SocketAddr> {
+/// The socket address of a `host:port`, preferably one that a socket bound to `local` can reach.
+pub async fn resolve(address: &str, local: SocketAddr) -> Option<SocketAddr> {
     match address.parse() {
         Ok(address) => Some(address),
-        Err(_) => lookup_host(address).await.ok()?.next(),
+        Err(_) => lookup_host(address).await.ok()?.min_by_key(|found| found.is_ipv4() != local.is_ipv4()),
     }
 }
 

@@ -51,7 +51,7 @@ impl AdminService {
         if door.is_draining() {
             return Err(kvorum_api::Refused::Draining.into());
         }
-        let budget = deadline::unary(metadata, &door.limits)?;
+        let budget = deadline::unary(metadata, &door.limits, 0)?;
         let until = Instant::now() + budget.door;
         let reply = door.node.metadata(command, budget.shard).await?;
         let mut watch = door.node.watch_map();
@@ -76,13 +76,13 @@ impl AdminService {
     ) -> Result<proto::ChangeReply, AdminError> {
         let door = self.door();
         if is_dry_run {
-            let budget = deadline::unary(metadata, &door.limits)?;
+            let budget = deadline::unary(metadata, &door.limits, 0)?;
             let forecast = door.node.forecast(command, budget.shard).await?;
             return Ok(operate::foreseen(&door.router.hall(), forecast));
         }
         let (reply, hall) = self.change(metadata, command).await?;
         let operator = reply.operator.and_then(|id| hall.map.operators.get(&id));
-        let nodes = describe::node_descriptions(&hall, &door.node, (door.id, self.facts.start.0));
+        let nodes = describe::node_descriptions(&hall, &door.node, (door.id, self.facts.start.count()));
         Ok(proto::ChangeReply {
             operator: operator.map(|row| operate::operator(door, &hall, row)),
             node: nodes.into_iter().find(|node| reply.node.is_some_and(|changed| changed.0 == node.id)),
@@ -152,7 +152,7 @@ impl proto::admin_server::Admin for AdminService {
 
     async fn list_nodes(&self, _: Request<proto::ListNodesRequest>) -> Result<Response<proto::ListNodesReply>, Status> {
         let hall = self.door().router.hall();
-        let nodes = describe::node_descriptions(&hall, &self.door().node, (self.door().id, self.facts.start.0));
+        let nodes = describe::node_descriptions(&hall, &self.door().node, (self.door().id, self.facts.start.count()));
         Ok(Response::new(proto::ListNodesReply { nodes, map_revision: hall.map.revision }))
     }
 

@@ -9,7 +9,7 @@
 //! answer that was cut off could not say whether the write happened.
 
 use crate::config::Limits;
-use kvorum_api::Refused;
+use kvorum_api::{Refused, limits::transfer_time};
 use std::time::Duration;
 use tonic::metadata::MetadataMap;
 
@@ -33,12 +33,12 @@ impl Budget {
     }
 }
 
-/// The budget of a unary request.
+/// The budget of a unary request of `bytes` bytes.
 ///
 /// # Errors
 /// A `grpc-timeout` that cannot be read.
-pub fn unary(metadata: &MetadataMap, limits: &Limits) -> Result<Budget, Refused> {
-    let asked = grpc_timeout(metadata)?.unwrap_or(limits.request_timeout_default);
+pub fn unary(metadata: &MetadataMap, limits: &Limits, bytes: usize) -> Result<Budget, Refused> {
+    let asked = grpc_timeout(metadata)?.unwrap_or(limits.request_timeout_default + transfer_time(bytes));
     Ok(Budget::new(asked.min(limits.request_timeout_max)))
 }
 
@@ -104,11 +104,11 @@ mod tests {
 
     #[test]
     fn the_client_chooses_within_the_maximum() {
-        let budget = unary(&header("100m"), &limits()).unwrap();
+        let budget = unary(&header("100m"), &limits(), 0).unwrap();
         assert_eq!(budget, Budget { shard: Duration::from_millis(90), door: Duration::from_millis(95) });
-        let longest = unary(&header("9H"), &limits()).unwrap();
+        let longest = unary(&header("9H"), &limits(), 0).unwrap();
         assert_eq!(longest.shard, limits().request_timeout_max - WAY_BACK_MAX);
-        let default = unary(&MetadataMap::new(), &limits()).unwrap();
+        let default = unary(&MetadataMap::new(), &limits(), 0).unwrap();
         assert_eq!(default.shard, limits().request_timeout_default - WAY_BACK_MAX);
         assert_eq!(scan(&MetadataMap::new(), &limits()).unwrap(), limits().scan_timeout_max);
         assert_eq!(call(100, &limits()), budget);
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn a_timeout_that_cannot_be_read_is_refused() {
         for text in ["", "S", "5", "5x", "123456789S", "-1S"] {
-            let refused = unary(&header(text), &limits());
+            let refused = unary(&header(text), &limits(), 0);
             assert!(matches!(refused, Err(Refused::Malformed { field: "grpc-timeout", .. })), "{text:?}");
         }
     }

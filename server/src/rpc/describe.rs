@@ -193,7 +193,7 @@ pub fn node_descriptions(hall: &Hall, here: &Node, start: (NodeId, u64)) -> Vec<
             replicas: replicas_on(hall, row.node),
             start_count: match row.node == start.0 {
                 true => Some(start.1),
-                false => peer.and_then(|peer| peer.start).map(|start| start.0),
+                false => peer.and_then(|peer| peer.start).map(|start| start.count()),
             },
             state: node_state_word(row.state).to_owned(),
             behaviour: row.behaviour.0,

@@ -10,7 +10,10 @@ use super::{
     door::{Asked, Door},
     scan, status,
 };
-use crate::{frontend::forward::{can_forward_read, can_forward_write}, metrics::{Op, RequestFigures}};
+use crate::{
+    frontend::forward::{can_forward_read, can_forward_write},
+    metrics::{Op, RequestFigures},
+};
 use bytes::Bytes;
 use kvorum_api::{
     ReadError, Stamp,
@@ -47,8 +50,8 @@ impl KvService {
         KvService { door, figures: RequestFigures::new() }
     }
 
-    fn patience(&self, metadata: &MetadataMap) -> Result<Patience, kvorum_api::Refused> {
-        let budget = deadline::unary(metadata, &self.door.limits)?;
+    fn patience(&self, metadata: &MetadataMap, bytes: usize) -> Result<Patience, kvorum_api::Refused> {
+        let budget = deadline::unary(metadata, &self.door.limits, bytes)?;
         Ok(Patience { shard: budget.shard, until: Instant::now() + budget.door })
     }
 
@@ -65,14 +68,15 @@ impl KvService {
         let id = write.request_id.as_ref().map(asked::request_id).transpose().map_err(refused)?;
         // The first attempt's stamp is a stamp like any other: one from the future would outlive the window of its id.
         header.stamp = header.stamp.max(id.map_or(Stamp::default(), |id| id.parts.first_sent));
-        let mut patience = self.patience(&write.metadata).map_err(refused)?;
+        let mut patience = self.patience(&write.metadata, write.bytes).map_err(refused)?;
         let entered = &self.door.enter_surely(header, write.bytes, &mut patience.shard).await.map_err(refused)?;
         let permit = self.door.admit(write.bytes).map_err(refused)?;
         let operations = write.operations.iter().cloned().map(asked::operation);
         let operations: Vec<Operation> = operations.collect::<Result<_, _>>().map_err(refused)?;
         let keys: Vec<Bytes> = operations.iter().map(|operation| operation.key().clone()).collect();
         let local = async {
-            let call = self.door.prepare_write(entered, AskedWrite { id, changes: Changes::Batch(operations), terms })?;
+            let call =
+                self.door.prepare_write(entered, AskedWrite { id, changes: Changes::Batch(operations), terms })?;
             let span = tracing::debug_span!(
                 "write", op = write.op.as_str(), keyspace = %entered.keyspace.row.name, shard = %call.route.row.shard,
                 trace = %entered.trace
@@ -106,7 +110,7 @@ impl KvService {
         let (metadata, _, request) = request.into_parts();
         let bytes = request.encoded_len();
         let (header, terms) = Asked::of(request.header).map_err(refused)?;
-        let mut patience = self.patience(&metadata).map_err(refused)?;
+        let mut patience = self.patience(&metadata, bytes).map_err(refused)?;
         let entered = &self.door.enter_surely(header, bytes, &mut patience.shard).await.map_err(refused)?;
         let permit = self.door.admit(bytes).map_err(refused)?;
         let level = asked::read_level(request.level).map_err(refused)?;

@@ -89,7 +89,9 @@ async fn levels_are_those_of_the_mode() {
 async fn who_holds_no_replica_names_one() {
     let world = world();
     let kv = KvService::new(world.door.clone());
-    let status = kv.put(put("far", "", proto::Put::default())).await.unwrap_err();
+    let mut routed = put("far", "", proto::Put::default());
+    routed.get_mut().header.as_mut().unwrap().epoch = 2;
+    let status = kv.put(routed).await.unwrap_err();
     let metadata = status.get_details_error_info().unwrap().metadata;
     assert_eq!((metadata["leader"].as_str(), metadata["leader_address"].as_str()), ("3", "127.0.0.1:7103"));
 }

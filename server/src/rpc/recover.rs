@@ -44,7 +44,7 @@ pub async fn recover(
                 .to_owned();
         return Err(AdminError::Invalid { field: "accept_data_loss", problem });
     }
-    let budget = deadline::unary(metadata, &door.limits)?;
+    let budget = deadline::unary(metadata, &door.limits, 0)?;
     let until = Instant::now() + budget.door;
     let id = door.node.recover(&nodes(&request.lost), request.begin_empty, budget.shard).await?;
     let mut maps = door.node.watch_map();

@@ -72,7 +72,7 @@ pub struct ScanStream {
 enum Source {
     Local(Box<dyn Rows>),
     /// The first message from another node, and the remaining ones.
-    Forwarded(Option<proto::ScanReply>, Box<ForwardedRows>),
+    Forwarded(Box<(Option<proto::ScanReply>, ForwardedRows)>),
 }
 
 struct Feeder {
@@ -153,14 +153,16 @@ impl Feeder {
             Ok(rows) => Ok(Source::Local(rows)),
             Err(error) if self.epoch == 0 && can_forward_read(&error) => {
                 let row = &part.route.row;
-                let request =
-                    proto::ScanRequest { shard: row.shard.0, limit: self.rows_left.unwrap_or(0), ..self.request.clone() };
+                let request = proto::ScanRequest {
+                    shard: row.shard.0,
+                    limit: self.rows_left.unwrap_or(0),
+                    ..self.request.clone()
+                };
                 let left = self.deadline.saturating_duration_since(Instant::now());
                 let within = left.min(self.frontend.limits.request_timeout_default);
                 let forwarder = &self.frontend.forwarder;
                 let opening = forwarder.scan(&self.entered, (row.range.start.clone(), self.level), request, within);
-                let (first, rest) = Box::pin(opening).await?;
-                Ok(Source::Forwarded(first, Box::new(rest)))
+                Ok(Source::Forwarded(Box::new(Box::pin(opening).await?)))
             }
             Err(error) => Err(self.failure(&error)),
         }
@@ -191,7 +193,7 @@ impl Feeder {
         loop {
             let is_complete = match source {
                 Source::Local(rows) => self.feed(rows, sender).await.map_err(|error| self.failure(&error))?,
-                Source::Forwarded(first, rest) => self.relay(first, rest, sender).await?,
+                Source::Forwarded(opened) => self.relay(opened.0, opened.1, sender).await?,
             };
             match self.parts.pop_front().filter(|_| is_complete && self.rows_left != Some(0)) {
                 Some(part) => source = self.open_part(&part).await?,
@@ -204,7 +206,7 @@ impl Feeder {
     async fn relay(
         &mut self,
         mut next: Option<proto::ScanReply>,
-        mut rest: Box<ForwardedRows>,
+        mut rest: ForwardedRows,
         sender: &mpsc::Sender<Portion>,
     ) -> Result<bool, Failure> {
         while let Some(message) = next {

@@ -133,12 +133,16 @@ pub fn forwarded(failure: &kvorum_client::Failure) -> Failure {
         return Failure { reason: failure.reason.clone(), ..passed };
     }
     match (effect, &failure.limit) {
-        (Effect::Unknown, _) => Shape::new(Code::Unavailable, "FORWARD_FAILED").finish(message, effect, failure.retry),
+        (Effect::Unknown, _) => forward_failed(message),
         (Effect::None, Some(limit)) => {
             Shape::new(Code::ResourceExhausted, "OVERLOADED").with("limit", limit).finish(message, effect, RETRY_SOON)
         }
         (Effect::None, None) => Shape::new(Code::Unavailable, "NO_QUORUM").finish(message, effect, RETRY_SOON),
     }
+}
+
+fn forward_failed(message: String) -> Failure {
+    Shape::new(Code::Unavailable, "FORWARD_FAILED").finish(message, Effect::Unknown, Retry::SameRequestId)
 }
 
 /// A request that could not be forwarded, because the map has no usable address.

@@ -103,7 +103,7 @@ pub async fn node(facts: &Facts) -> proto::NodeStatusReply {
     proto::NodeStatusReply {
         cluster: facts.door.cluster.to_string(),
         node: facts.door.id.0,
-        start_count: facts.start.0,
+        start_count: facts.start.count(),
         build: crate::BUILD.to_owned(),
         uptime_ms: facts.started.elapsed().as_millis() as u64,
         ready: facts.unready(&status).is_empty(),
@@ -120,12 +120,14 @@ pub async fn node(facts: &Facts) -> proto::NodeStatusReply {
         workers: status
             .workers
             .iter()
-            .map(|worker| proto::WorkerStatus {
+            // Failures that have passed, as while a cluster starts, are in the log.
+            .map(|worker| (worker, worker.last_failure.as_ref().filter(|_| worker.state == "failed")))
+            .map(|(worker, failure)| proto::WorkerStatus {
                 name: worker.name.to_owned(),
                 state: worker.state.to_owned(),
                 runs: worker.runs,
-                last_error: worker.last_failure.as_ref().map_or_else(String::new, |failure| failure.why.clone()),
-                last_error_ms_ago: worker.last_failure.as_ref().map(|failure| failure.ago.as_millis() as u64),
+                last_error: failure.map_or_else(String::new, |failure| failure.why.clone()),
+                last_error_ms_ago: failure.map(|failure| failure.ago.as_millis() as u64),
             })
             .collect(),
         degraded: status.degraded,

@@ -200,7 +200,7 @@ fn every_error_is_documented_with_its_code_effect_and_retry() {
     let statuses = statuses.chain(every_read_error().iter().map(read_error).collect::<Vec<_>>());
     let statuses = statuses.chain(every_admin_error().iter().map(admin_error).collect::<Vec<_>>());
     let mut seen = std::collections::BTreeSet::new();
-    for status in statuses {
+    for status in statuses.chain([of(forward_failed(String::new()))]) {
         let (reason, metadata) = info(&status);
         let row = rows.get(&reason).unwrap_or_else(|| panic!("docs/errors.md does not describe {reason}"));
         assert_eq!(row[0], code_words(status.code()), "code of {reason}");

@@ -17,7 +17,7 @@ pub fn reply(door: &Door, hall: &Hall, start: StartCount) -> proto::UpgradeReply
     proto::UpgradeReply {
         behaviour: map.behaviour.0,
         newest: common_behaviour(map).0,
-        nodes: describe::node_descriptions(hall, &door.node, (door.id, start.0)),
+        nodes: describe::node_descriptions(hall, &door.node, (door.id, start.count())),
         in_the_way: upgrade_obstacles(map, &lost),
         map_revision: map.revision,
     }

@@ -55,6 +55,8 @@ struct State {
     last_id: u64,
     queued: BTreeMap<u64, Bytes>,
     queued_bytes: usize,
+    /// Of all calls that are neither answered nor given up, sent or not.
+    unanswered_bytes: usize,
     waiting: BTreeMap<u64, oneshot::Sender<Told>>,
     /// Which connection calls leave on: frames of a former one end.
     connection: u64,
@@ -88,6 +90,8 @@ impl Calls {
         state.last_id += 1;
         let id = state.last_id;
         state.queued_bytes += bytes;
+        state.unanswered_bytes += bytes;
+        let backlog_bytes = state.unanswered_bytes;
         state.queued.insert(id, envelope);
         state.waiting.insert(id, told);
         let taker = state.taker.take();
@@ -96,7 +100,7 @@ impl Calls {
             Some(taker) => taker.wake(),
             None => self.has_queued.notify_one(),
         }
-        Ok(Call { calls: Arc::clone(self), id, answer })
+        Ok(Call { calls: Arc::clone(self), id, answer, bytes, backlog_bytes })
     }
 
     /// Waits until a connection is worth making.
@@ -146,8 +150,9 @@ impl Calls {
         }
     }
 
-    fn forget(&self, id: u64) {
+    fn forget(&self, id: u64, bytes: usize) {
         let mut state = self.state.lock();
+        state.unanswered_bytes -= bytes;
         state.waiting.remove(&id);
         if let Some(envelope) = state.queued.remove(&id) {
             state.queued_bytes -= envelope.len() + CALL_BYTES;
@@ -160,6 +165,9 @@ pub(super) struct Call {
     calls: Arc<Calls>,
     id: u64,
     answer: oneshot::Receiver<Told>,
+    bytes: usize,
+    /// What may have to cross the link before it is answered: its own bytes and those of the calls before it.
+    pub(super) backlog_bytes: usize,
 }
 
 impl Call {
@@ -170,7 +178,7 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        self.calls.forget(self.id);
+        self.calls.forget(self.id, self.bytes);
     }
 }
 

@@ -87,6 +87,8 @@ impl Transport for TcpTransport {
         Box::pin(async move {
             let answered = match queued {
                 Ok(mut call) => {
+                    // On a slow link, a call that timed out would be sent again behind its own bytes.
+                    let patience = patience + kvorum_api::limits::transfer_time(call.backlog_bytes);
                     let waited = timeout(patience, call.answer()).await;
                     waited.map_err(|_| TransportError::Timeout { node: to, after: patience })?
                 }

@@ -326,8 +326,8 @@ async fn a_lane_whose_calls_are_not_done_is_read_no_further() {
     let envelope = Bytes::from(vec![0; 1 << 20]);
     let calls: Vec<_> =
         (0..60).map(|_| transport.call(NodeId(2), Lane::Data, envelope.clone(), Duration::from_secs(3))).collect();
-    let answers = join_all(calls).await;
-    assert!(answers.iter().all(|answer| matches!(answer, Err(TransportError::Timeout { .. }))));
+    let first = tokio::time::timeout(Duration::from_secs(4), futures::future::select_all(calls)).await;
+    assert!(first.is_err(), "each call has more time for its bytes, and none fails");
     let started = started.load(Ordering::SeqCst);
     assert!((16..=34).contains(&started), "{started} MiB are under way");
 }

@@ -253,7 +253,7 @@ async fn without_a_majority_nothing_is_promised_and_local_reads_answer() {
     let said = calls::refusal(node.kv().put(within(calls::put("lonely", "v"))).await);
     let truthful = match said.effect() {
         "none" => ["NO_QUORUM", "NOT_LEADER", "DEADLINE_EXCEEDED"].contains(&said.reason.as_str()),
-        _ => ["DEADLINE_EXCEEDED", "LEADERSHIP_LOST"].contains(&said.reason.as_str()),
+        _ => ["DEADLINE_EXCEEDED", "LEADERSHIP_LOST", "FORWARD_FAILED"].contains(&said.reason.as_str()),
     };
     assert!(truthful, "{said:?}");
     let mut request = tonic::Request::new(calls::get("k"));

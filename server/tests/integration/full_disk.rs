@@ -1,13 +1,20 @@
-//! A node that starts on a disk without a byte free. The disk is a file system in memory, which only root can make;
+//! Nodes whose disks are full. A real one is a file system in memory, which only root can make;
 //! where that cannot be had, the test says so.
 
-use crate::cluster::{Kvd, calls, until};
+use crate::cluster::{
+    Cluster, Kvd, calls,
+    program::{self, kvctl},
+    until,
+};
+use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
 use std::{
     fs::{self, File},
     io::Write as _,
     path::{Path, PathBuf},
     process::Command,
+    time::Duration,
 };
+use tokio::time::Instant;
 use tonic::Code;
 
 const MIB: u64 = 1 << 20;
@@ -114,4 +121,75 @@ async fn a_node_starts_on_a_full_disk_and_serves_what_needs_no_room() {
     node.ready().await;
     until("the recovery", || async { node.kv().put(calls::put("more", "v")).await.ok() }).await;
     assert_eq!(value(&node, "kept").await.as_deref(), Some(&b"v"[..]));
+}
+
+/// Rule S5: the node's own data fills its disk.
+#[tokio::test]
+async fn deletes_free_a_disk_that_the_node_filled_itself() {
+    let Some(disk) = SmallDisk::mount(640) else { return };
+    let mut node = Kvd::new(1, disk.home());
+    let storage =
+        "journal_segment = \"34MiB\"\njournal_bytes_max = \"68MiB\"\nengine_memory = \"64MiB\"\nballast = \"8MiB\"";
+    node.configure(&format!("[storage]\n{storage}\nlow_water = \"160MiB\"\n[log]\nformat = \"text\"\n"));
+    node.start();
+    node.ready().await;
+    let (mut kv, mut value, mut rng) = (node.kv(), vec![0; 512 << 10], SmallRng::seed_from_u64(1));
+    // Full for good: until then, compaction and the journal give space back.
+    let (mut written, mut refused_since) = (0, None::<Instant>);
+    while refused_since.is_none_or(|since| since.elapsed() < Duration::from_secs(3)) {
+        rng.fill_bytes(&mut value);
+        match kv.put(calls::put(format!("row{written}"), &value)).await {
+            Ok(_) => (written, refused_since) = (written + 1, None),
+            Err(status) => {
+                assert_eq!(calls::Said::of(&status).reason, "DISK_FULL", "{status:?}");
+                refused_since.get_or_insert_with(Instant::now);
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+    assert!(self::value(&node, "row0").await.is_some());
+    program::at(&[node.address()], &["del", "--prefix", "row"]).await.ok();
+    for row in 0..written / 2 {
+        let put = calls::put(format!("new{row}"), &value);
+        until("writes to resume", || async { kv.clone().put(put.clone()).await.ok() }).await;
+    }
+}
+
+/// Rule S5: deletes and drops commit although no majority has room.
+#[tokio::test]
+async fn cluster_whose_disks_are_full_takes_deletes_and_drops() {
+    let root = tempfile::tempdir().unwrap();
+    let set_free = |id: u64, bytes: u64| {
+        fs::write(root.path().join("next"), bytes.to_string()).unwrap();
+        fs::rename(root.path().join("next"), root.path().join(id.to_string())).unwrap();
+    };
+    (1..=3).for_each(|id| set_free(id, 1 << 40));
+    let free_from = |id: u64| format!("[fault]\ndisk_free_from = \"{}/{id}\"\n", root.path().display());
+    let mut cluster = Cluster::start_with(3, free_from).await;
+    kvctl(&cluster, &["keyspace", "create", "spare"]).await.ok();
+    for (key, full) in [("two", 1..=2), ("three", 1..=3)] {
+        until("a write", || async { (kvctl(&cluster, &["put", key, "v"]).await.code == 0).then_some(()) }).await;
+        full.for_each(|id| set_free(id, 1));
+        until("the refusal", || async {
+            let refused = kvctl(&cluster, &["put", "more", "v", "--timeout", "1s"]).await;
+            (refused.code == 6 && refused.err.contains("disk")).then_some(())
+        })
+        .await;
+        kvctl(&cluster, &["del", key, "--timeout", "30s"]).await.ok();
+        assert_eq!(kvctl(&cluster, &["get", key, "--timeout", "30s"]).await.code, 3);
+        if key == "three" {
+            kvctl(&cluster, &["keyspace", "drop", "spare", "--yes", "--timeout", "30s"]).await.ok();
+        }
+        (1..=3).for_each(|id| set_free(id, 1 << 40));
+    }
+    // One follower is full and behind. It forwards writes, and is needed for a delete once the other one is dead.
+    let leader = cluster.leader().await;
+    let (full, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    set_free(full, 1);
+    let node = &cluster.nodes[full as usize - 1];
+    until("the full disk", || async { node.status().await.degraded.concat().contains("disk_full").then_some(()) })
+        .await;
+    until("a forwarded write", || async { node.kv().put(calls::put("late", "v")).await.ok() }).await;
+    cluster.node(other).kill();
+    kvctl(&cluster, &["del", "late", "--timeout", "30s"]).await.ok();
 }

@@ -3,9 +3,11 @@
 
 mod cache;
 mod cluster;
+mod compatibility;
 mod configuration;
 mod doors;
 mod durability;
+mod forwarding;
 mod full_disk;
 mod image;
 mod joining;
@@ -20,6 +22,7 @@ mod peers;
 mod query;
 mod query_in_process;
 mod recovery;
+mod replicas;
 mod rocks_engine;
 mod rocks_raft;
 mod rocks_shard;

@@ -159,26 +159,21 @@ async fn with_the_metadata_down_data_goes_on_and_changes_are_refused() {
     .await;
 }
 
-/// Rule G8 asks every founder, so a shard made while one of them is dead waits for it. That holds up this shard, and no
-/// node: whoever waits for the others to be ready must not wait for the dead.
+/// Rule G8: a founder that was dead while its shards were made takes part once it is back.
 #[tokio::test]
-async fn a_shard_that_waits_for_a_dead_founder_makes_no_node_unready() {
+async fn founder_that_missed_the_creation_catches_up() {
     let mut cluster = Cluster::start(3).await;
     cluster.node(3).kill();
     let made = create(&mut cluster, 1, "orders", calls::hash(4)).await;
     assert!(made.shards.iter().all(|shard| shard.replicas.iter().any(|replica| replica.node == 3)), "{made:?}");
-    for node in 1..=2 {
-        let held_up = |why: &String| why.starts_with("held_up: shard") && why.ends_with("waits for node 3");
-        until("the reason", || async {
-            let status = cluster.nodes[node - 1].try_status().await?;
-            (status.degraded.iter().filter(|why| held_up(why)).count() == made.shards.len()).then_some(())
-        })
-        .await;
-        cluster.node(node as u64).ready().await;
+    for key in (0..8).map(|number| format!("k{number}")) {
+        until("a write", || put_at(&cluster, &[1, 2], "orders", &key)).await;
     }
     cluster.node(3).start();
+    cluster.node(3).ready().await;
+    cluster.node(1).kill();
     for key in (0..8).map(|number| format!("k{number}")) {
-        until("a write", || put_at(&cluster, &[1, 2, 3], "orders", &key)).await;
+        until("a write", || put_at(&cluster, &[2, 3], "orders", &key)).await;
     }
 }
 

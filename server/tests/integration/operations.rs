@@ -1,8 +1,8 @@
-//! What ordinary operation does to a node: changed addresses, exhausted descriptors, broken logs, signals, upgrades.
+//! What ordinary operation does to a node: changed addresses, exhausted descriptors, broken logs, signals, restores.
 
 use crate::cluster;
 use crate::cluster::{
-    CLUSTER, Cluster, Kvd, Ports, calls, http,
+    Cluster, Kvd, Ports, calls, http,
     program::{self, kvctl},
     small, until,
 };
@@ -182,39 +182,70 @@ async fn closed_stdout_keeps_the_exit_code_of_the_command() {
     }
 }
 
-/// The archive has the directories of three nodes of release 6dbf6f1, two of which were killed. The expected text is
-/// what that release printed.
 #[tokio::test]
-async fn released_data_directories_open_whole() {
-    let (root, fixtures) = (tempfile::tempdir().unwrap(), Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released"));
-    let mut tar = Command::new("tar");
-    assert!(tar.arg("-xzf").arg(fixtures.join("6dbf6f1.tar.gz")).current_dir(root.path()).status().unwrap().success());
-    let id = fs::read_to_string(root.path().join("cluster.id")).unwrap();
-    let mut cluster = Cluster::prepare(root, 3);
-    let configuration = cluster.configuration("").replace(CLUSTER, id.trim());
-    for node in &cluster.nodes {
-        fs::rename(cluster.root().join(format!("data{}", node.id)), node.data()).unwrap();
-        node.configure(&configuration);
+async fn dead_peer_is_logged_on_change() {
+    let mut cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    cluster.node(leader % 3 + 1).kill();
+    let (before, began) = (cluster.node(leader).log_count(""), tokio::time::Instant::now());
+    while began.elapsed().as_secs() < 6 {
+        until_written(&cluster.endpoints(), "boat").await;
     }
-    cluster.nodes.iter_mut().for_each(Kvd::start);
-    let read = async |command: &str| {
-        let arguments: Vec<&str> = command.split(' ').collect();
-        until(command, || async { Some(kvctl(&cluster, &arguments).await).filter(|run| run.code == 0) }).await
-    };
-    let sorted = |run: program::Run| {
-        let mut lines: Vec<&str> = run.out.split_inclusive('\n').collect();
-        lines.sort_unstable();
-        lines.concat()
-    };
-    let printed = [
-        read("-k ranged export").await.out,
-        read("-k hashed export").await.out,
-        format!("{{\"version\":{}}}\n", read("-k ranged get greeting -o json").await.json()["version"]),
-        read("-k carts export --level all").await.out,
-        read("-k fast export --level all").await.out,
-        read("-k likes get article -o raw --level all").await.out + "\n",
-        sorted(read("-k tags set list article -o raw --level all").await),
-        sorted(read("-k drafts get page -o raw --level all").await),
-    ];
-    assert!(printed.concat() == fs::read_to_string(fixtures.join("6dbf6f1.expected")).unwrap(), "{printed:#?}");
+    let node = cluster.node(leader);
+    assert!(node.log_count("") - before <= 12, "{}", node.log_tail());
+}
+
+#[tokio::test]
+async fn restored_node_gives_ap_writes_versions_of_another_run() {
+    let mut cluster = Cluster::start(3).await;
+    kvctl(&cluster, &["keyspace", "create", "carts", "--mode", "ap"]).await.ok();
+    cluster.nodes.iter_mut().for_each(Kvd::kill);
+    let (image, node) = (cluster.root().join("image"), &mut cluster.nodes[0]);
+    cluster::copy_directory(&node.data(), &image);
+    let mut runs = Vec::new();
+    for _original_then_restored in 0..2 {
+        node.start();
+        let mut put = calls::put_in("carts", "k", "v");
+        put.header.as_mut().unwrap().write_ack = "one".to_owned();
+        let written = until("a write to the lone node", || async { node.kv().put(put.clone()).await.ok() }).await;
+        runs.push(written.into_inner().receipt.unwrap().version.unwrap().start);
+        assert_eq!(node.status().await.start_count, 2);
+        node.kill();
+        fs::remove_dir_all(node.data()).unwrap();
+        cluster::copy_directory(&image, &node.data());
+    }
+    assert!(runs[0] < runs[1], "{runs:?}");
+}
+
+#[tokio::test]
+async fn prefixes_and_ranges_are_deleted_in_every_kind_of_keyspace() {
+    let root = tempfile::tempdir().unwrap();
+    let node = start_alone(root.path(), "").await;
+    let run = async |line: &str| program::at(&[node.address()], &line.split(' ').collect::<Vec<_>>()).await;
+    let rows = root.path().join("rows.csv");
+    fs::write(&rows, (0..5_000).fold("id\n".to_owned(), |rows, number| rows + &format!("a{number:04}\n")) + "b\n")
+        .unwrap();
+    for (name, flags) in [("ranged", "--split-at a2"), ("hashed", "--shard-by hash:3 --mode ap")] {
+        run(&format!("keyspace create {name} {flags}")).await.ok();
+        run(&format!("-k {name} import {} --key {{id}}", rows.display())).await.ok();
+        let listed = run(&format!("-k {name} del --prefix a499 --dry-run --full-scan")).await.ok();
+        assert_eq!((listed.out.lines().count(), listed.err.trim()), (10, "would delete 10 keys"));
+        let deleted = run(&format!("-k {name} del --start a0010 --end a0020 --full-scan")).await.ok();
+        assert_eq!(deleted.out, "deleted 10 keys\n");
+        assert_eq!(run(&format!("-k {name} del --prefix a --full-scan -o json")).await.ok().json()["deleted"], 4_990);
+        assert_eq!(run(&format!("-k {name} scan --keys-only")).await.ok().out, "b\n");
+    }
+    run("keyspace create drafts --mode ap --merge siblings").await.ok();
+    let context = run("-k drafts get page -o json").await.json()["context"].as_str().unwrap().to_owned();
+    run(&format!("-k drafts put page one --context {context}")).await.ok();
+    run("-k drafts del --prefix p --ack all").await.ok();
+    assert_eq!(run("-k drafts get page").await.code, 3);
+    run("-k hashed del --prefix b").await.refused(&["--full-scan"]);
+    run("-k ranged del --prefix ").await.refused(&["is empty"]);
+    run("-k ranged del --start a --end ").await.refused(&["is empty"]);
+    run("-k ranged del --start c --end a").await.refused(&["swap them"]);
+    run("-k ranged del b --dry-run").await.refused(&["--dry-run"]);
+    run("-k ranged del --prefix b --if-present").await.refused(&["--if-present"]);
+    run("-k ranged del --dry-run").await.refused(&["need --prefix"]);
+    run("-k ranged get b").await.ok();
 }

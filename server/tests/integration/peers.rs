@@ -109,9 +109,7 @@ async fn an_older_copy_of_a_stopped_node_is_refused() {
     fs::rename(&image, node.data()).unwrap();
     node.start();
     let words = refused(&mut cluster, 3).await;
-    // The copy counts the same start that the node had counted already.
-    let sentence = "node 3 was started twice with start count 2: two processes run with one id, or its data directory was \
-                    emptied or cloned";
+    let sentence = "node 3 does not remember its life 2 that was seen before: its data directory was emptied, restored";
     assert!(words.contains(sentence), "{words}");
 }
 
@@ -166,7 +164,9 @@ async fn a_clock_ten_seconds_ahead_is_suspect_and_never_leads() {
         (cluster::first(&status)?.leader_node.is_some() && cluster::first(&status)?.role != "leader").then_some(())
     })
     .await;
-    let refused = cluster.node(3).kv().put(calls::put("k", "v")).await.unwrap_err();
+    let mut routed = calls::put("k", "v");
+    routed.header.as_mut().unwrap().epoch = 1;
+    let refused = cluster.node(3).kv().put(routed).await.unwrap_err();
     let said = Said::of(&refused);
     assert!(["CLOCK_SUSPECT", "NOT_LEADER"].contains(&said.reason.as_str()), "{said:?}");
     assert_eq!(said.effect(), "none");

@@ -329,6 +329,14 @@ impl Engine for Buffer {
         self.shared.engine.background_error()
     }
 
+    fn work_bytes(&self) -> u64 {
+        self.shared.engine.work_bytes() + self.shared.layers.read().unsettled_bytes() as u64
+    }
+
+    fn reclaim(&self) {
+        self.shared.engine.reclaim();
+    }
+
     fn stats(&self) -> EngineStats {
         let stats = self.shared.engine.stats();
         EngineStats { memory_bytes: stats.memory_bytes + self.shared.layers.read().unsettled_bytes() as u64, ..stats }

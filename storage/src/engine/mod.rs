@@ -263,6 +263,15 @@ pub trait Engine: Send + Sync + 'static {
     /// The first background failure (flush, compaction), if any: the node must poison itself.
     fn background_error(&self) -> Option<StorageError>;
 
+    /// Disk space that the next flush and the next compaction may need, besides what is in use.
+    fn work_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Starts a round of compaction in the background that frees the space of deleted and overwritten rows. Repeated
+    /// calls finish the work, and then cost nothing.
+    fn reclaim(&self) {}
+
     /// Figures for `/metrics` and status.
     fn stats(&self) -> EngineStats;
 

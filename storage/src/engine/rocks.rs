@@ -7,7 +7,7 @@
 //!
 //! **Invariant.** Only a flush makes anything durable: closing does not flush, and after the first failure of a write,
 //! a flush or a background chore every further write and flush is refused with that failure, for the rest of this life.
-//! A second try could succeed over the loss of the first.
+//! A second try could succeed over the loss of the first. Only a compaction without space is retried.
 //!
 //! **Deliberately absent.** RocksDB's own recovery from background errors (switched off), its write-ahead log, its
 //! transactions, and prefix extractors: shards are ranges, not prefixes, so every seek is in total order.
@@ -137,6 +137,17 @@ impl RocksEngine {
     }
 }
 
+/// The input of a compaction of level 0, the only one whose size is not bounded: that level and the next in use.
+/// `levels` is RocksDB's table with the columns level, files and MiB.
+fn level_zero_compaction_bytes(levels: &str) -> u64 {
+    let row = |line: &str| <[u64; 3]>::try_from(line.split_whitespace().flat_map(str::parse).collect::<Vec<_>>()).ok();
+    let mut in_use = levels.lines().filter_map(row).filter(|[_, files, _]| *files > 0);
+    match in_use.next() {
+        Some([0, _, mib]) => (mib + in_use.next().map_or(0, |[_, _, mib]| mib)) << 20,
+        Some(_) | None => 0,
+    }
+}
+
 fn read_options(tier: ReadTier) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_read_tier(tier);
@@ -242,6 +253,20 @@ impl Engine for RocksEngine {
         self.health.check().err()
     }
 
+    fn work_bytes(&self) -> u64 {
+        let of = |column| self.database.db().property_value_cf(self.database.handle(column), properties::LEVELSTATS);
+        let levels = Column::ALL.into_iter().filter_map(|column| of(column).ok().flatten());
+        // One compaction runs at a time.
+        let compaction = levels.map(|levels| level_zero_compaction_bytes(&levels)).max().unwrap_or(0);
+        compaction + self.sum_over_columns(properties::CUR_SIZE_ALL_MEM_TABLES)
+    }
+
+    fn reclaim(&self) {
+        for column in Column::ALL {
+            foreign::suggest_compaction(self.database.db(), self.database.handle(column));
+        }
+    }
+
     fn stats(&self) -> EngineStats {
         EngineStats {
             memory_bytes: self.sum_over_columns(properties::CUR_SIZE_ALL_MEM_TABLES),
@@ -254,5 +279,17 @@ impl Engine for RocksEngine {
 
     fn estimate(&self, column: Column, ranges: &[KeyRange]) -> Vec<u64> {
         foreign::estimate(self.database.db(), self.database.handle(column), ranges)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn level_zero_is_compacted_with_the_next_level_in_use() {
+        let table = |zero| format!("Level Files Size(MB)\n------\n  0 {zero}\n  4 0 0\n  5 3 90\n  6 40 1200\n");
+        assert_eq!(level_zero_compaction_bytes(&table("4 200")), 290 << 20);
+        assert_eq!(level_zero_compaction_bytes(&table("0 0")), 0);
     }
 }

@@ -46,9 +46,10 @@ impl Run {
     }
 }
 
-/// The program beside `kvd`: cargo builds both when it builds the workspace.
+/// The program beside `kvd`: cargo builds both when it builds the workspace. `./dev compat` names another.
 pub fn program() -> PathBuf {
-    let path = Path::new(env!("CARGO_BIN_EXE_kvd")).with_file_name("kvctl");
+    let beside = || Path::new(env!("CARGO_BIN_EXE_kvd")).with_file_name("kvctl");
+    let path = std::env::var_os("KVORUM_TEST_KVCTL").map_or_else(beside, PathBuf::from);
     assert!(path.exists(), "{} is missing: build it with `cargo build -p kvctl`", path.display());
     path
 }

@@ -23,7 +23,7 @@ use super::{
     graves::Graves,
     options::PORTION_BYTES,
 };
-use crate::{engine::KeyRange, turns};
+use crate::{engine::KeyRange, error::StorageError, turns};
 use librocksdb_sys as ffi;
 use rocksdb::{AsColumnFamilyRef, AsRawPtr, DB, Options};
 use std::{
@@ -41,6 +41,9 @@ struct Witness {
     health: Arc<Health>,
     graves: Graves,
 }
+
+/// RocksDB's `BackgroundErrorReason::kCompaction`.
+const REASON_COMPACTION: u32 = 1;
 
 /// Blocks from this size on go back to the system when they are freed.
 #[cfg(target_env = "gnu")]
@@ -62,6 +65,7 @@ pub(super) fn return_freed_memory() {
 
 /// Puts a range of a file on the disk, a portion at a time: each has arrived before the next one leaves. A hint, which
 /// promises nothing: a sync of the whole file later finds little left that would hold up others.
+#[cfg(target_os = "linux")]
 pub(super) fn write_back(file: &File, range: Range<u64>) {
     let how = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     for begin in range.clone().step_by(PORTION_BYTES as usize) {
@@ -73,6 +77,10 @@ pub(super) fn write_back(file: &File, range: Range<u64>) {
         }
     }
 }
+
+/// Other systems have no such hint.
+#[cfg(not(target_os = "linux"))]
+pub(super) fn write_back(_file: &File, _range: Range<u64>) {}
 
 /// Makes every database opened with `options` report its background errors to `health`, never retry after one by
 /// itself, never flush at closing (only a flush that was asked for makes anything durable), and never have more than a
@@ -142,6 +150,18 @@ pub(super) fn estimate(db: &DB, column: &impl AsColumnFamilyRef, ranges: &[KeyRa
     sizes
 }
 
+/// Marks every file above the last level for compaction.
+pub(super) fn suggest_compaction(db: &DB, column: &impl AsColumnFamilyRef) {
+    let mut message: *mut c_char = ptr::null_mut();
+    // SAFETY: database and column are alive for this call, and null keys mean the whole column. A message is a C string
+    // that we own and free; the caller asks again anyway.
+    unsafe {
+        let all = ptr::null();
+        ffi::rocksdb_suggest_compact_range_cf(db.as_raw_ptr(), column.inner(), all, 0, all, 0, &raw mut message);
+        ffi::rocksdb_free(message.cast::<c_void>());
+    }
+}
+
 unsafe extern "C" fn release(state: *mut c_void) {
     // SAFETY: `state` came from `Box::into_raw` in `guard`, and RocksDB destroys a listener once.
     drop(unsafe { Box::from_raw(state.cast::<Witness>()) });
@@ -182,7 +202,14 @@ unsafe extern "C" fn background_error(state: *mut c_void, reason: u32, status: *
         };
         (&(*state.cast_const().cast::<Witness>()).health, text)
     };
-    health.fail(from_message("background work", &text));
+    match from_message("background work", &text) {
+        StorageError::DiskFull(why) if reason == REASON_COMPACTION => {
+            tracing::debug!(why, "compaction is retried");
+            // SAFETY: `status` is valid for this call. Resetting it tells RocksDB to go on as if nothing had failed.
+            unsafe { ffi::rocksdb_reset_status(status) };
+        }
+        error => drop(health.fail(error)),
+    }
 }
 
 /// Called on the thread that flushes, which is one of RocksDB's.

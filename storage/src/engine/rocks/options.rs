@@ -31,11 +31,18 @@ pub struct RocksOptions {
     pub background_jobs: u16,
     /// A file of a stage is completed when it has grown beyond this, bytes.
     pub stage_file_bytes: u64,
+    /// File descriptors for table files; `None` keeps every file open.
+    pub open_files_max: Option<u32>,
 }
 
 impl Default for RocksOptions {
     fn default() -> Self {
-        RocksOptions { memory_bytes: 32 * MIB, background_jobs: 2, stage_file_bytes: 64 * MIB as u64 }
+        RocksOptions {
+            memory_bytes: 32 * MIB,
+            background_jobs: 2,
+            stage_file_bytes: 64 * MIB as u64,
+            open_files_max: None,
+        }
     }
 }
 
@@ -81,6 +88,7 @@ impl Shape {
         options.set_avoid_unnecessary_blocking_io(true);
         options.set_skip_stats_update_on_db_open(true);
         options.set_max_file_opening_threads(2);
+        options.set_max_open_files(self.options.open_files_max.and_then(|max| max.try_into().ok()).unwrap_or(-1));
         options.set_max_manifest_file_size(16 * MIB);
         options.set_manifest_preallocation_size(64 * 1024);
         options.set_log_level(LogLevel::Warn);
