@@ -5,12 +5,22 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "helpers of tests panic and print as tests do")]
 
-use kvorum_jepsen::real::namespace::Host;
+use bytes::Bytes;
+use kvorum_api::{ReadLevel, limits};
+use kvorum_client::{Client, Options, admin::KeyspaceWish};
+use kvorum_jepsen::real::{
+    cluster::Cluster,
+    directory::RunDirectory,
+    fabric::{self, Choice, Link, Weather},
+    namespace::Host,
+    shim::Preload,
+};
 use serde_json::Value;
 use std::{
     fs,
     path::{Path, PathBuf},
     process::{Command, Output},
+    time::Duration,
 };
 
 /// The program to attack, or the sentence that says why there is none.
@@ -223,4 +233,41 @@ fn a_campaign_that_cannot_begin_says_why() {
         assert_eq!(output.status.code(), Some(2), "{arguments:?}: {said}");
         assert!(said.contains(why), "{arguments:?}: {said}");
     }
+}
+
+#[test]
+fn forwarded_requests_hold_under_leader_kills() {
+    let Some(_kvd) = kvd() else { return };
+    let home = tempfile::tempdir().unwrap();
+    let output = jepsen(home.path(), &["run", "forwarding", "--seed", "1", "--seconds", "15", "--out", "run"]);
+    assert_eq!(output.status.code(), Some(0), "{}\n{}", text(&output.stdout), text(&output.stderr));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn largest_write_commits_over_slow_and_distant_links() {
+    let Some(kvd) = kvd() else { return };
+    let home = tempfile::tempdir().unwrap();
+    let fabric = fabric::make(Choice::Proxies, 3, 1).await.unwrap().fabric;
+    let directory = RunDirectory::take(&home.path().join("run")).unwrap();
+    let cluster = Cluster::start(directory, fabric.clone(), (&kvd, &Preload::NotWanted), (3, 0), false).await.unwrap();
+    let weather = Weather { delay: Duration::from_millis(150), bandwidth_mbit: 20.0, ..Weather::default() };
+    let links = (1..=3).flat_map(|from| (1..=3).map(move |to| Link::between(from, to)));
+    links.for_each(|link| fabric.degrade(link, weather));
+    let options = Options { timeout: Duration::from_secs(60), ..Options::default() };
+    let client = Client::connect(cluster.endpoints(), options).await.unwrap();
+    let largest = Bytes::from(vec![7; limits::VALUE_BYTES_CEILING]);
+    let write = async |mode: &str| {
+        let spec = KeyspaceWish { mode: mode.to_owned(), value_bytes_max: largest.len() as u64, ..Default::default() };
+        client.admin().create_keyspace(mode, spec).await.unwrap();
+        let keyspace =
+            client.keyspace(mode).with_level(if mode == "cp" { ReadLevel::Linearizable } else { ReadLevel::Quorum });
+        while keyspace.put("small", "v").await.is_err() {}
+        let before = fabric.observed();
+        assert!(keyspace.put("large", largest.clone()).await.unwrap().receipt.durable_replicas >= 2);
+        assert_eq!(keyspace.get("small").await.unwrap().values(), ["v"]);
+        let sent = fabric.observed().into_iter().map(|(link, carried)| carried.since(&before[&link]).passed_bytes);
+        assert!(sent.max().unwrap() < 2 * largest.len() as u64, "nothing is sent again and again");
+    };
+    write("cp").await;
+    write("ap").await;
 }

@@ -344,6 +344,7 @@ impl Crew {
                 endpoints: cluster.endpoints(),
                 // Where nodes go for good, nobody lives by one address.
                 knows_all: experiment.joiners > 0,
+                routing: experiment.routing,
                 deadline: experiment.deadline,
                 recorder: recorder.clone(),
                 callers: load.clients + 1,

@@ -14,6 +14,7 @@ use crate::{
     workload,
 };
 use anyhow::{Context, Result, bail};
+use kvorum_client::Routing;
 use serde::Deserialize;
 use std::time::Duration;
 
@@ -46,6 +47,8 @@ struct File {
     overlap: bool,
     #[serde(default)]
     leases: bool,
+    #[serde(default)]
+    forward: bool,
     workloads: Vec<WorkloadWish>,
     #[serde(default)]
     faults: Vec<Wish>,
@@ -109,6 +112,8 @@ pub struct Experiment {
     pub may_overlap: bool,
     /// Whether leaders answer reads by their lease.
     pub has_leases: bool,
+    /// Whether clients route by themselves, or have their node forward.
+    pub routing: Routing,
     /// What clients do.
     pub loads: Vec<Load>,
     /// What is done to nodes and links.
@@ -145,6 +150,7 @@ impl Experiment {
             deadline: units::duration(&file.deadline).context("deadline")?,
             may_overlap: file.overlap,
             has_leases: file.leases,
+            routing: if file.forward { Routing::Endpoints } else { Routing::Auto },
             loads: file.workloads.iter().map(load).collect::<Result<_>>()?,
             faults: file.faults.iter().map(recurring).collect::<Result<_>>()?,
             steady_state: file.steady_state.iter().map(Claim::of).collect::<Result<_>>().context("steady_state")?,

@@ -145,6 +145,7 @@ impl Cluster {
             return Ok(());
         }
         node.look()?;
+        let kvd = node.program.clone().unwrap_or(kvd);
         match node.start(fabric.as_ref(), &kvd)? {
             Some(process) => self.directory.note(process),
             None => Ok(()),

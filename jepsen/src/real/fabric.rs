@@ -71,6 +71,19 @@ pub struct Weather {
     pub duplicate_percent: f64,
     /// Of a hundred messages so many are held back, so that later ones overtake them.
     pub reorder_percent: f64,
+    /// The most it carries, in Mbit/s; 0 = no limit.
+    pub bandwidth_mbit: f64,
+}
+
+impl Weather {
+    /// How long the link is busy with so many bytes.
+    #[must_use]
+    pub fn transfer_time(&self, bytes: usize) -> Duration {
+        match self.bandwidth_mbit > 0.0 {
+            true => Duration::from_secs_f64(bytes as f64 * 8e-6 / self.bandwidth_mbit),
+            false => Duration::ZERO,
+        }
+    }
 }
 
 /// Where a node listens, and where others find it.

@@ -83,6 +83,8 @@ pub enum Standing {
 
 /// One node.
 pub struct Node {
+    /// The program it is started with, if not the cluster's.
+    pub program: Option<PathBuf>,
     /// Its number.
     pub number: u64,
     /// Where it listens and is found.
@@ -118,6 +120,7 @@ impl Node {
         let shim = Err("the experiment was started without the shim".to_owned());
         let admin = AdminClient::new(channel);
         Ok(Node {
+            program: None,
             number,
             addresses,
             directory,

@@ -217,9 +217,9 @@ impl SimDisk {
         shards: &[ShardSpec],
         is_named: &dyn Fn(ShardId, Option<ReplicaId>) -> bool,
         life: Life,
-        fate: u64,
+        (fate, now_ms): (u64, u64),
     ) -> Result<Opened, StorageError> {
-        self.starts += 1;
+        self.starts = StartCount(self.starts).next(now_ms).0;
         self.has_failed.store(false, Ordering::SeqCst);
         let (mut events, mut violations) = (Vec::new(), Vec::new());
         // With layers of any size, from one for every batch to one that never fills.
@@ -471,7 +471,7 @@ mod tests {
         for draw in 0..40 {
             // It may fall on a file in which nothing was ever written.
             rotten += usize::from(disk.rot(&mut Chance::new(draw, "rot")).is_some());
-            let opened = disk.open(&[], &|_, _| true, Life::begin(), draw).unwrap();
+            let opened = disk.open(&[], &|_, _| true, Life::begin(), (draw, 0)).unwrap();
             assert_eq!(opened.violations, Vec::<String>::new());
             let vote = opened.journal.group(GroupId(1)).vote;
             assert_eq!(vote, Some("c".into()));

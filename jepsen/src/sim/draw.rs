@@ -93,7 +93,7 @@ impl Drawn {
             crowd,
             clients: crowd.map_or(CLIENTS, |_| crowd::CLIENTS),
             registers: crowd.map_or(2, |_| crowd::REGISTERS),
-            feed: feed::draw(seed, leaderless.is_some()),
+            feed: feed::draw(seed, leaderless.as_ref().is_some_and(|drawn| drawn.interval_ms.is_none())),
             leaderless,
             moving,
             diary_readers: diaries.within(1..4),
@@ -133,6 +133,18 @@ impl Drawn {
     #[must_use]
     pub fn has_ap_changelog(&self) -> bool {
         self.feed.iter().any(|workload| workload.mode == Mode::Ap)
+    }
+
+    /// Whether the AP keyspace acknowledges writes from memory.
+    #[must_use]
+    pub fn has_ap_interval(&self) -> bool {
+        self.leaderless.as_ref().is_some_and(|drawn| drawn.interval_ms.is_some())
+    }
+
+    /// The zone of a node.
+    #[must_use]
+    pub fn zone(&self, node: NodeId) -> &'static str {
+        self.leaderless.as_ref().map_or("", |drawn| drawn.zones[node.0 as usize % drawn.zones.len()])
     }
 
     /// What a node keeps to when it moves replicas.

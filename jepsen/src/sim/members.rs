@@ -24,7 +24,7 @@ use super::{
 use kvorum_api::{NodeId, ShardId};
 use kvorum_consensus::{
     cp::Members as Voters,
-    metadata::{ClusterMap, Founding, KeyspaceRow, MetadataCommand, NodeRow, NodeState, ShardRow, ShardStage},
+    metadata::{ClusterMap, Founding, MetadataCommand, NodeRow, NodeState},
 };
 use parking_lot::Mutex;
 use std::{
@@ -93,7 +93,6 @@ struct Errand {
     audit: Audit,
     there: Arc<Mutex<Vec<NodeId>>>,
     errands: Arc<Mutex<Errands>>,
-    ledger: Arc<Mutex<Ledger>>,
 }
 
 impl Members {
@@ -202,14 +201,6 @@ impl World {
     }
 
     fn lose(&mut self, node: NodeId, loss: Loss) {
-        let is_founded = |map: &Arc<ClusterMap>| {
-            let mut first = self.drawn.keyspaces.iter().filter_map(|(name, _)| map.keyspace(name));
-            first.all(|row| map.shards_of(row.id).iter().all(|shard| shard.stage == ShardStage::Ready))
-        };
-        // What is written to from the beginning is not dropped, and without one of its founders it never begins.
-        if !self.observer.newest_map().is_some_and(is_founded) {
-            return self.audit.event(format_args!("not all is founded yet: node {node} is spared"));
-        }
         self.crash(node);
         self.observer.forget_machine(node);
         self.members.lost.insert(node, loss);
@@ -249,7 +240,6 @@ impl World {
             audit: self.audit.clone(),
             there: Arc::clone(&members.there),
             errands: Arc::clone(&members.errands),
-            ledger: Arc::clone(&members.ledger),
         }
     }
 
@@ -358,28 +348,6 @@ impl Errand {
         }
     }
 
-    /// A shard that is founded only once all its founders have answered never will be without one of them: its keyspace
-    /// is dropped, by name, as its owner would.
-    async fn drop_unfounded(&mut self, id: NodeId) {
-        let there = self.there.lock().clone();
-        let Some((node, _)) = self.network.node(*self.chance.pick(&there)) else { return };
-        let map = node.map();
-        let is_stuck = |row: &&ShardRow| {
-            row.stage == ShardStage::Creating && row.founders.iter().any(|(_, founder)| *founder == id)
-        };
-        let stuck = map.shards.values().find(is_stuck).and_then(|row| map.keyspaces.get(&row.keyspace));
-        let Some(KeyspaceRow { id, name, .. }) = stuck else { return };
-        {
-            let mut ledger = self.ledger.lock();
-            if !ledger.created.contains_key(name) {
-                return;
-            }
-            ledger.leaving.insert(*id);
-            ledger.may_be_dropped(name);
-        }
-        self.ask(MetadataCommand::DropKeyspace { name: name.clone() }).await;
-    }
-
     /// Asks until a node is none of the cluster any more.
     async fn forget(mut self, id: NodeId) {
         loop {
@@ -391,7 +359,6 @@ impl Errand {
                 return errands.forgotten.push(id);
             }
             self.ask(MetadataCommand::SetNodeState { node: id, state: NodeState::Forgetting }).await;
-            self.drop_unfounded(id).await;
         }
     }
 }

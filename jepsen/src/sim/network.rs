@@ -26,6 +26,8 @@ use kvorum_api::{NodeId, StartCount};
 use kvorum_consensus::{
     Lane, Node, Transport, TransportError,
     envelope::{Envelope, Form},
+    metadata::METADATA_SHARD,
+    peers::MessageKind,
 };
 use kvorum_storage::journal::BatchNumber;
 use parking_lot::Mutex;
@@ -58,6 +60,29 @@ impl Weather {
     pub const FAIR: Weather = Weather { lost_per_mille: 0, doubled_per_mille: 0, late_per_mille: 0, delay_ms_max: 2 };
 }
 
+/// Kinds of messages that fail at once, while all others pass.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Filter {
+    /// The node that gets no AP write from its coordinator; hinted handoff still reaches it.
+    pub misses_writes: Option<NodeId>,
+    /// The node that exchanges nothing about the metadata.
+    pub misses_map: Option<NodeId>,
+}
+
+impl Filter {
+    fn stops(self, route: &Route) -> bool {
+        let Some(message) = (self != Filter::default()).then(|| Envelope::decode(&route.envelope).ok()).flatten()
+        else {
+            return false;
+        };
+        let is = |kind: MessageKind| message.kind == kind as u8;
+        let is_map =
+            is(MessageKind::MetadataFollow) || is(MessageKind::Append) && message.group == METADATA_SHARD.into();
+        self.misses_writes == Some(route.to) && route.lane == Lane::Data && is(MessageKind::Store)
+            || is_map && self.misses_map.is_some_and(|node| [route.from, route.to].contains(&node))
+    }
+}
+
 /// The network of one simulated world.
 pub struct Network {
     audit: Audit,
@@ -70,6 +95,7 @@ pub struct Network {
 struct State {
     chance: Chance,
     weather: Weather,
+    filter: Filter,
     nodes: BTreeMap<NodeId, (Arc<Node>, Life)>,
     /// A link is whole if none of them has cut it.
     cuts: BTreeMap<CutId, Links>,
@@ -125,6 +151,7 @@ impl Network {
             state: Mutex::new(State {
                 chance: Chance::new(seed, "network"),
                 weather: Weather::FAIR,
+                filter: Filter::default(),
                 nodes: BTreeMap::new(),
                 cuts: BTreeMap::new(),
                 arrivals: BTreeMap::new(),
@@ -138,6 +165,11 @@ impl Network {
     /// Changes the weather.
     pub fn set_weather(&self, weather: Weather) {
         self.state.lock().weather = weather;
+    }
+
+    /// Replaces the filter.
+    pub fn set_filter(&self, filter: Filter) {
+        self.state.lock().filter = filter;
     }
 
     /// Cuts these directed links, until they are mended.
@@ -305,6 +337,10 @@ impl Transport for Link {
             let lost = Err(TransportError::Timeout { node: to, after: timeout });
             if timeout_at(deadline, network.awake(route.from)).await.is_err() {
                 return lost;
+            }
+            if network.state.lock().filter.stops(&route) {
+                sleep(Duration::from_millis(1)).await;
+                return Err(TransportError::Unreachable { node: to, why: "the connection broke".to_owned() });
             }
             let fate = network.fate(route.from, to);
             if !route.sender.goes_on() || fate.is_lost {

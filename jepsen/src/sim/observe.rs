@@ -4,11 +4,12 @@
 //! of shards that were dropped counts no more.
 
 use super::{
-    leaderless::dots::Dots,
+    leaderless::{dots::Dots, handoff::Handoff},
     logs::Logs,
     offices::{Offices, Seen},
 };
 use kvorum_api::{KeyspaceId, LogPosition, MergeRule, Mode, NodeId, ReplicaId, ShardId};
+use kvorum_consensus::ap::LeaderlessReplica;
 use kvorum_consensus::{
     Node,
     metadata::{ClusterMap, METADATA_KEYSPACE, METADATA_SHARD, ShardRow},
@@ -42,6 +43,7 @@ pub struct Observer {
     logs: Logs,
     /// What replicas without a leader cover.
     dots: Dots,
+    handoff: Handoff,
     /// Shards without a leader that were ever on a map.
     pub leaderless: BTreeSet<ShardId>,
     /// Those of them in which the last writer wins: a version is one write.
@@ -72,6 +74,7 @@ impl Default for Observer {
             offices: Offices::default(),
             logs: Logs::default(),
             dots: Dots::default(),
+            handoff: Handoff::default(),
             leaderless: BTreeSet::new(),
             lww: BTreeSet::new(),
             hashes: BTreeMap::new(),
@@ -90,16 +93,26 @@ impl Default for Observer {
 impl Observer {
     /// Looks at all nodes that run, at one moment; every sentence is a violation.
     pub fn look<'a>(&mut self, nodes: impl Iterator<Item = Looked<'a>>) -> Vec<String> {
-        let (mut found, mut seen) = (Vec::new(), Vec::new());
+        let (mut found, mut seen, mut durable) = (Vec::new(), Vec::new(), BTreeMap::new());
         for looked in nodes {
             found.extend(self.look_at(&looked, &mut seen));
             found.extend(self.logs.look(looked.id, looked.journal));
-            // An old image of a disk may begin where it was; whatever it says, nobody hears it.
-            let leaderless = if looked.is_doubtful { Vec::new() } else { looked.node.groups().all_leaderless() };
-            for replica in leaderless.into_iter().filter(|replica| self.lww.contains(&replica.shard_id())) {
-                found.extend(self.dots.look(looked.id, &replica, looked.journal));
+            let has_interval = |replica: &LeaderlessReplica| !replica.config().merging.interval.is_zero();
+            for replica in looked.node.groups().all_leaderless() {
+                if !self.lww.contains(&replica.shard_id()) {
+                    continue;
+                }
+                // The rows of an old disk image have gone back, and so may those that were acknowledged from memory.
+                let has_durable_rows = !looked.is_doubtful && !has_interval(&replica);
+                let (violations, writes) = self.dots.look(looked.id, &replica, looked.journal, has_durable_rows);
+                found.extend(violations);
+                if has_durable_rows {
+                    self.handoff.note(looked.id, &replica, &writes);
+                    durable.insert(replica.id(), replica);
+                }
             }
         }
+        found.extend(self.handoff.check(&durable));
         seen.retain(|seen: &Seen| !self.is_dropped(seen.status.shard));
         found.extend(self.offices.look(&seen));
         found
@@ -138,6 +151,7 @@ impl Observer {
         self.offices.forget_life(id);
         self.logs.forget_life(id);
         self.dots.forget_life(id);
+        self.handoff.forget_run(id);
         self.closed.retain(|(node, _), _| *node != id);
     }
 

@@ -41,7 +41,7 @@ use super::{
 use kvorum_api::NodeId;
 use kvorum_consensus::{
     Env, Node,
-    metadata::{Founding, METADATA_SHARD},
+    metadata::{Founding, METADATA_SHARD, NodeRow},
     node::{Budget, StartError},
 };
 use kvorum_storage::{Blocking, Journal, StorageError, shard::ShardSpec};
@@ -62,6 +62,9 @@ use tokio::{
 /// How long the cluster may take to found itself, and to agree at the end.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
+/// The time that start counts are made from at the beginning of a world: 2027.
+const START_TIME_MS: u64 = 1_798_761_600_000;
+
 /// Between two looks at every node.
 const LOOK_PACE: Duration = Duration::from_millis(50);
 
@@ -78,7 +81,8 @@ pub struct World {
     pub(super) observer: Observer,
     /// What ends with a life, or after it: journals at work, and former lives on their way out.
     pub(super) graveyard: JoinSet<()>,
-    crashes: usize,
+    /// Which node lost power, and when.
+    pub(super) crashes: Vec<(NodeId, Instant)>,
     /// What was read at the end.
     pub(super) finally: Vec<history::Record>,
     /// What guests were told.
@@ -96,7 +100,7 @@ impl World {
         let began = Instant::now();
         let drawn = Arc::new(Drawn::new(seed));
         let ids: Vec<NodeId> = (1..=drawn.nodes).map(NodeId).collect();
-        let rows = ids.iter().copied().map(node_row).collect();
+        let rows = ids.iter().map(|id| NodeRow { zone: drawn.zone(*id).to_owned(), ..node_row(*id) }).collect();
         let founding = Founding { nodes: rows, keyspaces: drawn.keyspaces.clone() };
         let machine = |id: &NodeId| (*id, Machine::new(began, drawn.journal.clone(), founding.clone()));
         World {
@@ -110,7 +114,7 @@ impl World {
             drawn,
             observer: Observer::default(),
             graveyard: JoinSet::new(),
-            crashes: 0,
+            crashes: Vec::new(),
             finally: Vec::new(),
             visits: Arc::default(),
             born: began,
@@ -165,7 +169,7 @@ impl World {
             visited: self.visited(),
             changes,
             resyncs,
-            crashes: self.crashes,
+            crashes: self.crashes.len(),
             closings: self.observer.closings,
             openings: self.observer.openings,
             lulls: self.observer.lulls.load(Ordering::Relaxed),
@@ -382,8 +386,9 @@ impl World {
         let shards: Vec<ShardSpec> =
             known.map(|(shard, keyspace)| ShardSpec { shard: *shard, keyspace: *keyspace }).collect();
         let machine = self.machines.get_mut(&id).expect("the plan names machines of this world");
+        let now_ms = START_TIME_MS + self.born.elapsed().as_millis() as u64;
         let is_named = |shard, replica| self.observer.is_named(id, shard, replica);
-        let opened = match machine.disk.open(&shards, &is_named, life.clone(), seed) {
+        let opened = match machine.disk.open(&shards, &is_named, life.clone(), (seed, now_ms)) {
             Ok(opened) => opened,
             // It says so, and starts once there is room.
             Err(StorageError::DiskFull(why)) if machine.disk.is_full() => {
@@ -426,7 +431,7 @@ impl World {
         // Whoever waits for the dead disk is told so: nothing that was is left waiting for ever.
         journal.stop();
         self.network.disconnect(id);
-        self.crashes += 1;
+        self.crashes.push((id, Instant::now()));
         self.graveyard.spawn(async move { node.stop().await });
     }
 

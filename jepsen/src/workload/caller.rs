@@ -26,6 +26,8 @@ pub struct Setting {
     pub endpoints: Vec<String>,
     /// Whether a client that is bound to one knows the others as well.
     pub knows_all: bool,
+    /// Whether a client routes by itself, or has its node forward.
+    pub routing: kvorum_client::Routing,
     /// Longest wait for one operation.
     pub deadline: Duration,
     /// The history.
@@ -107,7 +109,8 @@ impl Caller {
         };
         let clients = setting.endpoints.iter().map(|endpoint| {
             let others = setting.endpoints.iter().filter(|other| setting.knows_all && *other != endpoint);
-            Client::new([endpoint].into_iter().chain(others).map(String::as_str), options.clone())
+            let client = Client::new([endpoint].into_iter().chain(others).map(String::as_str), options.clone());
+            client.map(|client| client.with_routing(setting.routing))
         });
         let clients = clients.collect::<Result<Vec<_>, _>>()?;
         Ok(Caller { number, chance, process: number, clients, setting, values: 0 })

@@ -6,7 +6,10 @@ use crate::real::fabric::{Carried, End, Link, Observed, Weather};
 use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use std::{collections::BTreeMap, time::Duration};
-use tokio::sync::watch;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep_until},
+};
 
 /// How long a lost piece of a connection is late at least: a sender's first patience, as TCP has it.
 const RETRANSMIT: Duration = Duration::from_millis(200);
@@ -40,6 +43,8 @@ pub enum Fate {
 pub struct Links {
     states: BTreeMap<Link, watch::Sender<State>>,
     carried: Mutex<Observed>,
+    /// Until when each sends what is queued, under a bandwidth limit.
+    busy_until: Mutex<BTreeMap<Link, Instant>>,
     chance: Mutex<SmallRng>,
 }
 
@@ -52,6 +57,7 @@ impl Links {
         Links {
             states: links.iter().map(|link| (*link, watch::Sender::new(State::default()))).collect(),
             carried: Mutex::new(links.iter().map(|link| (*link, Carried::default())).collect()),
+            busy_until: Mutex::default(),
             chance: Mutex::new(SmallRng::seed_from_u64(seed)),
         }
     }
@@ -83,6 +89,22 @@ impl Links {
         // The sender lives as long as this.
         let _ = changes.wait_for(|state| !state.is_cut()).await;
         true
+    }
+
+    /// Waits until a link with a bandwidth limit has sent so many bytes. Its connections take turns.
+    pub async fn send(&self, link: Link, bytes: usize) {
+        let takes = self.state(link).weather.transfer_time(bytes);
+        if takes.is_zero() {
+            return;
+        }
+        self.count(link, |carried| carried.disturbed += 1);
+        let sent = {
+            let (mut busy_until, now) = (self.busy_until.lock(), Instant::now());
+            let until = busy_until.entry(link).or_insert(now);
+            *until = now.max(*until) + takes;
+            *until
+        };
+        sleep_until(sent).await;
     }
 
     /// Notes something.
@@ -150,6 +172,18 @@ mod tests {
         links.change(link, |state| state.weather = Weather { loss_percent: 100.0, ..Weather::default() });
         assert_eq!(links.fate(link), Fate::Breaks);
         assert_eq!(links.datagram(link), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_share_the_bandwidth_of_their_link() {
+        let (links, link, began) = (Links::new(3, 1), Link::between(1, 2), Instant::now());
+        links.change(link, |state| state.weather = Weather { bandwidth_mbit: 8.0, ..Weather::default() });
+        tokio::join!(
+            links.send(link, 1_000_000),
+            links.send(link, 2_000_000),
+            links.send(Link::between(2, 1), 1 << 30)
+        );
+        assert_eq!(began.elapsed().as_secs_f64().round(), 3.0);
     }
 
     #[tokio::test]

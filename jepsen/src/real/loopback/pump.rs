@@ -62,6 +62,7 @@ async fn carry(
                 drop(queue);
                 return io::Result::Ok(());
             }
+            links.send(link, length).await;
             let Fate::Arrives(wait) = links.fate(link) else {
                 links.count(link, |carried| {
                     carried.resets += 1;

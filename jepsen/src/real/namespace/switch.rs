@@ -27,6 +27,9 @@ use tokio::time::Instant;
 /// Packets under way; more are dropped, as a full queue would.
 const UNDER_WAY_MAX: usize = 16_384;
 
+/// The queue in front of a link with a bandwidth limit; more is dropped.
+const QUEUE_TIME_MAX: Duration = Duration::from_millis(100);
+
 /// How long a packet is held back at most so that later ones overtake it.
 const HOLD_MAX: Duration = Duration::from_millis(30);
 
@@ -39,6 +42,8 @@ struct Wire {
     carried: Carried,
     /// The highest number that has arrived.
     latest: u64,
+    /// Until when it sends what is queued, under a bandwidth limit.
+    busy_until: Option<Instant>,
 }
 
 /// A packet that may go on: hand it over, then tell with [`Switch::arrived`] or [`Switch::lost`].
@@ -113,12 +118,16 @@ impl Switch {
         if weather == Weather::default() {
             return Onward::Now(passage);
         }
-        if happens(&mut self.chance, weather.loss_percent) || self.under_way.len() >= UNDER_WAY_MAX {
+        let queued = wire.busy_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
+        let is_full = self.under_way.len() >= UNDER_WAY_MAX || queued > QUEUE_TIME_MAX;
+        if happens(&mut self.chance, weather.loss_percent) || is_full {
             wire.carried.dropped_bytes += length;
             wire.carried.disturbed += 1;
             return Onward::Gone;
         }
-        let wait = wait(&mut self.chance, weather);
+        let sent_after = queued + weather.transfer_time(packet.len());
+        wire.busy_until = Some(now + sent_after);
+        let wait = sent_after + wait(&mut self.chance, weather);
         let is_doubled = happens(&mut self.chance, weather.duplicate_percent);
         wire.carried.disturbed += u64::from(!wait.is_zero());
         wire.carried.duplicated += u64::from(is_doubled);

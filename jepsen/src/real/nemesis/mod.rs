@@ -21,6 +21,7 @@ mod power;
 mod rot;
 mod storm;
 mod trial;
+mod upgrade;
 mod weather;
 
 use super::cluster::Cluster;
@@ -90,6 +91,8 @@ pub struct Wish {
     pub duplicate_percent: Option<f64>,
     /// `weather`: of a hundred packets so many are overtaken by later ones.
     pub reorder_percent: Option<f64>,
+    /// `weather`: the most that each direction of a link carries, in Mbit/s.
+    pub bandwidth_mbit: Option<f64>,
     /// Disks: which part is bad, `journal`, `engine` or `all`.
     pub part: Option<String>,
     /// Disks: how often; until the hold ends unless given.
@@ -109,6 +112,7 @@ impl Wish {
             ("loss_percent", self.loss_percent.is_some()),
             ("duplicate_percent", self.duplicate_percent.is_some()),
             ("reorder_percent", self.reorder_percent.is_some()),
+            ("bandwidth_mbit", self.bandwidth_mbit.is_some()),
             ("part", self.part.is_some()),
             ("times", self.times.is_some()),
             ("offset", self.offset.is_some()),
@@ -160,7 +164,7 @@ pub const KINDS: &[Kind] = &[
         name: "weather",
         about: "delays, jitters, loses, duplicates and reorders what nodes say to each other",
         targets: &["all", "one", "leader"],
-        takes: &["delay", "jitter", "loss_percent", "duplicate_percent", "reorder_percent"],
+        takes: &["delay", "jitter", "loss_percent", "duplicate_percent", "reorder_percent", "bandwidth_mbit"],
         needs: Needs::Nothing,
         draw: |wish, target, chance| Ok(Box::new(weather::BadWeather::new(wish, target, chance)?)),
     },
@@ -187,6 +191,15 @@ pub const KINDS: &[Kind] = &[
         takes: &[],
         needs: Needs::Nothing,
         draw: |_, _, chance| Ok(Box::new(storm::Storm::new(chance))),
+    },
+    Kind {
+        name: "upgrade",
+        about: "restarts the nodes in turn on the kvd beside this program, on the first one again, on the new one \
+                again, and finalizes the upgrade",
+        targets: &["all"],
+        takes: &[],
+        needs: Needs::Nothing,
+        draw: |_, _, _| Ok(Box::new(upgrade::Upgrade)),
     },
     Kind {
         name: "join",

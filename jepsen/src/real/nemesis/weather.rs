@@ -1,4 +1,4 @@
-//! Bad weather on the links between nodes: delay, jitter, loss, duplicates, reordering.
+//! Bad weather on the links between nodes: delay, jitter, loss, duplicates, reordering, a bandwidth limit.
 
 use super::{Cluster, Nemesis, Outcome, Seen, Wish, aim, count, partition::meanwhile, told};
 use crate::{
@@ -39,9 +39,15 @@ impl BadWeather {
             loss_percent: share(wish.loss_percent, "loss_percent")?,
             duplicate_percent: share(wish.duplicate_percent, "duplicate_percent")?,
             reorder_percent: share(wish.reorder_percent, "reorder_percent")?,
+            bandwidth_mbit: match wish.bandwidth_mbit {
+                Some(mbit) if !(0.01..=100_000.0).contains(&mbit) => {
+                    bail!("faults: weather: bandwidth_mbit is {mbit}: write 0.01 to 100000")
+                }
+                mbit => mbit.unwrap_or_default(),
+            },
         };
         if weather == Weather::default() {
-            bail!("faults: weather without delay, jitter or any percent does nothing");
+            bail!("faults: weather without delay, jitter, bandwidth_mbit or any percent does nothing");
         }
         let (links, before) = (Vec::new(), Observed::default());
         Ok(BadWeather { target: target.to_owned(), chance, weather, links, before })
@@ -64,6 +70,9 @@ fn words(weather: &Weather) -> String {
     ];
     for (percent, what) in shares.iter().filter(|(percent, _)| *percent > 0.0) {
         words.push_str(&format!(", {percent} % {what}"));
+    }
+    if weather.bandwidth_mbit > 0.0 {
+        words.push_str(&format!(", {} Mbit/s", weather.bandwidth_mbit));
     }
     words
 }

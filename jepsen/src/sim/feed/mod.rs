@@ -82,7 +82,14 @@ pub fn start(clients: &mut JoinSet<()>, seed: u64, desk: &Desk) -> Vec<Running> 
         let workload = (spec.make)(SimStore::new(desk, keyspace, rng.any())?);
         let recorder = Arc::new(Recorder::in_memory(desk.began));
         let (endpoints, deadline, callers) = (Vec::new(), Duration::ZERO, CLIENTS + 1);
-        let setting = Setting { endpoints, knows_all: false, deadline, recorder: recorder.clone(), callers };
+        let setting = Setting {
+            endpoints,
+            knows_all: false,
+            routing: Default::default(),
+            deadline,
+            recorder: recorder.clone(),
+            callers,
+        };
         let think_ms = *rng.pick(&[30, 100, 300]);
         let mut caller = |number| Caller::new(number, SmallRng::seed_from_u64(rng.any()), setting.clone()).ok();
         for number in 0..CLIENTS {

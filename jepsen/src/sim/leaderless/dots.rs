@@ -9,6 +9,7 @@
 //! **Invariant.** Looks at the log, the vector and the rows of a replica at one moment, from outside; keeps what it saw
 //! of all lives.
 
+use super::handoff::Logged;
 use bytes::Bytes;
 use kvorum_api::{Dot, NodeId, PlacementRange, ReplicaId, Stamp, Vector, Version};
 use kvorum_consensus::ap::LeaderlessReplica;
@@ -48,15 +49,22 @@ struct Stand {
 }
 
 impl Dots {
-    /// Looks at a replica; every sentence is a violation.
-    pub fn look(&mut self, id: NodeId, replica: &LeaderlessReplica, journal: &dyn Journal) -> Vec<String> {
-        let mut found = Vec::new();
+    /// Looks at a replica, and at its rows if they must never go back. Returns the violations, and the writes that it
+    /// has coordinated since the last look.
+    pub fn look(
+        &mut self,
+        id: NodeId,
+        replica: &LeaderlessReplica,
+        journal: &dyn Journal,
+        has_durable_rows: bool,
+    ) -> (Vec<String>, Vec<Logged>) {
+        let (mut found, mut own) = (Vec::new(), Vec::new());
         let (shard, id) = (replica.shard(), (id, replica.id()));
-        let looked =
-            self.read_log(id, shard, journal, &mut found).and_then(|()| self.look_at_rows(id, shard, &mut found));
         // What cannot be read is for the node to say.
-        drop(looked);
-        found
+        if self.read_log(id, shard, journal, &mut found, &mut own).is_ok() && has_durable_rows {
+            drop(self.look_at_rows(id, shard, &mut found));
+        }
+        (found, own)
     }
 
     /// A life has ended: its log may end earlier than it did.
@@ -72,6 +80,7 @@ impl Dots {
         shard: &MergingShard,
         journal: &dyn Journal,
         found: &mut Vec<String>,
+        own: &mut Vec<Logged>,
     ) -> Result<(), StorageError> {
         let group = shard.spec().shard.into();
         let Some((first, last)) = journal.group(group).entries else { return Ok(()) };
@@ -80,7 +89,11 @@ impl Dots {
             return Ok(());
         }
         for record in journal.entries(group, next..last + 1, usize::MAX)? {
-            self.take(id.0, Merge::decode(record.payload)?, found);
+            let merge = Merge::decode(record.payload)?;
+            if merge.first.is_some_and(|first| first.actor.node == id.0) {
+                own.extend(merge.writes.iter().map(|write| (record.index, write.key.clone(), write.entry.version)));
+            }
+            self.take(id.0, merge, found);
             self.stands.entry(id).or_default().read = record.index;
         }
         Ok(())

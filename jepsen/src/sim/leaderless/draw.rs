@@ -21,6 +21,12 @@ pub struct Leaderless {
     pub thinks_ms: u64,
     /// How long deletes are remembered at least.
     pub floor_trail: Duration,
+    /// Whether faults are aimed at it.
+    pub has_nemesis: bool,
+    /// The zones that nodes are in, in turn.
+    pub zones: &'static [&'static str],
+    /// Within how many milliseconds a write that is acknowledged from memory is durable.
+    pub interval_ms: Option<u32>,
 }
 
 impl Leaderless {
@@ -43,15 +49,24 @@ impl Leaderless {
             keys: *chance.pick(&[2, 4, 12]),
             thinks_ms: *chance.pick(&[20, 60, 200]),
             floor_trail: Duration::from_millis(*chance.pick(&[2_500, 2_500, 6_000, 600_000])),
+            has_nemesis: chance.hits(400),
+            zones: if moving.is_none() && chance.hits(500) {
+                chance.pick::<&[&str]>(&[&["a", "b"], &["a", "b", "c"]])
+            } else {
+                &[""]
+            },
+            interval_ms: (moving.is_none() && chance.hits(300)).then(|| *chance.pick(&[10, 200])),
         })
     }
 }
 
 impl fmt::Display for Leaderless {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Leaderless { replicas, guests, keys, thinks_ms, floor_trail } = self;
+        let Leaderless { replicas, guests, keys, thinks_ms, floor_trail, has_nemesis, zones, interval_ms } = self;
         write!(f, "{keys} keys without a leader on {replicas} nodes for {guests} guests who think {thinks_ms} ms")?;
-        write!(f, ", deletes are remembered {floor_trail:?}")
+        write!(f, ", deletes are remembered {floor_trail:?}, {} zones", zones.len())?;
+        interval_ms.iter().try_for_each(|interval_ms| write!(f, ", durable within {interval_ms} ms"))?;
+        f.write_str(if *has_nemesis { ", with a nemesis" } else { "" })
     }
 }
 
@@ -66,6 +81,8 @@ mod tests {
         assert!((220..340).contains(&there.len()), "{} of 400", there.len());
         let moving = there.iter().filter(|seed| Moving::new(**seed).is_some()).count();
         assert!((90..200).contains(&moving), "{moving} of 400");
+        let all: Vec<Leaderless> = (0..100).filter_map(drawn).collect();
+        assert!(all.iter().any(|drawn| drawn.zones.len() == 2) && all.iter().any(|drawn| drawn.interval_ms.is_some()));
         assert!((0..60).filter_map(|seed| Leaderless::new(seed, None, 5)).any(|drawn| drawn.replicas == 5));
     }
 }

@@ -31,7 +31,9 @@ impl World {
                 for (name, merge) in [(NAME, MergeRule::Lww), (joined::NAME, joined::rule_of(self.seed))] {
                     let images = (name == NAME && self.drawn.has_ap_changelog()).then_some(images);
                     let (mode, merge, replicas) = (Some(Mode::Ap), Some(merge), Some(replicas));
-                    let spec = KeyspaceWish { mode, merge, replicas, images, ..KeyspaceWish::default() };
+                    let interval_ms = self.drawn.leaderless.as_ref().and_then(|drawn| drawn.interval_ms);
+                    let interval_ms = interval_ms.filter(|_| name == NAME);
+                    let spec = KeyspaceWish { mode, merge, replicas, images, interval_ms, ..KeyspaceWish::default() };
                     let told = put_on_map(&node, name, spec).await;
                     self.audit.event(format_args!("keyspace {name} is put on the map: {told:?}"));
                 }

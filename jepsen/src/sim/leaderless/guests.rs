@@ -4,7 +4,10 @@
 
 use super::{
     NAME,
+    acks::Epochs,
     draw::Leaderless,
+    founding::shard_in,
+    nemesis,
     visits::{Asked, Told, Visit},
 };
 use crate::sim::{
@@ -14,8 +17,8 @@ use crate::sim::{
     workload::{Client, Desk},
 };
 use bytes::Bytes;
-use kvorum_api::{Effect, KeyspaceId, ReadLevel, Version, WriteAck};
-use kvorum_consensus::RequestContext;
+use kvorum_api::{Effect, KeyspaceId, ReadLevel, ShardId, Version, WriteAck, WriteError};
+use kvorum_consensus::{RequestContext, replicator::Written};
 use kvorum_storage::{Condition, Operation, Outcome, WriteCommand};
 use std::time::Duration;
 use tokio::{
@@ -33,12 +36,16 @@ const NEW_SESSIONS_PER_MILLE: u32 = 20;
 pub struct Guest {
     client: Client,
     keyspace: KeyspaceId,
+    shard: ShardId,
     drawn: Leaderless,
 }
 
 /// Has everybody come who was drawn, and the clerks of the keyspace beside it.
 pub fn invite(guests: &mut JoinSet<()>, seed: u64, desk: &Desk) {
     clerks::invite(guests, seed, desk);
+    if desk.drawn.leaderless.as_ref().is_some_and(|drawn| drawn.has_nemesis) {
+        guests.spawn(nemesis::run(seed, desk.clone()));
+    }
     let numbers = 0..desk.drawn.leaderless.as_ref().map_or(0, |drawn| drawn.guests);
     for guest in numbers.filter_map(|number| Guest::new(number, seed, desk)) {
         guests.spawn(guest.run());
@@ -49,9 +56,9 @@ impl Guest {
     /// One who has seen nothing; `None` = there is no such keyspace.
     pub fn new(number: u64, seed: u64, desk: &Desk) -> Option<Self> {
         let drawn = desk.drawn.leaderless.clone()?;
-        let known = |id| desk.network.node(id)?.0.map().keyspace(NAME).map(|row| row.id);
-        let keyspace = desk.nodes().into_iter().find_map(known)?;
-        Some(Guest { client: Client::new(FIRST + number, seed, desk.clone()), keyspace, drawn })
+        let known = |id| shard_in(&desk.network.node(id)?.0.map(), NAME).map(|row| (row.keyspace, row.shard));
+        let (keyspace, shard) = desk.nodes().into_iter().find_map(known)?;
+        Some(Guest { client: Client::new(FIRST + number, seed, desk.clone()), keyspace, shard, drawn })
     }
 
     async fn run(mut self) {
@@ -79,6 +86,7 @@ impl Guest {
         let chance = &mut self.client.chance;
         let name = Bytes::from(format!("k{}", chance.within(0..self.drawn.keys)));
         let (ack, bound) = (*chance.pick(&WriteAck::ALL), chance.millis(1..2_500));
+        let ack = if self.drawn.interval_ms.is_some() { ack.max(WriteAck::Quorum) } else { ack };
         let asked = match chance.within(0..20) {
             0..=7 => Asked::Put(Bytes::from(format!("g{}-{}", self.client.id, self.client.sequence)), ack),
             8..=9 => Asked::Delete(ack),
@@ -98,7 +106,7 @@ impl Guest {
         }
         client.sequence += 1;
         let key = Key { keyspace: self.keyspace, name: name.clone() };
-        let (floor, began) = (client.floor(&key), client.desk.moment());
+        let (floor, began, began_at) = (client.floor(&key), client.desk.moment(), Instant::now());
         client.desk.audit.event(format_args!("guest {} asks {asked:?} of {key}", client.id));
         let reached = client.reach(&key, false).await;
         // A clock too far ahead is not handed on: what it stamped may win over what comes after it.
@@ -111,7 +119,8 @@ impl Guest {
         let client = &mut self.client;
         client.desk.audit.event(format_args!("guest {} is told {told:?}", client.id));
         let moments = (began, client.desk.moment());
-        let visit = Visit { guest: client.id, name, asked, moments, told: told.clone(), floor };
+        let times = (began_at - client.desk.began, client.desk.began.elapsed());
+        let visit = Visit { guest: client.id, name, asked, moments, times, told: told.clone(), floor };
         if let (Some(version), Some(session)) = (visit.proves(), client.sessions.get_mut(&self.keyspace)) {
             let newest = session.seen.entry(visit.name.clone()).or_insert(version);
             *newest = (*newest).max(version);
@@ -159,20 +168,32 @@ impl Guest {
                 (Operation::Delete { key: placement, condition, return_previous: false }, *ack)
             }
         };
+        let (stored_key, epochs) = (operation.key().clone(), Epochs::of(&client.desk, self.shard));
         let command = WriteCommand { request: None, operations: vec![operation] };
         let written = tokio::select! {
             biased;
             () = life.ended() => return Told::Unknown,
             written = replicator.write(command, RequestContext { ack, ..context }) => written,
         };
+        if let Ok(written) = &written {
+            let stored = (&stored_key, version_of(&written.outcome));
+            let violation = epochs.violation(&client.desk, ack, stored, &written.receipt);
+            violation.into_iter().for_each(|violation| client.desk.complain(violation));
+        }
         if !client.hears(node, &life).await {
             return Told::Unknown;
         }
+        self.judge_write(key, ack, written)
+    }
+
+    fn judge_write(&mut self, key: &Key, ack: WriteAck, written: Result<Written, WriteError>) -> Told {
+        let client = &mut self.client;
         match written {
             Ok(written) => {
                 client.take_receipt(key, &written.receipt);
                 let durable = written.receipt.durable_replicas as usize;
-                if durable < ack.needs(self.drawn.replicas as usize) {
+                let is_of_all = ack != WriteAck::LocalQuorum || self.drawn.zones.len() == 1;
+                if is_of_all && self.drawn.interval_ms.is_none() && durable < ack.needs(self.drawn.replicas as usize) {
                     client.desk.complain(format!("a write at {ack} was answered when {durable} had it"));
                 }
                 Told::Written(version_of(&written.outcome), durable)

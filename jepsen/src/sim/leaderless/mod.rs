@@ -11,10 +11,13 @@
 //!
 //! **Deliberately absent.** Expiry, and several shards: each is a replica like any other.
 
+mod acks;
 pub mod dots;
 pub mod draw;
 mod founding;
 pub mod guests;
+pub mod handoff;
+mod nemesis;
 mod together;
 pub mod visits;
 

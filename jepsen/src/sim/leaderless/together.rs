@@ -6,7 +6,7 @@ use super::{
     NAME,
     founding::shard_in,
     guests::Guest,
-    visits::{Replicas, Told, violations},
+    visits::{Replicas, Told, Visit, violations},
 };
 use crate::sim::{
     joined::{self, clerks, tallies},
@@ -20,10 +20,14 @@ use kvorum_storage::Imprint;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 /// The number of the last guest.
 const LAST: u64 = 99;
+
+/// How long slow disks and pauses can keep a write from being durable.
+const SYNC_DELAY_MAX: Duration = Duration::from_secs(6);
 
 impl World {
     /// Judges the keyspace without leaders, if there is one.
@@ -48,7 +52,16 @@ impl World {
         let held = self.leaderless(NAME).next().map(|(_, replica)| rows(&replica)).unwrap_or_default();
         let floor = self.leaderless(NAME).map(|(_, replica)| replica.shard().marks().floor).max().unwrap_or_default();
         let replicas = Replicas { count, floor, ..self.changes(NAME) };
-        for violation in violations(&desk.visits.lock(), replicas, &held) {
+        let mut visits = desk.visits.lock().clone();
+        let replicas = match self.drawn.has_ap_interval() {
+            true => {
+                visits.iter_mut().for_each(|visit| self.excuse_power_loss(visit, desk));
+                // Only what a majority had is promised, as when a replica is given up.
+                Replicas { have_changed: true, were_given_up: true, ..replicas }
+            }
+            false => replicas,
+        };
+        for violation in violations(&visits, replicas, &held) {
             self.complain(violation);
         }
         let (rule, were_given_up) = (joined::rule_of(self.seed), self.changes(joined::NAME).were_given_up);
@@ -56,6 +69,17 @@ impl World {
         for violation in tallies::violations(rule, &desk.tallies.lock(), &shown, were_given_up) {
             self.complain(violation);
         }
+    }
+
+    /// Takes back what an acknowledgement from memory does not promise: anything if two nodes lost power before it was
+    /// durable, and a session's reads once any has.
+    fn excuse_power_loss(&self, visit: &mut Visit, desk: &Desk) {
+        let (began, ended) = (desk.began + visit.times.0, desk.began + visit.times.1);
+        let at_risk = self.crashes.iter().filter(|(_, at)| (began..ended + SYNC_DELAY_MAX).contains(at));
+        if at_risk.map(|(node, _)| node).collect::<BTreeSet<_>>().len() > 1 && visit.proves().is_some() {
+            visit.told = if matches!(visit.told, Told::Written(..)) { Told::Unknown } else { Told::Nothing };
+        }
+        visit.floor = visit.floor.filter(|_| self.crashes.iter().all(|(_, at)| *at > ended));
     }
 
     /// How many visits had an outcome that is known; `None` = there was nothing to visit.
@@ -75,7 +99,8 @@ impl World {
         // What an old image of a disk has acknowledged before it was refused is nobody's.
         let is_lost = self.drawn.moving.as_ref().is_some_and(|moving| moving.loss.is_some());
         let were_given_up = is_lost || origins.any(|origin| origin != Origin::Balance);
-        Replicas { count: 0, have_changed, were_given_up, floor: Stamp(0) }
+        let has_zones = self.drawn.leaderless.as_ref().is_some_and(|drawn| drawn.zones.len() > 1);
+        Replicas { count: 0, have_changed, were_given_up, has_zones, floor: Stamp(0) }
     }
 
     fn leaderless(&self, name: &'static str) -> impl Iterator<Item = (NodeId, Arc<LeaderlessReplica>)> {

@@ -16,7 +16,7 @@
 
 use bytes::Bytes;
 use kvorum_api::{ReadLevel, Stamp, Version, WriteAck};
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 /// What a guest asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,6 +51,8 @@ pub struct Replicas {
     pub have_changed: bool,
     /// Whether one was replaced although its node did not answer.
     pub were_given_up: bool,
+    /// Whether they are in several zones.
+    pub has_zones: bool,
     /// Deletes below it may be forgotten.
     pub floor: Stamp,
 }
@@ -66,6 +68,8 @@ pub struct Visit {
     pub asked: Asked,
     /// When it was sent, and when the answer came.
     pub moments: (u64, u64),
+    /// The same, as times since the clients began.
+    pub times: (Duration, Duration),
     /// What was told.
     pub told: Told,
     /// The newest version of the key that the session had seen or written before.
@@ -98,6 +102,7 @@ impl Visit {
         };
         match &self.told {
             Told::Written(_, durable) if !replicas.have_changed => *durable,
+            Told::Written(..) if ack == WriteAck::LocalQuorum && replicas.has_zones => 1,
             Told::Written(..) => ack.needs(replicas.count),
             Told::Found(_) | Told::Nothing | Told::Unknown => 0,
         }
@@ -223,7 +228,15 @@ mod tests {
     }
 
     fn visit(began: u64, asked: Asked, told: Told) -> Visit {
-        Visit { guest: 1, name: "k".into(), asked, moments: (began, began + 1), told, floor: None }
+        Visit {
+            guest: 1,
+            name: "k".into(),
+            asked,
+            moments: (began, began + 1),
+            times: Default::default(),
+            told,
+            floor: None,
+        }
     }
 
     fn put(began: u64, value: &'static str, stamp: u64, durable: usize) -> Visit {
@@ -235,7 +248,8 @@ mod tests {
         visit(began, Asked::Read(level), Told::Found(found))
     }
 
-    const STAY: Replicas = Replicas { count: 3, have_changed: false, were_given_up: false, floor: Stamp(0) };
+    const STAY: Replicas =
+        Replicas { count: 3, have_changed: false, were_given_up: false, has_zones: false, floor: Stamp(0) };
 
     fn judge(visits: &[Visit], end: u64) -> String {
         judge_with(STAY, visits, end)

@@ -1,0 +1,19 @@
+name: rolling-upgrade
+about: >
+  The cluster starts on the program that --kvd names. Node by node it is upgraded to the kvd beside jepsen, rolled back,
+  upgraded again, and then the upgrade is finalized, while CP and AP clients work.
+nodes: 3
+seconds: 10
+deadline: 5s
+workloads:
+  - {workload: register, rate: 30}
+  - {workload: set, rate: 30}
+  - {workload: retry, rate: 30}
+  - {workload: carts, rate: 30}
+  - {workload: likes, rate: 30}
+faults:
+  - {fault: upgrade, every: 1s, hold: 10s}
+steady_state:
+  - {probe: error_percent, below: 1}
+hypothesis:
+  - {probe: availability_percent, above: 80}

@@ -1,0 +1,82 @@
+//! Invariants of hinted handoff and of moves, checked on all AP replicas after every step. A history shows their
+//! violation only if the right read comes in the right millisecond.
+//!
+//! - A write that its coordinator counts as settled with another replica is on that replica, or is owed to it.
+//! - A new replica that is ready covers what a majority of the old ones covered before they began to ask it.
+
+use bytes::Bytes;
+use kvorum_api::{NodeId, ReplicaId, Vector, Version};
+use kvorum_consensus::{ap::LeaderlessReplica, metadata::Standing};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// A write in its coordinator's log: index, key and version.
+pub type Logged = (u64, Bytes, Version);
+
+/// What is still to be checked.
+#[derive(Default)]
+pub struct Handoff {
+    /// By coordinator and receiver: writes of the coordinator's current run that were not seen there yet.
+    pending: BTreeMap<(NodeId, ReplicaId, ReplicaId), Vec<Logged>>,
+    /// By replica and the last epoch in which it had turned: the last vector seen.
+    vectors: BTreeMap<(ReplicaId, u64), Arc<Vector>>,
+    /// By new replica: the epoch in which it joins, and the old replicas.
+    joining: BTreeMap<ReplicaId, (u64, Vec<ReplicaId>)>,
+}
+
+impl Handoff {
+    /// Takes note of the writes that a replica has coordinated since the last step.
+    pub fn note(&mut self, node: NodeId, replica: &LeaderlessReplica, writes: &[Logged]) {
+        let config = replica.config();
+        for row in config.replicas.iter().filter(|row| row.replica != replica.id() && row.is_in()) {
+            self.pending.entry((node, replica.id(), row.replica)).or_default().extend_from_slice(writes);
+        }
+    }
+
+    /// A node has crashed.
+    pub fn forget_run(&mut self, node: NodeId) {
+        self.pending.retain(|(coordinator, ..), _| *coordinator != node);
+    }
+
+    /// Checks the replicas that are running; returns the violations.
+    pub fn check(&mut self, replicas: &BTreeMap<ReplicaId, Arc<LeaderlessReplica>>) -> Vec<String> {
+        let mut violations: Vec<String> = replicas.values().filter_map(|replica| self.check_move(replica)).collect();
+        for ((_, from, to), writes) in &mut self.pending {
+            let Some((coordinator, receiver)) = replicas.get(from).zip(replicas.get(to)) else { continue };
+            let floor = receiver.shard().marks().floor;
+            writes.retain(|(_, key, version)| version.stamp > floor && !holds(receiver, key, *version));
+            let debt = coordinator.shard().state().debts.get(to).copied();
+            let Some(debt) = debt.filter(|debt| !debt.needs_walk && !writes.is_empty()) else { continue };
+            let Ok(owed) = coordinator.shard().owed(*to, None, usize::MAX) else { continue };
+            let is_dropped =
+                |(index, key, _): &mut Logged| *index <= debt.settled && !owed.iter().any(|owed| owed.0 == *key);
+            violations.extend(writes.extract_if(.., is_dropped).map(|(_, key, version)| {
+                format!("replica {from} does not owe {key:?} to replica {to}, which lacks {version:?}")
+            }));
+        }
+        violations
+    }
+
+    fn check_move(&mut self, replica: &LeaderlessReplica) -> Option<String> {
+        let (id, config, covered) = (replica.id(), replica.config(), replica.shard().vector());
+        self.vectors.insert((id, replica.shard().marks().turned), covered.clone());
+        if config.replicas.iter().any(|row| row.replica == id && row.standing == Standing::Joining) {
+            let old = config.replicas.iter().filter(|row| row.is_in()).map(|row| row.replica);
+            self.joining.insert(id, (config.settings.epoch, old.collect()));
+        }
+        if !replica.is_ready() {
+            return None;
+        }
+        let (epoch, old) = self.joining.remove(&id)?;
+        let is_covered = |old: &&ReplicaId| {
+            let before_turn = self.vectors.range((**old, 0)..(**old, epoch)).next_back();
+            before_turn.is_none_or(|(_, vector)| covered.covers(vector))
+        };
+        (old.iter().filter(is_covered).count() <= old.len() / 2)
+            .then(|| format!("replica {id} is ready with {covered}, which lacks writes of a majority of {old:?}"))
+    }
+}
+
+/// Whether a replica has this version of a key or a newer one; also if its disk cannot tell.
+pub fn holds(replica: &LeaderlessReplica, key: &Bytes, version: Version) -> bool {
+    replica.shard().entry(key).map_or(true, |entry| entry.is_some_and(|entry| entry.version >= version))
+}
