@@ -321,14 +321,15 @@ impl ClusterMap {
         self.counters.serial > 0
     }
 
-    /// The nodes that hold something: a replica, or a part of the metadata. Not one that was let in and has never
+    /// The nodes that hold something: a replica, or a part of the metadata. Not one that joined and has never
     /// announced itself: it may need the others to finish joining, so they must not wait for it.
     #[must_use]
     pub fn holders(&self) -> BTreeSet<NodeId> {
         let replicas = self.shards.values().flat_map(|row| &row.replicas);
-        let has_started = |node: &NodeId| self.nodes.get(node).is_none_or(|row| !row.build.is_empty());
-        let holders = replicas.chain(&self.metadata).filter(|replica| replica.is_in()).map(|replica| replica.node);
-        holders.collect::<BTreeSet<_>>().into_iter().filter(has_started).collect()
+        let has_started = |node| self.nodes.get(node).is_none_or(|row| row.directory == 0 || !row.build.is_empty());
+        // A node becomes a voter of the metadata only after it has caught up.
+        let holders = replicas.filter(|replica| has_started(&replica.node)).chain(&self.metadata);
+        holders.filter(|replica| replica.is_in()).map(|replica| replica.node).collect()
     }
 
     /// The replicas of a shard, be it the metadata's; none of one that there is not.

@@ -151,11 +151,11 @@ async fn followers_that_answer_convoys_get_no_heartbeats() {
             town.wait_closed(ShardId(shard)).await;
         }
         let counting = async {
-            sleep(100 * MS).await;
-            let sent = || *town.wire.on_control_lane.lock() - town.wire.departed(MessageKind::Hello);
-            let before = sent();
+            // A heartbeat is left out only once every follower has answered a convoy.
+            sleep(Timing::default().heartbeat / 2).await;
+            let before = *town.wire.on_control_lane.lock();
             sleep(Timing::default().heartbeat).await;
-            sent() - before
+            *town.wire.on_control_lane.lock() - before
         };
         heartbeats.push(tokio::join!(counting, crowd(&town)).0);
     }

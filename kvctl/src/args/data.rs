@@ -81,7 +81,8 @@ pub struct Put {
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("bounds").args(["prefix", "start", "end"]).multiple(true))]
 pub struct Delete {
-    #[arg(required_unless_present_any = ["bounds", "full_scan", "dry_run"], conflicts_with_all = ["bounds", "full_scan", "dry_run"])]
+    #[arg(required_unless_present_any = ["bounds", "full_scan", "dry_run"])]
+    #[arg(conflicts_with_all = ["bounds", "full_scan", "dry_run"])]
     pub key: Option<OsString>,
     #[command(flatten)]
     pub range: DeleteRange,

@@ -30,6 +30,10 @@ async fn majority_creates_a_keyspace_and_its_lost_founder_is_replaced() {
         kvctl(&cluster, &["-k", "late", "put", &format!("k{number}"), "blue", "--timeout", "30s"]).await.ok();
     }
     cluster.join().await;
+    until("the new node to be seen alive", || async {
+        (kvctl(&cluster, &["node", "forget", "1", "--dry-run"]).await.code == 0).then_some(())
+    })
+    .await;
     kvctl(&cluster, &["node", "forget", "1", "--wait"]).await.ok();
     until_replicas(&cluster, "late", 3).await;
     cluster.node(2).kill();
