@@ -3,7 +3,7 @@ about: >
   The cluster starts on the program that --kvd names. Node by node it is upgraded to the kvd beside jepsen, rolled back,
   upgraded again, and then the upgrade is finalized, while CP and AP clients work.
 nodes: 3
-seconds: 10
+seconds: 12
 deadline: 5s
 workloads:
   - {workload: register, rate: 30}
@@ -12,7 +12,7 @@ workloads:
   - {workload: carts, rate: 30}
   - {workload: likes, rate: 30}
 faults:
-  - {fault: upgrade, every: 1s, hold: 10s}
+  - {fault: upgrade, every: 1s, hold: 8s}
 steady_state:
   - {probe: error_percent, below: 1}
 hypothesis:
