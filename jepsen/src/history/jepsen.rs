@@ -5,7 +5,9 @@
 //!   {:process 0, :type :ok,     :f :cas, :value [1 2], :time 15}        process, kind, operation, value, time_ns
 //! ```
 //!
-//! Without `:time` the order of the lines is the time. A value tagged as independent (`#jepsen.independent/tuple [key
+//! Without `:time`, or where it goes back (Jepsen's threads read the clock before they append to the history), the
+//! order of the lines counts.
+//! A value tagged as independent (`#jepsen.independent/tuple [key
 //! value]`) is a value on that key. Without `:f` an operation is a transaction, as in Elle's tests.
 //!
 //! **Invariant.** Records that were read from EDN and written as EDN are read as the same records.
@@ -25,11 +27,18 @@ const TRANSACTION: &str = "txn";
 /// Every record of a text, with its line.
 pub fn read_edn(text: &str) -> Result<Vec<(usize, Record)>, Malformed> {
     let forms = read_forms(text)?;
-    let has_time = forms.iter().all(|(_, form)| matches!(form.field("time"), Some(Edn::Int(_))));
-    let mut records = Vec::with_capacity(forms.len());
+    let time_of = |form: &Edn| if let Some(Edn::Int(time)) = form.field("time") { Some(*time) } else { None };
+    let has_time = forms.iter().all(|(_, form)| time_of(form).is_some());
+    let goes_back = has_time && !forms.is_sorted_by_key(|(_, form)| time_of(form));
+    let mut records: Vec<(usize, Record)> = Vec::with_capacity(forms.len());
     for (at, (line, form)) in forms.into_iter().enumerate() {
         let time_ns = if has_time { None } else { Some(at as u64) };
-        records.push((line, Form { line, form: &form }.record(time_ns)?));
+        let mut record = Form { line, form: &form }.record(time_ns)?;
+        // Equal times would count as concurrent, so each line is put after the one before it.
+        if let Some((_, Record { time_ns: last, .. })) = records.last().filter(|_| goes_back) {
+            record.time_ns = record.time_ns.max(last.saturating_add(1));
+        }
+        records.push((line, record));
     }
     Ok(records)
 }
@@ -302,6 +311,18 @@ mod tests {
         assert_eq!(read[0].operation, "txn");
         assert!(rewritten(&read).contains(":f :txn, :value [[:append :x 1] [:r :y nil] [:r :z [1 2]]]}"));
         assert_eq!(records(&rewritten(&read)), read);
+    }
+
+    #[test]
+    fn lines_keep_their_order_where_time_goes_back() {
+        let text = "{:process 0, :type :invoke, :f :write, :value 1, :time 100}
+                    {:process 0, :type :ok, :f :write, :value 1, :time 205}
+                    {:process 1, :type :invoke, :f :read, :value nil, :time 200}
+                    {:process 1, :type :ok, :f :read, :value nil, :time 300}";
+        assert_eq!(records(text).iter().map(|record| record.time_ns).collect::<Vec<_>>(), [100, 205, 206, 300]);
+        let history = crate::history::parse(text, crate::history::Format::Auto).unwrap();
+        let report = (crate::check::find("cas-register").unwrap().judge)(&history, &Default::default()).unwrap();
+        assert_eq!(report.verdict.as_str(), "violation", "the read began after the write ended");
     }
 
     #[test]
