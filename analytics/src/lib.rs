@@ -9,8 +9,8 @@
 //!                 └──▶ correlate      how series over time move together
 //! ```
 //!
-//! Rows come from files (`load`) or from the keys and JSON values of a keyspace (`keyspace`). Partial aggregates have a
-//! wire format and merge, so that `kvd` can compute them shard by shard.
+//! Rows come from files (`reader`, `load`) or from the keys and JSON values of a keyspace (`keyspace`). Partial
+//! aggregates have a wire format and merge, so that `kvd` can compute them shard by shard.
 //!
 //! **Invariant.** Whole numbers are exact and never wrap; an f64 answer lies within a stated bound and has the same
 //! bits again. Which kernel answered never changes the answer. What is stored carries a version and a checksum.
@@ -27,9 +27,12 @@ pub mod kernel;
 pub mod keyspace;
 pub mod limits;
 pub mod load;
+mod number;
 pub mod query;
+pub mod reader;
 pub mod schema;
 pub mod store;
+mod text;
 pub mod timestamp;
 pub mod value;
 

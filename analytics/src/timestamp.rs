@@ -6,6 +6,8 @@
 //!
 //! **Invariant.** What is printed is read back as the same number. Time zones other than an offset do not exist here.
 
+use chrono::format::{Parsed, StrftimeItems, parse_and_remainder};
+
 const DAY_MICROS: i64 = 86_400_000_000;
 
 /// Days since 1970-01-01 of a date of the proleptic Gregorian calendar (Hinnant, `days_from_civil`).
@@ -83,15 +85,45 @@ fn fraction(bytes: &[u8], from: usize) -> Option<(i64, usize)> {
     Some((value * 10_i64.pow(6 - kept as u32), from + 1 + length))
 }
 
+/// Minutes east of UTC: `Z`, `UTC`, `+02`, `+0200` or `+02:00`, also after a space.
 fn offset(bytes: &[u8]) -> Option<i64> {
-    match bytes {
-        [] | [b'Z' | b'z'] => Some(0),
-        [sign @ (b'+' | b'-'), hours @ .., b':', tens, ones] if hours.len() == 2 => {
-            let minutes = digits(hours)? * 60 + digits(&[*tens, *ones])?;
-            Some(if *sign == b'-' { -minutes } else { minutes })
-        }
+    let (sign, hours, minutes): (_, &[u8], &[u8]) = match bytes.strip_prefix(b" ").unwrap_or(bytes) {
+        [] | [b'Z' | b'z'] | b"UTC" | b"GMT" => return Some(0),
+        [sign, rest @ ..] if rest.len() == 5 && rest[2] == b':' => (sign, &rest[..2], &rest[3..]),
+        [sign, rest @ ..] if rest.len() == 2 || rest.len() == 4 => (sign, &rest[..2], &rest[2..]),
+        _ => return None,
+    };
+    let minutes = digits(hours)? * 60 + digits(minutes)?;
+    match sign {
+        b'+' => Some(minutes),
+        b'-' => Some(-minutes),
         _ => None,
     }
+}
+
+/// Reads a timestamp in a `strftime` format. A time of day may follow a format without one; without an offset it is
+/// UTC.
+#[must_use]
+pub fn parse_as(text: &str, format: &str) -> Option<i64> {
+    const TIMES: [&str; 6] =
+        [" %H:%M", " %H:%M:%S%.f", " %I:%M %p", " %I:%M:%S %p", " %H:%M:%S%.f %#z", "T%H:%M:%S%.f"];
+    let mut parsed = Parsed::new();
+    let rest = parse_and_remainder(&mut parsed, text, StrftimeItems::new(format)).ok()?;
+    if !rest.is_empty() {
+        parsed = TIMES.iter().find_map(|time| {
+            let mut timed = parsed.clone();
+            chrono::format::parse(&mut timed, rest, StrftimeItems::new(time)).ok().map(|()| timed)
+        })?;
+    }
+    if parsed.timestamp().is_none() {
+        // These fail, and change nothing, where the text gave a value.
+        let _ = parsed.set_minute(0);
+        let _ = parsed.hour_mod_12().is_none().then(|| parsed.set_hour(0));
+        let _ = (parsed.month().is_some() && parsed.day().is_none()).then(|| parsed.set_day(1));
+    }
+    let offset = parsed.offset().unwrap_or(0);
+    let local = parsed.to_naive_datetime_with_offset(offset).ok()?;
+    local.and_utc().timestamp_micros().checked_sub(i64::from(offset) * 1_000_000)
 }
 
 /// The text of a timestamp: seconds, and microseconds where there are some.
@@ -117,6 +149,12 @@ mod tests {
         assert_eq!(parse("2013-01-01 10:00:00.5"), Some(1_357_034_400_500_000));
         assert_eq!(parse("2013-01-01T12:00+02:00"), Some(1_357_034_400_000_000));
         assert_eq!(parse("1969-12-31T23:59:59Z"), Some(-1_000_000));
+        for text in
+            ["2013-01-01 12:00:00+02", "2013-01-01T05:00:00-0500", "2013-01-01 11:00:00 +0100", "2013-01-01 10:00 UTC"]
+        {
+            assert_eq!(parse(text), Some(1_357_034_400_000_000), "{text}");
+        }
+        assert_eq!(parse_as("1/1/2013 10:00 AM", "%m/%d/%Y"), Some(1_357_034_400_000_000));
         for text in ["", "2013", "2013-02-30", "2013-13-01", "2013-01-01T25:00:00", "2013-01-01T10:00:00X", "NA"] {
             assert_eq!(parse(text), None, "{text}");
         }

@@ -83,9 +83,13 @@ pub fn code_of(outcome: anyhow::Result<ExitCode>) -> ExitCode {
     ExitCode::from(code)
 }
 
-/// A line on stderr. If nobody reads it there is nobody to tell.
-pub fn complain(line: &str) {
-    let _nobody_listens = writeln!(std::io::stderr().lock(), "{line}");
+/// Writes lines on stderr, with other control characters escaped. A failure to write is ignored.
+pub fn complain(lines: &str) {
+    let shown = |letter: char| match letter.is_control() && letter != '\n' {
+        true => letter.escape_default().to_string(),
+        false => letter.to_string(),
+    };
+    let _ = writeln!(std::io::stderr().lock(), "{}", lines.chars().map(shown).collect::<String>());
 }
 
 pub fn code_of_client(error: &ClientError) -> u8 {

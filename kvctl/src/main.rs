@@ -23,6 +23,7 @@ mod merged;
 mod node;
 mod operator;
 mod output;
+mod overwrite;
 mod recover;
 mod repair;
 mod rolling;
@@ -80,6 +81,7 @@ async fn run(cli: Cli, is_keyspace_given: bool) -> anyhow::Result<ExitCode> {
         Command::Import(import) => import::run(&globals, &output, import).await,
         Command::Export(export) => export::run(&globals, &output, export).await,
         Command::Aggregate(aggregate) => columns::aggregate(&globals, &output, &aggregate).await,
+        Command::Query(query) => columns::query(globals, &output, &query, is_keyspace_given).await,
         Command::Correlate(correlate) => columns::correlate(&globals, &output, &correlate).await,
         Command::Keyspace(keyspace) => keyspace::run(&globals, &output, keyspace).await,
         Command::Node(node) => node::run(&globals, &output, node).await,

@@ -153,17 +153,27 @@ pub fn key(text: OsString) -> Vec<u8> {
 /// A value from the command line: itself, stdin (`-`), or a file (`@path`).
 pub fn value(text: &OsStr) -> anyhow::Result<Bytes> {
     match text.as_bytes() {
-        b"-" => {
-            let mut bytes = Vec::new();
-            io::Read::read_to_end(&mut io::stdin().lock(), &mut bytes).context("cannot read stdin")?;
-            Ok(bytes.into())
-        }
+        b"-" => read_value(io::stdin().lock(), "stdin"),
         [b'@', b'@', ..] => Ok(Bytes::copy_from_slice(&text.as_bytes()[1..])),
         [b'@', path @ ..] => {
             let path = Path::new(OsStr::from_bytes(path));
-            Ok(fs::read(path).with_context(|| format!("cannot read {}", path.display()))?.into())
+            let name = path.display().to_string();
+            read_value(fs::File::open(path).with_context(|| format!("cannot read {name}"))?, &name)
         }
         bytes => Ok(Bytes::copy_from_slice(bytes)),
+    }
+}
+
+/// Reads no further than the largest value that any keyspace takes.
+fn read_value(input: impl io::Read, name: &str) -> anyhow::Result<Bytes> {
+    let (mut value, max) = (Vec::new(), kvorum_api::limits::VALUE_BYTES_CEILING as u64);
+    io::Read::read_to_end(&mut input.take(max + 1), &mut value).with_context(|| format!("cannot read {name}"))?;
+    match value.len() as u64 <= max {
+        true => Ok(value.into()),
+        false => Err(crate::exit::Usage(format!(
+            "{name} holds more than {max} bytes, the ceiling of the limit value_bytes_max: split the value"
+        ))
+        .into()),
     }
 }
 

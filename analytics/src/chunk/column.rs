@@ -151,6 +151,13 @@ impl Column {
         }
     }
 
+    /// The rows that have a value, each with its pattern.
+    pub(crate) fn present_patterns(&self) -> impl Iterator<Item = (usize, u64)> {
+        let mut patterns = vec![0; self.rows];
+        self.patterns(0, &mut patterns);
+        patterns.into_iter().enumerate().filter(|(row, _)| self.present.as_ref().is_none_or(|it| it.contains(*row)))
+    }
+
     /// Bytes of memory the values take.
     #[must_use]
     pub fn bytes(&self) -> usize {

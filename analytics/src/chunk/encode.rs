@@ -14,6 +14,14 @@ use std::cmp::Ordering;
 const DISTINCT_MAX: usize = 4_096;
 
 impl Column {
+    /// A column without any value.
+    pub(crate) fn nulls(kind: Kind, rows: usize) -> Column {
+        match kind {
+            Kind::Text => Column::of_codes(&Texts::default(), &vec![0; rows], Selection::none(rows)),
+            kind => Column::of_patterns(kind, vec![0; rows], Selection::none(rows)),
+        }
+    }
+
     /// Encodes the patterns of one column; `present` says which are there.
     ///
     /// # Panics

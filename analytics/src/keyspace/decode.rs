@@ -338,6 +338,8 @@ fn convert(raw: &str, column: &ColumnSpec, emit: impl FnOnce(Datum<'_>)) {
         (b't' | b'f', None) => read(Kind::Bool, raw),
         (_, None) => match raw.parse::<i64>() {
             Ok(number) => Datum::Value(Kind::I64, Cell::Pattern(number.cast_unsigned())),
+            // A long id would lose digits as a float.
+            Err(_) if !raw.contains(['.', 'e', 'E']) => read(Kind::Text, raw),
             Err(_) => read(Kind::F64, raw),
         },
     });

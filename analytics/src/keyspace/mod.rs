@@ -13,7 +13,7 @@
 //! shards or segments, and not on whether they come from a [`Batch`] or a [`Table`].
 
 mod decode;
-mod flat;
+pub(crate) mod flat;
 mod plan;
 mod segment;
 mod table;
@@ -25,8 +25,9 @@ mod view;
 pub use decode::Projection;
 pub use plan::{BoundQuery, Plan, parse_schema};
 pub use table::{COLUMNS_MAX, Table};
-pub use types::{Profile, TypeCounts};
+pub use types::{Profile, TypeCounts, Usage};
 pub use view::{Batch, View};
+pub(crate) use {decode::NAME_BYTES_MAX, segment::convert, types::classify};
 
 /// The column that holds a row's key as text.
 pub const KEY_COLUMN: &str = "_key";

@@ -3,20 +3,20 @@
 //! **Invariant.** The same text and schema give the same columns in the same order on every node.
 
 use super::{
-    KEY_COLUMN, Profile, Projection,
+    KEY_COLUMN, Profile, Projection, Usage,
     decode::{ColumnSpec, Decoder, NAME_BYTES_MAX},
 };
 use crate::{
     aggregate::{Group, State},
-    limits::{CHUNK_ROWS, Limits},
+    limits::CHUNK_ROWS,
     query::{
-        Place, Query, QueryError, Text,
+        CompileOptions, Place, Program, QueryError, Statement,
         references::{self, Reference},
     },
     schema::{Schema, SchemaError},
     value::{Kind, Value},
 };
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// Columns that one query may name.
 const COLUMNS_MAX: usize = 512;
@@ -50,9 +50,8 @@ struct PlanColumn {
 /// A parsed query whose column types are still open.
 #[derive(Debug)]
 pub struct Plan {
-    aggregates: String,
-    filter: Option<String>,
-    groups: Option<String>,
+    statement: Statement,
+    options: CompileOptions,
     columns: Vec<PlanColumn>,
     selected: Vec<usize>,
     /// The last result of [`Plan::bind`]: all shards of a node usually ask for the same types.
@@ -68,25 +67,33 @@ pub struct BoundQuery {
     /// The columns of the plan.
     pub schema: Schema,
     /// The type-checked query.
-    pub query: Query,
+    pub program: Program,
 }
 
 impl Plan {
     /// A query of at most this many bytes parses in microseconds and within a small stack.
     pub const LONG_BYTES: usize = 200;
 
-    /// Parses a query. `select` names columns that a filtered scan returns; `declared` fixes the type of some columns.
+    /// Finds the columns of a query. `select` names those that a filtered scan returns; `declared` fixes the type of
+    /// some.
     ///
     /// # Errors
-    /// A syntax error, or a query that is too large.
-    pub fn new(text: Text<'_>, select: &[String], declared: Option<&Schema>) -> Result<Plan, QueryError> {
+    /// The query names too many.
+    pub fn new(statement: Statement, select: &[String], declared: Option<&Schema>) -> Result<Plan, QueryError> {
         let column = |reference: Reference, is_operand| {
             let field = declared.and_then(|schema| schema.fields().iter().find(|field| field.name == reference.name));
             let spec =
                 field.cloned().map_or_else(|| ColumnSpec::Inferred(reference.name.clone()), ColumnSpec::Declared);
             PlanColumn { spec, reference, is_operand }
         };
-        let operands = references::collect(text, COLUMNS_MAX)?;
+        let mut operands = references::collect(&statement, COLUMNS_MAX)?;
+        let label = |name: &str, place| Reference { name: name.to_owned(), place, expected: None, usage: Usage::Label };
+        let key_column = statement.selects_rows.then(|| {
+            operands.iter().position(|operand| operand.name == KEY_COLUMN).unwrap_or_else(|| {
+                operands.push(label(KEY_COLUMN, Place { part: "query", line: 1, column: 1 }));
+                operands.len() - 1
+            })
+        });
         let mut columns: Vec<PlanColumn> = operands.into_iter().map(|reference| column(reference, true)).collect();
         if select.len() > COLUMNS_MAX {
             return Err(limit("the selected columns", "columns_max", COLUMNS_MAX));
@@ -95,7 +102,7 @@ impl Plan {
         for name in select {
             let index = columns.iter().position(|column| column.spec.name() == name).unwrap_or_else(|| {
                 let place = Place { part: "select", line: 1, column: offset };
-                columns.push(column(Reference { name: name.clone(), place, expected: None }, false));
+                columns.push(column(label(name, place), false));
                 columns.len() - 1
             });
             offset += name.chars().count() as u64 + 1;
@@ -106,8 +113,30 @@ impl Plan {
         if columns.iter().any(|column| column.spec.name().len() > NAME_BYTES_MAX) {
             return Err(limit("the bytes of a column name", "name_bytes_max", NAME_BYTES_MAX));
         }
-        let (filter, groups) = (text.filter.map(str::to_owned), text.groups.map(str::to_owned));
-        Ok(Plan { aggregates: text.aggregates.to_owned(), filter, groups, columns, selected, bound: Mutex::default() })
+        let options = CompileOptions { is_approximate: false, key_column };
+        Ok(Plan { statement, options, columns, selected, bound: Mutex::default() })
+    }
+
+    /// The same query with sketches in place of exact quantiles and distinct counts, if `is_approximate`.
+    #[must_use]
+    pub fn approximate(self, is_approximate: bool) -> Plan {
+        Plan { options: CompileOptions { is_approximate, ..self.options }, bound: Mutex::default(), ..self }
+    }
+
+    /// Whether it was made [`Plan::approximate`].
+    #[must_use]
+    pub fn is_approximate(&self) -> bool {
+        self.options.is_approximate
+    }
+
+    /// Whether [`Plan::approximate`] would change it.
+    #[must_use]
+    pub fn is_approximable(&self) -> bool {
+        !self.options.is_approximate && self.statement.is_approximable()
+    }
+
+    fn last_bound(&self) -> MutexGuard<'_, Option<Arc<BoundQuery>>> {
+        self.bound.lock().expect("nothing panics under the lock")
     }
 
     pub(super) fn specs(&self) -> impl Iterator<Item = &ColumnSpec> {
@@ -119,6 +148,11 @@ impl Plan {
         self.columns.iter().map(|column| column.spec.name())
     }
 
+    /// The name of each column, and what the query does with it.
+    pub fn usages(&self) -> impl Iterator<Item = (&str, Usage)> {
+        self.columns.iter().map(|column| (column.spec.name(), column.reference.usage))
+    }
+
     /// Whether a column comes from parsing the value as JSON.
     #[must_use]
     pub fn reads_json(&self) -> bool {
@@ -128,17 +162,14 @@ impl Plan {
     /// Whether the text is longer than [`Plan::LONG_BYTES`].
     #[must_use]
     pub fn is_long(&self) -> bool {
-        self.aggregates.len() + self.filter.iter().chain(&self.groups).map(String::len).sum::<usize>()
-            > Self::LONG_BYTES
+        self.statement.bytes > Self::LONG_BYTES
     }
 
     /// Rows to hand to a kernel at once. Cancellation and the memory limit are checked between such calls, so they are
     /// fewer if a state grows with its input.
     #[must_use]
     pub fn rows_per_call(&self) -> usize {
-        let aggregates = self.aggregates.to_ascii_lowercase();
-        let grows = ["distinct", "quantile", "median", "top_k"].iter().any(|word| aggregates.contains(word));
-        if grows { CHUNK_ROWS } else { 16 * CHUNK_ROWS }
+        if self.statement.grows_with_rows() { CHUNK_ROWS } else { 16 * CHUNK_ROWS }
     }
 
     /// Whether no column needs the value of a row.
@@ -160,7 +191,8 @@ impl Plan {
     #[must_use]
     pub fn kinds(&self, profile: &Profile, hints: &[Option<Kind>]) -> Vec<Kind> {
         let kind = |(index, column): (usize, &PlanColumn)| {
-            let inferred = || hints.get(index).copied().flatten().or_else(|| profile.column(index).kind());
+            let inferred =
+                || hints.get(index).copied().flatten().or_else(|| profile.column(index).kind(column.reference.usage));
             let known = fixed_kind(&column.spec).or_else(|| inferred().filter(|_| column.is_operand));
             known.or(column.reference.expected).unwrap_or(Kind::I64)
         };
@@ -210,22 +242,19 @@ impl Plan {
     /// # Errors
     /// It does not fit these types.
     pub fn bind(&self, kinds: &[Kind]) -> Result<Arc<BoundQuery>, QueryError> {
-        let cache = || self.bound.lock().expect("nothing panics under the lock");
-        if let Some(bound) = cache().as_ref().filter(|bound| bound.kinds == kinds) {
+        if let Some(bound) = self.last_bound().as_ref().filter(|bound| bound.kinds == kinds) {
             return Ok(bound.clone());
         }
         // A schema cannot be empty, but `count()` names no column.
         let placeholder = self.columns.is_empty().then_some((KEY_COLUMN, Kind::Text));
         let schema = Schema::of(self.names().zip(kinds.iter().copied()).chain(placeholder));
         let schema = schema.expect("names are distinct and bounded in number");
-        let text =
-            Text { aggregates: &self.aggregates, filter: self.filter.as_deref(), groups: self.groups.as_deref() };
-        let query = Query::parse(text, &schema, &Limits::default())?;
-        if query.aggregates.len() > AGGREGATES_MAX {
+        let program = self.statement.compile(&schema, self.options)?;
+        if program.query().aggregates.len() > AGGREGATES_MAX {
             return Err(limit("the aggregates of a query", "aggregates_max", AGGREGATES_MAX));
         }
-        let bound = Arc::new(BoundQuery { kinds: kinds.to_vec(), schema, query });
-        *cache() = Some(bound.clone());
+        let bound = Arc::new(BoundQuery { kinds: kinds.to_vec(), schema, program });
+        *self.last_bound() = Some(bound.clone());
         Ok(bound)
     }
 
@@ -252,7 +281,7 @@ impl BoundQuery {
     /// Bytes that each group takes from its first row on.
     #[must_use]
     pub fn group_bytes(&self) -> usize {
-        let states = self.query.aggregates.iter().map(|aggregate| State::new(aggregate).bytes());
-        size_of::<Group>() + self.query.groups.len() * size_of::<Value>() + states.sum::<usize>()
+        let states = self.program.query().aggregates.iter().map(|aggregate| State::new(aggregate).bytes());
+        size_of::<Group>() + self.program.query().groups.len() * size_of::<Value>() + states.sum::<usize>()
     }
 }

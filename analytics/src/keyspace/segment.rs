@@ -5,10 +5,13 @@
 use super::{
     TypeCounts,
     decode::{Datum, Decoder, key_text},
+    types::{TextClasses, classify},
 };
 use crate::{
+    answer::text_of,
     chunk::{Cell, Chunk, Column, Selection},
     intern::TextInterner,
+    number::Number,
     timestamp,
     value::{Kind, Value},
 };
@@ -256,7 +259,7 @@ impl SegmentBuilder {
             columns: field.columns.into_iter().map(|column| column.finish(rows)).collect(),
             others: field.others.finish(rows),
             nulls: field.nulls.finish(rows),
-            timestamps: OnceLock::new(),
+            classes: OnceLock::new(),
         };
         let fields: Vec<StoredField> = fields.into_iter().map(finish).collect();
         let (not_json, expiry) = (not_json.finish(rows), expiry.map(|column| column.finish(rows)));
@@ -277,49 +280,46 @@ struct StoredField {
     columns: Vec<Column>,
     others: Option<Selection>,
     nulls: Option<Selection>,
-    /// The rows of the text column that parse as timestamps; computed on first use.
-    timestamps: OnceLock<Option<Selection>>,
+    /// Of the text column; computed on first use.
+    classes: OnceLock<TextClasses>,
+}
+
+/// The values of `columns` as one column of `kind`; no two of them have a value in the same row. What does not convert
+/// is missing.
+pub fn convert(columns: &[Column], kind: Kind, rows: usize) -> Column {
+    let (mut patterns, mut present, mut texts) = (vec![0; rows], Selection::none(rows), TextInterner::default());
+    for column in columns {
+        let mut from_text = |text: &str| match kind {
+            Kind::Text => Some(u64::from(texts.intern(text))),
+            Kind::Timestamp => timestamp::parse(text).map(i64::cast_unsigned),
+            _ => Number::parse(text)?.pattern(kind),
+        };
+        let entries = column.dictionary().into_iter().flat_map(|(dictionary, _)| dictionary.iter());
+        let entries: Vec<Option<u64>> = entries.map(&mut from_text).collect();
+        for (row, pattern) in column.present_patterns() {
+            let converted = match (column.kind(), kind) {
+                (Kind::Text, _) => entries[pattern as usize],
+                (from, Kind::Text) => from_text(&text_of(&Value::of_pattern(from, pattern))),
+                (Kind::I64, Kind::F64) => Some((pattern.cast_signed() as f64).to_bits()),
+                (from, to) => (from == to).then_some(pattern),
+            };
+            if let Some(converted) = converted {
+                patterns[row] = converted;
+                present.insert(row);
+            }
+        }
+    }
+    match kind {
+        Kind::Text => {
+            Column::of_codes(texts.texts(), &patterns.iter().map(|it| *it as u32).collect::<Vec<_>>(), present)
+        }
+        kind => Column::of_patterns(kind, patterns, present),
+    }
 }
 
 impl StoredField {
     fn column(&self, kind: Kind) -> Option<&Column> {
         self.columns.iter().find(|column| column.kind() == kind)
-    }
-
-    /// Calls `emit` for each text that parses as a timestamp.
-    fn parse_timestamps(&self, mut emit: impl FnMut(usize, i64)) {
-        let Some(column) = self.column(Kind::Text) else { return };
-        let texts = column.dictionary().into_iter().flat_map(|(dictionary, _)| dictionary.iter());
-        let parsed: Vec<Option<i64>> = texts.map(timestamp::parse).collect();
-        if parsed.iter().all(Option::is_none) {
-            return;
-        }
-        for (row, code) in patterns_of(column).into_iter().enumerate().filter(|(row, _)| is_present(column, *row)) {
-            parsed[code as usize].into_iter().for_each(|micros| emit(row, micros));
-        }
-    }
-
-    /// The column of `kind` if it has to be computed from the stored ones.
-    fn convert(&self, kind: Kind, rows: usize) -> Option<Column> {
-        let mut converted = ColumnBuilder::new(kind);
-        match (kind, self.column(Kind::I64)) {
-            (Kind::F64, Some(integers)) => {
-                let floats = self.column(Kind::F64).map(|floats| (floats, patterns_of(floats)));
-                for (row, pattern) in patterns_of(integers).into_iter().enumerate() {
-                    if is_present(integers, row) {
-                        converted.set(row, Cell::Pattern((pattern.cast_signed() as f64).to_bits()));
-                    } else if let Some((_, patterns)) = floats.as_ref().filter(|(floats, _)| is_present(floats, row)) {
-                        converted.set(row, Cell::Pattern(patterns[row]));
-                    }
-                }
-            }
-            _ if self.column(kind).is_some() => return None,
-            (Kind::Timestamp, _) => {
-                self.parse_timestamps(|row, micros| converted.set(row, Cell::Pattern(micros.cast_unsigned())));
-            }
-            _ => {}
-        }
-        Some(converted.finish(rows))
     }
 
     fn memory(&self) -> usize {
@@ -378,23 +378,20 @@ impl Segment {
         let Some(field) = field else { return TypeCounts::default() };
         let values = |kind| field.column(kind).map_or(0, |column| self.count(column.present(), deleted));
         let marked = |rows: &Option<Selection>| rows.as_ref().map_or(0, |rows| self.count(Some(rows), deleted));
-        let parsed = marked(field.timestamps.get_or_init(|| {
-            let mut rows = Bitmap::default();
-            field.parse_timestamps(|row, _| rows.insert(row));
-            rows.finish(self.rows)
-        }));
+        let classes = field.classes.get_or_init(|| field.column(Kind::Text).map(classify).unwrap_or_default());
+        let texts = TypeCounts::of_texts(values(Kind::Text), classes, |rows| self.count(Some(rows), deleted));
         TypeCounts {
             integers: values(Kind::I64),
             floats: values(Kind::F64),
             booleans: values(Kind::Bool),
-            timestamps: values(Kind::Timestamp) + parsed,
-            texts: values(Kind::Text) - parsed,
+            timestamps: values(Kind::Timestamp) + texts.timestamps,
             others: marked(&field.others),
             nulls: marked(&field.nulls),
+            ..texts
         }
     }
 
-    /// These columns with these types. Values of other types are missing.
+    /// These columns with these types. Values that do not convert are missing.
     pub fn chunk(&self, wanted: &[(Source, Kind)]) -> Chunk {
         let cache = || self.projections.lock().expect("nothing panics under the lock");
         {
@@ -427,13 +424,9 @@ impl Segment {
                 (0..self.rows).for_each(|row| built.set(row, Cell::Text(key_text(self.keys.get(row), &mut scratch))));
                 built.finish(self.rows)
             }
-            Source::Field(index) => match self.fields.get(index).map(|field| (field, field.convert(kind, self.rows))) {
-                None => built.finish(self.rows),
-                Some((_, Some(converted))) => converted,
-                Some((field, None)) => {
-                    let stored = field.column(kind).expect("it needs no conversion");
-                    return (stored.clone(), bitmap_bytes(stored.present()));
-                }
+            Source::Field(index) => match self.fields.get(index).map_or(&[][..], |field| &field.columns) {
+                [stored] if stored.kind() == kind => return (stored.clone(), bitmap_bytes(stored.present())),
+                columns => convert(columns, kind, self.rows),
             },
         };
         let bytes = column.bytes();
@@ -447,9 +440,7 @@ impl Segment {
 
     /// The rows that expire, with the time.
     pub fn expiries(&self) -> impl Iterator<Item = (usize, u64)> {
-        let columns = self.expiry.iter();
-        columns
-            .flat_map(|column| patterns_of(column).into_iter().enumerate().filter(|(row, _)| is_present(column, *row)))
+        self.expiry.iter().flat_map(Column::present_patterns)
     }
 
     pub fn memory(&self) -> usize {

@@ -3,10 +3,9 @@
 use super::*;
 use crate::{
     aggregate::{Merger, Partial},
-    answer::Answer,
     kernel::{Cpu, Kernel as _},
     limits::{CHUNK_ROWS, Limits},
-    query::Text,
+    query::{Clauses, Statement},
     schema::Schema,
     value::Kind,
 };
@@ -15,7 +14,9 @@ use serde_json::{Value as Json, json};
 use std::collections::BTreeMap;
 
 fn plan(aggregates: &str, filter: Option<&str>, groups: Option<&str>, schema: Option<&Schema>) -> Plan {
-    Plan::new(Text { aggregates, filter, groups }, &[], schema).unwrap()
+    let (filter, group_by) = (filter.unwrap_or_default(), groups.unwrap_or_default());
+    let clauses = Clauses { aggregates, filter, group_by, ..Clauses::default() };
+    Plan::new(Statement::of_clauses(clauses, Statement::TERMS_MAX).unwrap(), &[], schema).unwrap()
 }
 
 fn scanned<'a>(plan: &Plan, rows: impl IntoIterator<Item = (&'a str, &'a str)>) -> View {
@@ -32,10 +33,12 @@ fn answer(plan: &Plan, shards: &[View]) -> Result<Json, String> {
     let bound = plan.bind(&kinds).map_err(|error| error.to_string())?;
     let (limits, mut merger) = (Limits::default(), Merger::default());
     for view in shards {
-        merger.push(Cpu::new(1).scan(&bound.query, &view.chunks(&kinds), &limits).unwrap().0, &limits).unwrap();
+        merger
+            .push(Cpu::new(1).scan(bound.program.query(), &view.chunks(&kinds), &limits).unwrap().0, &limits)
+            .unwrap();
     }
-    let partial = merger.finish(&limits).unwrap().unwrap_or_else(|| Partial::new(&bound.query));
-    let answer = Answer::new(&bound.query, &bound.schema, &partial);
+    let partial = merger.finish(&limits).unwrap().unwrap_or_else(|| Partial::new(bound.program.query()));
+    let answer = bound.program.finish(&partial).unwrap();
     let rows: Vec<Json> = answer.rows().iter().map(|row| row.iter().map(crate::answer::json_of).collect()).collect();
     let mismatches: Vec<Json> = plan.mismatches(&profile, &kinds).iter().map(|it| json!([it.0, it.2])).collect();
     Ok(json!([rows, profile.not_json, mismatches]))
@@ -48,11 +51,15 @@ fn ask(aggregates: &str, values: &[&str]) -> Result<Json, String> {
 }
 
 #[test]
-fn most_frequent_type_wins_and_other_values_are_reported() {
+fn mixed_values_are_widened_or_reported() {
     let cases = [
         ("sum(x)", vec![r#"{"x":1}"#, r#"{"x":2}"#, r#"{"x":"NA"}"#, "{}"], json!([[[3]], 0, [["x", 1]]])),
         ("sum(x)", vec![r#"{"x":1}"#, r#"{"x":0.5}"#, r#"{"x":null}"#], json!([[[1.5]], 0, []])),
-        ("max(x)", vec![r#"{"x":"a"}"#, r#"{"x":"b\u00e9"}"#, r#"{"x":7}"#], json!([[["bé"]], 0, [["x", 1]]])),
+        ("max(x)", vec![r#"{"x":"a"}"#, r#"{"x":"b\u00e9"}"#, r#"{"x":7}"#], json!([[["bé"]], 0, []])),
+        ("min(x), max(x)", vec![r#"{"x":9}"#, r#"{"x":"25"}"#, r#"{"x":100}"#], json!([[[9, 100]], 0, []])),
+        ("count(distinct x), min(x)", vec![r#"{"x":"01067"}"#, r#"{"x":1067}"#], json!([[[2, "01067"]], 0, []])),
+        ("sum(x)", vec![r#"{"x":"07"}"#, r#"{"x":11}"#], json!([[[18]], 0, []])),
+        ("max(x)", vec![r#"{"x":18446744073709551001}"#], json!([[["18446744073709551001"]], 0, []])),
         ("max(x)", vec![r#"{"x":"2013-01-02"}"#, r#"{"x":[1]}"#], json!([[["2013-01-02T00:00:00Z"]], 0, [["x", 1]]])),
         ("min(x)", vec![r#"{"x":"2013-01-02"}"#, r#"{"x":"soon"}"#], json!([[["2013-01-02"]], 0, []])),
         ("count(), sum(x)", vec![r#"{"x":1}"#, r#"{"x":1"#, "hello", "7"], json!([[[4, 1]], 2, []])),
@@ -99,7 +106,7 @@ fn declared_columns_are_converted() {
 #[test]
 fn projection_copies_the_stored_text() {
     let select = ["b.c", "a", "_key", "gone"].map(str::to_owned);
-    let plan = Plan::new(Text { aggregates: "count()", filter: None, groups: None }, &select, None).unwrap();
+    let plan = Plan::new(Statement::parse("select count(*)", &[]).unwrap(), &select, None).unwrap();
     let object = plan.projection().unwrap().apply(b"k\xff", br#"{"a":[1.50], "b":{"c":"x"}}"#);
     assert_eq!(object, r#"{"b.c":"x","a":[1.50],"_key":"k\\xff","gone":null}"#);
 }
@@ -109,7 +116,8 @@ fn oversized_expressions_are_refused() {
     let chain = format!("x{} > 0", "+1".repeat(20_000));
     let doubling = (0..20).fold("x".to_owned(), |inner, _| format!("({inner} in (true, true, true))"));
     for (filter, limit) in [(chain, "terms_max"), (doubling, "steps_max")] {
-        let error = Plan::new(Text { aggregates: "count()", filter: Some(&filter), groups: None }, &[], None);
+        let statement = Statement::parse(&format!("select count(*) where {filter}"), &[]);
+        let error = statement.and_then(|statement| Plan::new(statement, &[], None)?.bind(&[Kind::Bool]));
         assert!(error.unwrap_err().to_string().contains(limit));
     }
 }

@@ -2,8 +2,27 @@
 //!
 //! **Invariant.** The result is a function of counts that add up across shards.
 
-use crate::value::Kind;
+use crate::{
+    chunk::{Column, Selection},
+    number::Number,
+    timestamp,
+    value::Kind,
+};
 use std::collections::BTreeSet;
+
+/// What a query does with a column, from the least to the most demanding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Usage {
+    /// Groups by it, counts it, shows it, or treats it as text.
+    Label,
+    /// Tests it as true or false.
+    Condition,
+    /// Takes its minimum or maximum.
+    Order,
+    /// Computes with it, or compares it with a number.
+    Number,
+}
 
 /// How many rows hold each type of value in one column. Rows without the field are not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -11,31 +30,46 @@ use std::collections::BTreeSet;
 pub struct TypeCounts {
     /// Numbers without fraction or exponent that fit into 64 bits.
     pub integers: u64,
-    /// All other numbers.
+    /// Numbers with a fraction or an exponent.
     pub floats: u64,
     /// `true` and `false`.
     pub booleans: u64,
     /// Strings that parse as a timestamp.
     pub timestamps: u64,
-    /// All other strings.
+    /// All other strings, and integers beyond 64 bits.
     pub texts: u64,
     /// Objects, arrays, and values that do not convert to the declared type.
     pub others: u64,
     /// `null`.
     pub nulls: u64,
+    /// Of the texts, those that read as a number.
+    pub numeric_texts: u64,
+    /// Of the numeric texts, those that are not 64-bit integers.
+    pub float_texts: u64,
+    /// Of the numeric texts, those that would lose digits as a number, like `007`.
+    pub codes: u64,
 }
 
 impl TypeCounts {
     /// The counts in the order of the fields.
     #[must_use]
-    pub fn to_array(self) -> [u64; 7] {
-        [self.integers, self.floats, self.booleans, self.timestamps, self.texts, self.others, self.nulls]
+    pub fn to_array(self) -> [u64; 10] {
+        let TypeCounts { integers, floats, booleans, timestamps, texts, others, nulls, .. } = self;
+        [integers, floats, booleans, timestamps, texts, others, nulls, self.numeric_texts, self.float_texts, self.codes]
     }
 
     /// The inverse of [`TypeCounts::to_array`].
     #[must_use]
-    pub fn from_array([integers, floats, booleans, timestamps, texts, others, nulls]: [u64; 7]) -> TypeCounts {
-        TypeCounts { integers, floats, booleans, timestamps, texts, others, nulls }
+    pub fn from_array(counts: [u64; 10]) -> TypeCounts {
+        let [integers, floats, booleans, timestamps, texts, others, nulls, numeric_texts, float_texts, codes] = counts;
+        TypeCounts { integers, floats, booleans, timestamps, texts, others, nulls, numeric_texts, float_texts, codes }
+    }
+
+    /// The counts of `texts` strings, of which `count` tells how many lie in each of [`TextClasses`].
+    pub(crate) fn of_texts(texts: u64, classes: &TextClasses, count: impl Fn(&Selection) -> u64) -> TypeCounts {
+        let [timestamps, numeric_texts, float_texts, codes] =
+            classes.each_ref().map(|it| it.as_ref().map_or(0, &count));
+        TypeCounts { timestamps, texts: texts - timestamps, numeric_texts, float_texts, codes, ..TypeCounts::default() }
     }
 
     /// Adds the counts of other rows.
@@ -44,37 +78,65 @@ impl TypeCounts {
         *self = TypeCounts::from_array(std::array::from_fn(|index| mine[index] + theirs[index]));
     }
 
+    fn scalars(self) -> u64 {
+        self.integers + self.floats + self.booleans + self.timestamps + self.texts
+    }
+
     /// Rows that have the field.
     #[must_use]
     pub fn total(self) -> u64 {
-        self.to_array().iter().sum()
+        self.scalars() + self.others + self.nulls
     }
 
-    /// The most frequent of number, string and boolean, ties in that order. Numbers are i64 unless one is a float;
-    /// strings are timestamps if all of them are. `None` if there is no such value.
+    /// The type that all values have. Where they differ it is text, which holds them all, unless the query needs
+    /// numbers or booleans and at least half of the values read as such. `None` if there is no value.
     #[must_use]
-    pub fn kind(self) -> Option<Kind> {
-        let (numbers, strings) = (self.integers + self.floats, self.timestamps + self.texts);
-        match numbers.max(strings).max(self.booleans) {
-            0 => None,
-            most if most == numbers => Some(if self.floats > 0 { Kind::F64 } else { Kind::I64 }),
-            most if most == strings => Some(if self.texts > 0 { Kind::Text } else { Kind::Timestamp }),
-            _ => Some(Kind::Bool),
-        }
+    pub fn kind(self, usage: Usage) -> Option<Kind> {
+        let (all, numbers) = (self.scalars(), self.integers + self.floats);
+        let needs_numbers = usage == Usage::Number || (usage == Usage::Order && self.codes == 0);
+        Some(match () {
+            () if all == 0 => return None,
+            () if numbers == all || (needs_numbers && 2 * (numbers + self.numeric_texts) >= all) => {
+                if self.floats + self.float_texts > 0 { Kind::F64 } else { Kind::I64 }
+            }
+            () if self.booleans == all || (usage == Usage::Condition && 2 * self.booleans >= all) => Kind::Bool,
+            () if self.timestamps == all => Kind::Timestamp,
+            () => Kind::Text,
+        })
     }
 
     /// Values that a column of `kind` cannot hold, and that therefore count as null.
     #[must_use]
     pub fn mismatched(self, kind: Kind) -> u64 {
         let held = match kind {
-            Kind::I64 => self.integers,
-            Kind::F64 => self.integers + self.floats,
+            Kind::I64 => self.integers + self.numeric_texts.saturating_sub(self.float_texts),
+            Kind::F64 => self.integers + self.floats + self.numeric_texts,
             Kind::Bool => self.booleans,
             Kind::Timestamp => self.timestamps,
-            Kind::Text => self.timestamps + self.texts,
+            Kind::Text => self.scalars(),
         };
-        self.total() - self.nulls - held
+        (self.scalars() + self.others).saturating_sub(held)
     }
+}
+
+/// The rows of a text column that are timestamps, numeric, float and codes; `None` = no row.
+pub(crate) type TextClasses = [Option<Selection>; 4];
+
+pub(crate) fn classify(column: &Column) -> TextClasses {
+    let Some((dictionary, _)) = column.dictionary() else { return TextClasses::default() };
+    let classes_of = |text: &str| match Number::parse(text) {
+        Some(number) => [false, true, number.integer.is_none(), number.is_code],
+        None => [timestamp::parse(text).is_some(), false, false, false],
+    };
+    let classes: Vec<[bool; 4]> = dictionary.iter().map(classes_of).collect();
+    std::array::from_fn(|class| {
+        classes.iter().any(|classes| classes[class]).then(|| {
+            let mut rows = Selection::none(column.rows());
+            let members = column.present_patterns().filter(|(_, code)| classes[*code as usize][class]);
+            members.for_each(|(row, _)| rows.insert(row));
+            rows
+        })
+    })
 }
 
 /// Type statistics of some rows, for the columns of one [`super::Plan`].

@@ -6,6 +6,7 @@ use super::LoadError;
 use crate::{
     chunk::Cell,
     schema::Schema,
+    text::escaped,
     timestamp,
     value::{Kind, Value},
 };
@@ -31,27 +32,10 @@ pub struct ColumnReport {
 }
 
 impl Report {
-    pub(super) fn new(columns: usize) -> Report {
-        Report { rows: 0, columns: vec![ColumnReport::default(); columns] }
-    }
-
     /// Malformed cells, in all columns.
     #[must_use]
     pub fn malformed(&self) -> u64 {
         self.columns.iter().map(|column| column.malformed).sum()
-    }
-
-    pub(super) fn note_missing(&mut self, column: usize) {
-        self.columns[column].missing += 1;
-    }
-
-    pub(super) fn note_malformed(&mut self, column: usize, line: u64, text: &str) {
-        let report = &mut self.columns[column];
-        report.malformed += 1;
-        if report.first_malformed.is_none() {
-            let text: String = text.chars().take(60).collect();
-            report.first_malformed = Some((line, text));
-        }
     }
 
     /// A few strange cells are dirt in the data; more strange than sound ones mean that the schema is wrong.
@@ -60,11 +44,11 @@ impl Report {
             let values = self.rows - column.missing;
             if let (true, Some((line, text))) = (column.malformed * 2 > values, &column.first_malformed) {
                 return Err(LoadError::Contradiction {
-                    column: field.name.clone(),
+                    column: escaped(&field.name, 60),
                     kind: field.kind,
                     malformed: column.malformed,
                     values,
-                    text: text.clone(),
+                    text: escaped(text, 60),
                     line: *line,
                 });
             }

@@ -8,7 +8,7 @@
 //! **Invariant.** A part, field or byte that is not there is missing; one that does not read as its kind is malformed,
 //! which is missing and said so. No key and no value makes it panic.
 
-use super::{cells, json};
+use super::cells;
 use crate::{
     chunk::Cell,
     schema::{Field, Origin, Schema},
@@ -42,7 +42,7 @@ pub fn append(store: &mut Store, separator: u8, key: &[u8], value: &[u8]) -> App
                 Origin::Field if is_no_object => None,
                 Origin::Field => match object.as_ref().and_then(|object| object.get(&field.name)) {
                     None => Some(Cell::Missing),
-                    Some(value) => json::cell(field.kind, value, scratch),
+                    Some(value) => json_cell(field.kind, value, scratch),
                 },
                 Origin::KeyPart(part) => key_part(field, key, separator, *part),
                 Origin::Bytes { offset, width } => fixed(field, value, (*offset, *width)),
@@ -52,6 +52,18 @@ pub fn append(store: &mut Store, separator: u8, key: &[u8], value: &[u8]) -> App
         })
         .collect();
     Appended { place: store.append(cells), malformed }
+}
+
+/// The cell of a JSON value in a column of `kind`; `None` = malformed. `scratch` holds texts that had to be written.
+fn json_cell<'a>(kind: Kind, value: &'a Json, scratch: &'a mut String) -> Option<Cell<'a>> {
+    match value {
+        Json::Null => Some(Cell::Missing),
+        Json::String(text) => cells::read(kind, text),
+        other => {
+            *scratch = other.to_string();
+            cells::read(kind, scratch)
+        }
+    }
 }
 
 fn needs_object(schema: &Schema) -> bool {

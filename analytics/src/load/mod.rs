@@ -1,39 +1,38 @@
-//! # Load: rows of text into columns
+//! # Load: the rows of a file into columns
 //!
 //! ```text
-//!   file ─ gunzip? ─▶ CSV, TSV │ JSON Lines │ chunks ─▶ sample ─▶ schema (declared, or inferred) ─▶ cells ─▶ store
-//!                                                                        keyspace rows ─▶ cells (`keyed`)
+//!   reader ─▶ dictionaries of cells ─▶ types, from all rows ─▶ Dataset ─▶ run a statement
+//!   keyspace rows ─▶ cells (`keyed`) ─▶ store
 //! ```
 //!
-//! Rows are read once and go straight into the open chunk: what is held is the sealed chunks, one open one, and at the
-//! beginning a sample of [`SAMPLE_ROWS`] rows.
-//!
-//! **Invariant.** A cell that does not read as its column's kind is missing, and counted; a row of the wrong width, a
-//! file that ends in the middle, and a schema that most of a column contradicts are errors with their place.
+//! **Invariant.** An inferred type holds every cell of its column. A cell that does not read as a declared type is
+//! missing, and counted; a row that cannot be read and a schema that most of a column contradicts are errors.
 
 pub(crate) mod cells;
-mod csv;
-mod infer;
-mod json;
+mod columns;
+mod dataset;
 pub mod keyed;
+mod run;
 
 pub use cells::Report;
+pub use dataset::Dataset;
+pub use run::Outcome;
 
 use crate::{
-    chunk::{DecodeError, read_chunks},
+    chunk::{Chunk, DecodeError},
+    reader::{self, ReadError, ReadOptions},
     schema::Schema,
     store::Store,
     value::Kind,
 };
-use flate2::read::MultiGzDecoder;
 use std::{
-    fs::File,
-    io::{self, BufRead, BufReader, Read},
+    io,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 use thiserror::Error;
 
-/// Rows that are looked at before kinds are settled.
+/// Not used: types are inferred from all rows.
 pub const SAMPLE_ROWS: usize = 10_000;
 
 /// Why a file was not loaded.
@@ -127,64 +126,36 @@ pub struct Options {
     pub missing: Vec<String>,
 }
 
-/// Reads a file into columns.
+/// Reads a file into columns: with a schema, exactly the declared ones. [`Dataset`] has more options, and warnings.
 ///
 /// # Errors
 /// If it cannot be read, or makes no sense.
 pub fn load(path: &Path, options: &Options) -> Result<(Store, Report), LoadError> {
-    let file = |error| LoadError::File { path: path.to_owned(), error };
-    let mut raw = BufReader::with_capacity(1 << 18, File::open(path).map_err(file)?);
-    let is_gzip = raw.fill_buf().map_err(file)?.starts_with(&[0x1F, 0x8B]);
-    let inner: Box<dyn Read> = if is_gzip { Box::new(MultiGzDecoder::new(raw)) } else { Box::new(raw) };
-    let mut input = BufReader::with_capacity(1 << 18, inner);
-    let refuse = |error: io::Error| match is_gzip {
-        true => LoadError::Gzip { path: path.to_owned(), error },
-        false => LoadError::File { path: path.to_owned(), error },
+    let (format, delimiter) = match options.format {
+        Some(Format::Delimited(delimiter)) => (Some(reader::Format::Delimited), Some(delimiter)),
+        Some(Format::JsonLines) => (Some(reader::Format::Json), None),
+        Some(Format::Chunks) => (Some(reader::Format::Chunks), None),
+        None => (None, None),
     };
-    let start = input.fill_buf().map_err(refuse)?;
-    let name = path.file_name().map(|name| name.to_string_lossy().to_lowercase()).unwrap_or_default();
-    let format = options.format.unwrap_or_else(|| guess(&name, start));
-    let outcome = match format {
-        Format::Delimited(delimiter) => csv::load(input, delimiter, options),
-        Format::JsonLines => json::load(input, options),
-        Format::Chunks => {
-            let (schema, chunks) =
-                read_chunks(input).map_err(|error| LoadError::Chunks { path: path.to_owned(), error })?;
-            Ok((Store::of_chunks(schema, chunks), Report::default()))
-        }
+    let (nulls, schema) = (options.missing.clone(), options.schema.clone());
+    let read = ReadOptions { format, delimiter, nulls, schema, ..ReadOptions::default() };
+    let invalid =
+        |problem| LoadError::File { path: path.to_owned(), error: io::Error::new(io::ErrorKind::InvalidData, problem) };
+    let Dataset { store, report, .. } =
+        Dataset::read(path, &read, options.schema.as_ref().map(|_| &[][..])).map_err(|error| match error {
+            ReadError::Load(error) => error,
+            ReadError::Unreadable { problem, .. } | ReadError::Option(problem) => invalid(problem),
+        })?;
+    // A chunk file has no report, and its own schema.
+    let Some(schema) = options.schema.clone().filter(|_| !report.columns.is_empty()) else {
+        return Ok((store, report));
     };
-    match outcome {
-        Err(Trouble::Input(error)) => Err(refuse(error)),
-        Err(Trouble::Load(error)) => Err(error),
-        Err(Trouble::Empty) => Err(LoadError::Empty(path.to_owned())),
-        Ok(loaded) => Ok(loaded),
-    }
-}
-
-/// What a reader of rows may run into; [`load`] knows the file's name.
-enum Trouble {
-    Input(io::Error),
-    Load(LoadError),
-    Empty,
-}
-
-impl From<LoadError> for Trouble {
-    fn from(error: LoadError) -> Self {
-        Trouble::Load(error)
-    }
-}
-
-fn guess(name: &str, start: &[u8]) -> Format {
-    let name = name.strip_suffix(".gz").unwrap_or(name);
-    if start.starts_with(b"KVCHUNKS") || name.ends_with(".chunks") {
-        return Format::Chunks;
-    }
-    let is_json = name.ends_with(".jsonl") || name.ends_with(".ndjson") || name.ends_with(".json");
-    let is_named = name.ends_with(".csv") || name.ends_with(".tsv");
-    if is_json || (!is_named && start.trim_ascii_start().starts_with(b"{")) {
-        return Format::JsonLines;
-    }
-    Format::Delimited(if name.ends_with(".tsv") { b'\t' } else { b',' })
+    let places: Vec<usize> = schema.fields().iter().filter_map(|field| store.schema().find(&field.name)).collect();
+    let select = |chunk: &Arc<Chunk>| {
+        Arc::new(Chunk::new(chunk.id(), chunk.rows(), places.iter().map(|at| chunk.columns()[*at].clone()).collect()))
+    };
+    let report = Report { rows: report.rows, columns: places.iter().map(|at| report.columns[*at].clone()).collect() };
+    Ok((Store::of_chunks(schema, store.chunks().iter().map(select).collect()), report))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@
 //! **Invariant.** Operands have the same kind: the translation put casts where they differed. [`Expr::value`] is the
 //! specification that every faster evaluation is held to.
 
-use super::{Place, QueryError, TextTest};
+use super::{Place, QueryError, TextTest, computed::Input};
 use crate::{
     chunk::Chunk,
     value::{Kind, Value},
@@ -135,7 +135,7 @@ pub enum Expr {
     Absolute(Box<Expr>, Place),
     /// An i64 or a timestamp as f64, rounded to nearest.
     ToFloat(Box<Expr>),
-    /// An f64 as i64, rounded half away from zero; what does not fit is an overflow, NaN too.
+    /// An f64 as i64, rounded half to even; what does not fit is an overflow, NaN too.
     ToWhole(Box<Expr>, Place),
     /// A timestamp as its microseconds.
     Micros(Box<Expr>),
@@ -237,47 +237,50 @@ impl Expr {
     /// # Errors
     /// If a whole number exceeds 64 bits.
     pub fn value(&self, chunk: &Chunk, row: usize) -> Result<Value, QueryError> {
+        self.evaluate(&|column| Ok(chunk.columns()[column].get(row)))
+    }
+
+    /// Its value in the row whose columns `input` reads.
+    pub(crate) fn evaluate(&self, input: Input<'_>) -> Result<Value, QueryError> {
         Ok(match self {
-            Expr::Column { index, .. } => chunk.columns()[*index].get(row),
+            Expr::Column { index, .. } => input(*index)?,
             Expr::Constant(value) => value.clone(),
             Expr::Arithmetic { operator, left, right, place } => {
-                arithmetic(*operator, &left.value(chunk, row)?, &right.value(chunk, row)?, place)?
+                arithmetic(*operator, &left.evaluate(input)?, &right.evaluate(input)?, place)?
             }
-            Expr::Absolute(inner, place) => match inner.value(chunk, row)? {
+            Expr::Absolute(inner, place) => match inner.evaluate(input)? {
                 Value::I64(number) => Value::I64(number.checked_abs().ok_or_else(|| overflow(place))?),
                 Value::F64(number) => Value::F64(number.abs()),
                 other => other,
             },
-            Expr::ToFloat(inner) => match inner.value(chunk, row)? {
+            Expr::ToFloat(inner) => match inner.evaluate(input)? {
                 Value::I64(number) | Value::Timestamp(number) => Value::F64(number as f64),
                 other => other,
             },
-            Expr::ToWhole(inner, place) => match inner.value(chunk, row)? {
+            Expr::ToWhole(inner, place) => match inner.evaluate(input)? {
                 Value::F64(number) => Value::I64(whole(number).ok_or_else(|| overflow(place))?),
                 other => other,
             },
-            Expr::Micros(inner) => match inner.value(chunk, row)? {
+            Expr::Micros(inner) => match inner.evaluate(input)? {
                 Value::Timestamp(micros) => Value::I64(micros),
                 other => other,
             },
-            Expr::Part(part, inner) => match inner.value(chunk, row)? {
+            Expr::Part(part, inner) => match inner.evaluate(input)? {
                 Value::Timestamp(micros) => Value::I64(part.of(micros)),
                 other => other,
             },
             Expr::Compare { operator, left, right } => {
-                compare(*operator, &left.value(chunk, row)?, &right.value(chunk, row)?)
+                compare(*operator, &left.evaluate(input)?, &right.evaluate(input)?)
             }
-            Expr::Text { column, test } => match chunk.columns()[*column].get(row) {
+            Expr::Text { column, test } => match input(*column)? {
                 Value::Text(text) => Value::Bool(test.holds(&text)),
                 _ => Value::Missing,
             },
-            Expr::TextCompare { operator, left, right } => {
-                compare(*operator, &chunk.columns()[*left].get(row), &chunk.columns()[*right].get(row))
-            }
-            Expr::And(left, right) => both(&left.value(chunk, row)?, &right.value(chunk, row)?),
-            Expr::Or(left, right) => not(&both(&not(&left.value(chunk, row)?), &not(&right.value(chunk, row)?))),
-            Expr::Not(inner) => not(&inner.value(chunk, row)?),
-            Expr::IsMissing(inner) => Value::Bool(inner.value(chunk, row)?.is_missing()),
+            Expr::TextCompare { operator, left, right } => compare(*operator, &input(*left)?, &input(*right)?),
+            Expr::And(left, right) => both(&left.evaluate(input)?, &right.evaluate(input)?),
+            Expr::Or(left, right) => not(&both(&not(&left.evaluate(input)?), &not(&right.evaluate(input)?))),
+            Expr::Not(inner) => not(&inner.evaluate(input)?),
+            Expr::IsMissing(inner) => Value::Bool(inner.evaluate(input)?.is_missing()),
         })
     }
 }
@@ -286,10 +289,10 @@ fn overflow(place: &Place) -> QueryError {
     QueryError::Overflow { place: place.clone() }
 }
 
-/// An f64 as i64, half away from zero, if it fits.
+/// An f64 as i64, half to even, if it fits.
 #[must_use]
 pub fn whole(number: f64) -> Option<i64> {
-    let rounded = number.round();
+    let rounded = number.round_ties_even();
     // 2^63 itself does not fit, and is the first f64 that does not.
     (-9_223_372_036_854_775_808.0..9_223_372_036_854_775_808.0).contains(&rounded).then_some(rounded as i64)
 }

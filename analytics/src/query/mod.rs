@@ -1,27 +1,39 @@
 //! # Query: what is asked, typed and checked before a row is read
 //!
 //! ```text
-//!   'count(), avg(dep_delay)'  ─┐
-//!   --where 'month <= 6'       ─┼─ parse ─▶ Query { filter, groups, aggregates } ─▶ executor
-//!   --group-by carrier         ─┘    │
-//!                                    └─ or an error with part, line and column
+//!   SQL text or clauses ─parse─▶ Statement ─compile─▶ Program { computed columns, Query, result expressions }
+//!                                                                                   └─▶ executor
 //! ```
+//!
+//! A [`Query`] is what the kernels compute: a filter, group columns and aggregates. A [`Program`] adds the rest of
+//! SQL around it. Errors name part, line and column.
 //!
 //! **Invariant.** A `Query` fits its schema: every column exists, every operator has operands of kinds it knows, every
 //! argument is within its limit. What can still go wrong while rows are read is an overflow, or too many groups.
 //!
-//! **Deliberately absent.** Joins, subqueries, windows, order: this is arithmetic over one set of columns.
+//! **Deliberately absent.** Joins, subqueries and windows.
 
+mod aggregates;
+mod builtins;
+mod compile;
+mod computed;
 mod expr;
+mod functions;
 mod parse;
+mod program;
 mod prune;
 pub(crate) mod references;
+mod statement;
+mod syntax;
 mod text;
 mod translate;
 
+pub use compile::CompileOptions;
 pub use expr::{Arithmetic, Comparison, DatePart, Expr, whole};
 pub use parse::Text;
+pub use program::Program;
 pub use prune::{Verdict, verdict};
+pub use statement::{Clauses, Outline, Statement, Table};
 pub use text::TextTest;
 
 use crate::value::Kind;
@@ -31,7 +43,7 @@ use thiserror::Error;
 /// Where in the text of a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// Which part: `aggregates`, `where`, `group by`.
+    /// Which part: `aggregates`, `where`, `group by`, `having`, `order by`, or `query` for a whole statement.
     pub part: &'static str,
     /// Line, from 1.
     pub line: u64,

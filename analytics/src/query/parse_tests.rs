@@ -1,7 +1,7 @@
 //! What a query may say, and what is said about one that may not.
 
 use super::*;
-use crate::{chunk::Builder, query::Expr, store::cell_of, value::Value};
+use crate::{chunk::Builder, query::Function, store::cell_of, value::Value};
 use proptest::prelude::*;
 
 fn schema() -> Schema {
@@ -55,7 +55,7 @@ fn expressions_mean_what_sql_says() {
         ("-delay < -9", Some(true), None),
         ("abs(-delay) = 10", Some(true), None),
         ("speed * 2 = 5", Some(true), None),
-        ("cast(speed as bigint) = 3", Some(true), None),
+        ("cast(speed as bigint) = 2", Some(true), None),
         ("late", Some(true), None),
         ("late = false", Some(false), None),
         ("at >= '2013-07-04'", Some(true), None),
@@ -102,7 +102,7 @@ fn what_is_wrong_is_named_with_its_place() {
         ("histogram(delay, 5, 5, 2)", None, None, "a histogram reaches from a number up to a larger one"),
         ("histogram(delay, 0, 5, 9999999)", None, None, "exceed the limit bins_max (4096)"),
         ("delay", None, None, "`delay` is no aggregate"),
-        ("count(distinct delay) filter (where late)", None, None, "no filter, window or order"),
+        ("count(distinct delay) filter (where late)", None, None, "is not computed by the kernels alone"),
         ("count()", Some("month"), None, "where, line 1, column 1: a filter is true or false, this is i64"),
         ("count()", Some("origin = 5"), None, "`origin` is text and `5` is i64: they do not compare"),
         ("count()", Some("late and\n  month + origin > 5"), None, "where, line 2, column 11: `origin` is text"),

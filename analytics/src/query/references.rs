@@ -1,31 +1,18 @@
-//! References: the columns that a query names, found before any type is known.
-//!
-//! This pass also bounds the size of a query more tightly than the parser does, because a server must survive any
-//! text: the parser does not limit chains such as `1 + 1 + …`, and `between` and `in` duplicate their operand.
+//! References: the columns that a statement names and what it does with them, found before any type is known.
 
 use super::{
-    Place, QueryError, Text,
-    parse::parsed,
-    translate::{dotted_name, nearest},
+    Place, QueryError, Statement,
+    aggregates::is_aggregate,
+    builtins,
+    parse::place_of,
+    statement::Term,
+    syntax::{call_of, column_name, digits_of, operands, string_of},
+    translate::nearest,
 };
-use crate::{limits::Limits, value::Kind};
-use sqlparser::{
-    ast::{
-        BinaryOperator, Expr as Syntax, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, SelectItem,
-        UnaryOperator, Value as Literal,
-    },
-    dialect::DuckDbDialect,
-    parser::Parser,
-    tokenizer::{Token, Tokenizer},
-};
+use crate::{keyspace::Usage, text::escaped, value::Kind};
+use sqlparser::ast::{BinaryOperator, Expr as Syntax, UnaryOperator, Value as Literal};
 
-/// Names and operators in one expression; bounds the depth of its tree.
-const TERMS_MAX: usize = 512;
-
-/// Steps that translating one expression may take.
-const STEPS_MAX: u64 = 100_000;
-
-/// A column that a query names.
+/// A column that a statement names.
 #[derive(Clone, Debug)]
 pub struct Reference {
     pub name: String,
@@ -33,28 +20,32 @@ pub struct Reference {
     pub place: Place,
     /// The type that its use implies, if that is not a number.
     pub expected: Option<Kind>,
+    /// The most demanding of its uses.
+    pub usage: Usage,
 }
 
-/// The distinct columns of a query, in the order of their first occurrence.
-pub fn collect(text: Text<'_>, columns_max: usize) -> Result<Vec<Reference>, QueryError> {
-    let limits = Limits::default();
-    let mut collector = Collector { part: "aggregates", references: Vec::new(), columns_max };
-    check_terms(text.aggregates, &limits)?;
-    let items =
-        parsed(collector.part, text.aggregates, &limits, |it| it.parse_comma_separated(Parser::parse_select_item))?;
-    for item in &items {
-        if let SelectItem::UnnamedExpr(expr) | SelectItem::ExprWithAlias { expr, .. } = item {
-            collector.walk(expr, None)?;
-        }
-    }
-    for (part, text, expected) in [("where", text.filter, Some(Kind::Bool)), ("group by", text.groups, None)] {
-        let Some(text) = text else { continue };
-        collector.part = part;
-        check_terms(text, &limits)?;
-        for expr in parsed(part, text, &limits, |parser| parser.parse_comma_separated(Parser::parse_expr))? {
-            collector.walk(&expr, expected)?;
-        }
-    }
+/// What an expression's context implies about it.
+type Context = (Option<Kind>, Usage);
+
+const ANY: Context = (None, Usage::Label);
+const NUMBER: Context = (None, Usage::Number);
+const ORDER: Context = (None, Usage::Order);
+const CONDITION: Context = (Some(Kind::Bool), Usage::Condition);
+const TEXT: Context = (Some(Kind::Text), Usage::Label);
+const TIME: Context = (Some(Kind::Timestamp), Usage::Label);
+
+/// The distinct columns of a statement, in the order of their first occurrence.
+pub fn collect(statement: &Statement, columns_max: usize) -> Result<Vec<Reference>, QueryError> {
+    let mut collector = Collector { statement, part: "", references: Vec::new(), columns_max };
+    let mut walk = |term: &Term, context, sees_aliases| {
+        collector.part = term.part;
+        collector.walk(&term.syntax, context, sees_aliases)
+    };
+    statement.items.iter().try_for_each(|item| walk(&item.term, ANY, false))?;
+    statement.filter.iter().try_for_each(|term| walk(term, CONDITION, false))?;
+    statement.groups.iter().try_for_each(|term| walk(term, ANY, false))?;
+    statement.having.iter().try_for_each(|term| walk(term, CONDITION, true))?;
+    statement.order.iter().try_for_each(|key| walk(&key.term, ANY, !key.is_item))?;
     Ok(collector.references)
 }
 
@@ -64,109 +55,107 @@ pub fn unknown_column(name: &str, known: &[&str], place: &Place) -> QueryError {
         Some(nearest) => format!("; did you mean `{nearest}`?"),
         None => format!("; there are {}", known[..known.len().min(30)].join(", ")),
     };
-    // Names come from the data, and the message goes to a terminal.
-    let hint = hint.chars().flat_map(|c| if c.is_control() { c.escape_default().collect() } else { vec![c] }).collect();
-    QueryError::UnknownColumn { name: name.to_owned(), hint, place: place.clone() }
+    QueryError::UnknownColumn { name: name.to_owned(), hint: escaped(&hint, 2_000), place: place.clone() }
 }
 
-fn too_complex(limit: &'static str, limit_value: usize) -> QueryError {
-    QueryError::Limit { what: "the terms of an expression", limit, limit_value }
-}
-
-fn check_terms(text: &str, limits: &Limits) -> Result<(), QueryError> {
-    // The parser reports text that is too long or has no tokens.
-    if text.len() <= TERMS_MAX || text.len() > limits.query_bytes_max {
-        return Ok(());
-    }
-    let (mut depth, mut terms) = (0_usize, 0);
-    for token in Tokenizer::new(&DuckDbDialect {}, text).tokenize().unwrap_or_default() {
-        match token {
-            Token::LParen => depth += 1,
-            Token::RParen => depth = depth.saturating_sub(1),
-            Token::Comma if depth == 0 => terms = 0,
-            Token::Comma | Token::Whitespace(_) | Token::Number(..) | Token::SingleQuotedString(_) => {}
-            _ => terms += 1,
-        }
-        if terms > TERMS_MAX {
-            return Err(too_complex("terms_max", TERMS_MAX));
-        }
-    }
-    Ok(())
-}
-
-struct Collector {
+struct Collector<'a> {
+    statement: &'a Statement,
     part: &'static str,
     references: Vec<Reference>,
     columns_max: usize,
 }
 
-impl Collector {
-    /// Returns an upper bound on the steps of translating `expr`. Syntax that translation refuses is skipped.
-    fn walk(&mut self, expr: &Syntax, expected: Option<Kind>) -> Result<u64, QueryError> {
-        let steps = match expr {
-            Syntax::Identifier(name) => self.note(name, expected)?,
-            Syntax::CompoundIdentifier(parts) => self.note(&dotted_name(parts), expected)?,
-            Syntax::Nested(inner) => self.walk(inner, expected)?,
-            Syntax::UnaryOp { op, expr } => self.walk(expr, (*op == UnaryOperator::Not).then_some(Kind::Bool))?,
-            Syntax::IsNull(expr) | Syntax::IsNotNull(expr) | Syntax::Cast { expr, .. } => self.walk(expr, None)?,
-            Syntax::Extract { expr, .. } => self.walk(expr, Some(Kind::Timestamp))?,
-            Syntax::BinaryOp { left, op: BinaryOperator::And | BinaryOperator::Or, right } => {
-                self.walk(left, Some(Kind::Bool))? + self.walk(right, Some(Kind::Bool))?
-            }
-            Syntax::BinaryOp { left, op, right } => {
-                use BinaryOperator::{Eq, Gt, GtEq, Lt, LtEq, NotEq};
-                let steps = self.walk(left, literal_kind(right))? + self.walk(right, literal_kind(left))?;
-                // A comparison with the constant on the left is translated again, mirrored.
-                if matches!(op, Eq | NotEq | Lt | LtEq | Gt | GtEq) { 2 * steps } else { steps }
-            }
-            Syntax::Between { expr, low, high, .. } => {
-                2 * (2 * self.walk(expr, literal_kind(low))? + self.walk(low, None)? + self.walk(high, None)?)
-            }
-            Syntax::InList { expr, list, .. } => {
-                let operand = self.walk(expr, list.first().and_then(literal_kind))?;
-                let items = list.iter().map(|item| Ok(2 * (operand + self.walk(item, None)?)));
-                operand + items.sum::<Result<u64, QueryError>>()?
-            }
-            Syntax::Like { expr, pattern, .. } | Syntax::ILike { expr, pattern, .. } => {
-                self.walk(expr, Some(Kind::Text))? + self.walk(pattern, None)?
-            }
-            Syntax::Function(call) => {
-                let is_date_part = ["year", "month", "day", "hour"].contains(&&*call.name.to_string().to_lowercase());
-                let arguments = if let FunctionArguments::List(list) = &call.args { &list.args[..] } else { &[] };
-                let mut steps = 0;
-                for argument in arguments {
-                    if let FunctionArg::Unnamed(FunctionArgExpr::Expr(argument)) = argument {
-                        steps += self.walk(argument, is_date_part.then_some(Kind::Timestamp))?;
-                    }
-                }
-                steps
-            }
-            _ => 0,
+impl Collector<'_> {
+    fn walk(&mut self, syntax: &Syntax, context: Context, sees_aliases: bool) -> Result<(), QueryError> {
+        let Some(name) = column_name(syntax) else {
+            let (operands, sees_aliases) = (operands(syntax), sees_aliases && !is_aggregate(syntax));
+            let contexts = contexts(syntax, &operands, context);
+            return operands.iter().zip(contexts).try_for_each(|(it, context)| self.walk(it, context, sees_aliases));
         };
-        if steps >= STEPS_MAX { Err(too_complex("steps_max", STEPS_MAX as usize)) } else { Ok(steps + 1) }
-    }
-
-    fn note(&mut self, name: &Ident, expected: Option<Kind>) -> Result<u64, QueryError> {
+        if sees_aliases && self.statement.aliased(syntax).is_some() {
+            return Ok(());
+        }
+        let (expected, usage) = context;
         if let Some(known) = self.references.iter_mut().find(|known| known.name == name.value) {
             // A timestamp may also be compared with text.
             known.expected = if expected == Some(Kind::Timestamp) { expected } else { known.expected.or(expected) };
+            known.usage = known.usage.max(usage);
         } else if self.references.len() < self.columns_max {
-            let start = name.span.start;
-            let place = Place { part: self.part, line: start.line.max(1), column: start.column.max(1) };
-            self.references.push(Reference { name: name.value.clone(), place, expected });
+            let place = place_of(self.part, name.span.start);
+            self.references.push(Reference { name: name.value, place, expected, usage });
         } else {
             let (limit, limit_value) = ("columns_max", self.columns_max);
             return Err(QueryError::Limit { what: "the columns of a query", limit, limit_value });
         }
-        Ok(0)
+        Ok(())
     }
 }
 
-fn literal_kind(expr: &Syntax) -> Option<Kind> {
-    match expr {
-        Syntax::TypedString(_) => Some(Kind::Timestamp),
-        Syntax::Value(value) if matches!(value.value, Literal::SingleQuotedString(_)) => Some(Kind::Text),
-        Syntax::Value(value) if matches!(value.value, Literal::Boolean(_)) => Some(Kind::Bool),
-        _ => None,
+/// The context of each operand of `syntax`, which itself stands in `outer`.
+fn contexts(syntax: &Syntax, operands: &[&Syntax], outer: Context) -> Vec<Context> {
+    use BinaryOperator::{And, Eq, Gt, GtEq, Lt, LtEq, NotEq, Or, StringConcat};
+    let like_literals = |among: &[&Syntax], default| among.iter().find_map(|it| literal_context(it)).unwrap_or(default);
+    let context = match syntax {
+        Syntax::Nested(_) => outer,
+        Syntax::UnaryOp { op: UnaryOperator::Not, .. } | Syntax::BinaryOp { op: And | Or, .. } => CONDITION,
+        Syntax::IsTrue(_) | Syntax::IsNotTrue(_) | Syntax::IsFalse(_) | Syntax::IsNotFalse(_) => CONDITION,
+        Syntax::Like { .. } | Syntax::ILike { .. } => TEXT,
+        Syntax::BinaryOp { op: StringConcat, .. } => ANY,
+        Syntax::BinaryOp { op: Eq | NotEq | Lt | LtEq | Gt | GtEq, .. }
+        | Syntax::Between { .. }
+        | Syntax::InList { .. }
+        | Syntax::IsDistinctFrom(..)
+        | Syntax::IsNotDistinctFrom(..) => {
+            let are_columns = operands.iter().all(|operand| column_name(operand).is_some());
+            like_literals(operands, if are_columns { NUMBER } else { ORDER })
+        }
+        Syntax::BinaryOp { .. } if operands.iter().any(|it| matches!(it, Syntax::Interval(_))) => TIME,
+        Syntax::BinaryOp { .. } | Syntax::UnaryOp { .. } | Syntax::Interval(_) => NUMBER,
+        Syntax::Case { operand, conditions, else_result, .. } => {
+            let tests: Vec<&Syntax> = conditions.iter().map(|arm| &arm.condition).collect();
+            let results: Vec<&Syntax> =
+                conditions.iter().map(|arm| &arm.result).chain(else_result.as_deref()).collect();
+            let test = if operand.is_some() { like_literals(&tests, ANY) } else { CONDITION };
+            let result = like_literals(&results, outer);
+            let arms = conditions.iter().flat_map(|_| [test, result]);
+            return operand.iter().map(|_| test).chain(arms).chain([result]).collect();
+        }
+        _ => match call_of(syntax) {
+            Some((name, arguments)) => {
+                return call_contexts(syntax, &name, &arguments, like_literals(&arguments, outer));
+            }
+            None => ANY,
+        },
+    };
+    vec![context; operands.len()]
+}
+
+/// `alike` is the context of arguments that are alternatives for the result.
+fn call_contexts(syntax: &Syntax, name: &str, arguments: &[&Syntax], alike: Context) -> Vec<Context> {
+    let signature = builtins::named(name).find(|builtin| builtin.parameters.len() == arguments.len());
+    let context = |index: usize| match (name, index) {
+        ("if", 0) | ("count_if" | "countif" | "bool_and" | "bool_or", _) => CONDITION,
+        ("if" | "coalesce" | "ifnull" | "nullif", _) => alike,
+        ("greatest" | "least", _) => (alike.0, alike.1.max(Usage::Order)),
+        ("min" | "max", _) | ("arg_max" | "arg_min" | "argmax" | "argmin" | "max_by" | "min_by", 1) => ORDER,
+        ("arg_max" | "arg_min" | "argmax" | "argmin" | "max_by" | "min_by" | "any_value" | "concat", _) => ANY,
+        ("count" | "count_distinct" | "approx_count_distinct" | "mode" | "top_k", _) => ANY,
+        ("year" | "month" | "day" | "hour" | "date_part" | "datepart", _) => TIME,
+        _ => match signature.and_then(|builtin| builtin.parameters.get(index)) {
+            Some(Kind::Text) => TEXT,
+            Some(Kind::Timestamp) => TIME,
+            _ => NUMBER,
+        },
+    };
+    let ordered = if let Syntax::Function(call) = syntax { call.within_group.len() } else { 0 };
+    (0..arguments.len() + ordered).map(context).chain([CONDITION]).collect()
+}
+
+fn literal_context(syntax: &Syntax) -> Option<Context> {
+    match syntax {
+        Syntax::TypedString(_) => Some(TIME),
+        Syntax::Value(value) if matches!(value.value, Literal::Boolean(_)) => Some(CONDITION),
+        Syntax::UnaryOp { op: UnaryOperator::Minus, .. } => Some(NUMBER),
+        _ => string_of(syntax).map(|_| TEXT).or(digits_of(syntax).map(|_| NUMBER)),
     }
 }

@@ -2,34 +2,78 @@
 //!
 //! ```text
 //!   i64 ∘ f64 → f64 ∘ f64          timestamp ∘ 'text' → timestamp ∘ timestamp       a / b → f64 / f64
-//!   text ∘ 'text' → one test a dictionary entry
+//!   text ∘ 'text' → one test a dictionary entry     what no kernel implements → a computed column
 //! ```
 //!
 //! **Invariant.** What it does not translate, it refuses by name and place.
 
-use super::{Arithmetic, Comparison, DatePart, Expr, Place, QueryError, TextTest, references::unknown_column};
+use super::{
+    Arithmetic, Comparison, Expr, Place, QueryError, TextTest,
+    computed::{Computed, ComputedColumns, Operation, cast},
+    functions,
+    parse::place_of,
+    references::unknown_column,
+    syntax::{call_of, column_name, digits_of, string_of},
+};
 use crate::{
     schema::Schema,
     timestamp,
     value::{Kind, Value},
 };
 use sqlparser::{
-    ast::{
-        BinaryOperator, DataType, DateTimeField, Expr as Syntax, Function as Call, FunctionArg, FunctionArgExpr,
-        FunctionArguments, Ident, Spanned as _, UnaryOperator, Value as Literal,
-    },
+    ast::{BinaryOperator, DataType, Expr as Syntax, Ident, Spanned as _, UnaryOperator, Value as Literal},
     tokenizer::Location,
 };
+use std::cell::{Cell, RefCell};
+
+/// Steps that translation may take: `between`, `in` and aliases repeat an operand, and they nest.
+const STEPS_MAX: usize = 200_000;
+
+/// What the translations of one query share.
+pub struct Scope {
+    columns: RefCell<ComputedColumns>,
+    steps: Cell<usize>,
+}
+
+impl Scope {
+    /// Computed columns are numbered from `first`.
+    pub fn new(first: usize) -> Scope {
+        Scope { columns: RefCell::new(ComputedColumns { first, list: Vec::new() }), steps: Cell::new(0) }
+    }
+
+    pub fn has_columns(&self) -> bool {
+        !self.columns.borrow().list.is_empty()
+    }
+
+    pub fn into_columns(self) -> ComputedColumns {
+        self.columns.into_inner()
+    }
+
+    pub fn spend(&self, steps: usize) -> Result<(), QueryError> {
+        self.steps.set(self.steps.get() + steps);
+        match self.steps.get() <= STEPS_MAX {
+            true => Ok(()),
+            false => {
+                Err(QueryError::Limit { what: "the terms of a query", limit: "steps_max", limit_value: STEPS_MAX })
+            }
+        }
+    }
+}
+
+/// Gives a node its meaning before the translator does; `None` leaves it to the translator.
+pub type Resolve<'a> = &'a dyn Fn(&Translator<'_>, &Syntax) -> Result<Option<Expr>, QueryError>;
 
 /// Translates one part of a query.
 pub struct Translator<'a> {
     pub schema: &'a Schema,
     pub part: &'static str,
+    pub scope: &'a Scope,
+    pub resolve: Option<Resolve<'a>>,
 }
 
 impl Translator<'_> {
     pub fn place(&self, location: Location) -> Place {
-        Place { part: self.part, line: location.line.max(1), column: location.column.max(1) }
+        place_of(self.part, location)
     }
 
     pub fn mismatch(&self, message: String, syntax: &Syntax) -> QueryError {
@@ -37,16 +81,29 @@ impl Translator<'_> {
     }
 
     pub fn expr(&self, syntax: &Syntax) -> Result<Expr, QueryError> {
+        self.scope.spend(1)?;
+        if let Some(resolved) = self.resolve.map(|resolve| resolve(self, syntax)).transpose()?.flatten() {
+            return Ok(resolved);
+        }
+        // Chains of operators recurse deeply, so the other nodes are kept out of this stack frame.
         match syntax {
-            Syntax::Identifier(name) => self.column(name),
-            Syntax::CompoundIdentifier(parts) => self.column(&dotted_name(parts)),
+            Syntax::BinaryOp { left, op, right } => self.binary(op, left, right, syntax),
+            _ => self.node(syntax),
+        }
+    }
+
+    #[inline(never)]
+    fn node(&self, syntax: &Syntax) -> Result<Expr, QueryError> {
+        match syntax {
             Syntax::Nested(inner) => self.expr(inner),
             Syntax::Value(value) => self.literal(&value.value, syntax),
             Syntax::TypedString(typed) => match &typed.value.value {
+                Literal::SingleQuotedString(text) if typed.data_type == DataType::Date => {
+                    functions::builtin(self, "date", vec![self.moment(text, syntax)?], syntax)
+                }
                 Literal::SingleQuotedString(text) => self.moment(text, syntax),
                 _ => Err(self.unknown(syntax)),
             },
-            Syntax::BinaryOp { left, op, right } => self.binary(op, left, right, syntax),
             Syntax::UnaryOp { op, expr } => self.unary(*op, expr, syntax),
             Syntax::IsNull(inner) => Ok(Expr::IsMissing(Box::new(self.expr(inner)?))),
             Syntax::IsNotNull(inner) => Ok(not(Expr::IsMissing(Box::new(self.expr(inner)?)))),
@@ -62,14 +119,89 @@ impl Translator<'_> {
             Syntax::ILike { negated, any: false, expr, pattern, escape_char: None } => {
                 Ok(negated_if(*negated, self.like(expr, pattern, true)?))
             }
-            Syntax::Cast { expr, data_type, .. } => self.cast(expr, data_type, syntax),
-            Syntax::Extract { field, expr, .. } => self.part(field, expr, syntax),
-            Syntax::Function(call) => self.call(call, syntax),
-            _ => Err(self.unknown(syntax)),
+            Syntax::IsTrue(inner) => self.is(inner, true, syntax),
+            Syntax::IsFalse(inner) => self.is(inner, false, syntax),
+            Syntax::IsNotTrue(inner) => self.is(inner, true, syntax).map(not),
+            Syntax::IsNotFalse(inner) => self.is(inner, false, syntax).map(not),
+            Syntax::IsDistinctFrom(left, right) => self.is_same(left, right, syntax).map(not),
+            Syntax::IsNotDistinctFrom(left, right) => self.is_same(left, right, syntax),
+            Syntax::Cast { expr, data_type, kind, format: None } => {
+                functions::cast(self, (expr, data_type, kind), syntax)
+            }
+            Syntax::Case { operand, conditions, else_result, .. } => {
+                functions::case(self, (operand.as_deref(), conditions, else_result.as_deref()), syntax)
+            }
+            _ => match (column_name(syntax), call_of(syntax)) {
+                (Some(name), _) => self.column(&name),
+                (_, Some((name, arguments))) => functions::call(self, &name, &arguments, syntax),
+                _ => Err(self.unknown(syntax)),
+            },
         }
     }
 
-    fn unknown(&self, syntax: &Syntax) -> QueryError {
+    /// An expression that must be true or false.
+    pub fn condition(&self, syntax: &Syntax) -> Result<Expr, QueryError> {
+        let expr = self.expr(syntax)?;
+        self.must_be_bool(&expr, syntax).map(|()| expr)
+    }
+
+    pub fn filter(&self, syntax: &Syntax) -> Result<Expr, QueryError> {
+        match self.expr(syntax)? {
+            filter if filter.kind() == Kind::Bool => Ok(filter),
+            other => Err(self.mismatch(format!("a filter is true or false, this is {}", other.kind()), syntax)),
+        }
+    }
+
+    /// Adds a computed column and returns its index.
+    pub fn push_column(&self, operation: Operation, arguments: Vec<Expr>, kind: Kind, syntax: &Syntax) -> usize {
+        let mut columns = self.scope.columns.borrow_mut();
+        columns.list.push(Computed { operation, arguments, kind, place: self.place(syntax.span().start) });
+        columns.first + columns.list.len() - 1
+    }
+
+    /// A computed column, or its value if that is a constant.
+    pub fn computed(
+        &self,
+        operation: Operation,
+        arguments: Vec<Expr>,
+        kind: Kind,
+        syntax: &Syntax,
+    ) -> Result<Expr, QueryError> {
+        // Each takes a bitmap in every chunk, and is far slower than a kernel operator.
+        self.scope.spend(50)?;
+        let mut columns = Vec::new();
+        arguments.iter().for_each(|argument| argument.collect_columns(&mut columns));
+        let index = self.push_column(operation, arguments, kind, syntax);
+        let mut computed = self.scope.columns.borrow_mut();
+        // A null constant has no type, and an error counts only in a row that needs the value.
+        match columns.is_empty().then(|| computed.value(index, &|_| Ok(Value::Missing))) {
+            Some(Ok(value)) if !value.is_missing() => {
+                computed.list.pop();
+                Ok(Expr::Constant(value))
+            }
+            _ => Ok(Expr::Column { index, kind }),
+        }
+    }
+
+    /// True as 1, false as 0.
+    pub fn as_integer(&self, flag: Expr, syntax: &Syntax) -> Result<Expr, QueryError> {
+        self.computed(Operation::Cast { is_try: false }, vec![flag], Kind::I64, syntax)
+    }
+
+    /// `inner is true` or `inner is false`, which are never null.
+    fn is(&self, inner: &Syntax, wanted: bool, syntax: &Syntax) -> Result<Expr, QueryError> {
+        let arguments = vec![negated_if(!wanted, self.condition(inner)?), Expr::Constant(Value::Bool(false))];
+        self.computed(Operation::Coalesce, arguments, Kind::Bool, syntax)
+    }
+
+    /// Equality in which null equals null.
+    fn is_same(&self, left: &Syntax, right: &Syntax, syntax: &Syntax) -> Result<Expr, QueryError> {
+        let [one, other] = [self.expr(left)?, self.expr(right)?].map(|side| Box::new(Expr::IsMissing(Box::new(side))));
+        let arguments = vec![self.compare(Comparison::Equal, left, right, syntax)?, Expr::And(one, other)];
+        self.computed(Operation::Coalesce, arguments, Kind::Bool, syntax)
+    }
+
+    pub fn unknown(&self, syntax: &Syntax) -> QueryError {
         self.mismatch(format!("`{syntax}` is not understood here"), syntax)
     }
 
@@ -94,7 +226,7 @@ impl Translator<'_> {
         Ok(Expr::Constant(value))
     }
 
-    fn moment(&self, text: &str, syntax: &Syntax) -> Result<Expr, QueryError> {
+    pub fn moment(&self, text: &str, syntax: &Syntax) -> Result<Expr, QueryError> {
         let micros = timestamp::parse(text)
             .ok_or_else(|| self.mismatch(format!("`{text}` is no timestamp like 2013-07-04T10:00:00Z"), syntax))?;
         Ok(Expr::Constant(Value::Timestamp(micros)))
@@ -102,9 +234,7 @@ impl Translator<'_> {
 
     fn unary(&self, operator: UnaryOperator, inner: &Syntax, syntax: &Syntax) -> Result<Expr, QueryError> {
         // The smallest i64 has no positive counterpart, so the sign is read together with the digits.
-        if let (UnaryOperator::Minus, Syntax::Value(value)) = (operator, inner)
-            && let Literal::Number(text, _) = &value.value
-        {
+        if let (UnaryOperator::Minus, Some(text)) = (operator, digits_of(inner)) {
             let negative = number(&format!("-{text}"));
             let refuse = || self.mismatch(format!("`-{text}` is no number of 64 bits"), syntax);
             return negative.map(Expr::Constant).ok_or_else(refuse);
@@ -127,7 +257,7 @@ impl Translator<'_> {
     }
 
     fn must_be_bool(&self, expr: &Expr, syntax: &Syntax) -> Result<(), QueryError> {
-        if expr.kind() == Kind::Bool || expr.constant().is_some_and(Value::is_missing) {
+        if expr.kind() == Kind::Bool || is_null(expr) {
             return Ok(());
         }
         Err(self.mismatch(format!("`{syntax}` is {}, where true or false is needed", expr.kind()), syntax))
@@ -159,20 +289,26 @@ impl Translator<'_> {
             BinaryOperator::Divide => Arithmetic::Divide,
             BinaryOperator::DuckIntegerDivide => Arithmetic::DivideWhole,
             BinaryOperator::Modulo => Arithmetic::Remainder,
+            BinaryOperator::StringConcat => {
+                let texts = vec![self.expr(left)?, self.expr(right)?];
+                return self.computed(Operation::Concat { skips_nulls: false }, texts, Kind::Text, syntax);
+            }
             BinaryOperator::And | BinaryOperator::Or => {
-                let (one, other) = (self.expr(left)?, self.expr(right)?);
-                self.must_be_bool(&one, left)?;
-                self.must_be_bool(&other, right)?;
-                let (one, other) = (Box::new(one), Box::new(other));
+                let (one, other) = (Box::new(self.condition(left)?), Box::new(self.condition(right)?));
                 let is_and = *operator == BinaryOperator::And;
                 return Ok(if is_and { Expr::And(one, other) } else { Expr::Or(one, other) });
             }
             _ => return Err(self.mismatch(format!("the operator `{operator}` is not understood here"), syntax)),
         };
+        if matches!(arithmetic, Arithmetic::Add | Arithmetic::Subtract)
+            && let Some(moved) = functions::date_arithmetic(self, arithmetic == Arithmetic::Add, (left, right), syntax)?
+        {
+            return Ok(moved);
+        }
         self.arithmetic(arithmetic, left, right, syntax)
     }
 
-    fn arithmetic(
+    pub fn arithmetic(
         &self,
         operator: Arithmetic,
         left: &Syntax,
@@ -195,19 +331,23 @@ impl Translator<'_> {
         Ok(Expr::Arithmetic { operator, left: Box::new(one), right: Box::new(other), place })
     }
 
-    fn compare(
+    pub fn compare<'s>(
         &self,
-        operator: Comparison,
-        left: &Syntax,
-        right: &Syntax,
+        mut operator: Comparison,
+        mut left: &'s Syntax,
+        mut right: &'s Syntax,
         syntax: &Syntax,
     ) -> Result<Expr, QueryError> {
         let (mut one, mut other) = (self.expr(left)?, self.expr(right)?);
-        if let (Expr::Constant(_), false) = (&one, matches!(other, Expr::Constant(_))) {
-            return self.compare(operator.mirrored(), right, left, syntax);
+        if one.constant().is_some() && (other.constant().is_none() || one.kind() == Kind::Text) {
+            (operator, one, other, left, right) = (operator.mirrored(), other, one, right, left);
         }
-        if other.constant().is_some_and(Value::is_missing) || one.constant().is_some_and(Value::is_missing) {
+        if is_null(&one) || is_null(&other) {
             return Ok(Expr::And(Box::new(Expr::Constant(Value::Missing)), Box::new(Expr::Constant(Value::Missing))));
+        }
+        if let (Some(text @ Value::Text(digits)), Kind::I64 | Kind::F64 | Kind::Bool) = (other.constant(), one.kind()) {
+            let value = if one.kind() == Kind::Bool { cast(text, Kind::Bool) } else { number(digits.trim()) };
+            other = value.map_or(other, Expr::Constant);
         }
         match (one.kind(), other.kind()) {
             (Kind::Text, Kind::Text) => return self.compare_texts(operator, &one, &other, syntax),
@@ -216,13 +356,11 @@ impl Translator<'_> {
                     other = self.moment(text, right)?;
                 }
             }
-            (Kind::Bool, Kind::Bool) => {
-                return match (operator, other.constant()) {
-                    (Comparison::Equal, Some(Value::Bool(flag))) => Ok(negated_if(!flag, one)),
-                    (Comparison::NotEqual, Some(Value::Bool(flag))) => Ok(negated_if(*flag, one)),
-                    _ => Err(self.unknown(syntax)),
-                };
-            }
+            (Kind::Bool, Kind::Bool) => match (operator, other.constant()) {
+                (Comparison::Equal, Some(Value::Bool(flag))) => return Ok(negated_if(!flag, one)),
+                (Comparison::NotEqual, Some(Value::Bool(flag))) => return Ok(negated_if(*flag, one)),
+                _ => (one, other) = (self.as_integer(one, left)?, self.as_integer(other, right)?),
+            },
             (left, right) if left != right && is_number(left) && is_number(right) => {
                 (one, other) = (as_float(one), as_float(other));
             }
@@ -257,16 +395,7 @@ impl Translator<'_> {
     }
 
     fn in_list(&self, expr: &Syntax, list: &[Syntax], syntax: &Syntax) -> Result<Expr, QueryError> {
-        let texts: Option<Vec<String>> = list
-            .iter()
-            .map(|item| match item {
-                Syntax::Value(value) => match &value.value {
-                    Literal::SingleQuotedString(text) => Some(text.clone()),
-                    _ => None,
-                },
-                _ => None,
-            })
-            .collect();
+        let texts: Option<Vec<String>> = list.iter().map(|item| string_of(item).map(str::to_owned)).collect();
         if let (Some(texts), Expr::Column { index, kind: Kind::Text }) = (texts, self.expr(expr)?) {
             return Ok(Expr::Text { column: index, test: TextTest::In(texts) });
         }
@@ -289,60 +418,6 @@ impl Translator<'_> {
             _ => Err(self.mismatch(format!("`like` takes a constant pattern, not `{pattern}`"), pattern)),
         }
     }
-
-    fn cast(&self, expr: &Syntax, data_type: &DataType, syntax: &Syntax) -> Result<Expr, QueryError> {
-        let inner = self.expr(expr)?;
-        match (data_type, inner.kind()) {
-            (DataType::Double(_) | DataType::Float(_) | DataType::DoublePrecision, Kind::I64 | Kind::F64) => {
-                Ok(as_float(inner))
-            }
-            (DataType::BigInt(_) | DataType::Int64, Kind::I64) => Ok(inner),
-            (DataType::BigInt(_) | DataType::Int64, Kind::F64) => {
-                Ok(Expr::ToWhole(Box::new(inner), self.place(syntax.span().start)))
-            }
-            (other, kind) => Err(self.mismatch(format!("there is no cast from {kind} to {other}"), syntax)),
-        }
-    }
-
-    fn part(&self, field: &DateTimeField, expr: &Syntax, syntax: &Syntax) -> Result<Expr, QueryError> {
-        let part = match field {
-            DateTimeField::Year => DatePart::Year,
-            DateTimeField::Month => DatePart::Month,
-            DateTimeField::Day => DatePart::Day,
-            DateTimeField::Hour => DatePart::Hour,
-            _ => return Err(self.unknown(syntax)),
-        };
-        let inner = self.expr(expr)?;
-        if inner.kind() != Kind::Timestamp {
-            return Err(self.mismatch(format!("`{expr}` is {}, not a timestamp", inner.kind()), expr));
-        }
-        Ok(Expr::Part(part, Box::new(inner)))
-    }
-
-    fn call(&self, call: &Call, syntax: &Syntax) -> Result<Expr, QueryError> {
-        let name = call.name.to_string().to_lowercase();
-        let argument = match &call.args {
-            FunctionArguments::List(list) => match &list.args[..] {
-                [FunctionArg::Unnamed(FunctionArgExpr::Expr(argument))] => argument,
-                _ => return Err(self.unknown(syntax)),
-            },
-            _ => return Err(self.unknown(syntax)),
-        };
-        match name.as_str() {
-            "abs" => {
-                let inner = self.expr(argument)?;
-                if !is_number(inner.kind()) {
-                    return Err(self.mismatch(format!("`{argument}` is {}, not a number", inner.kind()), argument));
-                }
-                Ok(Expr::Absolute(Box::new(inner), self.place(syntax.span().start)))
-            }
-            "year" => self.part(&DateTimeField::Year, argument, syntax),
-            "month" => self.part(&DateTimeField::Month, argument, syntax),
-            "day" => self.part(&DateTimeField::Day, argument, syntax),
-            "hour" => self.part(&DateTimeField::Hour, argument, syntax),
-            _ => Err(self.mismatch(format!("there is no function `{name}`: abs, year, month, day, hour"), syntax)),
-        }
-    }
 }
 
 /// Joins tests in a tree of logarithmic depth, so that a long list is not a deep expression.
@@ -354,11 +429,16 @@ fn balanced(mut tests: Vec<Expr>, join: &dyn Fn(Expr, Expr) -> Expr) -> Option<E
     tests.pop()
 }
 
-fn is_number(kind: Kind) -> bool {
+/// Whether it is the constant null, which fits any type.
+pub fn is_null(expr: &Expr) -> bool {
+    expr.constant().is_some_and(Value::is_missing)
+}
+
+pub fn is_number(kind: Kind) -> bool {
     matches!(kind, Kind::I64 | Kind::F64)
 }
 
-fn as_float(expr: Expr) -> Expr {
+pub fn as_float(expr: Expr) -> Expr {
     match expr {
         Expr::Constant(Value::I64(number)) => Expr::Constant(Value::F64(number as f64)),
         expr if expr.kind() == Kind::F64 => expr,
@@ -381,12 +461,6 @@ fn number(text: &str) -> Option<Value> {
     text.parse().ok().map(Value::I64)
 }
 
-/// `user.age` is one column name.
-pub fn dotted_name(parts: &[Ident]) -> Ident {
-    let names: Vec<&str> = parts.iter().map(|part| part.value.as_str()).collect();
-    Ident { value: names.join("."), ..parts[0].clone() }
-}
-
 /// The known name that differs least, if it differs little.
 pub fn nearest<'a>(name: &str, known: &[&'a str]) -> Option<&'a str> {
     let distance = |other: &str| {
@@ -401,6 +475,10 @@ pub fn nearest<'a>(name: &str, known: &[&'a str]) -> Option<&'a str> {
         }
         row[other.len()]
     };
-    let best = known.iter().map(|other| (distance(other), *other)).min()?;
+    let best = known
+        .iter()
+        .filter(|other| other.len().abs_diff(name.len()) <= 2)
+        .map(|other| (distance(other), *other))
+        .min()?;
     (best.0 <= 2.min(name.len() / 2)).then_some(best.1)
 }

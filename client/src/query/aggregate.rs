@@ -64,6 +64,13 @@ impl<M> Keyspace<M> {
         let request = proto::AggregateRequest { aggregates: aggregates.into(), ..Default::default() };
         Aggregate { reading: self.reading(), request, timeout: None }
     }
+
+    /// Runs one `SELECT`, such as `SELECT carrier, count(*) FROM flights GROUP BY 1 ORDER BY 2 DESC LIMIT 5`. `FROM`
+    /// names this keyspace or is left out. The clauses of [`Aggregate`] cannot be added to it.
+    pub fn query(&self, statement: impl Into<String>) -> Aggregate {
+        let request = proto::AggregateRequest { statement: statement.into(), ..Default::default() };
+        Aggregate { reading: self.reading(), request, timeout: None }
+    }
 }
 
 impl Aggregate {
@@ -73,9 +80,33 @@ impl Aggregate {
         self
     }
 
-    /// One result row for each combination of these comma-separated columns.
+    /// One result row for each combination of these comma-separated columns or expressions.
     pub fn group_by(mut self, columns: impl Into<String>) -> Self {
         self.request.group_by = columns.into();
+        self
+    }
+
+    /// Only groups for which this SQL expression is true, such as `count() > 100`.
+    pub fn having(mut self, expression: impl Into<String>) -> Self {
+        self.request.having = expression.into();
+        self
+    }
+
+    /// Sorts the result by expressions, names or positions, such as `delay desc, 1`.
+    pub fn order_by(mut self, keys: impl Into<String>) -> Self {
+        self.request.order_by = keys.into();
+        self
+    }
+
+    /// At most so many result rows.
+    pub fn limit(mut self, rows: u64) -> Self {
+        self.request.limit = Some(rows);
+        self
+    }
+
+    /// The columns that `*` stands for in [`Keyspace::query`]: a keyspace has no fixed ones.
+    pub fn star_columns<C: Into<String>>(mut self, columns: impl IntoIterator<Item = C>) -> Self {
+        self.request.star_columns = columns.into_iter().map(Into::into).collect();
         self
     }
 
@@ -135,7 +166,8 @@ impl Aggregate {
         let (rows, mut summary) = rows.zip(summary).ok_or_else(|| mismatched(&node))?;
         let reports = std::mem::take(&mut summary.shards).into_iter();
         let shards = reports.map(|report| ShardReport::read(report, &self.reading, &node)).collect::<Result<_, _>>()?;
-        Ok(Aggregated { columns, rows, shards, skipped: Skipped::read(summary) })
+        let estimates = std::mem::take(&mut summary.estimates);
+        Ok(Aggregated { columns, rows, estimates, shards, skipped: Skipped::read(summary) })
     }
 }
 

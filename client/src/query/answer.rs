@@ -13,8 +13,11 @@ use std::time::Duration;
 pub struct Aggregated {
     /// The names of the group columns, then those of the aggregates.
     pub columns: Vec<String>,
-    /// One row for each group, in ascending order of the group columns; null comes last.
+    /// One row for each group, in the order that was asked for, else ascending by group; null comes last.
     pub rows: Vec<Vec<Value>>,
+    /// The medians, quantiles and distinct counts that are estimates, because exact ones exceeded the nodes' memory
+    /// limit for queries.
+    pub estimates: Vec<String>,
     /// One report for each shard, with its receipt.
     pub shards: Vec<ShardReport>,
     /// Values that counted as null because they could not be read.

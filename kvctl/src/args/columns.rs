@@ -1,62 +1,79 @@
-//! Commands that compute over columns: aggregate and correlate.
+//! Commands that compute over columns: aggregate, query and correlate.
 
+use super::Reading;
+use crate::text;
 use clap::{Args, ValueEnum};
 use std::path::PathBuf;
 
 #[derive(Debug, Args)]
 pub struct Aggregate {
-    /// What to compute: 'count(), avg(dep_delay), quantile(dep_delay, 0.9) as late'
+    /// What to compute: 'count(), round(avg(dep_delay), 1), quantile(dep_delay, 0.9) as late'
     pub aggregates: String,
-    #[command(flatten)]
-    pub source: Source,
+    /// CSV, TSV, JSON or Parquet, also compressed, or columns that --keep wrote; `-` is stdin [default: the keyspace]
+    #[arg(long, value_name = "FILE")]
+    pub from: Option<PathBuf>,
     /// Which rows count, in SQL expression syntax: "origin = 'JFK' and month <= 6"
     #[arg(long = "where", value_name = "EXPRESSION")]
     pub filter: Option<String>,
-    /// One answer for each combination of these columns
-    #[arg(long, value_name = "COLUMNS")]
+    /// One answer for each combination of these columns or expressions: 'carrier, month(time_hour) as month'
+    #[arg(long, value_name = "EXPRESSIONS")]
     pub group_by: Option<String>,
+    /// Which groups are shown: 'count() > 100'
+    #[arg(long, value_name = "EXPRESSION")]
+    pub having: Option<String>,
+    /// Sort by names, positions or expressions: 'late desc, 1' [default: by group]
+    #[arg(long, value_name = "EXPRESSIONS")]
+    pub order_by: Option<String>,
+    /// Show at most this many groups
+    #[arg(long, value_name = "ROWS")]
+    pub limit: Option<u64>,
+    #[command(flatten)]
+    pub execution: Execution,
+    #[command(flatten)]
+    pub reading: Reading,
+}
+
+#[derive(Debug, Args)]
+pub struct Query {
+    /// One SELECT. FROM names a keyspace, or a file in single quotes: "SELECT count(*) FROM 'flights.csv'"
+    pub statement: String,
+    #[command(flatten)]
+    pub execution: Execution,
+    #[command(flatten)]
+    pub reading: Reading,
+}
+
+/// How a query is computed and shown.
+#[derive(Debug, Args)]
+pub struct Execution {
     /// Which kernel answers
     #[arg(long, value_enum, value_name = "KERNEL", default_value_t = Kernel::Auto)]
     pub executor: Kernel,
     /// Which replica of each shard answers [default: dynamic]
-    #[arg(long, value_enum, value_name = "RULE", conflicts_with = "from")]
+    #[arg(long, value_enum, value_name = "RULE")]
     pub distribution: Option<Distribution>,
-    /// Threads of the processor, with --from [default: all cores]
-    #[arg(long, value_name = "N", requires = "from", value_parser = clap::value_parser!(u16).range(1..=1024))]
+    /// Threads of the processor, for a file [default: all cores]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub threads: Option<u16>,
+    /// Memory for exact medians, quantiles and distinct counts of a file; beyond it they are estimates [default: 1GiB]
+    #[arg(long, value_name = "SIZE", value_parser = text::size)]
+    pub memory_max: Option<u64>,
     /// Print on stderr the node, source, executor, rows and time of each shard, or the stages of a file
     #[arg(long)]
     pub explain: bool,
-    /// Write the columns to this file, which --from reads back faster
-    #[arg(long, value_name = "FILE", requires = "from")]
+    /// Write the columns of the file to this one, which is read back faster; only such a file is replaced
+    #[arg(long, value_name = "FILE")]
     pub keep: Option<PathBuf>,
     /// Print the answer as CSV, or as an Arrow IPC stream, instead of a table
     #[arg(long = "as", value_enum, value_name = "FORM")]
     pub form: Option<AnswerForm>,
 }
 
-/// Where rows come from.
-#[derive(Debug, Args)]
-pub struct Source {
-    /// CSV, TSV or JSON Lines, also gzipped, or columns that --keep wrote [default: the keyspace]
-    #[arg(long, value_name = "FILE")]
-    pub from: Option<PathBuf>,
-    /// Columns and kinds, instead of looking at the data: "origin:text,distance:i64"; the kinds are i64, f64, bool,
-    /// timestamp, text
-    #[arg(long, value_name = "COLUMNS")]
-    pub schema: Option<String>,
-    /// A cell of this text is missing, like an empty one; may be given more than once (CSV and TSV) [default: NA]
-    #[arg(long, value_name = "TEXT", requires = "from")]
-    pub null: Vec<String>,
-    /// Format of the file [default: from its name and first bytes]
-    #[arg(long, value_enum, value_name = "FORMAT", requires = "from")]
-    pub format: Option<ColumnsFormat>,
-}
-
 #[derive(Debug, Args)]
 pub struct Correlate {
-    #[command(flatten)]
-    pub source: Source,
+    /// CSV, TSV, JSON or Parquet, also compressed, or columns that --keep wrote; `-` is stdin [default: the keyspace]
+    #[arg(long, value_name = "FILE")]
+    pub from: Option<PathBuf>,
     /// The series, as column names separated by commas [default: every column of numbers]
     #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
     pub columns: Vec<String>,
@@ -75,6 +92,8 @@ pub struct Correlate {
     /// Threads of the processor [default: all cores]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub threads: Option<u16>,
+    #[command(flatten)]
+    pub reading: Reading,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -105,14 +124,6 @@ pub enum Distribution {
 pub enum AnswerForm {
     Csv,
     Arrow,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum ColumnsFormat {
-    Csv,
-    Tsv,
-    Jsonl,
-    Chunks,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -1,7 +1,8 @@
 //! Commands that carry much: import and export.
 
+use super::Reading;
 use crate::text;
-use clap::{Args, ValueEnum};
+use clap::Args;
 use kvorum_client::WriteAck;
 use std::{ffi::OsString, path::PathBuf};
 
@@ -32,7 +33,7 @@ pub struct Export {
 
 #[derive(Debug, Args)]
 pub struct Import {
-    /// CSV, TSV or JSON Lines, also gzipped; `-` reads stdin
+    /// CSV, TSV, JSON Lines, a JSON array or Parquet, also compressed with gzip or zstd; `-` reads stdin
     pub file: PathBuf,
     /// How a row's key is made: text with {column} in it; {{ and }} stand for braces. Lines of `export` bring their own
     #[arg(long, value_name = "TEMPLATE")]
@@ -40,12 +41,6 @@ pub struct Import {
     /// Go on where an import of this file into this keyspace was interrupted
     #[arg(long)]
     pub resume: bool,
-    /// Format of the rows [default: from the file's name, else from its first byte]
-    #[arg(long, value_enum, value_name = "FORMAT")]
-    pub format: Option<Rows>,
-    /// A cell of this text is null, like an empty one; may be given more than once (CSV and TSV)
-    #[arg(long, value_name = "TEXT")]
-    pub null: Vec<String>,
     /// Rows in one request
     #[arg(long, value_name = "ROWS", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub batch: u16,
@@ -59,14 +54,9 @@ pub struct Import {
     /// Exit 0 although rows were rejected
     #[arg(long)]
     pub lenient: bool,
-    /// Write every rejected row there, as JSON Lines
+    /// Write every rejected row there, as JSON Lines; only such a file is replaced
     #[arg(long, value_name = "FILE")]
     pub errors: Option<PathBuf>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Rows {
-    Csv,
-    Tsv,
-    Jsonl,
+    #[command(flatten)]
+    pub reading: Reading,
 }

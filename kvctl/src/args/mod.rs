@@ -7,20 +7,23 @@ mod columns;
 mod data;
 mod files;
 mod operator;
+mod reading;
 mod recover;
 mod repair;
 
 use crate::text;
 use clap::{ArgMatches, Args, Parser, Subcommand, ValueEnum, parser::ValueSource};
 pub use cluster::{Cluster, ClusterStatus, RollingRestart, Upgrade};
-pub use columns::{Aggregate, AnswerForm, ColumnsFormat, Correlate, Distribution, Kernel, Measure, Source};
+pub use columns::{Aggregate, AnswerForm, Correlate, Distribution, Execution, Kernel, Measure, Query};
 pub use data::{Batch, CompareAndSet, Delete, Element, Get, If, Increment, Put, Scan, SetCommand};
-pub use files::{Export, Import, Rows};
+pub use files::{Export, Import};
+use kvorum_analytics::query::{Statement, Table};
 use kvorum_client::{ReadLevel, RequestId};
 pub use operator::{
     Alter, Create, Drain, DropKeyspace, Keyspace, MoveReplica, Node, Operator, OperatorList, Shard, ShardName,
     Transfer, Wish, Workers,
 };
+pub use reading::Reading;
 pub use recover::{Execute, Recover};
 pub use repair::{Repair, RepairStart, RepairStatus};
 use std::{path::PathBuf, time::Duration};
@@ -34,6 +37,8 @@ pub struct Cli {
     #[command(subcommand)]
     pub command: Command,
 }
+
+const UNUSED_BY_FILES: &[&str] = &["level", "request_id", "keyspace", "endpoints", "timeout", "session", "transport"];
 
 const EXIT_CODES: &str = "Exit codes: 0 ok, 1 local trouble or rejected rows, 2 usage, 3 not found, 4 condition failed, \
 5 conflict, 6 unavailable and not applied, 7 outcome unknown, 8 denied, 9 throttled, 130 interrupted.";
@@ -124,6 +129,8 @@ pub enum Command {
     Export(Export),
     /// Counts, sums, averages and quantiles, by groups, over a keyspace of JSON values or a file
     Aggregate(Aggregate),
+    /// Run one SQL SELECT over a keyspace of JSON values or a file
+    Query(Query),
     /// How the columns of a keyspace or a file move together: a correlation matrix
     Correlate(Correlate),
     /// Create, describe, alter, drop keyspaces
@@ -183,12 +190,15 @@ fn unused(command: &Command) -> &'static [&'static str] {
         | Command::Repair(_)
         | Command::Shard(Shard::Describe { .. } | Shard::Move(_) | Shard::TransferLeader(_))
         | Command::Workers(_) => &["level", "request_id", "keyspace", "session", "transport"],
-        Command::Aggregate(Aggregate { source, .. }) | Command::Correlate(Correlate { source, .. }) => {
-            match source.from {
-                Some(_) => &["level", "request_id", "keyspace", "endpoints", "timeout", "session", "transport"],
-                None => &["request_id", "transport"],
-            }
+        Command::Aggregate(Aggregate { from: Some(_), .. }) | Command::Correlate(Correlate { from: Some(_), .. }) => {
+            UNUSED_BY_FILES
         }
+        Command::Query(query)
+            if Statement::outline(&query.statement).is_ok_and(|it| matches!(it.table, Some(Table::File(_)))) =>
+        {
+            UNUSED_BY_FILES
+        }
+        Command::Aggregate(_) | Command::Query(_) | Command::Correlate(_) => &["request_id", "transport"],
         Command::Completions { .. } => {
             &["level", "request_id", "keyspace", "endpoints", "timeout", "output", "quiet", "session", "transport"]
         }
@@ -228,6 +238,7 @@ pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
                 | Command::Import(_)
                 | Command::Export(_)
                 | Command::Aggregate(_)
+                | Command::Query(_)
                 | Command::Correlate(_)
                 | Command::Cluster(_)
                 | Command::Status(_)

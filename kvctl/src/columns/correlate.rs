@@ -1,6 +1,6 @@
 //! `kvctl correlate`: how the columns of a file or a keyspace move together.
 
-use super::{aggregate::table, read, usage};
+use super::{print::table, read, usage, warn};
 use crate::{
     args::{Correlate, Form, Globals, Kernel, Measure},
     exit::complain,
@@ -9,6 +9,9 @@ use crate::{
 use kvorum_analytics::{
     answer::Answer,
     correlate::{Computer, Matrix, Measure as Of, Series},
+    keyspace::Usage,
+    load::Dataset,
+    schema::Schema,
     store::Store,
     value::{Kind, Value},
 };
@@ -22,20 +25,39 @@ pub struct Input {
     pub labels: Vec<Value>,
 }
 
-fn read_file(path: &Path, output: &Output, correlate: &Correlate) -> anyhow::Result<Input> {
-    let store = read(path, &correlate.source, output)?;
-    let columns = columns(&store, &correlate.columns)?;
+fn read_file(path: &Path, correlate: &Correlate) -> anyhow::Result<Input> {
+    let mut dataset = read(path, &correlate.reading, None)?;
+    let columns = columns(&mut dataset, correlate)?;
     let named: Vec<(usize, &str)> = columns.iter().map(|(index, name)| (*index, name.as_str())).collect();
-    let series = Series::of_chunks(&store.chunks(), &named).map_err(usage)?;
-    Ok(Input { names: columns.into_iter().map(|(_, name)| name).collect(), series, labels: labels(&store) })
+    let is_left_out = |name: &str| !correlate.columns.is_empty() && !named.iter().any(|it| it.1 == name);
+    let is_first = |name: &str| dataset.names().first().is_some_and(|first| first == name);
+    dataset.warnings(|name| !is_left_out(name) || is_first(name)).iter().for_each(|warning| warn(warning));
+    let mut series = Series::of_chunks(&dataset.store().chunks(), &named).map_err(usage)?;
+    let (time, mut labels) = labels(dataset.store()).unwrap_or_default();
+    let times = || labels.iter().filter(|label| !label.is_missing());
+    // Levels over all rows are the same in any order.
+    if !times().is_sorted() && (correlate.of == Measure::Returns || correlate.window.is_some()) {
+        if times().rev().is_sorted() {
+            warn(&format!("`{time}` descends, so the rows are taken from the last to the first"));
+            let reversed = |index| series.column(index).iter().rev().copied().collect();
+            series = Series::new((0..series.len()).map(reversed).collect()).map_err(usage)?;
+            labels.reverse();
+        } else {
+            warn(&format!("`{time}` neither ascends nor descends; changes and windows follow the order of the file"));
+        }
+    }
+    Ok(Input { names: columns.into_iter().map(|(_, name)| name).collect(), series, labels })
 }
 
 pub async fn run(globals: &Globals, output: &Output, correlate: &Correlate) -> anyhow::Result<ExitCode> {
     let computer = computer(correlate)?;
-    let Input { names: named, series, labels } = match (&correlate.source.from, &correlate.source.schema) {
-        (Some(path), _) => read_file(path, output, correlate)?,
+    let Input { names: named, series, labels } = match (&correlate.from, &correlate.reading.schema) {
+        (Some(path), _) => read_file(path, correlate)?,
         (None, Some(_)) => return Err(usage("`kvctl correlate` takes --schema only with --from: use --columns")),
-        (None, None) => super::keyspace::series(globals, output, &correlate.columns).await?,
+        (None, None) => {
+            super::keyspace::refuse_file_flags(&correlate.reading, &[])?;
+            super::keyspace::series(globals, output, &correlate.columns).await?
+        }
     };
     let measure = if correlate.of == Measure::Returns { Of::Returns } else { Of::Levels };
     let series = series.measured(measure);
@@ -79,30 +101,40 @@ fn computer(correlate: &Correlate) -> anyhow::Result<Computer> {
     }
 }
 
-/// The columns to correlate: those named, or all of numbers.
-fn columns(store: &Store, wanted: &[String]) -> anyhow::Result<Vec<(usize, String)>> {
-    let fields = store.schema().fields();
-    if wanted.is_empty() {
-        let numbers = fields.iter().enumerate().filter(|(_, field)| matches!(field.kind, Kind::I64 | Kind::F64));
-        return Ok(numbers.map(|(index, field)| (index, field.name.clone())).collect());
-    }
-    wanted
+/// The columns to correlate: those named; else those declared as numbers, if they are several; else all of numbers.
+fn columns(dataset: &mut Dataset, correlate: &Correlate) -> anyhow::Result<Vec<(usize, String)>> {
+    let (schema, is_number) = (dataset.store().schema().clone(), |kind| matches!(kind, Kind::I64 | Kind::F64));
+    let named = correlate
+        .columns
         .iter()
-        .map(|name| {
-            let index = store.schema().find(name.trim());
-            let index = index.ok_or_else(|| usage(format!("--columns: there is no column `{name}`")))?;
-            Ok((index, fields[index].name.clone()))
-        })
-        .collect()
+        .map(|name| schema.find(name.trim()).ok_or_else(|| usage(format!("--columns: there is no column `{name}`"))));
+    let named: Vec<usize> = named.collect::<anyhow::Result<_>>()?;
+    let declared = correlate.reading.options()?.schema;
+    let declared = declared.iter().flat_map(Schema::fields).filter(|field| is_number(field.kind));
+    let declared: Vec<usize> = declared.filter_map(|field| schema.find(&field.name)).collect();
+    let is_chosen = !named.is_empty();
+    let candidates = [named, declared].into_iter().find(|it| it.len() > usize::from(!is_chosen));
+    let mut columns = Vec::new();
+    for index in candidates.unwrap_or_else(|| (0..schema.len()).collect()) {
+        dataset.adapt(index, Usage::Number, Some(Kind::Text));
+        let field = &dataset.store().schema().fields()[index];
+        match dataset.cause_of_text(&field.name).filter(|_| field.kind == Kind::Text) {
+            Some(cause) if is_chosen => return Err(usage(format!("--columns: {cause}"))),
+            // The first column usually names the rows.
+            Some(cause) if index > 0 => warn(&format!("left out: {cause}")),
+            _ if is_chosen || is_number(field.kind) => columns.push((index, field.name.clone())),
+            _ => {}
+        }
+    }
+    Ok(columns)
 }
 
-/// The first column of timestamps says when a row is.
-fn labels(store: &Store) -> Vec<Value> {
-    let Some(column) = store.schema().fields().iter().position(|field| field.kind == Kind::Timestamp) else {
-        return Vec::new();
-    };
+/// The name and values of the first column of timestamps, which says when a row is.
+fn labels(store: &Store) -> Option<(String, Vec<Value>)> {
+    let column = store.schema().fields().iter().position(|field| field.kind == Kind::Timestamp)?;
     let chunks = store.chunks();
-    chunks.iter().flat_map(|chunk| (0..chunk.rows()).map(|row| chunk.columns()[column].get(row))).collect()
+    let values = chunks.iter().flat_map(|chunk| (0..chunk.rows()).map(|row| chunk.columns()[column].get(row)));
+    Some((crate::output::escaped(store.schema().fields()[column].name.as_bytes()), values.collect()))
 }
 
 fn rows_of(matrix: &Matrix, named: &[String], label: Option<Value>) -> Vec<Vec<Value>> {

@@ -1,8 +1,8 @@
-//! `aggregate` and `correlate` without `--from`: the rows are the JSON values of a keyspace.
+//! `aggregate`, `query` and `correlate` over a keyspace, whose rows are its JSON values.
 
-use super::{correlate::Input, usage};
+use super::{correlate::Input, file::Request, not_blank, print::print, usage, warn_of_estimates};
 use crate::{
-    args::{Aggregate, Distribution, Form, Globals, Kernel},
+    args::{Distribution, Execution, Form, Globals, Kernel, Reading},
     exit::complain,
     output::{Output, escaped, receipt_json},
     session::Access,
@@ -11,6 +11,7 @@ use crate::{
 use kvorum_analytics::{
     answer::Answer,
     correlate::{SERIES_MAX, Series},
+    reader::for_each_field,
     value::Value,
 };
 use kvorum_api::Mode;
@@ -22,17 +23,55 @@ use tokio::time::Instant;
 /// Numbers that `correlate` holds in memory: 1 GiB.
 const CELLS_MAX: usize = 1 << 27;
 
-pub async fn aggregate(globals: &Globals, output: &Output, flags: &Aggregate) -> anyhow::Result<()> {
+/// Rows whose fields `*` stands for, and how many fields at most.
+const STAR_ROWS: u64 = 1_000;
+const STAR_COLUMNS_MAX: usize = 500;
+
+pub fn refuse_file_flags(reading: &Reading, others: &[(&'static str, bool)]) -> anyhow::Result<()> {
+    match reading.file_flag().or(others.iter().find_map(|(flag, is_given)| is_given.then_some(*flag))) {
+        Some(flag) => Err(usage(format!("{flag} is for files (--from, or FROM 'FILE'), not for a keyspace"))),
+        None => Ok(()),
+    }
+}
+
+/// A keyspace has no fixed columns, so `*` is the fields of its first rows.
+async fn star_columns(globals: &Globals, access: &Access) -> anyhow::Result<Vec<String>> {
+    let scan = globals.level.into_iter().fold(access.scan(), |scan, level| scan.level(level));
+    let (mut stream, mut names) = (scan.limit(STAR_ROWS).await?, Vec::new());
+    while let Some(entry) = stream.next().await? {
+        let note = |name: &str, _| {
+            let is_new = names.len() <= STAR_COLUMNS_MAX && !names.iter().any(|known| known == name);
+            names.extend(is_new.then(|| name.to_owned()));
+        };
+        // A value that is no object has no fields.
+        let _ = for_each_field(String::from_utf8_lossy(&entry.value).trim(), note);
+    }
+    match names.len() {
+        0 => Ok(vec!["_key".to_owned(), "_value".to_owned()]),
+        1..=STAR_COLUMNS_MAX => Ok(super::leaves(&names)),
+        _ => Err(usage(format!("`*` stands for more than {STAR_COLUMNS_MAX} fields: name the columns"))),
+    }
+}
+
+pub async fn run(
+    (globals, output): (&Globals, &Output),
+    reading: &Reading,
+    request: Request<'_>,
+    flags: &Execution,
+) -> anyhow::Result<()> {
+    let (threads, keep) = (("--threads", flags.threads.is_some()), ("--keep", flags.keep.is_some()));
+    refuse_file_flags(reading, &[threads, keep, ("--memory-max", flags.memory_max.is_some())])?;
     let (access, started) = (Access::open(globals)?, Instant::now());
-    let text = |flag: &str, text: &Option<String>| match text.as_deref() {
-        Some(text) if text.trim().is_empty() => Err(usage(format!("{flag} is empty: leave it out"))),
-        text => Ok(text.unwrap_or_default().to_owned()),
+    let request = match request {
+        Request::Sql(text, false) => access.query(text),
+        Request::Sql(text, true) => access.query(text).star_columns(star_columns(globals, &access).await?),
+        Request::Clauses(it) => {
+            let request = access.aggregate(it.aggregates).filter(it.filter).group_by(it.group_by);
+            it.limit.into_iter().fold(request.having(it.having).order_by(it.order_by), query::Aggregate::limit)
+        }
     };
-    let mut request = access
-        .aggregate(&flags.aggregates)
-        .filter(text("--where", &flags.filter)?)
-        .group_by(text("--group-by", &flags.group_by)?)
-        .schema(text("--schema", &flags.source.schema)?)
+    let mut request = request
+        .schema(not_blank("--schema", reading.schema.as_deref())?)
         .executor(match flags.executor {
             Kernel::Auto => query::Executor::Auto,
             Kernel::Cuda => query::Executor::Cuda,
@@ -51,10 +90,11 @@ pub async fn aggregate(globals: &Globals, output: &Output, flags: &Aggregate) ->
     if let Some(timeout) = globals.timeout {
         request = request.timeout(timeout);
     }
-    let Aggregated { columns, rows, shards, skipped, .. } = access.keeping(request.await)?;
+    let Aggregated { columns, rows, estimates, shards, skipped, .. } = access.keeping(request.await)?;
     let elapsed = started.elapsed();
     let rows = rows.into_iter().map(|row| row.into_iter().map(value).collect()).collect();
-    super::aggregate::print(globals, output, flags, &Answer::of_rows(columns, rows))?;
+    print(globals, output, flags.form, &Answer::of_rows(columns, rows))?;
+    warn_of_estimates(&estimates, "query.memory_max");
     warn_of_skipped(&skipped);
     if flags.executor == Kernel::Cuda {
         warn_of_fallbacks(&shards);
@@ -156,7 +196,8 @@ fn collect_fields(fields: &mut BTreeMap<String, Field>, row: usize, prefix: &str
             continue;
         }
         let field = fields.entry(name).or_default();
-        if let Some(number) = value.as_f64() {
+        let written = || value.as_str()?.trim().parse().ok().filter(|number: &f64| number.is_finite());
+        if let Some(number) = value.as_f64().or_else(written) {
             field.numbers.resize(row, f64::NAN);
             field.numbers.push(number);
             field.number_count += 1;

@@ -1,7 +1,7 @@
 //! `kvctl import`: a file of rows becomes keys with JSON values, or what `export` wrote becomes the keys it was.
 //!
 //! ```text
-//!   file ─▶ gunzip ─▶ rows ─▶ key + value ─▶ lane of the key ─▶ rows of one shard ─▶ put, put, put … in one request
+//!   file ─▶ reader ─▶ rows ─▶ key + value ─▶ lane of the key ─▶ rows of one shard ─▶ put, put, put … in one request
 //!   └── one blocking task, which notes ──┘   └ N lanes, each one load at a time ┘
 //!       how far all outcomes are known
 //! ```
@@ -10,14 +10,13 @@
 //! outcome of what it sent before it sends the next. So the last row of a key wins, whatever was repeated on the way.
 //! What is in memory is bounded by lanes × batches, never by the file.
 
-mod cells;
 mod clock;
+mod duplicates;
 mod journal;
 mod lanes;
 mod places;
 mod report;
 mod rows;
-mod source;
 mod template;
 
 use crate::{
@@ -28,6 +27,7 @@ use crate::{
     export::sidecar::Sidecar,
     keyspace::{is_leaderless, merge_rule},
     output::Output,
+    overwrite,
 };
 use anyhow::Context as _;
 use clock::Clock;
@@ -39,23 +39,20 @@ use lanes::{Lanes, Way, Work};
 use places::Places;
 use report::Report;
 use rows::{Chunk, Rows};
-use source::Source;
 use std::{path::Path, process::ExitCode, sync::Arc};
-use template::Template;
 use tokio::{signal::ctrl_c, sync::mpsc};
 
 /// Parsed chunks waiting for lanes.
 const CHUNKS_WAITING_MAX: usize = 2;
 
 pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::Result<ExitCode> {
-    let template = import.key.as_deref().map(Template::parse).transpose().map_err(Usage)?;
-    let source = Source::open(&import.file)?;
-    if import.resume && source.bytes_total.is_none() {
+    import.errors.iter().try_for_each(|path| overwrite::check("--errors", path, &import.file, b"{\"line\":"))?;
+    let rows = Rows::open(&import)?;
+    let file_bytes = rows.reader.bytes_total();
+    if import.resume && file_bytes.is_none() {
         return Err(Usage("--resume needs a file, which can be read from its beginning".to_owned()).into());
     }
-    let file_bytes = source.bytes_total;
-    let report = Arc::new(Report::start(output, &source, import.errors.as_deref())?);
-    let rows = Rows::new(source, &import, template)?;
+    let report = Arc::new(Report::start(output, &rows.reader, import.errors.as_deref())?);
     let client = client(globals, TIMEOUT_LONG)?;
     let described = describe(&client, &globals.keyspace).await;
     let (journal, from) = open_journal(globals, &import, file_bytes, described.as_ref())?;
@@ -230,7 +227,7 @@ fn read(mut rows: Rows, from: Mark, journal: &Journal, chunks: &mpsc::Sender<Chu
 }
 
 /// The name of the file, for people.
-fn name_of(path: &Path) -> String {
+pub fn name_of(path: &Path) -> String {
     if path.as_os_str() == "-" { "stdin".to_owned() } else { path.display().to_string() }
 }
 

@@ -1,13 +1,14 @@
 //! What an import tells: progress while it runs, rejected rows, a summary at the end.
 
 use super::{
+    duplicates::Duplicates,
     is_json,
     rows::{Bad, Chunk, Row},
-    source::Source,
 };
-use crate::{exit::complain, output::Output};
+use crate::{columns::warn, exit::complain, output::Output, overwrite};
 use anyhow::Context as _;
 use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressDrawTarget, ProgressStyle};
+use kvorum_analytics::reader::Reader;
 use parking_lot::Mutex;
 use serde_json::json;
 use std::{
@@ -35,6 +36,7 @@ pub struct Report {
     bytes: AtomicU64,
     expired: AtomicU64,
     rejections: Mutex<Rejections>,
+    duplicates: Mutex<Duplicates>,
 }
 
 struct Rejections {
@@ -49,6 +51,8 @@ pub struct Summary {
     pub rows: u64,
     pub imported: u64,
     pub rejected: u64,
+    /// Imported rows whose key an earlier one had; `None` if they could not be counted.
+    pub replaced: Option<u64>,
     /// Rows whose time had passed already: they are not stored.
     pub expired: u64,
     /// Bytes of keys and values stored.
@@ -57,26 +61,30 @@ pub struct Summary {
 }
 
 impl Report {
-    pub fn start(output: &Output, source: &Source, errors: Option<&Path>) -> anyhow::Result<Self> {
+    pub fn start(output: &Output, reader: &Reader, errors: Option<&Path>) -> anyhow::Result<Self> {
         // Hidden where stderr is no terminal.
         let target = if output.quiet { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
-        let bar = ProgressBar::with_draw_target(source.bytes_total, target);
-        let template = match source.bytes_total {
+        let bar = ProgressBar::with_draw_target(reader.bytes_total(), target);
+        let template = match reader.bytes_total() {
             Some(_) => "{msg} {wide_bar} {percent}% {bytes_per_sec} {eta}",
             None => "{msg} {spinner} {bytes} {bytes_per_sec}",
         };
         bar.set_style(ProgressStyle::with_template(template).context("progress bar")?);
-        let file = errors.map(|path| File::create(path).with_context(|| format!("cannot write {}", path.display())));
+        let create = |path| {
+            if overwrite::is_stream(path) { File::options().append(true).open(path) } else { File::create(path) }
+        };
+        let file = errors.map(|path| create(path).with_context(|| format!("cannot write {}", path.display())));
         let file = file.transpose()?.map(BufWriter::new);
         Ok(Report {
             bar,
-            bytes_read: source.bytes_read.clone(),
+            bytes_read: reader.bytes_read(),
             started: Instant::now(),
             rows: AtomicU64::new(0),
             imported: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
             expired: AtomicU64::new(0),
             rejections: Mutex::new(Rejections { count: 0, file, file_error: None }),
+            duplicates: Mutex::default(),
         })
     }
 
@@ -90,6 +98,8 @@ impl Report {
     /// Rows are durable.
     pub fn stored(&self, rows: &[Row]) {
         let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len()).sum();
+        let mut duplicates = self.duplicates.lock();
+        rows.iter().for_each(|row| duplicates.add(&row.key));
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         let imported = self.imported.fetch_add(rows.len() as u64, Ordering::Relaxed) + rows.len() as u64;
         self.bar.set_message(format!("{} rows", HumanCount(imported)));
@@ -128,7 +138,10 @@ impl Report {
         if let Some(error) = rejections.file_error.take().or(flushed.err()) {
             complain(&format!("warning: the file of rejected rows is not complete: {error}"));
         }
+        let replaced = std::mem::take(&mut *self.duplicates.lock()).count();
+        let replaced = replaced.inspect_err(|error| warn(&format!("repeated keys were not counted: TMPDIR: {error}")));
         Ok(Summary {
+            replaced: replaced.ok(),
             rows: self.rows.load(Ordering::Relaxed),
             imported: self.imported.load(Ordering::Relaxed),
             rejected: rejections.count,
@@ -151,17 +164,20 @@ impl Summary {
                 "rows": self.rows,
                 "imported": self.imported,
                 "rejected": self.rejected,
+                "replaced": self.replaced,
                 "expired": self.expired,
                 "bytes": self.bytes,
                 "seconds": self.elapsed.as_secs_f64(),
                 "rows_per_second": self.rows_per_second(),
             }));
         }
+        let replaced = self.replaced.filter(|count| *count > 0).map(HumanCount);
         complain(&format!(
-            "{} rows: {} imported, {} rejected{}; {} of keys and values in {:.1} s, {} rows/s",
+            "{} rows: {} imported, {} rejected{}{}; {} of keys and values in {:.1} s, {} rows/s",
             HumanCount(self.rows),
             HumanCount(self.imported),
             HumanCount(self.rejected),
+            replaced.map(|count| format!(", {count} replaced an earlier row with the same key")).unwrap_or_default(),
             if self.expired > 0 { format!(", {} expired", HumanCount(self.expired)) } else { String::new() },
             HumanBytes(self.bytes),
             self.elapsed.as_secs_f64(),

@@ -129,18 +129,29 @@ async fn aggregate(
     request: proto::AggregateRequest,
     sender: Sender<proto::AggregateReply>,
 ) -> Result<(), QueryFailure> {
-    let proto::AggregateRequest { header, level, aggregates, filter, group_by, schema, executor, distribution } =
+    let proto::AggregateRequest { header, level, aggregates, filter, group_by, schema, executor, distribution, .. } =
         request;
+    let proto::AggregateRequest { having, order_by, limit, statement, star_columns, .. } = request;
     let distribution =
         QueryDistribution::try_from(distribution).map_err(|_| wire::unknown("distribution", distribution))?;
     let scan = Some(proto::ScanRequest { header, level, ..Default::default() });
     let rows = Some(proto::FilterRequest { scan, filter, schema, select: Vec::new() });
-    let request = proto::ShardQueryRequest { rows, aggregates, group_by, executor, ..Default::default() };
-    let (prepared, queries) = (Prepared::new(facts.clone(), request).await?, &facts.queries);
-    let (keyspace, plan) = (prepared.entered.keyspace_id(), &prepared.task.plan);
-    let task = Task { kinds: queries.types.guess(keyspace, plan), ..prepared.task.clone() };
-    let result = coordinator::aggregate(&queries.runner, &prepared.shards(distribution)?, task).await?;
-    queries.types.remember(keyspace, plan, &result.kinds);
+    let mut request = proto::ShardQueryRequest { rows, aggregates, group_by, executor, ..Default::default() };
+    request = proto::ShardQueryRequest { having, order_by, limit, statement, star_columns, ..request };
+    let queries = &facts.queries;
+    let (result, keyspace) = loop {
+        let prepared = Prepared::new(facts.clone(), request.clone()).await?;
+        let (keyspace, plan) = (prepared.entered.keyspace_id(), &prepared.task.plan);
+        let task = Task { kinds: queries.types.guess(keyspace, plan), ..prepared.task.clone() };
+        match coordinator::aggregate(&queries.runner, &prepared.shards(distribution)?, task).await {
+            Ok(result) => {
+                queries.types.remember(keyspace, plan, &result.kinds);
+                break (result, keyspace);
+            }
+            Err(failure) if failure.is_out_of_memory() && plan.is_approximable() => request.approximate = true,
+            Err(failure) => return Err(failure),
+        }
+    };
     for reply in wire::aggregate_replies(&result, keyspace) {
         send(&sender, reply).await;
     }

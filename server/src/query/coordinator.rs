@@ -17,7 +17,7 @@ use kvorum_analytics::{
     Kind,
     aggregate::{Merger, Partial},
     answer::Answer,
-    keyspace::{Plan, Profile},
+    keyspace::{Plan, Profile, Usage},
 };
 use kvorum_api::{KeyspaceId, Receipt, proto};
 use parking_lot::Mutex;
@@ -59,6 +59,8 @@ impl Skipped {
 pub struct Aggregated {
     /// The rows.
     pub answer: Answer,
+    /// The aggregates that come from sketches although exact ones were asked for.
+    pub estimates: Vec<String>,
     /// For each shard: its receipt, how it answered, and its live rows.
     pub shards: Vec<(Receipt, ShardStats, u64)>,
     /// What could not be read.
@@ -131,16 +133,14 @@ fn merge(
 ) -> Result<Aggregated, QueryFailure> {
     let bound = plan.bind(&kinds)?;
     let (limits, mut merger, mut shards) = (runner.limits(&bound), Merger::default(), Vec::new());
-    let mut memory = runner.memory().reservation();
+    let (mut memory, query) = (runner.memory().reservation(), bound.program.query());
     for ShardOutput { receipt, profile, payload, stats, _memory: shard_memory, .. } in outputs.into_values() {
         let unreadable = |why: String| QueryFailure::ShardUnavailable { shard: receipt.shard, why };
         let partial = match payload {
             Payload::Partial(partial) => partial,
-            Payload::Encoded(bytes) => {
-                Partial::decode(&bytes, &bound.query).map_err(|it| unreadable(it.to_string()))?
-            }
+            Payload::Encoded(bytes) => Partial::decode(&bytes, query).map_err(|it| unreadable(it.to_string()))?,
             Payload::Failed(failure) => return Err(failure),
-            Payload::None if profile.rows == 0 => Partial::new(&bound.query),
+            Payload::None if profile.rows == 0 => Partial::new(query),
             Payload::None | Payload::Page(..) => return Err(unreadable("its reply has no aggregate".to_owned())),
         };
         merger.push(partial, &limits).map_err(|error| runner.explain(error))?;
@@ -149,8 +149,9 @@ fn merge(
         shards.push((receipt, stats, profile.rows));
     }
     let partial = merger.finish(&limits).map_err(|error| runner.explain(error))?;
-    let answer = Answer::new(&bound.query, &bound.schema, &partial.unwrap_or_else(|| Partial::new(&bound.query)));
-    Ok(Aggregated { answer, shards, skipped: Skipped::new(plan, profile, &kinds), kinds, _memory: memory })
+    let answer = bound.program.finish(&partial.unwrap_or_else(|| Partial::new(query)))?;
+    let estimates = if plan.is_approximate() { bound.program.approximable() } else { Vec::new() };
+    Ok(Aggregated { answer, estimates, shards, skipped: Skipped::new(plan, profile, &kinds), kinds, _memory: memory })
 }
 
 /// A filtered scan, read page by page and shard by shard.
@@ -214,13 +215,13 @@ impl<'a, S: Shards> FilterCursor<'a, S> {
 
 /// The types that columns had in earlier queries. Only a guess: a wrong one costs a round.
 #[derive(Debug, Default)]
-pub struct TypeCache(Mutex<BTreeMap<(KeyspaceId, String), Kind>>);
+pub struct TypeCache(Mutex<BTreeMap<(KeyspaceId, String, Usage), Kind>>);
 
 impl TypeCache {
     /// The guess for [`Task::kinds`].
     pub fn guess(&self, keyspace: KeyspaceId, plan: &Plan) -> Vec<Option<Kind>> {
         let types = self.0.lock();
-        plan.names().map(|name| types.get(&(keyspace, name.to_owned())).copied()).collect()
+        plan.usages().map(|(name, usage)| types.get(&(keyspace, name.to_owned(), usage)).copied()).collect()
     }
 
     /// Remembers the types of a query that was answered.
@@ -229,6 +230,6 @@ impl TypeCache {
         if types.len() > CACHED_TYPES_MAX {
             types.clear();
         }
-        types.extend(plan.names().map(|name| (keyspace, name.to_owned())).zip(kinds.iter().copied()));
+        types.extend(plan.usages().map(|(name, usage)| (keyspace, name.to_owned(), usage)).zip(kinds.iter().copied()));
     }
 }

@@ -19,7 +19,7 @@ use crate::{
 };
 use kvorum_analytics::{
     keyspace::{Plan, parse_schema},
-    query::Text,
+    query::{Clauses, Statement, Table},
 };
 use kvorum_api::{
     Mode, NodeId, ReadLevel, Refused, Retry, ShardId,
@@ -73,10 +73,11 @@ impl Prepared {
         if rows.schema.is_empty() && scan.shard == 0 {
             rows.schema.clone_from(&keyspace.options.schema);
         }
-        let length = rows.filter.len() + rows.schema.len() + rows.select.len();
-        let (is_long, text) =
-            (length + request.aggregates.len() + request.group_by.len() > Plan::LONG_BYTES, request.clone());
-        let plan = Arc::new(facts.queries.runner.pool().run_if(is_long, move || parse(&text)).await?);
+        let texts = [&request.aggregates, &request.group_by, &request.having, &request.order_by, &request.statement];
+        let length = texts.into_iter().chain([&rows.filter, &rows.schema]).map(String::len).sum::<usize>();
+        let is_long = length + rows.select.len() + request.star_columns.len() > Plan::LONG_BYTES;
+        let (text, name) = (request.clone(), keyspace.name.clone());
+        let plan = Arc::new(facts.queries.runner.pool().run_if(is_long, move || parse(&text, &name)).await?);
         let task = Task { plan, job, kinds: wire::kinds(&request.types)?, executor, level };
         Ok(Prepared { facts, entered, request, task })
     }
@@ -177,14 +178,25 @@ impl Prepared {
     }
 }
 
-fn parse(request: &proto::ShardQueryRequest) -> Result<Plan, QueryFailure> {
+fn parse(request: &proto::ShardQueryRequest, keyspace: &str) -> Result<Plan, QueryFailure> {
     let rows = request.rows.as_ref().expect("inserted when it was prepared");
     let schema = parse_schema(&rows.schema).map_err(|error| QueryFailure::Invalid(format!("schema: {error}")))?;
-    let (filter, groups) = (Some(rows.filter.as_str()), Some(request.group_by.as_str()));
-    let is_given = |text: &&str| !text.trim().is_empty();
-    let text =
-        Text { aggregates: &request.aggregates, filter: filter.filter(is_given), groups: groups.filter(is_given) };
-    Ok(Plan::new(text, &rows.select, schema.as_ref())?)
+    let mut clauses = Clauses::default();
+    (clauses.aggregates, clauses.filter, clauses.group_by) = (&request.aggregates, &rows.filter, &request.group_by);
+    (clauses.having, clauses.order_by, clauses.limit) = (&request.having, &request.order_by, request.limit);
+    let statement = match request.statement.as_str() {
+        "" => Statement::of_clauses(clauses, Statement::TERMS_MAX)?,
+        _ if clauses != Clauses::default() => {
+            return Err(QueryFailure::Invalid(
+                "a statement is a whole query: leave the other clauses empty".to_owned(),
+            ));
+        }
+        text => Statement::parse(text, &request.star_columns)?,
+    };
+    if statement.table().is_some_and(|table| *table != Table::Keyspace(keyspace.to_owned())) {
+        return Err(QueryFailure::Invalid(format!("FROM must name the keyspace of the request, {keyspace}")));
+    }
+    Ok(Plan::new(statement, &rows.select, schema.as_ref())?.approximate(request.approximate))
 }
 
 /// The shards of a query in a real cluster.

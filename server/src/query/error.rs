@@ -5,6 +5,8 @@ use kvorum_api::{ReadError, Refused, ShardId};
 use std::time::Duration;
 use thiserror::Error;
 
+const MEMORY_LIMIT: &str = "query.memory_max";
+
 /// Why a query, or one shard's part of it, has no answer.
 #[derive(Clone, Debug, Error)]
 pub enum QueryFailure {
@@ -43,7 +45,13 @@ impl QueryFailure {
             "the query needs more memory than query.memory_max ({max} bytes, shared by the queries on a node): use \
              fewer groups or aggregates, or raise the limit"
         );
-        QueryFailure::Limit { message, limit: "query.memory_max".to_owned(), max: Some(max) }
+        QueryFailure::Limit { message, limit: MEMORY_LIMIT.to_owned(), max: Some(max) }
+    }
+
+    /// Whether a query that needs less memory might succeed.
+    #[must_use]
+    pub fn is_out_of_memory(&self) -> bool {
+        matches!(self, QueryFailure::Limit { limit, .. } if limit == MEMORY_LIMIT)
     }
 
     /// Whether another replica might answer.
@@ -64,8 +72,8 @@ impl From<QueryError> for QueryFailure {
         match error {
             QueryError::Limit { limit: "groups_max", limit_value, .. } => QueryFailure::Limit {
                 message: format!(
-                    "the result has more groups than query.groups_max ({limit_value}): group by fewer columns, filter, \
-                     or raise the limit"
+                    "the result has more groups or rows than query.groups_max ({limit_value}): group by fewer columns, \
+                     filter, or raise the limit"
                 ),
                 limit: "query.groups_max".to_owned(),
                 max: Some(limit_value as u64),

@@ -218,7 +218,9 @@ impl ShardRunner {
     /// The kernel limits of a query. Kernels count groups, not bytes, so the memory limit becomes one on groups.
     pub(super) fn limits(&self, bound: &BoundQuery) -> Limits {
         let affordable = (self.config.memory_max / bound.group_bytes() as u64).max(1);
-        Limits { groups_max: self.config.groups_max.min(affordable as usize), ..Limits::default() }
+        let groups_max = self.config.groups_max.min(affordable as usize);
+        // Value counts are bounded by their reservations instead.
+        Limits { groups_max, top_values_max: usize::MAX, ..Limits::default() }
     }
 
     /// Names the limit that was really met.

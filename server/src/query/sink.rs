@@ -15,7 +15,6 @@ use kvorum_analytics::{
     Kind,
     aggregate::Merger,
     executor::{Choice, ExecuteError},
-    kernel::Cpu,
     keyspace::{Batch, Profile, Projection, View},
     limits::{CHUNK_ROWS, Limits},
     query::QueryError,
@@ -87,10 +86,11 @@ impl Fold {
     fn aggregate(&mut self, view: &View) -> Result<(), QueryError> {
         let (bound, started) = (self.task.plan.bind(&self.kinds)?, Instant::now());
         self.limits = self.runner.limits(&bound);
-        let (chunks, clock) = (view.chunks(&self.kinds), || started.elapsed());
+        let chunks = view.chunks(&self.kinds).into_iter().map(|chunk| bound.program.prepare(&chunk));
+        let (chunks, clock) = (chunks.collect::<Result<Vec<_>, _>>()?, || started.elapsed());
         let mut choice = self.task.executor;
         let (partial, explain) = loop {
-            match self.runner.executor().execute_partial(&chunks, &bound.query, choice, &self.limits, &clock) {
+            match self.runner.executor().execute_partial(&chunks, bound.program.query(), choice, &self.limits, &clock) {
                 Ok(result) => break result,
                 Err(ExecuteError::Query(error)) => return Err(error),
                 Err(ExecuteError::NotThere { name, reason }) => {
@@ -179,10 +179,8 @@ impl Page {
 
     fn matching(&self, view: &View) -> Result<Vec<usize>, QueryError> {
         let kinds = self.task.plan.kinds(&self.profile, &self.task.kinds);
-        match (&self.task.plan.bind(&kinds)?.query.filter, view.chunks(&kinds).first()) {
-            (Some(filter), Some(chunk)) => Cpu::new(1).select(filter, chunk),
-            _ => Ok((0..view.rows()).collect()),
-        }
+        let bound = self.task.plan.bind(&kinds)?;
+        view.chunks(&kinds).first().map_or(Ok(Vec::new()), |chunk| bound.program.matching(chunk))
     }
 }
 

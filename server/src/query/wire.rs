@@ -65,7 +65,7 @@ pub fn summary(skipped: &Skipped) -> proto::QuerySummary {
         values: *values,
     };
     let mismatches = skipped.mismatches.iter().map(mismatch).collect();
-    proto::QuerySummary { shards: Vec::new(), not_json: skipped.not_json, mismatches }
+    proto::QuerySummary { shards: Vec::new(), not_json: skipped.not_json, mismatches, estimates: Vec::new() }
 }
 
 fn row(values: &[Value]) -> proto::QueryRow {
@@ -88,7 +88,8 @@ fn row(values: &[Value]) -> proto::QueryRow {
 pub fn aggregate_replies(result: &Aggregated, keyspace: KeyspaceId) -> impl Iterator<Item = proto::AggregateReply> {
     let (mut columns, mut rows) = (result.answer.names().to_vec(), result.answer.rows().iter());
     let shards = result.shards.iter().cloned().map(|(it, stats, rows)| report(receipt(it, keyspace), stats, rows));
-    let mut summary = Some(proto::QuerySummary { shards: shards.collect(), ..summary(&result.skipped) });
+    let estimates = result.estimates.clone();
+    let mut summary = Some(proto::QuerySummary { shards: shards.collect(), estimates, ..summary(&result.skipped) });
     std::iter::from_fn(move || {
         summary.as_ref()?;
         let (mut reply, mut bytes) =

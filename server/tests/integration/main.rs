@@ -26,6 +26,7 @@ mod replicas;
 mod rocks_engine;
 mod rocks_raft;
 mod rocks_shard;
+mod sql;
 mod starting;
 mod stream;
 mod upkeep;

@@ -10,7 +10,7 @@ use kvorum_analytics::{
     executor::{Choice, Executor},
     kernel::Cpu,
     keyspace::Plan,
-    query::Text,
+    query::{Clauses, Statement},
 };
 use kvorum_api::{NodeId, ReadLevel, ShardId};
 use kvorum_consensus::Clock;
@@ -55,7 +55,9 @@ impl Queries {
     }
 
     pub(super) async fn aggregate(&self, store: &SimStore) -> Result<Aggregated, Failed> {
-        let text = Text { aggregates: AGGREGATES, filter: Some(FILTER), groups: Some(GROUP_BY) };
+        let mut clauses = Clauses::default();
+        (clauses.aggregates, clauses.filter, clauses.group_by) = (AGGREGATES, FILTER, GROUP_BY);
+        let text = Statement::of_clauses(clauses, Statement::TERMS_MAX).map_err(failed)?;
         let (plan, level) = (Arc::new(Plan::new(text, &[], None).map_err(failed)?), store.level(ReadLevel::Quorum));
         let task = Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor: Choice::Cpu, level };
         let result = coordinator::aggregate(&self.runner, &Dispatch(self, store), task).await.map_err(failed)?;

@@ -8,7 +8,7 @@ use kvorum_analytics::{
     executor::{Choice, Executor},
     kernel::{Cpu, cuda::Emulator},
     keyspace::Plan,
-    query::Text,
+    query::Statement,
 };
 use kvorum_api::{ClusterId, Mode, NodeId, ReadLevel, Sharding, StartCount};
 use kvorum_consensus::{
@@ -153,8 +153,8 @@ impl OneShard {
 
     /// Checks the sum of a column, and returns how it was answered.
     async fn sum(&self, column: &str, executor: Choice, expected: i64) -> ShardStats {
-        let text = Text { aggregates: &format!("sum({column})"), filter: None, groups: None };
-        let plan = Arc::new(Plan::new(text, &[], None).unwrap());
+        let statement = Statement::parse(&format!("select sum({column})"), &[]).unwrap();
+        let plan = Arc::new(Plan::new(statement, &[], None).unwrap());
         let task = Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor, level: ReadLevel::Linearizable };
         let Aggregated { answer, mut shards, .. } = coordinator::aggregate(&self.runner, self, task).await.unwrap();
         assert_eq!(answer.rows(), [[Value::I64(expected)]]);

@@ -1,0 +1,380 @@
+//! Translation of aggregate calls into kernel aggregates, and of their states into values.
+//!
+//! Exact medians, quantiles, modes and distinct counts all derive from one state: the count of each value, which is
+//! also the state of `top_k`.
+
+use super::{
+    Expr, Function, QueryError,
+    computed::{Operation, carried_by},
+    functions::choice,
+    syntax::call_of,
+    translate::{Translator, as_float},
+};
+use crate::{
+    aggregate::{FloatSum, State},
+    limits::Limits,
+    value::{Kind, Value},
+};
+use sqlparser::ast::{
+    self, DuplicateTreatment, Expr as Syntax, FunctionArg, FunctionArgExpr, FunctionArguments, OrderBySort,
+};
+use std::collections::BTreeMap;
+
+const NAMES: &str = "count count_distinct count_if countif sum min max avg mean variance var_samp var_pop stddev \
+    stddev_samp stddev_pop median quantile quantile_disc quantile_cont percentile_disc percentile_cont mode top_k \
+    approx_count_distinct approx_quantile approx_median histogram corr correlation arg_max arg_min argmax argmin \
+    max_by min_by bool_and bool_or any_value";
+
+/// The kernel aggregate that counts every value.
+pub const VALUE_COUNTS: Function = Function::Top(usize::MAX);
+
+pub fn names() -> impl Iterator<Item = &'static str> {
+    NAMES.split(' ')
+}
+
+pub fn is_aggregate(syntax: &Syntax) -> bool {
+    let Syntax::Function(call) = syntax else { return false };
+    let name = call.name.to_string();
+    names().any(|known| known.eq_ignore_ascii_case(&name))
+}
+
+pub fn is_distinct(call: &ast::Function) -> bool {
+    let FunctionArguments::List(list) = &call.args else { return false };
+    list.duplicate_treatment == Some(DuplicateTreatment::Distinct)
+}
+
+/// Whether the call may be one with [`Call::has_sketch`], before its types are known.
+pub fn has_sketch(syntax: &Syntax) -> bool {
+    let Syntax::Function(call) = syntax else { return false };
+    let name = call.name.to_string().to_lowercase();
+    (name == "count" && is_distinct(call))
+        || ["count_distinct", "median", "quantile", "percentile_"].iter().any(|start| name.starts_with(start))
+}
+
+/// How the state of a kernel aggregate becomes the value of a call.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Finish {
+    /// As [`State::finish`].
+    Plain,
+    PopulationVariance {
+        is_root: bool,
+    },
+    DistinctCount,
+    DistinctSum {
+        is_average: bool,
+    },
+    /// The quantile with linear interpolation.
+    Continuous(f64),
+    /// The value at rank `ceil(q n)`.
+    Discrete(f64),
+    Mode,
+    /// The value that the extreme sort key carries.
+    Carried,
+}
+
+/// A translated call.
+#[derive(Clone, Debug)]
+pub struct Call {
+    pub function: Function,
+    pub arguments: Vec<Expr>,
+    pub finish: Finish,
+    /// The type of its value. Lists have none and count as text.
+    pub kind: Kind,
+    /// Whether it is exact only if memory allows, and comes from a sketch otherwise.
+    pub has_sketch: bool,
+}
+
+/// Translates a call of an aggregate. Without `is_exact`, sketches stand in for value counts where they can.
+pub fn translate(it: &Translator<'_>, syntax: &Syntax, limits: &Limits, is_exact: bool) -> Result<Call, QueryError> {
+    let (Syntax::Function(call), Some((name, mut arguments))) = (syntax, call_of(syntax)) else {
+        let message = format!("`{syntax}` is no aggregate: count(), sum(x), avg(x), quantile(x, 0.9), …");
+        return Err(it.mismatch(message, syntax));
+    };
+    let is_distinct = is_distinct(call);
+    if let FunctionArguments::List(list) = &call.args {
+        let is_star = matches!(list.args[..], [FunctionArg::Unnamed(FunctionArgExpr::Wildcard)]) && !is_distinct;
+        if !list.clauses.is_empty() || !(is_star || list.args.len() == arguments.len()) {
+            return Err(it.mismatch(format!("`{name}` takes expressions as arguments, and no clause"), syntax));
+        }
+    }
+    let takes_order = name.starts_with("percentile_") || name == "mode";
+    match &call.within_group[..] {
+        [] if call.over.is_none() && call.null_treatment.is_none() => {}
+        [order] if takes_order && order.options.sort != Some(OrderBySort::Desc) => arguments.insert(0, &order.expr),
+        _ => return Err(it.mismatch(format!("`{name}` takes no window or order of this form"), syntax)),
+    }
+    let reader = Reader { it, limits, syntax, name: &name, arguments: &arguments, is_exact };
+    let mut translated = if is_distinct { reader.distinct()? } else { reader.read()? };
+    if let Some(filter) = &call.filter {
+        let first = translated.arguments.first().cloned().unwrap_or(Expr::Constant(Value::I64(1)));
+        // A row with a null argument does not count.
+        let first = choice(it, vec![it.condition(filter)?], vec![first], syntax)?;
+        translated.arguments.splice(..translated.arguments.len().min(1), [first]);
+    }
+    Ok(translated)
+}
+
+struct Reader<'a> {
+    it: &'a Translator<'a>,
+    limits: &'a Limits,
+    syntax: &'a Syntax,
+    name: &'a str,
+    arguments: &'a [&'a Syntax],
+    is_exact: bool,
+}
+
+fn plain(function: Function, arguments: Vec<Expr>, kind: Kind) -> Call {
+    Call { function, arguments, finish: Finish::Plain, kind, has_sketch: false }
+}
+
+/// A call whose value has the type of its argument.
+fn same_kind(function: Function, argument: Expr) -> Call {
+    let kind = argument.kind();
+    plain(function, vec![argument], kind)
+}
+
+impl Reader<'_> {
+    fn refuse(&self, message: &str) -> QueryError {
+        self.it.mismatch(message.to_owned(), self.syntax)
+    }
+
+    fn read(&self) -> Result<Call, QueryError> {
+        Ok(match self.name {
+            "count" if self.arguments.is_empty() => plain(Function::Count, Vec::new(), Kind::I64),
+            "count" => plain(Function::Count, vec![self.any(0, 1)?], Kind::I64),
+            "count_if" | "countif" => {
+                let (condition, one) = (self.it.condition(self.syntax_of(0, 1)?)?, Expr::Constant(Value::I64(1)));
+                plain(Function::Count, vec![choice(self.it, vec![condition], vec![one], self.syntax)?], Kind::I64)
+            }
+            "count_distinct" => self.distinct()?,
+            "approx_count_distinct" => plain(Function::CountDistinct, vec![self.any(0, 1)?], Kind::I64),
+            "sum" => same_kind(Function::Sum, self.summand()?),
+            "avg" | "mean" => plain(Function::Average, vec![self.summand()?], Kind::F64),
+            "min" | "any_value" => same_kind(Function::Min, self.any(0, 1)?),
+            "max" => same_kind(Function::Max, self.any(0, 1)?),
+            "bool_and" => same_kind(Function::Min, self.it.condition(self.syntax_of(0, 1)?)?),
+            "bool_or" => same_kind(Function::Max, self.it.condition(self.syntax_of(0, 1)?)?),
+            "variance" | "var_samp" | "var_pop" | "stddev" | "stddev_samp" | "stddev_pop" => {
+                let is_root = self.name.starts_with("stddev");
+                let finish =
+                    if self.name.ends_with("_pop") { Finish::PopulationVariance { is_root } } else { Finish::Plain };
+                Call { finish, ..plain(Function::Variance { is_root }, vec![self.float(0, 1)?], Kind::F64) }
+            }
+            "median" => self.quantile(Finish::Continuous, 1)?,
+            "quantile_cont" | "percentile_cont" => self.quantile(Finish::Continuous, 2)?,
+            "quantile" | "quantile_disc" | "percentile_disc" => self.quantile(Finish::Discrete, 2)?,
+            "approx_median" => plain(Function::Quantile(0.5), vec![self.number(0, 1)?], Kind::F64),
+            "approx_quantile" => plain(Function::Quantile(self.rank()?), vec![self.number(0, 2)?], Kind::F64),
+            "mode" => Call { finish: Finish::Mode, ..same_kind(VALUE_COUNTS, self.any(0, 1)?) },
+            "arg_max" | "argmax" | "max_by" => self.argument_at(Function::Max)?,
+            "arg_min" | "argmin" | "min_by" => self.argument_at(Function::Min)?,
+            "top_k" => {
+                let count = self.count(1, 2, "top_values_max", self.limits.top_values_max)?;
+                plain(Function::Top(count), vec![self.any(0, 2)?], Kind::Text)
+            }
+            "histogram" => self.histogram()?,
+            "corr" => {
+                plain(Function::Correlation { is_matrix: false }, vec![self.float(0, 2)?, self.float(1, 2)?], Kind::F64)
+            }
+            "correlation" => self.correlation()?,
+            other => {
+                let known = names().collect::<Vec<_>>().join(", ");
+                return Err(self.refuse(&format!("there is no aggregate `{other}`: {known}")));
+            }
+        })
+    }
+
+    fn distinct(&self) -> Result<Call, QueryError> {
+        Ok(match self.name {
+            "count" | "count_distinct" => {
+                let (function, finish) = if self.is_exact {
+                    (VALUE_COUNTS, Finish::DistinctCount)
+                } else {
+                    (Function::CountDistinct, Finish::Plain)
+                };
+                Call { finish, has_sketch: true, ..plain(function, vec![self.any(0, 1)?], Kind::I64) }
+            }
+            "sum" | "avg" | "mean" => {
+                let finish = Finish::DistinctSum { is_average: self.name != "sum" };
+                Call { function: VALUE_COUNTS, finish, ..self.read()? }
+            }
+            "min" | "max" => self.read()?,
+            _ => return Err(self.refuse("only count, sum, avg, min and max take `distinct`")),
+        })
+    }
+
+    fn quantile(&self, finish: fn(f64) -> Finish, wanted: usize) -> Result<Call, QueryError> {
+        let rank = if wanted == 1 { 0.5 } else { self.rank()? };
+        let argument = self.any(0, wanted)?;
+        if argument.kind() == Kind::Timestamp {
+            return Ok(Call { finish: finish(rank), ..same_kind(VALUE_COUNTS, argument) });
+        }
+        let argument = self.checked_number(argument, 0)?;
+        let kind = if self.is_exact && self.name.ends_with("_disc") { argument.kind() } else { Kind::F64 };
+        let (function, finish) =
+            if self.is_exact { (VALUE_COUNTS, finish(rank)) } else { (Function::Quantile(rank), Finish::Plain) };
+        Ok(Call { function, arguments: vec![argument], finish, kind, has_sketch: true })
+    }
+
+    fn rank(&self) -> Result<f64, QueryError> {
+        let rank = Some(self.constant(1, 2)?).filter(|rank| (0.0..=1.0).contains(rank));
+        rank.ok_or_else(|| self.refuse("a quantile is a number from 0 to 1"))
+    }
+
+    fn argument_at(&self, extreme: Function) -> Result<Call, QueryError> {
+        let arguments = vec![self.any(0, 2)?, self.any(1, 2)?];
+        let kind = arguments[0].kind();
+        let key = self.it.computed(Operation::SortKey, arguments, Kind::Text, self.syntax)?;
+        Ok(Call { finish: Finish::Carried, ..plain(extreme, vec![key], kind) })
+    }
+
+    fn histogram(&self) -> Result<Call, QueryError> {
+        let (low, high) = (self.constant(1, 4)?, self.constant(2, 4)?);
+        let bins = self.count(3, 4, "bins_max", self.limits.bins_max)?;
+        if !(low.is_finite() && high.is_finite() && low < high) {
+            return Err(self.refuse("a histogram reaches from a number up to a larger one"));
+        }
+        Ok(plain(Function::Histogram { low, high, bins }, vec![self.float(0, 4)?], Kind::Text))
+    }
+
+    fn correlation(&self) -> Result<Call, QueryError> {
+        let columns = self.arguments.len();
+        if columns < 2 {
+            return Err(self.refuse("a correlation is between two columns or more"));
+        }
+        if columns > self.limits.matrix_columns_max {
+            let (limit, limit_value) = ("matrix_columns_max", self.limits.matrix_columns_max);
+            return Err(QueryError::Limit { what: "the columns of a correlation", limit, limit_value });
+        }
+        let arguments = (0..columns).map(|place| self.float(place, columns)).collect::<Result<_, _>>()?;
+        Ok(plain(Function::Correlation { is_matrix: true }, arguments, Kind::Text))
+    }
+
+    fn syntax_of(&self, place: usize, wanted: usize) -> Result<&Syntax, QueryError> {
+        if self.arguments.len() != wanted {
+            let plural = if wanted == 1 { "" } else { "s" };
+            let got = self.arguments.len();
+            return Err(self.refuse(&format!("`{}` takes {wanted} argument{plural}, not {got}", self.name)));
+        }
+        Ok(self.arguments[place])
+    }
+
+    fn any(&self, place: usize, wanted: usize) -> Result<Expr, QueryError> {
+        self.it.expr(self.syntax_of(place, wanted)?)
+    }
+
+    /// The argument of `sum` or `avg`, where true counts as 1.
+    fn summand(&self) -> Result<Expr, QueryError> {
+        match self.any(0, 1)? {
+            flag if flag.kind() == Kind::Bool => self.it.as_integer(flag, self.syntax),
+            other => self.checked_number(other, 0),
+        }
+    }
+
+    fn number(&self, place: usize, wanted: usize) -> Result<Expr, QueryError> {
+        self.checked_number(self.any(place, wanted)?, place)
+    }
+
+    fn checked_number(&self, expr: Expr, place: usize) -> Result<Expr, QueryError> {
+        let (syntax, kind) = (self.arguments[place], expr.kind());
+        match kind {
+            Kind::I64 | Kind::F64 => Ok(expr),
+            _ => Err(self.it.mismatch(format!("`{}` takes numbers, `{syntax}` is {kind}", self.name), syntax)),
+        }
+    }
+
+    fn float(&self, place: usize, wanted: usize) -> Result<Expr, QueryError> {
+        self.number(place, wanted).map(as_float)
+    }
+
+    fn constant(&self, place: usize, wanted: usize) -> Result<f64, QueryError> {
+        let syntax = self.syntax_of(place, wanted)?;
+        let number = self.it.expr(syntax)?.constant().and_then(float_of);
+        number.ok_or_else(|| self.it.mismatch(format!("`{syntax}` is not a constant number"), syntax))
+    }
+
+    fn count(&self, place: usize, wanted: usize, limit: &'static str, most: usize) -> Result<usize, QueryError> {
+        let number = self.constant(place, wanted)?;
+        if number < 1.0 || number.fract() != 0.0 {
+            return Err(self.refuse(&format!("`{}` takes a whole number from 1", self.name)));
+        }
+        if number > most as f64 {
+            return Err(QueryError::Limit { what: "the values asked for", limit, limit_value: most });
+        }
+        Ok(number as usize)
+    }
+}
+
+fn float_of(value: &Value) -> Option<f64> {
+    match value {
+        Value::I64(number) => Some(*number as f64),
+        Value::F64(number) => Some(*number),
+        _ => None,
+    }
+}
+
+impl Call {
+    /// Its value for one group.
+    pub fn value(&self, state: &State) -> Value {
+        let value = match (self.finish, state) {
+            (Finish::PopulationVariance { is_root }, State::Moments(moments)) => {
+                moments.population_variance().map(|it| Value::F64(if is_root { it.sqrt() } else { it }))
+            }
+            (Finish::Carried, State::Extreme { best: Value::Text(key), .. }) => carried_by(key, self.kind),
+            (Finish::DistinctCount, State::Top(counts)) => Some(Value::I64(counts.len() as i64)),
+            (Finish::DistinctSum { is_average }, State::Top(counts)) => Some(distinct_sum(counts, is_average)),
+            // Of equally frequent values the smallest.
+            (Finish::Mode, State::Top(counts)) => counts.iter().rev().max_by_key(|it| it.1).map(|it| it.0.clone()),
+            (Finish::Continuous(rank), State::Top(counts)) => interpolated(counts, rank),
+            (Finish::Discrete(rank), State::Top(counts)) => {
+                // As `ceil(rank × n)`, but 0.07 × 100 must not round up to 8.
+                let total = counts.values().sum::<u64>() as f64;
+                let position = (total - (total - rank * total).floor()).max(1.0) as u64 - 1;
+                nth(counts, position).map(|value| match self.kind {
+                    Kind::F64 => float_of(value).map_or(Value::Missing, Value::F64),
+                    _ => value.clone(),
+                })
+            }
+            _ => Some(state.finish(&self.function)),
+        };
+        value.unwrap_or(Value::Missing)
+    }
+}
+
+/// The value at a position in ascending order, counted from 0.
+fn nth(counts: &BTreeMap<Value, u64>, position: u64) -> Option<&Value> {
+    let mut seen = 0;
+    let is_reached = |(_, count): &(&Value, &u64)| {
+        seen += **count;
+        seen > position
+    };
+    counts.iter().find(is_reached).map(|(value, _)| value)
+}
+
+fn interpolated(counts: &BTreeMap<Value, u64>, rank: f64) -> Option<Value> {
+    let position = counts.values().sum::<u64>().checked_sub(1)? as f64 * rank;
+    let (low, high) = (nth(counts, position as u64)?, nth(counts, position.ceil() as u64)?);
+    let share = position.fract();
+    if let (Value::Timestamp(low), Value::Timestamp(high)) = (low, high) {
+        return Some(Value::Timestamp(low.saturating_add((high.abs_diff(*low) as f64 * share).round() as i64)));
+    }
+    let (low, high) = (float_of(low)?, float_of(high)?);
+    Some(Value::F64(if low == high { low } else { low * (1.0 - share) + high * share }))
+}
+
+fn distinct_sum(counts: &BTreeMap<Value, u64>, is_average: bool) -> Value {
+    let mut state = match counts.keys().next() {
+        Some(Value::F64(_)) => State::Float(FloatSum::default()),
+        _ => State::Whole { count: 0, sum: 0 },
+    };
+    for value in counts.keys() {
+        match (&mut state, value) {
+            (State::Float(sum), Value::F64(number)) => sum.add(*number),
+            (State::Whole { count, sum }, Value::I64(number)) => {
+                (*count, *sum) = (*count + 1, *sum + i128::from(*number))
+            }
+            _ => {}
+        }
+    }
+    state.finish(if is_average { &Function::Average } else { &Function::Sum })
+}

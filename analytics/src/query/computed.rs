@@ -1,0 +1,158 @@
+//! Computed columns: the expressions that no kernel implements, evaluated row by row.
+//!
+//! To the kernels a computed column is an ordinary column after those of the schema, so `sum(round(x))` and
+//! `lower(name) = 'ua'` run on any executor.
+//!
+//! **Invariant.** A computed column refers only to earlier columns. Its arguments are evaluated on demand, so a `CASE`
+//! arm that is not taken cannot fail.
+
+use super::{Expr, Place, QueryError, builtins::Builtin, whole};
+use crate::{
+    answer::text_of,
+    chunk::Cell,
+    load::cells,
+    text::quoted,
+    value::{Kind, Value},
+};
+
+/// The input column that holds the position of a row in its file.
+pub const ROW_NUMBER: usize = usize::MAX;
+
+/// Reads a column of the current row.
+pub type Input<'a> = &'a dyn Fn(usize) -> Result<Value, QueryError>;
+
+#[derive(Clone, Debug)]
+pub enum Operation {
+    /// Pairs of condition and result, then an optional default.
+    Case,
+    /// The first argument that is not null.
+    Coalesce,
+    /// The largest or smallest argument that is not null.
+    Extreme {
+        is_max: bool,
+    },
+    /// The texts joined; nulls are left out, or make the result null.
+    Concat {
+        skips_nulls: bool,
+    },
+    Cast {
+        is_try: bool,
+    },
+    /// A text that sorts as the second argument and carries the first: `arg_max` is the maximum of these.
+    SortKey,
+    Builtin(String, &'static Builtin),
+}
+
+#[derive(Clone, Debug)]
+pub struct Computed {
+    pub operation: Operation,
+    pub arguments: Vec<Expr>,
+    pub kind: Kind,
+    pub place: Place,
+}
+
+/// Computed columns, numbered from `first`.
+#[derive(Clone, Debug, Default)]
+pub struct ComputedColumns {
+    pub first: usize,
+    pub list: Vec<Computed>,
+}
+
+impl ComputedColumns {
+    /// The value of any column in the row that `input` reads.
+    pub fn value(&self, index: usize, input: Input<'_>) -> Result<Value, QueryError> {
+        match index.checked_sub(self.first).and_then(|index| self.list.get(index)) {
+            Some(computed) => computed.evaluate(&|index| self.value(index, input)),
+            None => input(index),
+        }
+    }
+}
+
+impl Computed {
+    pub fn evaluate(&self, column: Input<'_>) -> Result<Value, QueryError> {
+        let values = || self.arguments.iter().map(|argument| argument.evaluate(column));
+        match &self.operation {
+            Operation::Case => {
+                for arm in self.arguments.chunks(2) {
+                    match arm {
+                        [condition, _] if condition.evaluate(column)? != Value::Bool(true) => {}
+                        [.., result] => return result.evaluate(column),
+                        [] => {}
+                    }
+                }
+                Ok(Value::Missing)
+            }
+            Operation::Coalesce => {
+                values().find(|value| !matches!(value, Ok(Value::Missing))).unwrap_or(Ok(Value::Missing))
+            }
+            _ => self.apply(values().collect::<Result<_, _>>()?),
+        }
+    }
+
+    fn apply(&self, values: Vec<Value>) -> Result<Value, QueryError> {
+        let fail = |message: String| QueryError::Mismatch { message, place: self.place.clone() };
+        let has_null = values.iter().any(Value::is_missing);
+        Ok(match &self.operation {
+            Operation::Extreme { is_max } => {
+                let present = values.into_iter().filter(|value| !value.is_missing());
+                if *is_max { present.max() } else { present.min() }.unwrap_or(Value::Missing)
+            }
+            Operation::Concat { skips_nulls } if *skips_nulls || !has_null => {
+                Value::Text(values.iter().map(text_of).collect::<String>().into())
+            }
+            Operation::Cast { is_try } if !has_null => match cast(&values[0], self.kind) {
+                Some(value) => value,
+                None if *is_try => Value::Missing,
+                None => {
+                    let (value, kind) = (quoted(&text_of(&values[0])), self.kind);
+                    return Err(fail(format!("{value} cannot be cast to {kind}; try_cast makes it null")));
+                }
+            },
+            Operation::SortKey if !has_null => Value::Text(sort_key(&values[1], &values[0]).into()),
+            Operation::Builtin(name, builtin) if !has_null => (builtin.apply)(&values).ok_or_else(|| {
+                let shown: Vec<String> = values.iter().map(|value| quoted(&text_of(value))).collect();
+                fail(format!("`{name}` is not defined for {}", shown.join(", ")))
+            })?,
+            _ => Value::Missing,
+        })
+    }
+}
+
+/// `None` if the value does not convert.
+pub fn cast(value: &Value, kind: Kind) -> Option<Value> {
+    Some(match (value, kind) {
+        (_, Kind::Text) => Value::Text(text_of(value).into()),
+        (Value::Text(text), _) => match cells::read(kind, text) {
+            Some(Cell::Pattern(pattern)) => Value::of_pattern(kind, pattern),
+            _ if kind == Kind::I64 && text.contains('.') => {
+                Value::I64(whole(text.trim().parse::<f64>().ok()?.round())?)
+            }
+            _ => return None,
+        },
+        (Value::Bool(flag), Kind::I64) => Value::I64(i64::from(*flag)),
+        (Value::Bool(flag), Kind::F64) => Value::F64(f64::from(*flag)),
+        (Value::I64(number), Kind::Bool) => Value::Bool(*number != 0),
+        (Value::F64(number), Kind::Bool) => Value::Bool(*number != 0.0),
+        (Value::F64(number), Kind::I64) => Value::I64(whole(*number)?),
+        _ => return None,
+    })
+}
+
+/// Ends the sorted part of a sort key; NUL within it is escaped to sort above this.
+const KEY_END: &str = "\0\0";
+
+fn sort_key(order: &Value, carried: &Value) -> String {
+    const SIGN: u64 = 1 << 63;
+    let sorted = match (order, order.pattern()) {
+        (Value::F64(_), Some(bits)) if bits & SIGN != 0 => format!("{:016x}", !bits),
+        (_, Some(bits)) => format!("{:016x}", bits ^ SIGN),
+        (_, None) => text_of(order).replace('\0', "\0\u{1}"),
+    };
+    sorted + KEY_END + &carried.pattern().map_or_else(|| text_of(carried), |bits| bits.to_string())
+}
+
+/// The value of type `kind` that a sort key carries.
+pub fn carried_by(key: &str, kind: Kind) -> Option<Value> {
+    let (_, carried) = key.split_once(KEY_END)?;
+    Some(if kind == Kind::Text { Value::Text(carried.into()) } else { Value::of_pattern(kind, carried.parse().ok()?) })
+}

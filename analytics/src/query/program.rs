@@ -1,0 +1,196 @@
+//! Program: a compiled statement, in the three steps in which it runs.
+//!
+//! ```text
+//!   chunks ─prepare─▶ chunks with computed columns ─kernel─▶ Partial ─finish─▶ having, order, limit ─▶ Answer
+//! ```
+//!
+//! The first two steps run next to the data; partials merge before the last. A query without aggregates makes each
+//! row a group of its own, and with a limit each chunk contributes only its best rows.
+
+use super::{
+    Expr, Place, Query, QueryError,
+    aggregates::Call,
+    computed::{ComputedColumns, ROW_NUMBER},
+};
+use crate::{
+    aggregate::Partial,
+    answer::Answer,
+    chunk::{Builder, Chunk, Column, Selection},
+    kernel::Cpu,
+    limits::CHUNK_ROWS,
+    store::cell_of,
+    value::{Kind, Value},
+};
+use std::{cmp::Ordering, collections::BTreeSet, sync::Arc};
+
+/// Bytes of text that the computed columns of one chunk may hold.
+const COMPUTED_BYTES_MAX: usize = 128 << 20;
+
+#[derive(Debug)]
+pub(super) struct SortKey {
+    pub expr: Expr,
+    pub is_descending: bool,
+    pub nulls_first: bool,
+}
+
+/// A type-checked statement. From [`super::Statement::compile`].
+#[derive(Debug)]
+pub struct Program {
+    pub(super) query: Query,
+    pub(super) row_columns: ComputedColumns,
+    /// Each aggregate call: its text, its meaning, and the index of its state.
+    pub(super) calls: Vec<(String, Call, usize)>,
+    pub(super) output_columns: ComputedColumns,
+    pub(super) names: Vec<String>,
+    pub(super) outputs: Vec<Expr>,
+    pub(super) having: Option<Expr>,
+    pub(super) order: Vec<SortKey>,
+    pub(super) offset: usize,
+    pub(super) limit: usize,
+    pub(super) is_distinct: bool,
+    pub(super) selects_rows: bool,
+}
+
+impl Program {
+    /// What a kernel computes over the chunks of [`Program::prepare`].
+    #[must_use]
+    pub fn query(&self) -> &Query {
+        &self.query
+    }
+
+    /// The aggregates that are estimates if the statement is compiled as approximate, and exact otherwise.
+    #[must_use]
+    pub fn approximable(&self) -> Vec<String> {
+        self.calls.iter().filter(|(_, call, _)| call.has_sketch).map(|(name, ..)| name.clone()).collect()
+    }
+
+    /// The rows of `chunk` that are not deleted and pass the filter, ascending.
+    ///
+    /// # Errors
+    /// The filter fails in one of the rows.
+    pub fn matching(&self, chunk: &Chunk) -> Result<Vec<usize>, QueryError> {
+        let live = (0..chunk.rows()).filter(|row| chunk.deleted().is_none_or(|deleted| !deleted.contains(*row)));
+        let Some(filter) = &self.query.filter else { return Ok(live.collect()) };
+        let mut needed = Vec::new();
+        filter.collect_columns(&mut needed);
+        match needed.iter().any(|column| *column >= self.row_columns.first) {
+            true => Cpu::new(1).select(filter, &self.extended(chunk, &live.collect::<Vec<_>>(), &needed)?),
+            false => Cpu::new(1).select(filter, chunk),
+        }
+    }
+
+    /// Appends the computed columns to a chunk.
+    ///
+    /// # Errors
+    /// An expression fails in a row that passes the filter.
+    pub fn prepare(&self, chunk: &Arc<Chunk>) -> Result<Arc<Chunk>, QueryError> {
+        if self.row_columns.list.is_empty() && !self.selects_rows {
+            return Ok(chunk.clone());
+        }
+        let (mut rows, wanted) = (self.matching(chunk)?, self.offset.saturating_add(self.limit));
+        if self.selects_rows && wanted < rows.len() {
+            rows = self.best_rows(chunk, rows, wanted)?;
+        }
+        self.extended(chunk, &rows, &self.query.columns()).map(Arc::new)
+    }
+
+    fn value(&self, chunk: &Chunk, row: usize, column: usize) -> Result<Value, QueryError> {
+        self.row_columns.value(column, &|column| match column {
+            ROW_NUMBER => Ok(Value::I64((chunk.id() * CHUNK_ROWS as u64 + row as u64).cast_signed())),
+            column => Ok(chunk.columns()[column].get(row)),
+        })
+    }
+
+    /// The first `wanted` of `rows` in the order of the result, ascending by position.
+    fn best_rows(&self, chunk: &Chunk, rows: Vec<usize>, wanted: usize) -> Result<Vec<usize>, QueryError> {
+        let ranked = rows.into_iter().map(|row| {
+            let key = |index: usize| self.value(chunk, row, self.query.groups[index]);
+            let order: Vec<Value> = self.order.iter().map(|it| it.expr.evaluate(&key)).collect::<Result<_, _>>()?;
+            Ok((order, key(0)?, row))
+        });
+        let mut ranked = ranked.collect::<Result<Vec<_>, QueryError>>()?;
+        ranked.select_nth_unstable_by(wanted, |one, other| self.compare(&one.0, &other.0).then(one.1.cmp(&other.1)));
+        let mut rows: Vec<usize> = ranked[..wanted].iter().map(|it| it.2).collect();
+        rows.sort_unstable();
+        Ok(rows)
+    }
+
+    /// The chunk with only `rows` live, and with the computed columns. Those that are not `needed` are null.
+    fn extended(&self, chunk: &Chunk, rows: &[usize], needed: &[usize]) -> Result<Chunk, QueryError> {
+        let mut deleted = Selection::all(chunk.rows());
+        rows.iter().for_each(|row| deleted.remove(*row));
+        let (mut columns, mut bytes) = (chunk.columns().to_vec(), 0);
+        columns.truncate(self.row_columns.first);
+        let unused = Column::nulls(Kind::I64, chunk.rows());
+        for (index, computed) in (self.row_columns.first..).zip(&self.row_columns.list) {
+            if !needed.contains(&index) {
+                columns.push(unused.clone());
+                continue;
+            }
+            let mut builder = Builder::new([computed.kind]);
+            for row in 0..chunk.rows() {
+                let value = if deleted.contains(row) { Value::Missing } else { self.value(chunk, row, index)? };
+                bytes += if let Value::Text(text) = &value { text.len() } else { 8 };
+                if bytes > COMPUTED_BYTES_MAX {
+                    let (what, limit) = ("the bytes computed for 65,536 rows", "computed_bytes_max");
+                    return Err(QueryError::Limit { what, limit, limit_value: COMPUTED_BYTES_MAX });
+                }
+                builder.push(0, cell_of(&value));
+                builder.end_row();
+            }
+            columns.extend_from_slice(builder.seal(0).columns());
+        }
+        let deleted = (rows.len() < chunk.rows()).then(|| Arc::new(deleted));
+        Ok(Chunk::new(chunk.id(), chunk.rows(), columns).with_deleted(deleted))
+    }
+
+    fn compare(&self, one: &[Value], other: &[Value]) -> Ordering {
+        let order = |(key, (one, other)): (&SortKey, (&Value, &Value))| {
+            let is_reversed = if one.is_missing() || other.is_missing() { key.nulls_first } else { key.is_descending };
+            if is_reversed { other.cmp(one) } else { one.cmp(other) }
+        };
+        self.order.iter().zip(one.iter().zip(other)).map(order).find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
+    }
+
+    /// The result, from the merged partial of all rows. Rows that the order does not tell apart ascend by group.
+    ///
+    /// # Errors
+    /// An expression fails for one of the groups.
+    pub fn finish(&self, partial: &Partial) -> Result<Answer, QueryError> {
+        let (mut rows, mut seen) = (Vec::new(), BTreeSet::new());
+        for group in partial.groups() {
+            let aggregates = self.calls.iter().map(|(_, call, state)| call.value(&group.states[*state]));
+            let inputs: Vec<Value> = group.key.iter().cloned().chain(aggregates).collect();
+            let value = |expr: &Expr| self.output(expr, &inputs);
+            if self.having.as_ref().map(value).transpose()?.is_some_and(|passes| passes != Value::Bool(true)) {
+                continue;
+            }
+            let row: Vec<Value> = self.outputs.iter().map(value).collect::<Result<_, _>>()?;
+            if !self.is_distinct || seen.insert(row.clone()) {
+                rows.push((self.order.iter().map(|key| value(&key.expr)).collect::<Result<Vec<_>, _>>()?, row));
+            }
+        }
+        rows.sort_by(|one, other| self.compare(&one.0, &other.0));
+        let rows = rows.into_iter().skip(self.offset).take(self.limit).map(|(_, row)| row).collect();
+        Ok(Answer::of_rows(self.names.clone(), rows))
+    }
+
+    /// Lists and sums beyond 64 bits can be shown and sorted, but not computed with.
+    fn output(&self, expr: &Expr, inputs: &[Value]) -> Result<Value, QueryError> {
+        if let Expr::Column { index, .. } = expr
+            && let Some(value) = inputs.get(*index)
+        {
+            return Ok(value.clone());
+        }
+        let input = |index: usize| {
+            let problem = match &inputs[index] {
+                Value::Wide(_) => "exceeds 64 bits; cast its argument to double",
+                Value::List(_) => "is a list, which cannot be part of an expression",
+                value => return Ok(value.clone()),
+            };
+            let message = format!("`{}` {problem}", self.calls[index - self.query.groups.len()].0);
+            Err(QueryError::Mismatch { message, place: Place { part: "aggregates", line: 1, column: 1 } })
+        };
+        expr.evaluate(&|index| self.output_columns.value(index, &input))
+    }
+}

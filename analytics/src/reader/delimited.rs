@@ -1,0 +1,330 @@
+//! Delimited text: splits rows into cells.
+//!
+//! The `csv` crate is not used here because it takes a quote that is never closed for the rest of the file, without
+//! an error. Quoting follows RFC 4180. Spaces around a cell are not part of it unless they are within its quotes, and
+//! quotes that do not enclose the whole cell are text.
+
+use super::{
+    ReadError, ReadOptions, Record, beginning,
+    dialect::Dialect,
+    input::{Buffer, Decoding, NOT_UTF8, count_lines},
+};
+use crate::text::quoted;
+use encoding_rs::WINDOWS_1252;
+use memchr::{memchr, memchr2, memchr3};
+use std::ops::Range;
+
+/// Cells of one row at most.
+pub const CELLS_MAX: usize = 65_536;
+
+/// The first cell of a row that sums up the others.
+const TOTALS: [&str; 6] = ["total", "totals", "total:", "grand total", "sum", "summe"];
+
+/// The cells of one row.
+#[derive(Debug, Default)]
+pub struct Cells {
+    text: String,
+    spans: Vec<Range<usize>>,
+}
+
+impl Cells {
+    /// The cells, without their quotes.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &str> {
+        self.spans.iter().map(|span| &self.text[span.clone()])
+    }
+
+    /// One cell.
+    ///
+    /// # Panics
+    /// If the row has no such column.
+    #[must_use]
+    pub fn get(&self, column: usize) -> &str {
+        &self.text[self.spans[column].clone()]
+    }
+}
+
+/// The cells of a row before their encoding is checked. An ASCII byte lies between any two.
+#[derive(Debug, Default)]
+pub struct RawCells {
+    pub bytes: Vec<u8>,
+    pub spans: Vec<Range<usize>>,
+}
+
+impl RawCells {
+    pub fn is_blank(&self) -> bool {
+        self.spans.iter().all(Range::is_empty)
+    }
+
+    /// Adds the cell at `span` of `bytes`, without the spaces around it.
+    #[inline]
+    fn push_trimmed(&mut self, mut span: Range<usize>) {
+        while !span.is_empty() && matches!(self.bytes[span.start], b' ' | b'\t') {
+            span.start += 1;
+        }
+        while !span.is_empty() && matches!(self.bytes[span.end - 1], b' ' | b'\t') {
+            span.end -= 1;
+        }
+        self.push(span);
+    }
+
+    #[inline]
+    fn push(&mut self, span: Range<usize>) {
+        if self.spans.len() <= CELLS_MAX {
+            self.spans.push(span);
+        }
+    }
+
+    /// Decodes each cell as Windows-1252.
+    pub fn decoded(&self) -> impl Iterator<Item = String> {
+        self.spans.iter().map(|span| WINDOWS_1252.decode_without_bom_handling(&self.bytes[span.clone()]).0.into_owned())
+    }
+}
+
+/// Why no row was split off.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Incomplete {
+    NeedsMore,
+    /// The quote at this offset is not closed at the end of a cell.
+    OpenQuote(usize),
+}
+
+/// A row that was split off.
+#[derive(Debug, Default)]
+pub struct Split {
+    /// With its line end.
+    pub length: usize,
+    pub lines: u64,
+    /// Whether a quoted cell spans lines that would each be a row of the right width.
+    swallows_rows: bool,
+}
+
+/// Splits off the first row of `data`. `width` is that of the header, or 0.
+pub fn split(
+    data: &[u8],
+    is_end: bool,
+    (delimiter, width): (u8, usize),
+    out: &mut RawCells,
+) -> Result<Split, Incomplete> {
+    out.bytes.clear();
+    out.spans.clear();
+    let (mut row, mut end) = (Split::default(), memchr3(b'\n', b'\r', b'"', data).unwrap_or(data.len()));
+    if data.get(end) == Some(&b'"') {
+        end = split_quoted(data, is_end, (delimiter, width), out, &mut row)?;
+    } else {
+        out.bytes.extend_from_slice(&data[..end]);
+        let mut start = 0;
+        for (at, _) in data[..end].iter().enumerate().filter(|(_, byte)| **byte == delimiter) {
+            out.push_trimmed(start..at);
+            start = at + 1;
+        }
+        out.push_trimmed(start..end);
+    }
+    match &data[end..] {
+        [] | [b'\r'] if !is_end => Err(Incomplete::NeedsMore),
+        rest => {
+            let line_end = if rest.starts_with(b"\r\n") { 2 } else { rest.len().min(1) };
+            Ok(Split { length: end + line_end, lines: row.lines + 1, ..row })
+        }
+    }
+}
+
+/// Splits a row that contains a quote, and returns the offset of its line end.
+fn split_quoted(
+    data: &[u8],
+    is_end: bool,
+    (delimiter, width): (u8, usize),
+    out: &mut RawCells,
+    row: &mut Split,
+) -> Result<usize, Incomplete> {
+    let after_spaces = |at: usize| at + data[at..].iter().take_while(|it| **it == b' ' && **it != delimiter).count();
+    let cell_end = |at: usize| memchr3(delimiter, b'\n', b'\r', &data[at..]).map_or(data.len(), |end| at + end);
+    let mut at = 0;
+    loop {
+        let (open, start) = (after_spaces(at), out.bytes.len());
+        let (mut text_end, mut enclosed) = (at, None);
+        if data.get(open) == Some(&b'"') {
+            let close = closing_quote(data, open).filter(|close| is_end || after_spaces(close + 1) < data.len());
+            if close.is_none() && !is_end {
+                return Err(Incomplete::NeedsMore);
+            }
+            let lines = close.map_or(0, |close| count_lines(&data[open..close]));
+            let is_enclosing = |close: &usize| cell_end(close + 1) == after_spaces(close + 1);
+            let swallows = lines > 0 && close.is_some_and(|close| are_rows(data, close, (delimiter, width)));
+            match (close.filter(is_enclosing), close) {
+                // Writers of TSV rarely quote, so a quote there is text unless it clearly is not.
+                (None, _) if delimiter == b'\t' => {}
+                (Some(_), _) if delimiter == b'\t' && swallows => {}
+                (Some(close), _) => {
+                    (row.lines, row.swallows_rows) = (row.lines + lines, row.swallows_rows || swallows);
+                    (enclosed, text_end) = (Some(&data[open + 1..close]), close);
+                }
+                (None, Some(close)) if lines == 0 => text_end = close,
+                (None, _) => return Err(Incomplete::OpenQuote(open)),
+            }
+        }
+        let end = cell_end(text_end);
+        if let Some(mut rest) = enclosed {
+            while let Some(quote) = memchr(b'"', rest) {
+                out.bytes.extend_from_slice(&rest[..=quote]);
+                rest = &rest[quote + 2..];
+            }
+            out.bytes.extend_from_slice(rest);
+            out.push(start..out.bytes.len());
+        } else {
+            out.bytes.extend_from_slice(&data[at..end]);
+            out.push_trimmed(start..out.bytes.len());
+        }
+        if data.get(end) != Some(&delimiter) {
+            return Ok(end);
+        }
+        out.bytes.push(delimiter);
+        at = end + 1;
+    }
+}
+
+/// The next quote that is not doubled.
+fn closing_quote(data: &[u8], open: usize) -> Option<usize> {
+    let mut at = open + 1;
+    loop {
+        at += memchr(b'"', &data[at..])?;
+        if data.get(at + 1) != Some(&b'"') {
+            return Some(at);
+        }
+        at += 2;
+    }
+}
+
+/// Whether every line up to the one that holds `last` has `width` cells, were quotes text.
+fn are_rows(data: &[u8], last: usize, (delimiter, width): (u8, usize)) -> bool {
+    let end = memchr2(b'\n', b'\r', &data[last..]).map_or(data.len(), |end| last + end);
+    let mut lines = data[..end].split(|byte| matches!(byte, b'\n' | b'\r')).filter(|line| !line.is_empty());
+    width > 1 && lines.all(|line| memchr::memchr_iter(delimiter, line).take(width).count() + 1 == width)
+}
+
+/// The rows of delimited text.
+pub struct Delimited {
+    buffer: Buffer,
+    pub dialect: Dialect,
+    cells: Cells,
+    /// The first line that was read as Windows-1252.
+    legacy_line: Option<u64>,
+    /// The first and last line of the first cell that may have swallowed rows.
+    swallowed: Option<(u64, u64)>,
+    /// The last row, if it looks like a sum of the others.
+    total: Option<(u64, String)>,
+}
+
+impl Delimited {
+    pub fn open(mut buffer: Buffer, options: &ReadOptions) -> Result<Delimited, ReadError> {
+        let dialect = Dialect::detect(&mut buffer, options)?;
+        Ok(Delimited::new(buffer, dialect))
+    }
+
+    fn new(buffer: Buffer, dialect: Dialect) -> Delimited {
+        let legacy_line = dialect.legacy_line;
+        Delimited { buffer, dialect, cells: Cells::default(), legacy_line, swallowed: None, total: None }
+    }
+
+    /// A reader of the rows within the next `bytes`.
+    pub fn sample(&mut self, bytes: usize) -> Delimited {
+        Delimited::new(self.buffer.sample(bytes), self.dialect.clone())
+    }
+
+    pub fn next(&mut self) -> Result<Option<(u64, Record<'_>)>, ReadError> {
+        let Cells { text, spans } = std::mem::take(&mut self.cells);
+        let (mut raw, width) = (RawCells { bytes: text.into_bytes(), spans }, self.dialect.columns.len());
+        let Some((line, row)) = next_row(&mut self.buffer, (self.dialect.delimiter, width), &mut raw)? else {
+            return Ok(None);
+        };
+        if row.swallows_rows {
+            self.swallowed.get_or_insert((line, line + row.lines - 1));
+        }
+        if !(self.dialect.required..=width).contains(&raw.spans.len()) {
+            let cells = raw.spans.len();
+            let hint = match width {
+                1 => "; --delimiter, --decimal-comma or --skip-rows may be missing",
+                _ if cells > width => "; a cell that contains the delimiter needs quotes",
+                _ => "",
+            };
+            return Ok(Some((line, Record::Ragged { cells, columns: width, hint, text: beginning(&raw.bytes) })));
+        }
+        raw.spans.resize(width, 0..0);
+        if let Err(bad) = self.decode(raw, line) {
+            return Ok(Some((line, bad)));
+        }
+        let first = self.cells.iter().find(|cell| !cell.is_empty()).unwrap_or_default();
+        self.total = TOTALS.iter().any(|word| word.eq_ignore_ascii_case(first)).then(|| (line, quoted(first)));
+        Ok(Some((line, Record::Cells(&self.cells))))
+    }
+
+    /// Text of unknown encoding is UTF-8 from its first multi-byte character on, and Windows-1252 where it is not valid
+    /// before that.
+    fn decode(&mut self, RawCells { bytes, spans }: RawCells, line: u64) -> Result<(), Record<'static>> {
+        match String::from_utf8(bytes) {
+            Ok(text) => {
+                if self.buffer.decoding == Decoding::Unknown && self.legacy_line.is_none() && !text.is_ascii() {
+                    self.buffer.decoding = Decoding::Utf8;
+                }
+                if let Some(problem) = self.buffer.decoding.problem_with(&text) {
+                    return Err(Record::bad(problem, text.as_bytes()));
+                }
+                self.cells = Cells { text, spans };
+            }
+            Err(error) if self.buffer.decoding == Decoding::Unknown => {
+                self.legacy_line.get_or_insert(line);
+                for cell in (RawCells { bytes: error.into_bytes(), spans }).decoded() {
+                    self.cells.spans.push(self.cells.text.len()..self.cells.text.len() + cell.len());
+                    self.cells.text.push_str(&cell);
+                }
+            }
+            Err(error) => return Err(Record::bad(NOT_UTF8.to_owned(), error.as_bytes())),
+        }
+        Ok(())
+    }
+
+    pub fn warnings(&self) -> Vec<String> {
+        let legacy = self.legacy_line.map(|line| {
+            format!("line {line} is not UTF-8, so the file is read as Windows-1252; --encoding names its encoding")
+        });
+        let swallowed = self.swallowed.map(|(first, last)| {
+            format!("lines {first} to {last} are one row because a quoted cell spans them; is a quote left open?")
+        });
+        let total = self.total.as_ref().map(|(line, word)| {
+            format!(
+                "the last row, line {line}, begins with {word} and counts like any other: remove it if it is a total"
+            )
+        });
+        [self.dialect.warning.clone(), legacy, swallowed, total].into_iter().flatten().collect()
+    }
+}
+
+/// Consumes the next row that is not blank, and returns its line.
+pub fn next_row(
+    buffer: &mut Buffer,
+    shape: (u8, usize),
+    out: &mut RawCells,
+) -> Result<Option<(u64, Split)>, ReadError> {
+    loop {
+        let (data, line) = (buffer.data(), buffer.line);
+        if data.is_empty() && buffer.is_end() {
+            return Ok(None);
+        }
+        let is_full = data.len() > buffer.row_bytes_max;
+        match split(data, buffer.is_end() || is_full, shape, out) {
+            Ok(row) if row.length > buffer.row_bytes_max => return Err(ReadError::row(line, buffer.too_long())),
+            Ok(row) => {
+                buffer.consume(row.length, row.lines);
+                if !out.is_blank() {
+                    return Ok(Some((line, row)));
+                }
+            }
+            Err(Incomplete::NeedsMore) => buffer.fill()?,
+            Err(Incomplete::OpenQuote(at)) => {
+                let limit = if is_full { format!(" within {} bytes", buffer.row_bytes_max) } else { String::new() };
+                let start = quoted(&String::from_utf8_lossy(&data[at..data.len().min(at + 20)]));
+                let problem = format!("the quote that opens {start} is never closed{limit}: close it, or double it");
+                return Err(ReadError::row(line + count_lines(&data[..at]), problem));
+            }
+        }
+    }
+}

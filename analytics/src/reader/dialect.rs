@@ -1,0 +1,187 @@
+//! Dialect detection for delimited text: the delimiter, the header, and titles above it.
+
+use super::{
+    ReadError, ReadOptions,
+    delimited::{CELLS_MAX, RawCells, next_row, split},
+    input::{Buffer, Decoding, NOT_UTF8, extension},
+};
+use crate::{load::LoadError, number::Number, schema::SchemaError, text::escaped};
+use std::collections::BTreeSet;
+
+const DELIMITERS: [u8; 4] = [b',', b'\t', b';', b'|'];
+
+/// Rows that detection looks at.
+const SAMPLE_ROWS: usize = 50;
+
+#[derive(Clone, Debug)]
+pub struct Dialect {
+    pub delimiter: u8,
+    pub columns: Vec<String>,
+    /// Cells that a row must have: unnamed columns at the end may be left out.
+    pub required: usize,
+    /// Set if the header was read as Windows-1252.
+    pub legacy_line: Option<u64>,
+    pub warning: Option<String>,
+}
+
+/// The first rows, as one delimiter splits them.
+struct Sample {
+    delimiter: u8,
+    rows: Vec<Row>,
+}
+
+struct Row {
+    line: u64,
+    width: usize,
+    /// Cells that are not empty.
+    filled: usize,
+    /// Cells that begin like a number.
+    numeric: usize,
+    ends_empty: bool,
+}
+
+impl Sample {
+    fn new(buffer: &Buffer, delimiter: u8) -> Sample {
+        let (mut data, mut line, mut raw, mut rows) = (buffer.data(), buffer.line, RawCells::default(), Vec::new());
+        while rows.len() < SAMPLE_ROWS && !data.is_empty() {
+            let Ok(row) = split(data, buffer.is_end(), (delimiter, 0), &mut raw) else { break };
+            let cells = || raw.spans.iter().map(|span| String::from_utf8_lossy(&raw.bytes[span.clone()]));
+            let is_numeric = |cell: &str| Number::parse(cell.split(',').next().unwrap_or(cell)).is_some();
+            let filled = cells().filter(|cell| !cell.is_empty()).count();
+            let numeric = cells().filter(|cell| is_numeric(cell)).count();
+            let ends_empty = raw.spans.last().is_some_and(|span| span.is_empty());
+            rows.extend((filled > 0).then_some(Row { line, width: raw.spans.len(), filled, numeric, ends_empty }));
+            (data, line) = (&data[row.length..], line + row.lines);
+        }
+        Sample { delimiter, rows }
+    }
+
+    fn rows_of_width(&self, width: usize) -> usize {
+        self.rows.iter().filter(|row| row.width == width).count()
+    }
+
+    /// Rows as wide as the first, if that has more than one cell.
+    fn score(&self) -> usize {
+        self.rows.first().filter(|first| first.width > 1).map_or(0, |first| self.rows_of_width(first.width))
+    }
+
+    /// The header, if there are titles above it: a row of names that is fuller than all before it.
+    fn header_below_titles(&self) -> Option<&Row> {
+        let first = self.rows.first()?;
+        let index = self.rows.iter().position(|row| row.filled > first.filled && row.numeric == 0 && row.width > 1)?;
+        let (above, header, next) = (&self.rows[..index], &self.rows[index], self.rows.get(index + 1)?);
+        let is_typical = 2 * self.rows_of_width(header.width) > self.rows.len() - index && next.width == header.width;
+        let is_title = |row: &Row| row.width < header.width || row.filled == 1 || row.filled + 2 <= header.filled;
+        let has_other_width = first.width != header.width && self.delimiter == b',' && !header.ends_empty;
+        (is_typical && above.iter().all(is_title) && (next.numeric > 0 || has_other_width)).then_some(header)
+    }
+
+    /// Whether every row but the first has one more, empty, cell.
+    fn has_trailing_delimiter(&self) -> bool {
+        matches!(&self.rows[..], [first, rest @ ..]
+            if !rest.is_empty() && rest.iter().all(|row| row.width == first.width + 1 && row.ends_empty))
+    }
+
+    fn warning(&self) -> Option<String> {
+        match &self.rows[..] {
+            [first, ..] if first.width > 1 && first.numeric == first.width => Some(format!(
+                "line {} holds only numbers and is read as the header; with --no-header it is a row",
+                first.line
+            )),
+            [_, second, rest @ ..] if second.numeric == 0 && second.filled > 1 && rest.len() > 1 => {
+                let is_units =
+                    rest.iter().all(|row| row.numeric >= 2) && second.filled + rest[0].numeric > second.width;
+                let line = second.line;
+                is_units.then(|| format!("line {line} has no numbers and counts as a row: remove it if it holds units"))
+            }
+            _ => None,
+        }
+    }
+}
+
+impl Dialect {
+    /// Detects the dialect and consumes the header.
+    pub fn detect(buffer: &mut Buffer, options: &ReadOptions) -> Result<Dialect, ReadError> {
+        let mut named = options.delimiter;
+        // Excel writes and obeys a first line such as `sep=;`.
+        if let [b's' | b'S', b'e' | b'E', b'p' | b'P', b'=', delimiter @ ..0x80, b'\r' | b'\n', ..] = *buffer.data() {
+            named = named.or(Some(delimiter));
+            buffer.consume(5, 0);
+        }
+        let usual = match extension(&buffer.name).as_str() {
+            "tsv" | "tab" => b'\t',
+            _ if options.decimal_comma && Sample::new(buffer, b',').score() == 0 => b';',
+            _ => b',',
+        };
+        let candidates = named.map_or(DELIMITERS.to_vec(), |delimiter| vec![delimiter]);
+        let mut samples: Vec<Sample> = candidates.into_iter().map(|it| Sample::new(buffer, it)).collect();
+        let is_usual = |it: &Sample| it.delimiter == if options.decimal_comma && it.score() > 0 { b';' } else { usual };
+        let width = |it: &Sample| it.rows.first().map_or(0, |first| first.width);
+        let score = |it: &Sample| if width(it) > 1 && it.has_trailing_delimiter() { it.rows.len() } else { it.score() };
+        samples.sort_by_key(|it| std::cmp::Reverse((score(it), is_usual(it), width(it))));
+        let best = &samples[0];
+        let suspects = if 2 * best.score() > best.rows.len() { &samples[..1] } else { &samples[..] };
+        let is_settled = options.no_header || options.skip_rows > 0 && best.score() == best.rows.len();
+        if let Some(header) = suspects.iter().find_map(Sample::header_below_titles).filter(|_| !is_settled) {
+            let (line, skip) = (header.line, header.line - 1);
+            let problem =
+                format!("the first line seems to be a title, and this one the header: pass --skip-rows {skip}");
+            return Err(ReadError::row(line, problem));
+        }
+        let (line, mut columns, legacy_line) = first_row(buffer, best.delimiter, options.no_header)?;
+        if columns.len() > CELLS_MAX {
+            return Err(ReadError::row(line, format!("the row has more than the limit of {CELLS_MAX} cells")));
+        }
+        let named = columns.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
+        let required = if options.no_header { columns.len() } else { named };
+        if best.has_trailing_delimiter() {
+            columns.push(String::new());
+        }
+        name_columns(&mut columns, options.no_header)?;
+        let warning = best.warning().filter(|_| !options.no_header);
+        Ok(Dialect { delimiter: best.delimiter, columns, required, legacy_line, warning })
+    }
+}
+
+/// The line and cells of the first row, and its line again if it is not UTF-8. A header is consumed.
+fn first_row(buffer: &mut Buffer, delimiter: u8, is_data: bool) -> Result<(u64, Vec<String>, Option<u64>), ReadError> {
+    let mut raw = RawCells::default();
+    let found = match is_data {
+        true => {
+            buffer.line_length()?;
+            next_row(&mut buffer.sample(0), (delimiter, 0), &mut raw)?
+        }
+        false => next_row(buffer, (delimiter, 0), &mut raw)?,
+    };
+    let (line, _) = found.ok_or_else(|| LoadError::Empty(buffer.name.clone()))?;
+    match std::str::from_utf8(&raw.bytes) {
+        _ if is_data => Ok((line, vec![String::new(); raw.spans.len()], None)),
+        Ok(text) => {
+            let is_padding = |letter: char| letter.is_whitespace() || letter == '\u{feff}';
+            Ok((line, raw.spans.iter().map(|it| text[it.clone()].trim_matches(is_padding).to_owned()).collect(), None))
+        }
+        Err(_) if buffer.decoding == Decoding::Unknown => Ok((line, raw.decoded().collect(), Some(line))),
+        Err(_) => Err(ReadError::row(line, NOT_UTF8)),
+    }
+}
+
+/// Names unnamed columns by their position. With a header, [`is_unnamed`] tells them from the others.
+fn name_columns(columns: &mut [String], no_header: bool) -> Result<(), LoadError> {
+    let mut seen = BTreeSet::new();
+    for (position, name) in (1..).zip(columns) {
+        if name.is_empty() {
+            *name = if no_header { format!("column{position}") } else { format!("{UNNAMED}{position}") };
+        }
+        if !seen.insert(name.clone()) {
+            return Err(SchemaError::Twice(escaped(name, 60)).into());
+        }
+    }
+    Ok(())
+}
+
+const UNNAMED: &str = "_column";
+
+/// Whether the header gave the column no name.
+pub fn is_unnamed(name: &str) -> bool {
+    name.strip_prefix(UNNAMED).is_some_and(|position| position.parse::<u32>().is_ok())
+}

@@ -1,0 +1,307 @@
+//! Input: opens a file or stdin, decompresses and transcodes it, and detects its format from name and first bytes.
+
+use super::{Format, ROW_BYTES_MAX, ReadError, ReadOptions};
+use crate::load::LoadError;
+use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
+use encoding_rs_io::DecodeReaderBytesBuilder;
+use std::{
+    fs::File,
+    io::{self, Cursor, Read},
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+/// Bytes read at once; the first block is what detection sees.
+const BLOCK_BYTES: usize = 128 << 10;
+
+/// Files that are mistaken for tables, by their first bytes.
+const FOREIGN: [(&[u8], &str); 10] = [
+    (b"PK\x03\x04", "a zip archive (or a workbook), not CSV: unpack it, or save the sheet as CSV"),
+    (b"\xD0\xCF\x11\xE0", "an Excel workbook, not CSV: save the sheet as CSV"),
+    (b"%PDF-", "a PDF document, not CSV"),
+    (b"BZh91AY", "compressed with bzip2: pipe it through bzcat; gzip and zstd are read directly"),
+    (b"\xFD7zXZ", "compressed with xz: pipe it through xzcat; gzip and zstd are read directly"),
+    (b"7z\xBC\xAF", "a 7z archive, not CSV: unpack it"),
+    (b"SQLite format 3\0", "an SQLite database, not CSV: export a table as CSV"),
+    (b"ARROW1\0", "an Arrow file: write it as Parquet or CSV"),
+    (b"\xFF\xFE\0\0", "encoded as UTF-32: save it as UTF-8"),
+    (b"\0\0\xFE\xFF", "encoded as UTF-32: save it as UTF-8"),
+];
+
+type Stream = Box<dyn Read + Send>;
+
+/// What is known of the encoding of the buffered bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Decoding {
+    Unknown,
+    Utf8,
+    /// Transcoded to UTF-8, with U+FFFD for what was not valid.
+    From(&'static Encoding),
+}
+
+/// A window on the decoded bytes, which grows until it holds a whole row.
+pub struct Buffer {
+    /// The path, or `stdin`.
+    pub name: PathBuf,
+    pub decoding: Decoding,
+    pub row_bytes_max: usize,
+    /// The line of the first buffered byte.
+    pub line: u64,
+    stream: Stream,
+    compression: Option<&'static str>,
+    bytes: Vec<u8>,
+    start: usize,
+    is_end: bool,
+    /// Reported once the bytes before it are used up.
+    error: Option<io::Error>,
+}
+
+impl Buffer {
+    pub fn data(&self) -> &[u8] {
+        &self.bytes[self.start..]
+    }
+
+    /// Whether nothing follows the buffered bytes.
+    pub fn is_end(&self) -> bool {
+        self.is_end
+    }
+
+    /// Consumes `length` bytes with `lines` line ends, and returns them.
+    pub fn consume(&mut self, length: usize, lines: u64) -> &[u8] {
+        (self.start, self.line) = (self.start + length, self.line + lines);
+        &self.bytes[self.start - length..self.start]
+    }
+
+    /// Buffers at least a block more, or twice as much, so that rescanning a long row stays linear.
+    pub fn fill(&mut self) -> Result<(), ReadError> {
+        if let Some(error) = self.error.take() {
+            let path = self.name.clone();
+            return Err(match self.compression {
+                None => LoadError::File { path, error }.into(),
+                Some("gzip") => LoadError::Gzip { path, error }.into(),
+                Some(other) => self.unreadable(format!("the {other} stream is truncated or damaged: {error}")),
+            });
+        }
+        self.read_more();
+        Ok(())
+    }
+
+    fn read_more(&mut self) {
+        self.bytes.drain(..std::mem::take(&mut self.start));
+        let wanted = BLOCK_BYTES.max(self.bytes.len().min(self.row_bytes_max / 4));
+        match (&mut self.stream).take(wanted as u64).read_to_end(&mut self.bytes) {
+            Ok(count) => self.is_end = count < wanted,
+            Err(error) => self.error = Some(error),
+        }
+    }
+
+    /// The length of the next line without and with its end. `None` if it is longer than a row may be.
+    pub fn line_length(&mut self) -> Result<Option<(usize, usize)>, ReadError> {
+        loop {
+            let data = self.data();
+            match memchr::memchr2(b'\n', b'\r', data) {
+                Some(end) if end > self.row_bytes_max => return Ok(None),
+                Some(end) if end + 1 < data.len() || self.is_end || data[end] == b'\n' => {
+                    return Ok(Some((end, end + 1 + usize::from(data[end..].starts_with(b"\r\n")))));
+                }
+                None if data.len() > self.row_bytes_max => return Ok(None),
+                None if self.is_end => return Ok(Some((data.len(), data.len()))),
+                _ => self.fill()?,
+            }
+        }
+    }
+
+    pub fn too_long(&self) -> String {
+        format!("the row is longer than the limit of {} bytes", self.row_bytes_max)
+    }
+
+    pub fn unreadable(&self, problem: impl Into<String>) -> ReadError {
+        ReadError::Unreadable { path: self.name.clone(), problem: problem.into() }
+    }
+
+    /// A copy of the whole lines within about the next `bytes`.
+    pub fn sample(&mut self, bytes: usize) -> Buffer {
+        while self.data().len() < bytes && !self.is_end && self.error.is_none() {
+            self.read_more();
+        }
+        let last = memchr::memrchr2(b'\n', b'\r', self.data()).filter(|_| !self.is_end);
+        let (bytes, stream) = (self.data()[..last.unwrap_or(self.data().len())].to_vec(), Box::new(io::empty()));
+        Buffer { name: self.name.clone(), stream, bytes, start: 0, is_end: true, error: None, ..*self }
+    }
+
+    pub fn into_reader(mut self) -> Stream {
+        self.take_stream()
+    }
+
+    fn take_stream(&mut self) -> Stream {
+        let buffered = Cursor::new(self.bytes.split_off(self.start));
+        (self.start, self.is_end) = (0, false);
+        self.bytes.clear();
+        Box::new(buffered.chain(std::mem::replace(&mut self.stream, Box::new(io::empty()))))
+    }
+
+    /// Passes everything from here on through a decoder.
+    fn wrap(&mut self, decoder: impl FnOnce(Stream) -> io::Result<Stream>) -> Result<(), ReadError> {
+        self.stream = decoder(self.take_stream()).map_err(|error| self.unreadable(error.to_string()))?;
+        self.fill_first()
+    }
+
+    fn fill_first(&mut self) -> Result<(), ReadError> {
+        self.fill()?;
+        if self.data().is_empty() && self.error.is_some() { self.fill() } else { Ok(()) }
+    }
+
+    fn decompress(&mut self) -> Result<(), ReadError> {
+        match self.data() {
+            [0x1F, 0x8B, ..] => {
+                self.compression = Some("gzip");
+                self.wrap(|stream| Ok(Box::new(flate2::read::MultiGzDecoder::new(stream))))
+            }
+            [0x28, 0xB5, 0x2F, 0xFD, ..] | [0x50..=0x5F, 0x2A, 0x4D, 0x18, ..] => {
+                self.compression = Some("zstd");
+                self.wrap(|stream| Ok(Box::new(zstd::Decoder::new(stream)?)))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn transcode(&mut self, label: Option<&str>) -> Result<(), ReadError> {
+        let named = |label: &str| {
+            let problem = format!("--encoding: {label:?} is unknown; try utf-8, utf-16le, windows-1252 or shift_jis");
+            let known = |label: &str| Encoding::for_label_no_replacement(label.as_bytes());
+            known(label).or_else(|| known(&label.replace('-', ""))).ok_or(ReadError::Option(problem))
+        };
+        let (named, marked) = (label.map(named).transpose()?, Encoding::for_bom(self.data()));
+        let unmarked = match self.data() {
+            [1..=255, 0, 1..=255, 0, ..] => Some(UTF_16LE),
+            [0, 1..=255, 0, 1..=255, ..] => Some(UTF_16BE),
+            _ => None,
+        };
+        self.consume(marked.map_or(0, |(_, length)| length), 0);
+        match marked.map(|(encoding, _)| encoding).or(named).or(unmarked) {
+            None => {}
+            Some(encoding) if encoding == UTF_8 => self.decoding = Decoding::Utf8,
+            Some(encoding) => {
+                self.decoding = Decoding::From(encoding);
+                self.wrap(|it| Ok(Box::new(DecodeReaderBytesBuilder::new().encoding(Some(encoding)).build(it))))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Line ends in `bytes`: LF, CRLF or a lone CR.
+pub fn count_lines(bytes: &[u8]) -> u64 {
+    memchr::memchr2_iter(b'\n', b'\r', bytes).filter(|at| !bytes[*at..].starts_with(b"\r\n")).count() as u64
+}
+
+impl Decoding {
+    /// Why a transcoded row is not valid in its encoding.
+    pub fn problem_with(self, text: &str) -> Option<String> {
+        let Decoding::From(encoding) = self else { return None };
+        text.contains('\u{fffd}').then(|| format!("not valid {}: --encoding names the right one", encoding.name()))
+    }
+}
+
+pub const NOT_UTF8: &str = "not UTF-8: --encoding names the file's encoding, as in --encoding windows-1252";
+
+/// An open input, positioned at its first row or header.
+pub struct Input {
+    pub buffer: Buffer,
+    pub format: Format,
+    pub bytes_total: Option<u64>,
+    pub bytes_read: Arc<AtomicU64>,
+}
+
+impl Input {
+    pub fn open(path: &Path, options: &ReadOptions) -> Result<Input, ReadError> {
+        let (name, inner, bytes_total): (PathBuf, Stream, _) = match path.as_os_str() == "-" {
+            true => ("stdin".into(), Box::new(io::stdin()), None),
+            false => {
+                let failed = |error| LoadError::File { path: path.to_owned(), error };
+                let file = File::open(path).map_err(failed)?;
+                let metadata = file.metadata().map_err(failed)?;
+                // Opening /dev/stdin again may share its position.
+                let is_file = metadata.is_file() && !path.starts_with("/dev/fd") && path != Path::new("/dev/stdin");
+                (path.to_owned(), Box::new(file), is_file.then_some(metadata.len()))
+            }
+        };
+        let bytes_read = Arc::new(AtomicU64::new(0));
+        let mut buffer = Buffer {
+            name,
+            decoding: Decoding::Unknown,
+            row_bytes_max: options.row_bytes_max.unwrap_or(ROW_BYTES_MAX),
+            line: 1,
+            stream: Box::new(Counted { inner, bytes_read: bytes_read.clone() }),
+            compression: None,
+            bytes: Vec::new(),
+            start: 0,
+            is_end: false,
+            error: None,
+        };
+        buffer.fill_first()?;
+        buffer.decompress()?;
+        let format = detect_format(&mut buffer, options)?;
+        Ok(Input { buffer, format, bytes_total, bytes_read })
+    }
+}
+
+/// The extension in lower case, behind that of a compression.
+pub fn extension(path: &Path) -> String {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    let mut extensions = name.split('.').skip(1).filter(|part| !matches!(*part, "gz" | "zst" | "zstd"));
+    extensions.by_ref().last().unwrap_or_default().to_owned()
+}
+
+/// For text, also sets up its decoding and skips the leading lines.
+fn detect_format(buffer: &mut Buffer, options: &ReadOptions) -> Result<Format, ReadError> {
+    let extension = extension(&buffer.name);
+    let binary = match (buffer.data(), extension.as_str()) {
+        ([b'P', b'A', b'R', b'1', ..0x20, ..], _) | (_, "parquet") => Some(Format::Parquet),
+        ([b'K', b'V', b'C', b'H', b'U', b'N', b'K', b'S', ..], _) | (_, "chunks") => Some(Format::Chunks),
+        _ => None,
+    };
+    if let Some(format @ (Format::Parquet | Format::Chunks)) = options.format.or(binary) {
+        return Ok(format);
+    }
+    if let Some((_, what)) = FOREIGN.iter().find(|(magic, _)| buffer.data().starts_with(magic)) {
+        return Err(buffer.unreadable(format!("this is {what}")));
+    }
+    buffer.transcode(options.encoding.as_deref())?;
+    if buffer.data().iter().take_while(|byte| !matches!(byte, b'\n' | b'\r')).any(|byte| *byte == 0) {
+        return Err(buffer.unreadable("this is binary data, not CSV or JSON; if it is text, name its --encoding"));
+    }
+    for _ in 0..options.skip_rows {
+        match buffer.line_length()? {
+            Some((_, 0)) => break,
+            Some((_, length)) => buffer.consume(length, 1),
+            None => return Err(ReadError::row(buffer.line, buffer.too_long())),
+        };
+    }
+    if buffer.data().len() < BLOCK_BYTES / 2 && buffer.error.is_none() {
+        buffer.read_more();
+    }
+    let text = buffer.data().trim_ascii_start();
+    let is_json = match extension.as_str() {
+        "json" | "jsonl" | "ndjson" => true,
+        "csv" | "tsv" => false,
+        _ => text.strip_prefix(b"[").unwrap_or(text).trim_ascii_start().starts_with(b"{"),
+    };
+    Ok(options.format.unwrap_or(if is_json { Format::Json } else { Format::Delimited }))
+}
+
+struct Counted {
+    inner: Stream,
+    bytes_read: Arc<AtomicU64>,
+}
+
+impl Read for Counted {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.inner.read(buffer)?;
+        self.bytes_read.fetch_add(count as u64, Ordering::Relaxed);
+        Ok(count)
+    }
+}

@@ -1,0 +1,198 @@
+//! JSON input: splits JSON Lines, arrays and concatenated objects into objects, and an object into its fields.
+
+use super::{
+    ReadError, Record,
+    input::{Buffer, Decoding, NOT_UTF8, count_lines},
+};
+use crate::keyspace::flat;
+use serde::de::{Deserializer, Error as _, MapAccess, Visitor};
+use serde_json::value::RawValue;
+use std::fmt;
+
+/// Levels of objects and arrays in one row.
+const DEPTH_MAX: usize = 128;
+
+/// Levels of objects whose fields have names, as in queries over keyspaces.
+const NAMED_DEPTH_MAX: usize = 16;
+
+/// Rows' worth of bytes that are skipped to find the end of a line that is too long.
+const SKIPPED_ROWS_MAX: usize = 4;
+
+/// The objects of a JSON file.
+pub struct Objects {
+    buffer: Buffer,
+    /// Whether each line is an object. Only then can reading go on after a bad one.
+    is_lines: bool,
+    is_in_array: bool,
+    /// Whether the rest of a line that is too long comes next.
+    is_in_long_line: bool,
+}
+
+impl Objects {
+    pub fn open(buffer: Buffer) -> Result<Objects, ReadError> {
+        let text = buffer.data().trim_ascii_start();
+        let first_line = text.split(|byte| matches!(byte, b'\n' | b'\r')).next().unwrap_or_default();
+        let is_lines = !text.starts_with(b"[") && first_line.trim_ascii() != b"{";
+        Ok(Objects { buffer, is_lines, is_in_array: false, is_in_long_line: false })
+    }
+
+    pub fn next(&mut self) -> Result<Option<(u64, Record<'_>)>, ReadError> {
+        if std::mem::take(&mut self.is_in_long_line) {
+            self.skip_long_line()?;
+        }
+        let found = if self.is_lines { self.next_line()? } else { self.next_element()? };
+        let (line, decoding) = (self.buffer.line, self.buffer.decoding);
+        if self.is_in_long_line {
+            return Ok(Some((line, Record::bad(self.buffer.too_long(), self.buffer.data()))));
+        }
+        let Some(length) = found else { return Ok(None) };
+        let lines = if self.is_lines { 1 } else { count_lines(&self.buffer.data()[..length]) };
+        Ok(Some((line, record(self.buffer.consume(length, lines).trim_ascii(), decoding))))
+    }
+
+    /// Skips blank lines, and returns the length of the next one.
+    fn next_line(&mut self) -> Result<Option<usize>, ReadError> {
+        loop {
+            match self.buffer.line_length()? {
+                Some((_, 0)) => return Ok(None),
+                Some((end, length)) if self.buffer.data()[..end].trim_ascii().is_empty() => {
+                    self.buffer.consume(length, 1)
+                }
+                Some((_, length)) => return Ok(Some(length)),
+                None => {
+                    self.is_in_long_line = true;
+                    return Ok(None);
+                }
+            };
+        }
+    }
+
+    fn skip_long_line(&mut self) -> Result<(), ReadError> {
+        for _ in 0..SKIPPED_ROWS_MAX {
+            if let Some((_, length)) = self.buffer.line_length()? {
+                self.buffer.consume(length, 1);
+                return Ok(());
+            }
+            self.buffer.consume(self.buffer.row_bytes_max, 0);
+        }
+        Err(ReadError::row(self.buffer.line, self.buffer.too_long()))
+    }
+
+    /// Skips to the next object, and returns its length.
+    fn next_element(&mut self) -> Result<Option<usize>, ReadError> {
+        loop {
+            let (data, line) = (self.buffer.data(), self.buffer.line);
+            let problem = match (data.first(), self.is_in_array) {
+                _ if data.len() < 2 && !self.buffer.is_end() => {
+                    self.buffer.fill()?;
+                    continue;
+                }
+                (None, false) => return Ok(None),
+                (None, true) => "the JSON array is never closed: is the file truncated?".to_owned(),
+                (Some(b'{'), _) => match measure(data).0 {
+                    Some(length) if length <= self.buffer.row_bytes_max => return Ok(Some(length)),
+                    _ if data.len() > self.buffer.row_bytes_max => self.buffer.too_long(),
+                    _ if self.buffer.is_end() => "the JSON object is never closed: is the file truncated?".to_owned(),
+                    _ => {
+                        self.buffer.fill()?;
+                        continue;
+                    }
+                },
+                (Some(byte @ (b' ' | b'\t' | b'\n' | b'\r' | b',')), _)
+                | (Some(byte @ b'['), false)
+                | (Some(byte @ b']'), true) => {
+                    self.is_in_array ^= matches!(byte, b'[' | b']');
+                    let is_line_end = matches!(byte, b'\n' | b'\r') && !data.starts_with(b"\r\n");
+                    self.buffer.consume(1, u64::from(is_line_end));
+                    continue;
+                }
+                _ => "not a JSON object: the rows of a JSON array are objects".to_owned(),
+            };
+            return Err(ReadError::row(line, problem));
+        }
+    }
+}
+
+fn record(bytes: &[u8], decoding: Decoding) -> Record<'_> {
+    let Ok(text) = std::str::from_utf8(bytes) else { return Record::bad(NOT_UTF8.to_owned(), bytes) };
+    let may_be_deep = memchr::memchr2_iter(b'{', b'[', bytes).nth(DEPTH_MAX).is_some();
+    match decoding.problem_with(text) {
+        Some(problem) => Record::bad(problem, bytes),
+        None if may_be_deep && measure(bytes).1 > DEPTH_MAX => {
+            Record::bad(format!("the JSON is nested deeper than the limit of {DEPTH_MAX} levels"), bytes)
+        }
+        None => Record::Object(text),
+    }
+}
+
+/// The length of the object or array that `bytes` begin with, if it ends, and its depth.
+fn measure(bytes: &[u8]) -> (Option<usize>, usize) {
+    let (mut depth, mut deepest, mut is_in_string, mut is_escaped) = (0_usize, 0, false, false);
+    for (at, byte) in bytes.iter().enumerate() {
+        match byte {
+            _ if std::mem::take(&mut is_escaped) => {}
+            b'\\' => is_escaped = is_in_string,
+            b'"' => is_in_string = !is_in_string,
+            b'{' | b'[' if !is_in_string => (depth, deepest) = (depth + 1, deepest.max(depth + 1)),
+            b'}' | b']' if !is_in_string && depth <= 1 => return (Some(at + 1), deepest),
+            b'}' | b']' if !is_in_string => depth -= 1,
+            _ => {}
+        }
+    }
+    (None, deepest)
+}
+
+/// Calls `field` with the name and the JSON text of each field of an object, and of the objects within it under names
+/// like `user.age`. A field may be reported more than once; the last time counts.
+///
+/// # Errors
+/// The text is not a JSON object; `field` may have been called by then.
+pub fn for_each_field<'a>(text: &'a str, mut field: impl FnMut(&str, &'a str)) -> Result<(), serde_json::Error> {
+    if flat::scan(text, |name, span| field(name, &text[span])).is_some() {
+        return Ok(());
+    }
+    if !text.starts_with('{') {
+        return Err(serde_json::Error::custom("not a JSON object"));
+    }
+    let visited = Fields { prefix: "", depth: 0, field: &mut field }.parse(text);
+    visited
+        .map_err(|error| serde_json::Error::custom(format!("not JSON: {}", error.to_string().replace(" line 1 ", " "))))
+}
+
+struct Fields<'a, 'f> {
+    prefix: &'f str,
+    depth: usize,
+    field: &'f mut dyn FnMut(&str, &'a str),
+}
+
+impl<'a> Fields<'a, '_> {
+    fn parse(self, object: &'a str) -> Result<(), serde_json::Error> {
+        let mut parser = serde_json::Deserializer::from_str(object);
+        parser.deserialize_map(self)?;
+        parser.end()
+    }
+}
+
+impl<'a> Visitor<'a> for Fields<'a, '_> {
+    type Value = ();
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<(), A::Error> {
+        while let Some((name, value)) = map.next_entry::<String, &RawValue>()? {
+            let name = if self.prefix.is_empty() { name } else { format!("{}{name}", self.prefix) };
+            (self.field)(&name, value.get());
+            if value.get().starts_with('{')
+                && self.depth < NAMED_DEPTH_MAX
+                && name.len() < crate::keyspace::NAME_BYTES_MAX
+            {
+                let nested = Fields { prefix: &format!("{name}."), depth: self.depth + 1, field: &mut *self.field };
+                // The text was validated above; only a name with an unpaired surrogate fails here.
+                let _ = nested.parse(value.get());
+            }
+        }
+        Ok(())
+    }
+}

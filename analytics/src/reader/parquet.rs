@@ -1,0 +1,186 @@
+//! Parquet input: each row becomes the JSON object that `import` stores, so that it means the same either way.
+
+use super::{ROW_BYTES_MAX, ReadError, Record};
+use crate::{load::LoadError, timestamp};
+use parquet::{
+    basic::{LogicalType, TimeUnit},
+    data_type::Decimal,
+    file::reader::{FileReader as _, SerializedFileReader},
+    record::{Field, reader::RowIter},
+    schema::types::{Type, TypePtr},
+};
+use std::{
+    fmt::Write as _,
+    fs::File,
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+/// The rows of a Parquet file.
+pub struct Objects {
+    path: PathBuf,
+    pub columns: Vec<String>,
+    /// The columns that are read.
+    schema: Type,
+    /// Until the first row is read.
+    file: Option<SerializedFileReader<File>>,
+    rows: Option<RowIter<'static>>,
+    row: u64,
+    bytes_per_row: f64,
+    bytes_read: Arc<AtomicU64>,
+    text: String,
+}
+
+/// The library panics on some damaged files and on types that it does not know.
+fn guarded<T>(path: &Path, read: impl FnOnce() -> parquet::errors::Result<T>) -> Result<T, ReadError> {
+    let why = match catch_unwind(AssertUnwindSafe(read)) {
+        Ok(Ok(value)) => return Ok(value),
+        Ok(Err(error)) => crate::text::escaped(&error.to_string(), 200),
+        Err(_) => "it is damaged, or has a column of a type such as INTERVAL".to_owned(),
+    };
+    Err(ReadError::Unreadable { path: path.to_owned(), problem: format!("cannot be read as Parquet: {why}") })
+}
+
+impl Objects {
+    pub fn open(path: &Path, bytes: Option<u64>, bytes_read: Arc<AtomicU64>) -> Result<Objects, ReadError> {
+        let problem = "Parquet is read from its end, which a pipe does not allow: name the file".to_owned();
+        let bytes = bytes.ok_or(ReadError::Unreadable { path: path.to_owned(), problem })?;
+        let file = File::open(path).map_err(|error| LoadError::File { path: path.to_owned(), error })?;
+        let file = guarded(path, || SerializedFileReader::new(file))?;
+        let metadata = file.metadata().file_metadata();
+        let (schema, bytes_per_row) = (metadata.schema().clone(), bytes as f64 / metadata.num_rows().max(1) as f64);
+        let columns = fields_of(Some(&schema)).iter().map(|field| field.name().to_owned()).collect();
+        let (path, text) = (path.to_owned(), String::new());
+        Ok(Objects { path, columns, schema, file: Some(file), rows: None, row: 0, bytes_per_row, bytes_read, text })
+    }
+
+    pub fn project(&mut self, is_wanted: impl Fn(&str) -> bool) {
+        let all = fields_of(Some(&self.schema));
+        let mut fields: Vec<TypePtr> = all.iter().filter(|field| is_wanted(field.name())).cloned().collect();
+        // Rows are counted through some column.
+        fields.extend(all.first().filter(|_| fields.is_empty()).cloned());
+        if let Ok(schema) = Type::group_type_builder(self.schema.name()).with_fields(fields).build() {
+            self.schema = schema;
+        }
+    }
+
+    pub fn next(&mut self) -> Result<Option<(u64, Record<'_>)>, ReadError> {
+        if let Some(file) = self.file.take() {
+            let projection = Some(self.schema.clone());
+            self.rows = Some(guarded(&self.path, || RowIter::from_file_into(Box::new(file)).project(projection))?);
+        }
+        let Some(row) = guarded(&self.path, || self.rows.as_mut().and_then(Iterator::next).transpose())? else {
+            return Ok(None);
+        };
+        self.row += 1;
+        self.bytes_read.store((self.row as f64 * self.bytes_per_row) as u64, Ordering::Relaxed);
+        self.text.clear();
+        write_json(&mut self.text, &Field::Group(row), Some(&self.schema));
+        let record = match self.text.len() > ROW_BYTES_MAX {
+            true => {
+                Record::bad(format!("the row is longer than the limit of {ROW_BYTES_MAX} bytes"), self.text.as_bytes())
+            }
+            false => Record::Object(&self.text),
+        };
+        Ok(Some((self.row, record)))
+    }
+}
+
+fn fields_of(schema: Option<&Type>) -> &[TypePtr] {
+    schema.filter(|schema| schema.is_group()).map_or(&[], Type::get_fields)
+}
+
+fn write_string(out: &mut String, text: &str) {
+    out.push_str(&serde_json::Value::from(text).to_string());
+}
+
+fn write_list<T>(
+    out: &mut String,
+    [open, close]: [char; 2],
+    items: impl Iterator<Item = T>,
+    write: impl Fn(&mut String, T),
+) {
+    out.push(open);
+    for (index, item) in items.enumerate() {
+        out.extend((index > 0).then_some(','));
+        write(out, item);
+    }
+    out.push(close);
+}
+
+fn write_json(out: &mut String, field: &Field, schema: Option<&Type>) {
+    let logical = schema.and_then(|schema| schema.get_basic_info().logical_type_ref());
+    let is_nanos = matches!(logical, Some(LogicalType::Timestamp(time)) if time.unit == TimeUnit::NANOS);
+    let time_of_day = |micros: i64| timestamp::format(micros.rem_euclid(86_400_000_000))[11..].replace('Z', "");
+    let mut plain = |number: &dyn std::fmt::Display| write!(out, "{number}").expect("a string takes any text");
+    match field {
+        Field::Long(nanos) if is_nanos => write_string(out, &timestamp::format(nanos.div_euclid(1_000))),
+        Field::Null => plain(&"null"),
+        Field::Bool(flag) => plain(flag),
+        Field::Byte(number) => plain(number),
+        Field::Short(number) => plain(number),
+        Field::Int(number) => plain(number),
+        Field::Long(number) => plain(number),
+        Field::UByte(number) => plain(number),
+        Field::UShort(number) => plain(number),
+        Field::UInt(number) => plain(number),
+        Field::ULong(number) => plain(number),
+        Field::Float16(number) => write_json(out, &Field::Float(number.to_f32()), None),
+        Field::Float(number) if number.is_finite() => plain(&format_args!("{number:?}")),
+        Field::Double(number) if number.is_finite() => plain(&format_args!("{number:?}")),
+        // JSON has neither NaN nor infinities; as text they are reported or read by a query.
+        Field::Float(number) => write_string(out, &number.to_string()),
+        Field::Double(number) => write_string(out, &number.to_string()),
+        Field::Decimal(decimal) => plain(&decimal_text(decimal)),
+        Field::Str(text) => write_string(out, text),
+        Field::Bytes(bytes) => write_string(out, &bytes_text(bytes.data(), logical == Some(&LogicalType::Uuid))),
+        Field::Date(days) => {
+            let (year, month, day) = timestamp::civil(i64::from(*days));
+            write_string(out, &format!("{year:04}-{month:02}-{day:02}"));
+        }
+        Field::TimeMillis(millis) => write_string(out, &time_of_day(i64::from(*millis) * 1_000)),
+        Field::TimeMicros(micros) => write_string(out, &time_of_day(*micros)),
+        Field::TimestampMillis(millis) => write_string(out, &timestamp::format(millis.saturating_mul(1_000))),
+        Field::TimestampMicros(micros) => write_string(out, &timestamp::format(*micros)),
+        Field::Group(row) => {
+            write_list(out, ['{', '}'], row.get_column_iter().enumerate(), |out, (index, (name, field))| {
+                write_string(out, name);
+                out.push(':');
+                write_json(out, field, fields_of(schema).get(index).map(|field| &**field));
+            })
+        }
+        Field::ListInternal(list) => {
+            write_list(out, ['[', ']'], list.elements().iter(), |out, it| write_json(out, it, None))
+        }
+        Field::MapInternal(map) => write_list(out, ['{', '}'], map.entries().iter(), |out, (key, value)| {
+            write_string(out, &if let Field::Str(text) = key { text.clone() } else { key.to_string() });
+            out.push(':');
+            write_json(out, value, None);
+        }),
+    }
+}
+
+/// Bytes as text, with `\xNN` for what is not UTF-8.
+fn bytes_text(bytes: &[u8], is_uuid: bool) -> String {
+    if let (Ok(bytes), true) = (bytes.try_into(), is_uuid) {
+        let hex = format!("{:032x}", u128::from_be_bytes(bytes));
+        return [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-");
+    }
+    bytes.utf8_chunks().map(|chunk| format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii())).collect()
+}
+
+fn decimal_text(decimal: &Decimal) -> String {
+    let sign = if decimal.data().first().is_some_and(|byte| *byte >= 0x80) { -1 } else { 0 };
+    let shift = |sum: i128, byte: &u8| sum.checked_mul(256)?.checked_add(i128::from(*byte));
+    let scale = decimal.scale().clamp(0, 100) as usize;
+    let Some(unscaled) = decimal.data().iter().try_fold(sign, shift) else {
+        return format!("\"{}\"", Field::Decimal(decimal.clone()));
+    };
+    let digits = format!("{:0width$}", unscaled.unsigned_abs(), width = scale + 1);
+    let (whole, fraction) = digits.split_at(digits.len() - scale);
+    format!("{}{whole}{}{fraction}", if unscaled < 0 { "-" } else { "" }, if scale > 0 { "." } else { "" })
+}

@@ -1,0 +1,250 @@
+//! Profile: the readings that fit every cell of a column so far, and the cells that ruled the others out.
+//!
+//! **Invariant.** Which readings fit depends on the set of cells, not on their order or number, so a loader may show
+//! it each distinct cell once.
+
+use super::{ReadError, ReadOptions};
+use crate::{
+    load::cells,
+    number::{Number, without_separators},
+    text::quoted,
+    timestamp,
+    value::Kind,
+};
+use std::{fmt, sync::Arc};
+
+/// A set of readings, one bit each.
+pub type Readings = u32;
+
+/// `1234.5`
+pub const PLAIN: Readings = 1;
+/// `1,234.5`
+pub const GROUPED: Readings = 1 << 1;
+/// `1.234,5`
+pub const COMMA: Readings = 1 << 2;
+pub const NUMBERS: Readings = PLAIN | GROUPED | COMMA;
+/// A way to write numbers, shifted by this, means that all are integers.
+pub const INTEGER_SHIFT: u32 = 3;
+const INTEGERS: Readings = NUMBERS << INTEGER_SHIFT;
+pub const BOOL: Readings = 1 << 6;
+pub const ISO: Readings = 1 << 7;
+/// The format of `--date-format`.
+pub const GIVEN_DATE: Readings = 1 << 8;
+const FIRST_DATE: u32 = 9;
+const DATES: Readings = ((1 << DATE_FORMATS.len()) - 1) << FIRST_DATE;
+
+/// Each may be followed by a time.
+const DATE_FORMATS: [&str; 11] = [
+    "%d/%m/%Y",
+    "%m/%d/%Y",
+    "%d-%m-%Y",
+    "%m-%d-%Y",
+    "%d.%m.%Y",
+    "%Y/%m/%d",
+    "%Y.%m.%d",
+    "%Y-%m-%d",
+    "%d %B %Y",
+    "%d-%B-%Y",
+    "%B %d, %Y",
+];
+
+/// What programs write for null. In a column of another type they are null, unless `--null` says otherwise.
+pub const NULL_MARKERS: [&str; 13] =
+    ["NA", "\\N", "NULL", "null", "N/A", "n/a", "#N/A", "na", "Null", "None", "NaN", "nan", "-"];
+
+/// The first so many markers, once they are null in one column, are null in text too: one program wrote the file.
+pub const FILE_WIDE_MARKERS: usize = 4;
+
+/// A cell, for a message.
+#[derive(Clone, Debug)]
+pub struct Example {
+    pub line: u64,
+    pub text: String,
+}
+
+impl Example {
+    fn new(line: u64, text: &str) -> Option<Example> {
+        Some(Example { line, text: text.chars().take(60).collect() })
+    }
+}
+
+impl fmt::Display for Example {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} in line {}", quoted(&self.text), self.line)
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct Profile {
+    pub name: String,
+    pub options: Arc<ReadOptions>,
+    /// `None` for JSON, whose values have types of their own.
+    pub delimiter: Option<u8>,
+    pub declared: Option<Kind>,
+    pub fits: Readings,
+    pub has_code: bool,
+    pub has_large: bool,
+    pub first: Option<Example>,
+    /// The first cell that is not a plain number.
+    pub first_text: Option<Example>,
+    /// The first number with a separator.
+    pub first_separated: Option<Example>,
+    /// The first cell that fits none of the readings that were left.
+    pub misfit: Option<Example>,
+    /// For each of [`NULL_MARKERS`], its first line and its cells.
+    pub markers: [(u64, u64); NULL_MARKERS.len()],
+}
+
+impl Profile {
+    pub fn new(name: &str, options: Arc<ReadOptions>, delimiter: Option<u8>) -> Profile {
+        let declared = options.schema.as_ref().and_then(|schema| Some(schema.fields()[schema.find(name)?].kind));
+        let numbers = match delimiter {
+            None => PLAIN,
+            Some(_) if options.decimal_comma => COMMA,
+            // There a quoted `1,5` is as likely a list.
+            Some(b',') => PLAIN | GROUPED,
+            Some(_) => NUMBERS,
+        };
+        let dates = if options.date_format.is_some() { GIVEN_DATE } else { delimiter.map_or(0, |_| DATES) };
+        let fits = match declared {
+            None => numbers | numbers << INTEGER_SHIFT | BOOL | ISO | dates,
+            Some(Kind::I64) => numbers << INTEGER_SHIFT,
+            Some(Kind::F64) => numbers,
+            Some(Kind::Bool) => BOOL,
+            Some(Kind::Timestamp) => ISO | dates,
+            Some(Kind::Text) => 0,
+        };
+        let (has_code, has_large, first, first_text, first_separated, misfit, markers) = Default::default();
+        let name = name.to_owned();
+        Profile {
+            name,
+            options,
+            delimiter,
+            declared,
+            fits,
+            has_code,
+            has_large,
+            first,
+            first_text,
+            first_separated,
+            misfit,
+            markers,
+        }
+    }
+
+    /// Whether the cell is null whatever the other cells are.
+    #[inline]
+    pub fn is_null(&self, cell: &str) -> bool {
+        (cell.is_empty() && self.delimiter.is_some()) || self.options.nulls.iter().any(|null| null == cell)
+    }
+
+    /// Counts the cell if it is one of [`NULL_MARKERS`] and these apply. Returns whether it did.
+    #[inline]
+    pub fn count_marker(&mut self, cell: &str, line: u64) -> bool {
+        let may_be_marker = cell.len() <= 4 && !cell.ends_with(|letter: char| letter.is_ascii_digit());
+        if !may_be_marker || self.delimiter.is_none() || !self.options.nulls.is_empty() {
+            return false;
+        }
+        let Some(index) = NULL_MARKERS.iter().position(|marker| *marker == cell) else { return false };
+        let (first_line, count) = self.markers[index];
+        self.markers[index] = (if count == 0 { line } else { first_line }, count + 1);
+        true
+    }
+
+    /// Takes any cell of delimited text in.
+    #[inline]
+    pub fn observe(&mut self, cell: &str, line: u64) {
+        if !self.is_null(cell) && !self.count_marker(cell, line) {
+            self.observe_value(cell, line);
+        }
+    }
+
+    /// Takes in a cell that is neither null nor a marker.
+    #[inline]
+    pub fn observe_value(&mut self, cell: &str, line: u64) {
+        let digits = cell.strip_prefix('-').unwrap_or(cell).as_bytes();
+        let is_small_integer = matches!(digits, [b'0'] | [b'1'..=b'9', ..]) && digits.len() < 16;
+        let is_settled = match self.fits & !(NUMBERS | INTEGERS) {
+            0 if self.fits == 0 => self.first_text.is_some(),
+            0 => is_small_integer && digits.iter().all(u8::is_ascii_digit) && self.first.is_some(),
+            _ => false,
+        };
+        if !is_settled {
+            self.examine(cell, line);
+        }
+    }
+
+    fn examine(&mut self, cell: &str, line: u64) {
+        self.first = self.first.take().or_else(|| Example::new(line, cell));
+        let (plain, mut fits) = (Number::parse(cell), 0);
+        if plain.is_none() && self.first_text.is_none() {
+            self.first_text = Example::new(line, cell);
+        }
+        let has_comma = cell.contains(',');
+        for style in [PLAIN, GROUPED, COMMA].into_iter().filter(|it| self.fits & (it | it << INTEGER_SHIFT) != 0) {
+            let is_plain = style == PLAIN || plain.is_some() && (style == GROUPED || !cell.contains('.'));
+            let Some(number) = (if is_plain { plain } else { parse_number(cell, style) }) else { continue };
+            self.has_code |= number.is_code;
+            self.has_large |= number.is_large();
+            fits |= if number.integer.is_some() { style | style << INTEGER_SHIFT } else { style };
+            if self.first_separated.is_none() && (has_comma || !is_plain) {
+                self.first_separated = Example::new(line, cell);
+            }
+        }
+        for (reading, kind) in [(BOOL, Kind::Bool), (ISO, Kind::Timestamp)] {
+            fits |= Readings::from(self.fits & reading != 0 && cells::read(kind, cell).is_some()) * reading;
+        }
+        // A column of ISO timestamps needs no other reading.
+        let dates = if fits & ISO != 0 { self.fits & GIVEN_DATE } else { self.fits };
+        for (reading, format) in self.date_formats(dates) {
+            fits |= Readings::from(parse_date(cell, format).is_some()) * reading;
+        }
+        self.narrow(fits, cell, line);
+    }
+
+    /// Rules out the readings beside `fits`. A declared column keeps its last ones: what misfits there is null.
+    #[inline]
+    pub fn narrow(&mut self, fits: Readings, cell: &str, line: u64) {
+        if self.fits & fits == 0 && self.fits != 0 && self.misfit.is_none() {
+            self.misfit = Example::new(line, cell);
+        }
+        if self.fits & fits != 0 || self.declared.is_none() {
+            self.fits &= fits;
+        }
+    }
+
+    /// The date formats among `readings`.
+    pub fn date_formats(&self, readings: Readings) -> impl Iterator<Item = (Readings, &str)> {
+        let given = self.options.date_format.as_deref().map(|format| (GIVEN_DATE, format));
+        let known = (FIRST_DATE..).zip(DATE_FORMATS).map(|(bit, format)| (1 << bit, format));
+        given.into_iter().chain(known).filter(move |(reading, _)| readings & reading != 0)
+    }
+}
+
+/// The cell as `1234.5`, if it is written in `style`.
+pub fn plain_number(cell: &str, style: Readings) -> Option<String> {
+    without_separators(cell, if style == COMMA { ',' } else { '.' })
+}
+
+pub fn parse_number(cell: &str, style: Readings) -> Option<Number> {
+    if style == PLAIN { Number::parse(cell) } else { Number::parse(&plain_number(cell, style)?) }
+}
+
+/// `%Y` also reads `24`, as a year long ago, which no file means.
+pub fn parse_date(cell: &str, format: &str) -> Option<i64> {
+    timestamp::parse_as(cell.trim(), format).filter(|micros| *micros >= timestamp::days(1000, 1, 1) * 86_400_000_000)
+}
+
+/// Checks the text of `--date-format`, which may also be written like `DD/MM/YYYY`.
+pub fn checked_date_format(text: &str) -> Result<String, ReadError> {
+    let format = match text.contains('%') {
+        true => text.to_owned(),
+        false => [("YYYY", "%Y"), ("YY", "%y"), ("MMM", "%b"), ("MM", "%m"), ("DD", "%d")]
+            .iter()
+            .fold(text.to_uppercase(), |format, (word, code)| format.replace(word, code)),
+    };
+    match format.contains('%') && chrono::format::StrftimeItems::new(&format).parse().is_ok() {
+        true => Ok(format),
+        false => Err(ReadError::Option(format!("--date-format: {} is no format like %d/%m/%Y", quoted(text)))),
+    }
+}

@@ -1,0 +1,96 @@
+//! The flags that say how a file is read, the same for `import`, `aggregate`, `query` and `correlate`.
+
+use crate::exit::Usage;
+use clap::{Args, ValueEnum};
+use kvorum_analytics::{
+    reader::{self, ReadOptions},
+    schema::Schema,
+};
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Reading a file")]
+pub struct Reading {
+    /// Types of some columns, instead of inferring them: "zip:text,price:f64"; the types are i64, f64, bool,
+    /// timestamp, text
+    #[arg(long, value_name = "COLUMNS")]
+    pub schema: Option<String>,
+    /// A cell of this text is null, like an empty one; may be given more than once [default: NA, N/A, \N, NULL and the
+    /// like, among numbers]
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    pub null: Vec<String>,
+    /// Format of the file [default: from its name and first bytes]
+    #[arg(long, value_enum, value_name = "FORMAT")]
+    pub format: Option<Format>,
+    /// The character between cells, or `tab` [default: detected among , ; | and tab]
+    #[arg(long, value_name = "CHARACTER", value_parser = delimiter)]
+    pub delimiter: Option<u8>,
+    /// The text encoding, such as utf-8, utf-16le, windows-1252 or shift_jis [default: detected]
+    #[arg(long, value_name = "NAME")]
+    pub encoding: Option<String>,
+    /// Lines to skip before the header, empty ones included
+    #[arg(long, value_name = "LINES")]
+    pub skip_rows: Option<u64>,
+    /// The first row is data; the columns are called column1, column2, …
+    #[arg(long)]
+    pub no_header: bool,
+    /// Numbers are written as 1.234,5
+    #[arg(long)]
+    pub decimal_comma: bool,
+    /// How dates are written: %d/%m/%Y, or DD/MM/YYYY; a time of day may follow [default: detected]
+    #[arg(long, value_name = "FORMAT")]
+    pub date_format: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    Csv,
+    Tsv,
+    /// JSON Lines, or a JSON array of objects
+    #[value(alias = "json")]
+    Jsonl,
+    Parquet,
+    /// What --keep wrote
+    Chunks,
+}
+
+fn delimiter(text: &str) -> Result<u8, &'static str> {
+    match text.as_bytes() {
+        b"tab" | b"\\t" => Ok(b'\t'),
+        [byte] if !matches!(byte, b'"' | b'\n' | b'\r') => Ok(*byte),
+        _ => Err("a delimiter is one ASCII character other than a quote or a line end, or `tab`"),
+    }
+}
+
+impl Reading {
+    pub fn options(&self) -> Result<ReadOptions, Usage> {
+        let mut options = ReadOptions::default();
+        let schema = self.schema.as_deref().map(Schema::parse).transpose();
+        options.schema = schema.map_err(|error| Usage(format!("--schema: {error}")))?;
+        options.format = self.format.map(|format| match format {
+            Format::Csv | Format::Tsv => reader::Format::Delimited,
+            Format::Jsonl => reader::Format::Json,
+            Format::Parquet => reader::Format::Parquet,
+            Format::Chunks => reader::Format::Chunks,
+        });
+        options.delimiter = self.delimiter.or((self.format == Some(Format::Tsv)).then_some(b'\t'));
+        (options.encoding, options.date_format) = (self.encoding.clone(), self.date_format.clone());
+        (options.no_header, options.decimal_comma) = (self.no_header, self.decimal_comma);
+        (options.skip_rows, options.nulls) = (self.skip_rows.unwrap_or(0), self.null.clone());
+        Ok(options)
+    }
+
+    /// A flag that was given and has no meaning for a keyspace.
+    pub fn file_flag(&self) -> Option<&'static str> {
+        let flags = [
+            ("--null", !self.null.is_empty()),
+            ("--format", self.format.is_some()),
+            ("--delimiter", self.delimiter.is_some()),
+            ("--encoding", self.encoding.is_some()),
+            ("--skip-rows", self.skip_rows.is_some()),
+            ("--no-header", self.no_header),
+            ("--decimal-comma", self.decimal_comma),
+            ("--date-format", self.date_format.is_some()),
+        ];
+        flags.into_iter().find_map(|(flag, is_given)| is_given.then_some(flag))
+    }
+}

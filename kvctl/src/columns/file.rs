@@ -1,0 +1,140 @@
+//! `aggregate --from` and `query` over a file: computed in this process.
+
+use super::{print::print, read, usage, warn, warn_of_estimates};
+use crate::{
+    args::{Execution, Globals, Kernel, Reading},
+    exit::complain,
+    output::Output,
+    overwrite,
+};
+use anyhow::Context as _;
+use kvorum_analytics::{
+    chunk::write_chunks,
+    executor::{Choice, Executor, Explain, open_device},
+    kernel::Cpu,
+    load::Dataset,
+    query::{Clauses, Statement},
+    store::Store,
+};
+use std::{
+    fs::{self, File},
+    io::{BufWriter, Write as _},
+    os::unix::fs::PermissionsExt as _,
+    path::Path,
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// Names and operators in one expression.
+const TERMS_MAX: usize = 2_048;
+
+/// Enough for the recursion over an expression of that many terms.
+pub const STACK_BYTES: usize = 64 << 20;
+
+/// Bytes for exact quantiles and distinct counts, unless `--memory-max` says otherwise.
+const MEMORY_DEFAULT: u64 = 1 << 30;
+
+/// How a chunk file begins.
+const CHUNKS_SIGNATURE: &[u8] = b"KVCHUNKS";
+
+pub enum Request<'a> {
+    Clauses(Clauses<'a>),
+    /// SQL text, and whether it selects `*`.
+    Sql(&'a str, bool),
+}
+
+pub fn run(
+    (globals, output): (&Globals, &Output),
+    (path, reading): (&Path, &Reading),
+    request: Request<'_>,
+    flags: &Execution,
+) -> anyhow::Result<()> {
+    if flags.distribution.is_some() {
+        return Err(usage("--distribution chooses among replicas, and a file has none: leave it out"));
+    }
+    flags.keep.iter().try_for_each(|kept| overwrite::check("--keep", kept, path, CHUNKS_SIGNATURE))?;
+    let start = Instant::now();
+    let (statement, mut dataset) = load(path, reading, request, flags.keep.is_some())?;
+    let loaded = start.elapsed();
+    // As read: the types that one query adapts are not those of the file.
+    let kept = Store::of_chunks((**dataset.store().schema()).clone(), dataset.store().chunks());
+    let (checked, columns) = (dataset.check(&statement), statement.columns().map_err(usage)?);
+    let is_used = |name: &str| flags.keep.is_some() || columns.iter().any(|column| column.eq_ignore_ascii_case(name));
+    dataset.warnings(is_used).iter().for_each(|warning| warn(warning));
+    checked.map_err(usage)?;
+    if let Some(path) = &flags.keep {
+        keep(&kept, path).with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    drop(kept);
+    let cpu = flags.threads.map_or_else(Cpu::default, |threads| Cpu::new(usize::from(threads)));
+    let (executor, memory_max) = (Executor::on_demand(cpu, open_device), flags.memory_max.unwrap_or(MEMORY_DEFAULT));
+    let outcome =
+        dataset.run(&statement, (&executor, choice(flags.executor)), memory_max as usize, &|| start.elapsed());
+    let outcome = outcome.map_err(usage)?;
+    print(globals, output, flags.form, &outcome.answer)?;
+    warn_of_estimates(&outcome.estimates, "--memory-max");
+    if flags.executor == Kernel::Cuda {
+        outcome.explain.fallbacks.iter().for_each(|why| warn(&format!("fell back to the CPU from {why}")));
+    }
+    if flags.explain {
+        complain(&explanation(&outcome.explain, dataset.store().chunks().len(), loaded));
+    }
+    Ok(())
+}
+
+/// Parses the request, and reads the columns that it needs.
+fn load(path: &Path, reading: &Reading, request: Request<'_>, needs_all: bool) -> anyhow::Result<(Statement, Dataset)> {
+    let statement = match request {
+        Request::Clauses(clauses) => Statement::of_clauses(clauses, TERMS_MAX),
+        Request::Sql(text, false) => Statement::parse(text, &[]),
+        Request::Sql(text, true) => {
+            let dataset = read(path, reading, None)?;
+            return Ok((Statement::parse(text, &super::leaves(dataset.names())).map_err(usage)?, dataset));
+        }
+    };
+    let statement = statement.map_err(usage)?;
+    let columns = statement.columns().map_err(usage)?;
+    Ok((statement, read(path, reading, Some(&columns[..]).filter(|_| !needs_all))?))
+}
+
+fn choice(kernel: Kernel) -> Choice {
+    match kernel {
+        Kernel::Auto => Choice::Auto,
+        Kernel::Cuda => Choice::Cuda,
+        Kernel::Cpu => Choice::Cpu,
+        Kernel::Scalar => Choice::Scalar,
+    }
+}
+
+/// An earlier file is replaced only by a whole new one.
+fn keep(store: &Store, path: &Path) -> anyhow::Result<()> {
+    let write = |file: &File| {
+        let mut out = BufWriter::new(file);
+        write_chunks(&mut out, store.schema(), &store.chunks())?;
+        anyhow::Ok(out.flush()?)
+    };
+    if overwrite::is_stream(path) {
+        return write(&File::options().append(true).open(path)?);
+    }
+    let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
+    let permissions = fs::metadata(&path).map_or(fs::Permissions::from_mode(0o666), |file| file.permissions());
+    let file = tempfile::Builder::new().permissions(permissions).tempfile_in(path.parent().unwrap_or(&path))?;
+    write(file.as_file())?;
+    file.as_file().sync_all()?;
+    Ok(file.persist(path).map(drop)?)
+}
+
+fn explanation(explain: &Explain, chunks: usize, loaded: Duration) -> String {
+    let cost = explain.cost;
+    let mut lines = vec![
+        format!("executor  {} ({})", explain.executor, explain.reason),
+        format!("rows      {} in {} of {chunks} chunks, {} skipped", cost.rows, cost.chunks_read, cost.chunks_skipped),
+        format!("bytes     {}", cost.bytes),
+    ];
+    lines.extend(explain.fallbacks.iter().map(|fallback| format!("fell back from {fallback}")));
+    let stages = std::iter::once(("load", loaded)).chain(explain.stages.iter().copied());
+    let stages: Vec<String> =
+        stages.map(|(name, took)| format!("{name} {:.3} ms", took.as_secs_f64() * 1_000.0)).collect();
+    lines.push(format!("time      {}", stages.join(" · ")));
+    lines.join("\n")
+}

@@ -1,0 +1,93 @@
+//! Prints the result of a query as a table, JSON, CSV or Arrow.
+
+use super::usage;
+use crate::{
+    args::{AnswerForm, Form, Globals},
+    output::{Output, Stdout, escaped},
+};
+use comfy_table::{CellAlignment, Table, presets};
+use kvorum_analytics::{
+    answer::{Answer, text_of},
+    value::Value,
+};
+use std::{collections::BTreeSet, io::IsTerminal as _};
+
+pub fn print(globals: &Globals, output: &Output, form: Option<AnswerForm>, answer: &Answer) -> anyhow::Result<()> {
+    match (form, globals.output) {
+        (Some(AnswerForm::Csv), _) => output.raw(&csv(answer, std::io::stdout().is_terminal())?),
+        (Some(AnswerForm::Arrow), _) => {
+            let mut bytes = Vec::new();
+            answer.write_arrow(&mut bytes)?;
+            output.raw(&bytes)
+        }
+        (None, Form::Json) => {
+            let mut names = BTreeSet::new();
+            match answer.names().iter().find(|name| !names.insert(*name)) {
+                Some(name) => Err(usage(format!(
+                    "two columns are named `{}`, and a JSON object holds only one: rename one with `as`",
+                    escaped(name.as_bytes())
+                ))),
+                None => output.json(&answer.json()),
+            }
+        }
+        (None, Form::Table | Form::Raw) => {
+            let mut stdout = Stdout::new();
+            stdout.line(&table(answer))?;
+            stdout.flush()
+        }
+    }
+}
+
+/// Text that a spreadsheet would run as a formula gets a leading apostrophe. A terminal gets no control characters.
+fn csv(answer: &Answer, is_terminal: bool) -> anyhow::Result<Vec<u8>> {
+    let inert = |text: &str| {
+        let is_formula = text.starts_with(['\t', '\r', '\n']) || text.trim_start().starts_with(['=', '+', '-', '@']);
+        let is_number = text.parse::<f64>().is_ok_and(f64::is_finite);
+        let text = if is_formula && !is_number { format!("'{text}") } else { text.to_owned() };
+        if is_terminal { escaped(text.as_bytes()) } else { text }
+    };
+    let mut writer = csv::Writer::from_writer(Vec::new());
+    writer.write_record(answer.names().iter().map(|name| inert(name)))?;
+    for row in answer.rows() {
+        let cell = |value: &Value| match value {
+            Value::Text(_) | Value::List(_) => inert(&text_of(value)),
+            _ => text_of(value),
+        };
+        writer.write_record(row.iter().map(cell))?;
+    }
+    Ok(writer.into_inner()?)
+}
+
+/// Numbers to the right, under names.
+pub fn table(answer: &Answer) -> String {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING);
+    let safe = |text: String| if text.contains(char::is_control) { escaped(text.as_bytes()) } else { text };
+    table.set_header(answer.names().iter().cloned().map(safe));
+    for row in answer.rows() {
+        table.add_row(row.iter().map(|value| if value.is_missing() { "-".to_owned() } else { safe(text_of(value)) }));
+    }
+    for (index, column) in table.column_iter_mut().enumerate() {
+        let is_number = |row: &Vec<Value>| matches!(row[index], Value::I64(_) | Value::Wide(_) | Value::F64(_));
+        if answer.rows().iter().any(is_number) {
+            column.set_cell_alignment(CellAlignment::Right);
+        }
+    }
+    table.trim_fmt()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_value_is_a_dash_and_numbers_stand_to_the_right() {
+        let names = vec!["carrier".to_owned(), "n".to_owned()];
+        let rows = vec![vec![Value::Text("UA".into()), Value::I64(5)], vec![Value::Missing, Value::I64(1_000)]];
+        let text = table(&Answer::of_rows(names, rows));
+        let lines: Vec<&str> = text.lines().map(str::trim).collect();
+        assert_eq!(lines.len(), 3);
+        assert!(lines[1].starts_with("UA") && lines[1].ends_with("   5"), "{text}");
+        assert!(lines[2].starts_with('-') && lines[2].ends_with("1000"), "{text}");
+    }
+}
