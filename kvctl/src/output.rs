@@ -48,12 +48,22 @@ impl Stdout {
     }
 
     pub fn json(&mut self, value: &Value) -> anyhow::Result<()> {
-        self.line(&value.to_string())
+        self.line(&json_text(value))
     }
 
     pub fn flush(&mut self) -> anyhow::Result<()> {
         self.0.flush().map_err(closed_or_error)
     }
+}
+
+/// JSON allows DEL and the C1 control characters as they are; a terminal acts on them.
+fn json_text(value: &Value) -> String {
+    let text = value.to_string();
+    if !text.contains(char::is_control) {
+        return text;
+    }
+    let shown = |it: char| if it.is_control() { format!("\\u{:04x}", u32::from(it)) } else { it.to_string() };
+    text.chars().map(shown).collect()
 }
 
 fn closed_or_error(error: io::Error) -> anyhow::Error {
@@ -67,7 +77,7 @@ impl Output {
 
     /// One JSON document.
     pub fn json(&self, value: &Value) -> anyhow::Result<()> {
-        self.line(&value.to_string())
+        self.line(&json_text(value))
     }
 
     /// One line for people.

@@ -141,7 +141,8 @@ fn rows_that_may_not_be_data_are_named() {
 fn codes_keep_their_digits_and_still_compute() {
     let zips = "zip,month,n\n04109,07,1\n4109,11,2\n80331,07,4\n";
     aggregate("a.csv", zips, "sum(n)|--group-by|zip").gives("04109,1 4109,2 80331,4", &[]);
-    aggregate("a.csv", zips, "sum(month), min(zip)|--where|month < 10").gives("14,04109", &[]);
+    aggregate("a.csv", zips, "sum(month), min(zip)|--where|month < 10")
+        .gives("14,04109", &["`zip` is compared as text"]);
     aggregate("a.csv", zips, "sum(n)|--group-by|zip|--schema|zip:i64").gives("4109,3 80331,4", &[]);
     let ids = ["18446744073709551613", "18446744073709551614"];
     for (name, text) in
@@ -180,7 +181,7 @@ fn later_rows_widen_a_column() {
     let widened = format!("x,y\n{}", after(&whole, "0.5,9\n1,10\n"));
     aggregate("a.csv", widened, "min(x + 1), sum(x), min(y), max(y)").gives("1.0,2449965001.5,9,10", &[]);
     aggregate("a.csv", format!("x,y\n{}", after(&whole, "007,\n")), "count(distinct x), max(x)")
-        .gives("70001,9999", &[]);
+        .gives("70001,9999", &["`007` in line 70002"]);
     let late = after(&|_| "{\"a\":1}\n".to_owned(), "{\"user\":{\"age\":5}}\n");
     aggregate("a.jsonl", late, "count(), sum(user.age)").gives("70001,5", &[]);
 }
@@ -207,7 +208,7 @@ fn parquet_keeps_its_types() {
     let question = "count(), min(zip), sum(price), min(ratio), max(at), min(day), avg(user.age), min(tags)";
     let expected =
         "3,01067,19.939999999999998,0.1,2024-03-02T04:30:00.000005Z,1969-12-31T00:00:00Z,35.0,\"[\"\"a\"\"]\"";
-    aggregate("a.parquet", file, question).gives(expected, &[]);
+    aggregate("a.parquet", file, question).gives(expected, &["`zip` is compared as text"]);
     aggregate("a", file, "count()").gives("3", &[]);
     aggregate("a.parquet", file, "sum(prize)").refused(&["did you mean `price`?"]);
 }
@@ -325,4 +326,30 @@ fn endless_input_is_refused_at_its_limit() {
     aggregate("a.jsonl", deep, "count()").refused(&["line 1", "128 levels"]);
     aggregate("a.csv", SALES, &format!("max(id{})", "+1".repeat(2_000))).gives("2002", &[]);
     aggregate("a.csv", SALES, &format!("max(id{})", "+1".repeat(20_000))).refused(&["terms_max"]);
+}
+
+#[test]
+fn detection_leaves_doubtful_files_alone_or_says_what_it_did() {
+    let by_r = "\"\",\"ret\"\n\"2024-01-01\",NA\n\"2024-01-02\",0.5\n\"2024-01-03\",0.25\n";
+    aggregate("a.csv", by_r, "count(), sum(ret)").gives("3,0.75", &[]);
+    aggregate("a.csv", "title\nWar; Peace\n1984; Orwell\nDune; 2\n", "count()|--skip-rows|0").gives("3", &[]);
+    aggregate("a.csv", "1;2,5\n2;3,5\n", "sum(column2)|--no-header").gives("6.0", &["--delimiter"]);
+    aggregate("a.tsv", "x\ty\n1.250\t1,2\n2.375\t3,4\n", "sum(x)").gives("3.625", &["--decimal-comma"]);
+    aggregate("a.tsv", "ip\n192.168.100.200\n", "ip|--group-by|ip").gives("192.168.100.200", &[]);
+    let dirty = "n;v;w\n1;k.A.;0,5\n2;1.200;1\n3;7,5;1\n";
+    aggregate("a.csv", dirty, "sum(v)|--decimal-comma").gives("1207.5", &["`k.A.` in line 2"]);
+    aggregate("a.csv", dirty, "sum(v)").gives("1207.5", &["`1.200` in line 3 is read as 1200"]);
+    aggregate("a.csv", "at\n2024-01-05\n2024-1-6\n\u{1a}", "max(at)")
+        .gives("2024-01-06T00:00:00Z", &["read as a date"]);
+    query("x,x.1\n1,2\n", "SELECT * FROM t").gives("1,2", &[]);
+}
+
+#[test]
+fn numbers_that_are_sorted_as_text_or_merged_are_reported() {
+    aggregate("a.csv", "t\n0517\n1230\n900\n", "max(t)")
+        .gives("900", &["compared as text because of `0517` in line 2"]);
+    query("v\n10\n9\nx\n", "SELECT v FROM t ORDER BY v").gives("10 9 x", &["`x` in line 4"]);
+    aggregate("a.csv", "z\n01067\n1067\n", "count()|--where|z > 5|--group-by|z")
+        .gives("1067,2", &["codes like `01067`"]);
+    query("x\n1\n2\n", "SELECT count(*) AS n, n / 4 FROM t").gives("2,0.5", &[]);
 }

@@ -53,6 +53,7 @@ impl Centred {
     }
 
     /// The columns, without padding.
+    #[cfg(feature = "gpu")]
     pub fn columns(&self) -> Vec<Vec<f64>> {
         let columns = self.numbers.chunks(self.padded_rows).take(self.has_gaps.len());
         columns.map(|column| column[..self.rows].to_vec()).collect()

@@ -71,7 +71,7 @@ pub struct BoundQuery {
 }
 
 impl Plan {
-    /// A query of at most this many bytes parses in microseconds and within a small stack.
+    /// A query of at most this many bytes is bound in microseconds and within a small stack.
     pub const LONG_BYTES: usize = 200;
 
     /// Finds the columns of a query. `select` names those that a filtered scan returns; `declared` fixes the type of
@@ -87,7 +87,13 @@ impl Plan {
             PlanColumn { spec, reference, is_operand }
         };
         let mut operands = references::collect(&statement, COLUMNS_MAX)?;
-        let label = |name: &str, place| Reference { name: name.to_owned(), place, expected: None, usage: Usage::Label };
+        let label = |name: &str, place| Reference {
+            name: name.to_owned(),
+            place,
+            expected: None,
+            usage: Usage::Label,
+            is_sort_key: false,
+        };
         let key_column = statement.selects_rows.then(|| {
             operands.iter().position(|operand| operand.name == KEY_COLUMN).unwrap_or_else(|| {
                 operands.push(label(KEY_COLUMN, Place { part: "query", line: 1, column: 1 }));

@@ -30,6 +30,8 @@ pub struct Collected {
     pub profile: Profile,
     /// If not, its cells are only profiled.
     is_wanted: bool,
+    /// Whether it has held a JSON object, whose fields are columns too.
+    pub is_object: bool,
     texts: TextInterner,
     codes: Vec<u32>,
     pieces: Vec<Piece>,
@@ -38,7 +40,7 @@ pub struct Collected {
 impl Collected {
     fn new(profile: Profile, is_wanted: bool, chunks: usize) -> Collected {
         let pieces = std::iter::repeat_with(|| Piece::Nulls).take(chunks).collect();
-        Collected { profile, is_wanted, texts: TextInterner::default(), codes: Vec::new(), pieces }
+        Collected { profile, is_wanted, is_object: false, texts: TextInterner::default(), codes: Vec::new(), pieces }
     }
 
     #[inline]
@@ -57,6 +59,7 @@ impl Collected {
 
     /// A JSON value has a type of its own: `"12"` is no number unless it is declared one.
     fn set_json(&mut self, row: usize, json: &str, line: u64) {
+        self.is_object |= json.starts_with('{');
         let unescaped;
         let (cell, fits) = match json.as_bytes()[0] {
             b'n' => return self.codes.truncate(row),
@@ -107,14 +110,12 @@ impl Collected {
             Piece::Texts(texts, packed) => {
                 let mut codes = vec![0; rows];
                 packed.unpack(0, &mut codes);
+                let texts: Vec<_> = texts.iter().map(|text| column.normalized(text)).collect();
                 let (cells, mut kept): (Vec<_>, _) =
-                    (texts.iter().map(|it| column.read(it)).collect(), Texts::default());
+                    (texts.iter().map(|it| column.read(it)).collect(), TextInterner::default());
                 let entries = cells.iter().map(|cell| match cell {
                     Some(Cell::Pattern(pattern)) => Some(*pattern),
-                    Some(Cell::Text(text)) => {
-                        kept.push(text);
-                        Some(kept.len() as u64 - 1)
-                    }
+                    Some(Cell::Text(text)) => Some(u64::from(kept.intern(text))),
                     Some(Cell::Missing) | None => None,
                 });
                 let entries: Vec<Option<u64>> = entries.collect();
@@ -124,7 +125,7 @@ impl Collected {
                     return column_of(kind, &entries, &codes);
                 }
                 let (codes, present) = decode(&entries, &codes);
-                Column::of_codes(&kept, &codes.iter().map(|code| *code as u32).collect::<Vec<_>>(), present)
+                Column::of_codes(kept.texts(), &codes.iter().map(|code| *code as u32).collect::<Vec<_>>(), present)
             }
         };
         let columns: Vec<Column> = self.pieces.into_iter().zip(rows).map(convert_piece).collect();

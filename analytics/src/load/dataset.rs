@@ -46,7 +46,10 @@ impl Dataset {
             let (schema, chunks) =
                 read_chunks(bytes).map_err(|error| LoadError::Chunks { path: path.to_owned(), error })?;
             let names = schema.fields().iter().map(|field| field.name.clone()).collect();
-            let (report, profiles, warnings) = Default::default();
+            let (report, profiles) = Default::default();
+            let message = "--schema and --null do not apply to a chunk file, whose types are fixed".to_owned();
+            let has_flags = options.schema.is_some() || !options.nulls.is_empty();
+            let warnings = has_flags.then_some(Warning { column: None, message }).into_iter().collect();
             return Ok(Dataset { store: Store::of_chunks(schema, chunks), report, names, profiles, warnings });
         }
         let declared = || options.schema.iter().flat_map(Schema::fields).map(|field| &field.name);
@@ -65,9 +68,11 @@ impl Dataset {
         let is_absent =
             |name: &&String| !collection.columns.iter().any(|it| it.profile.name.eq_ignore_ascii_case(name));
         let absent: Vec<Profile> = declared().filter(is_absent).map(|name| reader.profile_factory()(name)).collect();
+        let message = |it: &Profile| format!("--schema declares {}, which no row has", quoted(&it.name));
+        let unused: Vec<Warning> = absent.iter().map(|it| Warning { column: None, message: message(it) }).collect();
         absent.into_iter().for_each(|profile| collection.add_nulls(profile));
         let mut dataset = Dataset::of(collection, reader.format() == Format::Json)?;
-        dataset.warnings.splice(0..0, reader.warnings());
+        dataset.warnings.splice(0..0, reader.warnings().into_iter().chain(unused));
         Ok(dataset)
     }
 
@@ -75,7 +80,11 @@ impl Dataset {
         let profiles: Vec<Profile> = columns.iter().map(|column| column.profile.clone()).collect();
         let (types, mut warnings) = resolve(&profiles);
         let mut typed: Vec<_> = columns.into_iter().zip(types).filter(|(_, kind)| !kind.is_padding).collect();
-        let names = typed.iter().map(|(column, _)| column.profile.name.clone()).collect();
+        let names = typed
+            .iter()
+            .filter(|(column, _)| !column.is_object)
+            .map(|(column, _)| column.profile.name.clone())
+            .collect();
         if is_sorted {
             typed.sort_by(|one, other| one.0.profile.name.cmp(&other.0.profile.name));
         }
@@ -107,7 +116,7 @@ impl Dataset {
         &self.store
     }
 
-    /// The names of its columns, in the order of the file.
+    /// The names of its columns in the order of the file; for a JSON object, those of the fields within it.
     #[must_use]
     pub fn names(&self) -> &[String] {
         &self.names
@@ -122,48 +131,76 @@ impl Dataset {
     /// Gives a text column the type that a query over a keyspace would give it for this usage: numbers, if the query
     /// needs them and at least half of the cells are. A column without any value gets the type `expected`.
     pub fn adapt(&mut self, column: usize, usage: Usage, expected: Option<Kind>) {
-        let (field, chunks) = (&self.store.schema().fields()[column], self.store.chunks());
-        let profile = self.profiles.get(&field.name);
-        if field.kind != Kind::Text || profile.is_some_and(|profile| profile.declared.is_some()) {
-            return;
-        }
-        let mut counts = TypeCounts::default();
-        for texts in chunks.iter().map(|chunk| &chunk.columns()[column]) {
-            let classes = if usage >= Usage::Order { classify(texts) } else { Default::default() };
-            counts.add(TypeCounts::of_texts(
-                texts.rows() as u64 - u64::from(texts.zone().missing),
-                &classes,
-                Selection::count,
-            ));
-        }
-        let (name, shown) = (field.name.clone(), quoted(&field.name));
-        let mut warn = |message| self.warnings.push(Warning { column: Some(name.clone()), message });
-        let cause = profile.and_then(|profile| profile.first_text.as_ref());
+        let Some(counts) = self.text_counts(column, usage >= Usage::Order) else { return };
         let kind = match counts.kind(usage) {
             None => expected.unwrap_or(Kind::I64),
             Some(kind @ (Kind::I64 | Kind::F64)) => kind,
-            Some(_) => {
-                let amount =
-                    |it: &str| it.trim_start_matches(['$', '€', '£', '(', '-', ' ']).starts_with(char::is_numeric);
-                let is_dated = self.warnings.iter().any(|warning| warning.column.as_ref() == Some(&name));
-                if usage == Usage::Order && !is_dated && cause.is_some_and(|cause| amount(&cause.text)) {
-                    let message = self.cause_of_text(&name).map(|cause| format!("{cause}; it is compared as text"));
-                    self.warnings.extend(message.map(|message| Warning { column: Some(name), message }));
-                }
-                return;
-            }
+            Some(_) if usage == Usage::Order => return self.warn_of_text_order(column),
+            Some(_) => return,
         };
+        let name = self.store.schema().fields()[column].name.clone();
+        let (profile, mut problems) = (self.profiles.get(&name), Vec::new());
         if counts.mismatched(kind) > 0 {
-            let first = cause.map(|cause| format!(", first {cause}; {}", remedy(&cause.text))).unwrap_or_default();
-            warn(format!("{shown}: {} cells are no numbers and count as null{first}", counts.mismatched(kind)));
+            let first = profile.and_then(|profile| profile.first_text.as_ref());
+            let first = first.map(|cell| format!(", first {cell}; {}", remedy(&cell.text))).unwrap_or_default();
+            problems.push(format!("{} cells are no numbers and count as null{first}", counts.mismatched(kind)));
         }
-        if kind == Kind::F64
-            && profile.is_some_and(|it| it.has_large || (it.has_code && cause.is_none() && counts.codes > 0))
-        {
-            warn(format!(
-                "{shown} is read as f64 because the query computes with it: digits after the 15th are rounded"
-            ));
+        let code = profile.and_then(|profile| profile.first_code.as_ref());
+        if let Some(code) = code.filter(|_| kind == Kind::F64 || !self.has_one_width(column)) {
+            problems.push(format!("codes like {code} are read as {kind}, because the query computes with them"));
+        } else if kind == Kind::F64 && profile.is_some_and(|profile| profile.has_large) {
+            problems.push("integers above 2^53 are rounded, because the query computes with them".to_owned());
         }
+        let warning = |it| Warning { column: Some(name.clone()), message: format!("{}: {it}", quoted(&name)) };
+        self.warnings.extend(problems.into_iter().map(warning));
+        self.retype(column, kind);
+    }
+
+    /// The counts of a column that is text and not declared so. Without `classifies` all cells count as plain text.
+    fn text_counts(&self, column: usize, classifies: bool) -> Option<TypeCounts> {
+        let field = &self.store.schema().fields()[column];
+        let is_declared = self.profiles.get(&field.name).is_some_and(|profile| profile.declared.is_some());
+        let mut counts = (field.kind == Kind::Text && !is_declared).then(TypeCounts::default)?;
+        for chunk in self.store.chunks() {
+            let texts = &chunk.columns()[column];
+            let classes = if classifies { classify(texts) } else { Default::default() };
+            let present = texts.rows() as u64 - u64::from(texts.zone().missing);
+            counts.add(TypeCounts::of_texts(present, &classes, Selection::count));
+        }
+        Some(counts)
+    }
+
+    /// Codes of one width sort alike as text and as numbers, and no two are the same number.
+    fn has_one_width(&self, column: usize) -> bool {
+        let chunks = self.store.chunks();
+        let dictionaries = chunks.iter().filter_map(|chunk| chunk.columns()[column].dictionary());
+        let mut widths = dictionaries.flat_map(|(dictionary, _)| dictionary.iter().map(str::len));
+        widths.next().is_none_or(|first| widths.all(|width| width == first))
+    }
+
+    /// Warns if a column that is sorted as text looks like numbers.
+    pub(super) fn warn_of_text_order(&mut self, column: usize) {
+        let name = &self.store.schema().fields()[column].name;
+        let (Some(counts), Some(profile)) = (self.text_counts(column, true), self.profiles.get(name)) else { return };
+        let is_amount = |it: &str| it.trim_start_matches(['$', '€', '£', '(', '-', ' ']).starts_with(char::is_numeric);
+        let is_numeric = matches!(counts.kind(Usage::Number), Some(Kind::I64 | Kind::F64));
+        let is_explained = self.warnings.iter().any(|warning| warning.column.as_ref() == Some(name));
+        let cell = match &profile.first_text {
+            Some(cell) => Some(cell).filter(|cell| is_numeric || (is_amount(&cell.text) && !is_explained)),
+            None => profile.first_code.as_ref().filter(|_| !self.has_one_width(column)),
+        };
+        let warning = |cell| Warning {
+            column: Some(name.clone()),
+            message: format!(
+                "{} is compared as text because of {cell}; --schema or try_cast make it numbers",
+                quoted(name)
+            ),
+        };
+        self.warnings.extend(cell.map(warning));
+    }
+
+    fn retype(&mut self, column: usize, kind: Kind) {
+        let chunks = self.store.chunks();
         let mut fields = self.store.schema().fields().to_vec();
         fields[column].kind = kind;
         let retyped = |chunk: &Arc<Chunk>| {
@@ -186,7 +223,7 @@ impl Dataset {
 
 fn remedy(cell: &str) -> String {
     let is_number = without_separators(cell, ',').is_some_and(|plain| plain.parse::<f64>().is_ok());
-    match is_number && cell.contains(',') {
+    match is_number && cell.contains(',') && without_separators(cell, '.').is_none() {
         true => "--decimal-comma reads its comma as the decimal point".to_owned(),
         false => "--null TEXT declares such cells null, --date-format reads dates, --schema sets a type".to_owned(),
     }

@@ -2,7 +2,7 @@
 
 use super::Dataset;
 use crate::{
-    aggregate::{Merger, Partial},
+    aggregate::{Merger, Partial, State},
     answer::Answer,
     executor::{Choice, Clock, ExecuteError, Executor, Explain},
     keyspace::Usage,
@@ -14,6 +14,9 @@ use crate::{
 
 /// Chunks of one kernel call if its memory grows with the rows. It does not depend on the threads, so neither do sums.
 const CHUNKS_PER_CALL: usize = 4;
+
+/// Bytes that the empty states of all groups may take: large histograms lower the limit on groups.
+const GROUP_BYTES_MAX: usize = 1 << 30;
 
 /// The result of a statement.
 #[derive(Debug)]
@@ -37,6 +40,9 @@ impl Dataset {
         for reference in references::collect(statement, COLUMNS_MAX)? {
             let Some(column) = self.store.schema().find(&reference.name) else { continue };
             self.adapt(column, reference.usage, reference.expected);
+            if reference.is_sort_key && reference.usage != Usage::Order {
+                self.warn_of_text_order(column);
+            }
             let field = &self.store.schema().fields()[column];
             let is_typed = reference.usage >= Usage::Condition || reference.expected == Some(Kind::Timestamp);
             causes.extend(self.cause_of_text(&field.name).filter(|_| is_typed && field.kind == Kind::Text));
@@ -87,7 +93,10 @@ impl Dataset {
         (chunks_per_call, memory_max): (usize, usize),
         clock: Clock<'_>,
     ) -> Result<(Partial, Explain), ExecuteError> {
-        let (chunks, limits) = (self.store.chunks(), Limits { top_values_max: usize::MAX, ..Limits::default() });
+        let group_bytes: usize = program.query().aggregates.iter().map(|it| State::new(it).bytes()).sum();
+        let groups_max = Limits::default().groups_max.min(GROUP_BYTES_MAX / group_bytes);
+        let (chunks, limits) =
+            (self.store.chunks(), Limits { groups_max, top_values_max: usize::MAX, ..Limits::default() });
         let (mut merger, mut total): (_, Option<Explain>) = (Merger::default(), None);
         for batch in chunks.chunks(chunks_per_call).chain(chunks.is_empty().then_some(&[][..])) {
             let prepared = batch.iter().map(|chunk| program.prepare(chunk)).collect::<Result<Vec<_>, _>>()?;

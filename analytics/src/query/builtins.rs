@@ -58,6 +58,7 @@ static BUILTINS: &[Builtin] = &[
     of("sqrt", &[F64], F64, |it| float(Some(number(&it[0])).filter(|x| *x >= 0.0 || x.is_nan())?.sqrt())),
     of("ln", &[F64], F64, |it| float(positive(&it[0])?.ln())),
     of("log log10", &[F64], F64, |it| float(positive(&it[0])?.log10())),
+    of("log", &[F64, F64], F64, |it| float(positive(&it[1])?.log10() / positive(&it[0])?.log10())),
     of("log2", &[F64], F64, |it| float(positive(&it[0])?.log2())),
     of("exp", &[F64], F64, |it| float(number(&it[0]).exp())),
     of("pow power", &[F64, F64], F64, |it| float(number(&it[0]).powf(number(&it[1])))),
@@ -108,6 +109,7 @@ static BUILTINS: &[Builtin] = &[
         timestamp::parse_as(text(&it[0]), text(&it[1])).map(Value::Timestamp)
     }),
     of("date", &[Timestamp], Timestamp, |it| truncate("day", &it[0])),
+    of("last_day", &[Timestamp], Timestamp, |it| add(&add(&truncate("month", &it[0])?, 1, "month")?, -1, "day")),
     of("date_trunc datetrunc", &[Text, Timestamp], Timestamp, |it| truncate(text(&it[0]), &it[1])),
     of("date_diff datediff", &[Text, Timestamp, Timestamp], I64, |it| difference(text(&it[0]), &it[1], &it[2])),
     of("make_date", &[I64, I64, I64], Timestamp, |it| {
@@ -211,8 +213,8 @@ fn split_part(text: &str, separator: &str, position: i64) -> Option<Value> {
 }
 
 fn strftime(value: &Value, format: &str) -> Option<Value> {
-    let mut text = String::new();
-    write!(text, "{}", time(value)?.and_utc().format(format)).ok()?;
+    let (mut text, format) = (String::new(), format.replace("%f", "%6f").replace("%g", "%3f"));
+    write!(text, "{}", time(value)?.and_utc().format(&format)).ok()?;
     (text.len() <= GROWN_BYTES_MAX).then(|| Value::Text(text.into()))
 }
 

@@ -73,7 +73,10 @@ impl<'a> Compiler<'a> {
             let key = self.key(self.over_rows(term.part).expr(&term.syntax)?, term)?;
             self.groups.push((bare(&term.syntax), normalized(&term.syntax), key));
         }
-        let outputs = statement.items.iter().map(|item| self.output(&item.term, false, |it, syntax| it.expr(syntax)));
+        let outputs = statement
+            .items
+            .iter()
+            .map(|item| self.output(&item.term, !statement.selects_rows, |it, syntax| it.expr(syntax)));
         let outputs = outputs.collect::<Result<_, _>>()?;
         let having = statement
             .having
@@ -81,7 +84,7 @@ impl<'a> Compiler<'a> {
             .map(|term| self.output(term, true, |it, syntax| it.filter(syntax)))
             .transpose()?;
         let order = statement.order.iter().map(|key| {
-            let expr = self.output(&key.term, !key.is_item, |it, syntax| it.expr(syntax))?;
+            let expr = self.output(&key.term, !key.is_item || !statement.selects_rows, |it, syntax| it.expr(syntax))?;
             Ok(SortKey { expr, is_descending: key.is_descending, nulls_first: key.nulls_first })
         });
         let order = order.collect::<Result<_, QueryError>>()?;

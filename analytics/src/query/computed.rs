@@ -122,9 +122,12 @@ impl Computed {
 pub fn cast(value: &Value, kind: Kind) -> Option<Value> {
     Some(match (value, kind) {
         (_, Kind::Text) => Value::Text(text_of(value).into()),
+        (Value::Text(text), Kind::Bool) if matches!(&**text, "t" | "1" | "f" | "0") => {
+            Value::Bool(matches!(&**text, "t" | "1"))
+        }
         (Value::Text(text), _) => match cells::read(kind, text) {
             Some(Cell::Pattern(pattern)) => Value::of_pattern(kind, pattern),
-            _ if kind == Kind::I64 && text.contains('.') => {
+            _ if kind == Kind::I64 && text.contains(['.', 'e', 'E']) => {
                 Value::I64(whole(text.trim().parse::<f64>().ok()?.round())?)
             }
             _ => return None,

@@ -22,7 +22,8 @@ pub fn call(it: &Translator<'_>, name: &str, arguments: &[&Syntax], syntax: &Syn
         return Err(it.mismatch(message, syntax));
     }
     if let Syntax::Function(call) = syntax {
-        let is_plain = matches!(&call.args, FunctionArguments::List(list)
+        let is_plain = call.args == FunctionArguments::None
+            || matches!(&call.args, FunctionArguments::List(list)
             if list.args.len() == arguments.len() && list.clauses.is_empty() && list.duplicate_treatment.is_none());
         let has_clauses = call.filter.is_some() || call.over.is_some() || call.null_treatment.is_some();
         if !is_plain || has_clauses || !call.within_group.is_empty() {
@@ -51,6 +52,12 @@ pub fn call(it: &Translator<'_>, name: &str, arguments: &[&Syntax], syntax: &Syn
             Some(unit) => date_part(it, &unit.to_lowercase(), argument, syntax),
             None => Err(it.mismatch(format!("`{name}` takes a constant part such as 'month'"), unit)),
         },
+        ("now" | "today" | "current_date" | "current_timestamp", []) => {
+            Err(it.mismatch(format!("a query has no clock for `{name}`: write the time, like '2024-01-31'"), syntax))
+        }
+        ("date_add", [time, step]) => {
+            date_arithmetic(it, true, (time, step), syntax)?.ok_or_else(|| it.unknown(syntax))
+        }
         ("mod", [left, right]) => it.arithmetic(Arithmetic::Remainder, left, right, syntax),
         ("coalesce" | "ifnull", [_, ..]) => unified(Operation::Coalesce),
         ("greatest" | "least", [_, ..]) => unified(Operation::Extreme { is_max: name == "greatest" }),

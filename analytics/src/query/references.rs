@@ -22,6 +22,8 @@ pub struct Reference {
     pub expected: Option<Kind>,
     /// The most demanding of its uses.
     pub usage: Usage,
+    /// Whether the result is sorted by it.
+    pub is_sort_key: bool,
 }
 
 /// What an expression's context implies about it.
@@ -41,11 +43,14 @@ pub fn collect(statement: &Statement, columns_max: usize) -> Result<Vec<Referenc
         collector.part = term.part;
         collector.walk(&term.syntax, context, sees_aliases)
     };
-    statement.items.iter().try_for_each(|item| walk(&item.term, ANY, false))?;
+    statement.items.iter().try_for_each(|item| walk(&item.term, ANY, !statement.selects_rows))?;
     statement.filter.iter().try_for_each(|term| walk(term, CONDITION, false))?;
     statement.groups.iter().try_for_each(|term| walk(term, ANY, false))?;
     statement.having.iter().try_for_each(|term| walk(term, CONDITION, true))?;
-    statement.order.iter().try_for_each(|key| walk(&key.term, ANY, !key.is_item))?;
+    statement.order.iter().try_for_each(|key| walk(&key.term, ANY, !key.is_item || !statement.selects_rows))?;
+    for name in statement.order.iter().filter_map(|key| column_name(&key.term.syntax)) {
+        collector.references.iter_mut().for_each(|reference| reference.is_sort_key |= reference.name == name.value);
+    }
     Ok(collector.references)
 }
 
@@ -82,7 +87,7 @@ impl Collector<'_> {
             known.usage = known.usage.max(usage);
         } else if self.references.len() < self.columns_max {
             let place = place_of(self.part, name.span.start);
-            self.references.push(Reference { name: name.value, place, expected, usage });
+            self.references.push(Reference { name: name.value, place, expected, usage, is_sort_key: false });
         } else {
             let (limit, limit_value) = ("columns_max", self.columns_max);
             return Err(QueryError::Limit { what: "the columns of a query", limit, limit_value });

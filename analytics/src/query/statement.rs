@@ -78,7 +78,7 @@ pub(crate) struct Item {
 #[derive(Clone, Debug)]
 pub(crate) struct SortTerm {
     pub term: Term,
-    /// Whether the term is that of an item, in which aliases are not visible.
+    /// Whether the term is that of an item, in which without aggregates no alias is visible.
     pub is_item: bool,
     pub is_descending: bool,
     pub nulls_first: bool,

@@ -138,7 +138,10 @@ pub fn is_date(syntax: &Syntax) -> bool {
     match bare(syntax) {
         Syntax::Cast { data_type, .. } => *data_type == DataType::Date,
         Syntax::TypedString(typed) => typed.data_type == DataType::Date,
-        other => call_of(other).is_some_and(|(name, _)| name == "date" || name == "make_date"),
+        other => call_of(other).is_some_and(|(name, arguments)| match name.as_str() {
+            "min" | "max" | "coalesce" | "greatest" | "least" => arguments.first().is_some_and(|it| is_date(it)),
+            name => matches!(name, "date" | "make_date" | "last_day"),
+        }),
     }
 }
 

@@ -289,6 +289,9 @@ impl Translator<'_> {
             BinaryOperator::Divide => Arithmetic::Divide,
             BinaryOperator::DuckIntegerDivide => Arithmetic::DivideWhole,
             BinaryOperator::Modulo => Arithmetic::Remainder,
+            BinaryOperator::BitwiseXor | BinaryOperator::PGExp => {
+                return Err(self.mismatch("there is no operator `^`: write pow(x, y)".to_owned(), syntax));
+            }
             BinaryOperator::StringConcat => {
                 let texts = vec![self.expr(left)?, self.expr(right)?];
                 return self.computed(Operation::Concat { skips_nulls: false }, texts, Kind::Text, syntax);
@@ -318,6 +321,10 @@ impl Translator<'_> {
         let (mut one, mut other) = (self.expr(left)?, self.expr(right)?);
         if (one.kind(), other.kind(), operator) == (Kind::Timestamp, Kind::Timestamp, Arithmetic::Subtract) {
             (one, other) = (Expr::Micros(Box::new(one)), Expr::Micros(Box::new(other)));
+        }
+        if (one.kind(), other.kind()) == (Kind::Timestamp, Kind::I64) {
+            let message = format!("`{left}` is timestamp, not a number: write `interval {right} day` to move it");
+            return Err(self.mismatch(message, left));
         }
         for (operand, syntax) in [(&one, left), (&other, right)] {
             if !is_number(operand.kind()) {

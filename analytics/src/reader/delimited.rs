@@ -20,6 +20,9 @@ pub const CELLS_MAX: usize = 65_536;
 /// The first cell of a row that sums up the others.
 const TOTALS: [&str; 6] = ["total", "totals", "total:", "grand total", "sum", "summe"];
 
+/// Lines at the end among which a total is looked for.
+const FOOTER_LINES: u64 = 8;
+
 /// The cells of one row.
 #[derive(Debug, Default)]
 pub struct Cells {
@@ -52,7 +55,8 @@ pub struct RawCells {
 
 impl RawCells {
     pub fn is_blank(&self) -> bool {
-        self.spans.iter().all(Range::is_empty)
+        // Ctrl-Z ends some files.
+        self.spans.iter().all(Range::is_empty) || self.bytes == [0x1A]
     }
 
     /// Adds the cell at `span` of `bytes`, without the spaces around it.
@@ -210,7 +214,7 @@ pub struct Delimited {
     legacy_line: Option<u64>,
     /// The first and last line of the first cell that may have swallowed rows.
     swallowed: Option<(u64, u64)>,
-    /// The last row, if it looks like a sum of the others.
+    /// The last row that looks like a sum of the others.
     total: Option<(u64, String)>,
 }
 
@@ -253,7 +257,9 @@ impl Delimited {
             return Ok(Some((line, bad)));
         }
         let first = self.cells.iter().find(|cell| !cell.is_empty()).unwrap_or_default();
-        self.total = TOTALS.iter().any(|word| word.eq_ignore_ascii_case(first)).then(|| (line, quoted(first)));
+        if TOTALS.iter().any(|word| word.eq_ignore_ascii_case(first)) {
+            self.total = Some((line, quoted(first)));
+        }
         Ok(Some((line, Record::Cells(&self.cells))))
     }
 
@@ -289,11 +295,10 @@ impl Delimited {
         let swallowed = self.swallowed.map(|(first, last)| {
             format!("lines {first} to {last} are one row because a quoted cell spans them; is a quote left open?")
         });
-        let total = self.total.as_ref().map(|(line, word)| {
-            format!(
-                "the last row, line {line}, begins with {word} and counts like any other: remove it if it is a total"
-            )
-        });
+        let total =
+            self.total.as_ref().filter(|(line, _)| line + FOOTER_LINES >= self.buffer.line).map(|(line, word)| {
+                format!("line {line} begins with {word} and counts like any other: remove it if it is a total")
+            });
         [self.dialect.warning.clone(), legacy, swallowed, total].into_iter().flatten().collect()
     }
 }

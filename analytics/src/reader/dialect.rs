@@ -4,6 +4,7 @@ use super::{
     ReadError, ReadOptions,
     delimited::{CELLS_MAX, RawCells, next_row, split},
     input::{Buffer, Decoding, NOT_UTF8, extension},
+    profile::NULL_MARKERS,
 };
 use crate::{load::LoadError, number::Number, schema::SchemaError, text::escaped};
 use std::collections::BTreeSet;
@@ -37,6 +38,8 @@ struct Row {
     filled: usize,
     /// Cells that begin like a number.
     numeric: usize,
+    /// Whether a cell is no name: a number, a date or a null.
+    has_values: bool,
     ends_empty: bool,
 }
 
@@ -47,10 +50,20 @@ impl Sample {
             let Ok(row) = split(data, buffer.is_end(), (delimiter, 0), &mut raw) else { break };
             let cells = || raw.spans.iter().map(|span| String::from_utf8_lossy(&raw.bytes[span.clone()]));
             let is_numeric = |cell: &str| Number::parse(cell.split(',').next().unwrap_or(cell)).is_some();
+            let is_value =
+                |cell: &str| cell.starts_with(|it: char| it.is_ascii_digit()) || NULL_MARKERS.contains(&cell);
+            let has_values = cells().any(|cell| is_numeric(&cell) || is_value(&cell));
             let filled = cells().filter(|cell| !cell.is_empty()).count();
             let numeric = cells().filter(|cell| is_numeric(cell)).count();
             let ends_empty = raw.spans.last().is_some_and(|span| span.is_empty());
-            rows.extend((filled > 0).then_some(Row { line, width: raw.spans.len(), filled, numeric, ends_empty }));
+            rows.extend((filled > 0).then_some(Row {
+                line,
+                width: raw.spans.len(),
+                filled,
+                numeric,
+                has_values,
+                ends_empty,
+            }));
             (data, line) = (&data[row.length..], line + row.lines);
         }
         Sample { delimiter, rows }
@@ -68,7 +81,7 @@ impl Sample {
     /// The header, if there are titles above it: a row of names that is fuller than all before it.
     fn header_below_titles(&self) -> Option<&Row> {
         let first = self.rows.first()?;
-        let index = self.rows.iter().position(|row| row.filled > first.filled && row.numeric == 0 && row.width > 1)?;
+        let index = self.rows.iter().position(|row| row.filled > first.filled && !row.has_values && row.width > 1)?;
         let (above, header, next) = (&self.rows[..index], &self.rows[index], self.rows.get(index + 1)?);
         let is_typical = 2 * self.rows_of_width(header.width) > self.rows.len() - index && next.width == header.width;
         let is_title = |row: &Row| row.width < header.width || row.filled == 1 || row.filled + 2 <= header.filled;
@@ -88,7 +101,7 @@ impl Sample {
                 "line {} holds only numbers and is read as the header; with --no-header it is a row",
                 first.line
             )),
-            [_, second, rest @ ..] if second.numeric == 0 && second.filled > 1 && rest.len() > 1 => {
+            [_, second, rest @ ..] if !second.has_values && second.filled > 1 && rest.len() > 1 => {
                 let is_units =
                     rest.iter().all(|row| row.numeric >= 2) && second.filled + rest[0].numeric > second.width;
                 let line = second.line;
@@ -115,17 +128,22 @@ impl Dialect {
         };
         let candidates = named.map_or(DELIMITERS.to_vec(), |delimiter| vec![delimiter]);
         let mut samples: Vec<Sample> = candidates.into_iter().map(|it| Sample::new(buffer, it)).collect();
-        let is_usual = |it: &Sample| it.delimiter == if options.decimal_comma && it.score() > 0 { b';' } else { usual };
+        // Commas within cells are far more common than semicolons or tabs, and those than bars.
+        let rank = |it: &Sample| match it.delimiter {
+            b';' | b'\t' if it.score() > 1 => 2 + u8::from(it.delimiter == usual),
+            delimiter => u8::from(delimiter == usual),
+        };
         let width = |it: &Sample| it.rows.first().map_or(0, |first| first.width);
         let score = |it: &Sample| if width(it) > 1 && it.has_trailing_delimiter() { it.rows.len() } else { it.score() };
-        samples.sort_by_key(|it| std::cmp::Reverse((score(it), is_usual(it), width(it))));
+        samples.sort_by_key(|it| std::cmp::Reverse((score(it), rank(it), width(it))));
         let best = &samples[0];
         let suspects = if 2 * best.score() > best.rows.len() { &samples[..1] } else { &samples[..] };
-        let is_settled = options.no_header || options.skip_rows > 0 && best.score() == best.rows.len();
+        let is_settled = options.no_header || options.skip_rows.is_some();
         if let Some(header) = suspects.iter().find_map(Sample::header_below_titles).filter(|_| !is_settled) {
             let (line, skip) = (header.line, header.line - 1);
-            let problem =
-                format!("the first line seems to be a title, and this one the header: pass --skip-rows {skip}");
+            let problem = format!(
+                "the first line seems to be a title, and this one the header: pass --skip-rows {skip} (or 0, if it is none)"
+            );
             return Err(ReadError::row(line, problem));
         }
         let (line, mut columns, legacy_line) = first_row(buffer, best.delimiter, options.no_header)?;
@@ -138,7 +156,12 @@ impl Dialect {
             columns.push(String::new());
         }
         name_columns(&mut columns, options.no_header)?;
-        let warning = best.warning().filter(|_| !options.no_header);
+        let rival = samples.get(1).filter(|it| score(it) == score(best) && score(it) > 1 && best.delimiter != usual);
+        let tie = rival.map(|rival| {
+            let (best, rival) = (char::from(best.delimiter), char::from(rival.delimiter));
+            format!("the rows are split at {best:?}, though {rival:?} fits as well; --delimiter names it")
+        });
+        let warning = tie.or(best.warning().filter(|_| !options.no_header));
         Ok(Dialect { delimiter: best.delimiter, columns, required, legacy_line, warning })
     }
 }

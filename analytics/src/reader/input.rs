@@ -274,7 +274,7 @@ fn detect_format(buffer: &mut Buffer, options: &ReadOptions) -> Result<Format, R
     if buffer.data().iter().take_while(|byte| !matches!(byte, b'\n' | b'\r')).any(|byte| *byte == 0) {
         return Err(buffer.unreadable("this is binary data, not CSV or JSON; if it is text, name its --encoding"));
     }
-    for _ in 0..options.skip_rows {
+    for _ in 0..options.skip_rows.unwrap_or(0) {
         match buffer.line_length()? {
             Some((_, 0)) => break,
             Some((_, length)) => buffer.consume(length, 1),

@@ -62,8 +62,8 @@ pub struct ReadOptions {
     pub delimiter: Option<u8>,
     /// A WHATWG label such as `utf-16le` or `shift_jis`.
     pub encoding: Option<String>,
-    /// Lines before the header.
-    pub skip_rows: u64,
+    /// Lines before the header; `None` = none, and what looks like a title is an error.
+    pub skip_rows: Option<u64>,
     /// The first row is data, and the columns are called `column1`, `column2`, ….
     pub no_header: bool,
     /// Numbers are written as `1.234,5`.
@@ -181,7 +181,7 @@ impl Reader {
             ("--delimiter", options.delimiter.is_some()),
             ("--no-header", options.no_header),
             ("--decimal-comma", options.decimal_comma),
-            ("--skip-rows", options.skip_rows > 0 && format != Format::Json),
+            ("--skip-rows", options.skip_rows.is_some() && format != Format::Json),
             ("--encoding", options.encoding.is_some() && format != Format::Json),
             ("--date-format", options.date_format.is_some() && format == Format::Chunks),
         ];
@@ -250,7 +250,11 @@ impl Reader {
     /// What was noticed in the rows so far.
     #[must_use]
     pub fn warnings(&self) -> Vec<Warning> {
-        let messages = if let Rows::Delimited(rows) = &self.rows { rows.warnings() } else { Vec::new() };
+        let messages = match &self.rows {
+            Rows::Delimited(rows) => rows.warnings(),
+            Rows::Parquet(rows) => rows.warning.iter().cloned().collect(),
+            Rows::Json(_) | Rows::Chunks(_) => Vec::new(),
+        };
         messages.into_iter().map(|message| Warning { column: None, message }).collect()
     }
 

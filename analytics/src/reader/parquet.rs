@@ -3,7 +3,7 @@
 use super::{ROW_BYTES_MAX, ReadError, Record};
 use crate::{load::LoadError, timestamp};
 use parquet::{
-    basic::{LogicalType, TimeUnit},
+    basic::{ConvertedType, LogicalType, TimeUnit},
     data_type::Decimal,
     file::reader::{FileReader as _, SerializedFileReader},
     record::{Field, reader::RowIter},
@@ -33,14 +33,15 @@ pub struct Objects {
     bytes_per_row: f64,
     bytes_read: Arc<AtomicU64>,
     text: String,
+    pub warning: Option<String>,
 }
 
-/// The library panics on some damaged files and on types that it does not know.
+/// The library panics on some damaged files.
 fn guarded<T>(path: &Path, read: impl FnOnce() -> parquet::errors::Result<T>) -> Result<T, ReadError> {
     let why = match catch_unwind(AssertUnwindSafe(read)) {
         Ok(Ok(value)) => return Ok(value),
         Ok(Err(error)) => crate::text::escaped(&error.to_string(), 200),
-        Err(_) => "it is damaged, or has a column of a type such as INTERVAL".to_owned(),
+        Err(_) => "it is damaged".to_owned(),
     };
     Err(ReadError::Unreadable { path: path.to_owned(), problem: format!("cannot be read as Parquet: {why}") })
 }
@@ -55,7 +56,18 @@ impl Objects {
         let (schema, bytes_per_row) = (metadata.schema().clone(), bytes as f64 / metadata.num_rows().max(1) as f64);
         let columns = fields_of(Some(&schema)).iter().map(|field| field.name().to_owned()).collect();
         let (path, text) = (path.to_owned(), String::new());
-        Ok(Objects { path, columns, schema, file: Some(file), rows: None, row: 0, bytes_per_row, bytes_read, text })
+        Ok(Objects {
+            path,
+            columns,
+            schema,
+            file: Some(file),
+            rows: None,
+            row: 0,
+            bytes_per_row,
+            bytes_read,
+            text,
+            warning: None,
+        })
     }
 
     pub fn project(&mut self, is_wanted: impl Fn(&str) -> bool) {
@@ -70,6 +82,11 @@ impl Objects {
 
     pub fn next(&mut self) -> Result<Option<(u64, Record<'_>)>, ReadError> {
         if let Some(file) = self.file.take() {
+            if let Some(name) = interval_in(&self.schema) {
+                let problem =
+                    format!("the column {} is an INTERVAL, which is not read: cast it", crate::text::quoted(name));
+                return Err(ReadError::Unreadable { path: self.path.clone(), problem });
+            }
             let projection = Some(self.schema.clone());
             self.rows = Some(guarded(&self.path, || RowIter::from_file_into(Box::new(file)).project(projection))?);
         }
@@ -78,6 +95,10 @@ impl Objects {
         };
         self.row += 1;
         self.bytes_read.store((self.row as f64 * self.bytes_per_row) as u64, Ordering::Relaxed);
+        if let Some((name, _)) = row.get_column_iter().find(|(_, field)| self.warning.is_none() && is_nan(field)) {
+            self.warning =
+                Some(format!("NaN is read as null, first in {} of row {}", crate::text::quoted(name), self.row));
+        }
         self.text.clear();
         write_json(&mut self.text, &Field::Group(row), Some(&self.schema));
         let record = match self.text.len() > ROW_BYTES_MAX {
@@ -92,6 +113,20 @@ impl Objects {
 
 fn fields_of(schema: Option<&Type>) -> &[TypePtr] {
     schema.filter(|schema| schema.is_group()).map_or(&[], Type::get_fields)
+}
+
+fn interval_in(schema: &Type) -> Option<&str> {
+    let is_interval = schema.get_basic_info().converted_type() == ConvertedType::INTERVAL;
+    is_interval.then(|| schema.name()).or_else(|| fields_of(Some(schema)).iter().find_map(|field| interval_in(field)))
+}
+
+fn is_nan(field: &Field) -> bool {
+    match field {
+        Field::Float16(number) => number.is_nan(),
+        Field::Float(number) => number.is_nan(),
+        Field::Double(number) => number.is_nan(),
+        _ => false,
+    }
 }
 
 fn write_string(out: &mut String, text: &str) {
@@ -120,6 +155,7 @@ fn write_json(out: &mut String, field: &Field, schema: Option<&Type>) {
     match field {
         Field::Long(nanos) if is_nanos => write_string(out, &timestamp::format(nanos.div_euclid(1_000))),
         Field::Null => plain(&"null"),
+        _ if is_nan(field) => plain(&"null"),
         Field::Bool(flag) => plain(flag),
         Field::Byte(number) => plain(number),
         Field::Short(number) => plain(number),
@@ -132,7 +168,7 @@ fn write_json(out: &mut String, field: &Field, schema: Option<&Type>) {
         Field::Float16(number) => write_json(out, &Field::Float(number.to_f32()), None),
         Field::Float(number) if number.is_finite() => plain(&format_args!("{number:?}")),
         Field::Double(number) if number.is_finite() => plain(&format_args!("{number:?}")),
-        // JSON has neither NaN nor infinities; as text they are reported or read by a query.
+        // JSON has no infinities; a query that computes with them reads them from text.
         Field::Float(number) => write_string(out, &number.to_string()),
         Field::Double(number) => write_string(out, &number.to_string()),
         Field::Decimal(decimal) => plain(&decimal_text(decimal)),

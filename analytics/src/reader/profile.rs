@@ -34,7 +34,8 @@ const FIRST_DATE: u32 = 9;
 const DATES: Readings = ((1 << DATE_FORMATS.len()) - 1) << FIRST_DATE;
 
 /// Each may be followed by a time.
-const DATE_FORMATS: [&str; 11] = [
+const DATE_FORMATS: [&str; 12] = [
+    "%Y-%m-%d",
     "%d/%m/%Y",
     "%m/%d/%Y",
     "%d-%m-%Y",
@@ -42,11 +43,12 @@ const DATE_FORMATS: [&str; 11] = [
     "%d.%m.%Y",
     "%Y/%m/%d",
     "%Y.%m.%d",
-    "%Y-%m-%d",
     "%d %B %Y",
     "%d-%B-%Y",
     "%B %d, %Y",
+    "%B %d %Y",
 ];
+const UNPADDED_ISO: Readings = 1 << FIRST_DATE;
 
 /// What programs write for null. In a column of another type they are null, unless `--null` says otherwise.
 pub const NULL_MARKERS: [&str; 13] =
@@ -82,7 +84,12 @@ pub struct Profile {
     pub delimiter: Option<u8>,
     pub declared: Option<Kind>,
     pub fits: Readings,
-    pub has_code: bool,
+    /// The first number that would lose digits as one.
+    pub first_code: Option<Example>,
+    /// Whether a number has a comma.
+    pub has_comma: bool,
+    /// The first cell like `1.200` or `0,5`, whatever the other cells are.
+    pub first_comma_style: Option<Example>,
     pub has_large: bool,
     pub first: Option<Example>,
     /// The first cell that is not a plain number.
@@ -114,7 +121,8 @@ impl Profile {
             Some(Kind::Timestamp) => ISO | dates,
             Some(Kind::Text) => 0,
         };
-        let (has_code, has_large, first, first_text, first_separated, misfit, markers) = Default::default();
+        let (first_code, has_comma, first_comma_style, has_large) = Default::default();
+        let (first, first_text, first_separated, misfit, markers) = Default::default();
         let name = name.to_owned();
         Profile {
             name,
@@ -122,7 +130,9 @@ impl Profile {
             delimiter,
             declared,
             fits,
-            has_code,
+            first_code,
+            has_comma,
+            first_comma_style,
             has_large,
             first,
             first_text,
@@ -165,7 +175,7 @@ impl Profile {
         let digits = cell.strip_prefix('-').unwrap_or(cell).as_bytes();
         let is_small_integer = matches!(digits, [b'0'] | [b'1'..=b'9', ..]) && digits.len() < 16;
         let is_settled = match self.fits & !(NUMBERS | INTEGERS) {
-            0 if self.fits == 0 => self.first_text.is_some(),
+            0 if self.fits == 0 => self.first_text.is_some() && !self.may_be_comma_style(cell),
             0 => is_small_integer && digits.iter().all(u8::is_ascii_digit) && self.first.is_some(),
             _ => false,
         };
@@ -174,7 +184,16 @@ impl Profile {
         }
     }
 
+    #[inline]
+    fn may_be_comma_style(&self, cell: &str) -> bool {
+        let is_allowed = self.options.decimal_comma || self.delimiter == Some(b';');
+        is_allowed && self.first_comma_style.is_none() && cell.contains(['.', ','])
+    }
+
     fn examine(&mut self, cell: &str, line: u64) {
+        if self.may_be_comma_style(cell) && parse_number(cell, COMMA).is_some_and(|number| !number.is_code) {
+            self.first_comma_style = Example::new(line, cell);
+        }
         self.first = self.first.take().or_else(|| Example::new(line, cell));
         let (plain, mut fits) = (Number::parse(cell), 0);
         if plain.is_none() && self.first_text.is_none() {
@@ -184,7 +203,10 @@ impl Profile {
         for style in [PLAIN, GROUPED, COMMA].into_iter().filter(|it| self.fits & (it | it << INTEGER_SHIFT) != 0) {
             let is_plain = style == PLAIN || plain.is_some() && (style == GROUPED || !cell.contains('.'));
             let Some(number) = (if is_plain { plain } else { parse_number(cell, style) }) else { continue };
-            self.has_code |= number.is_code;
+            if number.is_code && self.first_code.is_none() {
+                self.first_code = Example::new(line, cell);
+            }
+            self.has_comma |= has_comma;
             self.has_large |= number.is_large();
             fits |= if number.integer.is_some() { style | style << INTEGER_SHIFT } else { style };
             if self.first_separated.is_none() && (has_comma || !is_plain) {
@@ -194,8 +216,9 @@ impl Profile {
         for (reading, kind) in [(BOOL, Kind::Bool), (ISO, Kind::Timestamp)] {
             fits |= Readings::from(self.fits & reading != 0 && cells::read(kind, cell).is_some()) * reading;
         }
-        // A column of ISO timestamps needs no other reading.
+        // An ISO timestamp fits no other known format, but may stand among dates like 2024-1-6.
         let dates = if fits & ISO != 0 { self.fits & GIVEN_DATE } else { self.fits };
+        fits |= if fits & ISO != 0 { UNPADDED_ISO } else { 0 };
         for (reading, format) in self.date_formats(dates) {
             fits |= Readings::from(parse_date(cell, format).is_some()) * reading;
         }
@@ -239,9 +262,17 @@ pub fn parse_date(cell: &str, format: &str) -> Option<i64> {
 pub fn checked_date_format(text: &str) -> Result<String, ReadError> {
     let format = match text.contains('%') {
         true => text.to_owned(),
-        false => [("YYYY", "%Y"), ("YY", "%y"), ("MMM", "%b"), ("MM", "%m"), ("DD", "%d")]
-            .iter()
-            .fold(text.to_uppercase(), |format, (word, code)| format.replace(word, code)),
+        false => [
+            ("HH:MM", "%H:%M"),
+            (":SS", ":%S"),
+            ("YYYY", "%Y"),
+            ("YY", "%y"),
+            ("MMM", "%b"),
+            ("MM", "%m"),
+            ("DD", "%d"),
+        ]
+        .iter()
+        .fold(text.to_uppercase(), |format, (word, code)| format.replace(word, code)),
     };
     match format.contains('%') && chrono::format::StrftimeItems::new(&format).parse().is_ok() {
         true => Ok(format),

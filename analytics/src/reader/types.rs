@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{chunk::Cell, load::cells, number::Number, text::quoted, timestamp, value::Kind};
 use serde::de::IgnoredAny;
+use std::borrow::Cow;
 
 /// How the cells of one column are read.
 #[derive(Clone, Debug)]
@@ -38,9 +39,19 @@ impl ColumnType {
             (Kind::I64 | Kind::F64, _) if self.style != PLAIN => {
                 parse_number(cell, self.style)?.pattern(self.kind).map(Cell::Pattern)
             }
-            (Kind::Timestamp, Some(format)) => Some(Cell::Pattern(parse_date(cell, format)?.cast_unsigned())),
+            (Kind::Timestamp, Some(format)) => parse_date(cell, format)
+                .map(|micros| Cell::Pattern(micros.cast_unsigned()))
+                .or_else(|| cells::read(self.kind, cell)),
             (kind, _) => cells::read(kind, cell),
         }
+    }
+
+    /// In a file with decimal commas, a number among text is rewritten: a query may still compute with it.
+    pub(crate) fn normalized<'a>(&self, cell: &'a str) -> Cow<'a, str> {
+        let applies = self.kind == Kind::Text && self.style == COMMA && !self.nulls.iter().any(|null| null == cell);
+        let is_number = |plain: &String| Number::parse(plain).is_some_and(|number| !number.is_code);
+        let plain = (applies && cell.contains(['.', ','])).then(|| plain_number(cell, COMMA)).flatten();
+        plain.filter(is_number).map_or(cell.into(), Cow::Owned)
     }
 
     /// Whether a row leaves this cell out: it is empty, and so are its whole column and the column's name.
@@ -51,7 +62,8 @@ impl ColumnType {
 
     /// Appends a cell as a JSON value. One that does not have the column's type is text, so nothing is lost.
     pub fn write_json(&self, cell: &str, out: &mut Vec<u8>) {
-        let mut text = std::borrow::Cow::Borrowed(cell);
+        let cell = &*self.normalized(cell);
+        let mut text = Cow::Borrowed(cell);
         let literal = match self.kind {
             _ if cell.is_empty() || self.nulls.iter().any(|null| null == cell) => Some("null".into()),
             Kind::I64 | Kind::F64 => self.json_number(cell),
@@ -78,8 +90,8 @@ impl ColumnType {
     }
 
     /// The digits as they are written, where JSON allows that.
-    fn json_number<'a>(&self, cell: &'a str) -> Option<std::borrow::Cow<'a, str>> {
-        let plain: std::borrow::Cow<'_, str> =
+    fn json_number<'a>(&self, cell: &'a str) -> Option<Cow<'a, str>> {
+        let plain: Cow<'_, str> =
             if self.style == PLAIN { cell.trim().into() } else { plain_number(cell, self.style)?.into() };
         let number = Number::parse(&plain).filter(|it| it.float.is_finite() && (self.is_declared || !it.is_code))?;
         let is_json = !number.is_code && plain != "-0" && serde_json::from_str::<IgnoredAny>(&plain).is_ok();
@@ -96,7 +108,7 @@ fn styles(profile: &Profile) -> Readings {
 /// The type of each column, and what the user should know about them.
 pub fn resolve(profiles: &[Profile]) -> (Vec<ColumnType>, Vec<Warning>) {
     // A column such as `1,200` or `1.200` follows the columns that leave no doubt.
-    let has_comma = profiles.iter().any(|it| styles(it) == COMMA);
+    let has_comma = profiles.iter().any(|it| styles(it) == COMMA && it.has_comma);
     let has_point = profiles.iter().any(|it| styles(it) != 0 && styles(it) & COMMA == 0);
     let mut types: Vec<ColumnType> = profiles.iter().map(|it| column_type(it, has_comma, has_point)).collect();
     let is_typed = |profile: &Profile, column: &ColumnType| {
@@ -129,7 +141,7 @@ pub fn resolve(profiles: &[Profile]) -> (Vec<ColumnType>, Vec<Warning>) {
                 (false, _) => {}
             }
         }
-        conversion_warning(profile, column).into_iter().for_each(warn);
+        conversion_warning(profile, column, has_comma).into_iter().for_each(warn);
     }
     let format = profiles.first().and_then(|profile| profile.options.date_format.as_ref());
     if let Some(format) = format.filter(|_| types.iter().all(|column| column.date_format.is_none())) {
@@ -139,9 +151,16 @@ pub fn resolve(profiles: &[Profile]) -> (Vec<ColumnType>, Vec<Warning>) {
 }
 
 fn column_type(profile: &Profile, has_comma: bool, has_point: bool) -> ColumnType {
-    let styles = styles(profile);
-    let prefers_comma = has_comma || (profile.delimiter == Some(b';') && !has_point && styles & PLAIN == 0);
-    let is_comma = styles == COMMA || (prefers_comma && styles & COMMA != 0 && profile.first_separated.is_some());
+    let is_given = profile.options.decimal_comma;
+    let is_comma_file = is_given || (has_comma && profile.delimiter == Some(b';'));
+    // Points alone, as in an IP address, do not show a decimal comma.
+    let styles = styles(profile) & if profile.has_comma || has_comma || is_given { NUMBERS } else { !COMMA };
+    let is_ambiguous = styles & PLAIN == 0 && (has_comma || (profile.delimiter == Some(b';') && !has_point));
+    let is_comma = match styles {
+        0 => is_comma_file && profile.declared.is_none() && profile.first_comma_style.is_some(),
+        COMMA => true,
+        _ => (is_comma_file || is_ambiguous) && styles & COMMA != 0 && profile.first_separated.is_some(),
+    };
     let style = match () {
         () if is_comma => COMMA,
         () if styles & PLAIN == 0 && styles != 0 => GROUPED,
@@ -153,7 +172,8 @@ fn column_type(profile: &Profile, has_comma: bool, has_point: bool) -> ColumnTyp
     let inferred = match () {
         () if profile.first.is_none() => Kind::Text,
         () if date_format.is_some() || is_iso => Kind::Timestamp,
-        () if styles != 0 && profile.has_code => Kind::Text,
+        () if styles == 0 && profile.fits & BOOL == 0 => Kind::Text,
+        () if styles != 0 && profile.first_code.is_some() => Kind::Text,
         () if profile.fits & style << INTEGER_SHIFT != 0 => Kind::I64,
         () if styles != 0 && !profile.has_large => Kind::F64,
         () if profile.fits & BOOL != 0 => Kind::Bool,
@@ -171,7 +191,7 @@ fn column_type(profile: &Profile, has_comma: bool, has_point: bool) -> ColumnTyp
 }
 
 /// A reading that was detected and changes how a value is written, or a date that is not read as one.
-fn conversion_warning(profile: &Profile, column: &ColumnType) -> Option<String> {
+fn conversion_warning(profile: &Profile, column: &ColumnType, has_comma: bool) -> Option<String> {
     let first = profile.first.as_ref()?;
     let as_text =
         format!("--schema {} keeps it as written", quoted(&format!("{}:text", profile.name)).replace('`', "'"));
@@ -181,6 +201,14 @@ fn conversion_warning(profile: &Profile, column: &ColumnType) -> Option<String> 
             let example = profile.first_separated.as_ref()?;
             let other = if column.style == COMMA { "" } else { "--decimal-comma reads a comma as the point, and " };
             Some(format!("{example} is read as {}; {other}{as_text}", plain_number(&example.text, column.style)?))
+        }
+        (Kind::F64, _) if has_comma && column.style == PLAIN && profile.fits & COMMA != 0 => Some(format!(
+            "{} is read with a decimal point, though the file has decimal commas; --decimal-comma reads it as thousands",
+            profile.first_separated.as_ref()?
+        )),
+        (Kind::Text, _) if column.style == COMMA && !profile.options.decimal_comma => {
+            let example = profile.first_comma_style.as_ref()?;
+            Some(format!("{example} is read as {}; {as_text}", plain_number(&example.text, COMMA)?))
         }
         (Kind::Timestamp, Some(format)) if profile.options.date_format.is_none() => {
             Some(format!("{first} is read as a date in the format {format}; {as_text}"))

@@ -75,7 +75,7 @@ impl Reading {
         options.delimiter = self.delimiter.or((self.format == Some(Format::Tsv)).then_some(b'\t'));
         (options.encoding, options.date_format) = (self.encoding.clone(), self.date_format.clone());
         (options.no_header, options.decimal_comma) = (self.no_header, self.decimal_comma);
-        (options.skip_rows, options.nulls) = (self.skip_rows.unwrap_or(0), self.null.clone());
+        (options.skip_rows, options.nulls) = (self.skip_rows, self.null.clone());
         Ok(options)
     }
 

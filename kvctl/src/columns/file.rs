@@ -89,7 +89,7 @@ fn load(path: &Path, reading: &Reading, request: Request<'_>, needs_all: bool) -
         Request::Sql(text, false) => Statement::parse(text, &[]),
         Request::Sql(text, true) => {
             let dataset = read(path, reading, None)?;
-            return Ok((Statement::parse(text, &super::leaves(dataset.names())).map_err(usage)?, dataset));
+            return Ok((Statement::parse(text, dataset.names()).map_err(usage)?, dataset));
         }
     };
     let statement = statement.map_err(usage)?;

@@ -34,21 +34,21 @@ pub fn refuse_file_flags(reading: &Reading, others: &[(&'static str, bool)]) -> 
     }
 }
 
-/// A keyspace has no fixed columns, so `*` is the fields of its first rows.
+/// A keyspace has no fixed columns, so `*` is the fields of its first rows; for an object, the fields within it.
 async fn star_columns(globals: &Globals, access: &Access) -> anyhow::Result<Vec<String>> {
     let scan = globals.level.into_iter().fold(access.scan(), |scan, level| scan.level(level));
-    let (mut stream, mut names) = (scan.limit(STAR_ROWS).await?, Vec::new());
+    let (mut stream, mut names) = (scan.limit(STAR_ROWS).await?, Vec::<(String, bool)>::new());
     while let Some(entry) = stream.next().await? {
-        let note = |name: &str, _| {
-            let is_new = names.len() <= STAR_COLUMNS_MAX && !names.iter().any(|known| known == name);
-            names.extend(is_new.then(|| name.to_owned()));
+        let note = |name: &str, json: &str| match names.iter().position(|(known, _)| known == name) {
+            Some(index) => names[index].1 |= json.starts_with('{'),
+            None => names.extend((names.len() <= STAR_COLUMNS_MAX).then(|| (name.to_owned(), json.starts_with('{')))),
         };
         // A value that is no object has no fields.
         let _ = for_each_field(String::from_utf8_lossy(&entry.value).trim(), note);
     }
     match names.len() {
         0 => Ok(vec!["_key".to_owned(), "_value".to_owned()]),
-        1..=STAR_COLUMNS_MAX => Ok(super::leaves(&names)),
+        1..=STAR_COLUMNS_MAX => Ok(names.into_iter().filter(|(_, is_object)| !is_object).map(|it| it.0).collect()),
         _ => Err(usage(format!("`*` stands for more than {STAR_COLUMNS_MAX} fields: name the columns"))),
     }
 }

@@ -104,12 +104,6 @@ fn warn_of_estimates(aggregates: &[String], limit: &str) {
     }
 }
 
-/// The names that `*` stands for: the fields of a nested object, and not the object.
-fn leaves(names: &[String]) -> Vec<String> {
-    let is_parent = |name: &str| names.iter().any(|it| it.strip_prefix(name).is_some_and(|rest| rest.starts_with('.')));
-    names.iter().filter(|name| !is_parent(name)).cloned().collect()
-}
-
 fn read(path: &Path, reading: &Reading, wanted: Option<&[String]>) -> anyhow::Result<Dataset> {
     Dataset::read(path, &reading.options()?, wanted).map_err(|error| read_error(error, path, true))
 }

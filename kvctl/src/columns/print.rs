@@ -15,6 +15,9 @@ use std::{collections::BTreeSet, io::IsTerminal as _};
 pub fn print(globals: &Globals, output: &Output, form: Option<AnswerForm>, answer: &Answer) -> anyhow::Result<()> {
     match (form, globals.output) {
         (Some(AnswerForm::Csv), _) => output.raw(&csv(answer, std::io::stdout().is_terminal())?),
+        (Some(AnswerForm::Arrow), _) if std::io::stdout().is_terminal() => {
+            Err(usage("--as arrow is binary: redirect it to a file or a program"))
+        }
         (Some(AnswerForm::Arrow), _) => {
             let mut bytes = Vec::new();
             answer.write_arrow(&mut bytes)?;

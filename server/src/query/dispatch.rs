@@ -73,11 +73,9 @@ impl Prepared {
         if rows.schema.is_empty() && scan.shard == 0 {
             rows.schema.clone_from(&keyspace.options.schema);
         }
-        let texts = [&request.aggregates, &request.group_by, &request.having, &request.order_by, &request.statement];
-        let length = texts.into_iter().chain([&rows.filter, &rows.schema]).map(String::len).sum::<usize>();
-        let is_long = length + rows.select.len() + request.star_columns.len() > Plan::LONG_BYTES;
+        // The parser takes tens of kilobytes of stack for each level of nesting, so even short text needs the pool's.
         let (text, name) = (request.clone(), keyspace.name.clone());
-        let plan = Arc::new(facts.queries.runner.pool().run_if(is_long, move || parse(&text, &name)).await?);
+        let plan = Arc::new(facts.queries.runner.pool().run_if(true, move || parse(&text, &name)).await?);
         let task = Task { plan, job, kinds: wire::kinds(&request.types)?, executor, level };
         Ok(Prepared { facts, entered, request, task })
     }

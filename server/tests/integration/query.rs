@@ -345,6 +345,8 @@ async fn limits_are_named_and_the_node_survives_oversized_queries() {
         let deepest = aggregate(&format!("max(id{}) as m|-o|json", "+1".repeat(terms))).await.ok();
         assert_eq!(deepest.json(), json!([{ "m": 2_999 + terms }]));
     }
+    let nested = aggregate(&format!("max({}id{}) as m|-o|json", "abs(".repeat(35), ")".repeat(35))).await.ok();
+    assert_eq!(nested.json(), json!([{ "m": 2_999 }]));
     aggregate("count(").await.refused(&["line 1"]);
     assert_eq!(fixture.metric("kv_query_memory_bytes"), 0.0);
 

@@ -36,6 +36,7 @@ enum Codes {
 
 /// One column of a dense key.
 #[derive(Clone, Copy, Debug)]
+#[cfg(feature = "gpu")]
 pub struct KeyColumn {
     /// Which column.
     pub index: usize,
@@ -112,6 +113,7 @@ impl Keys {
     }
 
     /// The columns of a dense key, as a kernel elsewhere needs them.
+    #[cfg(feature = "gpu")]
     pub fn dense_columns(&self) -> Vec<KeyColumn> {
         let size = |codes: &Codes| codes.size().expect("dense columns have a size");
         let columns = self.columns.iter().enumerate().map(|(place, (index, _, codes))| KeyColumn {
