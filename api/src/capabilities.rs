@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// What a mode makes of a feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Offer {
+pub enum Support {
     /// It does it unless told otherwise.
     Default,
     /// It does it.
@@ -27,39 +27,39 @@ pub struct Capability {
     /// Its name, for people and programs.
     pub feature: &'static str,
     /// In a CP keyspace.
-    pub cp: Offer,
+    pub cp: Support,
     /// In an AP keyspace.
-    pub ap: Offer,
+    pub ap: Support,
 }
 
-impl Offer {
+impl Support {
     /// The words for the wire and for people.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
-            Offer::Default => "default",
-            Offer::Yes => "yes",
-            Offer::Always => "always",
-            Offer::Refused => "refused",
-            Offer::NotInThisBuild => "not in this build",
+            Support::Default => "default",
+            Support::Yes => "yes",
+            Support::Always => "always",
+            Support::Refused => "refused",
+            Support::NotInThisBuild => "not in this build",
         }
     }
 
     /// Whether a request for it is served.
     #[must_use]
     pub const fn is_served(self) -> bool {
-        matches!(self, Offer::Default | Offer::Yes | Offer::Always)
+        matches!(self, Support::Default | Support::Yes | Support::Always)
     }
 }
 
 impl Capability {
-    const fn of(feature: &'static str, cp: Offer, ap: Offer) -> Self {
+    const fn of(feature: &'static str, cp: Support, ap: Support) -> Self {
         Capability { feature, cp, ap }
     }
 
     /// What a mode makes of it.
     #[must_use]
-    pub const fn offer(&self, mode: Mode) -> Offer {
+    pub const fn offer(&self, mode: Mode) -> Support {
         match mode {
             Mode::Cp => self.cp,
             Mode::Ap => self.ap,
@@ -69,7 +69,7 @@ impl Capability {
 
 /// Modes × features.
 pub const CAPABILITIES: &[Capability] = {
-    use Offer::{Always, Default, NotInThisBuild as Later, Refused, Yes};
+    use Support::{Always, Default, NotInThisBuild as Later, Refused, Yes};
     &[
         Capability::of("keyspaces of this mode", Yes, Yes),
         Capability::of("read level linearizable", Default, Refused),
@@ -119,14 +119,14 @@ pub const LEVELS: &[ReadLevel] = &[
 /// # Panics
 /// If there is no feature of that name.
 #[must_use]
-pub fn offer(feature: &str, mode: Mode) -> Offer {
+pub fn offer(feature: &str, mode: Mode) -> Support {
     let row = CAPABILITIES.iter().find(|row| row.feature == feature);
     row.unwrap_or_else(|| panic!("the table has no feature {feature:?}")).offer(mode)
 }
 
 /// What a mode makes of a read level.
 #[must_use]
-pub fn offer_of_level(level: ReadLevel, mode: Mode) -> Offer {
+pub fn offer_of_level(level: ReadLevel, mode: Mode) -> Support {
     offer(
         match level {
             ReadLevel::Linearizable => "read level linearizable",
@@ -146,20 +146,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_words_for_people_name_exactly_the_levels_of_a_mode() {
+    fn mode_levels_text_matches_the_matrix() {
         for mode in [Mode::Cp, Mode::Ap] {
             for level in LEVELS {
                 let is_named = mode.levels().contains(level.as_str());
-                assert_eq!(is_named, offer_of_level(*level, mode) != Offer::Refused, "{mode} {level}");
+                assert_eq!(is_named, offer_of_level(*level, mode) != Support::Refused, "{mode} {level}");
             }
         }
     }
 
     #[test]
     fn every_feature_has_one_row() {
-        for (place, row) in CAPABILITIES.iter().enumerate() {
-            assert!(CAPABILITIES[place + 1..].iter().all(|other| other.feature != row.feature), "{}", row.feature);
+        for (index, row) in CAPABILITIES.iter().enumerate() {
+            assert!(CAPABILITIES[index + 1..].iter().all(|other| other.feature != row.feature), "{}", row.feature);
         }
-        assert_eq!(offer("increments", Mode::Cp), Offer::Yes);
+        assert_eq!(offer("increments", Mode::Cp), Support::Yes);
     }
 }

@@ -145,7 +145,7 @@ pub enum WriteError {
     /// Too few replicas can be reached for the acknowledgement (AP); checked before anything was written.
     #[error(
         "shard {shard} has {living} of {replicas} replicas within reach{}, and {ack} takes {}",
-        where_asked(*.ack), .ack.needs(*.replicas)
+        zone_suffix(*.ack), .ack.needs(*.replicas)
     )]
     TooFewReplicas {
         /// The shard.
@@ -160,7 +160,7 @@ pub enum WriteError {
     /// Written, and too few replicas have said so in time (AP). It is not taken back: repair brings it everywhere.
     #[error(
         "shard {shard}: {durable} of {replicas} replicas{} have the write, {ack} takes {}; it stays and spreads: {why}",
-        where_asked(*.ack), .ack.needs(*.replicas)
+        zone_suffix(*.ack), .ack.needs(*.replicas)
     )]
     NotAcknowledged {
         /// The shard.
@@ -436,7 +436,7 @@ impl Refused {
 }
 
 /// Whom an acknowledgement is about, if that is not everybody.
-fn where_asked(ack: WriteAck) -> &'static str {
+fn zone_suffix(ack: WriteAck) -> &'static str {
     match ack {
         WriteAck::LocalQuorum => " of its zone",
         WriteAck::One | WriteAck::Quorum | WriteAck::All => "",
@@ -455,7 +455,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_checked_before_proposing_has_no_effect() {
+    fn error_before_proposing_has_no_effect() {
         let error = WriteError::NotLeader { shard: ShardId(1), leader: None };
         assert_eq!(error.effect(), Effect::None);
         assert_eq!(error.retry(), Retry::Elsewhere);
@@ -464,7 +464,7 @@ mod tests {
 
     /// Rule I4: of an AP write that too few have confirmed nobody knows whether it will be seen; it is not repeated.
     #[test]
-    fn what_too_few_replicas_have_stays_and_spreads() {
+    fn under_acknowledged_ap_write_is_unknown_and_not_retried() {
         let (shard, ack) = (ShardId(1), WriteAck::Quorum);
         let before = WriteError::TooFewReplicas { shard, ack, living: 1, replicas: 3 };
         assert_eq!(before.effect(), Effect::None);
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_lost_on_the_way_is_unknown() {
+    fn leadership_lost_has_unknown_effect() {
         let error = WriteError::LeadershipLost { shard: ShardId(1), why: "x".into() };
         assert_eq!(error.effect(), Effect::Unknown);
         assert_eq!(error.retry(), Retry::SameRequestId);

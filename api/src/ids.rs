@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_id_reads_what_it_prints() {
+    fn cluster_id_display_round_trips() {
         let id = ClusterId(*b"0123456789abcdef");
         assert_eq!(ClusterId::parse(&id.to_string()), Some(id));
         assert_eq!(ClusterId::parse("12"), None);

@@ -145,7 +145,7 @@ mod tests {
 
     /// These bytes are in front of stored keys: they never change.
     #[test]
-    fn the_hash_is_what_it_was() {
+    fn hash_prefix_is_stable() {
         let key = Bytes::from_static(b"order-1001");
         let expected = ((xxh3_64(b"order-1001") >> 48) as u16).to_be_bytes();
         assert_eq!(Sharding::Hash.placement_key(&key)[..2], expected);
@@ -159,7 +159,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_intersection_holds_what_both_hold(
+        fn intersection_contains_keys_of_both(
             left in any_range(), right in any_range(), key in proptest::collection::vec(0..3u8, 0..4)
         ) {
             let both = left.contains(&key) && right.contains(&key);
@@ -167,7 +167,7 @@ mod tests {
         }
 
         #[test]
-        fn a_key_comes_back_from_its_placement(key in proptest::collection::vec(any::<u8>(), 1..40)) {
+        fn key_round_trips_through_placement_key(key in proptest::collection::vec(any::<u8>(), 1..40)) {
             let key = Bytes::from(key);
             for sharding in [Sharding::Range, Sharding::Hash] {
                 prop_assert_eq!(sharding.key(&sharding.placement_key(&key)), key.clone());

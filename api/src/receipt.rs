@@ -3,7 +3,7 @@
 use crate::{
     ids::{NodeId, ShardId},
     level::{Mode, ReadLevel, WriteAck},
-    vector::Vector,
+    vector::VersionVector,
     version::{LogPosition, Stamp, Version},
 };
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub struct Receipt {
     /// Where the answering replica stood (CP).
     pub position: LogPosition,
     /// The writes that the answer covers (AP); empty in CP.
-    pub seen: Vector,
+    pub seen: VersionVector,
     /// Reads: the answer is no older than this; `None` = unknown, never "fresh".
     pub staleness: Option<Duration>,
     /// Writes: on how many replicas it is known to be durable (CP: at least a majority). 0 for reads.
@@ -45,7 +45,7 @@ pub struct Receipt {
 impl Receipt {
     /// Whether the other one of the same frame says the same, the version aside: that is each answer's own.
     #[must_use]
-    pub fn repeats(&self, other: &Receipt) -> bool {
+    pub fn eq_ignoring_version(&self, other: &Receipt) -> bool {
         // Each by name: what is added later is not forgotten here.
         let Receipt {
             mode,

@@ -13,26 +13,26 @@ use crate::{
     ids::{KeyspaceId, ShardId},
     level::Mode,
     receipt::Receipt,
-    vector::Vector,
+    vector::VersionVector,
     version::{LogPosition, Stamp},
 };
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::{cmp::Ordering, collections::BTreeMap};
 use thiserror::Error;
 
-const OF_POSITIONS: u8 = 1;
-const OF_VECTORS: u8 = 2;
+const FORMAT_POSITIONS: u8 = 1;
+const FORMAT_VECTORS: u8 = 2;
 const HEADER_BYTES: usize = 1 + 4 + 8 + 2;
 const SHARD_BYTES: usize = 8 + 4 + 8 + 8;
 
 /// Bytes that are no session token.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("session token: {0}")]
-pub struct TokenUnreadable(pub String);
+pub struct TokenDecodeError(pub String);
 
 /// How far one shard was seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Seen {
+pub struct ShardPosition {
     /// Which incarnation of the shard: grows when a lost majority is recovered by a new group.
     pub incarnation: u32,
     /// Up to here.
@@ -41,11 +41,11 @@ pub struct Seen {
 
 /// Which writes of one leaderless shard were seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SeenWrites {
+pub struct ShardVector {
     /// Which incarnation of the shard.
     pub incarnation: u32,
     /// These.
-    pub writes: Vector,
+    pub writes: VersionVector,
 }
 
 /// What a session has seen of one keyspace.
@@ -56,9 +56,9 @@ pub struct SessionToken {
     /// The highest stamp of any reply.
     pub stamp: Stamp,
     /// Per shard of a CP keyspace.
-    pub shards: BTreeMap<ShardId, Seen>,
+    pub shards: BTreeMap<ShardId, ShardPosition>,
     /// Per shard of an AP keyspace.
-    pub vectors: BTreeMap<ShardId, SeenWrites>,
+    pub vectors: BTreeMap<ShardId, ShardVector>,
 }
 
 impl SessionToken {
@@ -74,9 +74,9 @@ impl SessionToken {
         let (shard, incarnation) = (receipt.shard, receipt.incarnation);
         let mut token = SessionToken { stamp: receipt.stamp, ..SessionToken::new(keyspace) };
         match receipt.mode {
-            Mode::Cp => drop(token.shards.insert(shard, Seen { incarnation, position: receipt.position })),
+            Mode::Cp => drop(token.shards.insert(shard, ShardPosition { incarnation, position: receipt.position })),
             Mode::Ap => {
-                drop(token.vectors.insert(shard, SeenWrites { incarnation, writes: receipt.seen.clone() }));
+                drop(token.vectors.insert(shard, ShardVector { incarnation, writes: receipt.seen.clone() }));
             }
         }
         token
@@ -118,7 +118,7 @@ impl SessionToken {
         assert!(self.shards.is_empty() || self.vectors.is_empty(), "a keyspace has one mode");
         let is_ap = !self.vectors.is_empty();
         let mut bytes = BytesMut::with_capacity(HEADER_BYTES + self.shards.len() * SHARD_BYTES);
-        bytes.put_u8(if is_ap { OF_VECTORS } else { OF_POSITIONS });
+        bytes.put_u8(if is_ap { FORMAT_VECTORS } else { FORMAT_POSITIONS });
         bytes.put_u32(self.keyspace.0);
         bytes.put_u64(self.stamp.0);
         let count = if is_ap { self.vectors.len() } else { self.shards.len() };
@@ -141,49 +141,52 @@ impl SessionToken {
     ///
     /// # Errors
     /// Other bytes.
-    pub fn decode(mut bytes: &[u8]) -> Result<Self, TokenUnreadable> {
-        let unreadable = |why: &str| Err(TokenUnreadable(why.to_owned()));
+    pub fn decode(mut bytes: &[u8]) -> Result<Self, TokenDecodeError> {
+        let invalid = |why: &str| Err(TokenDecodeError(why.to_owned()));
         if bytes.len() < HEADER_BYTES {
-            return unreadable("too short: hand back the bytes a reply carried, unchanged");
+            return invalid("too short: hand back the bytes a reply carried, unchanged");
         }
         let format = bytes.get_u8();
-        if !matches!(format, OF_POSITIONS | OF_VECTORS) {
-            return unreadable("of a format this build does not know");
+        if !matches!(format, FORMAT_POSITIONS | FORMAT_VECTORS) {
+            return invalid("of a format this build does not know");
         }
         let (keyspace, stamp) = (KeyspaceId(bytes.get_u32()), Stamp(bytes.get_u64()));
         let count = usize::from(bytes.get_u16());
         let token = SessionToken { stamp, ..SessionToken::new(keyspace) };
-        if format == OF_VECTORS {
+        if format == FORMAT_VECTORS {
             let Some(vectors) = decode_vectors(bytes, count) else {
-                return unreadable("cut off or changed: hand back the bytes a reply carried");
+                return invalid("cut off or changed: hand back the bytes a reply carried");
             };
             return Ok(SessionToken { vectors, ..token });
         }
         if bytes.len() != count * SHARD_BYTES {
-            return unreadable("cut off: hand back the bytes a reply carried, unchanged");
+            return invalid("cut off: hand back the bytes a reply carried, unchanged");
         }
         let shards = (0..count).map(|_| {
             let shard = ShardId(bytes.get_u64());
             let incarnation = bytes.get_u32();
-            (shard, Seen { incarnation, position: LogPosition { term: bytes.get_u64(), index: bytes.get_u64() } })
+            (
+                shard,
+                ShardPosition { incarnation, position: LogPosition { term: bytes.get_u64(), index: bytes.get_u64() } },
+            )
         });
         Ok(SessionToken { shards: shards.collect(), ..token })
     }
 }
 
 /// An AP token has at least one shard: one without is written as a CP keyspace's.
-fn decode_vectors(mut bytes: &[u8], count: usize) -> Option<BTreeMap<ShardId, SeenWrites>> {
+fn decode_vectors(mut bytes: &[u8], count: usize) -> Option<BTreeMap<ShardId, ShardVector>> {
     let mut vectors = BTreeMap::new();
     for _ in 0..count {
         let (shard, incarnation) = (ShardId(bytes.try_get_u64().ok()?), bytes.try_get_u32().ok()?);
-        vectors.insert(shard, SeenWrites { incarnation, writes: Vector::decode_from(&mut bytes)? });
+        vectors.insert(shard, ShardVector { incarnation, writes: VersionVector::decode_from(&mut bytes)? });
     }
     (bytes.is_empty() && count > 0 && vectors.len() == count).then_some(vectors)
 }
 
-impl SeenWrites {
+impl ShardVector {
     /// Of two incarnations only the newer one counts.
-    fn merge(&mut self, other: &SeenWrites) {
+    fn merge(&mut self, other: &ShardVector) {
         match other.incarnation.cmp(&self.incarnation) {
             Ordering::Less => {}
             Ordering::Equal => self.writes.join(&other.writes),
@@ -200,24 +203,27 @@ mod tests {
 
     fn token(shards: &[(u64, u32, u64, u64)]) -> SessionToken {
         let shards = shards.iter().map(|(shard, incarnation, term, index)| {
-            (ShardId(*shard), Seen { incarnation: *incarnation, position: LogPosition { term: *term, index: *index } })
+            (
+                ShardId(*shard),
+                ShardPosition { incarnation: *incarnation, position: LogPosition { term: *term, index: *index } },
+            )
         });
         SessionToken { stamp: Stamp(9), shards: shards.collect(), ..SessionToken::new(KeyspaceId(7)) }
     }
 
-    fn seen(incarnation: u32, first: u64, last: u64) -> SeenWrites {
-        let mut writes = Vector::new();
+    fn seen(incarnation: u32, first: u64, last: u64) -> ShardVector {
+        let mut writes = VersionVector::new();
         writes.add_run(Actor { node: NodeId(2), start: StartCount(1) }, first, last);
-        SeenWrites { incarnation, writes }
+        ShardVector { incarnation, writes }
     }
 
-    fn token_of_writes(shards: &[(u64, SeenWrites)]) -> SessionToken {
+    fn token_of_writes(shards: &[(u64, ShardVector)]) -> SessionToken {
         let vectors = shards.iter().map(|(shard, seen)| (ShardId(*shard), seen.clone())).collect();
         SessionToken { stamp: Stamp(9), vectors, ..SessionToken::new(KeyspaceId(7)) }
     }
 
     #[test]
-    fn version_2_is_what_it_was() {
+    fn version_2_golden_bytes() {
         #[rustfmt::skip]
         let expected = [
             2, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, 0, 1, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 1,
@@ -231,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn merging_joins_the_writes_of_one_incarnation_and_forgets_older_ones() {
+    fn merge_joins_vectors_and_keeps_the_newest_incarnation() {
         let mut token = token_of_writes(&[(1, seen(0, 1, 4)), (2, seen(0, 1, 4))]);
         assert!(token.merge(&token_of_writes(&[(1, seen(0, 5, 9)), (2, seen(1, 7, 7))])));
         assert!(token.merge(&token_of_writes(&[(2, seen(0, 1, 9))])));
@@ -239,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn version_1_is_what_it_was() {
+    fn version_1_golden_bytes() {
         let expected = [
             1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, 0, 1, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 4, 0,
             0, 0, 0, 0, 0, 0, 5,
@@ -249,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn merging_covers_both_and_refuses_another_keyspace() {
+    fn merge_covers_both_tokens_and_rejects_another_keyspace() {
         let mut one = token(&[(1, 0, 2, 9), (2, 0, 1, 1)]);
         assert!(one.merge(&token(&[(1, 0, 2, 7), (3, 0, 1, 4)])));
         assert_eq!(one, token(&[(1, 0, 2, 9), (2, 0, 1, 1), (3, 0, 1, 4)]));
@@ -257,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_shows_its_shard_at_its_position() {
+    fn token_of_receipt_has_its_shard_and_position() {
         let position = LogPosition { term: 4, index: 5 };
         let receipt = Receipt {
             mode: crate::Mode::Cp,
@@ -273,7 +279,7 @@ mod tests {
             at_risk: None,
             stamp: Stamp(9),
             ack: None,
-            seen: Vector::new(),
+            seen: VersionVector::new(),
         };
         assert_eq!(SessionToken::of(KeyspaceId(7), &receipt), token(&[(3, 1, 4, 5)]));
         let receipt = Receipt { mode: crate::Mode::Ap, seen: seen(1, 1, 4).writes, ..receipt };
@@ -290,12 +296,12 @@ mod tests {
 
     /// Also whole rows behind a sound head, which random bytes hardly ever are.
     #[test]
-    fn fuzz_no_bytes_make_decoding_panic() {
+    fn fuzz_decode_rejects_or_round_trips() {
         bolero::check!().with_iterations(2_000).with_max_len(160).for_each(|input: &[u8]| {
-            for sound in [token(&[(1, 2, 3, 4), (5, 6, 7, 8)]), token_of_writes(&[(1, seen(2, 3, 4))])] {
-                let sound = sound.encode();
-                let kept = input.first().map_or(0, |at| usize::from(*at) % (sound.len() + 1));
-                let spliced = [&sound[..kept], input.get(1..).unwrap_or_default()].concat();
+            for valid in [token(&[(1, 2, 3, 4), (5, 6, 7, 8)]), token_of_writes(&[(1, seen(2, 3, 4))])] {
+                let valid = valid.encode();
+                let kept = input.first().map_or(0, |at| usize::from(*at) % (valid.len() + 1));
+                let spliced = [&valid[..kept], input.get(1..).unwrap_or_default()].concat();
                 for bytes in [input, &spliced[..]] {
                     if let Ok(token) = SessionToken::decode(bytes) {
                         assert_eq!(SessionToken::decode(&token.encode()), Ok(token));

@@ -20,7 +20,7 @@ use bytes::{Buf, BufMut};
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 /// Before which there was none.
-const FIRST_LIFE: StartCount = StartCount(1);
+const FIRST_START: StartCount = StartCount(1);
 
 /// The name of one write in a leaderless shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -33,34 +33,34 @@ pub struct Dot {
 
 /// A set of dots. Clones share it until one of them is changed: every answer of a leaderless shard carries one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Vector {
+pub struct VersionVector {
     dots: Arc<Dots>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Dots {
     /// Per node: the life before which every dot is in it.
-    ended: BTreeMap<NodeId, StartCount>,
+    retired: BTreeMap<NodeId, StartCount>,
     /// Per actor that has not ended: runs of numbers, first and last inclusive, ascending, none empty, with a gap
     /// between any two.
     runs: BTreeMap<Actor, Vec<(u64, u64)>>,
 }
 
-impl Vector {
+impl VersionVector {
     /// No dots.
     #[must_use]
     pub fn new() -> Self {
-        Vector::default()
+        VersionVector::default()
     }
 
-    fn of(ended: BTreeMap<NodeId, StartCount>, runs: BTreeMap<Actor, Vec<(u64, u64)>>) -> Self {
-        Vector { dots: Arc::new(Dots { ended, runs }) }
+    fn of(retired: BTreeMap<NodeId, StartCount>, runs: BTreeMap<Actor, Vec<(u64, u64)>>) -> Self {
+        VersionVector { dots: Arc::new(Dots { retired, runs }) }
     }
 
     /// Whether it is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.dots.runs.is_empty() && self.dots.ended.is_empty()
+        self.dots.runs.is_empty() && self.dots.retired.is_empty()
     }
 
     /// Adds one dot.
@@ -87,38 +87,38 @@ impl Vector {
     }
 
     /// Adds every dot of the lives that a node had before this one.
-    pub fn end_before(&mut self, node: NodeId, life: StartCount) {
-        if life <= FIRST_LIFE || self.dots.ended.get(&node) >= Some(&life) {
+    pub fn retire_actors_before(&mut self, node: NodeId, start_count: StartCount) {
+        if start_count <= FIRST_START || self.dots.retired.get(&node) >= Some(&start_count) {
             return;
         }
         let dots = Arc::make_mut(&mut self.dots);
-        dots.ended.insert(node, life);
-        dots.runs.retain(|actor, _| actor.node != node || actor.start >= life);
+        dots.retired.insert(node, start_count);
+        dots.runs.retain(|actor, _| actor.node != node || actor.start >= start_count);
     }
 
     /// Whether it has every dot of that actor, because its life has ended.
     #[must_use]
-    pub fn has_ended(&self, actor: Actor) -> bool {
-        self.dots.ended.get(&actor.node).is_some_and(|life| actor.start < *life)
+    pub fn is_retired(&self, actor: Actor) -> bool {
+        self.dots.retired.get(&actor.node).is_some_and(|start_count| actor.start < *start_count)
     }
 
     /// What it says of the ended lives of one node.
     #[must_use]
-    pub fn ended_of(&self, node: NodeId) -> Vector {
-        let ended = self.dots.ended.get(&node).map(|life| (node, *life)).into_iter().collect();
-        Vector::of(ended, BTreeMap::new())
+    pub fn retired_of(&self, node: NodeId) -> VersionVector {
+        let retired = self.dots.retired.get(&node).map(|start_count| (node, *start_count)).into_iter().collect();
+        VersionVector::of(retired, BTreeMap::new())
     }
 
     /// How many lives it keeps numbers of beside the last one of each node.
     #[must_use]
-    pub fn former_lives(&self) -> usize {
+    pub fn stale_actor_count(&self) -> usize {
         let actors: Vec<Actor> = self.actors().collect();
         actors.windows(2).filter(|pair| pair[0].node == pair[1].node).count()
     }
 
     /// Adds everything that the other one has.
-    pub fn join(&mut self, other: &Vector) {
-        other.dots.ended.iter().for_each(|(node, life)| self.end_before(*node, *life));
+    pub fn join(&mut self, other: &VersionVector) {
+        other.dots.retired.iter().for_each(|(node, start_count)| self.retire_actors_before(*node, *start_count));
         for (actor, runs) in &other.dots.runs {
             for (first, last) in runs {
                 self.add_run(*actor, *first, *last);
@@ -134,13 +134,13 @@ impl Vector {
 
     /// Whether it has everything that the other one has.
     #[must_use]
-    pub fn covers(&self, other: &Vector) -> bool {
-        other.dots.ended.iter().all(|(node, life)| self.dots.ended.get(node) >= Some(life))
+    pub fn covers(&self, other: &VersionVector) -> bool {
+        other.dots.retired.iter().all(|(node, start_count)| self.dots.retired.get(node) >= Some(start_count))
             && other.dots.runs.iter().all(|(actor, runs)| runs.iter().all(|run| self.has_run(*actor, run.0, run.1)))
     }
 
     fn has_run(&self, actor: Actor, first: u64, last: u64) -> bool {
-        let Some(runs) = self.dots.runs.get(&actor) else { return self.has_ended(actor) };
+        let Some(runs) = self.dots.runs.get(&actor) else { return self.is_retired(actor) };
         let at = runs.partition_point(|run| run.1 < first);
         runs.get(at).is_some_and(|run| run.0 <= first && last <= run.1)
     }
@@ -153,7 +153,7 @@ impl Vector {
 
     /// The last number of an actor before the first that is missing; 0 = its first is.
     #[must_use]
-    pub fn whole_to(&self, actor: Actor) -> u64 {
+    pub fn contiguous_max(&self, actor: Actor) -> u64 {
         self.dots.runs.get(&actor).and_then(|runs| runs.first()).filter(|run| run.0 == 1).map_or(0, |run| run.1)
     }
 
@@ -184,16 +184,16 @@ impl Vector {
         }
     }
 
-    /// Whether an actor has as many runs as [`Vector::trim`] leaves: then it may have less than was added.
+    /// Whether an actor has as many runs as [`VersionVector::trim`] leaves: then it may have less than was added.
     #[must_use]
     pub fn is_full(&self, runs_max: usize) -> bool {
         self.dots.runs.values().any(|runs| runs.len() >= runs_max.max(1))
     }
 
-    /// Bytes that [`Vector::encode_into`] writes.
+    /// Bytes that [`VersionVector::encode_into`] writes.
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
-        2 + self.dots.ended.len() * (8 + 8 + 2)
+        2 + self.dots.retired.len() * (8 + 8 + 2)
             + self.dots.runs.values().map(|runs| 8 + 8 + 2 + runs.len() * 16).sum::<usize>()
     }
 
@@ -204,54 +204,55 @@ impl Vector {
     /// If there are more than 65,535 actors, or runs of one: who keeps a vector trims it.
     pub fn encode_into(&self, bytes: &mut impl BufMut) {
         let count = |count: usize| u16::try_from(count).expect("a vector is trimmed by whoever keeps it");
-        bytes.put_u16(count(self.dots.ended.len() + self.dots.runs.len()));
-        let mut ended = self.dots.ended.iter().peekable();
-        let mut put_ended = |bytes: &mut _, until: Option<NodeId>| {
-            while let Some((node, life)) = ended.next_if(|(node, _)| until.is_none_or(|until| **node <= until)) {
-                put_actor(bytes, Actor { node: *node, start: *life }, 0);
+        bytes.put_u16(count(self.dots.retired.len() + self.dots.runs.len()));
+        let mut retired = self.dots.retired.iter().peekable();
+        let mut put_retired = |bytes: &mut _, until: Option<NodeId>| {
+            while let Some((node, start_count)) = retired.next_if(|(node, _)| until.is_none_or(|until| **node <= until))
+            {
+                put_actor(bytes, Actor { node: *node, start: *start_count }, 0);
             }
         };
         for (actor, runs) in &self.dots.runs {
-            put_ended(bytes, Some(actor.node));
+            put_retired(bytes, Some(actor.node));
             put_actor(bytes, *actor, count(runs.len()));
             for (first, last) in runs {
                 bytes.put_u64(*first);
                 bytes.put_u64(*last);
             }
         }
-        put_ended(bytes, None);
+        put_retired(bytes, None);
     }
 
-    /// The reverse of [`Vector::encode_into`]; takes its bytes off the front. `None` for anything that it does not
+    /// The reverse of [`VersionVector::encode_into`]; takes its bytes off the front. `None` for anything that it does not
     /// write.
     pub fn decode_from(bytes: &mut impl Buf) -> Option<Self> {
-        let (mut ended, mut runs) = (BTreeMap::new(), BTreeMap::new());
+        let (mut retired, mut runs) = (BTreeMap::new(), BTreeMap::new());
         let mut before = None;
         for _ in 0..bytes.try_get_u16().ok()? {
             let actor = Actor { node: NodeId(bytes.try_get_u64().ok()?), start: StartCount(bytes.try_get_u64().ok()?) };
             let count = usize::from(bytes.try_get_u16().ok()?);
             // The life before which all have ended may be one with numbers of its own, and is named first.
-            let place = (actor, count > 0);
-            let is_next = before.is_none_or(|before| before < place);
+            let order_key = (actor, count > 0);
+            let is_next = before.is_none_or(|before| before < order_key);
             let is_first = before.is_none_or(|(last, _): (Actor, bool)| last.node < actor.node);
-            let is_sound = count > 0 || (is_first && actor.start > FIRST_LIFE);
-            if !is_next || !is_sound || bytes.remaining() < count * 16 {
+            let is_valid = count > 0 || (is_first && actor.start > FIRST_START);
+            if !is_next || !is_valid || bytes.remaining() < count * 16 {
                 return None;
             }
-            before = Some(place);
+            before = Some(order_key);
             if count == 0 {
-                ended.insert(actor.node, actor.start);
+                retired.insert(actor.node, actor.start);
                 continue;
             }
             let own: Vec<(u64, u64)> = (0..count).map(|_| (bytes.get_u64(), bytes.get_u64())).collect();
-            let is_sound = own.iter().all(|(first, last)| 0 < *first && first <= last)
+            let is_valid = own.iter().all(|(first, last)| 0 < *first && first <= last)
                 && own.windows(2).all(|pair| pair[0].1.checked_add(1).is_some_and(|gap| gap < pair[1].0));
-            if !is_sound {
+            if !is_valid {
                 return None;
             }
             runs.insert(actor, own);
         }
-        Some(Vector::of(ended, runs))
+        Some(VersionVector::of(retired, runs))
     }
 }
 
@@ -261,16 +262,16 @@ fn put_actor(bytes: &mut impl BufMut, actor: Actor, runs: u16) {
     bytes.put_u16(runs);
 }
 
-impl fmt::Display for Vector {
+impl fmt::Display for VersionVector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_empty() {
             return f.write_str("nothing");
         }
-        for (at, (node, life)) in self.dots.ended.iter().enumerate() {
-            write!(f, "{}{node}.<{life}", if at > 0 { " " } else { "" })?;
+        for (at, (node, start_count)) in self.dots.retired.iter().enumerate() {
+            write!(f, "{}{node}.<{start_count}", if at > 0 { " " } else { "" })?;
         }
         for (at, (actor, runs)) in self.dots.runs.iter().enumerate() {
-            let is_first = at == 0 && self.dots.ended.is_empty();
+            let is_first = at == 0 && self.dots.retired.is_empty();
             write!(f, "{}{}.{}:", if is_first { "" } else { " " }, actor.node, actor.start)?;
             for (at, (first, last)) in runs.iter().enumerate() {
                 let comma = if at > 0 { "," } else { "" };
@@ -291,8 +292,8 @@ mod tests {
         Actor { node: NodeId(node), start: StartCount(1) }
     }
 
-    fn vector_of(runs: &[(u64, u64, u64)]) -> (Vector, BTreeSet<(u64, u64)>) {
-        let (mut vector, mut dots) = (Vector::new(), BTreeSet::new());
+    fn vector_of(runs: &[(u64, u64, u64)]) -> (VersionVector, BTreeSet<(u64, u64)>) {
+        let (mut vector, mut dots) = (VersionVector::new(), BTreeSet::new());
         for (node, first, more) in runs {
             vector.add_run(actor(*node), *first, first + more);
             dots.extend((*first..=first + more).map(|number| (*node, number)));
@@ -304,7 +305,7 @@ mod tests {
         proptest::collection::vec((1u64..3, 1u64..20, 0u64..4), 0..8)
     }
 
-    fn bytes_of(vector: &Vector) -> Vec<u8> {
+    fn bytes_of(vector: &VersionVector) -> Vec<u8> {
         let mut bytes = Vec::new();
         vector.encode_into(&mut bytes);
         assert_eq!(bytes.len(), vector.encoded_bytes());
@@ -314,7 +315,7 @@ mod tests {
     proptest! {
         /// A vector is a set, and its bytes depend on the set alone.
         #[test]
-        fn a_vector_is_a_set_of_dots(left in runs(), right in runs()) {
+        fn vector_behaves_as_a_set_of_dots(left in runs(), right in runs()) {
             let ((mut one, ones), (two, twos)) = (vector_of(&left), vector_of(&right));
             prop_assert_eq!(one.covers(&two), ones.is_superset(&twos));
             for node in 1..3 {
@@ -323,8 +324,8 @@ mod tests {
                 }
                 let last = ones.iter().filter(|(of, _)| *of == node).map(|(_, number)| *number).max();
                 prop_assert_eq!(one.last_of(actor(node)), last.unwrap_or(0));
-                let whole = (0..).find(|number| !ones.contains(&(node, number + 1)));
-                prop_assert_eq!(Some(one.whole_to(actor(node))), whole);
+                let contiguous = (0..).find(|number| !ones.contains(&(node, number + 1)));
+                prop_assert_eq!(Some(one.contiguous_max(actor(node))), contiguous);
                 for kept in [0, 3, 9] {
                     let (mut cut, below) = (one.clone(), ones.iter().filter(|(of, at)| *of != node || *at <= kept));
                     cut.cut(actor(node), kept);
@@ -335,19 +336,19 @@ mod tests {
             other.join(&one);
             one.join(&two);
             prop_assert_eq!(&one, &other);
-            let together: Vec<(u64, u64, u64)> =
+            let union: Vec<(u64, u64, u64)> =
                 ones.union(&twos).map(|(node, number)| (*node, *number, 0)).collect();
-            prop_assert_eq!(bytes_of(&one), bytes_of(&vector_of(&together).0));
+            prop_assert_eq!(bytes_of(&one), bytes_of(&vector_of(&union).0));
         }
 
         #[test]
-        fn a_vector_reads_back(runs in runs()) {
+        fn vector_round_trips(runs in runs()) {
             let (vector, _) = vector_of(&runs);
-            prop_assert_eq!(Vector::decode_from(&mut &bytes_of(&vector)[..]), Some(vector));
+            prop_assert_eq!(VersionVector::decode_from(&mut &bytes_of(&vector)[..]), Some(vector));
         }
 
         #[test]
-        fn a_trimmed_vector_has_less_never_more(runs in runs(), runs_max in 0usize..3) {
+        fn trimmed_vector_is_a_subset(runs in runs(), runs_max in 0usize..3) {
             let (vector, _) = vector_of(&runs);
             let mut trimmed = vector.clone();
             trimmed.trim(runs_max);
@@ -357,37 +358,37 @@ mod tests {
     }
 
     /// Of three lives of two nodes: what was added, and before which life all was.
-    type Lives = (Vec<(u64, u64, u64)>, Vec<(u64, u64)>);
+    type RetiredCase = (Vec<(u64, u64, u64)>, Vec<(u64, u64)>);
 
-    fn lives() -> impl Strategy<Value = Lives> {
+    fn retired_case() -> impl Strategy<Value = RetiredCase> {
         let runs = proptest::collection::vec((1u64..3, 1u64..4, 1u64..5), 0..8);
         (runs, proptest::collection::vec((1u64..3, 1u64..5), 0..3))
     }
 
-    fn vector_of_lives((dots, ended): &Lives) -> (Vector, BTreeSet<(u64, u64, u64)>) {
-        let mut vector = Vector::new();
+    fn vector_of_case((dots, retired): &RetiredCase) -> (VersionVector, BTreeSet<(u64, u64, u64)>) {
+        let mut vector = VersionVector::new();
         let mut all: BTreeSet<(u64, u64, u64)> = dots.iter().copied().collect();
         for (node, start, number) in dots {
             vector.add(Dot { actor: Actor { node: NodeId(*node), start: StartCount(*start) }, number: *number });
         }
-        for (node, life) in ended {
-            vector.end_before(NodeId(*node), StartCount(*life));
-            all.extend((1..*life).flat_map(|start| (1..5).map(move |number| (*node, start, number))));
+        for (node, start_count) in retired {
+            vector.retire_actors_before(NodeId(*node), StartCount(*start_count));
+            all.extend((1..*start_count).flat_map(|start| (1..5).map(move |number| (*node, start, number))));
         }
         (vector, all)
     }
 
     proptest! {
         #[test]
-        fn lives_that_have_ended_are_in_it_as_a_whole(left in lives(), right in lives()) {
-            let ((mut one, ones), (two, twos)) = (vector_of_lives(&left), vector_of_lives(&right));
-            prop_assert_eq!(Vector::decode_from(&mut &bytes_of(&one)[..]), Some(one.clone()));
+        fn retired_actors_are_fully_covered(left in retired_case(), right in retired_case()) {
+            let ((mut one, ones), (two, twos)) = (vector_of_case(&left), vector_of_case(&right));
+            prop_assert_eq!(VersionVector::decode_from(&mut &bytes_of(&one)[..]), Some(one.clone()));
             prop_assert!(!one.covers(&two) || ones.is_superset(&twos));
             let mut other = two.clone();
             other.join(&one);
             one.join(&two);
             prop_assert_eq!(&one, &other);
-            prop_assert!(one.covers(&two) && one.former_lives() <= 4);
+            prop_assert!(one.covers(&two) && one.stale_actor_count() <= 4);
             let has = |node, start, number| {
                 one.has(Dot { actor: Actor { node: NodeId(node), start: StartCount(start) }, number })
             };
@@ -403,16 +404,16 @@ mod tests {
     }
 
     #[test]
-    fn fuzz_any_bytes_are_refused_or_read_as_exactly_what_they_say() {
+    fn fuzz_decode_rejects_or_round_trips() {
         let mut vector = vector_of(&[(1, 1, 3), (1, 9, 0), (2, 4, 1)]).0;
-        vector.end_before(NodeId(3), StartCount(2));
-        let sound = bytes_of(&vector);
+        vector.retire_actors_before(NodeId(3), StartCount(2));
+        let valid = bytes_of(&vector);
         bolero::check!().with_iterations(4_000).with_max_len(120).for_each(|input: &[u8]| {
-            let kept = input.first().map_or(0, |at| usize::from(*at) % (sound.len() + 1));
-            let spliced = [&sound[..kept], input.get(1..).unwrap_or_default()].concat();
+            let kept = input.first().map_or(0, |at| usize::from(*at) % (valid.len() + 1));
+            let spliced = [&valid[..kept], input.get(1..).unwrap_or_default()].concat();
             for bytes in [input, &spliced[..]] {
                 let mut rest = bytes;
-                if let Some(vector) = Vector::decode_from(&mut rest) {
+                if let Some(vector) = VersionVector::decode_from(&mut rest) {
                     assert_eq!(bytes_of(&vector), bytes[..bytes.len() - rest.len()]);
                 }
             }
@@ -420,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_are_what_they_were() {
+    fn golden_bytes() {
         let (vector, _) = vector_of(&[(3, 1, 1), (3, 5, 0)]);
         #[rustfmt::skip]
         let fixture: &[u8] = &[
@@ -431,9 +432,9 @@ mod tests {
         assert_eq!(vector.to_string(), "3.1:1-2,5");
         let mut vector = vector_of(&[(3, 1, 0), (4, 1, 0)]).0;
         vector.add(Dot { actor: Actor { node: NodeId(3), start: StartCount(2) }, number: 1 });
-        vector.end_before(NodeId(3), StartCount(2));
-        vector.end_before(NodeId(4), StartCount(9));
-        vector.end_before(NodeId(5), FIRST_LIFE);
+        vector.retire_actors_before(NodeId(3), StartCount(2));
+        vector.retire_actors_before(NodeId(4), StartCount(9));
+        vector.retire_actors_before(NodeId(5), FIRST_START);
         #[rustfmt::skip]
         let fixture: &[u8] = &[
             0, 3,  0, 0, 0, 0, 0, 0, 0, 3,  0, 0, 0, 0, 0, 0, 0, 2,  0, 0,

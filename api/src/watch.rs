@@ -1,6 +1,6 @@
 //! What a watch selects, and how far it has come in one shard.
 
-use crate::{PlacementRange, Sharding, Vector, proto};
+use crate::{PlacementRange, Sharding, VersionVector, proto};
 use bytes::Bytes;
 
 /// The keys that a watch reports.
@@ -52,10 +52,10 @@ pub struct WatchPosition {
     /// CP: the seq of the first change that was not delivered.
     pub next_seq: u64,
     /// AP: writes that need not be delivered again.
-    pub delivered: Vector,
+    pub delivered: VersionVector,
     /// AP: writes that a replica must have before it may continue the watch, or it could deliver an older version of a
     /// key after a newer one.
-    pub required: Vector,
+    pub required: VersionVector,
     /// While the initial snapshot is being delivered: the placement key of its last row so far, empty before the
     /// first. The other fields then speak only of keys up to this one.
     pub snapshot_after: Option<Bytes>,
@@ -69,8 +69,8 @@ impl WatchPosition {
     #[must_use]
     pub fn from_proto(position: &proto::ShardPosition) -> Option<Self> {
         let vector = |mut bytes: &[u8]| match bytes.len() {
-            0 => Some(Vector::new()),
-            1..=VECTOR_BYTES_MAX => Vector::decode_from(&mut bytes).filter(|_| bytes.is_empty()),
+            0 => Some(VersionVector::new()),
+            1..=VECTOR_BYTES_MAX => VersionVector::decode_from(&mut bytes).filter(|_| bytes.is_empty()),
             _ => None,
         };
         Some(WatchPosition {
@@ -84,7 +84,7 @@ impl WatchPosition {
 
 impl From<&WatchPosition> for proto::ShardPosition {
     fn from(position: &WatchPosition) -> Self {
-        let encode = |vector: &Vector| {
+        let encode = |vector: &VersionVector| {
             let mut bytes = Vec::new();
             if !vector.is_empty() {
                 vector.encode_into(&mut bytes);

@@ -6,7 +6,7 @@ use kvorum_api::GroupId;
 use kvorum_benches::{RECORD_BYTES, payload};
 use kvorum_storage::{
     Journal,
-    journal::{Completion, FileJournal, JournalOptions, LogRecord, Mark},
+    journal::{Completion, FileJournal, JournalOptions, LogRecord, MetaRecord},
 };
 use std::sync::mpsc;
 
@@ -40,8 +40,8 @@ fn ours(criterion: &mut Criterion) {
 /// Appends and waits until it is durable.
 fn append(journal: &dyn Journal, indexes: std::ops::Range<u64>) {
     if indexes.start / ENTRIES_PER_PURGE != indexes.end / ENTRIES_PER_PURGE {
-        let mark = Mark::Purged { index: indexes.start - 1, log_id: payload(16, indexes.start) };
-        journal.mark(GROUP, mark, Completion::None).expect("the disk holds a bench");
+        let mark = MetaRecord::Purged { index: indexes.start - 1, log_id: payload(16, indexes.start) };
+        journal.append_meta(GROUP, mark, Completion::None).expect("the disk holds a bench");
     }
     let entries = indexes.map(|index| LogRecord { index, term: 1, payload: payload(RECORD_BYTES, index) }).collect();
     let (tell, told) = mpsc::sync_channel(1);

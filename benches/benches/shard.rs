@@ -1,15 +1,15 @@
-//! `Shard::apply`, per command, in batches of 1, 16 and 256: over the engine in memory, over the buffer that a node has
+//! `CpShard::apply`, per command, in batches of 1, 16 and 256: over the engine in memory, over the buffer that a node has
 //! in front of it (what our own code costs) and, with the feature `rocks`, over RocksDB alone.
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use kvorum_api::{KeyspaceId, LogPosition, ShardId};
 use kvorum_benches::{proposal, requested};
 use kvorum_storage::{
-    Engine, Shard,
-    command::{Command, Images, Settings},
+    CpShard, Engine,
+    command::{ChangeImages, Command, Settings},
     engine::{Buffer, BufferOptions, mem::MemEngine},
     journal::BatchNumber,
-    shard::{BEHAVIOUR, LoggedEntry, ShardSpec, Step},
+    shard::{FEATURE_VERSION, LogPayload, LoggedEntry, ShardSpec},
 };
 use std::sync::Arc;
 
@@ -32,14 +32,14 @@ impl Log {
         LoggedEntry {
             position: LogPosition { term: 1, index: self.index },
             batch: BatchNumber(self.index),
-            step: Step::Commands(proposal(commands)),
+            payload: LogPayload::Commands(proposal(commands)),
         }
     }
 
     fn founding(&mut self) -> LoggedEntry {
         let settings = Settings {
-            behaviour: BEHAVIOUR,
-            images: Images::New,
+            feature_version: FEATURE_VERSION,
+            images: ChangeImages::New,
             request_window_ms: 600_000,
             request_outcomes_max: 1_024,
             range: kvorum_api::PlacementRange::all(),
@@ -61,7 +61,7 @@ fn apply(criterion: &mut Criterion, engine_name: &str, open: &dyn Fn() -> Arc<dy
     for batch in [1_u64, 16, 256] {
         let engine = open();
         let spec = ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(1) };
-        let shard = Shard::open(Arc::clone(&engine), spec).expect("an empty engine opens");
+        let shard = CpShard::open(Arc::clone(&engine), spec).expect("an empty engine opens");
         let mut log = Log::default();
         shard.apply(&[log.founding()]).expect("the founding entry applies");
         group.throughput(Throughput::Elements(batch));
@@ -90,7 +90,7 @@ fn over_memory(criterion: &mut Criterion) {
 }
 
 fn over_a_buffer(criterion: &mut Criterion) {
-    let options = BufferOptions { layer_bytes: 1 << 20, row_bytes: 4 << 20 };
+    let options = BufferOptions { memtable_bytes: 1 << 20, row_bytes: 4 << 20 };
     apply(criterion, "buffer", &|| Arc::new(Buffer::inline(MemEngine::fresh(), options)));
 }
 

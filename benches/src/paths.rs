@@ -13,7 +13,7 @@ use crate::{RECORD_BYTES, TIME_MS, VALUE_BYTES, payload, proposal, put, requeste
 use bytes::Bytes;
 use kvorum_api::{
     Actor, ClusterId, Dot, GroupId, KeyspaceId, LogPosition, MergeRule, NodeId, PlacementRange, ReplicaId, ShardId,
-    Sharding, Stamp, StartCount, Vector, Version,
+    Sharding, Stamp, StartCount, Version, VersionVector,
 };
 use kvorum_consensus::{
     envelope::{Envelope, Form},
@@ -22,13 +22,13 @@ use kvorum_consensus::{
 };
 use kvorum_server::router::Router;
 use kvorum_storage::{
-    Engine, Entry, Journal, MergingShard, Shard,
+    ApShard, CpShard, Engine, Entry, Journal,
     codec::{decode_proposal, encode_proposal},
-    command::{Command, Images, Settings},
+    command::{ChangeImages, Command, Settings},
     engine::{Buffer, BufferOptions, mem::MemEngine},
     journal::{BatchNumber, Completion, JournalOptions, LogRecord, MemDisk, MemJournal},
-    merging::{Merge, MergeWrite, MergingSpec},
-    shard::{BEHAVIOUR, LoggedEntry, ShardSpec, Step},
+    merging::{ApRecord, ApShardSpec, ApWrite},
+    shard::{FEATURE_VERSION, LogPayload, LoggedEntry, ShardSpec},
 };
 use std::{hint::black_box, sync::Arc};
 
@@ -128,21 +128,21 @@ fn journal_append() -> Round {
 }
 
 fn buffered() -> Arc<dyn Engine> {
-    Arc::new(Buffer::inline(MemEngine::fresh(), BufferOptions { layer_bytes: 64 << 20, row_bytes: 1 << 20 }))
+    Arc::new(Buffer::inline(MemEngine::fresh(), BufferOptions { memtable_bytes: 64 << 20, row_bytes: 1 << 20 }))
 }
 
 fn entry_of_log(index: u64, commands: Vec<Command>) -> LoggedEntry {
     let position = LogPosition { term: 1, index };
-    LoggedEntry { position, batch: BatchNumber(index), step: Step::Commands(proposal(commands)) }
+    LoggedEntry { position, batch: BatchNumber(index), payload: LogPayload::Commands(proposal(commands)) }
 }
 
 /// A shard with rows, and the index of its next entry.
-fn shard() -> (Arc<Shard>, u64) {
-    let shard = Shard::open(buffered(), ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(1) });
+fn shard() -> (Arc<CpShard>, u64) {
+    let shard = CpShard::open(buffered(), ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(1) });
     let shard = shard.expect("an empty engine opens");
     let settings = Settings {
-        behaviour: BEHAVIOUR,
-        images: Images::New,
+        feature_version: FEATURE_VERSION,
+        images: ChangeImages::New,
         request_window_ms: 600_000,
         request_outcomes_max: 1_024,
         range: PlacementRange::all(),
@@ -177,25 +177,25 @@ fn shard_get() -> Round {
 }
 
 /// A leaderless replica with rows, the index of its next record, and the number of the next write.
-fn merging() -> (Arc<MergingShard>, u64, u64) {
+fn merging() -> (Arc<ApShard>, u64, u64) {
     let spec =
-        MergingSpec { shard: ShardId(1), keyspace: KeyspaceId(1), range: PlacementRange::all(), node: NodeId(1) };
-    let shard = MergingShard::open(buffered(), spec).expect("an empty engine opens");
+        ApShardSpec { shard: ShardId(1), keyspace: KeyspaceId(1), range: PlacementRange::all(), node: NodeId(1) };
+    let shard = ApShard::open(buffered(), spec).expect("an empty engine opens");
     shard.merge(&[(1, record(1, ROWS))]).expect("ordinary writes merge");
     (shard, 2, ROWS + 1)
 }
 
 /// `count` writes of node 1, the first its `number`th.
-fn record(number: u64, count: u64) -> Merge {
+fn record(number: u64, count: u64) -> ApRecord {
     let actor = Actor { node: NodeId(1), start: StartCount(1) };
     let write = |number: u64| {
         let version = Version { stamp: Stamp(Stamp::from_ms(TIME_MS).0 + number), actor };
         let value = Some(payload(VALUE_BYTES, number));
         let entry = Entry { version, value, expires_ms: None, number, rule: MergeRule::Lww };
-        MergeWrite { key: format!("row/{:012}", number % ROWS).into(), entry }
+        ApWrite { key: format!("row/{:012}", number % ROWS).into(), entry }
     };
     let writes = (number..number + count).map(write).collect();
-    Merge { first: Some(Dot { actor, number }), writes, covered: Vector::default(), ..Merge::default() }
+    ApRecord { first: Some(Dot { actor, number }), writes, covered: VersionVector::default(), ..ApRecord::default() }
 }
 
 /// 16 writes, each newer than the row that is there.

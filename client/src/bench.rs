@@ -7,7 +7,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{
     ShardId, Stamp,
-    frame::{Body, Condition, Operation, Request, RequestParts},
+    frame::{Body, Condition, Operation, Request, RequestIdSuffix},
 };
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
@@ -19,7 +19,8 @@ pub fn batch(puts: &[(Bytes, Bytes)]) -> Vec<Bytes> {
     let mut waiting = Vec::with_capacity(puts.len());
     for (sequence, (key, value)) in (1..).zip(puts.iter().cloned()) {
         let operation = Operation::Put { key, value, ttl_ms: None, condition: Condition::None, return_previous: false };
-        let body = Body::Single { request: Some(RequestParts { sequence, first_sent: Stamp::default() }), operation };
+        let body =
+            Body::Single { request: Some(RequestIdSuffix { sequence, first_sent: Stamp::default() }), operation };
         let (keyspace, shard, (reply, answer)) = (keyspace.clone(), Some(ShardId(sequence % 4)), oneshot::channel());
         frames.push(Ask { keyspace, shard, epoch: 1, session_token: Bytes::new(), ack: None, body, deadline, reply });
         waiting.push(answer);

@@ -25,7 +25,7 @@ use crate::{
 };
 use kvorum_api::{
     Effect, Mode, ReadLevel, WriteAck, frame,
-    frame::{Outcome, RequestParts},
+    frame::{Outcome, RequestIdSuffix},
     proto,
 };
 use std::{
@@ -233,7 +233,7 @@ impl Call for WriteCall {
     }
 
     fn framed(&self, _sending: &Sending) -> Option<frame::Body> {
-        let request = self.id().map(|id| RequestParts { sequence: id.sequence, first_sent: id.first_sent });
+        let request = self.id().map(|id| RequestIdSuffix { sequence: id.sequence, first_sent: id.first_sent });
         let operation = match &self.body {
             Body::Put(put) => framed::put(put),
             Body::Delete(delete) => framed::delete(delete),

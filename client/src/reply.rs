@@ -4,7 +4,7 @@ use crate::{error::ClientError, failure::Failure, map::level_of, request_id::Req
 use bytes::Bytes;
 use kvorum_api::{
     Actor, Effect, KeyspaceId, LogPosition, Mode, NodeId, ReadLevel, Receipt, SessionToken, ShardId, Stamp, StartCount,
-    Vector, Version, WriteAck, frame, proto,
+    Version, VersionVector, WriteAck, frame, proto,
 };
 use std::time::Duration;
 
@@ -140,8 +140,8 @@ pub(crate) struct Delivered {
     pub(crate) keyspace: Option<KeyspaceId>,
 }
 
-impl From<frame::Delivered> for Delivered {
-    fn from(delivered: frame::Delivered) -> Self {
+impl From<frame::WireReceipt> for Delivered {
+    fn from(delivered: frame::WireReceipt) -> Self {
         Delivered { receipt: delivered.receipt, keyspace: Some(delivered.keyspace) }
     }
 }
@@ -185,7 +185,7 @@ pub(crate) fn receipt_from(receipt: Option<proto::Receipt>, node: &str) -> Resul
         at_risk: receipt.at_risk_ms.map(Duration::from_millis),
         stamp: Stamp(receipt.stamp),
         ack,
-        seen: seen.map_or_else(Vector::new, |(_, seen)| seen.writes),
+        seen: seen.map_or_else(VersionVector::new, |(_, seen)| seen.writes),
     })
 }
 

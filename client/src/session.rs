@@ -136,7 +136,7 @@ impl<M> Deref for Session<M> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_api::{LogPosition, Mode, NodeId, ShardId, Stamp, Vector};
+    use kvorum_api::{LogPosition, Mode, NodeId, ShardId, Stamp, VersionVector};
 
     fn receipt(shard: u64, index: u64) -> Receipt {
         Receipt {
@@ -153,7 +153,7 @@ mod tests {
             at_risk: None,
             stamp: Stamp(index),
             ack: None,
-            seen: Vector::new(),
+            seen: VersionVector::new(),
         }
     }
 

@@ -20,7 +20,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    frame::{CALLS_MAX, Outcome, REPLIES, Reply, ReplyFormat, Request},
+    frame::{CALLS_MAX, Outcome, REPLIES, ReplyFormat, Request, ResponseFrame},
     proto,
 };
 use parking_lot::Mutex;
@@ -86,7 +86,7 @@ impl Stream {
             Some((frame, outgoing))
         });
         let mut call = tonic::Request::new(outgoing);
-        let replies = ReplyFormat::said().parse().expect("digits are fine in metadata");
+        let replies = ReplyFormat::header_value().parse().expect("digits are fine in metadata");
         call.metadata_mut().insert(REPLIES, replies);
         let answers = client.exchange(call).await?.into_inner();
         // As many as the node's gate lets pass: it is never full.
@@ -199,7 +199,7 @@ impl Pump {
     }
 
     fn take_answers(&mut self, body: Bytes) -> Result<(), String> {
-        let reply = Reply::decode(body).map_err(|unreadable| unreadable.to_string())?;
+        let reply = ResponseFrame::decode(body).map_err(|unreadable| unreadable.to_string())?;
         let now = Instant::now();
         *self.heard.lock() = now;
         self.words.stamps.observe(reply.stamp, now);

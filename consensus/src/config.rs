@@ -4,7 +4,7 @@
 
 use crate::metadata::{ClusterMap, Founding, ReplicaRow, balance::Rules};
 use kvorum_api::{ClusterId, KeyspaceId, MergeRule, NodeId, ReplicaId, ShardId, StartCount};
-use kvorum_storage::command::{Images, Settings};
+use kvorum_storage::command::{ChangeImages, Settings};
 use std::{collections::BTreeMap, time::Duration};
 
 /// What a node is told before it starts.
@@ -64,7 +64,7 @@ pub struct Merging {
     /// In which zone each of its replicas stands.
     pub zones: BTreeMap<ReplicaId, String>,
     /// The images that each replica's changelog stores; `None` = there is no changelog.
-    pub changes: Option<Images>,
+    pub changes: Option<ChangeImages>,
 }
 
 impl ShardConfig {

@@ -218,7 +218,7 @@ impl Envelope {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_spoiled;
+    use kvorum_storage::spoil::raw_and_mutated;
     use proptest::prelude::*;
 
     fn sample() -> Envelope {
@@ -313,7 +313,7 @@ mod tests {
         let sound = sample().encode();
         bolero::check!().with_iterations(3_000).with_max_len(400).for_each(|input: &[u8]| {
             let headed = Bytes::from([&sound[..HEAD_BYTES - 2], input].concat());
-            for bytes in raw_and_spoiled(&sound, input).into_iter().chain([headed]) {
+            for bytes in raw_and_mutated(&sound, input).into_iter().chain([headed]) {
                 let Ok(envelope) = Envelope::decode(&bytes) else { continue };
                 // A trace that is too long stays behind.
                 if envelope.trace.len() <= TRACE_BYTES_MAX {

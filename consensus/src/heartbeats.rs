@@ -164,7 +164,7 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_spoiled;
+    use kvorum_storage::spoil::raw_and_mutated;
     use proptest::prelude::*;
 
     fn heartbeat(group: u64) -> Heartbeat {
@@ -280,7 +280,7 @@ mod tests {
         ];
         bolero::check!().with_iterations(2_000).with_max_len(200).for_each(|input: &[u8]| {
             let two = Bytes::from([&[1, 0, 0, 0, 2], input].concat());
-            for bytes in sound.iter().flat_map(|sound| raw_and_spoiled(sound, input)).chain([two]) {
+            for bytes in sound.iter().flat_map(|sound| raw_and_mutated(sound, input)).chain([two]) {
                 if let Ok(heartbeats) = decode_heartbeats(bytes.clone()) {
                     assert_eq!(encode_heartbeats(&heartbeats), bytes);
                 }

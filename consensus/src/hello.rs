@@ -206,7 +206,7 @@ pub fn initializes_shard(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_spoiled;
+    use kvorum_storage::spoil::raw_and_mutated;
     use proptest::prelude::*;
 
     const GROUP: GroupId = GroupId(7);
@@ -315,7 +315,7 @@ mod tests {
         let sound = Hello { past, ..hello(12, true) }.encode();
         bolero::check!().with_iterations(2_000).with_max_len(100).for_each(|input: &[u8]| {
             let of_format = Bytes::from([&[FORMAT], input].concat());
-            for bytes in raw_and_spoiled(&sound, input).into_iter().chain([of_format]) {
+            for bytes in raw_and_mutated(&sound, input).into_iter().chain([of_format]) {
                 if let Ok(hello) = Hello::decode(&bytes) {
                     assert_eq!(Hello::decode(&hello.encode()), Ok(hello));
                 }

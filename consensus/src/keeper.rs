@@ -7,7 +7,7 @@ use crate::{hlc::Hlc, identity::Lives, note::NodeNote, peers::Peers, recovery::P
 use kvorum_api::{Stamp, StartCount};
 use kvorum_storage::{
     Journal, StorageError,
-    journal::{BatchNumber, Completion, Mark, NODE_GROUP},
+    journal::{BatchNumber, Completion, MetaRecord, NODE_GROUP},
 };
 use std::sync::{
     Arc,
@@ -40,7 +40,8 @@ impl NoteKeeper {
     /// # Errors
     /// A note that this build cannot read.
     pub fn read(journal: Arc<dyn Journal>, start: StartCount, boot_nonce: u64) -> Result<Self, StorageError> {
-        let kept = journal.group(NODE_GROUP).note.map(|note| NodeNote::decode(&note)).transpose()?.unwrap_or_default();
+        let kept =
+            journal.group(NODE_GROUP).node_state.map(|note| NodeNote::decode(&note)).transpose()?.unwrap_or_default();
         let found = BatchNumber(journal.status().last_synced.0.saturating_sub(1));
         let lives = kept.lives.clone().begin(start, boot_nonce, found);
         let revision = watch::Sender::new(0);
@@ -169,7 +170,7 @@ impl NoteKeeper {
             // Nobody listens any more when the chore was stopped meanwhile.
             let _ = done.send(outcome);
         }));
-        self.journal.mark(NODE_GROUP, Mark::Note(note.encode()), done)?;
+        self.journal.append_meta(NODE_GROUP, MetaRecord::NodeState(note.encode()), done)?;
         told.await.unwrap_or(Err(StorageError::Stopped))?;
         self.revision.send_if_modified(|kept| {
             let grows = revision > *kept;

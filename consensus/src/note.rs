@@ -150,7 +150,7 @@ fn decode_lives(bytes: &[u8]) -> Option<(Lives, &[u8])> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_spoiled;
+    use kvorum_storage::spoil::raw_and_mutated;
     use proptest::prelude::*;
 
     #[test]
@@ -226,7 +226,7 @@ mod tests {
         let sound = NodeNote { bound: Stamp(9), peers, lives, erased_serial: 12, promise }.encode();
         bolero::check!().with_iterations(2_000).with_max_len(100).for_each(|input: &[u8]| {
             let of_a_format = Bytes::from([&[input.len() as u8 % 5], input].concat());
-            for bytes in raw_and_spoiled(&sound, input).into_iter().chain([of_a_format]) {
+            for bytes in raw_and_mutated(&sound, input).into_iter().chain([of_a_format]) {
                 if let Ok(note) = NodeNote::decode(&bytes) {
                     assert_eq!(NodeNote::decode(&note.encode()), Ok(note));
                 }

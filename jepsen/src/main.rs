@@ -224,7 +224,7 @@ enum Seeds {
 
 pub fn main() -> Result<ExitCode> {
     let arguments = Arguments::parse();
-    if let Err(unknown) = planted::acting() {
+    if let Err(unknown) = planted::active() {
         return Ok(tell(Err(unknown.into())));
     }
     match arguments.command {

@@ -293,7 +293,7 @@ mod tests {
             node: NodeId(2),
             version: Some(Version::default()),
             position: LogPosition::default(),
-            seen: kvorum_api::Vector::new(),
+            seen: kvorum_api::VersionVector::new(),
             staleness: None,
             durable_replicas: 2,
             at_risk: None,

@@ -109,7 +109,7 @@ fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_api::{KeyspaceId, LogPosition, Seen, ShardId};
+    use kvorum_api::{KeyspaceId, LogPosition, ShardId, ShardPosition};
     use tempfile::TempDir;
 
     #[test]
@@ -118,7 +118,7 @@ mod tests {
         let path = folder.path().join("session");
         assert!(read(&path).unwrap().is_none());
         let mut token = SessionToken::new(KeyspaceId(7));
-        token.shards.insert(ShardId(3), Seen { incarnation: 0, position: LogPosition { term: 2, index: 9 } });
+        token.shards.insert(ShardId(3), ShardPosition { incarnation: 0, position: LogPosition { term: 2, index: 9 } });
         write(&path, BASE64_STANDARD.encode(token.encode()).as_bytes()).unwrap();
         assert_eq!(read(&path).unwrap(), Some(token));
         for other in ["nonsense!", "AAAA"] {

@@ -14,7 +14,7 @@ use kvorum_storage::engine::{
     rocks::{RocksEngine, RocksOptions},
 };
 use kvorum_storage::{
-    Column, Engine, Journal, Shard, StorageError,
+    ColumnFamily, CpShard, Engine, Journal, StorageError,
     engine::{Direction, KeyRange},
     journal::{BatchNumber, FileJournal, JournalOptions},
     keys::MetaKind,
@@ -58,8 +58,8 @@ impl Cellar {
 #[cfg(feature = "rocks")]
 fn open_engine(config: &Config, directory: &Path) -> Result<Arc<dyn Engine>, StorageError> {
     let bytes = config.storage.engine_memory as usize;
-    let buffer = BufferOptions { layer_bytes: bytes / LAYER_SHARE, row_bytes: bytes / ROWS_SHARE };
-    let memory_bytes = bytes - 2 * buffer.layer_bytes - buffer.row_bytes;
+    let buffer = BufferOptions { memtable_bytes: bytes / LAYER_SHARE, row_bytes: bytes / ROWS_SHARE };
+    let memory_bytes = bytes - 2 * buffer.memtable_bytes - buffer.row_bytes;
     let buffer = BufferOptions {
         row_bytes: config.storage.row_cache.map_or(buffer.row_bytes, |bytes| bytes as usize),
         ..buffer
@@ -67,7 +67,7 @@ fn open_engine(config: &Config, directory: &Path) -> Result<Arc<dyn Engine>, Sto
     let open_files_max = crate::open_files::OpenFiles::of_process().tables;
     let options = RocksOptions { memory_bytes, open_files_max, ..RocksOptions::default() };
     let engine = Arc::new(RocksEngine::open(directory, &options)?);
-    Ok(Arc::new(Buffer::settled_by_a_thread(engine, buffer)))
+    Ok(Arc::new(Buffer::with_writeback_thread(engine, buffer)))
 }
 
 /// The doors compile and are linted without RocksDB; a process without an engine that keeps data serves nobody.
@@ -81,13 +81,13 @@ fn open_engine(_: &Config, _: &Path) -> Result<Arc<dyn Engine>, StorageError> {
 fn highest_batch(engine: &Arc<dyn Engine>) -> Result<BatchNumber, StorageError> {
     let mut highest = BatchNumber(0);
     let positions = KeyRange::prefix([MetaKind::Position as u8]);
-    let mut cursor = engine.view().cursor(Column::Meta, positions, Direction::Forward);
+    let mut cursor = engine.view().cursor(ColumnFamily::Meta, positions, Direction::Forward);
     while let Some((key, _)) = cursor.next()? {
         let shard: [u8; 8] =
             key[1..].try_into().map_err(|_| StorageError::Engine("a position without shard".into()))?;
         // Which keyspace it is of does not matter to its position.
         let spec = ShardSpec { shard: ShardId(u64::from_be_bytes(shard)), keyspace: METADATA_KEYSPACE };
-        highest = highest.max(Shard::open(engine.clone(), spec)?.state().applied.batch);
+        highest = highest.max(CpShard::open(engine.clone(), spec)?.state().applied.batch);
     }
     Ok(highest)
 }

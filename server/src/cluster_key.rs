@@ -69,7 +69,7 @@ pub enum KeyError {
     #[error(
         "cluster key {} is another than {}, which this node has: leave it out, or give the key of this node's cluster",
         .given.display(),
-        .kept.display()
+        .stored.display()
     )]
     Other {
         /// What the command line or the configuration names.
@@ -204,7 +204,7 @@ impl ClusterKey {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_spoiled;
+    use kvorum_storage::spoil::raw_and_mutated;
     use proptest::prelude::*;
 
     fn key() -> ClusterKey {
@@ -261,7 +261,7 @@ mod tests {
         let file = root.path().join("key");
         key().write_new(&file).unwrap();
         bolero::check!().with_iterations(300).with_max_len(80).for_each(|input: &[u8]| {
-            for bytes in raw_and_spoiled(key().to_hex().as_bytes(), input) {
+            for bytes in raw_and_mutated(key().to_hex().as_bytes(), input) {
                 fs::write(&file, &bytes).unwrap();
                 if let Ok(read) = ClusterKey::read(&file) {
                     let text = String::from_utf8(bytes.to_vec()).unwrap().to_lowercase();

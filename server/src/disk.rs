@@ -98,7 +98,7 @@ impl DiskWatch {
     /// Checks the disk once and tells the node the result. Returns the free bytes, and whether that is too little.
     pub async fn check(self: &Arc<Self>, env: &Env, node: &Node) -> (u64, bool) {
         let (disk, engine) = (self.clone(), env.engine.clone());
-        let report = env.blocking.run(move || disk.look(engine.work_bytes())).await.unwrap_or_else(|error| {
+        let report = env.blocking.run(move || disk.look(engine.scratch_space_bytes())).await.unwrap_or_else(|error| {
             // Space that cannot be asked for is not taken as space.
             DiskReport {
                 free: 0,
@@ -119,14 +119,14 @@ impl DiskWatch {
             while reclaiming.try_join_next().is_some() {}
             if is_full && reclaiming.is_empty() {
                 let (blocking, engine) = (env.blocking.clone(), env.engine.clone());
-                reclaiming.spawn(async move { blocking.upkeep().run(move || reclaim(&*engine, free)).await });
+                reclaiming.spawn(async move { blocking.maintenance().run(move || reclaim(&*engine, free)).await });
             }
             let is_near = !is_full && free < self.low_water.saturating_add(NEAR_BYTES);
             sleep(if is_near { CHECK_INTERVAL / 10 } else { CHECK_INTERVAL }).await;
         }
     }
 
-    /// Looks once, and moves the ballast if it is time. `work_bytes` is what the engine may need. May block.
+    /// Looks once, and moves the ballast if it is time. `scratch_space_bytes` is what the engine may need. May block.
     ///
     /// # Errors
     /// The system's, with what was tried.

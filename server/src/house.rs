@@ -35,7 +35,7 @@ use kvorum_consensus::{
     Clock, Env, Node,
     metadata::{Behaviour, ClusterMap, MetadataCommand, too_old_for},
 };
-use kvorum_storage::{Blocking, shard::BEHAVIOUR};
+use kvorum_storage::{Blocking, shard::FEATURE_VERSION};
 use metrics_exporter_prometheus::PrometheusHandle;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
@@ -233,7 +233,7 @@ impl House {
 
 /// Why this build must not serve in a cluster of that map: it would not apply what the others do.
 fn too_old(map: &ClusterMap) -> Option<String> {
-    too_old_for(map, Behaviour(BEHAVIOUR))
+    too_old_for(map, Behaviour(FEATURE_VERSION))
 }
 
 async fn say_serving(health: &HealthReporter, is_ready: bool) {

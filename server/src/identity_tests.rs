@@ -1,7 +1,7 @@
 //! Who a data directory is, and who it cannot be.
 
 use super::*;
-use kvorum_storage::spoil::spoiled;
+use kvorum_storage::spoil::mutate;
 
 const CLUSTER: ClusterId = ClusterId(*b"0123456789abcdef");
 const DIRECTORY: u128 = 0x0011_2233_4455_6677_8899_aabb_ccdd_eeff;
@@ -97,7 +97,7 @@ fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
         assert!(decode(input).is_err(), "a checksum does not fit by chance");
         for fixture in [FIXTURE, FIXTURE_ASKING, FIXTURE_2, FIXTURE_1] {
             let (body, _) = fixture.split_at(fixture.len() - "crc 12345678\n".len());
-            let mut bytes = spoiled(body.as_bytes(), input);
+            let mut bytes = mutate(body.as_bytes(), input);
             bytes.extend_from_slice(format!("crc {:08x}\n", crc32fast::hash(&bytes)).as_bytes());
             if let Ok(written) = decode(&bytes)
                 && written.directory.is_some()

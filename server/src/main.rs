@@ -50,7 +50,7 @@ struct Arguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let bugs = match planted::acting() {
+    let bugs = match planted::active() {
         Ok(bugs) => bugs,
         Err(unknown) => return fail(EXIT_USAGE, &unknown),
     };

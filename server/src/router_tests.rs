@@ -11,7 +11,7 @@ use kvorum_consensus::{
     metadata::{NOBODY, NodeRow, ReplicaRow, ShardStage},
     replicator::{Found, ReplicaStatus, Rows},
 };
-use kvorum_storage::{WriteCommand, command::Images, shard::ScanRange};
+use kvorum_storage::{WriteCommand, command::ChangeImages, shard::ScanRange};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// This node.
@@ -66,7 +66,7 @@ pub(crate) fn add(map: &mut ClusterMap, name: &str, sharding: Sharding, shards: 
         merge: MergeRule::Lww,
         interval_ms: 0,
         limits: Limits::default(),
-        images: Images::Keys,
+        images: ChangeImages::Keys,
         has_leases: false,
         options: Default::default(),
         created_ms: 0,

@@ -171,7 +171,7 @@ fn decode(bytes: Bytes) -> Result<Stored, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::spoiled;
+    use kvorum_storage::spoil::mutate;
 
     const CLUSTER: ClusterId = ClusterId(*b"0123456789abcdef");
 
@@ -214,7 +214,7 @@ mod tests {
         let whole = encode(&Stored { map: map(7).encode(), ..stored() });
         bolero::check!().with_iterations(2_000).with_max_len(200).for_each(|input: &[u8]| {
             assert!(decode(Bytes::copy_from_slice(input)).is_err(), "a checksum does not fit by chance");
-            let body = spoiled(&whole[..whole.len() - CRC_BYTES], input);
+            let body = mutate(&whole[..whole.len() - CRC_BYTES], input);
             let bytes = Bytes::from([&body[..], &crc32fast::hash(&body).to_be_bytes()].concat());
             if let Ok(stored) = decode(bytes.clone()) {
                 assert_eq!(encode(&stored), bytes);

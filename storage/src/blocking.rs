@@ -32,24 +32,29 @@ pub struct Blocking {
     /// `None` = inline.
     background: Option<Arc<Pool>>,
     /// `None` = inline.
-    upkeep: Option<Arc<Pool>>,
+    maintenance: Option<Arc<Pool>>,
 }
 
 impl Blocking {
     /// Runs everything on the caller's thread, at once: for simulation and tests.
     #[must_use]
     pub fn inline() -> Self {
-        Blocking { pool: None, background: None, upkeep: None }
+        Blocking { pool: None, background: None, maintenance: None }
     }
 
     /// A pool of `threads` OS threads with a queue of at most `queue_max` jobs; both at least one. As many more
-    /// are for [`Blocking::background`], and one for [`Blocking::upkeep`].
+    /// are for [`Blocking::background`], and one for [`Blocking::maintenance`].
     #[must_use]
     pub fn pool(threads: usize, queue_max: usize) -> Self {
         let pool = Pool::start("kv-blocking", threads.max(1), queue_max.max(1), || {});
-        let background = Pool::start("kv-background", threads.max(1), queue_max.max(1), turns::stand_back);
-        let upkeep = Pool::start("kv-upkeep", 1, queue_max.max(1), || {});
-        Blocking { pool: Some(Arc::new(pool)), background: Some(Arc::new(background)), upkeep: Some(Arc::new(upkeep)) }
+        let background =
+            Pool::start("kv-background", threads.max(1), queue_max.max(1), turns::mark_thread_as_background);
+        let maintenance = Pool::start("kv-upkeep", 1, queue_max.max(1), || {});
+        Blocking {
+            pool: Some(Arc::new(pool)),
+            background: Some(Arc::new(background)),
+            maintenance: Some(Arc::new(maintenance)),
+        }
     }
 
     /// For long work that is no request's: threads of their own, which let others have the processor first.
@@ -61,21 +66,21 @@ impl Blocking {
     /// For flushing and trimming, which wait for as long as the engine stalls: one after the other, on a thread that
     /// neither requests nor snapshots need.
     #[must_use]
-    pub fn upkeep(&self) -> Self {
-        Blocking { pool: self.upkeep.clone(), ..self.clone() }
+    pub fn maintenance(&self) -> Self {
+        Blocking { pool: self.maintenance.clone(), ..self.clone() }
     }
 
     /// Runs `work` and gives its result. A full queue waits. A panic in `work` continues in the caller.
     pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let Some(pool) = &self.pool else { return work() };
-        let place = Arc::clone(&pool.places).acquire_owned().await.expect("the semaphore is never closed");
-        let (reply, answer) = oneshot::channel();
+        let permit = Arc::clone(&pool.slots).acquire_owned().await.expect("the semaphore is never closed");
+        let (reply, receiver) = oneshot::channel();
         pool.queue.push(Job {
             // The caller may have gone away: the work was done all the same.
-            act: Box::new(move || drop(reply.send(catch_unwind(AssertUnwindSafe(work))))),
-            _place: place,
+            task: Box::new(move || drop(reply.send(catch_unwind(AssertUnwindSafe(work))))),
+            _permit: permit,
         });
-        match answer.await.expect("a queued job always answers") {
+        match receiver.await.expect("a queued job always answers") {
             Ok(result) => result,
             Err(panic) => resume_unwind(panic),
         }
@@ -89,9 +94,9 @@ impl Blocking {
 }
 
 struct Job {
-    act: Box<dyn FnOnce() + Send>,
+    task: Box<dyn FnOnce() + Send>,
     /// Its place in the queue, free again as soon as a thread takes the job.
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 #[derive(Default)]
@@ -119,19 +124,19 @@ impl Queue {
 
     /// The next job; `None` once the queue is closed and empty.
     fn pop(&self) -> Option<Box<dyn FnOnce() + Send>> {
-        let own = thread::current();
+        let current = thread::current();
         loop {
             {
                 let mut state = self.state.lock();
                 // Still there if nobody has woken it: a thread may go on by itself.
-                state.idle.retain(|idle| idle.id() != own.id());
+                state.idle.retain(|idle| idle.id() != current.id());
                 if let Some(job) = state.jobs.pop_front() {
-                    return Some(job.act);
+                    return Some(job.task);
                 }
                 if state.is_closed {
                     return None;
                 }
-                state.idle.push(own.clone());
+                state.idle.push(current.clone());
             }
             thread::park();
         }
@@ -149,27 +154,27 @@ impl Queue {
 
 struct Pool {
     queue: Arc<Queue>,
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl Pool {
-    fn start(name: &str, threads: usize, queue_max: usize, begin: fn()) -> Pool {
+    fn start(name: &str, threads: usize, queue_max: usize, on_start: fn()) -> Pool {
         let queue = Arc::new(Queue::default());
         let threads = (0..threads)
             .map(|number| {
                 let queue = Arc::clone(&queue);
                 let work = move || {
-                    begin();
-                    while let Some(act) = queue.pop() {
-                        act();
+                    on_start();
+                    while let Some(task) = queue.pop() {
+                        task();
                     }
                 };
                 let thread = thread::Builder::new().name(format!("{name}-{number}")).spawn(work);
                 thread.expect("the system gives a few threads at start")
             })
             .collect();
-        Pool { queue, places: Arc::new(Semaphore::new(queue_max)), threads }
+        Pool { queue, slots: Arc::new(Semaphore::new(queue_max)), threads }
     }
 }
 
@@ -229,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn background_work_holds_up_no_other() {
+    fn background_work_does_not_block_the_main_pool() {
         let (blocking, (open, gate)) = (Blocking::pool(1, 1), mpsc::channel());
         let background = blocking.background();
         let mut long = pin!(background.run(move || gate.recv_timeout(std::time::Duration::from_secs(30))));
@@ -242,14 +247,14 @@ mod tests {
     fn a_full_queue_waits() {
         let blocking = Blocking::pool(1, 1);
         let (open, gate) = mpsc::channel::<()>();
-        let (tell, told) = mpsc::channel::<()>();
+        let (notify, notified) = mpsc::channel::<()>();
         let mut running = pin!(blocking.run(move || {
-            tell.send(()).unwrap();
+            notify.send(()).unwrap();
             gate.recv().unwrap();
             1
         }));
         assert!(poll_once(running.as_mut()).is_pending());
-        told.recv().unwrap();
+        notified.recv().unwrap();
         let mut queued = pin!(blocking.run(|| 2));
         assert!(poll_once(queued.as_mut()).is_pending());
         assert_eq!(blocking.queued(), 1);
@@ -261,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn who_became_idle_last_works_next() {
+    fn idle_threads_are_woken_in_lifo_order() {
         let blocking = Blocking::pool(4, 4);
         let worker = || runtime().block_on(blocking.run(|| thread::current().id()));
         // Until all have come to wait for the first time, others may come in between.
@@ -278,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_reaches_its_caller_and_the_pool_lives_on() {
+    fn panic_reaches_the_caller_and_the_pool_survives() {
         let blocking = Blocking::pool(1, 4);
         let panicking = AssertUnwindSafe(|| runtime().block_on(blocking.run(|| panic!("the disk is on fire"))));
         let panic = catch_unwind(panicking).unwrap_err();
@@ -287,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn dropping_the_pool_finishes_what_was_queued_even_for_callers_that_left() {
+    fn dropping_the_pool_runs_queued_jobs_of_cancelled_callers() {
         let done = Arc::new(AtomicUsize::new(0));
         let blocking = Blocking::pool(2, 64);
         for _ in 0..64 {
@@ -304,29 +309,29 @@ mod tests {
     fn a_job_may_hold_the_last_handle() {
         let blocking = Blocking::pool(1, 1);
         let (open, gate) = mpsc::channel::<()>();
-        let (tell, told) = mpsc::channel();
+        let (notify, notified) = mpsc::channel();
         let held = blocking.clone();
         let mut abandoned = Box::pin(blocking.run(move || {
             gate.recv().unwrap();
             drop(held);
-            tell.send(()).unwrap();
+            notify.send(()).unwrap();
         }));
         assert!(poll_once(abandoned.as_mut()).is_pending());
         drop(abandoned);
         drop(blocking);
         open.send(()).unwrap();
-        told.recv().unwrap();
+        notified.recv().unwrap();
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
         #[test]
-        fn every_job_runs_once_and_answers_its_own_caller(
+        fn every_job_runs_once_and_returns_to_its_caller(
             threads in 1usize..4, queue in 1usize..5, jobs in 0usize..60
         ) {
             let runs = Arc::new(AtomicUsize::new(0));
             let blocking = Blocking::pool(threads, queue);
-            let answers = runtime().block_on(async {
+            let results = runtime().block_on(async {
                 let mut callers = tokio::task::JoinSet::new();
                 for number in 0..jobs {
                     let (blocking, runs) = (blocking.clone(), Arc::clone(&runs));
@@ -340,21 +345,21 @@ mod tests {
                 }
                 callers.join_all().await
             });
-            prop_assert!(answers.iter().all(|(asked, answered)| asked == answered));
-            prop_assert_eq!(answers.len(), jobs);
+            prop_assert!(results.iter().all(|(sent, received)| sent == received));
+            prop_assert_eq!(results.len(), jobs);
             prop_assert_eq!(runs.load(Ordering::SeqCst), jobs);
         }
     }
 
     #[tokio::test]
-    async fn upkeep_that_waits_holds_up_nobody_else() {
+    async fn blocked_maintenance_does_not_block_other_pools() {
         let blocking = Blocking::pool(1, 1);
-        let (upkeep, (release, released)) = (blocking.upkeep(), std::sync::mpsc::channel());
+        let (maintenance, (release, released)) = (blocking.maintenance(), std::sync::mpsc::channel());
         let others = async {
             blocking.run(|| ()).await;
             blocking.background().run(move || release.send(())).await
         };
-        let waits = upkeep.run(move || released.recv_timeout(std::time::Duration::from_secs(30)));
+        let waits = maintenance.run(move || released.recv_timeout(std::time::Duration::from_secs(30)));
         assert_eq!(tokio::join!(waits, others), (Ok(()), Ok(())));
     }
 }

@@ -30,7 +30,7 @@ pub use source::{ChangeSource, Point, RowSnapshot, SourceError};
 
 use crate::{
     codec::{Reader, Writer},
-    command::Images,
+    command::ChangeImages,
     entry::Entry,
     error::StorageError,
 };
@@ -89,11 +89,11 @@ pub struct Change {
 impl Change {
     /// Leaves out the images that the shard does not keep.
     #[must_use]
-    pub(crate) fn with_images(mut self, images: Images) -> Self {
+    pub(crate) fn with_images(mut self, images: ChangeImages) -> Self {
         match images {
-            Images::Keys => (self.new, self.old) = (None, None),
-            Images::New => self.old = None,
-            Images::NewAndOld => {}
+            ChangeImages::Keys => (self.new, self.old) = (None, None),
+            ChangeImages::New => self.old = None,
+            ChangeImages::NewAndOld => {}
         }
         self
     }
@@ -102,7 +102,7 @@ impl Change {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::with_capacity(self.encoded_bytes_max());
-        self.put_into(&mut writer);
+        self.encode_into(&mut writer);
         writer.finish()
     }
 
@@ -117,7 +117,7 @@ impl Change {
         67 + self.principal.len() + self.key.len() + image_bytes(&self.new) + image_bytes(&self.old)
     }
 
-    fn put_into(&self, writer: &mut Writer) {
+    fn encode_into(&self, writer: &mut Writer) {
         writer.u8(FORMAT);
         let flag = |bit, is_set| if is_set { bit } else { 0 };
         writer.u8(flag(IS_LAST_OF_BATCH, self.is_last_of_batch)
@@ -134,7 +134,7 @@ impl Change {
         writer.bytes(&self.principal);
         writer.bytes(&self.key);
         for entry in [&self.new, &self.old].into_iter().flatten() {
-            entry.put_into(writer);
+            entry.encode_into(writer);
         }
     }
 
@@ -151,7 +151,7 @@ impl Change {
             3 => ChangeKind::Remove,
             4 => ChangeKind::Expire,
             5 => ChangeKind::RemoveAbsent,
-            other => return Err(reader.unknown(format!("kind {other}"))),
+            other => return Err(reader.format_error(format!("kind {other}"))),
         };
         let (version, time_ms) = (reader.version()?, reader.u64()?);
         let request = if flags & HAS_REQUEST != 0 { Some((reader.u128()?, reader.u64()?)) } else { None };
@@ -168,7 +168,7 @@ impl Change {
 pub(crate) mod tests {
     use super::*;
     use crate::entry::tests::any_entry;
-    use crate::spoil::raw_and_spoiled;
+    use crate::spoil::raw_and_mutated;
     use kvorum_api::{Actor, MergeRule, NodeId, Stamp, StartCount};
     use proptest::prelude::*;
 
@@ -202,14 +202,14 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn a_change_reads_back(change in any_change()) {
+        fn change_round_trips(change in any_change()) {
             let bytes = change.encode();
             prop_assert!(bytes.len() <= change.encoded_bytes_max());
             prop_assert_eq!(Change::decode(change.seq, bytes).unwrap(), change);
         }
 
         #[test]
-        fn a_damaged_change_never_panics(change in any_change(), at in any::<prop::sample::Index>(), bit in 0..8u32) {
+        fn corrupt_change_never_panics(change in any_change(), at in any::<prop::sample::Index>(), bit in 0..8u32) {
             let mut bytes = change.encode().to_vec();
             let at = at.index(bytes.len());
             bytes[at] ^= 1 << bit;
@@ -221,7 +221,7 @@ pub(crate) mod tests {
     }
 
     /// One with everything in it.
-    pub(crate) fn sound() -> Change {
+    pub(crate) fn sample() -> Change {
         let version = Version::default();
         let entry = |value: &'static str| {
             Some(Entry { version, value: Some(value.into()), expires_ms: Some(3), number: 0, rule: MergeRule::Lww })
@@ -241,10 +241,10 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn fuzz_any_bytes_are_refused_or_read_as_exactly_what_they_say() {
-        let sound = sound().encode();
+    fn fuzz_decode_rejects_or_round_trips() {
+        let sample = sample().encode();
         bolero::check!().with_iterations(2_000).with_max_len(160).for_each(|input: &[u8]| {
-            for bytes in raw_and_spoiled(&sound, input) {
+            for bytes in raw_and_mutated(&sample, input) {
                 if let Ok(change) = Change::decode(9, bytes.clone()) {
                     assert_eq!(change.encode(), bytes);
                 }
@@ -253,7 +253,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn format_1_is_what_it_was() {
+    fn format_1_golden_bytes() {
         let version = Version { stamp: Stamp(1), actor: Actor { node: NodeId(2), start: StartCount(3) } };
         let change = Change {
             seq: 9,

@@ -23,7 +23,7 @@ pub use outcome::{decode_outcomes, encode_outcomes};
 
 use crate::error::StorageError;
 use bytes::Bytes;
-use kvorum_api::{Actor, LogPosition, NodeId, PlacementRange, Stamp, StartCount, Vector, Version};
+use kvorum_api::{Actor, LogPosition, NodeId, PlacementRange, Stamp, StartCount, Version, VersionVector};
 
 const HAS_RANGE: u8 = 1;
 const HAS_END: u8 = 2;
@@ -134,7 +134,7 @@ impl Writer {
     }
 
     /// A vector.
-    pub fn vector(&mut self, vector: &Vector) {
+    pub fn vector(&mut self, vector: &VersionVector) {
         vector.encode_into(&mut self.0);
     }
 
@@ -168,7 +168,7 @@ impl Reader {
         let mut reader = Reader { what, bytes, at: 0 };
         match reader.u8()? {
             found if found == format => Ok(reader),
-            found => Err(reader.unknown(format!("format {found}"))),
+            found => Err(reader.format_error(format!("format {found}"))),
         }
     }
 
@@ -180,24 +180,24 @@ impl Reader {
         let mut reader = Reader { what, bytes, at: 0 };
         match reader.u8()? {
             found if (1..=newest).contains(&found) => Ok((reader, found)),
-            found => Err(reader.unknown(format!("format {found}"))),
+            found => Err(reader.format_error(format!("format {found}"))),
         }
     }
 
     /// A record whose format is read by others.
-    pub(crate) fn whole(what: &'static str, bytes: Bytes) -> Self {
+    pub(crate) fn without_format(what: &'static str, bytes: Bytes) -> Self {
         Reader { what, bytes, at: 0 }
     }
 
     /// An error about this record.
     #[must_use]
-    pub fn unknown(&self, found: impl Into<String>) -> StorageError {
+    pub fn format_error(&self, found: impl Into<String>) -> StorageError {
         StorageError::UnknownFormat { what: self.what, found: found.into() }
     }
 
     fn take<const LENGTH: usize>(&mut self) -> Result<[u8; LENGTH], StorageError> {
         let Some(bytes) = self.bytes[self.at..].first_chunk::<LENGTH>().copied() else {
-            return Err(self.unknown(format!("an end at byte {} of {}", self.at, self.bytes.len())));
+            return Err(self.format_error(format!("an end at byte {} of {}", self.at, self.bytes.len())));
         };
         self.at += LENGTH;
         Ok(bytes)
@@ -218,7 +218,7 @@ impl Reader {
     pub fn flags(&mut self, known: u8) -> Result<u8, StorageError> {
         let flags = self.u8()?;
         if flags & !known != 0 {
-            return Err(self.unknown(format!("flags {flags:#010b}")));
+            return Err(self.format_error(format!("flags {flags:#010b}")));
         }
         Ok(flags)
     }
@@ -263,7 +263,7 @@ impl Reader {
     pub fn count(&mut self, bytes_min: usize) -> Result<usize, StorageError> {
         let count = self.u32()? as usize;
         if count.saturating_mul(bytes_min) > self.bytes.len() - self.at {
-            return Err(self.unknown(format!("a count of {count} with {} bytes left", self.bytes.len() - self.at)));
+            return Err(self.format_error(format!("a count of {count} with {} bytes left", self.bytes.len() - self.at)));
         }
         Ok(count)
     }
@@ -325,7 +325,7 @@ impl Reader {
     pub fn range(&mut self) -> Result<Option<PlacementRange>, StorageError> {
         match self.flags(HAS_RANGE | HAS_END)? {
             0 => Ok(None),
-            HAS_END => Err(self.unknown("an end of no range")),
+            HAS_END => Err(self.format_error("an end of no range")),
             flags => {
                 let start = self.bytes()?;
                 let end = if flags & HAS_END != 0 { Some(self.bytes()?) } else { None };
@@ -338,9 +338,11 @@ impl Reader {
     ///
     /// # Errors
     /// Bytes that are none.
-    pub fn vector(&mut self) -> Result<Vector, StorageError> {
+    pub fn vector(&mut self) -> Result<VersionVector, StorageError> {
         let mut rest = &self.bytes[self.at..];
-        let Some(vector) = Vector::decode_from(&mut rest) else { return Err(self.unknown("bytes that are no vector")) };
+        let Some(vector) = VersionVector::decode_from(&mut rest) else {
+            return Err(self.format_error("bytes that are no vector"));
+        };
         self.at = self.bytes.len() - rest.len();
         Ok(vector)
     }
@@ -357,7 +359,7 @@ impl Reader {
     /// Something does.
     pub fn end(self) -> Result<(), StorageError> {
         if !self.is_at_end() {
-            return Err(self.unknown(format!("{} bytes after the end", self.bytes.len() - self.at)));
+            return Err(self.format_error(format!("{} bytes after the end", self.bytes.len() - self.at)));
         }
         Ok(())
     }

@@ -7,7 +7,7 @@
 //! are placement keys here, and what is in a log must be read for ever, while a frame changes with its clients.
 
 use bytes::Bytes;
-use kvorum_api::{Actor, PlacementRange, Stamp, Vector, Version};
+use kvorum_api::{Actor, PlacementRange, Stamp, Version, VersionVector};
 
 /// Makes a write safe to repeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub enum Condition {
     Value(Bytes),
     /// None: the write replaces what its writer had seen, and nothing else. Siblings alone know that, so in a shard
     /// that agrees it never holds.
-    Seen(Vector),
+    Seen(VersionVector),
 }
 
 /// One change to one key. Keys are placement keys.
@@ -103,9 +103,9 @@ pub enum Command {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// Version of the behaviour of `apply`. A replica that does not know it stops applying and says so.
-    pub behaviour: u32,
+    pub feature_version: u32,
     /// Which images a change record carries.
-    pub images: Images,
+    pub images: ChangeImages,
     /// How long request ids are remembered, milliseconds of logged time.
     pub request_window_ms: u64,
     /// Outcomes remembered per client.
@@ -121,7 +121,7 @@ pub struct Settings {
 /// Which images a change record carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Images {
+pub enum ChangeImages {
     /// The key and the version.
     Keys = 1,
     /// And the new value.
@@ -158,7 +158,7 @@ pub enum Outcome {
     /// The request id is older than the window or below the floor; nothing was done now, something may have been then.
     RequestIdExpired {
         /// Which rule.
-        why: ExpiredBecause,
+        why: RequestExpiry,
     },
     /// `Expire`: how many entries it removed, and whether more are due.
     Expired {
@@ -184,11 +184,11 @@ pub enum Outcome {
 
 /// Why a request id was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ExpiredBecause {
+pub enum RequestExpiry {
     /// First sent longer ago than the window, by the shard's logged time.
     TooOld,
     /// Below what the client said it still waits for, or below what the shard had room to remember.
-    BelowFloor,
+    BelowWatermark,
 }
 
 /// What came of one operation.
@@ -224,13 +224,13 @@ pub enum OperationStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Previous {
     /// Not asked for.
-    NotAsked,
+    NotRequested,
     /// Nothing was there.
     Absent,
     /// This was there.
     Found(crate::Entry),
     /// A repeated request whose previous value was too large to remember: only its version is known.
-    Forgotten(Version),
+    VersionOnly(Version),
 }
 
 impl Operation {

@@ -5,17 +5,17 @@
 //!   flags: bit 0 has a value, 1 expires, 2 has a number, 3 has a rule, 4 to 7 codec (0 plain)
 //! ```
 //!
-//! Where the last writer does not simply win, the value is a [`Joined`] state.
+//! Where the last writer does not simply win, the value is a [`CrdtState`] state.
 //!
 //! **Invariant.** [`Entry::merge`] is the one place that decides who wins.
 
 use crate::{
     codec::{Reader, Writer, flag},
     error::StorageError,
-    joined::Joined,
+    joined::CrdtState,
 };
 use bytes::Bytes;
-use kvorum_api::{Dot, MergeRule, Vector, Version};
+use kvorum_api::{Dot, MergeRule, Version, VersionVector};
 
 /// The format of entries this build writes.
 const FORMAT: u8 = 1;
@@ -37,31 +37,31 @@ pub struct Entry {
     /// The how manieth write in its shard of whoever coordinated it (AP); 0 in CP. With the version's actor it is the
     /// [`Dot`] that travels with every copy.
     pub number: u64,
-    /// What becomes of it and another one (AP). The value is a [`Joined`] state unless the last writer wins.
+    /// What becomes of it and another one (AP). The value is a [`CrdtState`] state unless the last writer wins.
     pub rule: MergeRule,
 }
 
 /// What tells an entry from every other one that was ever under its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Imprint {
+pub struct EntryDigest {
     /// Its version: of a joined state the highest in it, which others may have, too.
     pub version: Version,
     /// Of a joined state: which writes are in it, as a hash. Else 0.
-    pub mark: u64,
+    pub context_hash: u64,
 }
 
-impl Imprint {
+impl EntryDigest {
     /// Whether an entry with this imprint can do without another one of that imprint.
     #[must_use]
-    pub fn has(&self, other: &Imprint) -> bool {
-        if self.mark == 0 { self.version >= other.version } else { self == other }
+    pub fn covers(&self, other: &EntryDigest) -> bool {
+        if self.context_hash == 0 { self.version >= other.version } else { self == other }
     }
 }
 
 impl Entry {
     /// An entry with a joined state.
     #[must_use]
-    pub fn of_joined(rule: MergeRule, version: Version, number: u64, state: &Joined) -> Self {
+    pub fn from_crdt(rule: MergeRule, version: Version, number: u64, state: &CrdtState) -> Self {
         Entry { version, value: Some(state.encode()), expires_ms: None, number, rule }
     }
 
@@ -73,38 +73,38 @@ impl Entry {
             // No keyspace has two rules; if one had, its replicas would still agree.
             return if other.rule > self.rule { other } else { self };
         }
-        let joined = self.joined().zip(other.joined()).map(|(state, others)| state.merge(others).encode());
+        let crdt = self.crdt().zip(other.crdt()).map(|(state, others)| state.merge(others).encode());
         let newer = if other.version > self.version { other } else { self };
-        match joined {
-            Some(joined) => Entry { value: Some(joined), ..newer },
+        match crdt {
+            Some(crdt) => Entry { value: Some(crdt), ..newer },
             None => newer,
         }
     }
 
     /// The joined state, unless the last writer wins.
     #[must_use]
-    pub fn joined(&self) -> Option<Joined> {
+    pub fn crdt(&self) -> Option<CrdtState> {
         if self.rule == MergeRule::Lww {
             return None;
         }
         let stored = self.value.clone().unwrap_or_default();
-        Some(Joined::decode(stored).expect("what is no joined state is refused where an entry is read"))
+        Some(CrdtState::decode(stored).expect("what is no joined state is refused where an entry is read"))
     }
 
     /// What tells it from every other one that was ever under its key.
     #[must_use]
-    pub fn imprint(&self) -> Imprint {
-        let mark = match (self.rule, &self.value) {
+    pub fn digest(&self) -> EntryDigest {
+        let context_hash = match (self.rule, &self.value) {
             (MergeRule::Lww, _) | (_, None) => 0,
-            (_, Some(stored)) => Joined::mark_of(stored),
+            (_, Some(stored)) => CrdtState::context_hash(stored),
         };
-        Imprint { version: self.version, mark }
+        EntryDigest { version: self.version, context_hash }
     }
 
     /// Whether there is nothing to be read: it stays to say that.
     #[must_use]
     pub fn is_deleted(&self) -> bool {
-        self.value.is_none() || self.joined().is_some_and(|state| state.shown(self.rule).is_empty())
+        self.value.is_none() || self.crdt().is_some_and(|state| state.visible_values(self.rule).is_empty())
     }
 
     /// The name of the write that made it, in a leaderless shard.
@@ -115,16 +115,16 @@ impl Entry {
 
     /// Adds to a vector what whoever has a copy of it covers: the write that made it, and of a joined state the newest
     /// of each actor.
-    pub fn cover(&self, vector: &mut Vector) {
+    pub fn add_dots_to(&self, vector: &mut VersionVector) {
         self.dot().into_iter().for_each(|dot| vector.add(dot));
-        if let Some(state) = self.joined() {
-            state.newest().for_each(|dot| vector.add(dot));
+        if let Some(state) = self.crdt() {
+            state.latest_dots().for_each(|dot| vector.add(dot));
         }
     }
 
     /// Whether it is gone at `time_ms`, by a shard's logged time.
     #[must_use]
-    pub fn is_gone(&self, time_ms: u64) -> bool {
+    pub fn is_expired_at(&self, time_ms: u64) -> bool {
         self.expires_ms.is_some_and(|expires_ms| expires_ms <= time_ms)
     }
 
@@ -137,7 +137,7 @@ impl Entry {
     }
 
     /// Adds the entry as stored to another record, its length in front.
-    pub(crate) fn put_into(&self, writer: &mut Writer) {
+    pub(crate) fn encode_into(&self, writer: &mut Writer) {
         writer.count(self.encoded_bytes());
         writer.u8(FORMAT);
         self.put_fields(writer);
@@ -178,18 +178,18 @@ impl Entry {
         let version = reader.version()?;
         let number = if flags & HAS_NUMBER != 0 { reader.u64()? } else { 0 };
         if flags & HAS_NUMBER != 0 && number == 0 {
-            return Err(reader.unknown("a write that has no number"));
+            return Err(reader.format_error("a write that has no number"));
         }
         let expires_ms = if flags & EXPIRES != 0 { Some(reader.u64()?) } else { None };
         let rule = if flags & HAS_RULE != 0 { Some(reader.u8()?) } else { None };
         let rule = match rule.map(|number| (number, rule_of(number))) {
             None => MergeRule::Lww,
             Some((_, Some(rule))) => rule,
-            Some((number, None)) => return Err(reader.unknown(format!("merge rule {number}"))),
+            Some((number, None)) => return Err(reader.format_error(format!("merge rule {number}"))),
         };
         let value = if flags & HAS_VALUE != 0 { Some(reader.rest()) } else { None };
         if rule != MergeRule::Lww {
-            Joined::decode(value.clone().unwrap_or_default())?;
+            CrdtState::decode(value.clone().unwrap_or_default())?;
         }
         reader.end()?;
         Ok(Entry { version, value, expires_ms, number, rule })
@@ -213,7 +213,7 @@ fn rule_of(number: u8) -> Option<MergeRule> {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::{joined::Change, spoil::raw_and_spoiled};
+    use crate::{joined::CrdtOp, spoil::raw_and_mutated};
     use kvorum_api::{Actor, NodeId, Stamp, StartCount};
     use proptest::prelude::*;
 
@@ -227,18 +227,18 @@ pub(crate) mod tests {
         let plain = (version, value, any::<Option<u64>>(), number).prop_map(|(version, value, expires_ms, number)| {
             Entry { version, value, expires_ms, number, rule: MergeRule::Lww }
         });
-        let joined = (plain.clone(), any_joined())
-            .prop_map(|(plain, state)| Entry::of_joined(MergeRule::Set, plain.version, plain.number, &state));
-        prop_oneof![3 => plain, 1 => joined]
+        let crdt = (plain.clone(), any_crdt())
+            .prop_map(|(plain, state)| Entry::from_crdt(MergeRule::Set, plain.version, plain.number, &state));
+        prop_oneof![3 => plain, 1 => crdt]
     }
 
-    fn any_joined() -> impl Strategy<Value = Joined> {
+    fn any_crdt() -> impl Strategy<Value = CrdtState> {
         proptest::collection::vec((1u64..4, 1u64..9, 0u8..3, any::<bool>()), 0..6).prop_map(|writes| {
-            let mut state = Joined::default();
+            let mut state = CrdtState::default();
             for (node, number, element, adds) in writes {
                 let dot = Dot { actor: Actor { node: NodeId(node), start: StartCount(1) }, number };
                 let element = Bytes::from(vec![element]);
-                state.change(dot, if adds { Change::Add(element) } else { Change::Remove(element) }).unwrap();
+                state.change(dot, if adds { CrdtOp::Add(element) } else { CrdtOp::Remove(element) }).unwrap();
             }
             state
         })
@@ -247,7 +247,7 @@ pub(crate) mod tests {
     proptest! {
         /// Invariant 2: merge is a join.
         #[test]
-        fn merge_is_a_join(a in any_entry(), b in any_entry(), c in any_entry()) {
+        fn merge_is_idempotent_commutative_and_associative(a in any_entry(), b in any_entry(), c in any_entry()) {
             // A version is issued once, so equal versions are equal entries.
             prop_assume!(a.version != b.version && b.version != c.version && a.version != c.version);
             prop_assert_eq!(a.clone().merge(a.clone()), a.clone());
@@ -256,19 +256,19 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn an_entry_reads_back(entry in any_entry()) {
+        fn entry_round_trips(entry in any_entry()) {
             prop_assert_eq!(entry.encode().len(), entry.encoded_bytes());
             prop_assert_eq!(Entry::decode(entry.encode()).unwrap(), entry);
         }
     }
 
     #[test]
-    fn fuzz_any_bytes_are_refused_or_read_as_exactly_what_they_say() {
+    fn fuzz_decode_rejects_or_round_trips() {
         let (version, rule) = (Version::default(), MergeRule::Lww);
-        let sound = Entry { version, value: Some("value".into()), expires_ms: Some(4), number: 5, rule }.encode();
-        let joined = Entry::of_joined(MergeRule::Set, version, 5, &milk()).encode();
+        let valid = Entry { version, value: Some("value".into()), expires_ms: Some(4), number: 5, rule }.encode();
+        let crdt = Entry::from_crdt(MergeRule::Set, version, 5, &sample_set()).encode();
         bolero::check!().with_iterations(4_000).with_max_len(100).for_each(|input: &[u8]| {
-            for bytes in [raw_and_spoiled(&sound, input), raw_and_spoiled(&joined, input)].concat() {
+            for bytes in [raw_and_mutated(&valid, input), raw_and_mutated(&crdt, input)].concat() {
                 if let Ok(entry) = Entry::decode(bytes.clone()) {
                     assert_eq!(entry.encode(), bytes);
                     let _ = (entry.is_deleted(), entry.clone().merge(entry));
@@ -278,7 +278,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn format_1_is_what_it_was() {
+    fn format_1_golden_bytes() {
         let entry = Entry {
             version: Version { stamp: Stamp(1), actor: Actor { node: NodeId(2), start: StartCount(3) } },
             value: Some("v".into()),
@@ -301,7 +301,7 @@ pub(crate) mod tests {
         ];
         assert_eq!(numbered.encode(), fixture);
         assert_eq!(numbered.dot().map(|dot| (dot.actor, dot.number)), Some((numbered.version.actor, 5)));
-        let joined = Entry::of_joined(MergeRule::Set, numbered.version, 5, &milk());
+        let crdt = Entry::from_crdt(MergeRule::Set, numbered.version, 5, &sample_set());
         #[rustfmt::skip]
         let fixture: &[u8] = &[
             1, 13,  0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 2,  0, 0, 0, 0, 0, 0, 0, 3,
@@ -311,23 +311,23 @@ pub(crate) mod tests {
             0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 2,  0, 0, 0, 0, 0, 0, 0, 3,  0, 0, 0, 0, 0, 0, 0, 5,
             0, 0, 0, 4,  b'm', b'i', b'l', b'k',
         ];
-        assert_eq!(joined.encode(), fixture);
-        assert_eq!(Entry::decode(Bytes::from_static(fixture)).unwrap(), joined);
+        assert_eq!(crdt.encode(), fixture);
+        assert_eq!(Entry::decode(Bytes::from_static(fixture)).unwrap(), crdt);
     }
 
-    fn milk() -> Joined {
-        let mut state = Joined::default();
+    fn sample_set() -> CrdtState {
+        let mut state = CrdtState::default();
         let dot = Dot { actor: Actor { node: NodeId(2), start: StartCount(3) }, number: 5 };
-        state.change(dot, Change::Add("milk".into())).unwrap();
+        state.change(dot, CrdtOp::Add("milk".into())).unwrap();
         state
     }
 
     #[test]
-    fn an_entry_is_gone_when_the_time_reaches_its_expiry() {
+    fn entry_expires_when_time_reaches_its_expiry() {
         let entry =
             Entry { version: Version::default(), value: None, expires_ms: Some(10), number: 0, rule: MergeRule::Lww };
-        assert!(!entry.is_gone(9));
-        assert!(entry.is_gone(10));
-        assert!(!Entry { expires_ms: None, ..entry }.is_gone(u64::MAX));
+        assert!(!entry.is_expired_at(9));
+        assert!(entry.is_expired_at(10));
+        assert!(!Entry { expires_ms: None, ..entry }.is_expired_at(u64::MAX));
     }
 }

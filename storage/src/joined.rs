@@ -10,7 +10,7 @@
 //! ```
 //!
 //! An item is called by the [`Dot`] of the write that left it. Siblings, counters and sets differ in what a write makes
-//! of the items ([`Change`]) and in what a reader is shown ([`Joined::shown`]); joining is the same for all of them.
+//! of the items ([`CrdtOp`]) and in what a reader is shown ([`CrdtState::visible_values`]); joining is the same for all of them.
 //!
 //! **Invariant.** The context says everything: two states with the same context are the same. It holds because whoever
 //! coordinates a write builds on all that it has coordinated for the key before, and ships the whole state.
@@ -27,7 +27,7 @@ use crate::{
     planted,
 };
 use bytes::Bytes;
-use kvorum_api::{Dot, MergeRule, Vector};
+use kvorum_api::{Dot, MergeRule, VersionVector};
 use std::collections::BTreeSet;
 use thiserror::Error;
 use xxhash_rust::xxh3::xxh3_64;
@@ -36,22 +36,22 @@ use xxhash_rust::xxh3::xxh3_64;
 const FORMAT: u8 = 1;
 
 /// Bytes of an item without its payload.
-const ITEM_BYTES: usize = 16 + 8 + 4;
+const ITEM_OVERHEAD_BYTES: usize = 16 + 8 + 4;
 
 /// What lies under a key whose writes do not simply replace each other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Joined {
-    context: Vector,
+pub struct CrdtState {
+    context: VersionVector,
     items: BTreeSet<(Dot, Bytes)>,
 }
 
 /// What one write does to what lies under its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum CrdtOp {
     /// Siblings: replaces what its writer had seen, by a value or by nothing.
     Replace {
         /// What the writer had read.
-        seen: Vector,
+        seen: VersionVector,
         /// The value.
         value: Option<Bytes>,
     },
@@ -72,15 +72,15 @@ pub enum Change {
 #[error("{0} does not fit into 64 bits")]
 pub struct Overflow(pub i128);
 
-impl Joined {
+impl CrdtState {
     /// Which writes of the key are in it.
     #[must_use]
-    pub fn context(&self) -> &Vector {
+    pub fn context(&self) -> &VersionVector {
         &self.context
     }
 
     /// The newest write of each actor in it.
-    pub fn newest(&self) -> impl Iterator<Item = Dot> + '_ {
+    pub fn latest_dots(&self) -> impl Iterator<Item = Dot> + '_ {
         self.context.actors().map(|actor| Dot { actor, number: self.context.last_of(actor) })
     }
 
@@ -88,22 +88,22 @@ impl Joined {
     ///
     /// # Errors
     /// [`Overflow`]: nothing was changed.
-    pub fn change(&mut self, dot: Dot, change: Change) -> Result<Option<i64>, Overflow> {
+    pub fn change(&mut self, dot: Dot, change: CrdtOp) -> Result<Option<i64>, Overflow> {
         let mut number = None;
         match change {
-            Change::Replace { seen, value } => {
+            CrdtOp::Replace { seen, value } => {
                 self.items.retain(|(dot, _)| !seen.has(*dot));
                 self.context.join(&seen);
                 self.items.extend(value.map(|value| (dot, value)));
             }
-            Change::Add(element) => {
+            CrdtOp::Add(element) => {
                 self.items.retain(|(_, present)| *present != element);
                 self.items.insert((dot, element));
             }
-            Change::Remove(element) => self.items.retain(|(_, present)| *present != element),
-            Change::Increment(delta) => number = Some(counter::increment(&mut self.items, dot, delta)?),
-            Change::Clear => self.items.clear(),
-            Change::Reset => counter::reset(&mut self.items, dot),
+            CrdtOp::Remove(element) => self.items.retain(|(_, present)| *present != element),
+            CrdtOp::Increment(delta) => number = Some(counter::increment(&mut self.items, dot, delta)?),
+            CrdtOp::Clear => self.items.clear(),
+            CrdtOp::Reset => counter::reset(&mut self.items, dot),
         }
         // A context has no gaps: what the actor did before is in here, too, or was of other keys.
         self.context.add_run(dot.actor, 1, dot.number);
@@ -112,7 +112,7 @@ impl Joined {
 
     /// What both together know: commutative, associative, idempotent.
     #[must_use]
-    pub fn merge(mut self, other: Joined) -> Joined {
+    pub fn merge(mut self, other: CrdtState) -> CrdtState {
         let keeps_all = planted!("bug-joined-by-sum");
         self.items.retain(|item| keeps_all || other.items.contains(item) || !other.context.has(item.0));
         self.items.extend(other.items.into_iter().filter(|item| keeps_all || !self.context.has(item.0)));
@@ -123,7 +123,7 @@ impl Joined {
     /// What a reader is shown, in order and each once: siblings, the elements of a set, the number of a counter as
     /// decimal text. Empty = nothing is there.
     #[must_use]
-    pub fn shown(&self, rule: MergeRule) -> Vec<Bytes> {
+    pub fn visible_values(&self, rule: MergeRule) -> Vec<Bytes> {
         if rule == MergeRule::Counter {
             return counter::value(&self.items).map(|sum| sum.to_string().into()).into_iter().collect();
         }
@@ -134,7 +134,7 @@ impl Joined {
     /// Bytes of its items as stored.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.items.iter().map(|(_, payload)| ITEM_BYTES + payload.len()).sum()
+        self.items.iter().map(|(_, payload)| ITEM_OVERHEAD_BYTES + payload.len()).sum()
     }
 
     /// How many items there are.
@@ -158,7 +158,7 @@ impl Joined {
         writer.finish()
     }
 
-    /// The reverse of [`Joined::encode`]. Payloads share the memory of `bytes`.
+    /// The reverse of [`CrdtState::encode`]. Payloads share the memory of `bytes`.
     ///
     /// # Errors
     /// A format this build does not know, or bytes that are none.
@@ -168,22 +168,22 @@ impl Joined {
         let length = reader.count(1)?;
         let context = reader.vector()?;
         if length != context.encoded_bytes() {
-            return Err(reader.unknown("a context of another length"));
+            return Err(reader.format_error("a context of another length"));
         }
         let mut items = BTreeSet::new();
-        for _ in 0..reader.count(ITEM_BYTES)? {
+        for _ in 0..reader.count(ITEM_OVERHEAD_BYTES)? {
             let item = (Dot { actor: reader.actor()?, number: reader.u64()? }, reader.bytes()?);
             if !context.has(item.0) || items.last().is_some_and(|before| *before >= item) {
-                return Err(reader.unknown("an item that cannot be"));
+                return Err(reader.format_error("an item that cannot be"));
             }
             items.insert(item);
         }
         reader.end()?;
-        Ok(Joined { context, items })
+        Ok(CrdtState { context, items })
     }
 
     /// A hash of the context of a state as stored: it tells the states of a key apart.
-    pub(crate) fn mark_of(stored: &[u8]) -> u64 {
+    pub(crate) fn context_hash(stored: &[u8]) -> u64 {
         let length = stored.get(1..5).and_then(|length| length.try_into().ok()).map_or(0, u32::from_be_bytes);
         // 0 is the mark of what has no context.
         stored.get(5..5 + length as usize).map_or(0, |context| xxh3_64(context).max(1))

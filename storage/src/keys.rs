@@ -24,7 +24,7 @@
 //! shard that has none yet (no founding `Configure` was applied) has no rows.
 
 use crate::{
-    engine::{Column, KeyRange},
+    engine::{ColumnFamily, KeyRange},
     shard::ShardSpec,
 };
 use bytes::Bytes;
@@ -47,11 +47,11 @@ pub enum MetaKind {
     /// Clients by age.
     ClientAge = 6,
     /// The ends of the diary.
-    Diary = 7,
+    ChangelogBounds = 7,
     /// What a leaderless replica is, covers and owes.
-    Merging = 8,
+    ApState = 8,
     /// What a leaderless replica owes to others, key by key.
-    Dirty = 9,
+    Hint = 9,
     /// The bounds of an AP replica's changelog.
     ApChangelog = 10,
 }
@@ -65,9 +65,9 @@ impl MetaKind {
         MetaKind::Client,
         MetaKind::Outcome,
         MetaKind::ClientAge,
-        MetaKind::Diary,
-        MetaKind::Merging,
-        MetaKind::Dirty,
+        MetaKind::ChangelogBounds,
+        MetaKind::ApState,
+        MetaKind::Hint,
         MetaKind::ApChangelog,
     ];
 
@@ -98,15 +98,15 @@ pub(crate) fn write_data_key(into: &mut Vec<u8>, keyspace: KeyspaceId, key: &[u8
     into.extend_from_slice(key);
 }
 
-/// The keys of the `data` column for several placement keys, side by side in `room`.
-pub(crate) fn data_keys<'a>(room: &'a mut Vec<u8>, keyspace: KeyspaceId, keys: &[Bytes]) -> Vec<&'a [u8]> {
+/// The keys of the `data` column for several placement keys, side by side in `buffer`.
+pub(crate) fn data_keys<'a>(buffer: &'a mut Vec<u8>, keyspace: KeyspaceId, keys: &[Bytes]) -> Vec<&'a [u8]> {
     let prefix = keyspace.0.to_be_bytes();
-    *room = Vec::with_capacity(keys.iter().map(|key| prefix.len() + key.len()).sum());
+    *buffer = Vec::with_capacity(keys.iter().map(|key| prefix.len() + key.len()).sum());
     for key in keys {
-        room.extend_from_slice(&prefix);
-        room.extend_from_slice(key);
+        buffer.extend_from_slice(&prefix);
+        buffer.extend_from_slice(key);
     }
-    let mut rest = &room[..];
+    let mut rest = &buffer[..];
     keys.iter().map(|key| rest.split_off(..prefix.len() + key.len()).expect("it was written just now")).collect()
 }
 
@@ -186,7 +186,7 @@ pub fn expiry_key(shard: ShardId, expires_ms: u64, key: &[u8]) -> Bytes {
 /// If it is none.
 #[must_use]
 pub fn parse_expiry_key(key: &Bytes) -> (u64, Bytes) {
-    (word(key, META_PREFIX_BYTES), key.slice(META_PREFIX_BYTES + 8..))
+    (u64_at(key, META_PREFIX_BYTES), key.slice(META_PREFIX_BYTES + 8..))
 }
 
 /// The expiry index from `from_ms` (inclusive) to `up_to_ms` (inclusive).
@@ -222,7 +222,7 @@ pub fn outcome_key(shard: ShardId, client: u128, sequence: u64) -> Bytes {
 /// If it is none.
 #[must_use]
 pub fn outcome_sequence(key: &[u8]) -> u64 {
-    word(key, META_PREFIX_BYTES + 16)
+    u64_at(key, META_PREFIX_BYTES + 16)
 }
 
 /// The outcomes of a client.
@@ -249,7 +249,7 @@ pub fn client_age_key(shard: ShardId, seen_ms: u64, client: u128) -> Bytes {
 #[must_use]
 pub fn parse_client_age_key(key: &[u8]) -> (u64, u128) {
     let client = key[META_PREFIX_BYTES + 8..].try_into().expect("an age key ends with sixteen bytes of client");
-    (word(key, META_PREFIX_BYTES), u128::from_be_bytes(client))
+    (u64_at(key, META_PREFIX_BYTES), u128::from_be_bytes(client))
 }
 
 /// The clients noted as seen before `before_ms`.
@@ -260,8 +260,8 @@ pub fn client_age_range(shard: ShardId, before_ms: u64) -> KeyRange {
 
 /// Where it is noted that another replica may lack a write of a key.
 #[must_use]
-pub fn dirty_key(shard: ShardId, replica: ReplicaId, key: &[u8]) -> Bytes {
-    let mut bytes = dirty_prefix(shard, replica, key.len());
+pub fn hint_key(shard: ShardId, replica: ReplicaId, key: &[u8]) -> Bytes {
+    let mut bytes = hint_prefix(shard, replica, key.len());
     bytes.extend_from_slice(key);
     Bytes::from(bytes)
 }
@@ -271,23 +271,23 @@ pub fn dirty_key(shard: ShardId, replica: ReplicaId, key: &[u8]) -> Bytes {
 /// # Panics
 /// If it is none.
 #[must_use]
-pub fn parse_dirty_key(key: &Bytes) -> Bytes {
+pub fn parse_hint_key(key: &Bytes) -> Bytes {
     key.slice(META_PREFIX_BYTES + 8..)
 }
 
 /// Everything that is noted for another replica, of the keys above `after`; `None` = of all.
 #[must_use]
-pub fn dirty_range(shard: ShardId, replica: ReplicaId, after: Option<&[u8]>) -> KeyRange {
-    let all = KeyRange::prefix(dirty_prefix(shard, replica, 0));
+pub fn hint_range(shard: ShardId, replica: ReplicaId, after: Option<&[u8]>) -> KeyRange {
+    let all = KeyRange::prefix(hint_prefix(shard, replica, 0));
     match after {
         // The smallest key above.
-        Some(after) => KeyRange { start: [&dirty_key(shard, replica, after)[..], &[0]].concat(), ..all },
+        Some(after) => KeyRange { start: [&hint_key(shard, replica, after)[..], &[0]].concat(), ..all },
         None => all,
     }
 }
 
-fn dirty_prefix(shard: ShardId, replica: ReplicaId, more: usize) -> Vec<u8> {
-    let mut bytes = meta_prefix(MetaKind::Dirty, shard, 8 + more);
+fn hint_prefix(shard: ShardId, replica: ReplicaId, more: usize) -> Vec<u8> {
+    let mut bytes = meta_prefix(MetaKind::Hint, shard, 8 + more);
     bytes.extend_from_slice(&replica.0.to_be_bytes());
     bytes
 }
@@ -299,8 +299,12 @@ pub fn is_meta_key(key: &[u8]) -> bool {
     let Some(kind) = MetaKind::ALL.into_iter().find(|kind| key.first() == Some(&(*kind as u8))) else { return false };
     let Some(more) = key.len().checked_sub(META_PREFIX_BYTES) else { return false };
     match kind {
-        MetaKind::Position | MetaKind::State | MetaKind::Diary | MetaKind::Merging | MetaKind::ApChangelog => more == 0,
-        MetaKind::Expiry | MetaKind::Dirty => more >= 8,
+        MetaKind::Position
+        | MetaKind::State
+        | MetaKind::ChangelogBounds
+        | MetaKind::ApState
+        | MetaKind::ApChangelog => more == 0,
+        MetaKind::Expiry | MetaKind::Hint => more >= 8,
         MetaKind::Client => more == 16,
         MetaKind::Outcome | MetaKind::ClientAge => more == 24,
     }
@@ -313,17 +317,18 @@ pub fn meta_range(kind: MetaKind, shard: ShardId) -> KeyRange {
 }
 
 /// Everything that is named by the shard: all but its rows.
-pub fn own_ranges(shard: ShardId) -> impl Iterator<Item = (Column, KeyRange)> + use<> {
-    let changes = (Column::Changes, changes_from(shard, 0));
-    std::iter::once(changes).chain(MetaKind::ALL.into_iter().map(move |kind| (Column::Meta, meta_range(kind, shard))))
+pub fn own_ranges(shard: ShardId) -> impl Iterator<Item = (ColumnFamily, KeyRange)> + use<> {
+    let changes = (ColumnFamily::Changes, changes_from(shard, 0));
+    std::iter::once(changes)
+        .chain(MetaKind::ALL.into_iter().map(move |kind| (ColumnFamily::Meta, meta_range(kind, shard))))
 }
 
 /// Everything a shard with this range has anywhere, and all that installing a snapshot replaces.
 pub fn shard_ranges(
     spec: ShardSpec,
     range: Option<&PlacementRange>,
-) -> impl Iterator<Item = (Column, KeyRange)> + use<> {
-    let data = range.map(|range| (Column::Data, data_range(spec.keyspace, range)));
+) -> impl Iterator<Item = (ColumnFamily, KeyRange)> + use<> {
+    let data = range.map(|range| (ColumnFamily::Data, data_range(spec.keyspace, range)));
     data.into_iter().chain(own_ranges(spec.shard))
 }
 
@@ -331,10 +336,10 @@ pub fn shard_ranges(
 pub fn snapshot_ranges(
     spec: ShardSpec,
     range: Option<&PlacementRange>,
-) -> impl Iterator<Item = (Column, KeyRange)> + use<> {
-    let data = range.map(|range| (Column::Data, data_range(spec.keyspace, range)));
+) -> impl Iterator<Item = (ColumnFamily, KeyRange)> + use<> {
+    let data = range.map(|range| (ColumnFamily::Data, data_range(spec.keyspace, range)));
     data.into_iter()
-        .chain(MetaKind::REPLICATED.into_iter().map(move |kind| (Column::Meta, meta_range(kind, spec.shard))))
+        .chain(MetaKind::REPLICATED.into_iter().map(move |kind| (ColumnFamily::Meta, meta_range(kind, spec.shard))))
 }
 
 fn meta_prefix(kind: MetaKind, shard: ShardId, more: usize) -> Vec<u8> {
@@ -344,7 +349,7 @@ fn meta_prefix(kind: MetaKind, shard: ShardId, more: usize) -> Vec<u8> {
     bytes
 }
 
-fn word(key: &[u8], at: usize) -> u64 {
+fn u64_at(key: &[u8], at: usize) -> u64 {
     u64::from_be_bytes(key[at..at + 8].try_into().expect("eight bytes"))
 }
 
@@ -358,19 +363,19 @@ mod tests {
     }
 
     /// One key of every layout.
-    fn keys_of(spec: ShardSpec, key: &[u8], number: u64, client: u128) -> Vec<(Column, Bytes)> {
+    fn keys_of(spec: ShardSpec, key: &[u8], number: u64, client: u128) -> Vec<(ColumnFamily, Bytes)> {
         let shard = spec.shard;
         let mut keys = vec![
-            (Column::Data, data_key(spec.keyspace, key)),
-            (Column::Changes, change_key(shard, number)),
-            (Column::Meta, expiry_key(shard, number, key)),
-            (Column::Meta, client_key(shard, client)),
-            (Column::Meta, outcome_key(shard, client, number)),
-            (Column::Meta, client_age_key(shard, number, client)),
-            (Column::Meta, dirty_key(shard, ReplicaId(number), key)),
+            (ColumnFamily::Data, data_key(spec.keyspace, key)),
+            (ColumnFamily::Changes, change_key(shard, number)),
+            (ColumnFamily::Meta, expiry_key(shard, number, key)),
+            (ColumnFamily::Meta, client_key(shard, client)),
+            (ColumnFamily::Meta, outcome_key(shard, client, number)),
+            (ColumnFamily::Meta, client_age_key(shard, number, client)),
+            (ColumnFamily::Meta, hint_key(shard, ReplicaId(number), key)),
         ];
-        let single = [MetaKind::Position, MetaKind::State, MetaKind::Diary, MetaKind::Merging];
-        keys.extend(single.map(|kind| (Column::Meta, meta_key(kind, shard))));
+        let single = [MetaKind::Position, MetaKind::State, MetaKind::ChangelogBounds, MetaKind::ApState];
+        keys.extend(single.map(|kind| (ColumnFamily::Meta, meta_key(kind, shard))));
         keys
     }
 
@@ -380,7 +385,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_a_key_says_reads_back(
+        fn keys_round_trip(
             shard in edge(),
             number in edge(),
             client in any::<u128>(),
@@ -392,14 +397,14 @@ mod tests {
             prop_assert_eq!(keyspace_of(&data_key(keyspace, &key)), keyspace);
             prop_assert!(keyspace_range(keyspace).contains(&data_key(keyspace, &key)));
             prop_assert_eq!(change_seq(&change_key(shard, number)), number);
-            prop_assert_eq!(parse_dirty_key(&dirty_key(shard, ReplicaId(number), &key)), key.clone());
+            prop_assert_eq!(parse_hint_key(&hint_key(shard, ReplicaId(number), &key)), key.clone());
             prop_assert_eq!(parse_expiry_key(&expiry_key(shard, number, &key)), (number, Bytes::from(key)));
             prop_assert_eq!(outcome_sequence(&outcome_key(shard, client, number)), number);
             prop_assert_eq!(parse_client_age_key(&client_age_key(shard, number, client)), (number, client));
         }
 
         #[test]
-        fn every_key_lies_in_a_range_of_its_own_shard_and_of_no_other(
+        fn every_key_is_only_in_its_own_shards_ranges(
             shard in edge(), other in edge(), number in edge(), client in any::<u128>(),
             key in proptest::collection::vec(any::<u8>(), 0..9)
         ) {
@@ -416,7 +421,7 @@ mod tests {
         }
 
         #[test]
-        fn a_row_lies_in_the_range_of_its_shard_alone(
+        fn row_is_only_in_its_own_shards_range(
             points in proptest::collection::btree_set(proptest::collection::vec(any::<u8>(), 1..3), 0..5),
             key in proptest::collection::vec(any::<u8>(), 1..4),
         ) {
@@ -443,21 +448,21 @@ mod tests {
         }
 
         #[test]
-        fn dirty_keys_lie_with_their_replica_in_the_order_of_their_keys(
+        fn hint_keys_are_grouped_by_replica_and_sorted(
             shard in edge(), replica in edge(), other in edge(),
             key in proptest::collection::vec(any::<u8>(), 0..4), after in proptest::collection::vec(any::<u8>(), 0..4),
         ) {
             let (shard, replica, other) = (ShardId(shard), ReplicaId(replica), ReplicaId(other));
-            let dirty = dirty_key(shard, replica, &key);
-            prop_assert_eq!(dirty_range(shard, other, None).contains(&dirty), replica == other);
-            prop_assert_eq!(dirty_range(shard, replica, Some(&after)).contains(&dirty), key > after);
+            let hint = hint_key(shard, replica, &key);
+            prop_assert_eq!(hint_range(shard, other, None).contains(&hint), replica == other);
+            prop_assert_eq!(hint_range(shard, replica, Some(&after)).contains(&hint), key > after);
         }
     }
 
     #[test]
     fn a_meta_key_has_the_length_of_its_kind() {
         for (column, key) in keys_of(spec(2, 3), b"", 4, 5) {
-            assert_eq!(is_meta_key(&key), column == Column::Meta, "{key:?}");
+            assert_eq!(is_meta_key(&key), column == ColumnFamily::Meta, "{key:?}");
             assert!(!is_meta_key(&key[..key.len() - 1]), "{key:?}");
         }
         assert!(is_meta_key(&expiry_key(ShardId(2), 4, b"key")));
@@ -474,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_what_it_was() {
+    fn key_layouts_golden_bytes() {
         let keys = keys_of(spec(2, 3), b"k", 4, 5);
         let fixtures: [&[u8]; 11] = [
             &[0, 0, 0, 3, b'k'],

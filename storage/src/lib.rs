@@ -34,10 +34,10 @@ mod turns;
 
 pub use blocking::Blocking;
 pub use command::{Command, Condition, Operation, OperationResult, Outcome, RequestId, WriteCommand};
-pub use engine::{Column, Engine};
-pub use entry::{Entry, Imprint};
+pub use engine::{ColumnFamily, Engine};
+pub use entry::{Entry, EntryDigest};
 pub use error::StorageError;
 pub use journal::Journal;
-pub use merging::MergingShard;
-pub use shard::Shard;
-pub use turns::stand_back;
+pub use merging::ApShard;
+pub use shard::CpShard;
+pub use turns::mark_thread_as_background;

@@ -14,26 +14,26 @@
 //!                              └─────────────────────────────────────────────────────┘
 //! ```
 //!
-//! **The story of one write.** The coordinator gives it a version and a dot and logs a [`Merge`], whose bytes go to the
+//! **The story of one write.** The coordinator gives it a version and a dot and logs a [`ApRecord`], whose bytes go to the
 //! other replicas and into their logs. What is durable in a log is merged here, in its order: of the entry held and the
 //! entry that comes, [`Entry::merge`] keeps the newer one, and the dot joins the vector. Replicas that have merged the
 //! same records in any order hold the same rows.
 //!
 //! **What a crash leaves.** The engine goes back to its last flush, and there rows and state agree, because they were
 //! one batch. The log is merged again from `merged + 1` on; it must still have everything beyond
-//! [`MergingShard::flushed`], which also waits for what others have not confirmed.
+//! [`ApShard::flushed`], which also waits for what others have not confirmed.
 //!
 //! **Who may be here at once.** One writer under a lock, any number of readers beside it. A batch is visible in the
 //! rows a moment before the state says so, and therefore there are two vectors:
 //!
-//! - [`MergingShard::vector`] was published *after* its rows. Who looks at it *before* reading finds all it covers.
-//! - [`MergingShard::seen`] was published *before* its rows. Who looks at it *after* reading has a vector that covers
+//! - [`ApShard::vector`] was published *after* its rows. Who looks at it *before* reading finds all it covers.
+//! - [`ApShard::seen`] was published *before* its rows. Who looks at it *after* reading has a vector that covers
 //!   what was read.
 //!
 //! **Invariant.** The vector covers a dot only if the entry, or a newer one of its key, is in the rows (004).
 //!
 //! **What is forgotten.** Tombstones and expired entries stay until the replicas have agreed on a floor above them
-//! (`floor`); then they go, and what comes late from below it is not taken.
+//! (`gc_watermark`); then they go, and what comes late from below it is not taken.
 //!
 //! **Deliberately absent.** The log, clocks, other nodes, levels.
 
@@ -50,17 +50,17 @@ mod state;
 #[cfg(any(test, feature = "suite"))]
 pub mod suite;
 
-pub use debts::{DIRTY_KEYS_MAX, Walk};
-pub use floor::{NEVER, Swept};
-pub use merge::{Marks, Merge, MergeWrite};
-pub use portions::{Portion, Stretch};
-pub use replaced::Replaced;
-pub use scan::MergingScan;
-pub use state::{Debt, MergingSpec, MergingState};
+pub use debts::{FullRepair, HINTS_MAX};
+pub use floor::{GcProgress, NEVER};
+pub use merge::{ApRecord, ApWrite, DurableMarks};
+pub use portions::{RangeDigest, ScanPage};
+pub use replaced::OverwrittenWrite;
+pub use scan::ApScan;
+pub use state::{ApShardSpec, ApShardState, PeerHints};
 
 use crate::{
     changelog::{ChangeBatch, RingSlot},
-    engine::{Batch, Cached, Column, Engine, KeyRange, KeyspaceCache, View},
+    engine::{Batch, Cached, ColumnFamily, Engine, KeyRange, KeyspaceCache, View},
     entry::Entry,
     error::StorageError,
     keys::{self, MetaKind},
@@ -68,8 +68,8 @@ use crate::{
 };
 use bytes::Bytes;
 use changelog::{LogState, PendingChanges};
-use debts::Owing;
-use kvorum_api::{KeyspaceId, MergeRule, PlacementRange, ReplicaId, ShardId, Stamp, Vector, Version};
+use debts::PendingHints;
+use kvorum_api::{KeyspaceId, MergeRule, PlacementRange, ReplicaId, ShardId, Stamp, Version, VersionVector};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::{
     collections::BTreeMap,
@@ -84,74 +84,74 @@ pub const RUNS_MAX: usize = 256;
 
 /// A write that changed nothing, because an entry that wins was there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Beaten {
+pub struct Superseded {
     /// Its place in its record.
-    pub place: u32,
+    pub position: u32,
     /// The stamp of the entry that wins.
     pub by: Stamp,
     /// Whether that one was coordinated here before this one came by: whoever wrote it had not seen this one.
-    pub is_unseen: bool,
+    pub is_concurrent: bool,
 }
 
 /// What a lookup that must not wait found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MergedLookup {
+pub enum ApLookup {
     /// The entry as stored, if there is one.
     Known(Option<Entry>),
-    /// The disk would have to be asked: ask again on the blocking pool, with [`MergingShard::entry`].
+    /// The disk would have to be asked: ask again on the blocking pool, with [`ApShard::entry`].
     WouldBlock,
 }
 
-impl MergedLookup {
+impl ApLookup {
     fn of(found: Cached) -> Result<Self, StorageError> {
         match found {
-            Cached::Known(stored) => Ok(MergedLookup::Known(stored.map(Entry::decode).transpose()?)),
-            Cached::WouldBlock => Ok(MergedLookup::WouldBlock),
+            Cached::Known(stored) => Ok(ApLookup::Known(stored.map(Entry::decode).transpose()?)),
+            Cached::WouldBlock => Ok(ApLookup::WouldBlock),
         }
     }
 }
 
 /// Where the rows stand.
 #[derive(Clone, Debug)]
-struct Standing {
+struct Published {
     merged: u64,
-    vector: Arc<Vector>,
+    vector: Arc<VersionVector>,
     /// The vector of the batch that is being written, or the same.
-    seen: Arc<Vector>,
-    logged: Arc<Vector>,
+    seen: Arc<VersionVector>,
+    logged: Arc<VersionVector>,
     highest: Stamp,
-    marks: Marks,
-    due: Stamp,
+    marks: DurableMarks,
+    gc_due: Stamp,
 }
 
-impl Standing {
-    fn of(state: MergingState) -> Self {
-        let MergingState { merged, vector, logged, highest, marks, due, lost_updates: _, debts: _ } = state;
-        Standing { merged, seen: vector.clone(), vector, logged, highest, marks, due }
+impl Published {
+    fn of(state: ApShardState) -> Self {
+        let ApShardState { merged, vector, logged, highest, marks, gc_due, lost_updates: _, hints: _ } = state;
+        Published { merged, seen: vector.clone(), vector, logged, highest, marks, gc_due }
     }
 }
 
 /// One replica of a leaderless shard on this node.
-pub struct MergingShard {
-    spec: MergingSpec,
+pub struct ApShard {
+    spec: ApShardSpec,
     engine: Arc<dyn Engine>,
     /// Held by whoever changes rows.
     writer: Mutex<LogState>,
     ring: RingSlot,
     row_cache: Arc<KeyspaceCache>,
-    standing: RwLock<Standing>,
-    debts: Mutex<BTreeMap<ReplicaId, Owing>>,
+    published: RwLock<Published>,
+    hints: Mutex<BTreeMap<ReplicaId, PendingHints>>,
     /// The lowest floor at which something may go that came since the last sweep began.
-    due_meanwhile: Mutex<Stamp>,
+    gc_due_since_sweep: Mutex<Stamp>,
     /// How many keys are noted for one replica.
-    dirty_keys_max: u64,
+    hints_max: u64,
     /// Rides along with the next batch.
     lost_updates: AtomicU64,
-    replaced: Mutex<Vec<Replaced>>,
+    overwritten: Mutex<Vec<OverwrittenWrite>>,
     is_removed: AtomicBool,
 }
 
-impl MergingShard {
+impl ApShard {
     /// Opens a shard as the engine holds it.
     ///
     /// # Errors
@@ -160,41 +160,42 @@ impl MergingShard {
     /// # Panics
     /// If the shard or the keyspace has the last number, which is reserved, or if the engine holds another shard of
     /// this number.
-    pub fn open(engine: Arc<dyn Engine>, spec: MergingSpec) -> Result<Arc<Self>, StorageError> {
-        Self::open_with(engine, spec, DIRTY_KEYS_MAX)
+    pub fn open(engine: Arc<dyn Engine>, spec: ApShardSpec) -> Result<Arc<Self>, StorageError> {
+        Self::open_with(engine, spec, HINTS_MAX)
     }
 
-    fn open_with(engine: Arc<dyn Engine>, spec: MergingSpec, dirty_keys_max: u64) -> Result<Arc<Self>, StorageError> {
+    fn open_with(engine: Arc<dyn Engine>, spec: ApShardSpec, hints_max: u64) -> Result<Arc<Self>, StorageError> {
         let is_numbered = spec.shard < ShardId(u64::MAX) && spec.keyspace < KeyspaceId(u32::MAX);
         assert!(is_numbered, "the last shard and the last keyspace are reserved");
-        let row = engine.get(Column::Meta, &keys::meta_key(MetaKind::Merging, spec.shard))?;
+        let row = engine.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::ApState, spec.shard))?;
         let state = match row.map(|row| state::decode(spec.shard, row)).transpose()? {
             Some((stored, state)) => {
                 assert_eq!(stored, spec, "a leaderless shard keeps its keyspace and its range");
                 state
             }
-            None => MergingState::default(),
+            None => ApShardState::default(),
         };
-        let debts = state.debts.iter().map(|(replica, debt)| (*replica, Owing::new(*debt, state.merged))).collect();
-        Ok(Arc::new(MergingShard {
+        let hints =
+            state.hints.iter().map(|(replica, peer)| (*replica, PendingHints::new(*peer, state.merged))).collect();
+        Ok(Arc::new(ApShard {
             writer: Mutex::new(LogState::load(&*engine, spec.shard, &state.vector)?),
             ring: RingSlot::default(),
             row_cache: engine.row_cache().map(|cache| cache.keyspace(spec.keyspace)).unwrap_or_default(),
             spec,
             engine,
-            due_meanwhile: Mutex::new(state.due),
+            gc_due_since_sweep: Mutex::new(state.gc_due),
             lost_updates: AtomicU64::new(state.lost_updates),
-            replaced: Mutex::default(),
-            standing: RwLock::new(Standing::of(state)),
-            debts: Mutex::new(debts),
-            dirty_keys_max,
+            overwritten: Mutex::default(),
+            published: RwLock::new(Published::of(state)),
+            hints: Mutex::new(hints),
+            hints_max,
             is_removed: AtomicBool::new(false),
         }))
     }
 
     /// What it is.
     #[must_use]
-    pub fn spec(&self) -> &MergingSpec {
+    pub fn spec(&self) -> &ApShardSpec {
         &self.spec
     }
 
@@ -206,41 +207,41 @@ impl MergingShard {
     ///
     /// # Panics
     /// If a record is not the next one, or writes beyond the range of the shard: who logs one has asked
-    /// [`Merge::is_within`].
-    pub fn merge(&self, records: &[(u64, Merge)]) -> Result<Vec<Vec<Beaten>>, StorageError> {
+    /// [`ApRecord::is_within`].
+    pub fn merge(&self, records: &[(u64, ApRecord)]) -> Result<Vec<Vec<Superseded>>, StorageError> {
         let mut log = self.begin_write()?;
         if records.is_empty() {
             return Ok(Vec::new());
         }
-        let mut beaten = Vec::with_capacity(records.len());
+        let mut superseded = Vec::with_capacity(records.len());
         let mut state = self.state();
-        let (mut batch, mut due) = (Batch::new(), NEVER);
+        let (mut batch, mut gc_due) = (Batch::new(), NEVER);
         let mut pending = (log.is_stored() || self.ring.get().is_some()).then(PendingChanges::default);
         let vector = Arc::make_mut(&mut state.vector);
         for (index, record) in records {
             assert_eq!(*index, state.merged + 1, "a log is merged in order and without a gap");
             assert!(record.is_within(&self.spec.range), "a record writes into its own shard");
             let mut losers = Vec::new();
-            for (write, place) in record.writes.iter().zip(0..) {
-                if let Some(by) = self.merge_write(&mut batch, write, state.marks.floor, pending.as_mut())? {
+            for (write, position) in record.writes.iter().zip(0..) {
+                if let Some(by) = self.merge_write(&mut batch, write, state.marks.gc_watermark, pending.as_mut())? {
                     let is_new = write.entry.dot().is_some_and(|dot| !vector.has(dot));
-                    let is_unseen = is_new && by.actor.node == self.spec.node;
-                    losers.push(Beaten { place, by: by.stamp, is_unseen });
+                    let is_concurrent = is_new && by.actor.node == self.spec.node;
+                    losers.push(Superseded { position, by: by.stamp, is_concurrent });
                 }
                 state.highest = state.highest.max(write.entry.version.stamp);
-                if write.entry.version.stamp > state.marks.floor {
-                    due = due.min(write.entry.due());
+                if write.entry.version.stamp > state.marks.gc_watermark {
+                    gc_due = gc_due.min(write.entry.gc_due());
                 }
             }
             // What it binds to counts from the next record on: its own writes are what it is about.
             state.marks.join(record.marks);
-            beaten.push(losers);
-            record.cover(vector);
+            superseded.push(losers);
+            record.add_dots_to(vector);
             if record.first.is_some_and(|first| first.actor.node == self.spec.node) {
-                record.cover(Arc::make_mut(&mut state.logged));
+                record.add_dots_to(Arc::make_mut(&mut state.logged));
             } else if !record.covered.is_empty() {
                 // Of lives that have ended for everybody nothing is owed to anybody.
-                Arc::make_mut(&mut state.logged).join(&record.covered.ended_of(self.spec.node));
+                Arc::make_mut(&mut state.logged).join(&record.covered.retired_of(self.spec.node));
             }
             state.merged = *index;
         }
@@ -252,15 +253,15 @@ impl MergingShard {
             (after.append(&mut batch, self.spec.shard, pending, vector), after)
         });
         let (changes, log_after) = appended.unzip();
-        state.due = state.due.min(due);
-        self.announce(&state);
+        state.gc_due = state.gc_due.min(gc_due);
+        self.publish_seen(&state);
         self.write_with_changes(batch, state, changes)?;
         if let Some(after) = log_after {
             *log = after;
         }
-        let mut meanwhile = self.due_meanwhile.lock();
-        *meanwhile = due.min(*meanwhile);
-        Ok(beaten)
+        let mut since_sweep = self.gc_due_since_sweep.lock();
+        *since_sweep = gc_due.min(*since_sweep);
+        Ok(superseded)
     }
 
     /// Puts an entry unless the one that is there wins: then gives its version. Later writes of a batch see the
@@ -268,38 +269,38 @@ impl MergingShard {
     fn merge_write(
         &self,
         batch: &mut Batch,
-        write: &MergeWrite,
-        floor: Stamp,
+        write: &ApWrite,
+        gc_watermark: Stamp,
         pending: Option<&mut PendingChanges>,
     ) -> Result<Option<Version>, StorageError> {
         let key = keys::data_key(self.spec.keyspace, &write.key);
-        let held = match batch.get(Column::Data, &key) {
-            Some(drafted) => drafted.cloned(),
-            None => self.engine.get(Column::Data, &key)?,
+        let stored = match batch.get(ColumnFamily::Data, &key) {
+            Some(batched) => batched.cloned(),
+            None => self.engine.get(ColumnFamily::Data, &key)?,
         };
-        let held = held.map(Entry::decode).transpose()?;
-        let old = pending.as_ref().and_then(|_| held.clone());
-        let entry = match held {
+        let stored = stored.map(Entry::decode).transpose()?;
+        let old = pending.as_ref().and_then(|_| stored.clone());
+        let entry = match stored {
             Some(_) if planted!("bug-last-come-wins") => write.entry.clone(),
-            Some(held) => {
-                let (version, imprint) = (held.version, held.imprint());
+            Some(stored) => {
+                let (version, digest) = (stored.version, stored.digest());
                 if planted!("bug-tie-left-open") && version.stamp == write.entry.version.stamp {
                     return Ok(None);
                 }
-                self.note_replaced(&held, &write.entry);
-                let winner = held.merge(write.entry.clone());
-                if winner.imprint() == imprint {
+                self.record_overwritten(&stored, &write.entry);
+                let winner = stored.merge(write.entry.clone());
+                if winner.digest() == digest {
                     // Where writes are joined none is ever beaten: what it says was here before it came.
-                    let is_beaten = write.entry.rule == MergeRule::Lww && version != write.entry.version;
-                    return Ok(is_beaten.then_some(version));
+                    let is_superseded = write.entry.rule == MergeRule::Lww && version != write.entry.version;
+                    return Ok(is_superseded.then_some(version));
                 }
                 winner
             }
             // It was deleted, or expired, and that was forgotten.
-            None if write.entry.version.stamp <= floor => return Ok(None),
+            None if write.entry.version.stamp <= gc_watermark => return Ok(None),
             None => write.entry.clone(),
         };
-        batch.put(Column::Data, key, entry.encode());
+        batch.put(ColumnFamily::Data, key, entry.encode());
         if let Some(pending) = pending {
             pending.push(&write.key, old, &entry);
         }
@@ -308,50 +309,50 @@ impl MergingShard {
 
     /// Where it stands and what it owes; from memory.
     #[must_use]
-    pub fn state(&self) -> MergingState {
-        let Standing { merged, vector, seen: _, logged, highest, marks, due } = self.standing.read().clone();
-        let debts = self.debts.lock().iter().map(|(replica, owing)| (*replica, owing.debt)).collect();
+    pub fn state(&self) -> ApShardState {
+        let Published { merged, vector, seen: _, logged, highest, marks, gc_due } = self.published.read().clone();
+        let hints = self.hints.lock().iter().map(|(replica, pending)| (*replica, pending.peer_hints)).collect();
         let lost_updates = self.lost_updates.load(Ordering::Relaxed);
-        MergingState { merged, vector, logged, highest, marks, due, lost_updates, debts }
+        ApShardState { merged, vector, logged, highest, marks, gc_due, lost_updates, hints }
     }
 
     /// The last record of the log that was merged; 0 = none.
     #[must_use]
     pub fn merged(&self) -> u64 {
-        self.standing.read().merged
+        self.published.read().merged
     }
 
     /// What the rows cover: an entry read *after* this call is at least as new. From memory.
     #[must_use]
-    pub fn vector(&self) -> Arc<Vector> {
-        self.standing.read().vector.clone()
+    pub fn vector(&self) -> Arc<VersionVector> {
+        self.published.read().vector.clone()
     }
 
     /// Whether that vector says all that it could: one with as many gaps as are kept may cover less than there is. Who
     /// is to be compared with another replica may as well.
     #[must_use]
     pub fn is_exact(&self) -> bool {
-        let is_compared = self.debts.lock().values().any(|owing| owing.debt.needs_walk);
-        !is_compared && !self.standing.read().vector.is_full(RUNS_MAX)
+        let needs_repair = self.hints.lock().values().any(|pending| pending.peer_hints.needs_full_repair);
+        !needs_repair && !self.published.read().vector.is_full(RUNS_MAX)
     }
 
     /// What the rows may show: covers every entry that was read *before* this call. From memory.
     #[must_use]
-    pub fn seen(&self) -> Arc<Vector> {
-        self.standing.read().seen.clone()
+    pub fn seen(&self) -> Arc<VersionVector> {
+        self.published.read().seen.clone()
     }
 
     /// The highest stamp of any entry that came by, those that were read before this call among them: whoever writes
     /// above it wins over all of them. From memory.
     #[must_use]
     pub fn highest(&self) -> Stamp {
-        self.standing.read().highest
+        self.published.read().highest
     }
 
     /// What it has bound itself to. From memory.
     #[must_use]
-    pub fn marks(&self) -> Marks {
-        self.standing.read().marks
+    pub fn marks(&self) -> DurableMarks {
+        self.published.read().marks
     }
 
     /// The entry of a key as stored, be it a tombstone or expired. May wait for the disk.
@@ -367,28 +368,28 @@ impl MergingShard {
     /// The same without waiting for the disk.
     ///
     /// # Errors
-    /// As [`MergingShard::entry`].
-    pub fn entry_cached(&self, key: &[u8]) -> Result<MergedLookup, StorageError> {
+    /// As [`ApShard::entry`].
+    pub fn entry_cached(&self, key: &[u8]) -> Result<ApLookup, StorageError> {
         let found = self.engine.read_row_cached(&self.data_key(key)?, &self.row_cache)?;
         self.require_present()?;
-        MergedLookup::of(found)
+        ApLookup::of(found)
     }
 
     /// The same for several keys, in their order. All are found before the first one is read: rows lie anywhere in
     /// memory, and so it is waited for several of them at a time.
     ///
     /// # Errors
-    /// As [`MergingShard::entry`].
-    pub fn entries_cached(&self, keys: &[Bytes]) -> Result<Vec<MergedLookup>, StorageError> {
+    /// As [`ApShard::entry`].
+    pub fn entries_cached(&self, keys: &[Bytes]) -> Result<Vec<ApLookup>, StorageError> {
         keys.iter().try_for_each(|key| self.require_own(key))?;
-        let mut room = Vec::new();
+        let mut buffer = Vec::new();
         let found =
-            self.engine.read_rows_cached(&keys::data_keys(&mut room, self.spec.keyspace, keys), &self.row_cache)?;
+            self.engine.read_rows_cached(&keys::data_keys(&mut buffer, self.spec.keyspace, keys), &self.row_cache)?;
         self.require_present()?;
-        found.iter().for_each(Cached::fetch);
+        found.iter().for_each(Cached::prefetch);
         let mut entries = Vec::with_capacity(found.len());
         for found in found {
-            entries.push(MergedLookup::of(found)?);
+            entries.push(ApLookup::of(found)?);
         }
         Ok(entries)
     }
@@ -399,16 +400,20 @@ impl MergingShard {
     /// # Errors
     /// The engine's, or a format this build does not know.
     pub fn flushed(&self) -> Result<u64, StorageError> {
-        let row = self.engine.get_persisted(Column::Meta, &keys::meta_key(MetaKind::Merging, self.spec.shard))?;
+        let row = self.engine.get_persisted(ColumnFamily::Meta, &keys::meta_key(MetaKind::ApState, self.spec.shard))?;
         let Some(row) = row else { return Ok(0) };
         let (_, state) = state::decode(self.spec.shard, row)?;
         if planted!("bug-owed-log-purged") {
             return Ok(state.merged);
         }
-        let debts = self.debts.lock();
-        let unwritten = debts.iter().filter(|(replica, _)| !state.debts.contains_key(replica));
-        let settled = state.debts.values().map(|debt| debt.settled).chain(unwritten.map(|(_, owing)| owing.began));
-        Ok(settled.fold(state.merged, u64::min))
+        let hints = self.hints.lock();
+        let unwritten = hints.iter().filter(|(replica, _)| !state.hints.contains_key(replica));
+        let acked = state
+            .hints
+            .values()
+            .map(|peer| peer.acked_index)
+            .chain(unwritten.map(|(_, pending)| pending.initial_acked_index));
+        Ok(acked.fold(state.merged, u64::min))
     }
 
     /// Removes everything of the shard from the engine, durably with the engine's next flush. Repeating it is harmless,
@@ -422,7 +427,7 @@ impl MergingShard {
         self.is_removed.store(true, Ordering::SeqCst);
         self.ring.get().iter().for_each(|ring| ring.close());
         let mut batch = Batch::new();
-        let rows = (Column::Data, self.rows(&PlacementRange::all()));
+        let rows = (ColumnFamily::Data, self.rows(&PlacementRange::all()));
         for (column, range) in std::iter::once(rows).chain(keys::own_ranges(self.spec.shard)) {
             batch.delete_range(column, range.start, range.end.expect("the last shard and keyspace are reserved"));
         }
@@ -430,31 +435,35 @@ impl MergingShard {
     }
 
     /// Shows what rows that are about to be written may show: before anybody can read them.
-    fn announce(&self, state: &MergingState) {
-        let mut standing = self.standing.write();
-        standing.seen = state.vector.clone();
-        standing.highest = state.highest;
+    fn publish_seen(&self, state: &ApShardState) {
+        let mut published = self.published.write();
+        published.seen = state.vector.clone();
+        published.highest = state.highest;
     }
 
     /// Writes a batch with the state that goes with it, and shows the state after the rows.
-    fn write(&self, batch: Batch, state: MergingState) -> Result<(), StorageError> {
+    fn write(&self, batch: Batch, state: ApShardState) -> Result<(), StorageError> {
         self.write_with_changes(batch, state, None)
     }
 
     fn write_with_changes(
         &self,
         mut batch: Batch,
-        state: MergingState,
+        state: ApShardState,
         changes: Option<ChangeBatch>,
     ) -> Result<(), StorageError> {
-        batch.put(Column::Meta, keys::meta_key(MetaKind::Merging, self.spec.shard), state::encode(&self.spec, &state));
-        self.engine.take(batch)?;
+        batch.put(
+            ColumnFamily::Meta,
+            keys::meta_key(MetaKind::ApState, self.spec.shard),
+            state::encode(&self.spec, &state),
+        );
+        self.engine.write_consuming(batch)?;
         if let Some(changes) = changes
             && let Some(ring) = self.ring.get()
         {
             ring.push(changes);
         }
-        *self.standing.write() = Standing::of(state);
+        *self.published.write() = Published::of(state);
         Ok(())
     }
 

@@ -113,7 +113,7 @@ pub const COMPILED_IN: &[&str] = &[
 ];
 
 /// What the variable says, read once.
-static ACTING: LazyLock<Result<Vec<&'static str>, UnknownBug>> = LazyLock::new(|| {
+static ACTIVE: LazyLock<Result<Vec<&'static str>, UnknownBug>> = LazyLock::new(|| {
     let named = std::env::var_os(VARIABLE);
     choose(named.map(|named| named.to_string_lossy().into_owned()).as_deref(), COMPILED_IN)
 });
@@ -140,8 +140,8 @@ macro_rules! planted {
 ///
 /// # Errors
 /// One is named that is not compiled in.
-pub fn acting() -> Result<&'static [&'static str], UnknownBug> {
-    ACTING.as_ref().map(Vec::as_slice).map_err(UnknownBug::clone)
+pub fn active() -> Result<&'static [&'static str], UnknownBug> {
+    ACTIVE.as_ref().map(Vec::as_slice).map_err(UnknownBug::clone)
 }
 
 /// Whether the bug of this feature acts.
@@ -151,8 +151,8 @@ pub fn acting() -> Result<&'static [&'static str], UnknownBug> {
 /// nobody can find.
 #[must_use]
 pub fn is_chosen(feature: &str) -> bool {
-    match acting() {
-        Ok(acting) => acting.contains(&without_prefix(feature)),
+    match active() {
+        Ok(active) => active.contains(&without_prefix(feature)),
         Err(unknown) => panic!("{unknown}"),
     }
 }
@@ -187,23 +187,23 @@ fn there(compiled_in: &[&str]) -> String {
 mod tests {
     use super::*;
 
-    const THERE: &[&str] = &["stale-swap", "rot-is-cut"];
+    const AVAILABLE: &[&str] = &["stale-swap", "rot-is-cut"];
 
     #[test]
     fn unset_means_all_and_empty_means_none() {
-        assert_eq!(choose(None, THERE).unwrap(), THERE);
-        assert_eq!(choose(Some(""), THERE).unwrap(), [""; 0]);
+        assert_eq!(choose(None, AVAILABLE).unwrap(), AVAILABLE);
+        assert_eq!(choose(Some(""), AVAILABLE).unwrap(), [""; 0]);
     }
 
     #[test]
     fn bugs_are_named_with_or_without_the_prefix_of_their_feature() {
-        assert_eq!(choose(Some("rot-is-cut"), THERE).unwrap(), ["rot-is-cut"]);
-        assert_eq!(choose(Some("bug-rot-is-cut, stale-swap"), THERE).unwrap(), ["rot-is-cut", "stale-swap"]);
+        assert_eq!(choose(Some("rot-is-cut"), AVAILABLE).unwrap(), ["rot-is-cut"]);
+        assert_eq!(choose(Some("bug-rot-is-cut, stale-swap"), AVAILABLE).unwrap(), ["rot-is-cut", "stale-swap"]);
     }
 
     #[test]
-    fn a_bug_that_is_not_compiled_in_is_refused_with_those_that_are() {
-        let refused = choose(Some("stale-swap,worse"), THERE).unwrap_err().to_string();
+    fn unknown_bug_is_rejected_with_the_available_ones() {
+        let refused = choose(Some("stale-swap,worse"), AVAILABLE).unwrap_err().to_string();
         assert!(refused.contains("\"worse\"") && refused.contains("there are: stale-swap, rot-is-cut"), "{refused}");
         let refused = choose(Some("stale-swap"), &[]).unwrap_err().to_string();
         assert!(refused.contains("build with the feature `bugs`"), "{refused}");

@@ -18,7 +18,7 @@
 //! ```
 //!
 //! **The story of one write.** The leader packs commands into a [`Proposal`](crate::command::Proposal) with its clock
-//! and stamp, and the group agrees. [`Shard::apply`] raises the shard's *logged time* to the proposal's, so that from
+//! and stamp, and the group agrees. [`CpShard::apply`] raises the shard's *logged time* to the proposal's, so that from
 //! here on no clock is asked: what is due, what is too old, follows from the log. A command that names a request id is
 //! first looked up: remembered, it gets the outcome it got then; too old or below the client's floor, it is refused;
 //! else it goes on. `evaluate` judges its operations against the rows, later ones seeing earlier ones, and says what
@@ -29,7 +29,7 @@
 //!
 //! **What a crash leaves.** The engine has no log of its own: a crash takes it back to its last flush, and there
 //! position, rows, diary and hash agree, because they were one batch. The group then applies the log from that position
-//! again, and comes out where it was, to the byte. [`Shard::flushed`] says where that is.
+//! again, and comes out where it was, to the byte. [`CpShard::flushed`] says where that is.
 //!
 //! **Who may be here at once.** One writer (`apply`, `install`, trimming) under a lock, any number of readers beside
 //! it. Readers take the published state before the engine is asked and look again afterwards: if a batch came between,
@@ -65,12 +65,12 @@ mod state;
 #[cfg(any(test, feature = "suite"))]
 pub mod suite;
 
-pub use collect::Collected;
-use collect::Oldest;
-pub use logged::{LoggedEntry, Step};
+use collect::OldestPage;
+pub use collect::TrimResult;
+pub use logged::{LogPayload, LoggedEntry};
 pub use receive::{SnapshotReceiver, StagedSnapshot};
-pub use run::{BEHAVIOUR, EXPIRED_PER_COMMAND_MAX};
-pub(crate) use scan::Rows;
+pub use run::{EXPIRED_PER_COMMAND_MAX, FEATURE_VERSION};
+pub(crate) use scan::RowPager;
 pub use scan::{Row, Scan, ScanRange};
 pub use snapshot::ShardSnapshot;
 pub use state::{Applied, ShardSpec, ShardState};
@@ -78,16 +78,16 @@ pub use state::{Applied, ShardSpec, ShardState};
 use crate::{
     changelog::{Change, ChangeBatch, ChangeReader, RingSlot},
     command::{Command, Outcome, WriteCommand},
-    engine::{Cached, Column, Engine, KeyspaceCache, View},
+    engine::{Cached, ColumnFamily, Engine, KeyspaceCache, View},
     entry::Entry,
     error::StorageError,
     keys::{self, MetaKind},
 };
 use bytes::Bytes;
-use clients::Clients;
+use clients::DedupTable;
 use kvorum_api::{KeyspaceId, LogPosition, ShardId};
 use parking_lot::{Mutex, RwLock};
-use run::{Run, require_known};
+use run::{ApplyContext, require_supported};
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering},
@@ -95,11 +95,11 @@ use std::sync::{
 use tokio::sync::watch;
 
 /// Operations that are applied at once, by a thread that has others to serve.
-const AT_HAND_OPERATIONS_MAX: usize = 64;
+const INLINE_OPERATIONS_MAX: usize = 64;
 
 /// What a lookup found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Answer {
+pub struct GetResult {
     /// The entry, if there is one.
     pub entry: Option<Entry>,
     /// Where the replica stood: the answer holds everything decided up to here, and nothing beyond.
@@ -110,20 +110,20 @@ pub struct Answer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lookup {
     /// The answer.
-    Known(Answer),
+    Known(GetResult),
     /// The disk would have to be asked, or a batch is being written: ask again on the blocking pool, with
-    /// [`Shard::get`].
+    /// [`CpShard::get`].
     WouldBlock,
 }
 
 /// One shard on this node.
-pub struct Shard {
+pub struct CpShard {
     spec: ShardSpec,
     engine: Arc<dyn Engine>,
     /// Held by whoever changes the shard, with what only a writer needs.
-    writer: Mutex<Clients>,
+    writer: Mutex<DedupTable>,
     /// Held by whoever trims the diary, with what it knows of the oldest change.
-    collecting: Mutex<Oldest>,
+    trim_lock: Mutex<OldestPage>,
     /// What the engine holds, as of the last batch.
     state: RwLock<ShardState>,
     /// Odd while everything is being replaced; another number afterwards than before.
@@ -137,7 +137,7 @@ pub struct Shard {
     row_cache: Arc<KeyspaceCache>,
 }
 
-impl Shard {
+impl CpShard {
     /// Opens a shard as the engine holds it.
     ///
     /// # Errors
@@ -145,16 +145,16 @@ impl Shard {
     ///
     /// # Panics
     /// If the shard or the keyspace has the last number, which is reserved.
-    pub fn open(engine: Arc<dyn Engine>, spec: ShardSpec) -> Result<Arc<Shard>, StorageError> {
+    pub fn open(engine: Arc<dyn Engine>, spec: ShardSpec) -> Result<Arc<CpShard>, StorageError> {
         let is_numbered = spec.shard < ShardId(u64::MAX) && spec.keyspace < KeyspaceId(u32::MAX);
         assert!(is_numbered, "the last shard and the last keyspace are reserved");
-        let shard = Shard {
+        let shard = CpShard {
             spec,
             row_cache: engine.row_cache().map(|cache| cache.keyspace(spec.keyspace)).unwrap_or_default(),
             ring: RingSlot::default(),
             engine,
-            writer: Mutex::new(Clients::new(spec.shard)),
-            collecting: Mutex::default(),
+            writer: Mutex::new(DedupTable::new(spec.shard)),
+            trim_lock: Mutex::default(),
             state: RwLock::new(ShardState::default()),
             installs: AtomicU64::new(0),
             batches: AtomicU64::new(0),
@@ -181,28 +181,28 @@ impl Shard {
     /// # Panics
     /// If an entry was applied before, or a write comes before the founding `Configure` (rule C1).
     pub fn apply(&self, entries: &[LoggedEntry]) -> Result<Vec<Vec<Outcome>>, StorageError> {
-        let mut clients = self.writer.lock();
+        let mut dedup = self.writer.lock();
         let state = self.state();
         if state.is_installing {
             return Err(StorageError::Installing);
         }
         if let Some(settings) = &state.settings {
-            require_known(settings)?;
+            require_supported(settings)?;
         }
-        let applied = self.apply_to(state, entries, &mut clients);
+        let applied = self.apply_to(state, entries, &mut dedup);
         if applied.is_err() {
             // They may remember what was never written.
-            clients.clear();
+            dedup.clear();
         }
         applied
     }
 
-    /// Whether [`Shard::apply`] would find everything in memory and be done with these in microseconds, so that a
+    /// Whether [`CpShard::apply`] would find everything in memory and be done with these in microseconds, so that a
     /// thread which must not wait can do it. Asked in vain it costs a lookup for each operation.
     #[must_use]
-    pub fn is_at_hand(&self, entries: &[LoggedEntry]) -> bool {
-        let Some(clients) = self.writer.try_lock() else { return false };
-        if !self.engine.writes_at_once() {
+    pub fn can_apply_inline(&self, entries: &[LoggedEntry]) -> bool {
+        let Some(dedup) = self.writer.try_lock() else { return false };
+        if !self.engine.can_write_inline() {
             return false;
         }
         // To forget clients, or to find what expires next, an index is walked: that needs a view, which may wait.
@@ -211,21 +211,21 @@ impl Shard {
             state.next_expiry_ms.is_some()
                 && Entry::decode(row.clone()).is_ok_and(|entry| entry.expires_ms == state.next_expiry_ms)
         };
-        let (mut operations_left, mut data_key) = (AT_HAND_OPERATIONS_MAX, Vec::new());
+        let (mut operations_left, mut data_key) = (INLINE_OPERATIONS_MAX, Vec::new());
         let mut is_cached = |write: &WriteCommand| {
             let Some(left) = operations_left.checked_sub(write.operations.len()) else { return false };
             operations_left = left;
-            write.request.as_ref().is_none_or(|request| clients.knows(request.client))
+            write.request.as_ref().is_none_or(|request| dedup.is_cached(request.client))
                 && write.operations.iter().all(|operation| {
                     keys::write_data_key(&mut data_key, self.spec.keyspace, operation.key());
-                    let found = self.engine.get_cached(Column::Data, &data_key);
+                    let found = self.engine.get_cached(ColumnFamily::Data, &data_key);
                     matches!(found, Ok(Cached::Known(row)) if !row.as_ref().is_some_and(expires_next))
                 })
         };
-        entries.iter().all(|entry| match &entry.step {
-            Step::Blank | Step::Membership(_) => true,
-            Step::Commands(proposal) if clients.may_forget(&state, proposal.time_ms) => false,
-            Step::Commands(proposal) => proposal.commands.iter().all(|command| match command {
+        entries.iter().all(|entry| match &entry.payload {
+            LogPayload::Blank | LogPayload::Membership(_) => true,
+            LogPayload::Commands(proposal) if dedup.may_evict(&state, proposal.time_ms) => false,
+            LogPayload::Commands(proposal) => proposal.commands.iter().all(|command| match command {
                 Command::Write(write) => is_cached(write),
                 Command::Expire { .. } | Command::Configure(_) => false,
             }),
@@ -236,16 +236,16 @@ impl Shard {
         &self,
         state: ShardState,
         entries: &[LoggedEntry],
-        clients: &mut Clients,
+        dedup: &mut DedupTable,
     ) -> Result<Vec<Vec<Outcome>>, StorageError> {
-        let mut run = Run::new(&*self.engine, self.spec, state, clients);
+        let mut context = ApplyContext::new(&*self.engine, self.spec, state, dedup);
         if self.ring.get().is_some() {
-            run.collect_changes();
+            context.collect_changes();
         }
-        let outcomes = entries.iter().map(|entry| run.entry(entry)).collect::<Result<_, _>>()?;
-        let (batch, state, changes) = run.finish()?;
+        let outcomes = entries.iter().map(|entry| context.entry(entry)).collect::<Result<_, _>>()?;
+        let (batch, state, changes) = context.finish()?;
         self.batches.fetch_add(1, Ordering::SeqCst);
-        let written = self.engine.take(batch).map(|()| {
+        let written = self.engine.write_consuming(batch).map(|()| {
             if let Some(changes) = changes {
                 self.push_to_ring(changes, &state);
             }
@@ -257,9 +257,9 @@ impl Shard {
 
     /// Drops what it keeps in memory for writes to come; the next write reads it again. For a shard that has become
     /// idle: cheap, and nothing at all while somebody writes.
-    pub fn rest(&self) {
-        if let Some(mut clients) = self.writer.try_lock() {
-            clients.clear();
+    pub fn release_caches(&self) {
+        if let Some(mut dedup) = self.writer.try_lock() {
+            dedup.clear();
         }
     }
 
@@ -273,7 +273,7 @@ impl Shard {
 
     /// The last entry that was applied, and the rolling hash behind it.
     #[must_use]
-    pub fn stands(&self) -> Option<(u64, u128)> {
+    pub fn applied_hash(&self) -> Option<(u64, u128)> {
         let state = self.state.read();
         state.applied.position.map(|position| (position.index, state.rolling_hash))
     }
@@ -290,23 +290,23 @@ impl Shard {
     /// The engine's.
     pub fn flushed(&self) -> Result<Applied, StorageError> {
         let key = keys::meta_key(MetaKind::Position, self.spec.shard);
-        self.engine.get_persisted(Column::Meta, &key)?.map_or_else(|| Ok(Applied::default()), Applied::decode)
+        self.engine.get_persisted(ColumnFamily::Meta, &key)?.map_or_else(|| Ok(Applied::default()), Applied::decode)
     }
 
     /// The entry of a key, gone ones left out by the shard's logged time. May wait for the disk.
     ///
     /// # Errors
     /// The engine's, `Installing`, or `OutOfRange` (rule C3).
-    pub fn get(&self, key: &[u8]) -> Result<Answer, StorageError> {
+    pub fn get(&self, key: &[u8]) -> Result<GetResult, StorageError> {
         let data_key = keys::data_key(self.spec.keyspace, key);
-        let settled = self.unmoved(|| {
+        let stable = self.unless_installing(|| {
             self.between_batches(|| {
-                let Some(basis) = self.basis(key)? else { return Ok(Answer::default()) };
-                basis.judge(self.engine.read_row(&data_key, &self.row_cache)?)
+                let Some(read_point) = self.read_point(key)? else { return Ok(GetResult::default()) };
+                read_point.resolve(self.engine.read_row(&data_key, &self.row_cache)?)
             })
         })?;
-        match settled {
-            Some(answer) => Ok(answer),
+        match stable {
+            Some(result) => Ok(result),
             None => self.get_pinned(key, &data_key),
         }
     }
@@ -314,27 +314,27 @@ impl Shard {
     /// The same without waiting for the disk.
     ///
     /// # Errors
-    /// As [`Shard::get`].
+    /// As [`CpShard::get`].
     pub fn get_cached(&self, key: &[u8]) -> Result<Lookup, StorageError> {
         let data_key = keys::data_key(self.spec.keyspace, key);
-        let settled = self.unmoved(|| {
+        let stable = self.unless_installing(|| {
             self.between_batches(|| {
-                let Some(basis) = self.basis(key)? else { return Ok(Lookup::Known(Answer::default())) };
+                let Some(read_point) = self.read_point(key)? else { return Ok(Lookup::Known(GetResult::default())) };
                 match self.engine.read_row_cached(&data_key, &self.row_cache)? {
-                    Cached::Known(stored) => basis.judge(stored).map(Lookup::Known),
+                    Cached::Known(stored) => read_point.resolve(stored).map(Lookup::Known),
                     Cached::WouldBlock => Ok(Lookup::WouldBlock),
                 }
             })
         })?;
-        Ok(settled.unwrap_or(Lookup::WouldBlock))
+        Ok(stable.unwrap_or(Lookup::WouldBlock))
     }
 
     /// Row and position from one view, while batches come and go.
-    fn get_pinned(&self, key: &[u8], data_key: &[u8]) -> Result<Answer, StorageError> {
+    fn get_pinned(&self, key: &[u8], data_key: &[u8]) -> Result<GetResult, StorageError> {
         let (view, state) = self.pinned()?;
-        match Basis::of(&state, key)? {
-            Some(basis) => basis.judge(view.get(Column::Data, data_key)?),
-            None => Ok(Answer::default()),
+        match ReadPoint::of(&state, key)? {
+            Some(read_point) => read_point.resolve(view.get(ColumnFamily::Data, data_key)?),
+            None => Ok(GetResult::default()),
         }
     }
 
@@ -358,7 +358,7 @@ impl Shard {
     /// # Errors
     /// The engine's, or `Installing`.
     pub fn snapshot(&self) -> Result<ShardSnapshot, StorageError> {
-        self.unmoved(|| ShardSnapshot::over(self.engine.view(), self.spec))
+        self.unless_installing(|| ShardSnapshot::over(self.engine.view(), self.spec))
     }
 
     /// Begins to receive a snapshot of this shard into stage `stage` (rules S3, S4).
@@ -369,7 +369,7 @@ impl Shard {
         SnapshotReceiver::begin(&*self.engine, self.spec, stage)
     }
 
-    /// Refuses reads and applies until [`Shard::install`] has succeeded: a start found an open `InstallBegin`.
+    /// Refuses reads and applies until [`CpShard::install`] has succeeded: a start found an open `InstallBegin`.
     pub fn begin_installing(&self) {
         self.installs.fetch_or(1, Ordering::SeqCst);
     }
@@ -386,7 +386,7 @@ impl Shard {
 
     /// A view, and the state inside it.
     pub(crate) fn pinned(&self) -> Result<(Arc<dyn View>, ShardState), StorageError> {
-        self.unmoved(|| {
+        self.unless_installing(|| {
             let view = self.engine.view();
             let state = ShardState::in_view(&*view, self.spec)?;
             Ok((view, state))
@@ -394,16 +394,16 @@ impl Shard {
     }
 
     /// Reads only while nothing is being installed.
-    fn unmoved<T>(&self, read: impl FnOnce() -> Result<T, StorageError>) -> Result<T, StorageError> {
+    fn unless_installing<T>(&self, read: impl FnOnce() -> Result<T, StorageError>) -> Result<T, StorageError> {
         let installs = self.installs.load(Ordering::SeqCst);
         if installs % 2 == 1 {
             return Err(StorageError::Installing);
         }
-        let answer = read()?;
+        let result = read()?;
         if self.installs.load(Ordering::SeqCst) != installs {
             return Err(StorageError::Installing);
         }
-        Ok(answer)
+        Ok(result)
     }
 
     /// Reads only if no batch comes between the published state and the rows; `None` = one did. A row may be read
@@ -413,13 +413,13 @@ impl Shard {
         if batches % 2 == 1 {
             return Ok(None);
         }
-        let answer = read()?;
-        Ok((self.batches.load(Ordering::SeqCst) == batches).then_some(answer))
+        let result = read()?;
+        Ok((self.batches.load(Ordering::SeqCst) == batches).then_some(result))
     }
 
     /// What the row of a key is judged by, as published.
-    fn basis(&self, key: &[u8]) -> Result<Option<Basis>, StorageError> {
-        Basis::of(&self.state.read(), key)
+    fn read_point(&self, key: &[u8]) -> Result<Option<ReadPoint>, StorageError> {
+        ReadPoint::of(&self.state.read(), key)
     }
 
     /// Everything the engine holds of the state.
@@ -446,24 +446,24 @@ impl Shard {
 }
 
 /// What a row is judged by: logged time and position of one state.
-struct Basis {
+struct ReadPoint {
     time_ms: u64,
     position: Option<LogPosition>,
 }
 
-impl Basis {
+impl ReadPoint {
     /// `None` = a pristine shard has no rows.
     fn of(state: &ShardState, key: &[u8]) -> Result<Option<Self>, StorageError> {
         let Some(settings) = &state.settings else { return Ok(None) };
         if !settings.range.contains(key) {
             return Err(StorageError::OutOfRange { epoch: settings.epoch });
         }
-        Ok(Some(Basis { time_ms: state.logged_time_ms, position: state.applied.position }))
+        Ok(Some(ReadPoint { time_ms: state.logged_time_ms, position: state.applied.position }))
     }
 
     /// What is stored, unless it is gone by then.
-    fn judge(&self, stored: Option<Bytes>) -> Result<Answer, StorageError> {
+    fn resolve(&self, stored: Option<Bytes>) -> Result<GetResult, StorageError> {
         let entry = stored.map(Entry::decode).transpose()?;
-        Ok(Answer { entry: entry.filter(|entry| !entry.is_gone(self.time_ms)), position: self.position })
+        Ok(GetResult { entry: entry.filter(|entry| !entry.is_expired_at(self.time_ms)), position: self.position })
     }
 }

@@ -16,19 +16,19 @@ use bytes::Bytes;
 
 /// What the script makes of sound bytes.
 #[must_use]
-pub fn spoiled(sound: &[u8], script: &[u8]) -> Vec<u8> {
-    let mut bytes = sound.to_vec();
-    for deed in script.chunks_exact(4) {
-        let (place, value) = (usize::from(u16::from_be_bytes([deed[0], deed[1]])), deed[3]);
-        if deed[2] % 8 == 7 {
-            bytes.insert(place % (bytes.len() + 1), value);
+pub fn mutate(valid: &[u8], script: &[u8]) -> Vec<u8> {
+    let mut bytes = valid.to_vec();
+    for op in script.chunks_exact(4) {
+        let (offset, value) = (usize::from(u16::from_be_bytes([op[0], op[1]])), op[3]);
+        if op[2] % 8 == 7 {
+            bytes.insert(offset % (bytes.len() + 1), value);
             continue;
         }
         if bytes.is_empty() {
             break;
         }
-        let at = place % bytes.len();
-        match deed[2] % 8 {
+        let at = offset % bytes.len();
+        match op[2] % 8 {
             0..=2 => bytes[at] ^= 1 << (value % 8),
             3 => bytes[at] = value,
             // Counts and lengths just above and below what is there.
@@ -42,8 +42,8 @@ pub fn spoiled(sound: &[u8], script: &[u8]) -> Vec<u8> {
 
 /// The input as it is, and what it makes of sound bytes.
 #[must_use]
-pub fn raw_and_spoiled(sound: &[u8], input: &[u8]) -> [Bytes; 2] {
-    [Bytes::copy_from_slice(input), spoiled(sound, input).into()]
+pub fn raw_and_mutated(valid: &[u8], input: &[u8]) -> [Bytes; 2] {
+    [Bytes::copy_from_slice(input), mutate(valid, input).into()]
 }
 
 #[cfg(test)]
@@ -51,13 +51,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_script_says_what_happens_to_which_byte() {
-        assert_eq!(spoiled(b"abcd", &[]), b"abcd");
-        assert_eq!(spoiled(b"abcd", &[0, 1, 0, 0]), b"accd", "a bit");
-        assert_eq!(spoiled(b"abcd", &[0, 5, 3, b'x']), b"axcd", "places wrap");
-        assert_eq!(spoiled(b"abcd", &[0, 0, 4, 3]), b"bbcd", "one more");
-        assert_eq!(spoiled(b"abcd", &[0, 0, 5, 0, 0, 2, 6, 0]), b"bc", "one after the other");
-        assert_eq!(spoiled(b"", &[0, 9, 7, b'x', 0, 0, 5, 0, 0, 0, 5, 0]), b"", "nothing is left to spoil");
-        assert_eq!(spoiled(b"abcd", &[0, 4, 7, b'x', 1]), b"abcdx", "half a deed is none");
+    fn script_selects_mutation_and_offset() {
+        assert_eq!(mutate(b"abcd", &[]), b"abcd");
+        assert_eq!(mutate(b"abcd", &[0, 1, 0, 0]), b"accd", "a bit");
+        assert_eq!(mutate(b"abcd", &[0, 5, 3, b'x']), b"axcd", "places wrap");
+        assert_eq!(mutate(b"abcd", &[0, 0, 4, 3]), b"bbcd", "one more");
+        assert_eq!(mutate(b"abcd", &[0, 0, 5, 0, 0, 2, 6, 0]), b"bc", "one after the other");
+        assert_eq!(mutate(b"", &[0, 9, 7, b'x', 0, 0, 5, 0, 0, 0, 5, 0]), b"", "nothing is left to spoil");
+        assert_eq!(mutate(b"abcd", &[0, 4, 7, b'x', 1]), b"abcdx", "half a deed is none");
     }
 }

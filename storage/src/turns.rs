@@ -17,7 +17,7 @@
 use std::thread;
 
 /// Records in a batch from which on it is worth waiting for more.
-const MANY: usize = 4;
+const LARGE_BATCH_RECORDS: usize = 4;
 
 /// The shortest turn that Linux grants, in nanoseconds.
 const SHORT_NS: u64 = 100_000;
@@ -26,36 +26,36 @@ const SHORT_NS: u64 = 100_000;
 const LONG_NS: u64 = 100_000_000;
 
 /// Lets those who serve requests go before this thread from now on, as far as the system can.
-pub fn stand_back() {
-    ask_for(LONG_NS);
+pub fn mark_thread_as_background() {
+    request_slice(LONG_NS);
 }
 
 /// The turns of the journal's thread.
 #[derive(Debug, Default)]
-pub(crate) enum Turns {
+pub(crate) enum SchedSlice {
     /// As everybody's, and nothing else was asked for yet.
     #[default]
-    Usual,
+    Normal,
     /// Short ones.
     Short,
     /// As everybody's: there are no others here.
-    Refused,
+    Unsupported,
 }
 
-impl Turns {
+impl SchedSlice {
     /// To be called before a batch is written, with the number of records in the last one.
-    pub(crate) fn begin(&mut self, records: usize) {
+    pub(crate) fn before_batch(&mut self, records: usize) {
         match self {
-            Turns::Usual if records < MANY => {
-                *self = if ask_for(SHORT_NS) { Turns::Short } else { Turns::Refused };
+            SchedSlice::Normal if records < LARGE_BATCH_RECORDS => {
+                *self = if request_slice(SHORT_NS) { SchedSlice::Short } else { SchedSlice::Unsupported };
             }
-            Turns::Short if records >= MANY => {
-                ask_for(0);
-                *self = Turns::Usual;
+            SchedSlice::Short if records >= LARGE_BATCH_RECORDS => {
+                request_slice(0);
+                *self = SchedSlice::Normal;
             }
-            Turns::Usual | Turns::Short | Turns::Refused => {}
+            SchedSlice::Normal | SchedSlice::Short | SchedSlice::Unsupported => {}
         }
-        if !matches!(self, Turns::Short) {
+        if !matches!(self, SchedSlice::Short) {
             thread::yield_now();
         }
     }
@@ -64,7 +64,7 @@ impl Turns {
 /// Asks for turns of so many nanoseconds for this thread; 0 = the usual ones. Whether it has them now.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code, reason = "no library asks for the turns of a thread")]
-fn ask_for(nanoseconds: u64) -> bool {
+fn request_slice(nanoseconds: u64) -> bool {
     // What the operator has chosen for the process stays.
     let Ok(nice) = rustix::process::getpriority_process(None) else { return false };
     // SAFETY: it only asks.
@@ -85,15 +85,15 @@ fn ask_for(nanoseconds: u64) -> bool {
     let pointer = &raw mut attributes;
     // SAFETY: the structure lives through both calls, which write at most the size that they are told. What an older
     // kernel ignores, or a filter refuses, is found out by the second one.
-    let is_told = unsafe {
+    let is_read = unsafe {
         libc::syscall(libc::SYS_sched_setattr, 0, pointer, 0);
         libc::syscall(libc::SYS_sched_getattr, 0, pointer, size, 0) == 0
     };
-    is_told && attributes.sched_runtime == nanoseconds
+    is_read && attributes.sched_runtime == nanoseconds
 }
 
 #[cfg(not(target_os = "linux"))]
-fn ask_for(_: u64) -> bool {
+fn request_slice(_: u64) -> bool {
     false
 }
 
@@ -103,16 +103,16 @@ mod tests {
 
     /// What the kernel says of this thread, where it says it.
     fn slice_ns() -> Option<u64> {
-        let told = std::fs::read_to_string("/proc/thread-self/sched").ok()?;
-        let line = told.lines().find(|line| line.starts_with("se.slice"))?;
+        let reported = std::fs::read_to_string("/proc/thread-self/sched").ok()?;
+        let line = reported.lines().find(|line| line.starts_with("se.slice"))?;
         line.split(':').nth(1)?.trim().parse().ok()
     }
 
     #[test]
-    fn background_work_stands_back_and_keeps_its_share() {
+    fn background_threads_get_long_slices_and_keep_their_niceness() {
         let rank = || {
-            let told = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
-            let fields: Vec<_> = told.rsplit(") ").next().unwrap().split(' ').collect();
+            let reported = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
+            let fields: Vec<_> = reported.rsplit(") ").next().unwrap().split(' ').collect();
             // Policy and niceness: fields 41 and 19 in proc(5), where the name is the second.
             (fields[41 - 3].parse::<i32>().unwrap(), fields[19 - 3].to_owned(), slice_ns())
         };
@@ -121,26 +121,26 @@ mod tests {
         let (policy, nice, slice) = runtime.block_on(blocking.background().run(rank));
         assert_eq!(runtime.block_on(blocking.run(rank)), usual);
         assert_eq!(nice, usual.1);
-        if usual.0 == libc::SCHED_OTHER && ask_for(SHORT_NS) {
+        if usual.0 == libc::SCHED_OTHER && request_slice(SHORT_NS) {
             assert_eq!((policy, slice), (libc::SCHED_BATCH, Some(LONG_NS)));
         }
     }
 
     #[test]
-    fn turns_are_short_while_batches_are_small() {
+    fn slices_are_short_while_batches_are_small() {
         let (usual, nice) = (slice_ns(), rustix::process::getpriority_process(None).unwrap());
-        let mut turns = Turns::default();
-        turns.begin(0);
-        if let Turns::Refused = turns {
+        let mut sched = SchedSlice::default();
+        sched.before_batch(0);
+        if let SchedSlice::Unsupported = sched {
             assert_eq!(slice_ns(), usual, "what was refused has no effect");
             return;
         }
         assert_eq!(slice_ns(), Some(SHORT_NS));
-        let told = [1, MANY, MANY - 1, 100].map(|records| {
-            turns.begin(records);
+        let reported = [1, LARGE_BATCH_RECORDS, LARGE_BATCH_RECORDS - 1, 100].map(|records| {
+            sched.before_batch(records);
             slice_ns()
         });
-        assert_eq!(told, [Some(SHORT_NS), usual, Some(SHORT_NS), usual]);
+        assert_eq!(reported, [Some(SHORT_NS), usual, Some(SHORT_NS), usual]);
         assert_eq!(rustix::process::getpriority_process(None).unwrap(), nice);
     }
 }

@@ -7,11 +7,11 @@
 use bytes::Bytes;
 use kvorum_api::{Actor, GroupId, KeyspaceId, LogPosition, NodeId, PlacementRange, ShardId, Stamp, StartCount};
 use kvorum_storage::{
-    Command, Engine, Journal, Outcome, Shard,
-    command::{Images, Proposal, Settings},
+    Command, CpShard, Engine, Journal, Outcome,
+    command::{ChangeImages, Proposal, Settings},
     engine::mem::MemEngine,
-    journal::{BatchNumber, Completion, JournalOptions, LogRecord, Mark, MemDisk, MemJournal},
-    shard::{BEHAVIOUR, LoggedEntry, ShardSpec, Step},
+    journal::{BatchNumber, Completion, JournalOptions, LogRecord, MemDisk, MemJournal, MetaRecord},
+    shard::{FEATURE_VERSION, LogPayload, LoggedEntry, ShardSpec},
 };
 use std::sync::Arc;
 
@@ -38,34 +38,34 @@ fn bytes_each<T>(make: impl Fn(u64) -> T) -> (u64, Vec<T>) {
     ((resident_bytes() - before) / SHARDS, made)
 }
 
-fn open(engine: &Arc<MemEngine>, number: u64) -> Arc<Shard> {
+fn open(engine: &Arc<MemEngine>, number: u64) -> Arc<CpShard> {
     let spec = ShardSpec { shard: ShardId(number), keyspace: KeyspaceId(1) };
-    Shard::open(engine.clone() as Arc<dyn Engine>, spec).unwrap()
+    CpShard::open(engine.clone() as Arc<dyn Engine>, spec).unwrap()
 }
 
 fn key(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
 }
 
-fn apply(shard: &Shard, index: u64, command: Command) -> Outcome {
+fn apply(shard: &CpShard, index: u64, command: Command) -> Outcome {
     let actor = Actor { node: NodeId(1), start: StartCount(1) };
     let proposal = Proposal { time_ms: 0, stamp: Stamp(0), actor, commands: vec![command] };
     let position = LogPosition { term: 1, index };
-    let entry = LoggedEntry { position, batch: BatchNumber(index), step: Step::Commands(proposal) };
+    let entry = LoggedEntry { position, batch: BatchNumber(index), payload: LogPayload::Commands(proposal) };
     shard.apply(&[entry]).unwrap().remove(0).remove(0)
 }
 
 /// Each has a range of its own, as shards of one keyspace do.
-fn found(shard: &Shard, number: u64) {
+fn configure(shard: &CpShard, number: u64) {
     let members = LoggedEntry {
         position: LogPosition { term: 1, index: 1 },
         batch: BatchNumber(1),
-        step: Step::Membership(Bytes::from(vec![1; 80])),
+        payload: LogPayload::Membership(Bytes::from(vec![1; 80])),
     };
     shard.apply(&[members]).unwrap();
     let settings = Settings {
-        behaviour: BEHAVIOUR,
-        images: Images::Keys,
+        feature_version: FEATURE_VERSION,
+        images: ChangeImages::Keys,
         request_window_ms: 600_000,
         request_outcomes_max: 64,
         range: PlacementRange { start: key(number), end: Some(key(number + 1)) },
@@ -80,25 +80,25 @@ fn ten_thousand_idle_shards_and_groups_are_small() {
     let engine = MemEngine::fresh();
     let (pristine_bytes, pristine) = bytes_each(|number| open(&engine, number));
     for (number, shard) in (0..).zip(&pristine) {
-        found(shard, number);
+        configure(shard, number);
     }
     // Opened beside those that were founded, so that no memory they gave back is counted for them.
-    let (founded_bytes, founded) = bytes_each(|number| open(&engine, number));
-    assert!(founded.iter().all(|shard| shard.state().settings.is_some()));
+    let (configured_bytes, configured) = bytes_each(|number| open(&engine, number));
+    assert!(configured.iter().all(|shard| shard.state().settings.is_some()));
 
     let disk = MemDisk::new();
     let journal = MemJournal::open(disk.clone(), JournalOptions::small()).unwrap();
     let disk_bytes = disk.used_bytes();
     let (group_bytes, _) = bytes_each(|number| {
         let group = GroupId(number);
-        journal.mark(group, Mark::Vote(Bytes::from(vec![1; 18])), Completion::None).unwrap();
+        journal.append_meta(group, MetaRecord::Vote(Bytes::from(vec![1; 18])), Completion::None).unwrap();
         let entry = LogRecord { index: 1, term: 1, payload: Bytes::from(vec![1; 100]) };
         journal.append(group, vec![entry], Completion::None).unwrap();
-        journal.mark(group, Mark::Committed(Bytes::from(vec![1; 17])), Completion::None).unwrap();
+        journal.append_meta(group, MetaRecord::Committed(Bytes::from(vec![1; 17])), Completion::None).unwrap();
     });
     let group_bytes = group_bytes - (disk.used_bytes() - disk_bytes) / SHARDS;
-    println!("a pristine shard: {pristine_bytes} bytes; a founded one: {founded_bytes}; a group: {group_bytes}");
-    assert!(founded_bytes <= SHARD_BYTES_MAX, "{founded_bytes} bytes a shard");
+    println!("a pristine shard: {pristine_bytes} bytes; a founded one: {configured_bytes}; a group: {group_bytes}");
+    assert!(configured_bytes <= SHARD_BYTES_MAX, "{configured_bytes} bytes a shard");
     assert!(group_bytes <= GROUP_BYTES_MAX, "{group_bytes} bytes a group");
     assert_eq!(journal.groups().len() as u64, SHARDS);
 }

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use kvorum_api::GroupId;
 use kvorum_storage::StorageError;
-use kvorum_storage::journal::{Completion, FileJournal, Journal, JournalOptions, LogRecord, Mark};
+use kvorum_storage::journal::{Completion, FileJournal, Journal, JournalOptions, LogRecord, MetaRecord};
 use std::path::Path;
 use std::sync::mpsc;
 use std::thread;
@@ -41,15 +41,15 @@ fn killed(dir: &Path) -> TempDir {
 }
 
 #[test]
-fn what_many_threads_were_told_survives_a_kill() {
+fn records_acked_to_many_threads_survive_a_kill() {
     let dir = TempDir::new().unwrap();
     let journal = FileJournal::open(dir.path(), options()).unwrap();
     let append = |group| {
         for index in 1..=60 {
-            let (done, told) = signal();
+            let (done, receiver) = signal();
             journal.append(GroupId(group), vec![record(index, 700)], done).unwrap();
             if index % 20 == 0 {
-                told.recv().unwrap().unwrap();
+                receiver.recv().unwrap().unwrap();
             }
         }
     };
@@ -69,12 +69,12 @@ fn what_many_threads_were_told_survives_a_kill() {
 
 /// J1: after a short rest the last batch is proven as well, without another one and without a stop.
 #[test]
-fn rot_in_the_last_batch_of_a_killed_journal_is_soon_refused() {
+fn corruption_in_the_last_batch_is_detected_after_a_short_idle() {
     let dir = TempDir::new().unwrap();
     let journal = FileJournal::open(dir.path(), options()).unwrap();
-    let (done, told) = signal();
+    let (done, receiver) = signal();
     journal.append(GroupId(1), vec![record(7, 200)], done).unwrap();
-    told.recv().unwrap().unwrap();
+    receiver.recv().unwrap().unwrap();
     let began = Instant::now();
     loop {
         let copy = killed(dir.path());
@@ -99,9 +99,9 @@ fn large_records_are_read_back() {
     let dir = TempDir::new().unwrap();
     let journal = FileJournal::open(dir.path(), options()).unwrap();
     let expected: Vec<_> = (1..=12).map(|index| record(index, 40 << 10)).collect();
-    let (done, told) = signal();
+    let (done, receiver) = signal();
     journal.append(GroupId(1), expected.clone(), done).unwrap();
-    told.recv().unwrap().unwrap();
+    receiver.recv().unwrap().unwrap();
     assert_eq!(journal.entries(GroupId(1), 0..100, usize::MAX).unwrap(), expected);
     drop(journal);
     let journal = FileJournal::open(dir.path(), options()).unwrap();
@@ -110,7 +110,7 @@ fn large_records_are_read_back() {
 
 /// Segments found on disk keep their size; new ones have the new size.
 #[test]
-fn another_segment_size_takes_over_what_is_there() {
+fn changing_the_segment_size_keeps_existing_segments() {
     let dir = TempDir::new().unwrap();
     let journal = FileJournal::open(dir.path(), options()).unwrap();
     journal.append(GroupId(1), (1..=200).map(|index| record(index, 600)).collect(), Completion::None).unwrap();
@@ -118,9 +118,9 @@ fn another_segment_size_takes_over_what_is_there() {
     let smaller = JournalOptions { segment_bytes: 16 << 10, ..options() };
     let journal = FileJournal::open(dir.path(), smaller.clone()).unwrap();
     journal.append(GroupId(1), (201..=300).map(|index| record(index, 600)).collect(), Completion::None).unwrap();
-    let (done, told) = signal();
-    journal.mark(GroupId(1), Mark::Purged { index: 250, log_id: Bytes::new() }, done).unwrap();
-    told.recv().unwrap().unwrap();
+    let (done, receiver) = signal();
+    journal.append_meta(GroupId(1), MetaRecord::Purged { index: 250, log_id: Bytes::new() }, done).unwrap();
+    receiver.recv().unwrap().unwrap();
     drop(journal);
     let journal = FileJournal::open(dir.path(), smaller).unwrap();
     let expected: Vec<_> = (251..=300).map(|index| record(index, 600)).collect();
@@ -129,7 +129,7 @@ fn another_segment_size_takes_over_what_is_there() {
 
 /// Files of others are left alone, and an impossible size is refused before anything is written.
 #[test]
-fn strangers_stay_and_nonsense_is_refused() {
+fn foreign_files_are_kept_and_invalid_options_rejected() {
     let dir = TempDir::new().unwrap();
     std::fs::write(dir.path().join("notes.txt"), "mine").unwrap();
     std::fs::write(dir.path().join("segment-xyz"), "mine").unwrap();

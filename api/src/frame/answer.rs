@@ -22,9 +22,9 @@
 //! ```
 
 use super::{
+    decode_error,
     read::{Read, Reader},
-    reply::{Frame, ReplyFormat},
-    unreadable,
+    reply::{FrameHeader, ReplyFormat},
     write::{Writer, flags},
 };
 use crate::{
@@ -32,21 +32,21 @@ use crate::{
     level::Mode,
     receipt::Receipt,
     token::SessionToken,
-    vector::Vector,
+    vector::VersionVector,
     version::{LogPosition, Version},
 };
 use bytes::Bytes;
 use std::{collections::BTreeMap, time::Duration};
 
-pub(super) const ANSWER_BYTES_MIN: usize = 8 + 1 + 1 + 1;
+pub(super) const RESPONSE_BYTES_MIN: usize = 8 + 1 + 1 + 1;
 /// Of a receipt: it says what the last one before it says.
-const REPEATS: u8 = 8;
+const SAME_AS_PREVIOUS: u8 = 8;
 const RESULT_BYTES_MIN: usize = 1 + 1;
 const PAIR_BYTES_MIN: usize = 4 + 4;
 
 /// One answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct Response {
     /// Of the call it answers.
     pub id: u64,
     /// What came of it.
@@ -59,7 +59,7 @@ pub enum Outcome {
     /// Of a get.
     Found {
         /// What is guaranteed.
-        delivered: Delivered,
+        delivered: WireReceipt,
         /// The entry, if there is one.
         entry: Option<Entry>,
         /// Siblings: what the asker has read, for the write that is to replace it. Else empty.
@@ -68,7 +68,7 @@ pub enum Outcome {
     /// Of a write.
     Written {
         /// What is guaranteed.
-        delivered: Delivered,
+        delivered: WireReceipt,
         /// False: a condition did not hold or a value was not a number; nothing happened.
         applied: bool,
         /// This request id had been applied before; this is its first outcome.
@@ -82,7 +82,7 @@ pub enum Outcome {
 
 /// What an answer guarantees.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Delivered {
+pub struct WireReceipt {
     /// The keyspace, by number: a token says it.
     pub keyspace: KeyspaceId,
     /// Everything else. Its node and stamp travel once, as those of the frame.
@@ -154,7 +154,7 @@ pub struct Failure {
     pub metadata: BTreeMap<String, String>,
 }
 
-impl Delivered {
+impl WireReceipt {
     /// What a session has seen with this answer.
     #[must_use]
     pub fn session_token(&self) -> SessionToken {
@@ -167,8 +167,8 @@ impl Delivered {
     }
 
     /// Whether the other one of the same frame says the same, the version aside.
-    pub(super) fn repeats(&self, other: &Delivered) -> bool {
-        self.keyspace == other.keyspace && self.receipt.repeats(&other.receipt)
+    pub(super) fn eq_ignoring_version(&self, other: &WireReceipt) -> bool {
+        self.keyspace == other.keyspace && self.receipt.eq_ignoring_version(&other.receipt)
     }
 
     /// `repeats`: the last one before it in its frame, which the reader knows.
@@ -192,28 +192,30 @@ impl Delivered {
         writer.u64(receipt.position.index);
         writer.u32(receipt.durable_replicas);
         receipt.version.iter().for_each(|version| writer.version(*version));
-        receipt.staleness.iter().for_each(|staleness| writer.u64(whole_ms(*staleness)));
-        receipt.at_risk.iter().for_each(|at_risk| writer.u64(whole_ms(*at_risk)));
+        receipt.staleness.iter().for_each(|staleness| writer.u64(ceil_ms(*staleness)));
+        receipt.at_risk.iter().for_each(|at_risk| writer.u64(ceil_ms(*at_risk)));
         if receipt.mode == Mode::Ap {
             writer.ack(receipt.ack);
             writer.vector(&receipt.seen);
         }
     }
 
-    fn read(reader: &mut Reader, frame: &Frame, before: Option<&Delivered>) -> Read<Self> {
+    fn read(reader: &mut Reader, frame: &FrameHeader, previous_receipt: Option<&WireReceipt>) -> Read<Self> {
         let flags = reader.flags(if frame.format == ReplyFormat::Whole { 7 } else { 15 })?;
-        if flags & REPEATS != 0 {
-            let Some(Delivered { keyspace, receipt }) = before.filter(|_| flags & !(REPEATS | 1) == 0) else {
-                return unreadable("a receipt refers to one before it, and there is none, or says more");
+        if flags & SAME_AS_PREVIOUS != 0 {
+            let Some(WireReceipt { keyspace, receipt }) =
+                previous_receipt.filter(|_| flags & !(SAME_AS_PREVIOUS | 1) == 0)
+            else {
+                return decode_error("a receipt refers to one before it, and there is none, or says more");
             };
             let version = if flags & 1 != 0 { Some(reader.version()?) } else { None };
-            return Ok(Delivered { keyspace: *keyspace, receipt: Receipt { version, ..receipt.clone() } });
+            return Ok(WireReceipt { keyspace: *keyspace, receipt: Receipt { version, ..receipt.clone() } });
         }
         let keyspace = KeyspaceId(reader.u32()?);
         let mode = match reader.u8()? {
             1 => Mode::Cp,
             2 => Mode::Ap,
-            other => return unreadable(format!("unknown mode {other}")),
+            other => return decode_error(format!("unknown mode {other}")),
         };
         let receipt = Receipt {
             mode,
@@ -227,20 +229,20 @@ impl Delivered {
             staleness: if flags & 2 != 0 { Some(Duration::from_millis(reader.u64()?)) } else { None },
             at_risk: if flags & 4 != 0 { Some(Duration::from_millis(reader.u64()?)) } else { None },
             ack: if mode == Mode::Ap { reader.ack()? } else { None },
-            seen: if mode == Mode::Ap { reader.vector()? } else { Vector::new() },
+            seen: if mode == Mode::Ap { reader.vector()? } else { VersionVector::new() },
             node: frame.node,
             stamp: frame.stamp,
         };
-        Ok(Delivered { keyspace, receipt })
+        Ok(WireReceipt { keyspace, receipt })
     }
 }
 
 /// Rounded up: what is answered is no older than this.
-fn whole_ms(staleness: Duration) -> u64 {
+fn ceil_ms(staleness: Duration) -> u64 {
     u64::try_from(staleness.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
-impl Answer {
+impl Response {
     /// Bytes of its encoding, at most.
     #[must_use]
     pub fn size(&self) -> usize {
@@ -259,7 +261,7 @@ impl Answer {
     }
 
     /// What it guarantees, if it is answered.
-    pub(super) fn delivered(&self) -> Option<&Delivered> {
+    pub(super) fn delivered(&self) -> Option<&WireReceipt> {
         match &self.outcome {
             Outcome::Found { delivered, .. } | Outcome::Written { delivered, .. } => Some(delivered),
             Outcome::Failed(_) => None,
@@ -293,11 +295,11 @@ impl Answer {
         }
     }
 
-    pub(super) fn read(reader: &mut Reader, frame: &Frame, before: Option<&Delivered>) -> Read<Self> {
+    pub(super) fn read(reader: &mut Reader, frame: &FrameHeader, previous_receipt: Option<&WireReceipt>) -> Read<Self> {
         let id = reader.u64()?;
         let outcome = match reader.u8()? {
             1 => {
-                let delivered = Delivered::read(reader, frame, before)?;
+                let delivered = WireReceipt::read(reader, frame, previous_receipt)?;
                 let flags = reader.flags(3)?;
                 let known = delivered.receipt.version.filter(|_| frame.format == ReplyFormat::Brief);
                 let entry = if flags & 1 != 0 { Some(Entry::read(reader, known)?) } else { None };
@@ -305,15 +307,15 @@ impl Answer {
                 Outcome::Found { delivered, entry, context }
             }
             2 => {
-                let delivered = Delivered::read(reader, frame, before)?;
+                let delivered = WireReceipt::read(reader, frame, previous_receipt)?;
                 let flags = reader.flags(3)?;
                 let results = reader.items(RESULT_BYTES_MIN, OperationResult::read)?;
                 Outcome::Written { delivered, applied: flags & 1 != 0, repeated: flags & 2 != 0, results }
             }
             3 => Outcome::Failed(Failure::read(reader)?),
-            other => return unreadable(format!("unknown kind of answer {other}")),
+            other => return decode_error(format!("unknown kind of answer {other}")),
         };
-        Ok(Answer { id, outcome })
+        Ok(Response { id, outcome })
     }
 }
 
@@ -410,7 +412,7 @@ impl OperationResult {
             2 => OperationStatus::NotANumber,
             3 => OperationStatus::Overflow,
             4 => OperationStatus::Skipped,
-            other => return unreadable(format!("unknown status {other}")),
+            other => return decode_error(format!("unknown status {other}")),
         };
         let flags = reader.flags(15)?;
         Ok(OperationResult {
@@ -419,7 +421,7 @@ impl OperationResult {
                 0 => Previous::None,
                 1 => Previous::Found(Entry::read(reader, None)?),
                 2 => Previous::Forgotten(reader.version()?),
-                _ => return unreadable("a previous entry is both found and forgotten"),
+                _ => return decode_error("a previous entry is both found and forgotten"),
             },
             number: if flags & 4 != 0 { Some(reader.i64()?) } else { None },
             version: if flags & 8 != 0 { Some(reader.version()?) } else { None },

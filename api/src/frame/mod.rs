@@ -25,9 +25,9 @@ mod request;
 mod tests;
 mod write;
 
-pub use answer::{Answer, Delivered, Entry, Failure, OperationResult, OperationStatus, Outcome, Previous};
-pub use reply::{Reply, ReplyFormat, ReplyWriter};
-pub use request::{Body, Call, Condition, Operation, Request, RequestParts};
+pub use answer::{Entry, Failure, OperationResult, OperationStatus, Outcome, Previous, Response, WireReceipt};
+pub use reply::{ReplyFormat, ReplyWriter, ResponseFrame};
+pub use request::{Body, Call, Condition, Operation, Request, RequestIdSuffix};
 
 use thiserror::Error;
 
@@ -50,8 +50,8 @@ pub const BYTES_MAX: usize = 4 << 20;
 /// Bytes that are no frame.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("frame: {0}")]
-pub struct FrameUnreadable(pub String);
+pub struct FrameDecodeError(pub String);
 
-fn unreadable<T>(why: impl Into<String>) -> Result<T, FrameUnreadable> {
-    Err(FrameUnreadable(why.into()))
+fn decode_error<T>(why: impl Into<String>) -> Result<T, FrameDecodeError> {
+    Err(FrameDecodeError(why.into()))
 }

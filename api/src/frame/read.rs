@@ -2,16 +2,16 @@
 //!
 //! **Invariant.** Never reads past the end and never allocates for what is announced but cannot be there.
 
-use super::{FrameUnreadable, unreadable};
+use super::{FrameDecodeError, decode_error};
 use crate::{
     level::{ReadLevel, WriteAck},
-    vector::Vector,
+    vector::VersionVector,
     version::Version,
 };
 use bytes::{Buf as _, Bytes};
 use std::time::Duration;
 
-pub(super) type Read<T> = Result<T, FrameUnreadable>;
+pub(super) type Read<T> = Result<T, FrameDecodeError>;
 
 /// What is left of a frame.
 pub(super) struct Reader(Bytes);
@@ -22,14 +22,14 @@ impl Reader {
         let mut reader = Reader(frame);
         match reader.u8()? {
             version if (1..=newest).contains(&version) => Ok((reader, version)),
-            other => unreadable(format!("version {other} is not known to this build, which speaks version {newest}")),
+            other => decode_error(format!("version {other} is not known to this build, which speaks version {newest}")),
         }
     }
 
     fn need(&self, bytes: usize) -> Read<()> {
         match self.0.len() >= bytes {
             true => Ok(()),
-            false => unreadable(format!("cut off: {bytes} bytes are announced, {} are left", self.0.len())),
+            false => decode_error(format!("cut off: {bytes} bytes are announced, {} are left", self.0.len())),
         }
     }
 
@@ -75,7 +75,7 @@ impl Reader {
         let bytes = self.bytes()?;
         match std::str::from_utf8(&bytes) {
             Ok(text) => Ok(text.to_owned()),
-            Err(_) => unreadable("a text is not UTF-8"),
+            Err(_) => decode_error("a text is not UTF-8"),
         }
     }
 
@@ -84,7 +84,7 @@ impl Reader {
         let flags = self.u8()?;
         match flags & !known {
             0 => Ok(flags),
-            unknown => unreadable(format!("unknown flags {unknown:#04x}")),
+            unknown => decode_error(format!("unknown flags {unknown:#04x}")),
         }
     }
 
@@ -99,7 +99,7 @@ impl Reader {
             5 => ReadLevel::One,
             6 => ReadLevel::Quorum,
             7 => ReadLevel::All,
-            other => return unreadable(format!("unknown level {other}")),
+            other => return decode_error(format!("unknown level {other}")),
         }))
     }
 
@@ -111,12 +111,12 @@ impl Reader {
             2 => WriteAck::Quorum,
             3 => WriteAck::All,
             4 => WriteAck::LocalQuorum,
-            other => return unreadable(format!("unknown acknowledgement {other}")),
+            other => return decode_error(format!("unknown acknowledgement {other}")),
         }))
     }
 
-    pub fn vector(&mut self) -> Read<Vector> {
-        Vector::decode_from(&mut self.0).map_or_else(|| unreadable("a vector is cut off or out of order"), Ok)
+    pub fn vector(&mut self) -> Read<VersionVector> {
+        VersionVector::decode_from(&mut self.0).map_or_else(|| decode_error("a vector is cut off or out of order"), Ok)
     }
 
     /// How many items follow, each of at least `bytes_min` bytes.
@@ -135,7 +135,7 @@ impl Reader {
     pub fn finish(self) -> Read<()> {
         match self.0.len() {
             0 => Ok(()),
-            left => unreadable(format!("{left} bytes are left over")),
+            left => decode_error(format!("{left} bytes are left over")),
         }
     }
 }

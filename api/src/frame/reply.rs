@@ -3,8 +3,8 @@
 //! **Invariant.** What is read does not depend on the format that was written.
 
 use super::{
-    CALLS_MAX, FrameUnreadable,
-    answer::{ANSWER_BYTES_MIN, Answer, Delivered},
+    CALLS_MAX, FrameDecodeError,
+    answer::{RESPONSE_BYTES_MIN, Response, WireReceipt},
     read::Reader,
     write::Writer,
 };
@@ -13,13 +13,13 @@ use bytes::Bytes;
 
 /// One frame of answers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reply {
+pub struct ResponseFrame {
     /// Who answers.
     pub node: NodeId,
     /// Its clock, to be handed on with the next request.
     pub stamp: Stamp,
     /// In any order.
-    pub answers: Vec<Answer>,
+    pub answers: Vec<Response>,
 }
 
 /// How replies are written. Numbers are on the wire: append only.
@@ -46,11 +46,11 @@ pub struct ReplyWriter {
     writer: Writer,
     count: usize,
     /// What the last answer that guarantees anything says, its version aside.
-    before: Option<Delivered>,
+    previous: Option<WireReceipt>,
 }
 
 /// What a frame says for all of its answers.
-pub(super) struct Frame {
+pub(super) struct FrameHeader {
     pub(super) format: ReplyFormat,
     pub(super) node: NodeId,
     pub(super) stamp: Stamp,
@@ -59,8 +59,8 @@ pub(super) struct Frame {
 impl ReplyFormat {
     /// The newest that a client reads which says so in [`REPLIES`](super::REPLIES), or nothing.
     #[must_use]
-    pub fn read_by(said: Option<&str>) -> Self {
-        match said.and_then(|said| said.parse::<u64>().ok()) {
+    pub fn negotiate(header: Option<&str>) -> Self {
+        match header.and_then(|header| header.parse::<u64>().ok()) {
             None | Some(0 | 1) => ReplyFormat::Whole,
             Some(_) => ReplyFormat::Brief,
         }
@@ -68,7 +68,7 @@ impl ReplyFormat {
 
     /// What a client of this build says in [`REPLIES`](super::REPLIES).
     #[must_use]
-    pub fn said() -> String {
+    pub fn header_value() -> String {
         (NEWEST as u8).to_string()
     }
 }
@@ -80,19 +80,19 @@ impl ReplyWriter {
         let mut writer = Writer::new(format as u8, bytes);
         // Who answers, its clock, and how many answers there are, is known in the end.
         [0; HEAD_BYTES - 1].iter().for_each(|byte| writer.u8(*byte));
-        ReplyWriter { format, writer, count: 0, before: None }
+        ReplyWriter { format, writer, count: 0, previous: None }
     }
 
     /// One more answer.
-    pub fn push(&mut self, answer: &Answer) {
+    pub fn push(&mut self, answer: &Response) {
         let delivered = answer.delivered();
-        let repeats = match (&self.before, delivered) {
-            (Some(before), Some(delivered)) => before.repeats(delivered),
+        let repeats = match (&self.previous, delivered) {
+            (Some(previous), Some(delivered)) => previous.eq_ignoring_version(delivered),
             _ => false,
         };
         answer.write(&mut self.writer, self.format, repeats);
         if self.format == ReplyFormat::Brief && !repeats {
-            self.before = delivered.cloned().or(self.before.take());
+            self.previous = delivered.cloned().or(self.previous.take());
         }
         self.count += 1;
     }
@@ -119,34 +119,37 @@ impl ReplyWriter {
     }
 }
 
-impl Reply {
+impl ResponseFrame {
     /// Its bytes.
     #[must_use]
     pub fn encode(&self, format: ReplyFormat) -> Bytes {
-        let bytes = HEAD_BYTES + self.answers.iter().map(Answer::size).sum::<usize>();
+        let bytes = HEAD_BYTES + self.answers.iter().map(Response::size).sum::<usize>();
         let mut writer = ReplyWriter::new(format, bytes);
         self.answers.iter().for_each(|answer| writer.push(answer));
         writer.finish(self.node, self.stamp)
     }
 
-    /// The reverse of [`Reply::encode`].
+    /// The reverse of [`ResponseFrame::encode`].
     ///
     /// # Errors
     /// Other bytes.
-    pub fn decode(frame: Bytes) -> Result<Self, FrameUnreadable> {
+    pub fn decode(frame: Bytes) -> Result<Self, FrameDecodeError> {
         let (mut reader, version) = Reader::new(frame, NEWEST as u8)?;
         let format = if version == 1 { ReplyFormat::Whole } else { ReplyFormat::Brief };
-        let frame = Frame { format, node: NodeId(reader.u64()?), stamp: Stamp(reader.u64()?) };
-        let count = reader.count(ANSWER_BYTES_MIN)?;
+        let frame = FrameHeader { format, node: NodeId(reader.u64()?), stamp: Stamp(reader.u64()?) };
+        let count = reader.count(RESPONSE_BYTES_MIN)?;
         // An answer is larger here than on the wire: more than a server sends is believed once it is there.
-        let (mut answers, mut before) = (Vec::<Answer>::with_capacity(count.min(CALLS_MAX)), None);
-        for place in 0..count {
-            let answer =
-                Answer::read(&mut reader, &frame, before.and_then(|before: usize| answers[before].delivered()))?;
-            before = answer.delivered().map(|_| place).or(before);
+        let (mut answers, mut previous) = (Vec::<Response>::with_capacity(count.min(CALLS_MAX)), None);
+        for index in 0..count {
+            let answer = Response::read(
+                &mut reader,
+                &frame,
+                previous.and_then(|previous: usize| answers[previous].delivered()),
+            )?;
+            previous = answer.delivered().map(|_| index).or(previous);
             answers.push(answer);
         }
         reader.finish()?;
-        Ok(Reply { node: frame.node, stamp: frame.stamp, answers })
+        Ok(ResponseFrame { node: frame.node, stamp: frame.stamp, answers })
     }
 }

@@ -18,9 +18,8 @@
 //! must be read for ever.
 
 use super::{
-    BYTES_MAX, CALLS_MAX, FORMAT, FrameUnreadable, OPERATIONS_MAX,
+    BYTES_MAX, CALLS_MAX, FORMAT, FrameDecodeError, OPERATIONS_MAX, decode_error,
     read::{Read, Reader},
-    unreadable,
     write::{Writer, flags, size},
 };
 use crate::{
@@ -85,14 +84,14 @@ pub enum Body {
     /// One change.
     Single {
         /// What makes it safe to repeat.
-        request: Option<RequestParts>,
+        request: Option<RequestIdSuffix>,
         /// The change.
         operation: Operation,
     },
     /// Several changes, atomic within one shard.
     Batch {
         /// What makes it safe to repeat.
-        request: Option<RequestParts>,
+        request: Option<RequestIdSuffix>,
         /// The changes.
         operations: Vec<Operation>,
     },
@@ -100,7 +99,7 @@ pub enum Body {
 
 /// The parts of a request id that its frame does not say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RequestParts {
+pub struct RequestIdSuffix {
     /// Grows by one per request, starts at 1.
     pub sequence: u64,
     /// The client's stamp when the request was first sent.
@@ -202,7 +201,7 @@ impl Request {
     ///
     /// # Errors
     /// Other bytes, or more calls, operations or bytes than one frame may have.
-    pub fn decode(frame: Bytes) -> Result<Self, FrameUnreadable> {
+    pub fn decode(frame: Bytes) -> Result<Self, FrameDecodeError> {
         let bytes = frame.len();
         let (mut reader, _version) = Reader::new(frame, FORMAT)?;
         let mut request = Request {
@@ -217,10 +216,10 @@ impl Request {
         // Judged before they are read: small calls are larger here than on the wire.
         let calls = reader.count(CALL_BYTES_MIN)?;
         if calls > CALLS_MAX {
-            return unreadable(format!("has {calls} calls, the limit frame_calls_max is {CALLS_MAX}: send several"));
+            return decode_error(format!("has {calls} calls, the limit frame_calls_max is {CALLS_MAX}: send several"));
         }
         if bytes > BYTES_MAX && calls > 1 {
-            return unreadable(format!(
+            return decode_error(format!(
                 "has {bytes} bytes in {calls} calls, the limit frame_bytes_max is {BYTES_MAX}: send several, a larger \
                  call alone"
             ));
@@ -306,7 +305,7 @@ impl Call {
                 let (request, ack) = read_parts(reader)?;
                 (ack, Body::Single { request, operation: Operation::read(kind - 2, reader)? })
             }
-            other => return unreadable(format!("unknown kind of call {other}")),
+            other => return decode_error(format!("unknown kind of call {other}")),
         };
         Ok(Call { id, deadline_ms, epoch, ack, body })
     }
@@ -380,7 +379,7 @@ impl Operation {
             1 => reader.flags(RETURNS_PREVIOUS | HAS_TTL)?,
             2 | 3 => reader.flags(RETURNS_PREVIOUS)?,
             4 | 5 => reader.flags(0)?,
-            other => return unreadable(format!("unknown kind of operation {other}")),
+            other => return decode_error(format!("unknown kind of operation {other}")),
         };
         let return_previous = flags & RETURNS_PREVIOUS != 0;
         if kind == 3 {
@@ -439,7 +438,7 @@ impl Condition {
             3 => Condition::Value(reader.bytes()?),
             4 => Condition::Present,
             5 => Condition::Seen(reader.bytes()?),
-            other => return unreadable(format!("unknown condition {other}")),
+            other => return decode_error(format!("unknown condition {other}")),
         })
     }
 }
@@ -448,14 +447,14 @@ fn level_size(level: Option<ReadLevel>) -> usize {
     if matches!(level, Some(ReadLevel::Bounded(_))) { 5 } else { 1 }
 }
 
-fn parts_size(parts: Option<RequestParts>, ack: Option<WriteAck>) -> usize {
+fn parts_size(parts: Option<RequestIdSuffix>, ack: Option<WriteAck>) -> usize {
     1 + parts.map_or(0, |_| 16) + ack.map_or(0, |_| 1)
 }
 
 fn read_batch(reader: &mut Reader, operations_left: &mut usize) -> Read<Vec<Operation>> {
     let count = reader.count(OPERATION_BYTES_MIN)?;
     let Some(left) = operations_left.checked_sub(count) else {
-        return unreadable(format!("has more operations than the limit frame_operations_max of {OPERATIONS_MAX}"));
+        return decode_error(format!("has more operations than the limit frame_operations_max of {OPERATIONS_MAX}"));
     };
     *operations_left = left;
     let mut operations = Vec::with_capacity(count);
@@ -466,7 +465,7 @@ fn read_batch(reader: &mut Reader, operations_left: &mut usize) -> Read<Vec<Oper
     Ok(operations)
 }
 
-fn write_parts(writer: &mut Writer, parts: Option<RequestParts>, ack: Option<WriteAck>) {
+fn write_parts(writer: &mut Writer, parts: Option<RequestIdSuffix>, ack: Option<WriteAck>) {
     writer.u8(flags([parts.is_some(), ack.is_some()]));
     if let Some(parts) = parts {
         writer.u64(parts.sequence);
@@ -477,11 +476,11 @@ fn write_parts(writer: &mut Writer, parts: Option<RequestParts>, ack: Option<Wri
     }
 }
 
-fn read_parts(reader: &mut Reader) -> Read<(Option<RequestParts>, Option<WriteAck>)> {
+fn read_parts(reader: &mut Reader) -> Read<(Option<RequestIdSuffix>, Option<WriteAck>)> {
     let flags = reader.flags(HAS_ID | HAS_ACK)?;
     let has_id = flags & HAS_ID != 0;
     let parts =
-        if has_id { Some(RequestParts { sequence: reader.u64()?, first_sent: Stamp(reader.u64()?) }) } else { None };
+        if has_id { Some(RequestIdSuffix { sequence: reader.u64()?, first_sent: Stamp(reader.u64()?) }) } else { None };
     let ack = if flags & HAS_ACK != 0 { reader.ack()? } else { None };
     Ok((parts, ack))
 }

@@ -5,7 +5,7 @@ use crate::{
     ids::{Actor, KeyspaceId, NodeId, ShardId, StartCount},
     level::{Mode, ReadLevel, WriteAck},
     receipt::Receipt,
-    vector::Vector,
+    vector::VersionVector,
     version::{LogPosition, Stamp, Version},
 };
 use bytes::Bytes;
@@ -76,7 +76,7 @@ fn operation() -> impl Strategy<Value = Operation> {
 fn call() -> impl Strategy<Value = Call> {
     let parts = || {
         let parts =
-            any::<(u64, u64)>().prop_map(|(sequence, first)| RequestParts { sequence, first_sent: Stamp(first) });
+            any::<(u64, u64)>().prop_map(|(sequence, first)| RequestIdSuffix { sequence, first_sent: Stamp(first) });
         option::of(parts)
     };
     let body = prop_oneof![
@@ -111,7 +111,7 @@ fn entry() -> impl Strategy<Value = Entry> {
 }
 
 /// Of a frame of node 7 at stamp 8.
-fn delivered() -> impl Strategy<Value = Delivered> {
+fn delivered() -> impl Strategy<Value = WireReceipt> {
     let receipt = (
         prop_oneof![Just(Mode::Cp), Just(Mode::Ap)],
         option::of(level()),
@@ -124,7 +124,7 @@ fn delivered() -> impl Strategy<Value = Delivered> {
     let ack = prop_oneof![Just(None), proptest::sample::select(&WriteAck::ALL[..]).prop_map(Some)];
     let run = (1..9u64, 1..9u64, any::<u32>());
     let seen = proptest::collection::vec(run, 0..4).prop_map(|runs| {
-        let mut seen = Vector::new();
+        let mut seen = VersionVector::new();
         for (node, first, more) in runs {
             seen.add_run(Actor { node: NodeId(node), start: StartCount(1) }, first, first + u64::from(more));
         }
@@ -146,9 +146,9 @@ fn delivered() -> impl Strategy<Value = Delivered> {
             at_risk: staleness.filter(|_| mode == Mode::Ap).map(|ms| Duration::from_millis(ms.into())),
             stamp: Stamp(8),
             ack: if mode == Mode::Ap { ack } else { None },
-            seen: if mode == Mode::Ap { seen } else { Vector::new() },
+            seen: if mode == Mode::Ap { seen } else { VersionVector::new() },
         };
-        Delivered { keyspace: KeyspaceId(keyspace), receipt }
+        WireReceipt { keyspace: KeyspaceId(keyspace), receipt }
     })
 }
 
@@ -166,7 +166,7 @@ fn result() -> impl Strategy<Value = OperationResult> {
         .prop_map(|(status, previous, number, version)| OperationResult { status, previous, number, version })
 }
 
-fn answer() -> impl Strategy<Value = Answer> {
+fn answer() -> impl Strategy<Value = Response> {
     let failure = (any::<u8>(), ".{0,9}", ".{0,30}", proptest::collection::btree_map(".{0,5}", ".{0,9}", 0..4))
         .prop_map(|(code, reason, message, metadata)| Failure { code, reason, message, metadata });
     let outcome = prop_oneof![
@@ -180,12 +180,12 @@ fn answer() -> impl Strategy<Value = Answer> {
         ),
         failure.prop_map(Outcome::Failed),
     ];
-    (any::<u64>(), outcome).prop_map(|(id, outcome)| Answer { id, outcome })
+    (any::<u64>(), outcome).prop_map(|(id, outcome)| Response { id, outcome })
 }
 
 proptest! {
     #[test]
-    fn a_request_round_trips_in_as_many_bytes_as_it_says(request in request()) {
+    fn request_round_trips_with_exact_size(request in request()) {
         let frame = request.encode();
         prop_assert_eq!(frame.len(), request.size());
         prop_assert_eq!(Request::decode(frame), Ok(request));
@@ -193,40 +193,40 @@ proptest! {
 
     /// Also where answers say the same as others before them.
     #[test]
-    fn a_reply_round_trips(mut answers in vec(answer(), 0..6), alike in vec(any::<(usize, usize)>(), 0..4)) {
+    fn reply_round_trips(mut answers in vec(answer(), 0..6), duplicates in vec(any::<(usize, usize)>(), 0..4)) {
         let count = answers.len();
-        for (from, to) in alike.into_iter().filter(|_| count > 0).map(|(from, to)| (from % count, to % count)) {
+        for (from, to) in duplicates.into_iter().filter(|_| count > 0).map(|(from, to)| (from % count, to % count)) {
             answers[to] = answers[from].clone();
         }
-        let reply = Reply { node: NodeId(7), stamp: Stamp(8), answers };
-        let sizes: usize = reply.answers.iter().map(Answer::size).sum();
+        let reply = ResponseFrame { node: NodeId(7), stamp: Stamp(8), answers };
+        let sizes: usize = reply.answers.iter().map(Response::size).sum();
         let [whole, brief] = FORMATS.map(|format| reply.encode(format));
         prop_assert!(whole.len() <= 21 + sizes, "an answer says at least its bytes");
         prop_assert!(brief.len() <= whole.len());
-        prop_assert_eq!(Reply::decode(whole), Ok(reply.clone()));
-        prop_assert_eq!(Reply::decode(brief), Ok(reply));
+        prop_assert_eq!(ResponseFrame::decode(whole), Ok(reply.clone()));
+        prop_assert_eq!(ResponseFrame::decode(brief), Ok(reply));
     }
 
     /// Bytes that are nearly a frame go deeper than random ones.
     #[test]
-    fn no_damage_makes_decoding_panic(
+    fn corrupted_frames_do_not_panic(
         request in request(), answers in vec(answer(), 0..4), at: usize, to: u8, cut: usize
     ) {
-        let reply = Reply { node: NodeId(7), stamp: Stamp(8), answers };
+        let reply = ResponseFrame { node: NodeId(7), stamp: Stamp(8), answers };
         for frame in [request.encode(), reply.encode(ReplyFormat::Whole), reply.encode(ReplyFormat::Brief)] {
             let mut damaged = frame.to_vec();
             let place = at % damaged.len();
             damaged[place] = to;
-            let _ = (Request::decode(damaged.clone().into()), Reply::decode(damaged.into()));
+            let _ = (Request::decode(damaged.clone().into()), ResponseFrame::decode(damaged.into()));
             let part = frame.slice(..cut % frame.len());
-            prop_assert!(Request::decode(part.clone()).is_err() && Reply::decode(part).is_err());
+            prop_assert!(Request::decode(part.clone()).is_err() && ResponseFrame::decode(part).is_err());
         }
     }
 }
 
 /// A frame of the format this build speaks, with anything behind; one that is read says what it holds.
 #[test]
-fn fuzz_no_bytes_make_decoding_panic() {
+fn fuzz_decode_rejects_or_round_trips() {
     bolero::check!().with_iterations(2_000).with_max_len(400).for_each(|input: &[u8]| {
         let Some((choice, rest)) = input.split_first() else { return };
         let format = if *choice == 0 { rest.first().copied().unwrap_or_default() } else { 1 + choice % 2 };
@@ -234,9 +234,9 @@ fn fuzz_no_bytes_make_decoding_panic() {
         if let Ok(request) = Request::decode(frame.clone()) {
             assert_eq!(Request::decode(request.encode()), Ok(request));
         }
-        if let Ok(reply) = Reply::decode(frame) {
+        if let Ok(reply) = ResponseFrame::decode(frame) {
             for format in FORMATS {
-                assert_eq!(Reply::decode(reply.encode(format)).as_ref(), Ok(&reply));
+                assert_eq!(ResponseFrame::decode(reply.encode(format)).as_ref(), Ok(&reply));
             }
         }
     });
@@ -244,7 +244,7 @@ fn fuzz_no_bytes_make_decoding_panic() {
 
 fn one_of_each() -> Request {
     let version = Version { stamp: Stamp(5), actor: Actor { node: NodeId(1), start: StartCount(2) } };
-    let request = Some(RequestParts { sequence: 3, first_sent: Stamp(4) });
+    let request = Some(RequestIdSuffix { sequence: 3, first_sent: Stamp(4) });
     let key = Bytes::from_static(b"k");
     let put = Operation::Put {
         key: key.clone(),
@@ -287,7 +287,7 @@ fn digits(text: &str, parts: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn version_1_of_a_request_is_what_it_was() {
+fn request_version_1_golden_bytes() {
     let expected = "
         01 0000000000000001 00000000000000000000000000000002 0000000000000003
         00000006 6f7264657273 00000000 00000001 74 00000003
@@ -300,7 +300,7 @@ fn version_1_of_a_request_is_what_it_was() {
     assert_eq!(hex(&one_of_each().encode()), digits(expected, &[("KEY", "00000001 6b")]));
 }
 
-fn reply_of_each() -> Reply {
+fn reply_of_each() -> ResponseFrame {
     let version = Version { stamp: Stamp(5), actor: Actor { node: NodeId(1), start: StartCount(2) } };
     let receipt = Receipt {
         mode: Mode::Cp,
@@ -317,9 +317,9 @@ fn reply_of_each() -> Reply {
         at_risk: None,
         stamp: Stamp(8),
         ack: None,
-        seen: Vector::new(),
+        seen: VersionVector::new(),
     };
-    let delivered = Delivered { keyspace: KeyspaceId(10), receipt };
+    let delivered = WireReceipt { keyspace: KeyspaceId(10), receipt };
     let entry = Entry { value: Bytes::from_static(b"v"), values: Vec::new(), version, expires_ms: Some(11) };
     let result = OperationResult {
         status: OperationStatus::ConditionFailed,
@@ -337,12 +337,12 @@ fn reply_of_each() -> Reply {
         Outcome::Written { delivered: delivered.clone(), applied: true, repeated: false, results: vec![result] };
     let outcomes =
         [Outcome::Found { delivered, entry: Some(entry), context: Bytes::new() }, written, Outcome::Failed(failure)];
-    let answers = outcomes.into_iter().zip(1..).map(|(outcome, id)| Answer { id, outcome });
-    Reply { node: NodeId(7), stamp: Stamp(8), answers: answers.collect() }
+    let answers = outcomes.into_iter().zip(1..).map(|(outcome, id)| Response { id, outcome });
+    ResponseFrame { node: NodeId(7), stamp: Stamp(8), answers: answers.collect() }
 }
 
 #[test]
-fn version_1_of_a_reply_is_what_it_was() {
+fn reply_version_1_golden_bytes() {
     let expected = "
         01 0000000000000007 0000000000000008 00000003
         0000000000000001 01 DELIVERED 01 ENTRY
@@ -365,7 +365,7 @@ const PARTS_OF_A_REPLY: [(&str, &str); 3] = [
 
 /// The first entry has the version of its receipt, and the second receipt says what the first one says.
 #[test]
-fn version_2_of_a_reply_is_what_it_was() {
+fn reply_version_2_golden_bytes() {
     let expected = "
         02 0000000000000007 0000000000000008 00000003
         0000000000000001 01 DELIVERED 01 05 00000001 76 000000000000000b
@@ -377,19 +377,19 @@ fn version_2_of_a_reply_is_what_it_was() {
 }
 
 #[test]
-fn who_does_not_say_what_it_reads_gets_the_first_version() {
-    let said = [None, Some("x"), Some("0"), Some("1"), Some("2"), Some("700")].map(ReplyFormat::read_by);
+fn missing_or_invalid_header_negotiates_version_1() {
+    let formats = [None, Some("x"), Some("0"), Some("1"), Some("2"), Some("700")].map(ReplyFormat::negotiate);
     let [whole, brief] = FORMATS;
-    assert_eq!(said, [whole, whole, whole, whole, brief, brief]);
-    assert_eq!(ReplyFormat::read_by(Some(&ReplyFormat::said())), brief);
+    assert_eq!(formats, [whole, whole, whole, whole, brief, brief]);
+    assert_eq!(ReplyFormat::negotiate(Some(&ReplyFormat::header_value())), brief);
 }
 
 /// What refers to a receipt that is not there, or says more than a version of its own, is no frame.
 #[test]
-fn a_receipt_that_refers_to_nothing_is_refused() {
+fn reference_to_missing_receipt_is_rejected() {
     let reply = |flags: u8| {
         let answer = [&[0, 0, 0, 0, 0, 0, 0, 1, 1, flags][..], &[0; 25]].concat();
-        Reply::decode([&[2][..], &[0; 16], &[0, 0, 0, 1], &answer].concat().into()).unwrap_err().to_string()
+        ResponseFrame::decode([&[2][..], &[0; 16], &[0, 0, 0, 1], &answer].concat().into()).unwrap_err().to_string()
     };
     assert!(reply(8).contains("refers to one before it") && reply(9).contains("refers to one before it"));
     assert!(reply(16).contains("unknown flags"));
@@ -397,7 +397,7 @@ fn a_receipt_that_refers_to_nothing_is_refused() {
 
 /// An announced count costs nothing until its items are there.
 #[test]
-fn nothing_is_allocated_for_what_cannot_be_there() {
+fn oversized_count_is_rejected_before_allocating() {
     let mut frame = Request::default().encode().to_vec();
     let count = frame.len() - 4;
     frame[count..].copy_from_slice(&u32::MAX.to_be_bytes());
@@ -415,7 +415,7 @@ fn decoding_copies_no_value() {
 }
 
 #[test]
-fn too_many_calls_and_too_many_bytes_are_refused_by_the_name_of_the_limit() {
+fn oversized_frames_are_rejected_by_limit_name() {
     let get = |key: Bytes| Call { id: 1, deadline_ms: 0, epoch: 0, ack: None, body: Body::Get { key, level: None } };
     let many = Request { calls: vec![get(Bytes::new()); CALLS_MAX + 1], ..Request::default() };
     assert!(Request::decode(many.encode()).unwrap_err().to_string().contains("frame_calls_max"));
@@ -432,10 +432,10 @@ fn too_many_calls_and_too_many_bytes_are_refused_by_the_name_of_the_limit() {
 }
 
 #[test]
-fn another_version_and_unknown_numbers_are_refused_with_a_sentence() {
+fn unknown_version_and_kind_are_rejected() {
     let newer = Request::decode(Bytes::from_static(&[2, 0])).unwrap_err().to_string();
     assert_eq!(newer, "frame: version 2 is not known to this build, which speaks version 1");
-    assert!(Request::decode(Bytes::new()).is_err() && Reply::decode(Bytes::new()).is_err());
+    assert!(Request::decode(Bytes::new()).is_err() && ResponseFrame::decode(Bytes::new()).is_err());
     let get = Body::Get { key: Bytes::new(), level: None };
     let call = Call { id: 1, deadline_ms: 0, epoch: 0, ack: None, body: get };
     let frame = Request { calls: vec![call], ..Request::default() }.encode();
@@ -446,7 +446,7 @@ fn another_version_and_unknown_numbers_are_refused_with_a_sentence() {
 }
 
 #[test]
-fn a_token_is_derived_from_what_was_delivered() {
+fn session_token_is_derived_from_the_receipt() {
     let receipt = Receipt {
         mode: Mode::Cp,
         level: None,
@@ -461,9 +461,9 @@ fn a_token_is_derived_from_what_was_delivered() {
         at_risk: None,
         stamp: Stamp(9),
         ack: None,
-        seen: Vector::new(),
+        seen: VersionVector::new(),
     };
-    let token = Delivered { keyspace: KeyspaceId(6), receipt }.session_token();
+    let token = WireReceipt { keyspace: KeyspaceId(6), receipt }.session_token();
     assert_eq!((token.keyspace, token.stamp), (KeyspaceId(6), Stamp(9)));
     assert_eq!(token.shards[&ShardId(3)].position, LogPosition { term: 4, index: 5 });
     assert_eq!(token.shards[&ShardId(3)].incarnation, 2);

@@ -2,7 +2,7 @@
 
 use crate::{
     level::{ReadLevel, WriteAck},
-    vector::Vector,
+    vector::VersionVector,
     version::Version,
 };
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -80,7 +80,7 @@ impl Writer {
         });
     }
 
-    pub fn vector(&mut self, vector: &Vector) {
+    pub fn vector(&mut self, vector: &VersionVector) {
         vector.encode_into(&mut self.0);
     }
 
@@ -100,7 +100,7 @@ impl Writer {
 
 /// The bits of those that are true, the first one lowest.
 pub(super) fn flags<const N: usize>(bits: [bool; N]) -> u8 {
-    bits.into_iter().enumerate().fold(0, |flags, (place, bit)| flags | u8::from(bit) << place)
+    bits.into_iter().enumerate().fold(0, |flags, (index, bit)| flags | u8::from(bit) << index)
 }
 
 /// Bytes of a text or of bytes on the wire.

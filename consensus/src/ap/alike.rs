@@ -16,7 +16,7 @@ use super::{
 use crate::cp::codec::{DecodeError, Reader, begin};
 use bytes::{BufMut, Bytes};
 use kvorum_api::Version;
-use kvorum_storage::{Entry, Imprint};
+use kvorum_storage::{Entry, EntryDigest};
 
 /// Have you got the same under these keys?
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub(super) struct AskAlike {
     /// The asker's epoch: who is behind it waits for its map before it answers.
     pub(super) epoch: u64,
     /// Placement keys, and what the asker has there.
-    pub(super) has: Vec<(Bytes, Imprint)>,
+    pub(super) has: Vec<(Bytes, EntryDigest)>,
 }
 
 /// Where a replica has something else.
@@ -36,8 +36,8 @@ pub(super) struct Differing {
 }
 
 /// What tells an entry from every other one, and from none.
-pub(super) fn imprint_of(entry: Option<&Entry>) -> Imprint {
-    entry.map_or(Imprint { version: Version::default(), mark: 0 }, Entry::imprint)
+pub(super) fn imprint_of(entry: Option<&Entry>) -> EntryDigest {
+    entry.map_or(EntryDigest { version: Version::default(), context_hash: 0 }, Entry::digest)
 }
 
 impl AskAlike {
@@ -79,7 +79,7 @@ impl LeaderlessReplica {
         if !self.is_ready() {
             return Err(format!("replica {} is still being made", self.id()));
         }
-        let (keys, theirs): (Vec<Bytes>, Vec<Imprint>) = has.into_iter().unzip();
+        let (keys, theirs): (Vec<Bytes>, Vec<EntryDigest>) = has.into_iter().unzip();
         let entries = self.look_up_all(keys).await.map_err(|error| error.to_string())?;
         let pairs = entries.iter().zip(theirs).enumerate();
         let differing = pairs.filter(|(_, (entry, theirs))| imprint_of(entry.as_ref()) != *theirs);
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn what_is_said_is_heard_and_stays_what_it_was() {
-        let imprint = Imprint { version: Version { stamp: Stamp(7), ..Version::default() }, mark: 0 };
+        let imprint = EntryDigest { version: Version { stamp: Stamp(7), ..Version::default() }, context_hash: 0 };
         let asked = AskAlike { epoch: 5, has: vec![("k".into(), imprint)] };
         #[rustfmt::skip]
         let fixture: &[u8] = &[

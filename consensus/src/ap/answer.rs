@@ -14,7 +14,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{ReplicaId, Stamp};
-use kvorum_storage::{Entry, StorageError, merging::Merge};
+use kvorum_storage::{Entry, StorageError, merging::ApRecord};
 use std::{sync::Arc, time::Duration};
 
 /// The epoch of who may lack what it has confirmed (rule W1).
@@ -82,27 +82,27 @@ impl LeaderlessReplica {
     }
 
     async fn answer_store(&self, from: ReplicaId, payload: Bytes) -> Result<Bytes, String> {
-        let merge = Merge::decode(payload.clone()).map_err(|error| error.to_string())?;
+        let merge = ApRecord::decode(payload.clone()).map_err(|error| error.to_string())?;
         if !merge.is_within(&self.shard.spec().range) {
             return Err("a key of the writes is not this shard's".to_owned());
         }
         // Rule F3: what is coordinated below the floor to be is not taken. Copies of what somebody has are.
-        let promised = self.shard.marks().promised;
+        let promised = self.shard.marks().gc_fence;
         if merge.first.is_some() && merge.writes.iter().any(|write| write.entry.version.stamp <= promised) {
             return Err(format!("a write is not above {promised}, below which nothing new is taken"));
         }
-        if merge.first.is_some_and(|first| self.shard.vector().has_ended(first.actor)) {
+        if merge.first.is_some_and(|first| self.shard.vector().is_retired(first.actor)) {
             return Err("it comes from a life that has ended, and was held up for very long".to_owned());
         }
         if self.has_rested() {
             return Err("the node is stopping".to_owned());
         }
         // Below a floor an entry of a key that is not there is not taken any more: who may lack something has none.
-        if !merge.covered.is_empty() || merge.marks.floor > Stamp(0) {
-            self.check_hand_over(from, merge.life)?;
+        if !merge.covered.is_empty() || merge.marks.gc_watermark > Stamp(0) {
+            self.check_hand_over(from, merge.boot)?;
         }
         // Of a shard that was never written to it hands over nothing, and has told everything all the same.
-        let (epoch, life) = (merge.epoch, merge.life);
+        let (epoch, life) = (merge.epoch, merge.boot);
         let is_hand_over = merge.first.is_none() && merge.writes.is_empty();
         let beaten = self.keep(merge, payload).await.map_err(|error| error.to_string())?;
         self.arrival.hears(from, is_hand_over);
@@ -117,7 +117,7 @@ impl LeaderlessReplica {
     ///
     /// # Errors
     /// `DiskFull`, or the log's.
-    pub(super) async fn keep(&self, merge: Merge, bytes: Bytes) -> Merged {
+    pub(super) async fn keep(&self, merge: ApRecord, bytes: Bytes) -> Merged {
         let has_values = merge.writes.iter().any(|write| !write.entry.is_deleted());
         if has_values && let Some(why) = self.shared.health.causes().disk_full {
             return Err(StorageError::DiskFull(why));
@@ -137,9 +137,9 @@ impl LeaderlessReplica {
         }
         let covers = self.shard.vector();
         let entry = self.look_up(key).await.map_err(|error| error.to_string())?;
-        let imprint = entry.as_ref().map(Entry::imprint);
+        let imprint = entry.as_ref().map(Entry::digest);
         let shows = Arc::new(self.shown(&self.shard.seen(), entry.as_ref()));
-        let newer = entry.filter(|entry| has.is_none_or(|has| !has.has(&entry.imprint())));
+        let newer = entry.filter(|entry| has.is_none_or(|has| !has.covers(&entry.digest())));
         let (is_same, word) = (imprint == has, self.word(epoch).await);
         let answer = Answer { word, is_same, newer, covers, shows };
         Ok(answer.encode())

@@ -27,9 +27,9 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::{NodeId, ReplicaId, Vector};
+use kvorum_api::{NodeId, ReplicaId, VersionVector};
 use kvorum_storage::{
-    merging::{Marks, Merge},
+    merging::{ApRecord, DurableMarks},
     planted,
 };
 use parking_lot::Mutex;
@@ -209,7 +209,7 @@ impl LeaderlessReplica {
         let ready = can_go_on(&sets, goes, &would)?;
         let turned = self.turn(&sets, true).await;
         can_go_on(&sets, goes, &turned)?;
-        let mut wanted = Vector::new();
+        let mut wanted = VersionVector::new();
         turned.values().flatten().for_each(|covered| wanted.join(covered));
         let (shard, replica) = (self.shard_id(), self.id);
         tracing::info!(%shard, %replica, turned = ready.len(), "is ready: the others ask it");
@@ -219,7 +219,7 @@ impl LeaderlessReplica {
     }
 
     /// Waits until this copy covers that: the others send it.
-    async fn cover(&self, wanted: &Vector) -> Result<(), String> {
+    async fn cover(&self, wanted: &VersionVector) -> Result<(), String> {
         let deadline = Instant::now() + LAST_PATIENCE;
         while !self.shard.vector().covers(wanted) && !planted!("bug-newcomer-too-early") {
             if Instant::now() >= deadline {
@@ -234,7 +234,7 @@ impl LeaderlessReplica {
     }
 
     /// Asks everybody who is in whether they would turn, or to do so. Gives what each covers, or why not.
-    async fn turn(&self, sets: &Sets, is_meant: bool) -> BTreeMap<ReplicaId, Result<Vector, String>> {
+    async fn turn(&self, sets: &Sets, is_meant: bool) -> BTreeMap<ReplicaId, Result<VersionVector, String>> {
         let asked = Turn { epoch: sets.epoch, is_meant }.encode();
         let config = self.config();
         let others = config.replicas.iter().filter(|row| row.is_in() && row.replica != self.id);
@@ -269,8 +269,8 @@ impl LeaderlessReplica {
         if known != epoch {
             return Err(format!("replica {} is in epoch {known}, and this is about {epoch}", self.id));
         }
-        let debt = self.shard.state().debts.get(&from).copied().unwrap_or_default();
-        if debt.needs_walk || debt.keys > OWED_MAX {
+        let debt = self.shard.state().hints.get(&from).copied().unwrap_or_default();
+        if debt.needs_full_repair || debt.keys > OWED_MAX {
             return Err(format!("replica {} on node {} still sends what it has", self.id, self.shared.me()));
         }
         if !self.is_whole() {
@@ -284,12 +284,12 @@ impl LeaderlessReplica {
 
     /// From now on this copy says in each answer that those to be are asked, too. Durable, and merged.
     async fn turn_here(&self, epoch: u64) -> Result<(), String> {
-        self.bind(Marks { turned: epoch, ..Marks::default() }).await
+        self.bind(DurableMarks { joint_epoch: epoch, ..DurableMarks::default() }).await
     }
 
     /// Binds this copy to something. No write is on its way to the own log meanwhile: those that come afterwards know
     /// of it, and those that were before are covered once this returns.
-    pub(super) async fn bind(&self, marks: Marks) -> Result<(), String> {
+    pub(super) async fn bind(&self, marks: DurableMarks) -> Result<(), String> {
         let mut joined = self.shard.marks();
         joined.join(marks);
         if joined == self.shard.marks() {
@@ -298,7 +298,7 @@ impl LeaderlessReplica {
         }
         let _quiet =
             self.rounds.acquire_many(super::replica::ROUNDS_MAX as u32).await.map_err(|error| error.to_string())?;
-        let merge = Merge { marks, ..Merge::default() };
+        let merge = ApRecord { marks, ..ApRecord::default() };
         let bytes = merge.encode();
         self.keep(merge, bytes).await.map_err(|error| error.to_string())?;
         self.log.sync().await.map_err(|error| error.to_string())
@@ -309,7 +309,7 @@ impl LeaderlessReplica {
 fn can_go_on(
     sets: &Sets,
     goes: Option<ReplicaId>,
-    answers: &BTreeMap<ReplicaId, Result<Vector, String>>,
+    answers: &BTreeMap<ReplicaId, Result<VersionVector, String>>,
 ) -> Result<BTreeSet<ReplicaId>, String> {
     let ready: BTreeSet<ReplicaId> =
         answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(replica, _)| *replica).collect();
@@ -370,7 +370,8 @@ mod tests {
     fn a_newcomer_needs_a_majority_and_whoever_goes() {
         let moving = sets(2, &[1, 2, 3], &[2, 3, 4]);
         let answers = |ready: &[u64]| {
-            let answer = |replica| if ready.contains(&replica) { Ok(Vector::new()) } else { Err("silent".to_owned()) };
+            let answer =
+                |replica| if ready.contains(&replica) { Ok(VersionVector::new()) } else { Err("silent".to_owned()) };
             (1..=3).map(|replica| (ReplicaId(replica), answer(replica))).collect::<BTreeMap<_, _>>()
         };
         let can = |goes: Option<u64>, ready: &[u64]| can_go_on(&moving, goes.map(ReplicaId), &answers(ready)).is_ok();

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{hello::majority, message::MessageKind, replicator::RequestContext, transport::Lane};
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
-use kvorum_api::{ReadError, ReadLevel, Receipt, Vector};
+use kvorum_api::{ReadError, ReadLevel, Receipt, VersionVector};
 use kvorum_storage::{merging::RUNS_MAX, planted};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -25,7 +25,7 @@ pub(super) async fn read_barrier(
     replica.may_read(level, context)?;
     let (began, deadline) = (Instant::now(), Instant::now() + context.timeout);
     let wanted = match level {
-        ReadLevel::One => Vector::new(),
+        ReadLevel::One => VersionVector::new(),
         ReadLevel::Session => replica.seen_by(context.session.as_ref())?,
         ReadLevel::Quorum => gather(replica, majority, deadline).await.map_err(|why| replica.refused(level, why))?,
         ReadLevel::All | ReadLevel::Bounded(_) => {
@@ -44,11 +44,15 @@ pub(super) async fn read_barrier(
     if matches!((level, staleness), (ReadLevel::Bounded(bound), Some(staleness)) if staleness > bound) {
         return Err(replica.refused(level, "confirming it with the other replicas took longer".to_owned()));
     }
-    Ok(Receipt { staleness, ..replica.read_receipt(level, None, Vector::clone(&replica.shard.vector())) })
+    Ok(Receipt { staleness, ..replica.read_receipt(level, None, VersionVector::clone(&replica.shard.vector())) })
 }
 
 /// The union of the version vectors of enough replicas, counted as for a read while the membership changes.
-async fn gather(replica: &LeaderlessReplica, needed: fn(usize) -> usize, deadline: Instant) -> Result<Vector, String> {
+async fn gather(
+    replica: &LeaderlessReplica,
+    needed: fn(usize) -> usize,
+    deadline: Instant,
+) -> Result<VersionVector, String> {
     let (sets, mut has_turned) = (Sets::of(&replica.config(), replica.id), replica.has_turned());
     // Any key will do: the answer to a read carries the vector and says whether it counts.
     let request = Ask { epoch: sets.epoch, has: None, key: replica.shard.spec().range.start.clone() }.encode();
@@ -57,7 +61,8 @@ async fn gather(replica: &LeaderlessReplica, needed: fn(usize) -> usize, deadlin
         replica.send(MessageKind::Ask, Lane::Data, seat, request.clone(), timeout).map(move |answer| (seat.0, answer))
     };
     let mut answers: FuturesUnordered<_> = replica.others().into_iter().map(ask).collect();
-    let (mut heard, mut union, mut problem) = (BTreeSet::from([replica.id]), Vector::new(), "timed out".to_owned());
+    let (mut heard, mut union, mut problem) =
+        (BTreeSet::from([replica.id]), VersionVector::new(), "timed out".to_owned());
     while !sets.are_enough(&heard, needed, has_turned) {
         let Ok(Some((from, answer))) = timeout_at(deadline, answers.next()).await else {
             return Err(format!("{} of {} replicas answered: {problem}", heard.len(), sets.len()));

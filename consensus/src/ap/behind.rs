@@ -20,7 +20,7 @@ use bytes::{BufMut, Bytes};
 use kvorum_api::{NodeId, ReplicaId};
 use kvorum_storage::{
     StorageError,
-    merging::{Marks, Merge},
+    merging::{ApRecord, DurableMarks},
 };
 use parking_lot::Mutex;
 use std::{
@@ -93,10 +93,10 @@ impl LeaderlessReplica {
         }
         let before = self.shard.marks();
         let has_others = !self.others().is_empty();
-        let has_lost = before.begun != before.rested && has_others;
+        let has_lost = before.last_start != before.last_clean_shutdown && has_others;
         self.anew.has_lost.store(has_lost, Ordering::Release);
         self.anew.is_doubtful.store(has_lost, Ordering::Release);
-        self.log_durably(Marks { begun: self.life(), ..Marks::default() }).await
+        self.log_durably(DurableMarks { last_start: self.life(), ..DurableMarks::default() }).await
     }
 
     /// The life ends in order: takes nothing any more, and notes that everything is durable, unless something may be
@@ -113,15 +113,15 @@ impl LeaderlessReplica {
         let rest = async {
             // No write is on its way to the own log after this.
             let _quiet = self.rounds.acquire_many(super::replica::ROUNDS_MAX as u32).await;
-            self.log_durably(Marks { rested: self.life(), ..Marks::default() }).await
+            self.log_durably(DurableMarks { last_clean_shutdown: self.life(), ..DurableMarks::default() }).await
         };
         if !matches!(timeout(LAST_PATIENCE, rest).await, Ok(Ok(()))) {
             tracing::warn!(shard = %self.shard_id(), "this life's end is not known durable: the next one asks for all");
         }
     }
 
-    async fn log_durably(&self, marks: Marks) -> Result<(), StorageError> {
-        let merge = Merge { marks, ..Merge::default() };
+    async fn log_durably(&self, marks: DurableMarks) -> Result<(), StorageError> {
+        let merge = ApRecord { marks, ..ApRecord::default() };
         let bytes = merge.encode();
         self.keep(merge, bytes).await?;
         self.log.sync().await
@@ -165,7 +165,7 @@ impl LeaderlessReplica {
         reader.end().map_err(|error| error.to_string())?;
         if self.life_of(from) != life {
             let shard = self.shard.clone();
-            let doubted = self.shared.env.blocking.run(move || shard.doubt(from)).await;
+            let doubted = self.shared.env.blocking.run(move || shard.request_full_repair(from)).await;
             doubted.map_err(|error| error.to_string())?;
             // Afterwards: whoever speaks to this life knows that it is doubted. What was taken until now and is not
             // merged yet may have been sent to the former one: the comparing waits for it.

@@ -10,7 +10,7 @@ use super::{
     tally::{Standing, Tally},
 };
 use crate::replicator::Written;
-use kvorum_api::{Dot, Vector, Version, WriteAck, WriteError};
+use kvorum_api::{Dot, Version, VersionVector, WriteAck, WriteError};
 use kvorum_storage::{
     OperationResult, Outcome,
     command::{OperationStatus, Previous},
@@ -77,18 +77,18 @@ impl LeaderlessReplica {
     }
 
     /// What a caller of these writes has seen, once they were merged here.
-    pub(super) fn seen_by_writer(&self, writes: &[Result<Planned, WriteError>]) -> Vector {
+    pub(super) fn seen_by_writer(&self, writes: &[Result<Planned, WriteError>]) -> VersionVector {
         let mut seen = self.shown(&self.shard.vector(), None);
         let own = writes.iter().flatten().map(|planned| Dot { actor: planned.version.actor, number: planned.dot });
         own.for_each(|dot| seen.add(dot));
         seen
     }
 
-    pub(super) fn written(&self, ack: WriteAck, planned: Planned, seen: &Vector, tally: &Tally) -> Written {
+    pub(super) fn written(&self, ack: WriteAck, planned: Planned, seen: &VersionVector, tally: &Tally) -> Written {
         let Planned { version, number, .. } = planned;
         let result = OperationResult {
             status: OperationStatus::Applied,
-            previous: Previous::NotAsked,
+            previous: Previous::NotRequested,
             number,
             version: Some(version),
         };

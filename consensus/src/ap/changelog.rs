@@ -3,7 +3,7 @@
 use super::replica::LeaderlessReplica;
 use crate::{config::ShardConfig, metadata::Standing};
 use kvorum_api::NodeId;
-use kvorum_storage::{StorageError, command::Images};
+use kvorum_storage::{StorageError, command::ChangeImages};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 const TRIM_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// The images that a replica on `node` stores when it opens, before it replays its log.
-pub(super) fn images_at_start(config: &ShardConfig, node: NodeId) -> Option<Images> {
+pub(super) fn images_at_start(config: &ShardConfig, node: NodeId) -> Option<ChangeImages> {
     let is_joining = config.replicas.iter().any(|row| row.node == node && row.standing == Standing::Joining);
     config.merging.changes.filter(|_| !is_joining)
 }
@@ -37,7 +37,7 @@ pub(super) async fn maintain(replica: &LeaderlessReplica) -> Result<(), StorageE
     while replica.config().merging.changes.is_some() && Instant::now() < until {
         let (shard, bytes_max) =
             (replica.shard.clone(), context.health.changelog_bytes_max(context.budget.change_bytes_max));
-        if !context.env.blocking.upkeep().run(move || shard.trim_changelog(keep_from_ms, bytes_max)).await?.more {
+        if !context.env.blocking.maintenance().run(move || shard.trim_changelog(keep_from_ms, bytes_max)).await?.more {
             break;
         }
     }

@@ -38,7 +38,7 @@ use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered}
 use kvorum_api::{Actor, Dot, Effect, MergeRule, NodeId, Refused, ReplicaId, StartCount, Version, WriteError};
 use kvorum_storage::{
     Condition, Entry, Operation, StorageError, WriteCommand,
-    merging::{Merge, MergeWrite},
+    merging::{ApRecord, ApWrite},
     planted,
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -198,7 +198,7 @@ impl LeaderlessReplica {
             MergeRule::Lww => self.plan(asked),
             rule => self.plan_joined(rule, asked).await,
         };
-        let merge = Merge { epoch, ..merge };
+        let merge = ApRecord { epoch, ..merge };
         let Some(last) = merge.writes.last().map(|write| write.entry.version.stamp) else {
             return callers.into_iter().for_each(|caller| caller.fail(|_| unreachable!("nothing was planned")));
         };
@@ -239,28 +239,28 @@ impl LeaderlessReplica {
     }
 
     /// The record of a round, and who waits for which write of it.
-    fn plan(&self, asked: Vec<Asked>) -> (Merge, Vec<Caller>) {
+    fn plan(&self, asked: Vec<Asked>) -> (ApRecord, Vec<Caller>) {
         let (first, now_ms) = (self.next_dot(), self.shared.hlc.physical_ms());
         let (actor, is_full) = (first.actor, self.shared.health.causes().disk_full);
-        let (mut stamp, mut writes) = (self.next_stamp(), Vec::<MergeWrite>::new());
+        let (mut stamp, mut writes) = (self.next_stamp(), Vec::<ApWrite>::new());
         let callers = asked.into_iter().map(|Asked { wanted, answer, .. }| {
             let planned = wanted.commands.into_iter().map(|command| {
-                let MergeWrite { key, entry } = self.write_of(command, now_ms, is_full.as_ref())?;
+                let ApWrite { key, entry } = self.write_of(command, now_ms, is_full.as_ref())?;
                 let (place, version) = (writes.len() as u32, Version { stamp, actor });
                 stamp = stamp.next();
                 let number = first.number + u64::from(place);
-                writes.push(MergeWrite { key, entry: Entry { version, number, ..entry } });
+                writes.push(ApWrite { key, entry: Entry { version, number, ..entry } });
                 Ok(Planned { place, version, dot: number, number: None })
             });
             Caller { ack: wanted.ack, is_again: wanted.is_again, writes: planned.collect(), answer }
         });
         let callers = callers.collect();
-        (Merge { first: Some(first), writes, ..Merge::default() }, callers)
+        (ApRecord { first: Some(first), writes, ..ApRecord::default() }, callers)
     }
 
     /// The entry that a command asks for, without its version. What a leaderless shard cannot do, the door refuses; it
     /// is refused here as well.
-    fn write_of(&self, command: WriteCommand, now_ms: u64, full: Option<&String>) -> Result<MergeWrite, WriteError> {
+    fn write_of(&self, command: WriteCommand, now_ms: u64, full: Option<&String>) -> Result<ApWrite, WriteError> {
         let refuse = |problem: &str| Refused::Malformed { field: "operations", problem: problem.to_owned() };
         let [operation] = <[Operation; 1]>::try_from(command.operations)
             .map_err(|_| refuse("an ap keyspace takes one operation at a time: send several writes"))?;
@@ -280,7 +280,7 @@ impl LeaderlessReplica {
         }
         self.check_key(&key)?;
         let (version, rule) = (Version::default(), MergeRule::Lww);
-        Ok(MergeWrite { key, entry: Entry { version, value, expires_ms, number: 0, rule } })
+        Ok(ApWrite { key, entry: Entry { version, value, expires_ms, number: 0, rule } })
     }
 
     pub(super) fn check_key(&self, key: &[u8]) -> Result<(), WriteError> {
@@ -302,8 +302,8 @@ impl LeaderlessReplica {
                 break;
             }
             // With the newer epoch in it, so that whoever is behind it waits.
-            if let Ok(merge) = Merge::decode(round.bytes.clone()) {
-                round.bytes = Merge { epoch: self.config().settings.epoch, ..merge }.encode();
+            if let Ok(merge) = ApRecord::decode(round.bytes.clone()) {
+                round.bytes = ApRecord { epoch: self.config().settings.epoch, ..merge }.encode();
             }
         }
         // Whoever came meanwhile was not sent it, and a walk may have passed it.
@@ -353,9 +353,9 @@ impl LeaderlessReplica {
                 }
                 Heard::Other(replica, Ok(Stored { word, beaten: newer })) => {
                     newer.iter().for_each(|newer| self.observe(newer.by));
-                    unseen.extend(newer.iter().filter(|newer| newer.is_unseen).map(|newer| newer.place));
+                    unseen.extend(newer.iter().filter(|newer| newer.is_concurrent).map(|newer| newer.position));
                     self.abroad.add(self.shared.actor, round.first, round.writes.len());
-                    beaten.extend(newer.into_iter().map(|newer| newer.place));
+                    beaten.extend(newer.into_iter().map(|newer| newer.position));
                     self.settle(replica, index);
                     resolved.insert(replica);
                     newest = newest.max(word.epoch);
@@ -430,7 +430,7 @@ impl LeaderlessReplica {
         record: Bytes,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let Ok(record) = Merge::decode(record) else { return self.tell(caller, &tally) };
+            let Ok(record) = ApRecord::decode(record) else { return self.tell(caller, &tally) };
             let now_ms = self.shared.hlc.physical_ms();
             let own = caller.writes.iter().flatten().map(|planned| planned.place);
             let again =
@@ -469,7 +469,7 @@ impl LeaderlessReplica {
 }
 
 /// A write, as a client asks for it.
-fn command_of(write: &MergeWrite, now_ms: u64) -> WriteCommand {
+fn command_of(write: &ApWrite, now_ms: u64) -> WriteCommand {
     let (key, condition, return_previous) = (write.key.clone(), Condition::Always, false);
     let operation = match write.entry.value.clone() {
         Some(value) => {

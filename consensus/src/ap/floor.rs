@@ -24,9 +24,9 @@ use super::{
 };
 use crate::{durable::poison_if_fatal, message::MessageKind, metadata::Standing, transport::Lane};
 use bytes::Bytes;
-use kvorum_api::{NodeId, ReplicaId, Stamp, StartCount, Vector};
+use kvorum_api::{NodeId, ReplicaId, Stamp, StartCount, VersionVector};
 use kvorum_storage::{
-    merging::{Marks, Merge, NEVER},
+    merging::{ApRecord, DurableMarks, NEVER},
     planted,
 };
 use parking_lot::Mutex;
@@ -53,9 +53,9 @@ struct Round {
     epoch: u64,
     stamp: Stamp,
     /// What all of them covered when they promised, together.
-    named: Vector,
+    named: VersionVector,
     /// Whose former lives have written nothing above the stamp.
-    ended: Vector,
+    ended: VersionVector,
 }
 
 /// What this copy is doing about the floor.
@@ -77,8 +77,11 @@ impl LeaderlessReplica {
         let Some(me) = self.me.upgrade().filter(|me| me.wants_to_settle()) else { return };
         self.shared.tasks.spawn(async move {
             let Ok(_one_at_a_time) = me.settling.turn.try_lock() else { return };
-            let outcome =
-                if me.shard.due() <= me.shard.marks().floor { me.sweep().await } else { me.raise_floor().await };
+            let outcome = if me.shard.gc_due() <= me.shard.marks().gc_watermark {
+                me.sweep().await
+            } else {
+                me.raise_floor().await
+            };
             let pause = match outcome {
                 Ok(()) => Duration::ZERO,
                 Err(why) => {
@@ -92,13 +95,13 @@ impl LeaderlessReplica {
 
     /// What holds the floor back, if something does and this copy would raise it.
     fn wants_to_settle(&self) -> bool {
-        let (due, floor, now) = (self.shard.due(), self.shard.marks().floor, Instant::now());
+        let (due, floor, now) = (self.shard.gc_due(), self.shard.marks().gc_watermark, Instant::now());
         let is_time = |next: &Mutex<Option<Instant>>| next.lock().is_none_or(|next| next <= now);
         let is_first =
             || self.is_whole() && self.config().replicas.iter().map(|row| row.replica).min() == Some(self.id);
         let lives_max = if self.is_behind() { 0 } else { FORMER_LIVES_MAX };
         let has_lived_long =
-            || is_time(&self.settling.next_for_lives) && self.shard.vector().former_lives() > lives_max;
+            || is_time(&self.settling.next_for_lives) && self.shard.vector().stale_actor_count() > lives_max;
         let may_rise = || (due <= self.next_floor() || has_lived_long()) && is_first();
         is_time(&self.settling.next) && (due <= floor || may_rise())
     }
@@ -142,10 +145,10 @@ impl LeaderlessReplica {
 
     /// Has everybody promise, and takes in what they cover afterwards.
     async fn begin_round_of(&self, epoch: u64, stamp: Stamp) -> Result<Round, String> {
-        let mut round = Round { epoch, stamp, named: Vector::new(), ended: Vector::new() };
+        let mut round = Round { epoch, stamp, named: VersionVector::new(), ended: VersionVector::new() };
         let mut hear = |node: NodeId, Promised { covers, life }: Promised| {
             round.named.join(&covers);
-            round.ended.end_before(node, life);
+            round.ended.retire_actors_before(node, life);
         };
         hear(self.shared.me(), self.promise(stamp).await?);
         for seat in self.others() {
@@ -169,8 +172,8 @@ impl LeaderlessReplica {
         Round { stamp: floor, ended, .. }: Round,
         seats: Vec<(ReplicaId, NodeId)>,
     ) -> Result<(), String> {
-        let marks = Marks { promised: floor, floor, ..Marks::default() };
-        let merge = Merge { marks, covered: ended, ..Merge::default() };
+        let marks = DurableMarks { gc_fence: floor, gc_watermark: floor, ..DurableMarks::default() };
+        let merge = ApRecord { marks, covered: ended, ..ApRecord::default() };
         let bytes = merge.encode();
         self.keep(merge, bytes.clone()).await.map_err(|error| error.to_string())?;
         for seat in seats {
@@ -192,7 +195,7 @@ impl LeaderlessReplica {
 
     /// Takes nothing at or below the stamp any more from who coordinates.
     async fn promise(&self, stamp: Stamp) -> Result<Promised, String> {
-        self.bind(Marks { promised: stamp, ..Marks::default() }).await?;
+        self.bind(DurableMarks { gc_fence: stamp, ..DurableMarks::default() }).await?;
         let covers = self.shard.vector();
         if !self.shard.is_exact() {
             return Err(format!("replica {} has more than its vector covers, {covers}: it has too many gaps", self.id));
@@ -204,7 +207,7 @@ impl LeaderlessReplica {
     /// Looks at every row once, and forgets what the floor has passed.
     async fn sweep(&self) -> Result<(), String> {
         let (mut next, mut gone, mut due) = (Some(self.shard.spec().range.start.clone()), 0, NEVER);
-        let floor = self.shard.marks().floor;
+        let floor = self.shard.marks().gc_watermark;
         let shard = self.shard.clone();
         self.shared.env.blocking.run(move || shard.begin_sweep()).await;
         while let Some(start) = next.take() {
@@ -214,7 +217,7 @@ impl LeaderlessReplica {
                 poison_if_fatal(&self.shared.health, &error);
                 error.to_string()
             })?;
-            (gone, due, next) = (gone + swept.gone, due.min(swept.due), swept.next);
+            (gone, due, next) = (gone + swept.removed, due.min(swept.gc_due), swept.next);
             if next.is_some() {
                 sleep(SWEEP_PACE).await;
             }

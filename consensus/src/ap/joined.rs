@@ -7,7 +7,7 @@
 //! ```
 //!
 //! **Invariant.** A write builds on everything that was coordinated here for its key before: the state that it ships is
-//! never less than an earlier one (`kvorum_storage::joined`).
+//! never less than an earlier one (`kvorum_storage::crdt`).
 //!
 //! **Deliberately absent.** Being beaten: what is joined cannot lose.
 
@@ -20,8 +20,8 @@ use bytes::Bytes;
 use kvorum_api::{Dot, MergeRule, Refused, Version, WriteError, limits::SIBLINGS_MAX};
 use kvorum_storage::{
     Condition, Entry, Operation, WriteCommand,
-    joined::{Change, Joined},
-    merging::{Merge, MergeWrite},
+    joined::{CrdtOp, CrdtState},
+    merging::{ApRecord, ApWrite},
 };
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ pub(super) struct Ahead(Mutex<BTreeMap<Bytes, (u64, Entry)>>);
 
 impl Ahead {
     /// The log has taken these as that record.
-    pub(super) fn add(&self, index: u64, writes: Vec<MergeWrite>) {
+    pub(super) fn add(&self, index: u64, writes: Vec<ApWrite>) {
         self.0.lock().extend(writes.into_iter().map(|write| (write.key, (index, write.entry))));
     }
 
@@ -53,7 +53,7 @@ impl Ahead {
 struct Draft {
     key: Bytes,
     version: Version,
-    state: Joined,
+    state: CrdtState,
 }
 
 /// A record under way.
@@ -68,7 +68,7 @@ struct Drafts {
 impl LeaderlessReplica {
     /// The record of a round, and who waits for which write of it. Callers for whom it has no room go back to the head
     /// of the queue.
-    pub(super) async fn plan_joined(&self, rule: MergeRule, asked: Vec<Asked>) -> (Merge, Vec<Caller>) {
+    pub(super) async fn plan_joined(&self, rule: MergeRule, asked: Vec<Asked>) -> (ApRecord, Vec<Caller>) {
         let first = self.next_dot();
         let mut drafts = Drafts { rule, first, drafts: Vec::new(), places: BTreeMap::new(), bytes: 0 };
         let (mut callers, mut asked) = (Vec::new(), asked.into_iter());
@@ -88,7 +88,7 @@ impl LeaderlessReplica {
     async fn plan_one(&self, drafts: &mut Drafts, command: WriteCommand) -> Result<Planned, WriteError> {
         let (key, change) = change_of(drafts.rule, command)?;
         self.check_key(&key)?;
-        let adds = matches!(change, Change::Add(_) | Change::Increment(_) | Change::Replace { value: Some(_), .. });
+        let adds = matches!(change, CrdtOp::Add(_) | CrdtOp::Increment(_) | CrdtOp::Replace { value: Some(_), .. });
         if let Some(why) = self.shared.health.causes().disk_full.filter(|_| adds) {
             return Err(WriteError::DiskFull { why });
         }
@@ -115,7 +115,7 @@ impl LeaderlessReplica {
                 let after = drafts.drafts.last().map(|draft| draft.version.stamp.next());
                 let version = Version { stamp: after.unwrap_or_else(|| self.next_stamp()), actor: dot.actor };
                 drafts.places.insert(key.clone(), place);
-                drafts.drafts.push(Draft { key, version, state: Joined::default() });
+                drafts.drafts.push(Draft { key, version, state: CrdtState::default() });
                 drafts.bytes += before;
                 version
             }
@@ -126,7 +126,7 @@ impl LeaderlessReplica {
     }
 
     /// What is there now, with everything that was coordinated here before.
-    async fn joined_under(&self, key: &Bytes) -> Result<Joined, WriteError> {
+    async fn joined_under(&self, key: &Bytes) -> Result<CrdtState, WriteError> {
         // Looked at first: what is not ahead any more is in the rows.
         let ahead = self.ahead.get(key);
         let row = self.look_up(key.clone()).await.map_err(|error| self.not_taken(error))?;
@@ -134,11 +134,11 @@ impl LeaderlessReplica {
             (Some(ahead), Some(row)) => Some(ahead.merge(row)),
             (ahead, row) => ahead.or(row),
         };
-        Ok(entry.and_then(|entry| entry.joined()).unwrap_or_default())
+        Ok(entry.and_then(|entry| entry.crdt()).unwrap_or_default())
     }
 
     /// Limits hold for whoever adds: what came together without knowing of each other is kept, and may only shrink.
-    fn check_size(&self, rule: MergeRule, before: &Joined, after: &Joined) -> Result<(), Refused> {
+    fn check_size(&self, rule: MergeRule, before: &CrdtState, after: &CrdtState) -> Result<(), Refused> {
         let bytes_max = self.config().merging.value_bytes_max;
         if rule == MergeRule::Siblings && after.items() > SIBLINGS_MAX && after.items() > before.items() {
             return Err(Refused::OverLimit {
@@ -164,46 +164,46 @@ impl LeaderlessReplica {
 }
 
 impl Drafts {
-    fn into_merge(self) -> Merge {
+    fn into_merge(self) -> ApRecord {
         let Drafts { rule, first, drafts, .. } = self;
-        let writes = (first.number..).zip(drafts).map(|(number, Draft { key, version, state })| MergeWrite {
+        let writes = (first.number..).zip(drafts).map(|(number, Draft { key, version, state })| ApWrite {
             key,
-            entry: Entry::of_joined(rule, version, number, &state),
+            entry: Entry::from_crdt(rule, version, number, &state),
         });
-        Merge { first: Some(first), writes: writes.collect(), ..Merge::default() }
+        ApRecord { first: Some(first), writes: writes.collect(), ..ApRecord::default() }
     }
 }
 
 /// What a command does to what lies under its key. The door has refused what is not for the keyspace; it is refused
 /// here as well.
-fn change_of(rule: MergeRule, command: WriteCommand) -> Result<(Bytes, Change), Refused> {
+fn change_of(rule: MergeRule, command: WriteCommand) -> Result<(Bytes, CrdtOp), Refused> {
     let refuse = |problem: String| Err(Refused::Malformed { field: "operations", problem });
     let Ok([operation]) = <[Operation; 1]>::try_from(command.operations) else {
         return refuse("an ap keyspace takes one operation at a time: send several writes".to_owned());
     };
     match (rule, operation) {
         (MergeRule::Counter, Operation::Increment { key, delta, return_previous: false }) => {
-            Ok((key, Change::Increment(delta)))
+            Ok((key, CrdtOp::Increment(delta)))
         }
         (MergeRule::Counter, Operation::Delete { key, condition: Condition::Always, return_previous: false }) => {
-            Ok((key, Change::Reset))
+            Ok((key, CrdtOp::Reset))
         }
         (
             MergeRule::Set,
             Operation::Put { key, value, ttl_ms: None, condition: Condition::Always, return_previous: false },
-        ) => Ok((key, Change::Add(value))),
+        ) => Ok((key, CrdtOp::Add(value))),
         (MergeRule::Set, Operation::Delete { key, condition: Condition::Value(element), return_previous: false }) => {
-            Ok((key, Change::Remove(element)))
+            Ok((key, CrdtOp::Remove(element)))
         }
         (MergeRule::Set, Operation::Delete { key, condition: Condition::Always, return_previous: false }) => {
-            Ok((key, Change::Clear))
+            Ok((key, CrdtOp::Clear))
         }
         (
             MergeRule::Siblings,
             Operation::Put { key, value, ttl_ms: None, condition: Condition::Seen(seen), return_previous: false },
-        ) => Ok((key, Change::Replace { seen, value: Some(value) })),
+        ) => Ok((key, CrdtOp::Replace { seen, value: Some(value) })),
         (MergeRule::Siblings, Operation::Delete { key, condition: Condition::Seen(seen), return_previous: false }) => {
-            Ok((key, Change::Replace { seen, value: None }))
+            Ok((key, CrdtOp::Replace { seen, value: None }))
         }
         (rule, _) => refuse(format!("this is no write of a keyspace that merges by {rule}")),
     }

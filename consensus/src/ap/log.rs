@@ -21,8 +21,8 @@ use bytes::Bytes;
 use kvorum_api::GroupId;
 use kvorum_storage::{
     StorageError,
-    journal::{Completion, LogRecord, Mark},
-    merging::{Beaten, Merge, MergingShard},
+    journal::{Completion, LogRecord, MetaRecord},
+    merging::{ApRecord, ApShard, Superseded},
 };
 use std::{
     collections::VecDeque,
@@ -47,7 +47,7 @@ const RUN_BYTES_MAX: usize = 4 << 20;
 const FORGET_RECORDS_MIN: u64 = 256;
 
 /// What became of a record: those of its writes that changed nothing, because a newer entry was there.
-pub(super) type Merged = Result<Vec<Beaten>, StorageError>;
+pub(super) type Merged = Result<Vec<Superseded>, StorageError>;
 
 /// A record that was accepted.
 pub(super) struct Appended {
@@ -67,7 +67,7 @@ impl Appended {
 /// The log of one replica.
 pub(super) struct Log {
     shared: Arc<Shared>,
-    shard: Arc<MergingShard>,
+    shard: Arc<ApShard>,
     /// Held while the journal takes a record, which may wait for room: whoever comes meanwhile blocks no thread.
     state: Mutex<State>,
     last: AtomicU64,
@@ -87,14 +87,14 @@ struct State {
 
 struct Waiting {
     index: u64,
-    merge: Merge,
+    merge: ApRecord,
     bytes: usize,
     done: oneshot::Sender<Merged>,
 }
 
 impl Log {
     /// A log that goes on behind record `last`; everything up to it is merged.
-    pub(super) fn new(shared: Arc<Shared>, shard: Arc<MergingShard>, last: u64, interval: Duration) -> Arc<Self> {
+    pub(super) fn new(shared: Arc<Shared>, shard: Arc<ApShard>, last: u64, interval: Duration) -> Arc<Self> {
         Arc::new(Log {
             shared,
             shard,
@@ -114,7 +114,7 @@ impl Log {
     ///
     /// # Errors
     /// The journal's: then nothing was taken and never will be.
-    pub(super) async fn append(self: &Arc<Self>, merge: Merge, bytes: Bytes) -> Result<Appended, StorageError> {
+    pub(super) async fn append(self: &Arc<Self>, merge: ApRecord, bytes: Bytes) -> Result<Appended, StorageError> {
         let (done, merged) = oneshot::channel();
         let mut state = self.state.lock().await;
         if let Some(ended) = self.ended.get() {
@@ -262,7 +262,7 @@ impl Log {
             let flushed = shard.flushed()?;
             if is_over && flushed < shard.merged() {
                 // What others have confirmed since the last write is said nowhere yet.
-                shard.write_down()?;
+                shard.persist_hints()?;
             }
             Ok::<_, StorageError>(flushed)
         });
@@ -273,8 +273,8 @@ impl Log {
         if flushed <= known {
             return Ok(());
         }
-        let mark = Mark::Purged { index: flushed, log_id: Bytes::copy_from_slice(&flushed.to_be_bytes()) };
-        match journal.mark(self.group(), mark, Completion::None) {
+        let mark = MetaRecord::Purged { index: flushed, log_id: Bytes::copy_from_slice(&flushed.to_be_bytes()) };
+        match journal.append_meta(self.group(), mark, Completion::None) {
             // The next round says it again (rule S5).
             Ok(()) | Err(StorageError::DiskFull(_)) => Ok(()),
             Err(error) => Err(error),

@@ -42,7 +42,7 @@ impl LeaderlessReplica {
         let own = versions.filter(|version| version.actor.node == self.shared.me());
         let lost = self.lost.count(own);
         if lost > 0 {
-            self.shard.lose_updates(lost);
+            self.shard.add_lost_updates(lost);
         }
     }
 }

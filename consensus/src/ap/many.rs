@@ -26,7 +26,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream, stream::FuturesUnordered};
 use kvorum_api::{ReadError, ReadLevel, Receipt, ReplicaId};
-use kvorum_storage::{Entry, StorageError, merging::MergedLookup, planted};
+use kvorum_storage::{Entry, StorageError, merging::ApLookup, planted};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::{Instant, timeout_at};
 
@@ -78,16 +78,16 @@ impl LeaderlessReplica {
         // Looked at afterwards: it covers the entries, and perhaps more.
         let (seen, now_ms) = (self.shown(&self.shard.seen(), None), self.shared.hlc.physical_ms());
         let receipt = self.read_receipt(level, None, seen);
-        let is_there = |entry: &Entry| entry.value.is_some() && !entry.is_gone(now_ms);
+        let is_there = |entry: &Entry| entry.value.is_some() && !entry.is_expired_at(now_ms);
         let mut covering = receipt.seen.clone();
-        entries.iter().flatten().for_each(|entry| entry.cover(&mut covering));
+        entries.iter().flatten().for_each(|entry| entry.add_dots_to(&mut covering));
         if covering == receipt.seen {
             entries.iter_mut().for_each(|entry| drop(entry.take_if(|entry| !is_there(entry))));
             return FoundMany::Alike { entries, receipt };
         }
         let each = entries.into_iter().map(|entry| {
             let mut receipt = receipt.clone();
-            entry.iter().for_each(|entry| entry.cover(&mut receipt.seen));
+            entry.iter().for_each(|entry| entry.add_dots_to(&mut receipt.seen));
             let entry = entry.filter(is_there);
             receipt.version = entry.as_ref().map(|entry| entry.version);
             Ok(Found { entry, receipt })
@@ -102,8 +102,8 @@ impl LeaderlessReplica {
         let found = self.shard.entries_cached(&keys)?;
         for ((key, found), place) in keys.into_iter().zip(found).zip(0..) {
             entries.push(match found {
-                MergedLookup::Known(entry) => entry,
-                MergedLookup::WouldBlock => {
+                ApLookup::Known(entry) => entry,
+                ApLookup::WouldBlock => {
                     absent.push((place, key));
                     None
                 }

@@ -20,8 +20,8 @@
 
 use crate::cp::codec::{DecodeError, Reader, begin, begin_as, put_bytes, put_option};
 use bytes::{BufMut, Bytes, BytesMut};
-use kvorum_api::{Actor, NodeId, PlacementRange, Stamp, StartCount, Vector, Version};
-use kvorum_storage::{Entry, Imprint, merging::Beaten};
+use kvorum_api::{Actor, NodeId, PlacementRange, Stamp, StartCount, Version, VersionVector};
+use kvorum_storage::{Entry, EntryDigest, merging::Superseded};
 use std::sync::Arc;
 
 /// What an answer counts for.
@@ -38,7 +38,7 @@ pub(super) struct Word {
 pub(super) struct Stored {
     pub(super) word: Word,
     /// Those that changed nothing, because a newer entry was there.
-    pub(super) beaten: Vec<Beaten>,
+    pub(super) beaten: Vec<Superseded>,
 }
 
 /// What have you got under this key?
@@ -47,7 +47,7 @@ pub(super) struct Ask {
     /// The asker's epoch: who is behind it waits for its map before it answers.
     pub(super) epoch: u64,
     /// Which entry the asker has.
-    pub(super) has: Option<Imprint>,
+    pub(super) has: Option<EntryDigest>,
     /// The placement key.
     pub(super) key: Bytes,
 }
@@ -61,9 +61,9 @@ pub(super) struct Answer {
     /// Whether it has exactly what the asker has.
     pub(super) is_same: bool,
     /// What it covered before it looked: the entry is at least as new.
-    pub(super) covers: Arc<Vector>,
+    pub(super) covers: Arc<VersionVector>,
     /// What covers the entry: what it covered afterwards.
-    pub(super) shows: Arc<Vector>,
+    pub(super) shows: Arc<VersionVector>,
 }
 
 /// A portion of the key space, as one replica sees it.
@@ -99,25 +99,25 @@ fn version(reader: &mut Reader) -> Result<Version, DecodeError> {
     Ok(Version { stamp, actor: Actor { node, start } })
 }
 
-fn put_imprint(out: &mut BytesMut, imprint: Option<&Imprint>) {
-    let mark = imprint.map(|imprint| imprint.mark).filter(|mark| *mark != 0);
+fn put_imprint(out: &mut BytesMut, imprint: Option<&EntryDigest>) {
+    let mark = imprint.map(|imprint| imprint.context_hash).filter(|mark| *mark != 0);
     out.put_u8(u8::from(imprint.is_some()) + u8::from(mark.is_some()));
     imprint.iter().for_each(|imprint| put_version(out, &imprint.version));
     mark.iter().for_each(|mark| out.put_u64(*mark));
 }
 
-fn imprint(reader: &mut Reader) -> Result<Option<Imprint>, DecodeError> {
+fn imprint(reader: &mut Reader) -> Result<Option<EntryDigest>, DecodeError> {
     match reader.u8()? {
         0 => Ok(None),
-        1 => Ok(Some(Imprint { version: version(reader)?, mark: 0 })),
-        2 => Ok(Some(Imprint { version: version(reader)?, mark: reader.u64()? })),
+        1 => Ok(Some(EntryDigest { version: version(reader)?, context_hash: 0 })),
+        2 => Ok(Some(EntryDigest { version: version(reader)?, context_hash: reader.u64()? })),
         other => Err(reader.invalid(format!("an imprint of kind {other}"))),
     }
 }
 
-fn vector(reader: Reader, what: &'static str) -> Result<Vector, DecodeError> {
+fn vector(reader: Reader, what: &'static str) -> Result<VersionVector, DecodeError> {
     let mut rest = reader.rest();
-    let vector = Vector::decode_from(&mut rest);
+    let vector = VersionVector::decode_from(&mut rest);
     let invalid = || DecodeError::Invalid { what, why: "its vector is cut off or out of order".to_owned() };
     let vector = vector.ok_or_else(invalid)?;
     if rest.is_empty() { Ok(vector) } else { Err(DecodeError::Trailing { what, bytes: rest.len() }) }
@@ -166,13 +166,13 @@ impl Answer {
     }
 }
 
-pub(super) fn encode_vector(vector: &Vector) -> Bytes {
+pub(super) fn encode_vector(vector: &VersionVector) -> Bytes {
     let mut out = begin(vector.encoded_bytes());
     vector.encode_into(&mut out);
     out.freeze()
 }
 
-pub(super) fn decode_vector(bytes: Bytes) -> Result<Vector, DecodeError> {
+pub(super) fn decode_vector(bytes: Bytes) -> Result<VersionVector, DecodeError> {
     const WHAT: &str = "what a replica covers";
     vector(Reader::open(bytes, WHAT)?, WHAT)
 }
@@ -200,28 +200,28 @@ pub(super) fn decode_seen(bytes: Bytes) -> Result<Vec<Seen>, DecodeError> {
     Ok(portions)
 }
 
-pub(super) fn encode_versions(versions: &[(Bytes, Imprint)]) -> Bytes {
+pub(super) fn encode_versions(versions: &[(Bytes, EntryDigest)]) -> Bytes {
     let mut out = begin(4 + versions.iter().map(|(key, _)| 4 + key.len() + Version::BYTES + 8).sum::<usize>());
     out.put_u32(count(versions.len()));
     for (key, imprint) in versions {
         put_bytes(&mut out, key);
         put_version(&mut out, &imprint.version);
     }
-    if versions.iter().any(|(_, imprint)| imprint.mark != 0) {
-        versions.iter().for_each(|(_, imprint)| out.put_u64(imprint.mark));
+    if versions.iter().any(|(_, imprint)| imprint.context_hash != 0) {
+        versions.iter().for_each(|(_, imprint)| out.put_u64(imprint.context_hash));
     }
     out.freeze()
 }
 
-pub(super) fn decode_versions(bytes: Bytes) -> Result<Vec<(Bytes, Imprint)>, DecodeError> {
+pub(super) fn decode_versions(bytes: Bytes) -> Result<Vec<(Bytes, EntryDigest)>, DecodeError> {
     let mut reader = Reader::open(bytes, "versions of entries")?;
     let versions = (0..reader.count(4 + Version::BYTES)?).map(|_| {
         let key = reader.bytes()?;
-        Ok((key, Imprint { version: version(&mut reader)?, mark: 0 }))
+        Ok((key, EntryDigest { version: version(&mut reader)?, context_hash: 0 }))
     });
-    let mut versions: Vec<(Bytes, Imprint)> = versions.collect::<Result<_, _>>()?;
+    let mut versions: Vec<(Bytes, EntryDigest)> = versions.collect::<Result<_, _>>()?;
     if !reader.is_at_end() {
-        versions.iter_mut().try_for_each(|(_, imprint)| reader.u64().map(|mark| imprint.mark = mark))?;
+        versions.iter_mut().try_for_each(|(_, imprint)| reader.u64().map(|mark| imprint.context_hash = mark))?;
     }
     reader.end()?;
     Ok(versions)
@@ -232,7 +232,7 @@ impl Stored {
         let mut out = begin_as(SINCE_MOVES, Word::BYTES + 4 + self.beaten.len() * 13);
         self.word.put_into(&mut out);
         out.put_u32(count(self.beaten.len()));
-        for Beaten { place, by, is_unseen } in &self.beaten {
+        for Superseded { position: place, by, is_concurrent: is_unseen } in &self.beaten {
             out.put_u32(*place);
             out.put_u64(by.0);
             out.put_u8(u8::from(*is_unseen));
@@ -243,8 +243,9 @@ impl Stored {
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::open_as(SINCE_MOVES, bytes, "what became of writes")?;
         let word = Word::read(&mut reader)?;
-        let beaten = (0..reader.count(13)?)
-            .map(|_| Ok(Beaten { place: reader.u32()?, by: Stamp(reader.u64()?), is_unseen: reader.bool()? }));
+        let beaten = (0..reader.count(13)?).map(|_| {
+            Ok(Superseded { position: reader.u32()?, by: Stamp(reader.u64()?), is_concurrent: reader.bool()? })
+        });
         let beaten = beaten.collect::<Result<_, _>>()?;
         reader.end()?;
         Ok(Stored { word, beaten })
@@ -301,7 +302,7 @@ impl Promise {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Promised {
     /// What is covered since the promise.
-    pub(super) covers: Arc<Vector>,
+    pub(super) covers: Arc<VersionVector>,
     /// All that the node has written in lives before this one is at or below the stamp; 0 = perhaps not.
     pub(super) life: StartCount,
 }
@@ -354,12 +355,12 @@ mod tests {
         Version { stamp: Stamp(stamp), actor: Actor { node: NodeId(2), start: StartCount(3) } }
     }
 
-    fn an_imprint(stamp: u64, mark: u64) -> Imprint {
-        Imprint { version: a_version(stamp), mark }
+    fn an_imprint(stamp: u64, mark: u64) -> EntryDigest {
+        EntryDigest { version: a_version(stamp), context_hash: mark }
     }
 
-    fn a_vector(last: u64) -> Vector {
-        let mut vector = Vector::new();
+    fn a_vector(last: u64) -> VersionVector {
+        let mut vector = VersionVector::new();
         vector.add_run(Actor { node: NodeId(2), start: StartCount(3) }, 1, last);
         vector
     }
@@ -380,7 +381,7 @@ mod tests {
             places in proptest::collection::vec(0usize..9, 0..4),
         ) {
             let word = Word { epoch: last, has_turned: is_same };
-            let ask = Ask { epoch: last, has: has.map(|stamp| Imprint { version: a_version(stamp), mark }), key };
+            let ask = Ask { epoch: last, has: has.map(|stamp| EntryDigest { version: a_version(stamp), context_hash: mark }), key };
             prop_assert_eq!(Ask::decode(ask.encode()), Ok(ask));
             let (expires_ms, number, rule) = (None, 0, MergeRule::Lww);
             let newer = has.map(|stamp| Entry { version: a_version(stamp), value, expires_ms, number, rule });
@@ -396,12 +397,12 @@ mod tests {
             let seen: Vec<Seen> = seen.collect();
             prop_assert_eq!(decode_seen(encode_seen(&seen)), Ok(seen));
             let versions = versions.into_iter().map(|(key, stamp, own)| {
-                (key, Imprint { version: a_version(stamp), mark: mark & own })
+                (key, EntryDigest { version: a_version(stamp), context_hash: mark & own })
             });
-            let versions: Vec<(Bytes, Imprint)> = versions.collect();
+            let versions: Vec<(Bytes, EntryDigest)> = versions.collect();
             prop_assert_eq!(decode_versions(encode_versions(&versions)), Ok(versions));
-            let beaten = |place: &usize| Beaten { place: *place as u32, by: Stamp(last), is_unseen: is_same };
-            let beaten: Vec<Beaten> = places.iter().map(beaten).collect();
+            let beaten = |place: &usize| Superseded { position: *place as u32, by: Stamp(last), is_concurrent: is_same };
+            let beaten: Vec<Superseded> = places.iter().map(beaten).collect();
             let stored = Stored { word, beaten };
             prop_assert_eq!(Stored::decode(stored.encode()), Ok(stored));
             let turn = Turn { epoch: last, is_meant: is_same };
@@ -446,14 +447,14 @@ mod tests {
         let versions = |mark| encode_versions(&[(Bytes::from_static(b"k"), an_imprint(1, mark))]);
         assert_eq!((versions(0).len(), versions(1).len()), (1 + 4 + 5 + 24, 1 + 4 + 5 + 24 + 8));
         let word = Word { epoch: 5, has_turned: true };
-        let stored = Stored { word, beaten: vec![Beaten { place: 7, by: Stamp(8), is_unseen: true }] };
+        let stored = Stored { word, beaten: vec![Superseded { position: 7, by: Stamp(8), is_concurrent: true }] };
         #[rustfmt::skip]
         let fixture: &[u8] = &[
             2,  0, 0, 0, 0, 0, 0, 0, 5, 1,  0, 0, 0, 1,  0, 0, 0, 7,  0, 0, 0, 0, 0, 0, 0, 8,  1,
         ];
         assert_eq!(stored.encode(), fixture);
         assert_eq!(encode_places(&[7]), &[1, 0, 0, 0, 1, 0, 0, 0, 7][..]);
-        assert_eq!(encode_vector(&Vector::new()), &[1, 0, 0][..]);
+        assert_eq!(encode_vector(&VersionVector::new()), &[1, 0, 0][..]);
         let answer = Answer { word, newer: None, is_same: true, covers: Arc::default(), shows: Arc::default() };
         assert_eq!(answer.encode(), &[2, 0, 0, 0, 0, 0, 0, 0, 5, 1, 1, 0, 0, 0, 0][..]);
         assert_eq!(Turn { epoch: 5, is_meant: true }.encode(), &[1, 0, 0, 0, 0, 0, 0, 0, 5, 1][..]);

@@ -4,7 +4,7 @@
 //! it is known who holds exactly that and who is behind.
 
 use super::message::Answer;
-use kvorum_api::{ReplicaId, Vector};
+use kvorum_api::{ReplicaId, VersionVector};
 use kvorum_storage::Entry;
 use std::collections::BTreeSet;
 
@@ -20,16 +20,16 @@ pub(super) struct Newest {
     /// The others that have an older one, or none.
     pub(super) behind: Vec<ReplicaId>,
     /// What all who answered cover together, the asker included: the entry is at least as new.
-    pub(super) covers: Vector,
+    pub(super) covers: VersionVector,
     /// What covers the entry.
-    pub(super) shows: Vector,
+    pub(super) shows: VersionVector,
     /// What the asker had when it asked: all answers compare themselves with it.
     own: Option<Entry>,
 }
 
 impl Newest {
     /// What the asker has, what it covered before it looked and afterwards.
-    pub(super) fn here(entry: Option<Entry>, covers: Vector, shows: Vector) -> Self {
+    pub(super) fn here(entry: Option<Entry>, covers: VersionVector, shows: VersionVector) -> Self {
         Newest { own: entry.clone(), entry, is_here: true, holders: Vec::new(), behind: Vec::new(), covers, shows }
     }
 
@@ -47,12 +47,12 @@ impl Newest {
             let is_same = answer.is_same && self.entry.is_none();
             return if is_same { self.holders.push(from) } else { self.behind.push(from) };
         };
-        let (ours, own) = (self.entry.as_ref().map(Entry::imprint), theirs.imprint());
+        let (ours, own) = (self.entry.as_ref().map(Entry::digest), theirs.digest());
         let merged = match self.entry.take() {
             Some(entry) => entry.merge(theirs),
             None => theirs,
         };
-        let imprint = merged.imprint();
+        let imprint = merged.digest();
         self.entry = Some(merged);
         if ours != Some(imprint) {
             // Nobody who was heard of before has it.
@@ -109,7 +109,7 @@ mod tests {
             own in proptest::option::of(1u64..4),
             theirs in proptest::collection::vec(proptest::option::of(1u64..4), 0..5),
         ) {
-            let mut newest = Newest::here(own.map(entry), Vector::new(), Vector::new());
+            let mut newest = Newest::here(own.map(entry), VersionVector::new(), VersionVector::new());
             for (theirs, replica) in theirs.iter().zip(0..) {
                 newest.hear(ReplicaId(replica), answer(own, *theirs));
             }

@@ -30,10 +30,10 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use kvorum_api::{Mode, ReadError, ReadLevel, Receipt, Refused, ReplicaId, SessionToken, Vector};
+use kvorum_api::{Mode, ReadError, ReadLevel, Receipt, Refused, ReplicaId, SessionToken, VersionVector};
 use kvorum_storage::{
     Entry, StorageError,
-    merging::{Merge, MergeWrite, MergedLookup},
+    merging::{ApLookup, ApRecord, ApWrite},
     planted,
 };
 use std::collections::BTreeSet;
@@ -85,7 +85,7 @@ impl LeaderlessReplica {
             ReadLevel::All | ReadLevel::Bounded(_) => Enough::Replicas(|replicas| replicas),
             ReadLevel::Linearizable | ReadLevel::Local => return Err(not_offered(level)),
         };
-        self.read_together(key, level, enough, &Vector::new(), deadline).await
+        self.read_together(key, level, enough, &VersionVector::new(), deadline).await
     }
 
     pub(super) fn may_read(&self, level: ReadLevel, context: &RequestContext) -> Result<(), ReadError> {
@@ -109,10 +109,10 @@ impl LeaderlessReplica {
     }
 
     /// What a session has seen of this shard.
-    pub(super) fn seen_by(&self, session: Option<&SessionToken>) -> Result<Vector, ReadError> {
+    pub(super) fn seen_by(&self, session: Option<&SessionToken>) -> Result<VersionVector, ReadError> {
         let (shard, incarnation) = (self.shard_id(), self.config().incarnation);
         match session.and_then(|token| token.vectors.get(&shard)) {
-            None => Ok(Vector::new()),
+            None => Ok(VersionVector::new()),
             Some(seen) if seen.incarnation == incarnation => Ok(seen.writes.clone()),
             Some(seen) => {
                 let why = format!(
@@ -131,18 +131,18 @@ impl LeaderlessReplica {
         Ok(self.found(entry, level, seen))
     }
 
-    pub(super) fn found(&self, entry: Option<Entry>, level: ReadLevel, seen: Vector) -> Found {
+    pub(super) fn found(&self, entry: Option<Entry>, level: ReadLevel, seen: VersionVector) -> Found {
         let version = entry.as_ref().map(|entry| entry.version);
         let now_ms = self.shared.hlc.physical_ms();
-        let entry = entry.filter(|entry| entry.value.is_some() && !entry.is_gone(now_ms));
+        let entry = entry.filter(|entry| entry.value.is_some() && !entry.is_expired_at(now_ms));
         Found { receipt: self.read_receipt(level, version.filter(|_| entry.is_some()), seen), entry }
     }
 
     /// The entry as stored here, tombstones and expired ones included.
     pub(super) async fn look_up(&self, key: Bytes) -> Result<Option<Entry>, StorageError> {
         match self.shard.entry_cached(&key)? {
-            MergedLookup::Known(entry) => Ok(entry),
-            MergedLookup::WouldBlock => {
+            ApLookup::Known(entry) => Ok(entry),
+            ApLookup::WouldBlock => {
                 let shard = self.shard.clone();
                 self.shared.env.blocking.run(move || shard.entry(&key)).await
             }
@@ -158,7 +158,7 @@ impl LeaderlessReplica {
         key: Bytes,
         level: ReadLevel,
         enough: Enough,
-        seen: &Vector,
+        seen: &VersionVector,
         deadline: Instant,
     ) -> Result<Found, ReadError> {
         loop {
@@ -179,7 +179,7 @@ impl LeaderlessReplica {
         key: &Bytes,
         level: ReadLevel,
         enough: Enough,
-        seen: &Vector,
+        seen: &VersionVector,
         deadline: Instant,
     ) -> Result<Found, Unread> {
         let (began, sets) = (Instant::now(), Sets::of(&self.config(), self.id));
@@ -187,8 +187,8 @@ impl LeaderlessReplica {
         let covers = self.shard.vector();
         let entry = self.look_up(key.clone()).await.map_err(|error| Unread::Failed(self.unreadable(error)))?;
         let shows = self.shown(&self.shard.seen(), entry.as_ref());
-        let mut newest = Newest::here(entry, Vector::clone(&covers), shows);
-        let has = newest.entry.as_ref().map(Entry::imprint);
+        let mut newest = Newest::here(entry, VersionVector::clone(&covers), shows);
+        let has = newest.entry.as_ref().map(Entry::digest);
         let asked = Ask { epoch: heard.sets.epoch, has, key: key.clone() }.encode();
         let patience = deadline.saturating_duration_since(Instant::now());
         let mut answers: FuturesUnordered<BoxFuture<'_, _>> = FuturesUnordered::new();
@@ -273,7 +273,7 @@ impl LeaderlessReplica {
     ) -> Result<(), String> {
         let is_held = |newest: &Newest| are_enough(&newest.held_by(self.id));
         let Some(entry) = newest.entry.clone().filter(|_| !is_held(newest)) else { return Ok(()) };
-        let merge = Merge { writes: vec![MergeWrite { key: key.clone(), entry }], ..Merge::default() };
+        let merge = ApRecord { writes: vec![ApWrite { key: key.clone(), entry }], ..ApRecord::default() };
         let bytes = merge.encode();
         let patience = deadline.saturating_duration_since(Instant::now());
         let mut brought: FuturesUnordered<BoxFuture<'_, Result<Option<ReplicaId>, String>>> = FuturesUnordered::new();

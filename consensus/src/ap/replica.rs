@@ -18,12 +18,12 @@ use crate::{
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use kvorum_api::{
-    GroupId, LogPosition, Mode, NodeId, ReadLevel, Receipt, ReplicaId, ShardId, Stamp, Vector, Version, WriteAck,
+    GroupId, LogPosition, Mode, NodeId, ReadLevel, Receipt, ReplicaId, ShardId, Stamp, Version, VersionVector, WriteAck,
 };
 use kvorum_storage::{
     StorageError,
-    command::Images,
-    merging::{Debt, MergingShard, MergingSpec},
+    command::ChangeImages,
+    merging::{ApShard, ApShardSpec, PeerHints},
     shard::{Applied, ShardState},
 };
 use parking_lot::Mutex;
@@ -44,7 +44,7 @@ pub(super) const ROUNDS_MAX: usize = 2;
 pub struct LeaderlessReplica {
     pub(super) shared: Arc<Shared>,
     pub(super) id: ReplicaId,
-    pub(super) shard: Arc<MergingShard>,
+    pub(super) shard: Arc<ApShard>,
     pub(super) log: Arc<Log>,
     pub(super) me: Weak<LeaderlessReplica>,
     pub(super) issued: Arc<Issued>,
@@ -61,7 +61,7 @@ pub struct LeaderlessReplica {
     /// Above all that this node has written here in its former lives.
     pub(super) born: Stamp,
     /// The images that the changelog was last set to store.
-    pub(super) changelog_images: tokio::sync::Mutex<Option<Images>>,
+    pub(super) changelog_images: tokio::sync::Mutex<Option<ChangeImages>>,
     config: ArcSwap<ShardConfig>,
     /// Of the newest map that was taken in.
     epoch: watch::Sender<u64>,
@@ -76,11 +76,11 @@ impl LeaderlessReplica {
             return Err(StartError::Group { shard: shard_id, why: format!("node {me} holds none of its replicas") });
         };
         let spec =
-            MergingSpec { shard: shard_id, keyspace: config.keyspace, range: config.settings.range.clone(), node: me };
+            ApShardSpec { shard: shard_id, keyspace: config.keyspace, range: config.settings.range.clone(), node: me };
         let engine = shared.env.engine.clone();
         let images = super::changelog::images_at_start(&config, me);
         let open = move || {
-            let shard = MergingShard::open(engine, spec)?;
+            let shard = ApShard::open(engine, spec)?;
             shard.set_changelog(images).map(|()| shard)
         };
         let shard = shared.env.blocking.run(open).await?;
@@ -128,7 +128,7 @@ impl LeaderlessReplica {
     }
 
     /// The rows behind it.
-    pub fn shard(&self) -> &Arc<MergingShard> {
+    pub fn shard(&self) -> &Arc<ApShard> {
         &self.shard
     }
 
@@ -164,8 +164,8 @@ impl LeaderlessReplica {
                 let shard = me.shard.clone();
                 let forgiven = me.shared.env.blocking.run(move || {
                     let doubted = others.into_iter().filter(|_| was_given_up);
-                    doubted.into_iter().try_for_each(|one| shard.doubt(one))?;
-                    gone.into_iter().try_for_each(|one| shard.forgive(one))
+                    doubted.into_iter().try_for_each(|one| shard.request_full_repair(one))?;
+                    gone.into_iter().try_for_each(|one| shard.drop_peer(one))
                 });
                 // A debt that stays is forgiven by the next start.
                 forgiven.await.unwrap_or_else(|error| poison_if_fatal(&me.shared.health, &error));
@@ -181,7 +181,7 @@ impl LeaderlessReplica {
         let mut pairs = self.pairs.lock();
         let last = self.log.last();
         for newcomer in others.iter().filter(|replica| !settled.contains_key(replica)).copied().collect::<Vec<_>>() {
-            self.shard.know(&[(newcomer, Debt { settled: last, keys: 0, needs_walk: true })]);
+            self.shard.add_peers(&[(newcomer, PeerHints { acked_index: last, keys: 0, needs_full_repair: true })]);
             settled.insert(newcomer, Settled::from(last));
             pairs.insert(newcomer, Pair::since(last));
         }
@@ -207,7 +207,7 @@ impl LeaderlessReplica {
 
     /// Whether a newcomer has told this copy that it is ready.
     pub(super) fn has_turned(&self) -> bool {
-        self.shard.marks().turned >= self.config.load().settings.epoch
+        self.shard.marks().joint_epoch >= self.config.load().settings.epoch
     }
 
     /// Whether that replica, on that node, is one of the shard's.
@@ -241,14 +241,14 @@ impl LeaderlessReplica {
 
     /// A stamp above everything seen in this shard, and above what it has promised to leave alone.
     pub(super) fn next_stamp(&self) -> Stamp {
-        self.shared.hlc.now().max(self.issued.highest().max(self.shard.marks().promised).next())
+        self.shared.hlc.now().max(self.issued.highest().max(self.shard.marks().gc_fence).next())
     }
 
     /// A record was taken that nobody is owed.
     pub(super) fn settle_with_all(&self, index: u64) {
         for (replica, settled) in self.settled.lock().iter_mut() {
             if settled.settle(index) {
-                self.shard.settle(*replica, settled.up_to());
+                self.shard.ack_up_to(*replica, settled.up_to());
             }
         }
     }
@@ -258,7 +258,7 @@ impl LeaderlessReplica {
         let mut settled = self.settled.lock();
         let Some(settled) = settled.get_mut(&replica) else { return };
         if settled.settle(index) {
-            self.shard.settle(replica, settled.up_to());
+            self.shard.ack_up_to(replica, settled.up_to());
         }
     }
 
@@ -267,7 +267,7 @@ impl LeaderlessReplica {
     pub(super) async fn owe(&self, replica: ReplicaId, index: u64, writes: Arc<Vec<(Bytes, Version)>>) {
         let Some(up_to) = self.settled.lock().get(&replica).map(Settled::up_to) else { return };
         let shard = self.shard.clone();
-        match self.shared.env.blocking.run(move || shard.owe(replica, &writes, up_to)).await {
+        match self.shared.env.blocking.run(move || shard.add_hints(replica, &writes, up_to)).await {
             Ok(()) => self.settle(replica, index),
             // The log keeps the record, and the next life owes it.
             Err(error) => poison_if_fatal(&self.shared.health, &error),
@@ -291,7 +291,7 @@ impl LeaderlessReplica {
     }
 
     /// What an answer from here guarantees.
-    pub(super) fn receipt(&self, version: Option<Version>, seen: Vector) -> Receipt {
+    pub(super) fn receipt(&self, version: Option<Version>, seen: VersionVector) -> Receipt {
         let config = self.config.load();
         Receipt {
             mode: Mode::Ap,
@@ -312,12 +312,18 @@ impl LeaderlessReplica {
     }
 
     /// The receipt of a read.
-    pub(super) fn read_receipt(&self, level: ReadLevel, version: Option<Version>, seen: Vector) -> Receipt {
+    pub(super) fn read_receipt(&self, level: ReadLevel, version: Option<Version>, seen: VersionVector) -> Receipt {
         Receipt { level: Some(level), ..self.receipt(version, seen) }
     }
 
     /// The receipt of a write that so many replicas have.
-    pub(super) fn write_receipt(&self, ack: WriteAck, version: Version, seen: Vector, durable: usize) -> Receipt {
+    pub(super) fn write_receipt(
+        &self,
+        ack: WriteAck,
+        version: Version,
+        seen: VersionVector,
+        durable: usize,
+    ) -> Receipt {
         let at_risk = Some(self.config().merging.interval).filter(|interval| !interval.is_zero());
         let durable_replicas = if at_risk.is_some() { 0 } else { durable as u32 };
         Receipt { ack: Some(ack), durable_replicas, at_risk, ..self.receipt(Some(version), seen) }

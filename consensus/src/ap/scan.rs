@@ -33,10 +33,10 @@ use futures::{
     future::BoxFuture,
     stream::{self, FuturesUnordered},
 };
-use kvorum_api::{MergeRule, PlacementRange, ReadError, ReadLevel, Receipt, ReplicaId, Vector};
+use kvorum_api::{MergeRule, PlacementRange, ReadError, ReadLevel, Receipt, ReplicaId, VersionVector};
 use kvorum_storage::{
-    Entry, Imprint,
-    merging::Stretch,
+    Entry, EntryDigest,
+    merging::ScanPage,
     shard::{Row, ScanRange},
 };
 use std::{
@@ -70,7 +70,7 @@ struct Agreed {
     range: PlacementRange,
     rows: Vec<Row>,
     /// What covers them.
-    shows: Vector,
+    shows: VersionVector,
 }
 
 /// Why a stretch was not agreed on.
@@ -115,7 +115,7 @@ impl LeaderlessReplica {
         let (rows, now_ms) = (self.shard.clone(), self.shared.hlc.physical_ms());
         let scan = self.shared.env.blocking.run(move || rows.scan(range, now_ms)).await;
         let mut scan = scan.map_err(|error| self.unreadable(error))?;
-        let receipt = self.read_receipt(level, None, Vector::clone(scan.vector()));
+        let receipt = self.read_receipt(level, None, VersionVector::clone(scan.vector()));
         let portions = Box::new(move |bytes_max, rows_max| scan.next(bytes_max, rows_max));
         Ok(Box::new(ShardRows::new(portions, self.shard_id(), self.shared.env.blocking.clone(), receipt)))
     }
@@ -138,13 +138,13 @@ impl LeaderlessReplica {
 
     async fn agree_once(&self, terms: &Terms, rest: &PlacementRange, deadline: Instant) -> Result<Agreed, Disagreed> {
         let (shard, asked, reverse) = (self.shard.clone(), rest.clone(), terms.reverse);
-        let own = self.shared.env.blocking.run(move || shard.stretch(&asked, reverse, STRETCH_ROWS)).await;
+        let own = self.shared.env.blocking.run(move || shard.scan_page(&asked, reverse, STRETCH_ROWS)).await;
         let own = own.map_err(|error| Disagreed::Failed(self.unreadable(error)))?;
-        let mut shows = Vector::clone(&self.shard.seen());
+        let mut shows = VersionVector::clone(&self.shard.seen());
         let compared = self.compare_stretch(terms, &own, deadline).await?;
         let read = stream::iter(compared.differing.into_iter().map(|key| async move {
             let enough = Enough::Replicas(terms.needed);
-            let found = self.read_together(key.clone(), terms.level, enough, &Vector::new(), deadline).await?;
+            let found = self.read_together(key.clone(), terms.level, enough, &VersionVector::new(), deadline).await?;
             Ok::<_, ReadError>((key, found))
         }));
         let mut read = read.buffered(READS_MAX);
@@ -158,12 +158,12 @@ impl LeaderlessReplica {
         let (range, now_ms) = (compared.range, self.shared.hlc.physical_ms());
         let within = entries.into_iter().filter(|(key, _)| range.contains(key));
         let living = within.filter_map(|(key, entry)| Some(Row { key, entry: entry? }));
-        let rows = living.filter(|row| !row.entry.is_deleted() && !row.entry.is_gone(now_ms)).collect();
+        let rows = living.filter(|row| !row.entry.is_deleted() && !row.entry.is_expired_at(now_ms)).collect();
         Ok(Agreed { range, rows, shows })
     }
 
     /// Asks the others whether they have the same, until enough have said.
-    async fn compare_stretch(&self, terms: &Terms, own: &Stretch, deadline: Instant) -> Result<Compared, Disagreed> {
+    async fn compare_stretch(&self, terms: &Terms, own: &ScanPage, deadline: Instant) -> Result<Compared, Disagreed> {
         let sets = Sets::of(&self.config(), self.id);
         let seen = Seen { range: own.range.clone(), rows: own.rows.len() as u32, digest: own.digest };
         let asked = AskStretch { epoch: sets.epoch, reverse: terms.reverse, seen }.encode();
@@ -224,11 +224,11 @@ struct Compared {
 
 impl Compared {
     /// Another replica has these rows in that range.
-    fn add(&mut self, own: &Stretch, range: PlacementRange, versions: Vec<(Bytes, Imprint)>) {
+    fn add(&mut self, own: &ScanPage, range: PlacementRange, versions: Vec<(Bytes, EntryDigest)>) {
         self.range = self.range.intersection(&range);
-        let mut theirs: BTreeMap<Bytes, Imprint> = versions.into_iter().collect();
+        let mut theirs: BTreeMap<Bytes, EntryDigest> = versions.into_iter().collect();
         for (key, entry) in own.rows.iter().filter(|(key, _)| range.contains(key)) {
-            if theirs.remove(key) != Some(entry.imprint()) {
+            if theirs.remove(key) != Some(entry.digest()) {
                 self.differing.insert(key.clone());
             }
         }

@@ -16,8 +16,8 @@ use bytes::Bytes;
 use kvorum_api::{GroupId, NodeId, ReplicaId, Version};
 use kvorum_storage::{
     Journal, StorageError,
-    journal::{Completion, Mark},
-    merging::{Debt, Merge, MergingShard},
+    journal::{Completion, MetaRecord},
+    merging::{ApRecord, ApShard, PeerHints},
     planted,
 };
 use std::{
@@ -34,7 +34,7 @@ const READ_BYTES: usize = 4 << 20;
 /// The journal's or the engine's, or a log that begins too late.
 pub(super) async fn take_up(
     shared: &Shared,
-    shard: Arc<MergingShard>,
+    shard: Arc<ApShard>,
     others: Vec<ReplicaId>,
     founders: BTreeSet<ReplicaId>,
 ) -> Result<u64, StorageError> {
@@ -48,16 +48,19 @@ pub(super) async fn take_up(
 
 /// Whoever is not known yet is owed everything that the log still has; and whoever has come since the shard was
 /// founded, all that the rows have. Who is none any more is owed nothing.
-fn meet(shard: &MergingShard, others: &[ReplicaId], founders: &BTreeSet<ReplicaId>) -> Result<(), StorageError> {
-    let (has_rows, known) = (shard.merged() > 0, shard.state().debts);
-    let debt_of = |replica: &ReplicaId| Debt { needs_walk: has_rows && !founders.contains(replica), ..Debt::default() };
-    shard.know(&others.iter().map(|replica| (*replica, debt_of(replica))).collect::<Vec<_>>());
-    known.into_keys().filter(|replica| !others.contains(replica)).try_for_each(|gone| shard.forgive(gone))
+fn meet(shard: &ApShard, others: &[ReplicaId], founders: &BTreeSet<ReplicaId>) -> Result<(), StorageError> {
+    let (has_rows, known) = (shard.merged() > 0, shard.state().hints);
+    let debt_of = |replica: &ReplicaId| PeerHints {
+        needs_full_repair: has_rows && !founders.contains(replica),
+        ..PeerHints::default()
+    };
+    shard.add_peers(&others.iter().map(|replica| (*replica, debt_of(replica))).collect::<Vec<_>>());
+    known.into_keys().filter(|replica| !others.contains(replica)).try_for_each(|gone| shard.drop_peer(gone))
 }
 
 fn take_up_blocking(
     journal: &dyn Journal,
-    shard: &MergingShard,
+    shard: &ApShard,
     others: &[ReplicaId],
     me: NodeId,
 ) -> Result<u64, StorageError> {
@@ -66,7 +69,7 @@ fn take_up_blocking(
     let known = journal.group(group);
     let purged = known.purged.map_or(0, |(index, _)| index);
     let last = known.entries.map_or(purged, |(_, last)| last).max(purged);
-    let settled = |replica: &ReplicaId| state.debts.get(replica).map_or(0, |debt| debt.settled);
+    let settled = |replica: &ReplicaId| state.hints.get(replica).map_or(0, |debt| debt.acked_index);
     let first_needed = others.iter().map(settled).min().unwrap_or(state.merged).min(state.merged) + 1;
     let mut next = first_needed.max(purged + 1);
     if state.merged < purged {
@@ -76,8 +79,8 @@ fn take_up_blocking(
     while next <= last {
         let records = journal.entries(group, next..last + 1, READ_BYTES)?;
         let Some(end) = records.last().map(|record| record.index) else { break };
-        let merges = records.into_iter().map(|record| Ok((record.index, Merge::decode(record.payload)?)));
-        let merges: Vec<(u64, Merge)> = merges.collect::<Result<_, StorageError>>()?;
+        let merges = records.into_iter().map(|record| Ok((record.index, ApRecord::decode(record.payload)?)));
+        let merges: Vec<(u64, ApRecord)> = merges.collect::<Result<_, StorageError>>()?;
         let unmerged = merges.partition_point(|(index, _)| *index <= state.merged);
         shard.merge(&merges[unmerged..])?;
         // A crash in between finds the number as it was, and owes once more.
@@ -86,24 +89,25 @@ fn take_up_blocking(
                 true => Vec::new(),
                 false => missed(&merges, settled(replica), me),
             };
-            shard.owe(*replica, &missed, settled(replica).max(end))?;
+            shard.add_hints(*replica, &missed, settled(replica).max(end))?;
         }
         next = end + 1;
     }
     if state.merged > last {
         // Answered from memory, and the rows were flushed before the log was: it goes on behind them. What it lacks may
         // be owed to anybody.
-        let mark = Mark::Purged { index: state.merged, log_id: Bytes::copy_from_slice(&state.merged.to_be_bytes()) };
-        journal.mark(group, mark, Completion::None)?;
+        let mark =
+            MetaRecord::Purged { index: state.merged, log_id: Bytes::copy_from_slice(&state.merged.to_be_bytes()) };
+        journal.append_meta(group, mark, Completion::None)?;
         for replica in others.iter().filter(|replica| settled(replica) < state.merged) {
-            shard.doubt(*replica)?;
+            shard.request_full_repair(*replica)?;
         }
     }
     Ok(last.max(state.merged))
 }
 
 /// The newest version of each key that was coordinated here beyond a record.
-fn missed(merges: &[(u64, Merge)], settled: u64, me: NodeId) -> Vec<(Bytes, Version)> {
+fn missed(merges: &[(u64, ApRecord)], settled: u64, me: NodeId) -> Vec<(Bytes, Version)> {
     let own =
         merges.iter().filter(|(index, merge)| *index > settled && merge.first.is_some_and(|dot| dot.actor.node == me));
     let mut newest: BTreeMap<&Bytes, Version> = BTreeMap::new();

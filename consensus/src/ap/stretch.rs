@@ -17,7 +17,7 @@ use super::{
 use crate::cp::codec::{DecodeError, Reader, begin, put_bytes, put_option};
 use bytes::{BufMut, Bytes};
 use kvorum_api::PlacementRange;
-use kvorum_storage::{Imprint, StorageError};
+use kvorum_storage::{EntryDigest, StorageError};
 
 /// Rows that one answer names, at most.
 const NAMED_MAX: usize = 4_096;
@@ -38,7 +38,7 @@ pub(super) struct AskStretch {
 pub(super) struct Stretched {
     pub(super) word: Word,
     /// `None` = the same. Else its keys and imprints, which are all there are in that range.
-    pub(super) differs: Option<(PlacementRange, Vec<(Bytes, Imprint)>)>,
+    pub(super) differs: Option<(PlacementRange, Vec<(Bytes, EntryDigest)>)>,
 }
 
 impl AskStretch {
@@ -99,8 +99,8 @@ impl LeaderlessReplica {
             if shard.digest(&seen.range, seen.rows.saturating_add(1))? == (seen.rows, seen.digest) {
                 return Ok::<_, StorageError>(None);
             }
-            let stretch = shard.stretch(&seen.range, reverse, NAMED_MAX)?;
-            let versions = stretch.rows.into_iter().map(|(key, entry)| (key, entry.imprint()));
+            let stretch = shard.scan_page(&seen.range, reverse, NAMED_MAX)?;
+            let versions = stretch.rows.into_iter().map(|(key, entry)| (key, entry.digest()));
             Ok(Some((stretch.range, versions.collect())))
         });
         let differs = differs.await.map_err(|error| error.to_string())?;
@@ -129,7 +129,7 @@ mod tests {
         let same = Stretched { word, differs: None };
         assert_eq!(same.encode(), &[1, 0, 0, 0, 0, 0, 0, 0, 5, 1, 0][..]);
         assert_eq!(Stretched::decode(same.encode()), Ok(same));
-        let versions = vec![(Bytes::from_static(b"c"), Imprint { version: Version::default(), mark: 7 })];
+        let versions = vec![(Bytes::from_static(b"c"), EntryDigest { version: Version::default(), context_hash: 7 })];
         let other = Stretched { word, differs: Some((range, versions)) };
         assert_eq!(Stretched::decode(other.encode()), Ok(other));
     }

@@ -20,10 +20,10 @@ use crate::{
     transport::Lane,
 };
 use bytes::Bytes;
-use kvorum_api::{NodeId, PlacementRange, ReplicaId, Vector};
+use kvorum_api::{NodeId, PlacementRange, ReplicaId, VersionVector};
 use kvorum_storage::{
-    Imprint, StorageError,
-    merging::{Debt, Marks, Merge, MergeWrite, MergingState},
+    EntryDigest, StorageError,
+    merging::{ApRecord, ApShardState, ApWrite, DurableMarks, PeerHints},
     planted,
 };
 use std::time::Duration;
@@ -56,7 +56,7 @@ pub(super) struct Pair {
     /// The last record merged here when the other one covered everything that was merged here.
     agreed: Option<u64>,
     /// What the other one lacked when that was first seen, and when.
-    lacks: Option<(Instant, Vector)>,
+    lacks: Option<(Instant, VersionVector)>,
     /// Walks since they last agreed: each that changed nothing is waited for twice as long.
     walks: u32,
     /// Whether they are meeting.
@@ -91,13 +91,13 @@ impl Pair {
     }
 
     /// Whether there is anything to do, and it may be done now.
-    fn is_due(&self, debt: &Debt, merged: u64, now: Instant) -> bool {
-        let is_apart = debt.needs_walk || debt.keys > 0 || self.agreed != Some(merged);
+    fn is_due(&self, debt: &PeerHints, merged: u64, now: Instant) -> bool {
+        let is_apart = debt.needs_full_repair || debt.keys > 0 || self.agreed != Some(merged);
         is_apart && !self.is_meeting && self.failed.as_ref().is_none_or(|(_, _, next)| *next <= now)
     }
 
     /// What follows from what the other one covers.
-    fn judge(&mut self, here: &MergingState, theirs: &Vector, now: Instant) -> Found {
+    fn judge(&mut self, here: &ApShardState, theirs: &VersionVector, now: Instant) -> Found {
         if theirs.covers(&here.vector) {
             (self.agreed, self.lacks, self.walks) = (Some(here.merged), None, 0);
             return Found::Equal;
@@ -109,7 +109,7 @@ impl Pair {
             }
             // What it lacked then has come: what it lacks now is newer.
             Some(_) | None => {
-                self.lacks = Some((now, Vector::clone(&here.vector)));
+                self.lacks = Some((now, VersionVector::clone(&here.vector)));
                 Found::Behind
             }
         }
@@ -138,16 +138,16 @@ impl LeaderlessReplica {
         let (state, others) = (self.shard.state(), self.others());
         let pairs = self.pairs.lock();
         let others = others.into_iter().map(|(replica, node)| {
-            let debt = state.debts.get(&replica).copied().unwrap_or_default();
+            let debt = state.hints.get(&replica).copied().unwrap_or_default();
             let pair = pairs.get(&replica).cloned().unwrap_or_default();
-            let is_paid = debt.keys == 0 && !debt.needs_walk;
+            let is_paid = debt.keys == 0 && !debt.needs_full_repair;
             Apart {
                 replica,
                 node,
                 is_equal: is_paid && pair.agreed == Some(state.merged),
                 owed_keys: debt.keys,
                 // Whoever may lack what it has confirmed is compared with by all, whether or not they know it yet.
-                is_doubted: debt.needs_walk || !self.is_whole(),
+                is_doubted: debt.needs_full_repair || !self.is_whole(),
                 compared_bytes: pair.compared_bytes,
                 sent_bytes: pair.sent_bytes,
                 failure: pair.failed.map(|(_, why, _)| why),
@@ -174,7 +174,7 @@ impl LeaderlessReplica {
     /// The engine's: then some may not be compared.
     pub(crate) async fn doubt_all(&self) -> Result<(), StorageError> {
         let (shard, others) = (self.shard.clone(), self.others());
-        let doubt = move || others.into_iter().try_for_each(|(replica, _)| shard.doubt(replica));
+        let doubt = move || others.into_iter().try_for_each(|(replica, _)| shard.request_full_repair(replica));
         self.shared.env.blocking.run(doubt).await
     }
 
@@ -185,7 +185,7 @@ impl LeaderlessReplica {
         let (Some(me), state, now) = (self.me.upgrade(), self.shard.state(), Instant::now()) else { return };
         let living = self.others().into_iter().filter(|(_, node)| !self.shared.liveness.is_lost(*node));
         for seat in living {
-            let debt = state.debts.get(&seat.0).copied().unwrap_or_default();
+            let debt = state.hints.get(&seat.0).copied().unwrap_or_default();
             let mut pairs = self.pairs.lock();
             let pair = pairs.entry(seat.0).or_default();
             if pair.is_due(&debt, state.merged, now) {
@@ -205,8 +205,8 @@ impl LeaderlessReplica {
         let life = self.life_of(replica);
         // Looked at first: what is paid below stands for everything up to here.
         let here = self.shard.state();
-        let debt = here.debts.get(&replica).copied().unwrap_or_default();
-        let replaced = self.shard.take_replaced(seat.1);
+        let debt = here.hints.get(&replica).copied().unwrap_or_default();
+        let replaced = self.shard.take_overwritten(seat.1);
         if !replaced.is_empty() {
             // Before it is told of anything: what it lacks now it had not seen when it wrote.
             let theirs = self.compare(seat, &here.vector).await?;
@@ -215,7 +215,7 @@ impl LeaderlessReplica {
         if debt.keys > 0 {
             self.replay(seat).await?;
         }
-        if debt.needs_walk {
+        if debt.needs_full_repair {
             let since = self.pairs.lock().get(&replica).map_or(0, |pair| pair.since);
             return if here.merged < since { Ok(()) } else { self.walk(seat, life).await };
         }
@@ -223,7 +223,8 @@ impl LeaderlessReplica {
         // What its own log has, and nothing that came back by a walk: nobody noted to whom that is owed.
         let own = if planted!("bug-all-handed-over") { &here.vector } else { &here.logged };
         if !theirs.covers(own) && self.has_paid(replica, here.merged) {
-            self.store(seat, Merge { covered: Vector::clone(own), life, ..Merge::default() }).await?;
+            self.store(seat, ApRecord { covered: VersionVector::clone(own), boot: life, ..ApRecord::default() })
+                .await?;
             theirs.join(own);
         }
         let found = self.pairs.lock().entry(replica).or_default().judge(&here, &theirs, Instant::now());
@@ -241,24 +242,28 @@ impl LeaderlessReplica {
     /// Whether everything that was coordinated here up to a record has arrived there.
     fn has_paid(&self, replica: ReplicaId, merged: u64) -> bool {
         let settled = self.settled.lock().get(&replica).map_or(0, |settled| settled.up_to());
-        let debt = self.shard.state().debts.get(&replica).copied().unwrap_or_default();
-        settled >= merged && debt.keys == 0 && !debt.needs_walk
+        let debt = self.shard.state().hints.get(&replica).copied().unwrap_or_default();
+        settled >= merged && debt.keys == 0 && !debt.needs_full_repair
     }
 
-    pub(super) async fn compare(&self, seat: (ReplicaId, NodeId), own: &Vector) -> Result<Vector, String> {
+    pub(super) async fn compare(
+        &self,
+        seat: (ReplicaId, NodeId),
+        own: &VersionVector,
+    ) -> Result<VersionVector, String> {
         let theirs = self.send(MessageKind::Compare, Lane::Control, seat, encode_vector(own), PATIENCE).await;
         let theirs = decode_vector(theirs.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?;
         self.abroad.learn(self.shared.actor, &theirs);
         Ok(theirs)
     }
 
-    async fn store(&self, seat: (ReplicaId, NodeId), merge: Merge) -> Result<(), String> {
+    async fn store(&self, seat: (ReplicaId, NodeId), merge: ApRecord) -> Result<(), String> {
         let bytes = merge.encode();
         self.shared.pace.take(bytes.len()).await;
         let stored = self.ask(MessageKind::Store, seat, bytes).await?;
         let Stored { beaten, .. } = Stored::decode(stored).map_err(|error| error.to_string())?;
-        let unseen = beaten.into_iter().filter(|newer| newer.is_unseen);
-        self.lose(unseen.filter_map(|newer| Some(merge.writes.get(newer.place as usize)?.entry.version)));
+        let unseen = beaten.into_iter().filter(|newer| newer.is_concurrent);
+        self.lose(unseen.filter_map(|newer| Some(merge.writes.get(newer.position as usize)?.entry.version)));
         Ok(())
     }
 
@@ -276,14 +281,15 @@ impl LeaderlessReplica {
         let mut after: Option<Bytes> = None;
         loop {
             let (shard, from) = (self.shard.clone(), after.clone());
-            let owed = self.shared.env.blocking.run(move || shard.owed(replica, from.as_deref(), REPLAY_KEYS_MAX));
+            let owed =
+                self.shared.env.blocking.run(move || shard.pending_hints(replica, from.as_deref(), REPLAY_KEYS_MAX));
             let owed = owed.await.map_err(|error| error.to_string())?;
             let Some((last, _)) = owed.last() else { return Ok(()) };
             after = Some(last.clone());
             let keys = owed.iter().map(|(key, _)| key.clone()).collect();
             self.send_held(seat, keys).await?;
             let shard = self.shard.clone();
-            let paid = self.shared.env.blocking.run(move || shard.paid(replica, &owed)).await;
+            let paid = self.shared.env.blocking.run(move || shard.ack_hints(replica, &owed)).await;
             paid.map_err(|error| error.to_string())?;
         }
     }
@@ -297,10 +303,10 @@ impl LeaderlessReplica {
                 let entry = self.look_up(key.clone()).await.map_err(|error| error.to_string())?;
                 if let Some(entry) = entry {
                     bytes += key.len() + entry.value.as_ref().map_or(0, Bytes::len);
-                    writes.push(MergeWrite { key, entry });
+                    writes.push(ApWrite { key, entry });
                 }
             }
-            self.store(seat, Merge { writes, ..Merge::default() }).await?;
+            self.store(seat, ApRecord { writes, ..ApRecord::default() }).await?;
         }
         Ok(())
     }
@@ -311,7 +317,7 @@ impl LeaderlessReplica {
         // One at a time on a node: after an outage every shard would begin its own.
         let Ok(_turn) = self.shared.walks.acquire().await else { return Ok(()) };
         let (shard, replica) = (self.shard.clone(), seat.0);
-        let walk = self.shared.env.blocking.run(move || shard.begin_walk(replica)).await;
+        let walk = self.shared.env.blocking.run(move || shard.begin_full_repair(replica)).await;
         let covered = self.shard.vector();
         let mut next = Some(self.shard.spec().range.start.clone());
         let mut compared = 0;
@@ -327,11 +333,15 @@ impl LeaderlessReplica {
             compared += bytes;
         }
         // Whoever has all of this has what lies below the floor, too, and forgets with the others.
-        let floor = self.shard.marks().floor;
-        let marks = Marks { promised: floor, floor, ..Marks::default() };
-        self.store(seat, Merge { covered: Vector::clone(&covered), marks, life, ..Merge::default() }).await?;
+        let floor = self.shard.marks().gc_watermark;
+        let marks = DurableMarks { gc_fence: floor, gc_watermark: floor, ..DurableMarks::default() };
+        self.store(
+            seat,
+            ApRecord { covered: VersionVector::clone(&covered), marks, boot: life, ..ApRecord::default() },
+        )
+        .await?;
         let shard = self.shard.clone();
-        let noted = self.shared.env.blocking.run(move || shard.walked(walk)).await;
+        let noted = self.shared.env.blocking.run(move || shard.finish_full_repair(walk)).await;
         noted.map_err(|error| error.to_string())
     }
 
@@ -341,7 +351,7 @@ impl LeaderlessReplica {
         let portions = self.shared.env.blocking.run(move || {
             let (mut portions, mut bytes) = (Vec::new(), 0);
             while portions.len() < PORTIONS_MAX {
-                let portion = shard.portion(&start, PORTION_ROWS)?;
+                let portion = shard.next_range_digest(&start, PORTION_ROWS)?;
                 bytes += portion.bytes as u64;
                 let end = portion.end.clone();
                 let range = PlacementRange {
@@ -363,7 +373,7 @@ impl LeaderlessReplica {
         let (shard, range) = (self.shard.clone(), range.clone());
         // Rows that came since the digest are in it, too: a portion is never much larger than it was.
         let versions = self.shared.env.blocking.run(move || shard.versions(&range, usize::MAX)).await;
-        let versions: Vec<(Bytes, Imprint)> = versions.map_err(|error| error.to_string())?;
+        let versions: Vec<(Bytes, EntryDigest)> = versions.map_err(|error| error.to_string())?;
         let lacking = self.ask(MessageKind::Versions, seat, encode_versions(&versions)).await?;
         let lacking = decode_places(lacking, versions.len()).map_err(|error| error.to_string())?;
         if lacking.is_empty() {
@@ -379,14 +389,14 @@ mod tests {
     use kvorum_api::{Actor, StartCount};
     use std::sync::Arc;
 
-    fn vector(last: u64) -> Vector {
-        let mut vector = Vector::new();
+    fn vector(last: u64) -> VersionVector {
+        let mut vector = VersionVector::new();
         vector.add_run(Actor { node: NodeId(1), start: StartCount(1) }, 1, last);
         vector
     }
 
-    fn here(merged: u64) -> MergingState {
-        MergingState { merged, vector: Arc::new(vector(merged)), ..MergingState::default() }
+    fn here(merged: u64) -> ApShardState {
+        ApShardState { merged, vector: Arc::new(vector(merged)), ..ApShardState::default() }
     }
 
     #[tokio::test(start_paused = true)]
@@ -410,12 +420,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn who_covers_everything_is_left_alone_until_something_is_written() {
         let (mut pair, now) = (Pair::default(), Instant::now());
-        assert!(pair.is_due(&Debt::default(), 0, now));
+        assert!(pair.is_due(&PeerHints::default(), 0, now));
         assert_eq!(pair.judge(&here(5), &vector(7), now), Found::Equal);
-        assert!(!pair.is_due(&Debt::default(), 5, now));
-        assert!(pair.is_due(&Debt::default(), 6, now));
-        assert!(pair.is_due(&Debt { keys: 1, ..Debt::default() }, 5, now));
-        assert!(pair.is_due(&Debt { needs_walk: true, ..Debt::default() }, 5, now));
+        assert!(!pair.is_due(&PeerHints::default(), 5, now));
+        assert!(pair.is_due(&PeerHints::default(), 6, now));
+        assert!(pair.is_due(&PeerHints { keys: 1, ..PeerHints::default() }, 5, now));
+        assert!(pair.is_due(&PeerHints { needs_full_repair: true, ..PeerHints::default() }, 5, now));
     }
 
     #[tokio::test(start_paused = true)]
@@ -423,11 +433,11 @@ mod tests {
         let (mut pair, now) = (Pair::default(), Instant::now());
         let pauses = [1, 2, 4, 8].map(|times| {
             pair.met(Err("refused".to_owned()), now);
-            let is_due = |after: Duration| pair.is_due(&Debt::default(), 1, now + after);
+            let is_due = |after: Duration| pair.is_due(&PeerHints::default(), 1, now + after);
             !is_due(PAUSE_MIN * times - Duration::from_millis(1)) && is_due(PAUSE_MIN * times)
         });
         assert_eq!(pauses, [true; 4]);
         pair.met(Ok(()), now);
-        assert!(pair.is_due(&Debt::default(), 1, now));
+        assert!(pair.is_due(&PeerHints::default(), 1, now));
     }
 }

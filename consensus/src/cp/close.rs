@@ -293,7 +293,7 @@ impl Group {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_spoiled;
+    use kvorum_storage::spoil::raw_and_mutated;
     use proptest::prelude::*;
 
     #[test]
@@ -320,7 +320,7 @@ mod tests {
     fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
         let sound = [Offer { term: 3, index: 9 }.encode(), encode_verdict(&Err("no".to_owned()))];
         bolero::check!().with_iterations(1_000).with_max_len(40).for_each(|input: &[u8]| {
-            for bytes in sound.iter().flat_map(|sound| raw_and_spoiled(sound, input)) {
+            for bytes in sound.iter().flat_map(|sound| raw_and_mutated(sound, input)) {
                 if let Ok(offer) = Offer::decode(bytes.clone()) {
                     assert_eq!(offer.encode(), bytes);
                 }

@@ -145,8 +145,8 @@ impl Group {
         let until = Instant::now() + TRIM_PATIENCE;
         loop {
             let shard = self.shard().clone();
-            let step = move || shard.collect_changes(age_ms_max, bytes_max);
-            match self.core.context.env.blocking.upkeep().run(step).await {
+            let step = move || shard.trim_changelog(age_ms_max, bytes_max);
+            match self.core.context.env.blocking.maintenance().run(step).await {
                 Ok(collected) if collected.more && Instant::now() < until => {}
                 Ok(_) | Err(StorageError::Installing) => return Ok(()),
                 Err(error) => return Err(error),
@@ -166,7 +166,7 @@ impl Group {
             // One flush serves every shard: whoever comes next finds its own position flushed.
             let (engine, shard) = (store.engine.clone(), self.shard().clone());
             let flush = move || if shard.flushed()?.position > flushed { Ok(()) } else { engine.flush() };
-            store.blocking.upkeep().run(flush).await?;
+            store.blocking.maintenance().run(flush).await?;
             flushed = store.flushed().await?;
         }
         store.forget(flushed)?;
@@ -215,7 +215,7 @@ impl Group {
         let mut flushed = store.flushed().await?;
         if flushed.is_none_or(|flushed| flushed.index == 0) {
             let engine = store.engine.clone();
-            store.blocking.upkeep().run(move || engine.flush()).await?;
+            store.blocking.maintenance().run(move || engine.flush()).await?;
             flushed = store.flushed().await?;
         }
         // Its youth is enough: who lacks the first entry gets a snapshot.

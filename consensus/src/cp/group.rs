@@ -37,7 +37,7 @@ use crate::{
 };
 use arc_swap::ArcSwap;
 use kvorum_api::{Actor, GroupId, NodeId, ReplicaId};
-use kvorum_storage::{Shard, shard::ShardSpec};
+use kvorum_storage::{CpShard, shard::ShardSpec};
 use openraft::{
     Config, Raft, SnapshotPolicy,
     async_runtime::watch::{RecvError, WatchReceiver},
@@ -137,7 +137,11 @@ impl Group {
     ///
     /// # Errors
     /// Storage that cannot be read, or what openraft refuses.
-    pub async fn open_on(context: GroupContext, shard: Arc<Shard>, opening: Opening) -> Result<Arc<Group>, StartError> {
+    pub async fn open_on(
+        context: GroupContext,
+        shard: Arc<CpShard>,
+        opening: Opening,
+    ) -> Result<Arc<Group>, StartError> {
         let shard_id = context.config.shard;
         let refuse = |why: String| StartError::Group { shard: shard_id, why };
         let Some(replica) = context.config.replica_on(context.actor.node) else {
@@ -192,7 +196,7 @@ impl Group {
     }
 
     /// The shard behind it.
-    pub fn shard(&self) -> &Arc<Shard> {
+    pub fn shard(&self) -> &Arc<CpShard> {
         &self.core.store.shard
     }
 
@@ -285,19 +289,19 @@ impl Group {
 ///
 /// # Errors
 /// Storage that cannot be opened.
-pub async fn open_shard(env: &Env, config: &ShardConfig) -> Result<Arc<Shard>, StartError> {
+pub async fn open_shard(env: &Env, config: &ShardConfig) -> Result<Arc<CpShard>, StartError> {
     let Env { engine, journal, blocking, .. } = env;
     let spec = ShardSpec { shard: config.shard, keyspace: config.keyspace };
     let shard = {
         let engine = engine.clone();
-        blocking.run(move || Shard::open(engine, spec)).await?
+        blocking.run(move || CpShard::open(engine, spec)).await?
     };
     finish_interrupted(journal, engine, blocking, &shard).await?;
     Ok(shard)
 }
 
 /// Opens what the replica stands on.
-async fn open_store(context: &GroupContext, shard: Arc<Shard>) -> Result<Arc<ReplicaStore>, StartError> {
+async fn open_store(context: &GroupContext, shard: Arc<CpShard>) -> Result<Arc<ReplicaStore>, StartError> {
     let Env { engine, journal, blocking, .. } = &context.env;
     let parts = (journal.clone(), engine.clone(), blocking.clone());
     let (health, read_bytes_max) = (context.health.clone(), context.budget.proposal_bytes_max);

@@ -16,8 +16,8 @@ use super::{
 };
 use kvorum_api::GroupId;
 use kvorum_storage::{
-    Blocking, Engine, Journal, Shard, StorageError,
-    journal::{Completion, Mark},
+    Blocking, CpShard, Engine, Journal, StorageError,
+    journal::{Completion, MetaRecord},
     planted,
     shard::StagedSnapshot,
 };
@@ -32,20 +32,20 @@ impl ReplicaStore {
     /// `Stopped` if the opening is over.
     pub(crate) async fn install(&self, staged: StagedSnapshot, pass: &Pass) -> Result<(), StorageError> {
         if !planted!("bug-install-not-atomic") {
-            self.mark_durably(Mark::InstallBegin(staged.encode()), Some(pass)).await?;
+            self.mark_durably(MetaRecord::InstallBegin(staged.encode()), Some(pass)).await?;
         }
         tracing::info!(group = %self.group, position = ?staged.applied.position, "installing a snapshot");
         let redone = redo(&self.blocking, self.shard.clone(), staged.clone(), Some(pass.clone())).await;
         let upto = redone.inspect_err(|error| self.poison_if_fatal(error))?;
         if let Some(upto) = upto {
-            let purged = || Mark::Purged { index: upto.index, log_id: encode_log_id(&upto) };
+            let purged = || MetaRecord::Purged { index: upto.index, log_id: encode_log_id(&upto) };
             while let Err(error) = self.mark_inside(purged(), Completion::None, Some(pass)) {
                 let StorageError::DiskFull(why) = error else { return Err(error) };
                 self.wait_for_room(&why).await?;
             }
         }
-        self.likeness.begin_anew(self.shard.stands());
-        self.mark_durably(Mark::InstallDone, Some(pass)).await?;
+        self.likeness.begin_anew(self.shard.applied_hash());
+        self.mark_durably(MetaRecord::InstallDone, Some(pass)).await?;
         tracing::info!(group = %self.group, "the snapshot is installed");
         if let Some(upto) = upto {
             self.end_moved(upto);
@@ -58,7 +58,7 @@ impl ReplicaStore {
 /// The middle of an installation; gives the entry the log goes on behind.
 async fn redo(
     blocking: &Blocking,
-    shard: Arc<Shard>,
+    shard: Arc<CpShard>,
     staged: StagedSnapshot,
     pass: Option<Pass>,
 ) -> Result<Option<LogId>, StorageError> {
@@ -80,7 +80,7 @@ pub async fn finish_interrupted(
     journal: &Arc<dyn Journal>,
     engine: &Arc<dyn Engine>,
     blocking: &Blocking,
-    shard: &Arc<Shard>,
+    shard: &Arc<CpShard>,
 ) -> Result<(), StorageError> {
     let group = GroupId::from(shard.spec().shard);
     if let Some(begun) = journal.group(group).installing {
@@ -89,14 +89,14 @@ pub async fn finish_interrupted(
         tracing::info!(%group, position = ?staged.applied.position, "finishing an interrupted installation");
         let upto = redo(blocking, shard.clone(), staged, None).await?;
         if let Some(upto) = upto {
-            let purged = Mark::Purged { index: upto.index, log_id: encode_log_id(&upto) };
-            journal.mark(group, purged, Completion::None)?;
+            let purged = MetaRecord::Purged { index: upto.index, log_id: encode_log_id(&upto) };
+            journal.append_meta(group, purged, Completion::None)?;
         }
         let (done, told) = oneshot::channel();
         let signal = Completion::Signal(Box::new(move |result| {
             let _ = done.send(result);
         }));
-        journal.mark(group, Mark::InstallDone, signal)?;
+        journal.append_meta(group, MetaRecord::InstallDone, signal)?;
         told.await.unwrap_or(Err(StorageError::Stopped))?;
         tracing::info!(%group, "the interrupted installation is finished");
     }
@@ -120,7 +120,7 @@ mod tests {
     use kvorum_storage::{
         engine::mem::MemEngine,
         journal::{BatchNumber, JournalOptions, MemDisk, MemJournal},
-        shard::{LoggedEntry, ShardSpec, Step},
+        shard::{LogPayload, LoggedEntry, ShardSpec},
     };
 
     const SPEC: ShardSpec = ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(1) };
@@ -131,7 +131,7 @@ mod tests {
     async fn a_former_opening_installs_nothing_and_poisons_nobody() {
         for is_begun in [false, true] {
             let engine = MemEngine::fresh();
-            let shard = Shard::open(engine.clone(), SPEC).unwrap();
+            let shard = CpShard::open(engine.clone(), SPEC).unwrap();
             let journal = MemJournal::open_stepped(MemDisk::new(), JournalOptions::small()).unwrap();
             let health = Arc::new(Health::default());
             let parts = (journal.clone() as Arc<dyn Journal>, engine as Arc<dyn Engine>, Blocking::inline());
@@ -157,10 +157,10 @@ mod tests {
     }
 
     /// Another shard's state, verified in a stage of this one.
-    fn staged(shard: &Arc<Shard>) -> StagedSnapshot {
-        let other = Shard::open(MemEngine::fresh(), SPEC).unwrap();
+    fn staged(shard: &Arc<CpShard>) -> StagedSnapshot {
+        let other = CpShard::open(MemEngine::fresh(), SPEC).unwrap();
         let position = LogPosition { term: 1, index: 1 };
-        other.apply(&[LoggedEntry { position, batch: BatchNumber(1), step: Step::Blank }]).unwrap();
+        other.apply(&[LoggedEntry { position, batch: BatchNumber(1), payload: LogPayload::Blank }]).unwrap();
         let mut view = other.snapshot().unwrap();
         let mut receiver = shard.receive_snapshot(ReplicaStore::stage_id(GroupId(1), 0)).unwrap();
         while let Some(chunk) = view.next_chunk(1 << 20).unwrap() {

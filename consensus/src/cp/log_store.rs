@@ -13,7 +13,7 @@ use super::{
 use futures::{Stream, stream};
 use kvorum_storage::{
     StorageError,
-    journal::{Completion, LogRecord, Mark},
+    journal::{Completion, LogRecord, MetaRecord},
     planted,
 };
 use openraft::{
@@ -173,7 +173,7 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         if !planted!("bug-vote-not-kept") {
-            self.store.mark_durably(Mark::Vote(encode_vote(vote)), None).await.map_err(to_io)?;
+            self.store.mark_durably(MetaRecord::Vote(encode_vote(vote)), None).await.map_err(to_io)?;
         }
         self.store.with_bounds(|bounds| bounds.vote = Some(*vote));
         Ok(())
@@ -183,7 +183,11 @@ impl RaftLogStorage<Types> for LogStore {
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let Some(committed) = committed else { return Ok(()) };
         self.store.with_bounds(|bounds| bounds.committed = Some(committed));
-        match self.store.journal.mark(self.store.group, Mark::Committed(encode_log_id(&committed)), Completion::None) {
+        match self.store.journal.append_meta(
+            self.store.group,
+            MetaRecord::Committed(encode_log_id(&committed)),
+            Completion::None,
+        ) {
             Ok(()) | Err(StorageError::DiskFull(_)) => Ok(()),
             Err(error) => {
                 self.store.poison_if_fatal(&error);
@@ -236,7 +240,7 @@ mod tests {
     use futures::stream;
     use kvorum_api::{GroupId, KeyspaceId, ShardId};
     use kvorum_storage::{
-        Blocking, Engine, Journal, Shard,
+        Blocking, CpShard, Engine, Journal,
         engine::mem::{MemDisk as EngineDisk, MemEngine},
         journal::{JournalOptions, MemDisk, MemJournal},
         shard::ShardSpec,
@@ -256,7 +260,7 @@ mod tests {
     fn open(engine: &EngineDisk, journal: &MemDisk) -> Place {
         let engine = engine.open();
         let journal = MemJournal::open(journal.clone(), JournalOptions::small()).unwrap();
-        let shard = Shard::open(engine.clone(), SPEC).unwrap();
+        let shard = CpShard::open(engine.clone(), SPEC).unwrap();
         let parts = (journal.clone() as Arc<dyn Journal>, engine.clone() as Arc<dyn Engine>, Blocking::inline());
         let store = ReplicaStore::open(parts, shard, Arc::new(Health::default()), 1 << 20).unwrap();
         Place { engine, journal, log: LogStore::new(store.clone()), store }
@@ -372,7 +376,7 @@ mod tests {
             tokio::join!(
                 voter.save_vote(&vote),
                 cutter.truncate_after(Some(LogId::new_term_index(1, 1))),
-                store.mark_durably(Mark::InstallBegin(vec![1].into()), None),
+                store.mark_durably(MetaRecord::InstallBegin(vec![1].into()), None),
             )
         };
         let mut work = Box::pin(work);
@@ -418,8 +422,8 @@ mod tests {
     fn fill(place: &Place, disk: &MemDisk) {
         disk.set_capacity_bytes(Some(disk.used_bytes()));
         for bytes in [4_096, 64, 1] {
-            let filler = || Mark::Vote(vec![0; bytes].into());
-            while place.journal.mark(GroupId(9), filler(), Completion::None).is_ok() {}
+            let filler = || MetaRecord::Vote(vec![0; bytes].into());
+            while place.journal.append_meta(GroupId(9), filler(), Completion::None).is_ok() {}
         }
     }
 
@@ -431,9 +435,9 @@ mod tests {
         tokio::time::advance(Duration::from_secs(5)).await;
         assert_eq!(pending(), Duration::ZERO, "nobody waits");
         let wanted = || Completion::Signal(Box::new(|_| {}));
-        journal.mark(GroupId(1), Mark::Vote(encode_vote(&Vote::new(1, 1))), wanted()).unwrap();
+        journal.append_meta(GroupId(1), MetaRecord::Vote(encode_vote(&Vote::new(1, 1))), wanted()).unwrap();
         tokio::time::advance(Duration::from_secs(1)).await;
-        journal.mark(GroupId(1), Mark::Vote(encode_vote(&Vote::new(2, 1))), wanted()).unwrap();
+        journal.append_meta(GroupId(1), MetaRecord::Vote(encode_vote(&Vote::new(2, 1))), wanted()).unwrap();
         tokio::time::advance(Duration::from_secs(1)).await;
         assert!(pending() >= Duration::from_secs(2), "{:?}", pending());
         journal.run();

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::groups::steps::Facts;
 use kvorum_api::{NodeId, ReplicaId};
-use kvorum_storage::Shard;
+use kvorum_storage::CpShard;
 use openraft::{ChangeMembers, ServerState, async_runtime::Instant as _, raft::Precondition};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -175,7 +175,7 @@ impl Group {
 }
 
 /// Whether the newest membership that is applied names that replica on that node: what a closed group knows.
-pub(crate) fn applied_names(shard: &Shard, (replica, node): (ReplicaId, NodeId)) -> bool {
+pub(crate) fn applied_names(shard: &CpShard, (replica, node): (ReplicaId, NodeId)) -> bool {
     let membership = shard.state().applied.membership.clone();
     let Ok(stored) = decode_stored_membership(membership) else { return false };
     stored.membership().get_node(&replica.0).is_some_and(|member| member.node == node)

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{config::ShardConfig, env::Env, health::Health, node::StartError};
 use kvorum_api::{GroupId, LogPosition, NodeId, ReplicaId};
-use kvorum_storage::{Journal, Shard, StorageError, journal::Mark};
+use kvorum_storage::{CpShard, Journal, StorageError, journal::MetaRecord};
 use openraft::{
     EntryPayload,
     storage::{IOFlushed, RaftLogReader as _, RaftLogStorage as _},
@@ -44,7 +44,7 @@ pub(crate) struct LogEnd {
 }
 
 /// Reads where the log of a replica ends. Asks the journal, not Raft: the group may be closed.
-pub(crate) fn log_end(journal: &dyn Journal, shard: &Shard) -> Result<LogEnd, StorageError> {
+pub(crate) fn log_end(journal: &dyn Journal, shard: &CpShard) -> Result<LogEnd, StorageError> {
     let group = GroupId::from(shard.spec().shard);
     let (state, applied) = (journal.group(group), shard.state().applied);
     let purged = state.purged.map(|(_, bytes)| decode_log_id(bytes)).transpose().map_err(unknown_format)?;
@@ -108,7 +108,7 @@ pub(crate) async fn refound(
         let entry = Entry { log_id, payload: EntryPayload::Membership(alone) };
         log.append([entry], IOFlushed::noop()).await?;
         // Durable with it is everything before it.
-        store.mark_durably(Mark::Replica(heir.0), None).await.map_err(to_io)
+        store.mark_durably(MetaRecord::Replica(heir.0), None).await.map_err(to_io)
     };
     let written: Result<(), std::io::Error> = write.await;
     written.map_err(|error| StartError::Group { shard: config.shard, why: error.to_string() })?;
@@ -123,7 +123,7 @@ pub(crate) async fn refound(
 pub(crate) async fn write_first_entry(
     env: &Env,
     health: &Arc<Health>,
-    shard: Arc<Shard>,
+    shard: Arc<CpShard>,
     (me, founders): (ReplicaId, &[(ReplicaId, NodeId)]),
 ) -> std::io::Result<()> {
     let (parts, health) = ((env.journal.clone(), env.engine.clone(), env.blocking.clone()), health.clone());
@@ -133,5 +133,5 @@ pub(crate) async fn write_first_entry(
     let members = Membership::new(vec![members.keys().copied().collect()], members).map_err(std::io::Error::other)?;
     let entry = Entry { log_id: LogId::new_term_index(0, 0), payload: EntryPayload::Membership(members) };
     LogStore::new(store.clone()).append([entry], IOFlushed::noop()).await?;
-    store.mark_durably(Mark::Replica(me.0), None).await.map_err(to_io)
+    store.mark_durably(MetaRecord::Replica(me.0), None).await.map_err(to_io)
 }

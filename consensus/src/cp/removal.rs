@@ -14,9 +14,9 @@ use crate::env::Env;
 use futures::future::try_join_all;
 use kvorum_api::{GroupId, KeyspaceId, ReplicaId, ShardId};
 use kvorum_storage::{
-    Shard, StorageError,
-    journal::{Completion, Mark},
-    merging::{MergingShard, MergingSpec},
+    CpShard, StorageError,
+    journal::{Completion, MetaRecord},
+    merging::{ApShard, ApShardSpec},
     shard::{ShardSpec, StagedSnapshot, orphans::Orphans},
 };
 use std::sync::Arc;
@@ -31,14 +31,14 @@ pub(crate) async fn disown(env: &Env, group: GroupId) -> Result<(), StorageError
     if env.journal.group(group).replica == Some(NOBODY.0) {
         return Ok(());
     }
-    mark(env, group, Mark::Replica(NOBODY.0)).await
+    mark(env, group, MetaRecord::Replica(NOBODY.0)).await
 }
 
 /// Removes everything of a shard from the engine. Not durable before the engine is flushed.
 ///
 /// # Errors
 /// The engine's.
-pub(crate) async fn erase(env: &Env, shard: Arc<Shard>) -> Result<(), StorageError> {
+pub(crate) async fn erase(env: &Env, shard: Arc<CpShard>) -> Result<(), StorageError> {
     let group = GroupId::from(shard.spec().shard);
     disown(env, group).await?;
     let begun = env.journal.group(group).installing.map(|begun| StagedSnapshot::decode(&begun)).transpose()?;
@@ -59,13 +59,13 @@ pub(crate) async fn erase(env: &Env, shard: Arc<Shard>) -> Result<(), StorageErr
 pub(crate) async fn erase_former(env: &Env, spec: ShardSpec) -> Result<(), StorageError> {
     let (engine, id) = (env.engine.clone(), spec.shard);
     // What it was is said by its rows: the map may be of a time when it was founded anew.
-    if let Some(leaderless) = env.blocking.run(move || MergingSpec::stored(&*engine, id)).await? {
+    if let Some(leaderless) = env.blocking.run(move || ApShardSpec::stored(&*engine, id)).await? {
         disown(env, id.into()).await?;
         let engine = env.engine.clone();
-        return env.blocking.run(move || MergingShard::open(engine, leaderless)?.remove()).await;
+        return env.blocking.run(move || ApShard::open(engine, leaderless)?.remove()).await;
     }
     let engine = env.engine.clone();
-    let shard = env.blocking.run(move || Shard::open(engine, spec)).await?;
+    let shard = env.blocking.run(move || CpShard::open(engine, spec)).await?;
     erase(env, shard).await
 }
 
@@ -97,15 +97,15 @@ pub(crate) async fn erase_orphans(
 /// # Errors
 /// The journal's.
 pub(crate) async fn forget(env: &Env, group: GroupId) -> Result<(), StorageError> {
-    mark(env, group, Mark::ReplicaRemoved).await
+    mark(env, group, MetaRecord::ReplicaRemoved).await
 }
 
 /// Writes a mark and waits until it is durable.
-async fn mark(env: &Env, group: GroupId, mark: Mark) -> Result<(), StorageError> {
+async fn mark(env: &Env, group: GroupId, mark: MetaRecord) -> Result<(), StorageError> {
     let (done, told) = oneshot::channel();
     let signal = Completion::Signal(Box::new(move |result| {
         let _ = done.send(result);
     }));
-    env.journal.mark(group, mark, signal)?;
+    env.journal.append_meta(group, mark, signal)?;
     told.await.unwrap_or(Err(StorageError::Stopped))
 }

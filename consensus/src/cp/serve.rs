@@ -15,11 +15,11 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum_api::{Effect, LogPosition, Mode, ReadError, ReadLevel, Receipt, Vector, Version, WriteError};
+use kvorum_api::{Effect, LogPosition, Mode, ReadError, ReadLevel, Receipt, Version, VersionVector, WriteError};
 use kvorum_storage::{
     Outcome, StorageError, WriteCommand,
-    command::{Command, ExpiredBecause},
-    shard::{Answer, Lookup, ScanRange},
+    command::{Command, RequestExpiry},
+    shard::{GetResult, Lookup, ScanRange},
 };
 use openraft::ServerState;
 use std::time::Duration;
@@ -49,8 +49,10 @@ impl Group {
         match &outcome {
             Outcome::RequestIdExpired { why } => {
                 let why = match why {
-                    ExpiredBecause::TooOld => "it was first sent longer ago than outcomes are remembered",
-                    ExpiredBecause::BelowFloor => "it is below what this client still waits for or the shard remembers",
+                    RequestExpiry::TooOld => "it was first sent longer ago than outcomes are remembered",
+                    RequestExpiry::BelowWatermark => {
+                        "it is below what this client still waits for or the shard remembers"
+                    }
                 };
                 Err(WriteError::RequestIdExpired { why: why.to_owned() })
             }
@@ -118,7 +120,7 @@ impl Group {
     }
 
     /// One key, from memory if it is there, else where reading may wait for the disk.
-    async fn look_up(&self, key: Bytes) -> Result<Answer, StorageError> {
+    async fn look_up(&self, key: Bytes) -> Result<GetResult, StorageError> {
         match self.shard().get_cached(&key)? {
             Lookup::Known(answer) => Ok(answer),
             Lookup::WouldBlock => {
@@ -150,7 +152,7 @@ impl Group {
             at_risk: None,
             stamp: context.hlc.now_told(),
             ack: None,
-            seen: Vector::new(),
+            seen: VersionVector::new(),
         }
     }
 }
@@ -172,7 +174,7 @@ impl Replicator for Group {
                 let answer = self.look_up(key.clone()).await;
                 answer.map_err(|error| unreadable(self.core.shard_id(), error))
             };
-            let (Answer { entry, position }, staleness) = self.read(level, &context, look_up).await?;
+            let (GetResult { entry, position }, staleness) = self.read(level, &context, look_up).await?;
             let version = entry.as_ref().map(|entry| entry.version);
             let receipt =
                 Receipt { level: Some(level), ..self.receipt(position.unwrap_or_default(), version, staleness) };

@@ -19,7 +19,7 @@ use kvorum_storage::{
     Outcome, StorageError,
     journal::BatchNumber,
     planted,
-    shard::{Applied, LoggedEntry, ShardSnapshot, StagedSnapshot, Step},
+    shard::{Applied, LogPayload, LoggedEntry, ShardSnapshot, StagedSnapshot},
 };
 use openraft::{
     EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot,
@@ -114,7 +114,7 @@ impl StateMachine {
         let outcomes = self.apply_entries(entries, batch, bytes <= AT_HAND_BYTES).await;
         let outcomes = outcomes.inspect_err(|error| self.store.poison_if_fatal(error)).map_err(to_io)?;
         figures::applied(outcomes.len());
-        self.store.likeness.note(self.store.shard.stands());
+        self.store.likeness.note(self.store.shard.applied_hash());
         assert_eq!(outcomes.len(), responders.len(), "a shard answers every entry it applies");
         for (responder, outcomes) in responders.into_iter().zip(outcomes) {
             if let Some(responder) = responder {
@@ -142,7 +142,7 @@ impl StateMachine {
             return self.store.blocking.run(move || apply(&read()?)).await;
         }
         let entries = read()?;
-        if self.store.shard.is_at_hand(&entries) {
+        if self.store.shard.can_apply_inline(&entries) {
             return apply(&entries);
         }
         self.store.blocking.run(move || apply(&entries)).await
@@ -174,13 +174,13 @@ impl StateMachine {
 /// An entry as the shard applies it.
 fn logged(entry: Entry, batch: BatchNumber) -> Result<LoggedEntry, StorageError> {
     let step = match &entry.payload {
-        EntryPayload::Blank => Step::Blank,
-        EntryPayload::Normal(encoded) => Step::Commands(decode_proposal(encoded)?),
+        EntryPayload::Blank => LogPayload::Blank,
+        EntryPayload::Normal(encoded) => LogPayload::Commands(decode_proposal(encoded)?),
         EntryPayload::Membership(membership) => {
-            Step::Membership(encode_stored_membership(&stored(entry.log_id, membership)))
+            LogPayload::Membership(encode_stored_membership(&stored(entry.log_id, membership)))
         }
     };
-    Ok(LoggedEntry { position: position(&entry.log_id), batch, step })
+    Ok(LoggedEntry { position: position(&entry.log_id), batch, payload: step })
 }
 
 fn stored(log_id: LogId, membership: &Membership) -> StoredMembership {

@@ -23,8 +23,8 @@ use crate::{
 };
 use kvorum_api::{GroupId, LogPosition};
 use kvorum_storage::{
-    Blocking, Engine, Journal, Shard, StorageError,
-    journal::{BatchNumber, Completion, Mark},
+    Blocking, CpShard, Engine, Journal, StorageError,
+    journal::{BatchNumber, Completion, MetaRecord},
     planted,
 };
 use parking_lot::Mutex;
@@ -49,7 +49,7 @@ pub struct ReplicaStore {
     pub(crate) journal: Arc<dyn Journal>,
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) blocking: Blocking,
-    pub(crate) shard: Arc<Shard>,
+    pub(crate) shard: Arc<CpShard>,
     pub(crate) health: Arc<Health>,
     /// Bytes of one answer to a follower's catching up.
     pub(crate) read_bytes_max: usize,
@@ -88,7 +88,7 @@ impl ReplicaStore {
     /// The journal's, or marks of a format this build does not know.
     pub fn open(
         (journal, engine, blocking): (Arc<dyn Journal>, Arc<dyn Engine>, Blocking),
-        shard: Arc<Shard>,
+        shard: Arc<CpShard>,
         health: Arc<Health>,
         read_bytes_max: usize,
     ) -> Result<Arc<Self>, StorageError> {
@@ -116,7 +116,7 @@ impl ReplicaStore {
         let applied = shard_state.applied.position.map(|position| position.index);
         let knows_leases =
             shard_state.settings.is_some_and(|settings| settings.has_leases) || logs_leases(&*journal, group, applied)?;
-        let (flushed, stands) = (shard.flushed()?.position, shard.stands());
+        let (flushed, stands) = (shard.flushed()?.position, shard.applied_hash());
         let stage_first = Self::own_stages(group, &engine.stages()?).max().map_or(0, |stage| stage + 1);
         Ok(Arc::new(ReplicaStore {
             group,
@@ -160,7 +160,7 @@ impl ReplicaStore {
     }
 
     /// Queues a mark and waits until it is durable. With a pass, only while that is the newest.
-    pub(crate) async fn mark_durably(&self, mark: Mark, pass: Option<&Pass>) -> Result<(), StorageError> {
+    pub(crate) async fn mark_durably(&self, mark: MetaRecord, pass: Option<&Pass>) -> Result<(), StorageError> {
         loop {
             let (done, told) = oneshot::channel();
             let done = Completion::Signal(Box::new(move |result| {
@@ -182,9 +182,14 @@ impl ReplicaStore {
 
     /// Queues a mark inside the door: what is queued while nobody is refused there is queued before whatever follows
     /// the next opening, or the end of the replica.
-    pub(super) fn mark_inside(&self, mark: Mark, done: Completion, pass: Option<&Pass>) -> Result<(), StorageError> {
+    pub(super) fn mark_inside(
+        &self,
+        mark: MetaRecord,
+        done: Completion,
+        pass: Option<&Pass>,
+    ) -> Result<(), StorageError> {
         let _inside = pass.map(|pass| pass.enter().ok_or(StorageError::Stopped)).transpose()?;
-        self.journal.mark(self.group, mark, done)
+        self.journal.append_meta(self.group, mark, done)
     }
 
     /// A full disk is waited out (rule S5): openraft would take the error as the end of the replica. Meanwhile the
@@ -239,7 +244,7 @@ impl ReplicaStore {
     /// The journal's.
     pub(crate) fn truncate(&self, after: Option<LogId>) -> Result<(), StorageError> {
         let index = after.map(|log_id| log_id.index);
-        self.journal.mark(self.group, Mark::TruncatedAfter(index), Completion::None)?;
+        self.journal.append_meta(self.group, MetaRecord::TruncatedAfter(index), Completion::None)?;
         self.with_bounds(|bounds| {
             bounds.last = bounds.last.min(after).max(bounds.purged);
             bounds.journal_next = index.map(|index| index + 1);
@@ -275,8 +280,8 @@ impl ReplicaStore {
         if known.is_some_and(|index| index >= upto.index) {
             return Ok(());
         }
-        let mark = Mark::Purged { index: upto.index, log_id: encode_log_id(&upto) };
-        match self.journal.mark(self.group, mark, Completion::None) {
+        let mark = MetaRecord::Purged { index: upto.index, log_id: encode_log_id(&upto) };
+        match self.journal.append_meta(self.group, mark, Completion::None) {
             Ok(()) => self.end_moved(upto),
             Err(StorageError::DiskFull(why)) => {
                 tracing::warn!(group = %self.group, why, "no room in the journal to say what is purged");

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::health::Health;
 use kvorum_api::{KeyspaceId, ShardId};
-use kvorum_storage::{Blocking, Engine, Journal, Shard, shard::ShardSpec};
+use kvorum_storage::{Blocking, CpShard, Engine, Journal, shard::ShardSpec};
 use openraft::{
     StorageError,
     testing::log::{StoreBuilder, Suite},
@@ -29,7 +29,7 @@ where
     ) -> Result<(Box<dyn std::any::Any + Send + Sync>, LogStore, StateMachine), StorageError<Types>> {
         let (journal, engine, keep) = (self.0)();
         let spec = ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(1) };
-        let store = Shard::open(engine.clone(), spec).and_then(|shard| {
+        let store = CpShard::open(engine.clone(), spec).and_then(|shard| {
             ReplicaStore::open((journal, engine, Blocking::inline()), shard, Arc::new(Health::default()), 1 << 20)
         });
         let store = store.map_err(|error| {

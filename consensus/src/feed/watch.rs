@@ -10,7 +10,7 @@
 
 use super::{Change, ChangeKind, Changes, FeedError, Point, Subscription};
 use bytes::Bytes;
-use kvorum_api::{Dot, KeyFilter, MergeRule, Mode, PlacementRange, ReadError, Sharding, Vector, WatchPosition};
+use kvorum_api::{Dot, KeyFilter, MergeRule, Mode, PlacementRange, ReadError, Sharding, VersionVector, WatchPosition};
 use kvorum_storage::{
     Entry,
     changelog::{ChangeSource, RowSnapshot, SourceError},
@@ -78,7 +78,7 @@ pub struct ShardWatch {
     /// The rows still to send, once they are pinned.
     snapshot: Option<Box<RowSnapshot>>,
     /// AP: until the feed covers this, the subscriber may hold versions that are newer than its changes.
-    catching_up_to: Option<Vector>,
+    catching_up_to: Option<VersionVector>,
     /// AP: a superseded change was skipped, and its successor lies below this seq.
     superseded_until: u64,
     /// A progress mark, and the seq that completes it.
@@ -98,7 +98,7 @@ impl ShardWatch {
             WatchStart::Now | WatchStart::Snapshot => Self::position_at(&head, subscription.mode),
         };
         if start == WatchStart::Snapshot {
-            (position.delivered, position.required) = (Vector::new(), Vector::new());
+            (position.delivered, position.required) = (VersionVector::new(), VersionVector::new());
             position.snapshot_after = Some(Bytes::new());
         }
         if position.snapshot_after.is_some() {
@@ -106,7 +106,7 @@ impl ShardWatch {
             position.required.join(&position.delivered);
         }
         if planted!("bug-watch-resumes-anywhere") {
-            position.required = Vector::new();
+            position.required = VersionVector::new();
         }
         let is_ahead = position.snapshot_after.is_some() && position.next_seq > head.next_seq;
         if is_ahead || matches!(start, WatchStart::At(_)) && !head.vector.covers(&position.required) {
@@ -339,7 +339,7 @@ fn is_current(change: &Change, row: &Entry) -> bool {
 fn read_ahead(
     source: &dyn ChangeSource,
     mut from_seq: u64,
-    required: &Vector,
+    required: &VersionVector,
     last_seqs: &mut BTreeMap<Bytes, u64>,
 ) -> Result<(), SourceError> {
     let head = source.next_seq();

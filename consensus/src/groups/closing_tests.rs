@@ -11,10 +11,10 @@ use futures::future::BoxFuture;
 use kvorum_api::{ClusterId, GroupId, KeyspaceId, NodeId, PlacementRange, ReplicaId, ShardId, StartCount};
 use kvorum_storage::{
     Blocking, Journal as _,
-    command::{Images, Settings},
+    command::{ChangeImages, Settings},
     engine::mem::MemEngine,
-    journal::{Completion, JournalOptions, Mark, MemDisk, MemJournal},
-    shard::BEHAVIOUR,
+    journal::{Completion, JournalOptions, MemDisk, MemJournal, MetaRecord},
+    shard::FEATURE_VERSION,
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::sleep;
@@ -34,8 +34,8 @@ impl Transport for Alone {
 
 fn config() -> NodeConfig {
     let settings = Settings {
-        behaviour: BEHAVIOUR,
-        images: Images::Keys,
+        feature_version: FEATURE_VERSION,
+        images: ChangeImages::Keys,
         request_window_ms: 600_000,
         request_outcomes_max: 64,
         range: PlacementRange::all(),
@@ -97,7 +97,7 @@ async fn a_closed_replica_names_whom_its_journal_names() {
             true => Vote::new_committed(term + 1, leader),
             false => Vote::new(term + 1, leader),
         };
-        journal.mark(GroupId::from(SHARD), Mark::Vote(encode_vote(&vote)), Completion::None).unwrap();
+        journal.append_meta(GroupId::from(SHARD), MetaRecord::Vote(encode_vote(&vote)), Completion::None).unwrap();
         replica.close_down(&group, Vec::new()).await;
         let record = replica.record();
         assert_eq!((record.term, record.leader), (term + 1, is_heard.then_some(ReplicaId(leader))));

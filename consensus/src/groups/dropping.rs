@@ -152,7 +152,7 @@ impl Groups {
         let Some(first) = first else { return Ok(()) };
         let erased: Vec<GroupId> = self.erased.lock().keys().copied().collect();
         let engine = env.engine.clone();
-        let flushed = env.blocking.upkeep().run(move || engine.flush()).await;
+        let flushed = env.blocking.maintenance().run(move || engine.flush()).await;
         flushed.map_err(|error| stays(first, &error))?;
         self.forget(erased).await
     }

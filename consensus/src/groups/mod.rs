@@ -59,7 +59,7 @@ use futures::future::join_all;
 use kvorum_api::{GroupId, Mode, NodeId, ReplicaId};
 use kvorum_storage::{
     StorageError,
-    journal::{Completion, Mark},
+    journal::{Completion, MetaRecord},
 };
 use parking_lot::{Mutex, RwLock};
 use std::{
@@ -265,7 +265,7 @@ impl Groups {
         if journal.group(group).replica == Some(id.0) {
             return Ok(());
         }
-        match journal.mark(group, Mark::Replica(id.0), Completion::None) {
+        match journal.append_meta(group, MetaRecord::Replica(id.0), Completion::None) {
             Err(StorageError::DiskFull(_)) if founders.iter().any(|(founder, _)| *founder == id) => Ok(()),
             marked => Ok(marked?),
         }

@@ -34,7 +34,7 @@ use crate::{
 };
 use arc_swap::{ArcSwap, ArcSwapOption};
 use kvorum_api::{GroupId, NodeId, ReplicaId, ShardId};
-use kvorum_storage::{Shard, StorageError, planted};
+use kvorum_storage::{CpShard, StorageError, planted};
 use parking_lot::Mutex;
 use std::{
     sync::{
@@ -73,7 +73,7 @@ pub(crate) struct Place {
 pub struct Replica {
     pub(super) shared: Arc<Shared>,
     pub(super) id: ReplicaId,
-    pub(super) shard: Arc<Shard>,
+    pub(super) shard: Arc<CpShard>,
     pub(super) gate: Gate,
     pub(super) record: Mutex<Record>,
     me: Weak<Replica>,
@@ -154,7 +154,7 @@ impl Replica {
     }
 
     /// The shard behind it.
-    pub fn shard(&self) -> &Arc<Shard> {
+    pub fn shard(&self) -> &Arc<CpShard> {
         &self.shard
     }
 
@@ -417,7 +417,7 @@ impl Replica {
     /// Closes it, as was agreed. The gate is shut.
     pub(super) async fn close_down(&self, group: &Arc<Group>, skipped: Vec<ReplicaId>) {
         self.end_instance(group, "closed", skipped).await;
-        self.shard.rest();
+        self.shard.release_caches();
     }
 
     /// Ends the Raft instance and notes what is known.

@@ -8,15 +8,15 @@ use crate::{
     rows::{ShardRows, portions, unreadable},
 };
 use bytes::Bytes;
-use kvorum_api::{LogPosition, Mode, ReadError, ReadLevel, Receipt, Vector, Version};
+use kvorum_api::{LogPosition, Mode, ReadError, ReadLevel, Receipt, Version, VersionVector};
 use kvorum_storage::{
-    Shard,
-    shard::{Answer, Lookup, ScanRange},
+    CpShard,
+    shard::{GetResult, Lookup, ScanRange},
 };
 
 /// Whether the shard alone can answer: any replica may answer `local`, and `session` if it holds what the session saw.
 /// One that holds nothing yet, not even the founding settings, cannot: what it does not find may well be there.
-pub(super) fn is_covered(shard: &Shard, incarnation: u32, level: ReadLevel, context: &RequestContext) -> bool {
+pub(super) fn is_covered(shard: &CpShard, incarnation: u32, level: ReadLevel, context: &RequestContext) -> bool {
     let holds_something = shard.state().settings.is_some();
     holds_something
         && match level {
@@ -42,7 +42,7 @@ impl Replica {
         self.refuse_older_epoch(context)?;
         let _ = self.shared.hlc.observe(context.stamp);
         let shard_id = self.shard_id();
-        let Answer { entry, position } =
+        let GetResult { entry, position } =
             match self.shard.get_cached(&key).map_err(|error| unreadable(shard_id, error))? {
                 Lookup::Known(answer) => answer,
                 Lookup::WouldBlock => {
@@ -101,7 +101,7 @@ impl Replica {
             at_risk: None,
             stamp: self.shared.hlc.now_told(),
             ack: None,
-            seen: Vector::new(),
+            seen: VersionVector::new(),
         }
     }
 }

@@ -208,7 +208,7 @@ impl Replica {
     fn differs_from_wish(&self) -> bool {
         let place = self.place();
         // An older copy of the map knows of an older behaviour; behaviours are not taken back.
-        let is_wished = |settings: &Settings| settings.behaviour <= place.config.settings.behaviour;
+        let is_wished = |settings: &Settings| settings.feature_version <= place.config.settings.feature_version;
         let settings = self.shard.state().settings.filter(is_wished);
         let differs = settings.is_some_and(|settings| settings != place.config.settings);
         self.note_wish(&place, differs);

@@ -98,7 +98,7 @@ impl Shared {
             return Ok(());
         }
         let engine = self.env.engine.clone();
-        let flushed = self.env.blocking.upkeep().run(move || engine.flush()).await;
+        let flushed = self.env.blocking.maintenance().run(move || engine.flush()).await;
         self.flushing.done();
         flushed.map_err(|error| {
             self.health.poison(format!("engine: {error}"));

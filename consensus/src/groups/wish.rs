@@ -8,7 +8,7 @@ use kvorum_storage::command::Settings;
 #[must_use]
 pub fn settings_of(keyspace: &KeyspaceRow, shard: &ShardRow, behaviour: Behaviour) -> Settings {
     Settings {
-        behaviour: behaviour.0,
+        feature_version: behaviour.0,
         images: keyspace.images,
         request_window_ms: limits::REQUEST_ID_AGE_MS_MAX,
         request_outcomes_max: limits::REQUEST_OUTCOMES_MAX,

@@ -36,7 +36,7 @@ use kvorum_api::{
 use kvorum_storage::{
     StorageError,
     codec::{Reader, Writer},
-    command::Images,
+    command::ChangeImages,
 };
 use std::time::Duration;
 
@@ -251,7 +251,7 @@ pub(super) fn node_state(reader: &mut Reader) -> Result<NodeState, StorageError>
         1 => Ok(NodeState::Active),
         2 => Ok(NodeState::Draining),
         3 => Ok(NodeState::Forgetting),
-        other => Err(reader.unknown(format!("state {other} of a node"))),
+        other => Err(reader.format_error(format!("state {other} of a node"))),
     }
 }
 
@@ -315,18 +315,18 @@ fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> Result<KeyspaceR
             options: KeyspaceOptions::decode(reader)?,
             ..row
         }),
-        (mode, format) => Err(reader.unknown(format!("a keyspace of mode {mode} in format {format}"))),
+        (mode, format) => Err(reader.format_error(format!("a keyspace of mode {mode} in format {format}"))),
     }
 }
 
 pub(super) fn text(reader: &mut Reader) -> Result<String, StorageError> {
     let bytes = reader.bytes()?;
-    String::from_utf8(bytes.to_vec()).map_err(|_| reader.unknown("a text that is not UTF-8"))
+    String::from_utf8(bytes.to_vec()).map_err(|_| reader.format_error("a text that is not UTF-8"))
 }
 
 fn size(reader: &mut Reader) -> Result<usize, StorageError> {
     let size = reader.u64()?;
-    usize::try_from(size).map_err(|_| reader.unknown(format!("a size of {size} bytes")))
+    usize::try_from(size).map_err(|_| reader.format_error(format!("a size of {size} bytes")))
 }
 
 pub(super) fn mode_number(mode: Mode) -> u8 {
@@ -340,7 +340,7 @@ pub(super) fn mode(reader: &mut Reader) -> Result<Mode, StorageError> {
     match reader.u8()? {
         1 => Ok(Mode::Cp),
         2 => Ok(Mode::Ap),
-        other => Err(reader.unknown(format!("mode {other}"))),
+        other => Err(reader.format_error(format!("mode {other}"))),
     }
 }
 
@@ -357,7 +357,7 @@ pub(super) fn merge_number(rule: MergeRule) -> u8 {
 pub(super) fn merge(reader: &mut Reader) -> Result<MergeRule, StorageError> {
     let number = reader.u8()?;
     let rule = MergeRule::ALL.into_iter().find(|rule| merge_number(*rule) == number);
-    rule.ok_or_else(|| reader.unknown(format!("merge rule {number}")))
+    rule.ok_or_else(|| reader.format_error(format!("merge rule {number}")))
 }
 
 pub(super) fn ack_number(ack: WriteAck) -> u8 {
@@ -375,7 +375,7 @@ pub(super) fn ack(reader: &mut Reader) -> Result<WriteAck, StorageError> {
         2 => Ok(WriteAck::Quorum),
         3 => Ok(WriteAck::All),
         4 => Ok(WriteAck::LocalQuorum),
-        other => Err(reader.unknown(format!("acknowledgement {other}"))),
+        other => Err(reader.format_error(format!("acknowledgement {other}"))),
     }
 }
 
@@ -390,16 +390,16 @@ pub(super) fn sharding(reader: &mut Reader) -> Result<Sharding, StorageError> {
     match reader.u8()? {
         1 => Ok(Sharding::Range),
         2 => Ok(Sharding::Hash),
-        other => Err(reader.unknown(format!("sharding {other}"))),
+        other => Err(reader.format_error(format!("sharding {other}"))),
     }
 }
 
-pub(super) fn images(reader: &mut Reader) -> Result<Images, StorageError> {
+pub(super) fn images(reader: &mut Reader) -> Result<ChangeImages, StorageError> {
     match reader.u8()? {
-        1 => Ok(Images::Keys),
-        2 => Ok(Images::New),
-        3 => Ok(Images::NewAndOld),
-        other => Err(reader.unknown(format!("images {other}"))),
+        1 => Ok(ChangeImages::Keys),
+        2 => Ok(ChangeImages::New),
+        3 => Ok(ChangeImages::NewAndOld),
+        other => Err(reader.format_error(format!("images {other}"))),
     }
 }
 
@@ -427,7 +427,7 @@ pub(super) fn level(reader: &mut Reader) -> Result<ReadLevel, StorageError> {
         5 => ReadLevel::One,
         6 => ReadLevel::Quorum,
         7 => ReadLevel::All,
-        other => return Err(reader.unknown(format!("level {other}"))),
+        other => return Err(reader.format_error(format!("level {other}"))),
     })
 }
 

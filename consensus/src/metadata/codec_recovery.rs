@@ -53,7 +53,7 @@ pub(super) fn recovery(reader: &mut Reader, id: RecoveryId) -> Result<RecoveryRo
         (0..reader.count(RESCUE_BYTES_MIN)?).map(|_| rescue(reader)).collect();
     let rescues = rescues?;
     if !rescues.is_sorted_by_key(|rescue| rescue.shard) {
-        return Err(reader.unknown("rescues out of order"));
+        return Err(reader.format_error("rescues out of order"));
     }
     Ok(RecoveryRow { id, lost, at_ms, revision, rescues })
 }

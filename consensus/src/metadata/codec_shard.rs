@@ -55,7 +55,7 @@ pub(super) fn shard(reader: &mut Reader, format: u8, id: ShardId) -> Result<Shar
     let stage = match reader.u8()? {
         1 => ShardStage::Creating,
         2 => ShardStage::Ready,
-        other => return Err(reader.unknown(format!("stage {other}"))),
+        other => return Err(reader.format_error(format!("stage {other}"))),
     };
     let replicas = if format == 1 { ReplicaRow::members(&founders) } else { replicas(reader)? };
     let range = PlacementRange { start, end };
@@ -86,7 +86,7 @@ fn replicas(reader: &mut Reader) -> Result<Vec<ReplicaRow>, StorageError> {
             1 => Standing::Member,
             2 => Standing::Joining,
             3 => Standing::Leaving,
-            other => return Err(reader.unknown(format!("standing {other}"))),
+            other => return Err(reader.format_error(format!("standing {other}"))),
         };
         Ok(ReplicaRow { replica, node, standing })
     };
@@ -150,7 +150,7 @@ pub(super) fn operator(reader: &mut Reader, id: OperatorId) -> Result<OperatorRo
             Task::Change { add, remove }
         }
         2 => Task::Lead(NodeId(reader.u64()?)),
-        other => return Err(reader.unknown(format!("task {other}"))),
+        other => return Err(reader.format_error(format!("task {other}"))),
     };
     let (origin, cause) = (origin(reader)?, text(reader)?);
     let state = match reader.u8()? {
@@ -159,7 +159,7 @@ pub(super) fn operator(reader: &mut Reader, id: OperatorId) -> Result<OperatorRo
         3 => OperatorState::Done,
         4 => OperatorState::Cancelled,
         5 => OperatorState::Failed(text(reader)?),
-        other => return Err(reader.unknown(format!("state {other} of an operator"))),
+        other => return Err(reader.format_error(format!("state {other} of an operator"))),
     };
     let (created_ms, ended_ms) = (reader.u64()?, reader.u64()?);
     Ok(OperatorRow { id, shard, task, origin, cause, state, created_ms, ended_ms })
@@ -180,6 +180,6 @@ pub(super) fn origin(reader: &mut Reader) -> Result<Origin, StorageError> {
         2 => Ok(Origin::Drain),
         3 => Ok(Origin::Repair),
         4 => Ok(Origin::Balance),
-        other => Err(reader.unknown(format!("origin {other}"))),
+        other => Err(reader.format_error(format!("origin {other}"))),
     }
 }

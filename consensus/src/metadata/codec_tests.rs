@@ -9,7 +9,7 @@ use super::{
 };
 use crate::metadata::recovered::{RecoveryRow, Rescue};
 use kvorum_api::{LogPosition, MergeRule, PlacementRange};
-use kvorum_storage::spoil::raw_and_spoiled;
+use kvorum_storage::spoil::raw_and_mutated;
 use proptest::{collection::vec, option, prelude::*};
 
 fn any_bytes() -> impl Strategy<Value = Bytes> {
@@ -75,8 +75,8 @@ pub(crate) fn any_ack() -> impl Strategy<Value = WriteAck> {
     proptest::sample::select(&WriteAck::ALL[..])
 }
 
-pub(crate) fn any_images() -> impl Strategy<Value = Images> {
-    prop_oneof![Just(Images::Keys), Just(Images::New), Just(Images::NewAndOld)]
+pub(crate) fn any_images() -> impl Strategy<Value = ChangeImages> {
+    prop_oneof![Just(ChangeImages::Keys), Just(ChangeImages::New), Just(ChangeImages::NewAndOld)]
 }
 
 fn any_node() -> impl Strategy<Value = NodeRow> {
@@ -267,18 +267,18 @@ fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
     bolero::check!().with_iterations(1_000).with_max_len(200).for_each(|input: &[u8]| {
         let of_format = Bytes::from([&[1 + input.len() as u8 % 2], input].concat());
         for (key, row) in &rows {
-            for bytes in raw_and_spoiled(&key.encode(), input) {
+            for bytes in raw_and_mutated(&key.encode(), input) {
                 if let Some(key) = RowKey::decode(&bytes) {
                     assert_eq!(key.encode(), bytes);
                 }
             }
-            for bytes in raw_and_spoiled(row, input).into_iter().chain([of_format.clone()]) {
+            for bytes in raw_and_mutated(row, input).into_iter().chain([of_format.clone()]) {
                 if let Ok(row) = Row::decode(*key, bytes) {
                     assert_eq!(Row::decode(*key, row.encode()).unwrap(), row);
                 }
             }
         }
-        for bytes in raw_and_spoiled(&map, input).into_iter().chain([of_format]) {
+        for bytes in raw_and_mutated(&map, input).into_iter().chain([of_format]) {
             if let Ok(map) = ClusterMap::decode(bytes) {
                 assert_eq!(ClusterMap::decode(map.encode()).unwrap(), map);
             }
@@ -444,7 +444,7 @@ fn orders() -> Row {
         merge: MergeRule::Lww,
         interval_ms: 0,
         limits: Limits { key_bytes_max: 1, value_bytes_max: 2, batch_operations_max: 3, batch_bytes_max: 4 },
-        images: Images::NewAndOld,
+        images: ChangeImages::NewAndOld,
         has_leases: true,
         options: KeyspaceOptions::default(),
         created_ms: 5,

@@ -18,7 +18,7 @@ use super::{
 };
 use futures::future::join_all;
 use kvorum_api::{AdminError, Effect, NodeId, ShardId};
-use kvorum_storage::{engine::Column, keys};
+use kvorum_storage::{engine::ColumnFamily, keys};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
@@ -46,7 +46,7 @@ impl Study {
             let held = map.shards.values().filter(|row| row.replicas.iter().any(|replica| replica.node == me));
             let (shards, ranges): (Vec<ShardId>, Vec<_>) =
                 held.map(|row| (row.shard, keys::data_range(row.keyspace, &row.range))).unzip();
-            shards.into_iter().zip(engine.estimate(Column::Data, &ranges)).collect()
+            shards.into_iter().zip(engine.estimate(ColumnFamily::Data, &ranges)).collect()
         };
         self.env.blocking.run(weigh).await
     }

@@ -23,7 +23,7 @@ use bytes::{Bytes, BytesMut};
 use futures::future::{Either, select};
 use kvorum_api::NodeId;
 use kvorum_storage::{
-    Shard, StorageError,
+    CpShard, StorageError,
     changelog::{Change, ChangeReader, ChangesError},
 };
 use std::{
@@ -268,7 +268,7 @@ impl Whole {
 
 impl Reading {
     /// From every row of the shard.
-    fn begin(shard: &Arc<Shard>) -> Result<Self, StorageError> {
+    fn begin(shard: &Arc<CpShard>) -> Result<Self, StorageError> {
         let mut reader = shard.changes(0);
         let map = whole_map(&mut reader)?;
         Ok(Reading { reader, map, pending: Vec::new() })
@@ -338,7 +338,7 @@ fn edit_of(change: Change) -> Result<Option<RowEdit>, StorageError> {
 
 /// What leads from the asker's map to the revision `upto`; `None` if the diary does not reach back, does not reach that
 /// far yet, or is of another history.
-fn edits_since(shard: &Arc<Shard>, asked: Follow, upto: u64) -> Result<Option<Vec<RowEdit>>, StorageError> {
+fn edits_since(shard: &Arc<CpShard>, asked: Follow, upto: u64) -> Result<Option<Vec<RowEdit>>, StorageError> {
     let mut reader = shard.changes(asked.revision - 1);
     let mut edits = Vec::new();
     while reader.next_seq() < upto {
@@ -374,7 +374,7 @@ mod tests {
     };
     use kvorum_storage::{
         Condition, Operation, WriteCommand,
-        command::{Command, Images},
+        command::{ChangeImages, Command},
         engine::mem::MemDisk,
         shard::{
             ShardSpec,
@@ -383,15 +383,15 @@ mod tests {
     };
 
     /// A metadata shard without rows.
-    fn shard() -> Arc<Shard> {
+    fn shard() -> Arc<CpShard> {
         let spec = ShardSpec { shard: METADATA_SHARD, keyspace: METADATA_KEYSPACE };
-        let shard = Shard::open(MemDisk::new().open(), spec).unwrap();
-        let settings = kvorum_storage::command::Settings { images: Images::New, ..settings() };
+        let shard = CpShard::open(MemDisk::new().open(), spec).unwrap();
+        let settings = kvorum_storage::command::Settings { images: ChangeImages::New, ..settings() };
         apply_next(&shard, BEGIN_MS, vec![Command::Configure(settings)]);
         shard
     }
 
-    fn put(shard: &Shard, row: Row) {
+    fn put(shard: &CpShard, row: Row) {
         let operation = Operation::Put {
             key: row.key().encode(),
             value: row.encode(),
@@ -437,7 +437,7 @@ mod tests {
         assert_eq!(reading.map.nodes.len(), 1);
         put(&shard, node(2));
         put(&shard, node(3));
-        assert!(shard.collect_changes(u64::MAX, 0).unwrap().changes > 0);
+        assert!(shard.trim_changelog(u64::MAX, 0).unwrap().changes > 0);
         put(&shard, node(4));
         let reading = reading.catch_up().unwrap();
         assert_eq!(reading.map.nodes.keys().map(|node| node.0).collect::<Vec<_>>(), [1, 2, 3, 4]);
@@ -456,7 +456,7 @@ mod tests {
         assert_eq!(told.map(|edits| edits.len()), Some(1));
         let of_another_history = Follow { serial: 7, ..asked };
         assert_eq!(edits_since(&shard, of_another_history, upto).unwrap(), None);
-        shard.collect_changes(u64::MAX, 0).unwrap();
+        shard.trim_changelog(u64::MAX, 0).unwrap();
         assert_eq!(edits_since(&shard, asked, upto).unwrap(), None);
     }
 }

@@ -13,7 +13,7 @@ use kvorum_api::{
     KeyspaceId, Limits, MergeRule, Mode, NodeId, OperatorId, PlacementRange, ReadLevel, ReplicaId, ShardId, Sharding,
     WriteAck,
 };
-use kvorum_storage::{command::Images, shard::BEHAVIOUR};
+use kvorum_storage::{command::ChangeImages, shard::FEATURE_VERSION};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What the cluster has agreed about itself, at one revision.
@@ -240,7 +240,7 @@ impl NodeRow {
             zone,
             directory,
             state: NodeState::Active,
-            behaviour: Behaviour(BEHAVIOUR),
+            behaviour: Behaviour(FEATURE_VERSION),
             build,
         }
     }
@@ -270,7 +270,7 @@ pub struct KeyspaceRow {
     /// What requests are checked against.
     pub limits: Limits,
     /// Images of a change record.
-    pub images: Images,
+    pub images: ChangeImages,
     /// Whether linearizable reads may be answered by the leader's lease.
     pub has_leases: bool,
     /// Changelog (AP), columnar mirror and row cache.

@@ -204,7 +204,7 @@ pub struct KeyspaceWish {
     /// Bytes of a value.
     pub value_bytes_max: Option<u64>,
     /// Images of a change record.
-    pub images: Option<kvorum_storage::command::Images>,
+    pub images: Option<kvorum_storage::command::ChangeImages>,
     /// Whether linearizable reads may be answered by the leader's lease (CP).
     pub has_leases: Option<bool>,
     /// Acknowledgement of a write that names none (AP).

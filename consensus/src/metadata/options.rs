@@ -100,13 +100,13 @@ impl OptionsSpec {
             row_cache: option(reader, row_cache)?,
             schema: option(reader, text)?,
         };
-        if spec == OptionsSpec::default() { Err(reader.unknown("empty keyspace options")) } else { Ok(spec) }
+        if spec == OptionsSpec::default() { Err(reader.format_error("empty keyspace options")) } else { Ok(spec) }
     }
 }
 
 fn row_cache(reader: &mut Reader) -> Result<RowCachePolicy, StorageError> {
     let number = reader.u8()?;
-    RowCachePolicy::from_number(number).ok_or_else(|| reader.unknown(format!("row cache policy {number}")))
+    RowCachePolicy::from_number(number).ok_or_else(|| reader.format_error(format!("row cache policy {number}")))
 }
 
 /// Refuses options while the cluster may still have nodes that cannot read them.

@@ -20,7 +20,7 @@ use super::{
     wish::{self, CLUSTER_SHARDS_MAX, Cut},
 };
 use kvorum_api::{AdminError, KeyspaceId, Limits, Mode, NodeId, OperatorId, ReadLevel, ReplicaId, ShardId, WriteAck};
-use kvorum_storage::command::Images;
+use kvorum_storage::command::ChangeImages;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Nodes of one cluster, at most.
@@ -240,7 +240,7 @@ impl<'a> Draft<'a> {
             merge: wish.merge.unwrap_or_default(),
             interval_ms: wish.interval_ms.unwrap_or(0),
             limits: wish::limits(wish, Limits::default()),
-            images: wish.images.unwrap_or(Images::Keys),
+            images: wish.images.unwrap_or(ChangeImages::Keys),
             has_leases: wish.has_leases.unwrap_or(false),
             options,
             created_ms: now_ms,

@@ -69,7 +69,7 @@ fn a_keyspace_by_default_is_one_range_on_three_nodes_or_one() {
         let plan = done(&mut map, &create("orders", KeyspaceWish::default()));
         let row = map.keyspace("orders").unwrap();
         assert_eq!((Some(row.id), row.replicas, row.sharding), (plan.keyspace, expected, Sharding::Range));
-        assert_eq!((row.read_level, row.created_ms, row.images), (ReadLevel::Linearizable, NOW_MS, Images::Keys));
+        assert_eq!((row.read_level, row.created_ms, row.images), (ReadLevel::Linearizable, NOW_MS, ChangeImages::Keys));
         let shards = map.shards_of(row.id);
         assert_eq!((shards.len(), shards[0].founders.len()), (1, expected as usize));
         assert_eq!((shards[0].stage, shards[0].epoch), (ShardStage::Creating, 1));
@@ -204,7 +204,7 @@ fn what_cannot_be_altered_is_said() {
     let wish = KeyspaceWish {
         read_level: Some(ReadLevel::Session),
         value_bytes_max: Some(99),
-        images: Some(Images::NewAndOld),
+        images: Some(ChangeImages::NewAndOld),
         has_leases: Some(true),
         ..KeyspaceWish::default()
     };
@@ -212,7 +212,7 @@ fn what_cannot_be_altered_is_said() {
     let after = map.keyspace("k").unwrap();
     assert_eq!((after.id, &after.name, after.created_ms), (before.id, &before.name, before.created_ms));
     assert_eq!((after.read_level, after.limits.value_bytes_max), (ReadLevel::Session, 99));
-    assert_eq!((after.images, after.has_leases), (Images::NewAndOld, true));
+    assert_eq!((after.images, after.has_leases), (ChangeImages::NewAndOld, true));
 }
 
 #[test]
@@ -443,10 +443,10 @@ fn settings_take_their_behaviour_from_the_map_not_from_the_build() {
         let (keyspace, shard) = (map.keyspaces.values().next().unwrap(), map.shards.values().next().unwrap());
         crate::groups::settings_of(keyspace, shard, map.behaviour)
     };
-    assert_eq!(founded(3).behaviour.0, kvorum_storage::shard::BEHAVIOUR, "a new cluster starts at the highest");
-    assert_eq!(settings(&map).behaviour, 2);
+    assert_eq!(founded(3).behaviour.0, kvorum_storage::shard::FEATURE_VERSION, "a new cluster starts at the highest");
+    assert_eq!(settings(&map).feature_version, 2);
     done(&mut map, &FINALIZE);
-    assert_eq!(settings(&map).behaviour, 3);
+    assert_eq!(settings(&map).feature_version, 3);
 }
 
 #[test]
@@ -455,7 +455,7 @@ fn keyspace_options_are_refused_until_the_upgrade_is_finalized() {
     let specs = [
         with(crate::metadata::OptionsSpec { columnar: Some(true), ..Default::default() }),
         with(crate::metadata::OptionsSpec { row_cache: Some(kvorum_api::RowCachePolicy::Off), ..Default::default() }),
-        KeyspaceWish { mode: Some(Mode::Ap), images: Some(Images::New), ..KeyspaceWish::default() },
+        KeyspaceWish { mode: Some(Mode::Ap), images: Some(ChangeImages::New), ..KeyspaceWish::default() },
     ];
     for spec in specs {
         let mut map = mixed(4, 4);

@@ -33,8 +33,8 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use kvorum_api::{AdminError, Effect, NodeId, PlacementRange, ReadLevel, ReplicaId, Version, limits};
 use kvorum_storage::{
-    Condition, Operation, Outcome, Shard, WriteCommand,
-    command::{Images, Settings},
+    Condition, CpShard, Operation, Outcome, WriteCommand,
+    command::{ChangeImages, Settings},
 };
 use parking_lot::Mutex;
 use std::{
@@ -94,7 +94,7 @@ pub struct Study {
 /// The replica of group 0 on this node.
 pub(super) struct Seat {
     pub(super) replicator: Arc<dyn Replicator>,
-    pub(super) shard: Arc<Shard>,
+    pub(super) shard: Arc<CpShard>,
 }
 
 impl Study {
@@ -155,7 +155,7 @@ impl Study {
     }
 
     /// Tells of the replica of group 0 on this node, once it is in and open; `None` = there is none any more.
-    pub(crate) async fn take_seat(&self, seat: Option<(Arc<dyn Replicator>, Arc<Shard>)>) {
+    pub(crate) async fn take_seat(&self, seat: Option<(Arc<dyn Replicator>, Arc<CpShard>)>) {
         // Whoever reads its diary now finishes, and what was read of another replica is of no use.
         *self.reading.lock().await = None;
         self.seat.store(seat.map(|(replicator, shard)| Arc::new(Seat { replicator, shard })));
@@ -481,8 +481,8 @@ pub(crate) fn metadata_shard(
         founders,
         replicas,
         settings: Settings {
-            behaviour: behaviour.0,
-            images: Images::New,
+            feature_version: behaviour.0,
+            images: ChangeImages::New,
             request_window_ms: limits::REQUEST_ID_AGE_MS_MAX,
             request_outcomes_max: limits::REQUEST_OUTCOMES_MAX,
             range: PlacementRange::all(),

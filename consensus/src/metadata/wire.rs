@@ -160,7 +160,7 @@ impl Ask {
             }
             2 => Ask::Foresee(command(&mut reader)?),
             3 => Ask::Figures,
-            other => return Err(reader.unknown(format!("request {other}"))),
+            other => return Err(reader.format_error(format!("request {other}"))),
         };
         reader.end()?;
         Ok(ask)
@@ -223,7 +223,7 @@ impl Answer {
             5 => Answer::Verdict(Verdict::Unknown(text(&mut reader)?)),
             6 => Answer::Forecast(forecast(&mut reader)?),
             7 => Answer::Figures(figures(&mut reader)?),
-            other => return Err(reader.unknown(format!("answer {other}"))),
+            other => return Err(reader.format_error(format!("answer {other}"))),
         };
         reader.end()?;
         Ok(answer)
@@ -296,7 +296,7 @@ impl News {
                 News::Edits(revision, edits)
             }
             2 => News::Page { revision: reader.u64()?, total: reader.u64()?, bytes: reader.bytes()? },
-            other => return Err(reader.unknown(format!("news {other}"))),
+            other => return Err(reader.format_error(format!("news {other}"))),
         };
         reader.end()?;
         Ok(news)
@@ -363,7 +363,7 @@ fn error(reader: &mut Reader) -> Result<AdminError, StorageError> {
             let effect = if reader.flags(1)? == 1 { Effect::Unknown } else { Effect::None };
             AdminError::Unavailable { why: text(reader)?, effect }
         }
-        other => return Err(reader.unknown(format!("error {other}"))),
+        other => return Err(reader.format_error(format!("error {other}"))),
     })
 }
 

@@ -140,7 +140,7 @@ pub(super) fn command(reader: &mut Reader) -> Result<MetadataCommand, StorageErr
                 number @ (1 | 2) => (number == 1, text(reader)?, wish(reader)?),
                 number @ (12 | 13) => (number == 12, text(reader)?, wish_with_ack(reader)?),
                 number @ (15 | 16) => (number == 15, text(reader)?, wish_with_more(reader)?),
-                other => return Err(reader.unknown(format!("options for command {other}"))),
+                other => return Err(reader.format_error(format!("options for command {other}"))),
             };
             let wish = KeyspaceWish { options, ..wish };
             match is_create {
@@ -148,7 +148,7 @@ pub(super) fn command(reader: &mut Reader) -> Result<MetadataCommand, StorageErr
                 false => MetadataCommand::AlterKeyspace { name, wish },
             }
         }
-        other => return Err(reader.unknown(format!("command {other}"))),
+        other => return Err(reader.format_error(format!("command {other}"))),
     })
 }
 
@@ -173,7 +173,7 @@ pub(super) fn operator_wish(reader: &mut Reader) -> Result<OperatorWish, Storage
         2 => OperatorWish::Add(node),
         3 => OperatorWish::Remove(node),
         4 => OperatorWish::Lead(node),
-        other => return Err(reader.unknown(format!("wish {other} of an operator"))),
+        other => return Err(reader.format_error(format!("wish {other} of an operator"))),
     })
 }
 
@@ -193,7 +193,7 @@ fn ending(reader: &mut Reader) -> Result<Ending, StorageError> {
         1 => Ending::Done,
         2 => Ending::Cancelled,
         3 => Ending::Failed(text(reader)?),
-        other => return Err(reader.unknown(format!("ending {other}"))),
+        other => return Err(reader.format_error(format!("ending {other}"))),
     })
 }
 
@@ -256,7 +256,7 @@ fn wish(reader: &mut Reader) -> Result<KeyspaceWish, StorageError> {
 fn wish_with_more(reader: &mut Reader) -> Result<KeyspaceWish, StorageError> {
     let (merge, interval_ms) = (option(reader, merge)?, option(reader, Reader::u32)?);
     if merge.is_none() && interval_ms.is_none() {
-        return Err(reader.unknown("a wish that says no more than another one"));
+        return Err(reader.format_error("a wish that says no more than another one"));
     }
     let has_ack = reader.flags(1)? == 1;
     let wish = if has_ack { wish_with_ack(reader)? } else { wish(reader)? };

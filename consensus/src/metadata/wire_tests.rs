@@ -8,7 +8,7 @@ use super::{
 };
 use crate::metadata::{Behaviour, Ending, Foreseen, KeyspaceWish, OperatorWish, Recovery, Row, RowKey};
 use kvorum_api::{KeyspaceId, Mode, ReplicaId, ShardId, Sharding};
-use kvorum_storage::spoil::raw_and_spoiled;
+use kvorum_storage::spoil::raw_and_mutated;
 use proptest::{collection::vec, option, prelude::*};
 
 fn any_wish() -> impl Strategy<Value = KeyspaceWish> {
@@ -190,7 +190,7 @@ fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
     ];
     bolero::check!().with_iterations(2_000).with_max_len(200).for_each(|input: &[u8]| {
         let of_a_kind = Bytes::from([&[FORMAT, input.len() as u8 % 7], input].concat());
-        for bytes in sound.iter().flat_map(|sound| raw_and_spoiled(sound, input)).chain([of_a_kind]) {
+        for bytes in sound.iter().flat_map(|sound| raw_and_mutated(sound, input)).chain([of_a_kind]) {
             if let Ok(ask) = Ask::decode(bytes.clone()) {
                 assert_eq!(Ask::decode(ask.encode()).unwrap(), ask);
             }

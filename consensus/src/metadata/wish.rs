@@ -6,7 +6,7 @@ use super::{KeyspaceWish, map::ClusterMap, map::KeyspaceRow};
 use bytes::Bytes;
 use kvorum_api::{
     AdminError, Limits, MergeRule, Mode, PlacementRange, ReadLevel, Sharding, WriteAck,
-    capabilities::{Offer, offer_of_level},
+    capabilities::{Support, offer_of_level},
     limits::{INTERVAL_MS_MAX, KEY_BYTES_MAX, VALUE_BYTES_CEILING},
     placement::SHARDS_MAX,
 };
@@ -127,7 +127,7 @@ fn check_level(level: Option<ReadLevel>, mode: Mode) -> Result<(), AdminError> {
         ReadLevel::Bounded(bound) if bound.as_millis() > u128::from(u32::MAX) => {
             Err(invalid("read_level", format!("a bound is at most {} ms: ask for {stalest}", u32::MAX)))
         }
-        level if offer_of_level(level, mode) == Offer::Refused => {
+        level if offer_of_level(level, mode) == Support::Refused => {
             let other = if mode == Mode::Cp { Mode::Ap } else { Mode::Cp };
             let problem = format!("{level} is a level of {other} keyspaces: use {}", mode.levels());
             Err(invalid("read_level", problem))

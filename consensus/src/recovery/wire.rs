@@ -72,7 +72,7 @@ impl Ask {
             0 => Ask::Look(nodes(&mut reader)?),
             1 => Ask::Promise(recovery_id(&mut reader)?, nodes(&mut reader)?),
             2 => Ask::Found(recovery_id(&mut reader)?, rescue(&mut reader)?),
-            other => return Err(reader.unknown(format!("question {other}"))),
+            other => return Err(reader.format_error(format!("question {other}"))),
         };
         reader.end()?;
         Ok(ask)

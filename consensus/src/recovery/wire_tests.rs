@@ -2,7 +2,7 @@
 
 use super::*;
 use kvorum_api::{LogPosition, Stamp};
-use kvorum_storage::spoil::raw_and_spoiled;
+use kvorum_storage::spoil::raw_and_mutated;
 use proptest::{collection::btree_set, collection::vec, option, prelude::*};
 
 fn any_nodes() -> impl Strategy<Value = BTreeSet<NodeId>> {
@@ -92,7 +92,7 @@ fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
     let account = Account { nodes: lost.clone(), holdings: vec![holding], ..Account::default() };
     let sound = [Ask::Look(lost).encode(), Promise::default().encode(), account.encode()];
     bolero::check!().with_iterations(1_000).with_max_len(120).for_each(|input: &[u8]| {
-        for bytes in sound.iter().flat_map(|sound| raw_and_spoiled(sound, input)) {
+        for bytes in sound.iter().flat_map(|sound| raw_and_mutated(sound, input)) {
             if let Ok(ask) = Ask::decode(bytes.clone()) {
                 assert_eq!(Ask::decode(ask.encode()).unwrap(), ask);
             }

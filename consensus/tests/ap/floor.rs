@@ -42,7 +42,7 @@ async fn deletes_are_forgotten_everywhere_and_then_all_is_silent() {
     assert_eq!([rows(&table, 1), rows(&table, 2), rows(&table, 3)], [20; 3], "it is too early");
     wait_until("they are forgotten", || (1..=3).all(|id| rows(&table, id) == 9)).await;
     table.wait_together().await;
-    assert!((1..=3).all(|id| table.replica(id).shard().due() == NEVER));
+    assert!((1..=3).all(|id| table.replica(id).shard().gc_due() == NEVER));
     let talk = || table.wire.departed(MessageKind::Promise);
     let before = talk();
     sleep(Duration::from_secs(120)).await;
@@ -103,7 +103,7 @@ async fn former_lives_leave_the_vectors() {
         table.0.start(id).await;
         sleep(Duration::from_secs(1)).await;
     }
-    let lives = |id| table.replica(id).shard().vector().former_lives();
+    let lives = |id| table.replica(id).shard().vector().stale_actor_count();
     assert_eq!([lives(1), lives(2), lives(3)], [9; 3], "four lives of each have written");
     sleep(TRAIL).await;
     wait_until("most of them are left out", || (1..=3).all(|id| lives(id) <= 8)).await;

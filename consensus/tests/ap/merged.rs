@@ -3,9 +3,9 @@
 use super::table::{Table, at, delete};
 use crate::support::{context, put, wait_until};
 use bytes::Bytes;
-use kvorum_api::{MergeRule, NodeId, ReadLevel, Vector, WriteAck, WriteError, limits::SIBLINGS_MAX};
+use kvorum_api::{MergeRule, NodeId, ReadLevel, VersionVector, WriteAck, WriteError, limits::SIBLINGS_MAX};
 use kvorum_consensus::{Replicator as _, peers::MessageKind};
-use kvorum_storage::{Condition, Entry, Operation, Outcome, WriteCommand, joined::Joined};
+use kvorum_storage::{Condition, Entry, Operation, Outcome, WriteCommand, joined::CrdtState};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::time::Duration;
 use tokio::time::sleep;
@@ -31,21 +31,21 @@ fn remove(key: &str, element: &str) -> WriteCommand {
 }
 
 impl Table {
-    async fn state(&self, id: u64, key: &str, level: ReadLevel) -> Joined {
+    async fn state(&self, id: u64, key: &str, level: ReadLevel) -> CrdtState {
         let found = self.read(id, key, level, context(5_000)).await.expect("it can be read");
-        found.entry.as_ref().and_then(Entry::joined).unwrap_or_default()
+        found.entry.as_ref().and_then(Entry::crdt).unwrap_or_default()
     }
 
     /// What a reader is shown.
     async fn shown(&self, id: u64, key: &str, level: ReadLevel) -> Vec<String> {
         let held = self.replica(id).shard().entry(key.as_bytes()).expect("memory answers");
         let rule = held.map_or(MergeRule::Counter, |entry| entry.rule);
-        let shown = self.state(id, key, level).await.shown(rule);
+        let shown = self.state(id, key, level).await.visible_values(rule);
         shown.into_iter().map(|value| String::from_utf8(value.to_vec()).expect("these are words")).collect()
     }
 
     /// Writes a value over what was read at a node.
-    async fn replace(&self, id: u64, key: &str, value: &str, seen: Vector) -> Result<(), WriteError> {
+    async fn replace(&self, id: u64, key: &str, value: &str, seen: VersionVector) -> Result<(), WriteError> {
         self.write(id, with(put(key, value, None), Condition::Seen(seen)), WriteAck::Quorum).await.map(drop)
     }
 }

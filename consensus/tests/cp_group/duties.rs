@@ -8,7 +8,7 @@ use kvorum_api::{Effect, WriteError};
 use kvorum_consensus::{Replicator, replicator::Role};
 use kvorum_storage::{
     Engine as _,
-    engine::{Batch, Column},
+    engine::{Batch, ColumnFamily},
     keys,
 };
 use std::time::Duration;
@@ -154,7 +154,7 @@ async fn a_replica_that_has_decided_otherwise_is_named_by_both() {
     let differs = |node| world.group(node).status().differs;
     assert_eq!((1..=3).find_map(differs), None);
     let mut lost = Batch::new();
-    lost.delete(Column::Data, keys::data_key(world.group(leader).shard().spec().keyspace, b"n"));
+    lost.delete(ColumnFamily::Data, keys::data_key(world.group(leader).shard().spec().keyspace, b"n"));
     world.running[&follower].engine.write(&lost).unwrap();
     count().await;
     world.eventually("both say so", || differs(leader).is_some() && differs(follower).is_some()).await;

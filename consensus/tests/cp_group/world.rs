@@ -21,8 +21,8 @@ use kvorum_consensus::{
     replicator::{Found, Role},
 };
 use kvorum_storage::{
-    Shard, WriteCommand,
-    command::{Images, Settings},
+    CpShard, WriteCommand,
+    command::{ChangeImages, Settings},
     engine::mem::MemEngine,
     journal::{BatchNumber, Journal, JournalOptions, MemJournal, NODE_GROUP},
     shard::ShardSpec,
@@ -208,8 +208,8 @@ pub struct World {
 
 pub fn settings() -> Settings {
     Settings {
-        behaviour: 1,
-        images: Images::Keys,
+        feature_version: 1,
+        images: ChangeImages::Keys,
         request_window_ms: 600_000,
         request_outcomes_max: 1_024,
         range: kvorum_api::PlacementRange::all(),
@@ -275,7 +275,7 @@ impl World {
         let machine = self.disks.get_mut(&node).unwrap();
         machine.starts += 1;
         let engine = machine.engine.open();
-        let applied = Shard::open(engine.clone(), SPEC)?.state().applied;
+        let applied = CpShard::open(engine.clone(), SPEC)?.state().applied;
         let options = JournalOptions { resume_above: applied.batch, ..JournalOptions::small() };
         let port = Port::new(&self.net.wire, node);
         let is_alive = Arc::clone(&port.is_alive);

@@ -128,7 +128,7 @@ async fn a_dropped_shard_is_erased_whatever_crashes_when() {
             let old = town.map.lock().clone();
             town.drop_shards(&[SHARD]);
             let new = town.map.lock().clone();
-            town.engines[&3].burn_after(steps);
+            town.engines[&3].fail_after(steps);
             let is_done = town.nodes[&3].reconcile(&new).await.is_ok();
             town.crash(3).await;
             if is_copy_old {
@@ -162,7 +162,7 @@ async fn erasing_what_an_earlier_life_left_is_finished_after_any_crash() {
     for steps in 0.. {
         town.start_from(3, &unknowing).await;
         assert!(!town.remains(3, SHARD).is_empty(), "the journal is the last to forget");
-        town.engines[&3].burn_after(steps);
+        town.engines[&3].fail_after(steps);
         let is_done = town.nodes[&3].reconcile(&new).await.is_ok();
         town.crash(3).await;
         if is_done {
@@ -182,7 +182,7 @@ async fn what_could_not_be_erased_is_tried_again() {
         let held = town.replica(3, SHARD);
         town.drop_shards(&[SHARD]);
         let new = town.map.lock().clone();
-        town.engines[&3].burn_after(steps);
+        town.engines[&3].fail_after(steps);
         for _ in 0..2 {
             let error = town.nodes[&3].reconcile(&new).await.unwrap_err().to_string();
             assert!(error.contains("shard 1") && error.contains("not all of it is erased"), "{error}");
@@ -190,7 +190,7 @@ async fn what_could_not_be_erased_is_tried_again() {
             assert!(held.get("k".into(), ReadLevel::Local, context()).await.is_err());
             assert!(town.journals[&3].groups().contains(&SHARD.into()), "found again, whatever happens now");
         }
-        town.engines[&3].burn_after(u64::MAX);
+        town.engines[&3].fail_after(u64::MAX);
         town.nodes[&3].reconcile(&new).await.unwrap();
         is_clean(&town).await;
         town.engines[&3].flush().unwrap();

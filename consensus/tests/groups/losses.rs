@@ -8,7 +8,7 @@ use kvorum_api::{Effect, NodeId, ReadLevel};
 use kvorum_consensus::{Replicator as _, peers::MessageKind, replicator::Role};
 use kvorum_storage::{
     Journal as _,
-    journal::{Completion, JournalOptions, Mark, MemJournal},
+    journal::{Completion, JournalOptions, MemJournal, MetaRecord},
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -126,7 +126,7 @@ async fn replicas_that_name_each_other_as_leader_serve_all_the_same() {
     let disk = town.machines[&first].journal.clone();
     let journal = MemJournal::open(disk.clone(), JournalOptions::small()).unwrap();
     let vote = [&[1][..], &(term + 1).to_be_bytes(), &named.0.to_be_bytes(), &[1]].concat();
-    journal.mark(SHARD.into(), Mark::Vote(vote.into()), Completion::None).unwrap();
+    journal.append_meta(SHARD.into(), MetaRecord::Vote(vote.into()), Completion::None).unwrap();
     journal.stop();
     disk.kill();
     for id in [first, second] {

@@ -6,7 +6,7 @@ use crate::{
 };
 use kvorum_api::{NodeId, ReadLevel, ShardId};
 use kvorum_consensus::{node::Timing, peers::MessageKind};
-use kvorum_storage::command::Images;
+use kvorum_storage::command::ChangeImages;
 use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::{Instant, sleep};
 
@@ -62,11 +62,11 @@ async fn the_leader_logs_the_settings_that_are_wished_for() {
     let open = ShardId(2);
     town.wait_closed(SHARD).await;
     town.put_anywhere(open, "k", "v").await;
-    town.change(|map| map.keyspaces.values_mut().for_each(|row| row.images = Images::New)).await;
+    town.change(|map| map.keyspaces.values_mut().for_each(|row| row.images = ChangeImages::New)).await;
     wait_until("every replica has the new settings", || {
         [SHARD, open].iter().all(|shard| {
             let images = |id: u64| town.status(id, *shard).state.settings.map(|settings| settings.images);
-            (1..=3).all(|id| images(id) == Some(Images::New))
+            (1..=3).all(|id| images(id) == Some(ChangeImages::New))
         })
     })
     .await;

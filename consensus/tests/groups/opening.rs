@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{
     Effect, ReadError, ReadLevel, ShardId, WriteError,
-    token::{Seen, SessionToken},
+    token::{SessionToken, ShardPosition},
 };
 use kvorum_consensus::{Replicator as _, RequestContext, replicator::Role};
 use std::{collections::BTreeMap, time::Duration};
@@ -52,7 +52,7 @@ async fn covered_reads_open_nothing() {
     let town = Town::founded(1).await;
     let written = town.put_anywhere(SHARD, "k", "v").await;
     town.wait_closed(SHARD).await;
-    let seen = Seen { incarnation: 0, position: written.receipt.position };
+    let seen = ShardPosition { incarnation: 0, position: written.receipt.position };
     let token = SessionToken { shards: BTreeMap::from([(SHARD, seen)]), ..SessionToken::new(keyspace_of(SHARD)) };
     for id in 1..=3 {
         let replica = town.replica(id, SHARD);

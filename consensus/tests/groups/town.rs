@@ -15,10 +15,10 @@ use kvorum_consensus::{
 };
 use kvorum_storage::{
     Outcome,
-    command::Images,
-    engine::{Column, Direction, Engine as _, KeyRange},
+    command::ChangeImages,
+    engine::{ColumnFamily, Direction, Engine as _, KeyRange},
     journal::{Journal as _, JournalOptions, MemJournal},
-    shard::suite::Fuse,
+    shard::suite::FaultyEngine,
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -31,7 +31,7 @@ pub struct Town {
     pub machines: BTreeMap<u64, Machine>,
     pub nodes: BTreeMap<u64, Arc<Node>>,
     pub journals: BTreeMap<u64, Arc<MemJournal>>,
-    pub engines: BTreeMap<u64, Arc<Fuse>>,
+    pub engines: BTreeMap<u64, Arc<FaultyEngine>>,
     pub map: Arc<Mutex<ClusterMap>>,
     pub timing: Timing,
     began: Instant,
@@ -65,7 +65,7 @@ pub fn map_of(shards: u64) -> ClusterMap {
         merge: MergeRule::Lww,
         interval_ms: 0,
         limits: Limits::default(),
-        images: Images::Keys,
+        images: ChangeImages::Keys,
         has_leases: false,
         options: Default::default(),
         created_ms: crate::support::BEGIN_MS,
@@ -184,7 +184,7 @@ impl Town {
     pub async fn try_start_from(&mut self, id: u64, known: &ClusterMap) -> Result<(), StartError> {
         let machine = self.machines.get_mut(&id).expect("a machine of this town");
         machine.starts += 1;
-        let engine = Fuse::new(machine.engine.open(), u64::MAX);
+        let engine = FaultyEngine::new(machine.engine.open(), u64::MAX);
         let port = Port::new(&self.wire, id);
         let (env, journal) = machine.env(engine.clone(), port, self.began, JournalOptions::small());
         self.journals.insert(id, journal);
@@ -308,13 +308,13 @@ impl Town {
         }
         let (keyspace, number) = (keyspace_of(shard).0.to_be_bytes(), shard.0.to_be_bytes());
         let view = self.engines[&id].view();
-        for column in Column::ALL {
+        for column in ColumnFamily::ALL {
             let mut rows = view.cursor(column, KeyRange::all(), Direction::Forward);
             while let Some((key, _)) = rows.next().expect("an engine in memory answers") {
                 let is_own = match column {
-                    Column::Data | Column::History | Column::Locks => key.starts_with(&keyspace),
-                    Column::Changes => key.starts_with(&number),
-                    Column::Meta => key[1..].starts_with(&number),
+                    ColumnFamily::Data | ColumnFamily::History | ColumnFamily::Locks => key.starts_with(&keyspace),
+                    ColumnFamily::Changes => key.starts_with(&number),
+                    ColumnFamily::Meta => key[1..].starts_with(&number),
                 };
                 if is_own {
                     found.push(format!("{key:?} in {column:?}"));

@@ -8,7 +8,7 @@ use kvorum_api::ShardId;
 use kvorum_consensus::{Node, node::WorkerStatus};
 use kvorum_storage::{
     Journal as _,
-    journal::{Completion, Mark},
+    journal::{Completion, MetaRecord},
 };
 
 fn reconciling(node: &Node) -> WorkerStatus {
@@ -39,8 +39,8 @@ fn is_forgotten(house: &House, id: u64, shard: ShardId) -> bool {
 async fn a_shard_that_cannot_be_erased_is_seen_and_tried_again() {
     let (house, shard) = with_orders().await;
     // Nobody can read what was begun to be installed, so nobody knows what to erase.
-    let mark = |mark| house.journals[&2].mark(shard.into(), mark, Completion::None).unwrap();
-    mark(Mark::InstallBegin(vec![0xff].into()));
+    let mark = |mark| house.journals[&2].append_meta(shard.into(), mark, Completion::None).unwrap();
+    mark(MetaRecord::InstallBegin(vec![0xff].into()));
     change(&house.nodes[&1], drop_keyspace("orders")).await.unwrap();
     wait_until("the failure", || reconciling(&house.nodes[&2]).state == "failed").await;
     let why = reconciling(&house.nodes[&2]).last_failure.unwrap().why;
@@ -52,7 +52,7 @@ async fn a_shard_that_cannot_be_erased_is_seen_and_tried_again() {
     wait_until("the newer map", || house.nodes[&2].map().keyspace("carts").is_some()).await;
     wait_until("another round", || reconciling(&house.nodes[&2]).state == "failed").await;
     assert!(!is_forgotten(&house, 2, shard));
-    mark(Mark::InstallDone);
+    mark(MetaRecord::InstallDone);
     wait_until("it is gone", || is_forgotten(&house, 2, shard)).await;
     wait_until("the chore is well", || reconciling(&house.nodes[&2]).state != "failed").await;
 }

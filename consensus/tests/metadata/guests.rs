@@ -186,7 +186,7 @@ async fn nothing_is_forgotten_while_a_replica_comes() {
     let command = WriteCommand { request: None, operations: vec![operation] };
     first.write(command, RequestContext { ack: WriteAck::Quorum, ..context(5_000) }).await.expect("it is taken");
     sleep(3 * trail).await;
-    assert_eq!(first.shard().marks().floor, Stamp(0), "a replica comes");
+    assert_eq!(first.shard().marks().gc_watermark, Stamp(0), "a replica comes");
     house.wire.lose_requests(MessageKind::Digest, 0);
     house.until(operator, OperatorState::Done).await;
     let is_forgotten =

@@ -10,7 +10,7 @@ use kvorum_consensus::{
     replicator::Role,
 };
 use kvorum_storage::{
-    Column, Engine as _,
+    ColumnFamily, Engine as _,
     engine::Direction,
     journal::{JournalOptions, MemJournal},
     keys::keyspace_range,
@@ -123,7 +123,7 @@ impl House {
     /// Rows of a keyspace that the disk of a machine has.
     pub fn rows_on_disk(&self, id: u64, keyspace: KeyspaceId) -> usize {
         let engine = self.machines[&id].engine.duplicate().open();
-        let mut rows = engine.view().cursor(Column::Data, keyspace_range(keyspace), Direction::Forward);
+        let mut rows = engine.view().cursor(ColumnFamily::Data, keyspace_range(keyspace), Direction::Forward);
         std::iter::from_fn(|| rows.next().expect("memory answers")).count()
     }
 

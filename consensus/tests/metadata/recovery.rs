@@ -4,7 +4,7 @@ use crate::{
     metadata::house::{House, change, create, hash, small},
     support::{context, put, wait_until},
 };
-use kvorum_api::{AdminError, NodeId, ReadError, ReadLevel, Seen, SessionToken, ShardId};
+use kvorum_api::{AdminError, NodeId, ReadError, ReadLevel, SessionToken, ShardId, ShardPosition};
 use kvorum_consensus::{
     Node, Replicator as _, RequestContext,
     metadata::{
@@ -88,7 +88,7 @@ async fn one_of_three_goes_on_with_all_it_had_and_is_made_whole_by_new_nodes() {
         let replica = house.nodes[&1].replica(shards[0]).expect("three of three");
         let config = house.nodes[&1].map().shards[&shards[0]].clone();
         let position = replica.shard().state().applied.position.expect("it has applied");
-        let seen = Seen { incarnation: config.incarnation, position };
+        let seen = ShardPosition { incarnation: config.incarnation, position };
         SessionToken { keyspace: config.keyspace, shards: [(shards[0], seen)].into(), ..SessionToken::default() }
     };
     house.crash(2).await;

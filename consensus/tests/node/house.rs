@@ -10,7 +10,7 @@ use kvorum_consensus::{
     replicator::Role,
 };
 use kvorum_storage::{
-    command::{Images, Settings},
+    command::{ChangeImages, Settings},
     journal::{JournalOptions, MemJournal},
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -59,8 +59,8 @@ impl House {
 
     pub fn config(&self, id: u64) -> NodeConfig {
         let settings = Settings {
-            behaviour: 1,
-            images: Images::Keys,
+            feature_version: 1,
+            images: ChangeImages::Keys,
             request_window_ms: 600_000,
             request_outcomes_max: 16,
             range: kvorum_api::PlacementRange::all(),

@@ -13,7 +13,7 @@ use super::{
     writes::{Write, Writes, unfit},
 };
 use crate::history::{History, Operation, Value};
-use kvorum_api::Vector;
+use kvorum_api::VersionVector;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Possible totals of one group beyond which it is not judged. Each write of unknown outcome adds some.
@@ -25,7 +25,7 @@ type Totals = (i64, i64);
 /// How far a shard had come.
 enum Point {
     Log(i64),
-    Seen(Vector),
+    Seen(VersionVector),
 }
 
 impl Point {
@@ -36,7 +36,7 @@ impl Point {
         let hex = value.field("seen")?.as_text()?;
         let byte = |at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok();
         let bytes: Vec<u8> = (0..hex.len()).step_by(2).map(byte).collect::<Option<_>>()?;
-        Vector::decode_from(&mut bytes.as_slice()).map(Point::Seen)
+        VersionVector::decode_from(&mut bytes.as_slice()).map(Point::Seen)
     }
 }
 

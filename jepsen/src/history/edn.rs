@@ -270,7 +270,7 @@ impl Parser {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_spoiled;
+    use kvorum_storage::spoil::raw_and_mutated;
 
     fn one(text: &str) -> Edn {
         read_forms(text).unwrap().remove(0).1
@@ -311,7 +311,7 @@ mod tests {
         let sound = br#"[{:a 1 :b [nil true -2 3.5 "t\n" \c] :c #{x/y} :d #inst "2020"} (1 2)]"#;
         bolero::check!().with_iterations(3_000).with_max_len(60).for_each(|input: &[u8]| {
             let letters: Vec<u8> = input.iter().map(|byte| LETTERS[usize::from(*byte) % LETTERS.len()]).collect();
-            for bytes in raw_and_spoiled(sound, input).into_iter().chain([letters.into()]) {
+            for bytes in raw_and_mutated(sound, input).into_iter().chain([letters.into()]) {
                 for (_, form) in read_forms(&String::from_utf8_lossy(&bytes)).unwrap_or_default() {
                     let again = read_forms(&format!("[{form}]")).unwrap();
                     assert_eq!(again.into_iter().map(|(_, form)| form).collect::<Vec<_>>(), [form]);

@@ -261,7 +261,7 @@ pub(super) const fn effect_word(effect: Effect) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_spoiled;
+    use kvorum_storage::spoil::raw_and_mutated;
 
     fn read(text: &str) -> Result<Vec<Record>, String> {
         JsonLines::new(text.as_bytes()).map(|next| next.map(|(_, record)| record).map_err(|e| e.to_string())).collect()
@@ -326,7 +326,7 @@ mod tests {
 {"time_ns":30,"process":"nemesis","kind":"info","operation":"partition","value":{"phase":"start"}}
 "#;
         bolero::check!().with_iterations(2_000).with_max_len(200).for_each(|input: &[u8]| {
-            for bytes in raw_and_spoiled(sound.as_bytes(), input) {
+            for bytes in raw_and_mutated(sound.as_bytes(), input) {
                 let Ok(records) = JsonLines::new(&bytes[..]).collect::<Result<Vec<_>, _>>() else { continue };
                 let records: Vec<Record> = records.into_iter().map(|(_, record)| record).collect();
                 let mut written = Vec::new();

@@ -92,7 +92,7 @@ fn told_by_first_line(reader: &mut impl BufRead, start: &mut Vec<u8>) -> Result<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_spoiled;
+    use kvorum_storage::spoil::raw_and_mutated;
 
     /// What one format reads, as a file of that format or as a file that says itself what it is.
     #[test]
@@ -105,7 +105,7 @@ mod tests {
                     {\"time_ns\":2,\"process\":1,\"kind\":\"ok\",\"operation\":\"read\",\"value\":4}\n";
         let formats = [Format::Auto, Format::Jsonl, Format::Edn, Format::PorcupineEtcd, Format::PorcupineKv];
         bolero::check!().with_iterations(1_000).with_max_len(100).for_each(|input: &[u8]| {
-            for bytes in [edn, log, json].iter().flat_map(|sound| raw_and_spoiled(sound.as_bytes(), input)) {
+            for bytes in [edn, log, json].iter().flat_map(|sound| raw_and_mutated(sound.as_bytes(), input)) {
                 for format in formats {
                     let Ok(history) = read(&bytes[..], format) else { continue };
                     let lines = bytes.split(|byte| *byte == b'\n' || *byte == b'{').count();

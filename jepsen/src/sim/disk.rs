@@ -17,10 +17,10 @@
 use super::{chance::Chance, journal::SlowJournal, network::Life};
 use kvorum_api::{GroupId, ReplicaId, ShardId, StartCount};
 use kvorum_storage::{
-    Engine, Journal as _, Shard, StorageError,
+    CpShard, Engine, Journal as _, StorageError,
     engine::{self, Buffer, BufferOptions},
     journal::{self, BatchNumber, GroupState, JournalOptions, LogRecord, MemJournal},
-    merging::{MergingShard, MergingSpec},
+    merging::{ApShard, ApShardSpec},
     shard::{Applied, ShardSpec},
 };
 use std::sync::{
@@ -144,8 +144,8 @@ impl SimDisk {
     /// The power lasts.
     pub fn keep_power(&mut self) {
         (self.fails_in_start, self.fails_from_start) = (None, None);
-        self.journal.keep_power();
-        self.engine.keep_power();
+        self.journal.cancel_power_loss();
+        self.engine.cancel_power_loss();
     }
 
     /// Whether the power has failed by itself.
@@ -224,18 +224,18 @@ impl SimDisk {
         let (mut events, mut violations) = (Vec::new(), Vec::new());
         // With layers of any size, from one for every batch to one that never fills.
         let options =
-            BufferOptions { layer_bytes: (fate % 6) as usize * 3_000, row_bytes: (fate % 2) as usize * 20_000 };
+            BufferOptions { memtable_bytes: (fate % 6) as usize * 3_000, row_bytes: (fate % 2) as usize * 20_000 };
         let engine: Arc<dyn Engine> = Arc::new(Buffer::inline(self.engine.open(), options));
         if let Some(operations) = self.fails_from_start.take() {
             self.engine.fail_after_operations(operations);
         }
         let (mut stands, mut leaderless) = (Vec::new(), Vec::new());
         for spec in shards {
-            if let Some(spec) = MergingSpec::stored(&*engine, spec.shard)? {
-                leaderless.push(MergingShard::open(engine.clone(), spec)?);
+            if let Some(spec) = ApShardSpec::stored(&*engine, spec.shard)? {
+                leaderless.push(ApShard::open(engine.clone(), spec)?);
                 continue;
             }
-            stands.push((spec.shard, Shard::open(engine.clone(), *spec)?.state().applied));
+            stands.push((spec.shard, CpShard::open(engine.clone(), *spec)?.state().applied));
         }
         let resume_above = stands.iter().map(|(_, applied)| applied.batch).max().unwrap_or_default();
         let options = JournalOptions { resume_above, ..self.options.clone() };
@@ -400,7 +400,7 @@ fn leftovers(journal: &GroupState, applied: &Applied) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::journal::{Completion, Mark};
+    use kvorum_storage::journal::{Completion, MetaRecord};
 
     /// A disk whose journal was told that these marks are durable, one batch each, and its copy after each.
     fn marked(votes: &[&'static str]) -> (SimDisk, Vec<journal::MemDisk>) {
@@ -410,7 +410,7 @@ mod tests {
         for vote in votes {
             let (done, told) = std::sync::mpsc::channel();
             let done = Completion::Signal(Box::new(move |result| done.send(result).unwrap()));
-            journal.mark(GroupId(1), Mark::Vote((*vote).into()), done).unwrap();
+            journal.append_meta(GroupId(1), MetaRecord::Vote((*vote).into()), done).unwrap();
             assert_eq!(told.recv().unwrap(), Ok(()));
             copies.push(journal.disk().image());
             disk.told = journal.last_synced();

@@ -16,7 +16,7 @@ use kvorum_consensus::{
     metadata::KeyspaceWish,
     node::{Budget, Timing},
 };
-use kvorum_storage::{command::Images, journal::JournalOptions};
+use kvorum_storage::{command::ChangeImages, journal::JournalOptions};
 use std::{fmt, time::Duration};
 
 /// First letters of keys: a range keyspace is cut between them.
@@ -222,7 +222,7 @@ pub fn whole(chance: &mut Chance) -> KeyspaceWish {
 
 fn details(chance: &mut Chance) -> KeyspaceWish {
     KeyspaceWish {
-        images: chance.hits(500).then_some(Images::NewAndOld),
+        images: chance.hits(500).then_some(ChangeImages::NewAndOld),
         has_leases: Some(chance.hits(500)),
         ..KeyspaceWish::default()
     }

@@ -7,7 +7,7 @@ use super::network::{Life, Network};
 use kvorum_api::{GroupId, NodeId};
 use kvorum_storage::{
     Journal, StorageError,
-    journal::{BatchNumber, Completion, GroupState, JournalStatus, LogRecord, Mark, MemJournal, Step},
+    journal::{BatchNumber, Completion, GroupState, JournalStatus, LogRecord, MemJournal, MetaRecord, Step},
 };
 use std::{
     ops::Range,
@@ -71,8 +71,8 @@ impl Journal for SlowJournal {
         appended
     }
 
-    fn mark(&self, group: GroupId, mark: Mark, done: Completion) -> Result<(), StorageError> {
-        let marked = self.journal.mark(group, mark, done);
+    fn append_meta(&self, group: GroupId, mark: MetaRecord, done: Completion) -> Result<(), StorageError> {
+        let marked = self.journal.append_meta(group, mark, done);
         self.notice();
         self.wake.notify_one();
         marked

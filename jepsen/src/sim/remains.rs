@@ -4,7 +4,7 @@
 
 use kvorum_api::{GroupId, ShardId};
 use kvorum_storage::{
-    Column, Engine, Journal, StorageError,
+    ColumnFamily, Engine, Journal, StorageError,
     engine::{Direction, KeyRange},
     journal::NODE_GROUP,
 };
@@ -27,13 +27,15 @@ pub fn remains(engine: &dyn Engine, journal: &dyn Journal, living: &Living) -> R
     let strangers = groups.filter(|group| *group != NODE_GROUP && !living.shards.contains(&ShardId::from(*group)));
     let mut found: Vec<String> = strangers.map(|group| format!("the log of group {group}")).collect();
     let view = engine.view();
-    for column in Column::ALL {
+    for column in ColumnFamily::ALL {
         let mut rows = view.cursor(column, KeyRange::all(), Direction::Forward);
         while let Some((key, _)) = rows.next()? {
             let is_known = match column {
-                Column::Data | Column::History | Column::Locks => living.rows.iter().any(|range| range.contains(&key)),
-                Column::Changes => living.shards.contains(&shard(&key)),
-                Column::Meta => living.shards.contains(&shard(&key[1..])),
+                ColumnFamily::Data | ColumnFamily::History | ColumnFamily::Locks => {
+                    living.rows.iter().any(|range| range.contains(&key))
+                }
+                ColumnFamily::Changes => living.shards.contains(&shard(&key)),
+                ColumnFamily::Meta => living.shards.contains(&shard(&key[1..])),
             };
             if !is_known {
                 found.push(format!("{key:?} in {}", column.name()));
@@ -61,7 +63,7 @@ mod tests {
     use kvorum_api::KeyspaceId;
     use kvorum_storage::{
         engine::{Batch, mem::MemEngine},
-        journal::{Completion, JournalOptions, Mark, MemDisk, MemJournal},
+        journal::{Completion, JournalOptions, MemDisk, MemJournal, MetaRecord},
         keys,
     };
 
@@ -72,15 +74,15 @@ mod tests {
         let journal = MemJournal::open(MemDisk::new(), JournalOptions::small()).unwrap();
         let put = |shard: u64, keyspace: u32| {
             let mut batch = Batch::new();
-            batch.put(Column::Data, keys::data_key(KeyspaceId(keyspace), b"k"), "");
-            batch.put(Column::Changes, keys::change_key(ShardId(shard), 1), "");
-            batch.put(Column::Meta, keys::meta_key(keys::MetaKind::State, ShardId(shard)), "");
+            batch.put(ColumnFamily::Data, keys::data_key(KeyspaceId(keyspace), b"k"), "");
+            batch.put(ColumnFamily::Changes, keys::change_key(ShardId(shard), 1), "");
+            batch.put(ColumnFamily::Meta, keys::meta_key(keys::MetaKind::State, ShardId(shard)), "");
             engine.write(&batch).unwrap();
             engine.stage(shard << 24 | 3).unwrap().finish().unwrap();
-            journal.mark(GroupId(shard), Mark::Vote("v".into()), Completion::None).unwrap();
+            journal.append_meta(GroupId(shard), MetaRecord::Vote("v".into()), Completion::None).unwrap();
         };
         put(1, 1);
-        journal.mark(NODE_GROUP, Mark::Note("n".into()), Completion::None).unwrap();
+        journal.append_meta(NODE_GROUP, MetaRecord::NodeState("n".into()), Completion::None).unwrap();
         assert_eq!(remains(&*engine, &*journal, &living), Ok(Vec::new()));
         put(2, 2);
         assert_eq!(remains(&*engine, &*journal, &living).unwrap().len(), 5);

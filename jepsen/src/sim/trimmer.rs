@@ -40,7 +40,7 @@ impl Trimmer {
                 }
                 let replica = node.replica(status.shard).filter(|_| self.chance.hits(500));
                 let Some(replica) = replica else { continue };
-                let trimmed = replica.shard().collect_changes(u64::MAX, bytes_max);
+                let trimmed = replica.shard().trim_changelog(u64::MAX, bytes_max);
                 self.desk.audit.event(format_args!("node {id}: diary of shard {}: {trimmed:?}", status.shard));
             }
         }

@@ -12,7 +12,7 @@ use kvorum_api::{
     placement::SHARDS_MAX,
 };
 use kvorum_consensus::metadata::KeyspaceWish;
-use kvorum_storage::command::Images;
+use kvorum_storage::command::ChangeImages;
 use std::{collections::BTreeSet, time::Duration};
 use toml::{Table, Value};
 
@@ -171,9 +171,9 @@ fn keyspace(place: usize, entry: &Value) -> Result<Keyspace, ConfigError> {
     let interval_ms = text("durability").map(interval_ms).transpose();
     let interval_ms = interval_ms.map_err(|problem| invalid("durability", format!("of {name:?} {problem}")))?;
     let images = text("changes").map(|word| match word {
-        "new" => Images::New,
-        "new_and_old" => Images::NewAndOld,
-        _ => Images::Keys,
+        "new" => ChangeImages::New,
+        "new_and_old" => ChangeImages::NewAndOld,
+        _ => ChangeImages::Keys,
     });
     Ok(Keyspace {
         id: KeyspaceId(place as u32 + 1),

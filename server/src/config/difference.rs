@@ -5,7 +5,7 @@
 use super::{Config, Keyspace};
 use kvorum_api::{PlacementRange, Sharding};
 use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow};
-use kvorum_storage::command::Images;
+use kvorum_storage::command::ChangeImages;
 
 /// One sentence for each founding keyspace that is listed and is otherwise by the map.
 #[must_use]
@@ -61,11 +61,11 @@ fn fields(keyspace: &Keyspace, row: &KeyspaceRow, map: &ClusterMap) -> Vec<Strin
 }
 
 /// As it is written in the configuration.
-fn changes(images: Images) -> String {
+fn changes(images: ChangeImages) -> String {
     let word = match images {
-        Images::Keys => "keys",
-        Images::New => "new",
-        Images::NewAndOld => "new_and_old",
+        ChangeImages::Keys => "keys",
+        ChangeImages::New => "new",
+        ChangeImages::NewAndOld => "new_and_old",
     };
     word.to_owned()
 }

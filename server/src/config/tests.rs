@@ -2,7 +2,7 @@
 
 use super::*;
 use kvorum_api::{KeyspaceId, Mode, ReadLevel, Sharding, WriteAck};
-use kvorum_storage::command::Images;
+use kvorum_storage::command::ChangeImages;
 
 const CLUSTER: &str = r#"
 [cluster]
@@ -55,7 +55,7 @@ fn a_static_cluster_is_read_whole() {
     assert_eq!(config.founders.iter().map(|member| member.id.0).collect::<Vec<_>>(), [1, 2]);
     let orders = &config.keyspaces[0];
     assert_eq!((orders.id, orders.limits.value_bytes_max), (KeyspaceId(1), 4 << 20));
-    assert_eq!((orders.wish.read_level, orders.wish.images), (Some(ReadLevel::Local), Some(Images::New)));
+    assert_eq!((orders.wish.read_level, orders.wish.images), (Some(ReadLevel::Local), Some(ChangeImages::New)));
     assert_eq!((config.keyspaces[1].id, config.keyspaces[1].wish.images), (KeyspaceId(2), None));
 }
 

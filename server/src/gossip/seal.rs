@@ -64,7 +64,7 @@ impl Seal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::spoiled;
+    use kvorum_storage::spoil::mutate;
     use std::panic::AssertUnwindSafe;
 
     fn seal(key: u8, cluster: u8) -> Seal {
@@ -100,7 +100,7 @@ mod tests {
         let (seal, sealed) = (AssertUnwindSafe(seal(1, 1)), seal(1, 1).close(b"message").unwrap());
         bolero::check!().with_iterations(2_000).with_max_len(200).for_each(|input: &[u8]| {
             assert_eq!(seal.open(input), None);
-            let spoiled = spoiled(&sealed, input);
+            let spoiled = mutate(&sealed, input);
             assert_eq!(seal.open(&spoiled).is_some(), spoiled == sealed);
         });
     }

@@ -63,5 +63,5 @@ fn lower_priority() {
     // Only Linux has a nice value for each thread. If it is refused, queries run at normal priority.
     #[cfg(target_os = "linux")]
     let _ = rustix::process::nice(10);
-    kvorum_storage::stand_back();
+    kvorum_storage::mark_thread_as_background();
 }

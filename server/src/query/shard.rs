@@ -356,8 +356,8 @@ fn receipt_at(barrier: Receipt, point: Point) -> Receipt {
 
 /// The value that a get would return. For a counter that is its sum in decimal.
 pub(super) fn shown_value(entry: &Entry) -> Cow<'_, [u8]> {
-    match entry.joined() {
-        Some(state) => state.shown(entry.rule).pop().unwrap_or_default().to_vec().into(),
+    match entry.crdt() {
+        Some(state) => state.visible_values(entry.rule).pop().unwrap_or_default().to_vec().into(),
         None => entry.value.as_deref().unwrap_or_default().into(),
     }
 }

@@ -15,7 +15,7 @@ use kvorum_analytics::{
 };
 use kvorum_api::{
     KeyspaceId, Receipt, Refused, ShardId,
-    frame::Delivered,
+    frame::WireReceipt,
     proto::{self, query_value},
 };
 use prost::Message as _;
@@ -49,7 +49,7 @@ pub fn kinds(words: &[String]) -> Result<Vec<Option<Kind>>, Refused> {
 }
 
 pub fn receipt(receipt: Receipt, keyspace: KeyspaceId) -> proto::Receipt {
-    proto_out::receipt(&Delivered { keyspace, receipt })
+    proto_out::receipt(&WireReceipt { keyspace, receipt })
 }
 
 fn report(receipt: proto::Receipt, stats: ShardStats, rows: u64) -> proto::ShardReport {

@@ -7,7 +7,7 @@ use kvorum_consensus::{
     Node,
     metadata::{KeyspaceRow, NOBODY, NodeState, ReplicaRow, ShardRow, ShardStage, Standing},
 };
-use kvorum_storage::command::Images;
+use kvorum_storage::command::ChangeImages;
 use std::sync::Arc;
 
 /// Shards that are named when something is wrong with many.
@@ -140,11 +140,11 @@ fn merge_word(row: &KeyspaceRow) -> String {
 
 /// The word for the images of a change record.
 #[must_use]
-pub const fn images_word(images: Images) -> &'static str {
+pub const fn images_word(images: ChangeImages) -> &'static str {
     match images {
-        Images::Keys => "keys",
-        Images::New => "new",
-        Images::NewAndOld => "new_and_old",
+        ChangeImages::Keys => "keys",
+        ChangeImages::New => "new",
+        ChangeImages::NewAndOld => "new_and_old",
     }
 }
 

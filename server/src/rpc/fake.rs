@@ -5,8 +5,8 @@ use crate::{admission::Admission, config::Config, router::Router, router::tests:
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{
-    ClusterId, LogPosition, MergeRule, Mode, ReadError, ReadLevel, Receipt, ShardId, Stamp, StartCount, Vector,
-    Version, WriteAck, WriteError,
+    ClusterId, LogPosition, MergeRule, Mode, ReadError, ReadLevel, Receipt, ShardId, Stamp, StartCount, Version,
+    VersionVector, WriteAck, WriteError,
 };
 use kvorum_consensus::{
     Clock, Env, Lane, Node, NodeConfig, Processor, Replicator, RequestContext, Transport, TransportError, Written,
@@ -81,7 +81,7 @@ impl FakeShard {
             at_risk: None,
             stamp: Stamp::from_ms(NOW_MS),
             ack: None,
-            seen: Vector::new(),
+            seen: VersionVector::new(),
         }
     }
 
@@ -90,7 +90,7 @@ impl FakeShard {
         let results = command.operations.into_iter().map(|operation| {
             let Operation::Put { key, value, .. } = operation else { panic!("this shard only knows puts") };
             self.entries.lock().insert(key, value);
-            let (status, previous) = (OperationStatus::Applied, Previous::NotAsked);
+            let (status, previous) = (OperationStatus::Applied, Previous::NotRequested);
             OperationResult { status, previous, number: None, version: Some(Version::default()) }
         });
         let outcome = Outcome::Written { applied: true, repeated: false, results: results.collect() };

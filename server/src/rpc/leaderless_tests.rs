@@ -5,7 +5,7 @@ use crate::router::tests::{add, add_leaderless, map};
 use bytes::Bytes;
 use kvorum_api::{
     PlacementRange, Sharding, WriteAck,
-    frame::{Body, Call, Condition, Operation, Outcome, RequestParts},
+    frame::{Body, Call, Condition, Operation, Outcome, RequestIdSuffix},
     proto::{self, kv_server::Kv as _, read_level::Kind},
 };
 use tonic::{Request, Status};
@@ -109,7 +109,7 @@ async fn what_needs_an_agreement_is_refused_by_name() {
     };
     let single = |operation| Body::Single { request: None, operation };
     let with = |condition, return_previous| single(Operation::Delete { key: "k".into(), condition, return_previous });
-    let parts = RequestParts { sequence: 1, first_sent: kvorum_api::Stamp::from_ms(super::fake::NOW_MS) };
+    let parts = RequestIdSuffix { sequence: 1, first_sent: kvorum_api::Stamp::from_ms(super::fake::NOW_MS) };
     let refusals = [
         (single(Operation::Increment { key: "k".into(), delta: 1, return_previous: false }), "increment"),
         (with(Condition::Absent, false), "condition"),

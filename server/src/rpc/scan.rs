@@ -299,7 +299,7 @@ mod tests {
     };
     use bytes::Bytes;
     use futures::future::BoxFuture;
-    use kvorum_api::{MergeRule, PlacementRange, Receipt, Sharding, Vector, Version};
+    use kvorum_api::{MergeRule, PlacementRange, Receipt, Sharding, Version, VersionVector};
     use kvorum_storage::{Entry, shard::Row};
 
     /// Rows that nobody wants, one a portion, each after a while.
@@ -345,7 +345,7 @@ mod tests {
             at_risk: None,
             stamp: kvorum_api::Stamp::default(),
             ack: None,
-            seen: Vector::new(),
+            seen: VersionVector::new(),
         }
     }
 

@@ -24,7 +24,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use kvorum_api::{
     AdminError, Effect, ReadError, Refused, Retry, ShardId, WriteError,
     error::LeaderHint,
-    frame::{Failure, FrameUnreadable},
+    frame::{Failure, FrameDecodeError},
 };
 use prost::Message as _;
 use std::collections::BTreeMap;
@@ -294,7 +294,7 @@ pub fn undecodable(status: &Status) -> Status {
 
 /// Bytes within a stream that are no frame: everything before them was answered, nothing from them on was tried.
 #[must_use]
-pub fn unreadable_frame(error: &FrameUnreadable) -> Status {
+pub fn unreadable_frame(error: &FrameDecodeError) -> Status {
     let shape = Shape::new(Code::InvalidArgument, "MALFORMED").with("field", "frame");
     of(shape.finish(error.to_string(), Effect::None, Retry::Never))
 }

@@ -177,7 +177,7 @@ fn replica(replica: &ReplicaStatus, hall: &Hall) -> proto::ReplicaStatus {
         epoch: settings.map_or(0, |settings| settings.epoch),
         changes: settings.map_or("", |settings| images_word(settings.images)).to_owned(),
         leases: settings.is_some_and(|settings| settings.has_leases),
-        behaviour: settings.map_or(0, |settings| settings.behaviour),
+        behaviour: settings.map_or(0, |settings| settings.feature_version),
         bytes: None,
         waits_for: String::new(),
         reconciling: replica.reconciling.as_ref().map(reconciling),

@@ -4,7 +4,7 @@
 
 use kvorum_api::{AdminError, MergeRule, Mode, ReadLevel, Sharding, WriteAck, proto};
 use kvorum_consensus::metadata::{KeyspaceWish, OptionsSpec};
-use kvorum_storage::command::Images;
+use kvorum_storage::command::ChangeImages;
 use std::time::Duration;
 
 fn invalid(field: &'static str, problem: String) -> AdminError {
@@ -52,8 +52,8 @@ pub fn read(wish: proto::KeyspaceWish) -> Result<KeyspaceWish, AdminError> {
     })
 }
 
-fn images(word: &str) -> Option<Images> {
-    let all = [Images::Keys, Images::New, Images::NewAndOld];
+fn images(word: &str) -> Option<ChangeImages> {
+    let all = [ChangeImages::Keys, ChangeImages::New, ChangeImages::NewAndOld];
     all.into_iter().find(|images| super::describe::images_word(*images) == word)
 }
 
@@ -111,7 +111,7 @@ mod tests {
         let read = read(wish).unwrap();
         assert_eq!((read.mode, read.sharding, read.shards), (Some(Mode::Cp), Some(Sharding::Hash), Some(8)));
         assert_eq!(read.read_level, Some(ReadLevel::Bounded(Duration::from_millis(200))));
-        assert_eq!((read.images, read.has_leases), (Some(Images::NewAndOld), Some(true)));
+        assert_eq!((read.images, read.has_leases), (Some(ChangeImages::NewAndOld), Some(true)));
     }
 
     #[test]

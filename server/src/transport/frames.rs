@@ -232,7 +232,7 @@ impl Stream for Frames {
 mod tests {
     use super::*;
     use futures::{FutureExt as _, StreamExt as _};
-    use kvorum_storage::spoil::raw_and_spoiled;
+    use kvorum_storage::spoil::raw_and_mutated;
     use prost::Message as _;
     use std::time::Duration;
     use tokio::time::timeout;
@@ -297,7 +297,7 @@ mod tests {
         let answers = answers.map(|(id, envelope)| LaneCall { id, envelope: Bytes::from_static(envelope) });
         let sound = LaneFrame { calls: answers.into() }.encode_to_vec();
         bolero::check!().with_iterations(2_000).with_max_len(100).for_each(|input: &[u8]| {
-            for bytes in raw_and_spoiled(&sound, input) {
+            for bytes in raw_and_mutated(&sound, input) {
                 let Ok(frame) = LaneFrame::decode(bytes) else { continue };
                 let calls = Arc::new(Calls::new(true));
                 let mut waiting: Vec<Call> = (0..4).map(|_| calls.add(Bytes::new()).unwrap()).collect();

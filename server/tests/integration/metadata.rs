@@ -5,7 +5,7 @@ use crate::cluster::{Cluster, calls, calls::Said, until};
 use bytes::Bytes;
 use kvorum_api::{GroupId, KeyspaceId, PlacementRange, ShardId, Sharding, proto};
 use kvorum_storage::{
-    Column, Engine, Journal,
+    ColumnFamily, Engine, Journal,
     engine::{
         Direction, KeyRange,
         rocks::{RocksEngine, RocksOptions},
@@ -411,12 +411,12 @@ impl Remains {
         let journal = FileJournal::open(&copy.path().join("journal"), JournalOptions::default()).unwrap();
         let engine = RocksEngine::open(&copy.path().join("engine"), &RocksOptions::default()).unwrap();
         let view = engine.view();
-        let count = |column: Column, range: KeyRange| {
+        let count = |column: ColumnFamily, range: KeyRange| {
             let mut cursor = view.cursor(column, range, Direction::Forward);
             std::iter::from_fn(|| cursor.next().unwrap()).count()
         };
         let mut remains =
-            Remains { rows: count(Column::Data, keys::keyspace_range(KeyspaceId(keyspace.id))), groups: 0 };
+            Remains { rows: count(ColumnFamily::Data, keys::keyspace_range(KeyspaceId(keyspace.id))), groups: 0 };
         let groups = journal.groups();
         for shard in keyspace.shards.iter().map(|shard| ShardId(shard.id)) {
             remains.rows += keys::own_ranges(shard).map(|(column, range)| count(column, range)).sum::<usize>();

@@ -7,9 +7,9 @@ use crate::image::image;
 use kvorum_storage::{
     StorageError,
     engine::{
-        Batch, Cached, Column, Direction, Engine, KeyRange,
+        Batch, Cached, ColumnFamily, Direction, Engine, KeyRange,
         rocks::{RocksEngine, RocksOptions},
-        suite::{self, Damage, Lab},
+        suite::{self, Damage, Fixture},
     },
 };
 use proptest::prelude::*;
@@ -45,7 +45,7 @@ impl RocksLab {
     }
 }
 
-impl Lab for RocksLab {
+impl Fixture for RocksLab {
     fn engine(&self) -> &dyn Engine {
         self.engine.as_ref().expect("a lab has an engine")
     }
@@ -83,7 +83,7 @@ impl Lab for RocksLab {
 
 fn put(key: &str, value: &str) -> Batch {
     let mut batch = Batch::new();
-    batch.put(Column::Data, key.to_owned(), value.to_owned());
+    batch.put(ColumnFamily::Data, key.to_owned(), value.to_owned());
     batch
 }
 
@@ -121,7 +121,7 @@ fn a_directory_that_cannot_be_made_is_refused_with_its_name() {
 fn a_flipped_byte_in_the_database_is_corruption_not_an_answer() {
     let mut lab = RocksLab::new();
     let mut batch = Batch::new();
-    (0..500u32).for_each(|key| batch.put(Column::Data, key.to_be_bytes().to_vec(), vec![7; 100]));
+    (0..500u32).for_each(|key| batch.put(ColumnFamily::Data, key.to_be_bytes().to_vec(), vec![7; 100]));
     lab.engine().write(&batch).unwrap();
     lab.engine().flush().unwrap();
     lab.engine = None;
@@ -134,10 +134,10 @@ fn a_flipped_byte_in_the_database_is_corruption_not_an_answer() {
     fs::write(&tables[0], bytes).unwrap();
     let engine = RocksEngine::open(&lab.directory(), &options()).unwrap();
     let view = engine.view();
-    let mut cursor = view.cursor(Column::Data, KeyRange::all(), Direction::Forward);
+    let mut cursor = view.cursor(ColumnFamily::Data, KeyRange::all(), Direction::Forward);
     let found = std::iter::from_fn(|| cursor.next().transpose()).find_map(Result::err);
     assert!(matches!(found, Some(StorageError::Corrupt { .. })), "{found:?}");
-    assert!(matches!(engine.get(Column::Data, &0u32.to_be_bytes()), Err(StorageError::Corrupt { .. })));
+    assert!(matches!(engine.get(ColumnFamily::Data, &0u32.to_be_bytes()), Err(StorageError::Corrupt { .. })));
 }
 
 /// A read that would have to ask the disk says so instead of waiting, and a warm one does not.
@@ -147,9 +147,9 @@ fn a_cold_read_would_block() {
     lab.engine().write(&put("a", "1")).unwrap();
     lab.engine().flush().unwrap();
     lab.reopen();
-    assert_eq!(lab.engine().get_cached(Column::Data, b"a"), Ok(Cached::WouldBlock));
-    assert!(lab.engine().get(Column::Data, b"a").unwrap().is_some());
-    assert!(matches!(lab.engine().get_cached(Column::Data, b"a"), Ok(Cached::Known(Some(_)))));
+    assert_eq!(lab.engine().get_cached(ColumnFamily::Data, b"a"), Ok(Cached::WouldBlock));
+    assert!(lab.engine().get(ColumnFamily::Data, b"a").unwrap().is_some());
+    assert!(matches!(lab.engine().get_cached(ColumnFamily::Data, b"a"), Ok(Cached::Known(Some(_)))));
 }
 
 /// A full memtable is flushed by RocksDB itself: still all columns together, and the persisted read knows.
@@ -159,17 +159,18 @@ fn flushes_that_nobody_asked_for_are_atomic_too() {
     for round in 0..400u32 {
         let mut batch = Batch::new();
         let noise: Vec<u8> = (0..64 * 1024u32).map(|byte| (byte.wrapping_mul(round + 1) >> 7) as u8).collect();
-        batch.put(Column::Data, round.to_be_bytes().to_vec(), noise);
-        batch.put(Column::Changes, "position", round.to_be_bytes().to_vec());
-        batch.put(Column::Meta, "position", round.to_be_bytes().to_vec());
+        batch.put(ColumnFamily::Data, round.to_be_bytes().to_vec(), noise);
+        batch.put(ColumnFamily::Changes, "position", round.to_be_bytes().to_vec());
+        batch.put(ColumnFamily::Meta, "position", round.to_be_bytes().to_vec());
         lab.engine().write(&batch).unwrap();
     }
     lab.reopen();
-    let position = lab.engine().get(Column::Meta, b"position").unwrap().expect("25 MiB do not fit into the memtables");
-    assert_eq!(lab.engine().get(Column::Changes, b"position").unwrap().as_ref(), Some(&position));
-    assert_eq!(lab.engine().get_persisted(Column::Meta, b"position").unwrap().as_ref(), Some(&position));
+    let position =
+        lab.engine().get(ColumnFamily::Meta, b"position").unwrap().expect("25 MiB do not fit into the memtables");
+    assert_eq!(lab.engine().get(ColumnFamily::Changes, b"position").unwrap().as_ref(), Some(&position));
+    assert_eq!(lab.engine().get_persisted(ColumnFamily::Meta, b"position").unwrap().as_ref(), Some(&position));
     let view = lab.engine().view();
-    let mut newest = view.cursor(Column::Data, KeyRange::all(), Direction::Reverse);
+    let mut newest = view.cursor(ColumnFamily::Data, KeyRange::all(), Direction::Reverse);
     assert_eq!(newest.next().unwrap().map(|(key, _)| key), Some(position), "data stands where the position says");
 }
 
@@ -181,7 +182,7 @@ fn a_failure_in_the_background_is_heard() {
     lab.break_disk();
     // More than a write buffer, so that RocksDB flushes by itself.
     let mut batch = Batch::new();
-    (0..96u32).for_each(|key| batch.put(Column::Data, key.to_be_bytes().to_vec(), vec![7; 64 * 1024]));
+    (0..96u32).for_each(|key| batch.put(ColumnFamily::Data, key.to_be_bytes().to_vec(), vec![7; 64 * 1024]));
     lab.engine().write(&batch).unwrap();
     // The next write finds the buffer full. It may still be taken: the failure comes from another thread.
     let _ = lab.engine().write(&put("b", "1"));
@@ -201,7 +202,7 @@ fn a_view_outlives_its_engine() {
     let mut lab = RocksLab::new();
     lab.engine().write(&put("a", "1")).unwrap();
     let view = lab.engine().view();
-    let mut cursor = view.cursor(Column::Data, KeyRange::all(), Direction::Forward);
+    let mut cursor = view.cursor(ColumnFamily::Data, KeyRange::all(), Direction::Forward);
     lab.engine = None;
     drop(view);
     assert_eq!(cursor.next().unwrap().map(|(key, _)| key).as_deref(), Some(b"a".as_slice()));

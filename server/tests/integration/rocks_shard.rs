@@ -9,7 +9,7 @@ use kvorum_storage::{
     Engine,
     engine::rocks::{RocksEngine, RocksOptions},
     merging,
-    shard::suite::{Case, Lab, cases},
+    shard::suite::{Case, Fixture, cases},
 };
 use std::sync::Arc;
 use tempfile::TempDir;
@@ -20,8 +20,8 @@ struct RocksLab {
     life: u32,
 }
 
-impl Lab for RocksLab {
-    fn begin_life(&mut self) -> Arc<dyn Engine> {
+impl Fixture for RocksLab {
+    fn restart(&mut self) -> Arc<dyn Engine> {
         let former = self.root.path().join(self.life.to_string());
         self.life += 1;
         let directory = self.root.path().join(self.life.to_string());

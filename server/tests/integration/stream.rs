@@ -9,7 +9,7 @@ use crate::cluster::{
 use bytes::Bytes;
 use kvorum_api::{
     ReadLevel, SessionToken, Sharding,
-    frame::{Body, Call, Condition, Failure, Operation, Outcome, Reply, Request, RequestParts},
+    frame::{Body, Call, Condition, Failure, Operation, Outcome, Request, RequestIdSuffix, ResponseFrame},
     proto::{self, admin_client::AdminClient, kv_stream_client::KvStreamClient},
 };
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ impl Stream {
         let mut answers = BTreeMap::new();
         while answers.len() < count {
             let frame = self.replies.message().await.unwrap().expect("the stream goes on");
-            let reply = Reply::decode(frame.body).unwrap();
+            let reply = ResponseFrame::decode(frame.body).unwrap();
             answers.extend(reply.answers.into_iter().map(|answer| (answer.id, answer.outcome)));
         }
         answers
@@ -140,7 +140,7 @@ async fn a_repeated_request_id_on_another_stream_is_applied_once() {
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];
     let stamp = node.kv().handshake(proto::HandshakeRequest::default()).await.unwrap().into_inner().stamp;
-    let request = Some(RequestParts { sequence: 1, first_sent: kvorum_api::Stamp(stamp) });
+    let request = Some(RequestIdSuffix { sequence: 1, first_sent: kvorum_api::Stamp(stamp) });
     let operation = Operation::Increment { key: "n".into(), delta: 1, return_previous: false };
     let call = Call { body: Body::Single { request, operation }, ..get(1, "", None) };
     let mut numbers = Vec::new();

@@ -10,7 +10,7 @@ use kvorum_api::ClusterId;
 use kvorum_client::{Client, Options};
 use kvorum_consensus::metadata::Behaviour;
 use kvorum_server::routing_copy::RoutingCopy;
-use kvorum_storage::shard::BEHAVIOUR;
+use kvorum_storage::shard::FEATURE_VERSION;
 use serde_json::json;
 use std::{
     path::Path,
@@ -157,7 +157,11 @@ async fn an_upgrade_is_shown_held_up_by_the_dead_and_refuses_older_builds() {
     cluster.leader().await;
     let upgrade = |what: &'static str| ["cluster", "upgrade", what];
     let status = told(&cluster, &upgrade("status")).await;
-    assert_eq!((&status["behaviour"], &status["newest"]), (&json!(BEHAVIOUR), &json!(BEHAVIOUR)), "{status}");
+    assert_eq!(
+        (&status["behaviour"], &status["newest"]),
+        (&json!(FEATURE_VERSION), &json!(FEATURE_VERSION)),
+        "{status}"
+    );
     assert_eq!((&status["can_be_raised"], &status["in_the_way"]), (&json!(false), &json!([])), "{status}");
     let nodes = status["nodes"].as_array().unwrap();
     assert!(nodes.len() == 3 && nodes.iter().all(|node| node["build"] != ""));
@@ -167,7 +171,7 @@ async fn an_upgrade_is_shown_held_up_by_the_dead_and_refuses_older_builds() {
         status["nodes"].as_array().unwrap().iter().all(|node| node["replicas_behind"] == 0).then_some(())
     })
     .await;
-    let newest = format!("applies behaviour {BEHAVIOUR}, the newest");
+    let newest = format!("applies behaviour {FEATURE_VERSION}, the newest");
     assert!(kvctl(&cluster, &upgrade("finalize")).await.ok().out.contains(&newest));
     cluster.node(3).kill();
     until("node 3 to be missed", || async {

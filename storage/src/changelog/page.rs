@@ -22,13 +22,13 @@ use bytes::Bytes;
 const FORMAT: u8 = 2;
 
 /// The first behaviour with several changes in a row.
-const BEHAVIOUR_MIN: u32 = 3;
+const FEATURE_VERSION_MIN: u32 = 3;
 
 /// A page ends with the change that reaches this.
 const BYTES_MAX: usize = 16 << 10;
 
 /// Where the changes begin: behind format and count.
-const HEAD_BYTES: usize = 5;
+const HEADER_BYTES: usize = 5;
 
 /// The page that an entry is writing.
 #[derive(Debug, Default)]
@@ -39,14 +39,14 @@ pub(crate) struct Page {
 
 impl Page {
     /// Adds a change, and says whether the page ends with it.
-    pub(crate) fn add(&mut self, change: &Change, behaviour: u32) -> bool {
+    pub(crate) fn add(&mut self, change: &Change, feature_version: u32) -> bool {
         if self.count == 0 {
-            self.writer = Writer::new(FORMAT, HEAD_BYTES + 4 + change.encoded_bytes_max());
+            self.writer = Writer::new(FORMAT, HEADER_BYTES + 4 + change.encoded_bytes_max());
             self.writer.count(0);
         }
         self.count += 1;
-        self.writer.record(|writer| change.put_into(writer));
-        behaviour < BEHAVIOUR_MIN || self.writer.as_slice().len() >= BYTES_MAX
+        self.writer.record(|writer| change.encode_into(writer));
+        feature_version < FEATURE_VERSION_MIN || self.writer.as_slice().len() >= BYTES_MAX
     }
 
     /// The row, if there is one, and an empty page.
@@ -54,7 +54,7 @@ impl Page {
         let Page { mut writer, count } = std::mem::take(self);
         match count {
             0 => None,
-            1 => Some(writer.finish().slice(HEAD_BYTES + 4..)),
+            1 => Some(writer.finish().slice(HEADER_BYTES + 4..)),
             _ => {
                 writer.set_count(1, count);
                 Some(writer.finish())
@@ -65,25 +65,30 @@ impl Page {
 
 /// The changes of a stored page, in order.
 #[derive(Clone, Debug)]
-pub(crate) struct Changes {
+pub(crate) struct PageReader {
     next_seq: u64,
     last_seq: u64,
     rest: Reader,
-    is_alone: bool,
+    is_single: bool,
 }
 
-impl Changes {
+impl PageReader {
     /// Opens the row that is filed under `last_seq`.
     pub(crate) fn open(last_seq: u64, row: Bytes) -> Result<Self, StorageError> {
         if row.first() != Some(&FORMAT) {
-            return Ok(Changes { next_seq: last_seq, last_seq, rest: Reader::whole("change", row), is_alone: true });
+            return Ok(PageReader {
+                next_seq: last_seq,
+                last_seq,
+                rest: Reader::without_format("change", row),
+                is_single: true,
+            });
         }
         let mut rest = Reader::open("page of changes", row, FORMAT)?;
         let count = rest.count(4)? as u64;
         if count < 2 || count > last_seq {
-            return Err(rest.unknown(format!("{count} changes up to seq {last_seq}")));
+            return Err(rest.format_error(format!("{count} changes up to seq {last_seq}")));
         }
-        Ok(Changes { next_seq: last_seq + 1 - count, last_seq, rest, is_alone: false })
+        Ok(PageReader { next_seq: last_seq + 1 - count, last_seq, rest, is_single: false })
     }
 
     /// The seq of the change that comes next.
@@ -97,12 +102,12 @@ impl Changes {
             return if self.rest.is_at_end() {
                 Ok(None)
             } else {
-                Err(self.rest.unknown("more behind the last change"))
+                Err(self.rest.format_error("more behind the last change"))
             };
         }
         let seq = self.next_seq;
         self.next_seq += 1;
-        let change = if self.is_alone { self.rest.rest() } else { self.rest.bytes()? };
+        let change = if self.is_single { self.rest.rest() } else { self.rest.bytes()? };
         Ok(Some((seq, change)))
     }
 
@@ -120,19 +125,19 @@ impl Changes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{changelog::tests::any_change, spoil::raw_and_spoiled};
+    use crate::{changelog::tests::any_change, spoil::raw_and_mutated};
     use proptest::prelude::*;
 
     fn page(changes: &[Change]) -> Bytes {
         let mut page = Page::default();
         for change in changes {
-            page.add(change, BEHAVIOUR_MIN);
+            page.add(change, FEATURE_VERSION_MIN);
         }
         page.finish().unwrap()
     }
 
     fn read(last_seq: u64, row: Bytes) -> Result<Vec<Change>, StorageError> {
-        let mut changes = Changes::open(last_seq, row)?;
+        let mut changes = PageReader::open(last_seq, row)?;
         let mut all = Vec::new();
         while let Some((seq, bytes)) = changes.next()? {
             all.push(Change::decode(seq, bytes)?);
@@ -142,37 +147,37 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_page_reads_back(mut changes in proptest::collection::vec(any_change(), 1..5), first in 1u64..9) {
+        fn page_round_trips(mut changes in proptest::collection::vec(any_change(), 1..5), first in 1u64..9) {
             (first..).zip(&mut changes).for_each(|(seq, change)| change.seq = seq);
             let last = changes.last().unwrap().clone();
             let row = page(&changes);
-            prop_assert_eq!(Changes::open(last.seq, row.clone()).unwrap().last().unwrap(), last.clone());
+            prop_assert_eq!(PageReader::open(last.seq, row.clone()).unwrap().last().unwrap(), last.clone());
             prop_assert_eq!(read(last.seq, row).unwrap(), changes);
         }
     }
 
     #[test]
-    fn one_alone_is_written_as_it_always_was() {
-        let change = crate::changelog::tests::sound();
+    fn single_change_page_has_no_header() {
+        let change = crate::changelog::tests::sample();
         assert_eq!(page(std::slice::from_ref(&change)), change.encode());
     }
 
     #[test]
-    fn a_page_ends_where_it_is_long_enough_and_of_old_with_every_change() {
-        let change = crate::changelog::tests::sound();
+    fn page_ends_at_size_limit_or_after_each_change_on_old_versions() {
+        let change = crate::changelog::tests::sample();
         let mut old = Page::default();
-        assert!(old.add(&change, BEHAVIOUR_MIN - 1));
+        assert!(old.add(&change, FEATURE_VERSION_MIN - 1));
         let mut page = Page::default();
-        let count = 1 + (0..).take_while(|_| !page.add(&change, BEHAVIOUR_MIN)).count();
+        let count = 1 + (0..).take_while(|_| !page.add(&change, FEATURE_VERSION_MIN)).count();
         let per_change = 4 + change.encode().len();
-        assert_eq!(count, (BYTES_MAX - HEAD_BYTES).div_ceil(per_change));
-        assert_eq!(page.finish().unwrap().len(), HEAD_BYTES + count * per_change);
+        assert_eq!(count, (BYTES_MAX - HEADER_BYTES).div_ceil(per_change));
+        assert_eq!(page.finish().unwrap().len(), HEADER_BYTES + count * per_change);
         assert_eq!(page.finish(), None, "the next one is empty");
     }
 
     #[test]
-    fn format_2_is_what_it_was() {
-        let change = crate::changelog::tests::sound();
+    fn format_2_golden_bytes() {
+        let change = crate::changelog::tests::sample();
         let stored = change.encode();
         let length = u8::try_from(stored.len()).unwrap();
         let expected = [&[2, 0, 0, 0, 2, 0, 0, 0, length][..], &stored, &[0, 0, 0, length], &stored].concat();
@@ -180,11 +185,11 @@ mod tests {
     }
 
     #[test]
-    fn fuzz_any_page_is_refused_or_read() {
-        let change = crate::changelog::tests::sound();
-        let sound = page(&[change.clone(), change]);
+    fn fuzz_decode_rejects_or_round_trips() {
+        let change = crate::changelog::tests::sample();
+        let valid = page(&[change.clone(), change]);
         bolero::check!().with_iterations(2_000).with_max_len(300).for_each(|input: &[u8]| {
-            for bytes in raw_and_spoiled(&sound, input) {
+            for bytes in raw_and_mutated(&valid, input) {
                 if let Ok(changes) = read(9, bytes.clone()) {
                     assert_eq!(page(&changes), bytes);
                 }

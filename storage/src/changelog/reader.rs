@@ -9,12 +9,12 @@
 //! **Invariant.** Seqs are given out without a gap and without a repetition. A reader ahead of the diary (it comes from
 //! a replica that was further) waits.
 
-use super::{Change, page::Changes};
+use super::{Change, page::PageReader};
 use crate::{
-    engine::{Column, Direction},
+    engine::{ColumnFamily, Direction},
     error::StorageError,
     keys,
-    shard::{Scan, ScanRange, Shard},
+    shard::{CpShard, Scan, ScanRange},
 };
 use kvorum_api::LogPosition;
 use std::sync::Arc;
@@ -47,13 +47,13 @@ pub struct Resync {
 
 /// Reads a shard's diary at its own pace.
 pub struct ChangeReader {
-    shard: Arc<Shard>,
+    shard: Arc<CpShard>,
     next_seq: u64,
     tail: watch::Receiver<u64>,
 }
 
 impl ChangeReader {
-    pub(crate) fn new(shard: Arc<Shard>, next_seq: u64, tail: watch::Receiver<u64>) -> Self {
+    pub(crate) fn new(shard: Arc<CpShard>, next_seq: u64, tail: watch::Receiver<u64>) -> Self {
         ChangeReader { shard, next_seq, tail }
     }
 
@@ -82,7 +82,7 @@ impl ChangeReader {
     }
 
     pub(crate) fn read_from(
-        shard: &Shard,
+        shard: &CpShard,
         from_seq: u64,
         bytes_max: usize,
         changes_max: usize,
@@ -99,10 +99,10 @@ impl ChangeReader {
             return Ok(changes);
         }
         let range = keys::changes_from(shard.spec().shard, from_seq);
-        let mut cursor = view.cursor(Column::Changes, range, Direction::Forward);
+        let mut cursor = view.cursor(ColumnFamily::Changes, range, Direction::Forward);
         let (mut bytes, mut next_seq, mut is_full) = (0, from_seq, false);
         while !is_full && let Some((key, row)) = cursor.next()? {
-            let mut page = Changes::open(keys::change_seq(&key), row)?;
+            let mut page = PageReader::open(keys::change_seq(&key), row)?;
             if page.next_seq() > next_seq {
                 let found = format!("seq {} where {next_seq} belongs", page.next_seq());
                 return Err(StorageError::UnknownFormat { what: "diary", found }.into());

@@ -287,14 +287,14 @@ impl Drop for RingReader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::changelog::tests::sound;
+    use crate::changelog::tests::sample;
 
     fn point(next_seq: u64) -> Point {
         Point { next_seq, ..Point::default() }
     }
 
     fn push(slot: &RingSlot, seqs: std::ops::Range<u64>, key_bytes: usize) {
-        let change = |seq| Change { seq, key: vec![0; key_bytes].into(), ..sound() };
+        let change = |seq| Change { seq, key: vec![0; key_bytes].into(), ..sample() };
         let batch = ChangeBatch { end: point(seqs.end), changes: seqs.map(change).collect(), dots: Vec::new() };
         slot.get().unwrap().push(batch);
     }

@@ -7,9 +7,9 @@ use super::{
 use crate::{
     entry::Entry,
     error::StorageError,
-    shard::{Row, Rows, ScanRange},
+    shard::{Row, RowPager, ScanRange},
 };
-use kvorum_api::{LogPosition, Vector};
+use kvorum_api::{LogPosition, VersionVector};
 use std::sync::Arc;
 
 /// Where a replica stands between two batches of changes.
@@ -23,15 +23,15 @@ pub struct Point {
     /// CP: the logged time, at which expired rows are hidden.
     pub time_ms: u64,
     /// AP: the writes that the rows cover.
-    pub vector: Vector,
+    pub vector: VersionVector,
     /// AP: an upper bound on writes that are in the rows but were cut from `vector` to bound its size. Usually empty.
-    pub overflow: Vector,
+    pub overflow: VersionVector,
 }
 
 impl Point {
     /// AP: covers every write that the rows may show.
     #[must_use]
-    pub fn upper_bound(&self) -> Vector {
+    pub fn upper_bound(&self) -> VersionVector {
         let mut bound = self.vector.clone();
         if !self.overflow.is_empty() {
             bound.join(&self.overflow);
@@ -66,7 +66,7 @@ impl From<ChangesError> for SourceError {
 pub struct RowSnapshot {
     /// The point; the changes that follow start at its seq.
     pub point: Point,
-    pub(crate) rows: Rows,
+    pub(crate) rows: RowPager,
 }
 
 impl RowSnapshot {
@@ -96,7 +96,7 @@ pub trait ChangeSource: Send + Sync {
     fn read_stored(&self, from_seq: u64, until_seq: u64, bytes_max: usize) -> Result<Changes, SourceError>;
 
     /// Where a subscriber that has everything in `delivered` (AP) or below `next_seq` (CP) continues.
-    fn locate(&self, next_seq: u64, delivered: &Vector) -> Result<Point, SourceError>;
+    fn locate(&self, next_seq: u64, delivered: &VersionVector) -> Result<Point, SourceError>;
 
     /// The row of a key now. In AP this includes tombstones and expired rows.
     fn current_row(&self, key: &[u8]) -> Result<Option<Entry>, StorageError>;

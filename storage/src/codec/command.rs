@@ -126,7 +126,7 @@ fn command(reader: &mut Reader) -> Result<Command, StorageError> {
         }
         EXPIRE => Command::Expire { up_to_ms: reader.u64()? },
         CONFIGURE => Command::Configure(settings(reader)?),
-        other => return Err(reader.unknown(format!("command {other}"))),
+        other => return Err(reader.format_error(format!("command {other}"))),
     })
 }
 
@@ -196,7 +196,7 @@ fn operation(reader: &mut Reader) -> Result<Operation, StorageError> {
             let flags = reader.flags(RETURN_PREVIOUS)?;
             Operation::Increment { key: reader.bytes()?, delta: reader.i64()?, return_previous: flags != 0 }
         }
-        other => return Err(reader.unknown(format!("operation {other}"))),
+        other => return Err(reader.format_error(format!("operation {other}"))),
     })
 }
 
@@ -228,19 +228,19 @@ fn condition(reader: &mut Reader) -> Result<Condition, StorageError> {
         3 => Condition::Version(reader.version()?),
         4 => Condition::Value(reader.bytes()?),
         5 => Condition::Seen(reader.vector()?),
-        other => return Err(reader.unknown(format!("condition {other}"))),
+        other => return Err(reader.format_error(format!("condition {other}"))),
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spoil::raw_and_spoiled;
+    use crate::spoil::raw_and_mutated;
     use crate::{
         codec::settings::tests::any_settings,
-        command::{Images, Settings},
+        command::{ChangeImages, Settings},
     };
-    use kvorum_api::{Actor, NodeId, PlacementRange, Stamp, StartCount, Vector, Version};
+    use kvorum_api::{Actor, NodeId, PlacementRange, Stamp, StartCount, Version, VersionVector};
     use proptest::prelude::*;
 
     fn small_bytes() -> impl Strategy<Value = Bytes> {
@@ -260,7 +260,7 @@ mod tests {
                 .prop_map(|(stamp, actor)| Condition::Version(Version { stamp: Stamp(stamp), actor })),
             small_bytes().prop_map(Condition::Value),
             (actor(), 1u64..9).prop_map(|(actor, last)| {
-                let mut seen = Vector::new();
+                let mut seen = VersionVector::new();
                 seen.add_run(actor, 1, last);
                 Condition::Seen(seen)
             }),
@@ -309,7 +309,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_proposal_reads_back_and_its_size_is_known_before(proposal in any_proposal()) {
+        fn proposal_round_trips_and_has_the_predicted_size(proposal in any_proposal()) {
             let bytes = encode_proposal(&proposal);
             let commands: usize = proposal.commands.iter().map(encoded_command_bytes).sum();
             prop_assert_eq!(bytes.len(), HEADER_BYTES + commands);
@@ -317,7 +317,7 @@ mod tests {
         }
 
         #[test]
-        fn a_damaged_proposal_never_panics(
+        fn corrupt_proposal_never_panics(
             proposal in any_proposal(),
             at in any::<prop::sample::Index>(),
             bit in 0..8u32,
@@ -335,10 +335,10 @@ mod tests {
     }
 
     #[test]
-    fn fuzz_any_bytes_are_refused_or_read_as_exactly_what_they_say() {
-        let sound = encode_proposal(&whole_proposal());
+    fn fuzz_decode_rejects_or_round_trips() {
+        let valid = encode_proposal(&sample_proposal());
         bolero::check!().with_iterations(2_000).with_max_len(160).for_each(|input: &[u8]| {
-            for bytes in raw_and_spoiled(&sound, input) {
+            for bytes in raw_and_mutated(&valid, input) {
                 if let Ok(proposal) = decode_proposal(bytes.clone()) {
                     assert_eq!(encode_proposal(&proposal), bytes);
                 }
@@ -347,7 +347,7 @@ mod tests {
     }
 
     /// Something of everything.
-    fn whole_proposal() -> Proposal {
+    fn sample_proposal() -> Proposal {
         Proposal {
             time_ms: 0x0102,
             stamp: Stamp(0x0304),
@@ -369,8 +369,8 @@ mod tests {
                 }),
                 Command::Expire { up_to_ms: 12 },
                 Command::Configure(Settings {
-                    behaviour: 1,
-                    images: Images::New,
+                    feature_version: 1,
+                    images: ChangeImages::New,
                     request_window_ms: 13,
                     request_outcomes_max: 14,
                     range: PlacementRange::all(),
@@ -382,8 +382,8 @@ mod tests {
     }
 
     #[test]
-    fn format_1_is_what_it_was() {
-        let proposal = whole_proposal();
+    fn format_1_golden_bytes() {
+        let proposal = sample_proposal();
         #[rustfmt::skip]
         let fixture: &[u8] = &[
             1,  0, 0, 0, 0, 0, 0, 1, 2,  0, 0, 0, 0, 0, 0, 3, 4,

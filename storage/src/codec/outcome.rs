@@ -10,7 +10,7 @@
 
 use super::{Reader, Writer};
 use crate::{
-    command::{ExpiredBecause, OperationResult, OperationStatus, Outcome, Previous},
+    command::{OperationResult, OperationStatus, Outcome, Previous, RequestExpiry},
     entry::Entry,
     error::StorageError,
 };
@@ -61,8 +61,8 @@ pub(crate) fn put_outcome(writer: &mut Writer, outcome: &Outcome) {
         Outcome::RequestIdExpired { why } => {
             writer.u8(REQUEST_ID_EXPIRED);
             writer.u8(match why {
-                ExpiredBecause::TooOld => 1,
-                ExpiredBecause::BelowFloor => 2,
+                RequestExpiry::TooOld => 1,
+                RequestExpiry::BelowWatermark => 2,
             });
         }
         Outcome::Expired { removed, more } => {
@@ -100,16 +100,16 @@ pub(crate) fn outcome(reader: &mut Reader) -> Result<Outcome, StorageError> {
         }
         REQUEST_ID_EXPIRED => Outcome::RequestIdExpired {
             why: match reader.u8()? {
-                1 => ExpiredBecause::TooOld,
-                2 => ExpiredBecause::BelowFloor,
-                other => return Err(reader.unknown(format!("reason {other}"))),
+                1 => RequestExpiry::TooOld,
+                2 => RequestExpiry::BelowWatermark,
+                other => return Err(reader.format_error(format!("reason {other}"))),
             },
         },
         EXPIRED => Outcome::Expired { removed: reader.u32()?, more: reader.flags(1)? != 0 },
         CONFIGURED => Outcome::Configured,
         OUT_OF_RANGE => Outcome::OutOfRange { epoch: reader.u64()? },
         CONFIGURE_REFUSED => Outcome::ConfigureRefused { epoch: reader.u64()? },
-        other => return Err(reader.unknown(format!("outcome {other}"))),
+        other => return Err(reader.format_error(format!("outcome {other}"))),
     })
 }
 
@@ -124,13 +124,13 @@ fn put_result(writer: &mut Writer, result: &OperationResult) {
         writer.version(version);
     }
     match &result.previous {
-        Previous::NotAsked => writer.u8(0),
+        Previous::NotRequested => writer.u8(0),
         Previous::Absent => writer.u8(1),
         Previous::Found(entry) => {
             writer.u8(2);
             writer.bytes(&entry.encode());
         }
-        Previous::Forgotten(version) => {
+        Previous::VersionOnly(version) => {
             writer.u8(3);
             writer.version(*version);
         }
@@ -144,17 +144,17 @@ fn result(reader: &mut Reader) -> Result<OperationResult, StorageError> {
         2 => OperationStatus::NotANumber,
         3 => OperationStatus::Overflow,
         4 => OperationStatus::Skipped,
-        other => return Err(reader.unknown(format!("status {other}"))),
+        other => return Err(reader.format_error(format!("status {other}"))),
     };
     let flags = reader.flags(HAS_NUMBER | HAS_VERSION)?;
     let number = if flags & HAS_NUMBER != 0 { Some(reader.i64()?) } else { None };
     let version = if flags & HAS_VERSION != 0 { Some(reader.version()?) } else { None };
     let previous = match reader.u8()? {
-        0 => Previous::NotAsked,
+        0 => Previous::NotRequested,
         1 => Previous::Absent,
         2 => Previous::Found(Entry::decode(reader.bytes()?)?),
-        3 => Previous::Forgotten(reader.version()?),
-        other => return Err(reader.unknown(format!("previous {other}"))),
+        3 => Previous::VersionOnly(reader.version()?),
+        other => return Err(reader.format_error(format!("previous {other}"))),
     };
     Ok(OperationResult { status, previous, number, version })
 }
@@ -163,7 +163,7 @@ fn result(reader: &mut Reader) -> Result<OperationResult, StorageError> {
 mod tests {
     use super::*;
     use crate::entry::tests::any_entry;
-    use crate::spoil::raw_and_spoiled;
+    use crate::spoil::raw_and_mutated;
     use kvorum_api::{Actor, MergeRule, NodeId, Stamp, StartCount, Version};
     use proptest::prelude::*;
 
@@ -176,10 +176,10 @@ mod tests {
             Just(OperationStatus::Skipped),
         ];
         let previous = prop_oneof![
-            Just(Previous::NotAsked),
+            Just(Previous::NotRequested),
             Just(Previous::Absent),
             any_entry().prop_map(Previous::Found),
-            any_entry().prop_map(|entry| Previous::Forgotten(entry.version)),
+            any_entry().prop_map(|entry| Previous::VersionOnly(entry.version)),
         ];
         (status, previous, any::<Option<i64>>(), proptest::option::of(any_entry())).prop_map(
             |(status, previous, number, entry)| OperationResult {
@@ -195,8 +195,8 @@ mod tests {
         prop_oneof![
             (any::<bool>(), any::<bool>(), proptest::collection::vec(any_result(), 0..4))
                 .prop_map(|(applied, repeated, results)| Outcome::Written { applied, repeated, results }),
-            Just(Outcome::RequestIdExpired { why: ExpiredBecause::TooOld }),
-            Just(Outcome::RequestIdExpired { why: ExpiredBecause::BelowFloor }),
+            Just(Outcome::RequestIdExpired { why: RequestExpiry::TooOld }),
+            Just(Outcome::RequestIdExpired { why: RequestExpiry::BelowWatermark }),
             (any::<u32>(), any::<bool>()).prop_map(|(removed, more)| Outcome::Expired { removed, more }),
             Just(Outcome::Configured),
             any::<u64>().prop_map(|epoch| Outcome::OutOfRange { epoch }),
@@ -206,12 +206,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn outcomes_read_back(outcomes in proptest::collection::vec(any_outcome(), 0..5)) {
+        fn outcomes_round_trip(outcomes in proptest::collection::vec(any_outcome(), 0..5)) {
             prop_assert_eq!(decode_outcomes(encode_outcomes(&outcomes)).unwrap(), outcomes);
         }
 
         #[test]
-        fn damaged_outcomes_never_panic(
+        fn corrupt_outcomes_never_panic(
             outcomes in proptest::collection::vec(any_outcome(), 0..5),
             at in any::<prop::sample::Index>(),
             bit in 0..8u32,
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn fuzz_any_bytes_are_refused_or_read_as_exactly_what_they_say() {
+    fn fuzz_decode_rejects_or_round_trips() {
         let entry = |value: &'static str| Entry {
             version: Version::default(),
             value: Some(value.into()),
@@ -243,17 +243,17 @@ mod tests {
         };
         let results = vec![
             result(Previous::Found(entry("v"))),
-            result(Previous::Forgotten(Version::default())),
+            result(Previous::VersionOnly(Version::default())),
             result(Previous::Absent),
         ];
-        let sound = encode_outcomes(&[
+        let valid = encode_outcomes(&[
             Outcome::Written { applied: true, repeated: false, results },
-            Outcome::RequestIdExpired { why: ExpiredBecause::TooOld },
+            Outcome::RequestIdExpired { why: RequestExpiry::TooOld },
             Outcome::Expired { removed: 5, more: true },
             Outcome::OutOfRange { epoch: 6 },
         ]);
         bolero::check!().with_iterations(2_000).with_max_len(160).for_each(|input: &[u8]| {
-            for bytes in raw_and_spoiled(&sound, input) {
+            for bytes in raw_and_mutated(&valid, input) {
                 if let Ok(outcomes) = decode_outcomes(bytes.clone()) {
                     assert_eq!(encode_outcomes(&outcomes), bytes);
                 }
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn format_1_is_what_it_was() {
+    fn format_1_golden_bytes() {
         let version = Version { stamp: Stamp(1), actor: Actor { node: NodeId(2), start: StartCount(3) } };
         let found = Entry { version, value: Some("v".into()), expires_ms: None, number: 0, rule: MergeRule::Lww };
         let outcomes = vec![
@@ -278,13 +278,13 @@ mod tests {
                     },
                     OperationResult {
                         status: OperationStatus::Skipped,
-                        previous: Previous::NotAsked,
+                        previous: Previous::NotRequested,
                         number: None,
                         version: None,
                     },
                 ],
             },
-            Outcome::RequestIdExpired { why: ExpiredBecause::BelowFloor },
+            Outcome::RequestIdExpired { why: RequestExpiry::BelowWatermark },
             Outcome::Expired { removed: 5, more: true },
             Outcome::Configured,
             Outcome::OutOfRange { epoch: 6 },

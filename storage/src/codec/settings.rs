@@ -10,7 +10,7 @@
 
 use super::{Reader, Writer, flag};
 use crate::{
-    command::{Images, Settings},
+    command::{ChangeImages, Settings},
     error::StorageError,
 };
 use kvorum_api::PlacementRange;
@@ -25,13 +25,13 @@ const HAS_LEASES: u8 = 1;
 const HAS_END: u8 = 2;
 
 /// Whether settings say nothing that the layout without a range cannot say.
-fn is_whole(settings: &Settings) -> bool {
+fn fits_short_layout(settings: &Settings) -> bool {
     settings.range == PlacementRange::all() && settings.epoch == 1 && !settings.has_leases
 }
 
 /// How many bytes settings take.
 pub(super) fn settings_bytes(settings: &Settings) -> usize {
-    if is_whole(settings) {
+    if fits_short_layout(settings) {
         return SETTINGS_BYTES;
     }
     let end = settings.range.end.as_ref().map_or(0, |end| 4 + end.len());
@@ -40,8 +40,8 @@ pub(super) fn settings_bytes(settings: &Settings) -> usize {
 
 /// Adds settings to a record.
 pub(crate) fn put_settings(writer: &mut Writer, settings: &Settings) {
-    let with_range = flag(WITH_RANGE, !is_whole(settings));
-    writer.u32(settings.behaviour);
+    let with_range = flag(WITH_RANGE, !fits_short_layout(settings));
+    writer.u32(settings.feature_version);
     writer.u8(settings.images as u8 | with_range);
     writer.u64(settings.request_window_ms);
     writer.u32(settings.request_outcomes_max);
@@ -60,13 +60,13 @@ pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
     let behaviour = reader.u32()?;
     let number = reader.u8()?;
     let images = match number & !WITH_RANGE {
-        1 => Images::Keys,
-        2 => Images::New,
-        3 => Images::NewAndOld,
-        _ => return Err(reader.unknown(format!("images {number}"))),
+        1 => ChangeImages::Keys,
+        2 => ChangeImages::New,
+        3 => ChangeImages::NewAndOld,
+        _ => return Err(reader.format_error(format!("images {number}"))),
     };
     let mut settings = Settings {
-        behaviour,
+        feature_version: behaviour,
         images,
         request_window_ms: reader.u64()?,
         request_outcomes_max: reader.u32()?,
@@ -80,8 +80,8 @@ pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
         settings.has_leases = flags & HAS_LEASES != 0;
         settings.range.start = reader.bytes()?;
         settings.range.end = if flags & HAS_END != 0 { Some(reader.bytes()?) } else { None };
-        if is_whole(&settings) {
-            return Err(reader.unknown("whole settings in the layout with a range"));
+        if fits_short_layout(&settings) {
+            return Err(reader.format_error("whole settings in the layout with a range"));
         }
     }
     Ok(settings)
@@ -95,15 +95,15 @@ pub(super) mod tests {
 
     /// Whole settings, and settings with a range of their own.
     pub(crate) fn any_settings() -> impl Strategy<Value = Settings> {
-        let images = prop_oneof![Just(Images::Keys), Just(Images::New), Just(Images::NewAndOld)];
+        let images = prop_oneof![Just(ChangeImages::Keys), Just(ChangeImages::New), Just(ChangeImages::NewAndOld)];
         let key = || proptest::collection::vec(any::<u8>(), 0..20).prop_map(Bytes::from);
         let ends = (prop_oneof![Just(Bytes::new()), key()], proptest::option::of(key()));
         let range = ends.prop_map(|(start, end)| PlacementRange { start, end });
-        let reach =
+        let placement =
             (prop_oneof![Just(PlacementRange::all()), range], prop_oneof![Just(1), any::<u64>()], any::<bool>());
-        (any::<u32>(), images, any::<u64>(), any::<u32>(), reach).prop_map(
+        (any::<u32>(), images, any::<u64>(), any::<u32>(), placement).prop_map(
             |(behaviour, images, request_window_ms, request_outcomes_max, (range, epoch, has_leases))| Settings {
-                behaviour,
+                feature_version: behaviour,
                 images,
                 request_window_ms,
                 request_outcomes_max,
@@ -129,7 +129,7 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn settings_read_back_and_their_size_is_known_before(settings in any_settings()) {
+        fn settings_round_trip_and_have_the_predicted_size(settings in any_settings()) {
             let bytes = record(&settings);
             prop_assert_eq!(bytes.len(), 1 + settings_bytes(&settings));
             prop_assert_eq!(read(&bytes).unwrap(), settings);
@@ -137,7 +137,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn fuzz_any_bytes_are_refused_or_read_as_exactly_what_they_say() {
+    fn fuzz_decode_rejects_or_round_trips() {
         bolero::check!().with_iterations(2_000).with_max_len(60).for_each(|input: &[u8]| {
             // Most bytes are no settings within their first two fields; these get further.
             let images = input.first().copied().unwrap_or_default() & WITH_RANGE | 2;
@@ -150,22 +150,37 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn whole_settings_are_what_they_were() {
+    fn short_layout_golden_bytes() {
         let (range, epoch) = (PlacementRange::all(), 1);
-        let (images, request_window_ms, request_outcomes_max) = (Images::New, 13, 14);
-        let whole =
-            Settings { behaviour: 1, images, request_window_ms, request_outcomes_max, range, epoch, has_leases: false };
+        let (images, request_window_ms, request_outcomes_max) = (ChangeImages::New, 13, 14);
+        let short = Settings {
+            feature_version: 1,
+            images,
+            request_window_ms,
+            request_outcomes_max,
+            range,
+            epoch,
+            has_leases: false,
+        };
         let fixture: &[u8] = &[1, 0, 0, 0, 1, 2, 0, 0, 0, 0, 0, 0, 0, 13, 0, 0, 0, 14];
-        assert_eq!(record(&whole), fixture);
-        assert_eq!(read(fixture).unwrap(), whole);
+        assert_eq!(record(&short), fixture);
+        assert_eq!(read(fixture).unwrap(), short);
     }
 
     #[test]
-    fn settings_with_a_range_are_what_they_were() {
+    fn ranged_layout_golden_bytes() {
         let settings = |start: &'static str, end: Option<&'static str>, epoch| {
             let range = PlacementRange { start: start.into(), end: end.map(Bytes::from) };
-            let (images, request_window_ms, request_outcomes_max) = (Images::NewAndOld, 2, 3);
-            Settings { behaviour: 1, images, request_window_ms, request_outcomes_max, range, epoch, has_leases: true }
+            let (images, request_window_ms, request_outcomes_max) = (ChangeImages::NewAndOld, 2, 3);
+            Settings {
+                feature_version: 1,
+                images,
+                request_window_ms,
+                request_outcomes_max,
+                range,
+                epoch,
+                has_leases: true,
+            }
         };
         #[rustfmt::skip]
         let fixtures: [(Settings, &[u8]); 2] = [
@@ -185,7 +200,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn whole_settings_in_the_layout_with_a_range_are_refused() {
+    fn non_canonical_ranged_layout_is_rejected() {
         #[rustfmt::skip]
         let bytes: &[u8] = &[
             1,  0, 0, 0, 1,  129,  0, 0, 0, 0, 0, 0, 0, 2,  0, 0, 0, 3,

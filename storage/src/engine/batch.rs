@@ -14,7 +14,7 @@
 //!
 //! **Deliberately absent.** Undoing an edit: a caller that may fail evaluates first and edits last.
 
-use super::{Column, KeyRange};
+use super::{ColumnFamily, KeyRange};
 use bytes::Bytes;
 use hashbrown::{DefaultHashBuilder, HashTable, hash_table::Entry};
 use std::{collections::BTreeMap, hash::BuildHasher, ops::Bound};
@@ -23,18 +23,18 @@ use std::{collections::BTreeMap, hash::BuildHasher, ops::Bound};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Edit {
     /// Sets a key.
-    Put(Column, Bytes, Bytes),
+    Put(ColumnFamily, Bytes, Bytes),
     /// The same of a key that is nowhere in the engine: once it is removed again, nothing of it needs to be written.
-    PutNew(Column, Bytes, Bytes),
+    PutNew(ColumnFamily, Bytes, Bytes),
     /// Removes a key.
-    Delete(Column, Bytes),
+    Delete(ColumnFamily, Bytes),
     /// Removes every key from the first (inclusive) to the second (exclusive).
-    DeleteRange(Column, Bytes, Bytes),
+    DeleteRange(ColumnFamily, Bytes, Bytes),
 }
 
 impl Edit {
     /// Its column, and its key or the first of its range.
-    fn of(&self) -> (Column, &[u8]) {
+    fn column_and_key(&self) -> (ColumnFamily, &[u8]) {
         match self {
             Edit::Put(column, key, _)
             | Edit::PutNew(column, key, _)
@@ -68,7 +68,7 @@ pub struct Batch {
     edits: Vec<Edit>,
     /// Found by the hash of column and key, never walked.
     newest: HashTable<usize>,
-    ordered: [Option<BTreeMap<Bytes, usize>>; Column::ALL.len()],
+    ordered: [Option<BTreeMap<Bytes, usize>>; ColumnFamily::ALL.len()],
     ranges: Vec<usize>,
     bytes: usize,
     hasher: DefaultHashBuilder,
@@ -82,31 +82,34 @@ impl Batch {
     }
 
     /// Sets a key.
-    pub fn put(&mut self, column: Column, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+    pub fn put(&mut self, column: ColumnFamily, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.add(Edit::Put(column, key.into(), value.into()));
     }
 
     /// Sets a key that neither the engine holds nor this batch has named: the caller knows.
-    pub fn put_new(&mut self, column: Column, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+    pub fn put_new(&mut self, column: ColumnFamily, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.add(Edit::PutNew(column, key.into(), value.into()));
     }
 
     /// Removes a key, whether it is there or not.
-    pub fn delete(&mut self, column: Column, key: impl Into<Bytes>) {
+    pub fn delete(&mut self, column: ColumnFamily, key: impl Into<Bytes>) {
         self.add(Edit::Delete(column, key.into()));
     }
 
     /// Adds an edit of one key.
     fn add(&mut self, edit: Edit) {
-        let (edits, hasher, place) = (&self.edits, &self.hasher, self.edits.len());
-        let (column, key) = edit.of();
-        let is_same = |other: &usize| edits[*other].of() == (column, key);
-        match self.newest.entry(hasher.hash_one((column, key)), is_same, |other| hasher.hash_one(edits[*other].of())) {
-            Entry::Occupied(mut newest) => *newest.get_mut() = place,
-            Entry::Vacant(newest) => drop(newest.insert(place)),
+        let (edits, hasher, index) = (&self.edits, &self.hasher, self.edits.len());
+        let (column, key) = edit.column_and_key();
+        let is_same = |other: &usize| edits[*other].column_and_key() == (column, key);
+        match self
+            .newest
+            .entry(hasher.hash_one((column, key)), is_same, |other| hasher.hash_one(edits[*other].column_and_key()))
+        {
+            Entry::Occupied(mut newest) => *newest.get_mut() = index,
+            Entry::Vacant(newest) => drop(newest.insert(index)),
         }
         if let Some(ordered) = &mut self.ordered[column.slot()] {
-            ordered.insert(Bytes::copy_from_slice(key), place);
+            ordered.insert(Bytes::copy_from_slice(key), index);
         }
         self.bytes += edit.bytes();
         self.edits.push(edit);
@@ -114,7 +117,7 @@ impl Batch {
 
     /// Removes every key from `start` (inclusive) to `end` (exclusive), those put earlier in this batch included. A
     /// range that holds nothing (`start >= end`) is no edit.
-    pub fn delete_range(&mut self, column: Column, start: impl Into<Bytes>, end: impl Into<Bytes>) {
+    pub fn delete_range(&mut self, column: ColumnFamily, start: impl Into<Bytes>, end: impl Into<Bytes>) {
         let (start, end) = (start.into(), end.into());
         if start >= end {
             return;
@@ -127,10 +130,10 @@ impl Batch {
     /// What the batch says about a key: `None` = nothing, ask the engine; `Some(None)` = removed; `Some(Some(value))` =
     /// set to this.
     #[must_use]
-    pub fn get(&self, column: Column, key: &[u8]) -> Option<Option<&Bytes>> {
+    pub fn get(&self, column: ColumnFamily, key: &[u8]) -> Option<Option<&Bytes>> {
         let hash = self.hasher.hash_one((column, key));
-        let named = self.newest.find(hash, |edit| self.edits[*edit].of() == (column, key)).copied();
-        match (named, last_range_over(&self.edits, &self.ranges, column, key)) {
+        let point_edit = self.newest.find(hash, |edit| self.edits[*edit].column_and_key() == (column, key)).copied();
+        match (point_edit, last_covering_range(&self.edits, &self.ranges, column, key)) {
             (Some(edit), Some(range)) if range > edit => Some(None),
             (Some(edit), _) => Some(self.edits[edit].value()),
             (None, Some(_)) => Some(None),
@@ -140,14 +143,17 @@ impl Batch {
 
     /// The keys of a range that the batch names one by one, ascending, with what it says about them; not those that
     /// only a range removal covers. The first walk of a column puts its keys in order, and later edits keep them so.
-    pub fn named(
+    pub fn point_edits(
         &mut self,
-        column: Column,
+        column: ColumnFamily,
         range: &KeyRange,
     ) -> impl DoubleEndedIterator<Item = (&Bytes, Option<&Bytes>)> {
         let Batch { edits, newest, ordered, .. } = self;
         let ordered = ordered[column.slot()].get_or_insert_with(|| {
-            let keys = newest.iter().map(|edit| (edits[*edit].of(), *edit)).filter(|((of, _), _)| *of == column);
+            let keys = newest
+                .iter()
+                .map(|edit| (edits[*edit].column_and_key(), *edit))
+                .filter(|((edit_column, _), _)| *edit_column == column);
             keys.map(|((_, key), edit)| (Bytes::copy_from_slice(key), edit)).collect()
         });
         let end = match range.end.as_deref() {
@@ -157,7 +163,7 @@ impl Batch {
         };
         let (edits, ranges) = (&self.edits, &self.ranges);
         ordered.range::<[u8], _>((Bound::Included(range.start.as_slice()), end)).map(move |(key, edit)| {
-            let is_removed = last_range_over(edits, ranges, column, key).is_some_and(|range| range > *edit);
+            let is_removed = last_covering_range(edits, ranges, column, key).is_some_and(|range| range > *edit);
             (key, if is_removed { None } else { edits[*edit].value() })
         })
     }
@@ -188,9 +194,11 @@ impl Batch {
 }
 
 /// The last range removal that covers a key.
-fn last_range_over(edits: &[Edit], ranges: &[usize], column: Column, key: &[u8]) -> Option<usize> {
+fn last_covering_range(edits: &[Edit], ranges: &[usize], column: ColumnFamily, key: &[u8]) -> Option<usize> {
     ranges.iter().rev().copied().find(|edit| match &edits[*edit] {
-        Edit::DeleteRange(of, start, end) => *of == column && start.as_ref() <= key && key < end.as_ref(),
+        Edit::DeleteRange(edit_column, start, end) => {
+            *edit_column == column && start.as_ref() <= key && key < end.as_ref()
+        }
         Edit::Put(..) | Edit::PutNew(..) | Edit::Delete(..) => false,
     })
 }
@@ -201,31 +209,31 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_batch_answers_with_its_newest_edit_and_knows_its_size() {
+    fn get_returns_the_newest_edit_and_size_is_tracked() {
         let mut batch = Batch::new();
         assert!(batch.is_empty());
-        batch.put(Column::Data, "a", "1");
-        batch.put(Column::Data, "b", "2");
-        batch.delete_range(Column::Data, "a", "b");
-        assert_eq!(batch.get(Column::Data, b"a"), Some(None), "the range removal came later");
-        assert_eq!(batch.get(Column::Data, b"b"), Some(Some(&Bytes::from("2"))), "the end is exclusive");
-        assert_eq!(batch.get(Column::Data, b"c"), None);
-        assert_eq!(batch.get(Column::Meta, b"a"), None, "columns do not see each other");
-        batch.put(Column::Data, "a", "33");
-        batch.delete(Column::Data, "b");
-        assert_eq!(batch.get(Column::Data, b"a"), Some(Some(&Bytes::from("33"))));
-        assert_eq!(batch.get(Column::Data, b"b"), Some(None));
+        batch.put(ColumnFamily::Data, "a", "1");
+        batch.put(ColumnFamily::Data, "b", "2");
+        batch.delete_range(ColumnFamily::Data, "a", "b");
+        assert_eq!(batch.get(ColumnFamily::Data, b"a"), Some(None), "the range removal came later");
+        assert_eq!(batch.get(ColumnFamily::Data, b"b"), Some(Some(&Bytes::from("2"))), "the end is exclusive");
+        assert_eq!(batch.get(ColumnFamily::Data, b"c"), None);
+        assert_eq!(batch.get(ColumnFamily::Meta, b"a"), None, "columns do not see each other");
+        batch.put(ColumnFamily::Data, "a", "33");
+        batch.delete(ColumnFamily::Data, "b");
+        assert_eq!(batch.get(ColumnFamily::Data, b"a"), Some(Some(&Bytes::from("33"))));
+        assert_eq!(batch.get(ColumnFamily::Data, b"b"), Some(None));
         assert_eq!(batch.bytes(), 2 + 2 + 2 + 3 + 1);
         assert_eq!(batch.edits().len(), 5);
     }
 
     #[test]
-    fn an_empty_range_removal_is_no_edit() {
+    fn empty_range_delete_is_ignored() {
         let mut batch = Batch::new();
-        batch.delete_range(Column::Data, "b", "b");
-        batch.delete_range(Column::Data, "c", "b");
+        batch.delete_range(ColumnFamily::Data, "b", "b");
+        batch.delete_range(ColumnFamily::Data, "c", "b");
         assert!(batch.is_empty());
-        assert_eq!(batch.named(Column::Data, &KeyRange::new("c", Some("b"))).count(), 0);
+        assert_eq!(batch.point_edits(ColumnFamily::Data, &KeyRange::new("c", Some("b"))).count(), 0);
     }
 
     /// A small batch over few keys, so that edits meet.
@@ -241,15 +249,15 @@ mod tests {
             for (kind, first, second) in edits {
                 match kind {
                     0 => {
-                        batch.put(Column::Data, vec![first], vec![second]);
+                        batch.put(ColumnFamily::Data, vec![first], vec![second]);
                         model.insert(first, Some(second));
                     }
                     1 => {
-                        batch.delete(Column::Data, vec![first]);
+                        batch.delete(ColumnFamily::Data, vec![first]);
                         model.insert(first, None);
                     }
                     _ => {
-                        batch.delete_range(Column::Data, vec![first], vec![second]);
+                        batch.delete_range(ColumnFamily::Data, vec![first], vec![second]);
                         for key in first..second {
                             model.insert(key, None);
                         }
@@ -257,10 +265,10 @@ mod tests {
                 }
             }
             for key in 0u8..8 {
-                let said = batch.get(Column::Data, &[key]).map(|value| value.map(|bytes| bytes[0]));
-                prop_assert_eq!(said, model.get(&key).copied());
+                let actual = batch.get(ColumnFamily::Data, &[key]).map(|value| value.map(|bytes| bytes[0]));
+                prop_assert_eq!(actual, model.get(&key).copied());
             }
-            for (key, value) in batch.named(Column::Data, &KeyRange::all()) {
+            for (key, value) in batch.point_edits(ColumnFamily::Data, &KeyRange::all()) {
                 prop_assert_eq!(value.map(|bytes| bytes[0]), model[&key[0]]);
             }
         }

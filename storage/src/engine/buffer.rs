@@ -23,31 +23,32 @@ mod settler;
 pub use row_cache::{CacheUsage, KeyspaceCache, ReadSource, RowCache};
 
 use super::{
-    Batch, Cached, Column, Cursor, Direction, Edit, Engine, EngineStats, KeyRange, Stage, StageManifest, View,
+    Batch, Cached, ColumnFamily, Cursor, Direction, Edit, Engine, EngineStats, IngestWriter, KeyRange, StageManifest,
+    View,
 };
 use crate::error::StorageError;
 use bytes::Bytes;
-use layer::{Layer, Layers};
+use layer::{Memtable, Memtables};
 use parking_lot::{Mutex, RwLock};
-use settler::Settler;
+use settler::WritebackThread;
 use std::sync::Arc;
 
 /// Layers that may have gathered before a writer settles them itself.
-const BEHIND_MAX: usize = 4;
+const BACKLOG_MAX: usize = 4;
 
 /// An engine with a buffer in front of it.
 pub struct Buffer {
     shared: Arc<Shared>,
     /// `None` = whoever fills a layer settles it.
-    settler: Option<Settler>,
+    writeback: Option<WritebackThread>,
 }
 
 struct Shared {
     engine: Arc<dyn Engine>,
-    layers: RwLock<Layers>,
+    memtables: RwLock<Memtables>,
     rows: RowCache,
     /// Held by whoever takes rows to the engine.
-    turn: Mutex<()>,
+    writeback_lock: Mutex<()>,
     /// Of one layer.
     bytes_max: usize,
 }
@@ -56,7 +57,7 @@ struct Shared {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BufferOptions {
     /// Bytes of one layer: there are two, and up to five of them when an engine is slow.
-    pub layer_bytes: usize,
+    pub memtable_bytes: usize,
     /// Bytes of rows that are kept because they were read or written lately.
     pub row_bytes: usize,
 }
@@ -65,20 +66,20 @@ impl Buffer {
     /// A buffer whose writers settle a layer once it is full: for simulation and tests.
     #[must_use]
     pub fn inline(engine: Arc<dyn Engine>, options: BufferOptions) -> Self {
-        let (layers, turn, rows) = (RwLock::default(), Mutex::default(), RowCache::new(options.row_bytes));
+        let (memtables, writeback_lock, rows) = (RwLock::default(), Mutex::default(), RowCache::new(options.row_bytes));
         Buffer {
-            shared: Arc::new(Shared { engine, layers, rows, turn, bytes_max: options.layer_bytes }),
-            settler: None,
+            shared: Arc::new(Shared { engine, memtables, rows, writeback_lock, bytes_max: options.memtable_bytes }),
+            writeback: None,
         }
     }
 
     /// A buffer with a thread that settles a layer while the next one fills.
     #[must_use]
-    pub fn settled_by_a_thread(engine: Arc<dyn Engine>, options: BufferOptions) -> Self {
+    pub fn with_writeback_thread(engine: Arc<dyn Engine>, options: BufferOptions) -> Self {
         let mut buffer = Buffer::inline(engine, options);
         let shared = Arc::clone(&buffer.shared);
         // What fails here is told to whoever writes next.
-        buffer.settler = Some(Settler::start(move || drop(shared.settle())));
+        buffer.writeback = Some(WritebackThread::start(move || drop(shared.write_back())));
         buffer
     }
 
@@ -87,9 +88,9 @@ impl Buffer {
         if let Some(error) = self.shared.engine.background_error() {
             return Err(error);
         }
-        let behind_max = if self.settler.is_some() { BEHIND_MAX } else { 1 };
-        let bytes = self.shared.layers.read().open.bytes();
-        if bytes >= behind_max * self.shared.bytes_max { self.shared.settle() } else { Ok(()) }
+        let backlog_max = if self.writeback.is_some() { BACKLOG_MAX } else { 1 };
+        let bytes = self.shared.memtables.read().active.bytes();
+        if bytes >= backlog_max * self.shared.bytes_max { self.shared.write_back() } else { Ok(()) }
     }
 
     fn write_owned(&self, edits: Vec<Edit>) -> Result<(), StorageError> {
@@ -98,12 +99,12 @@ impl Buffer {
             return self.shared.write_through(&edits);
         }
         let is_full = {
-            let mut layers = self.shared.layers.write();
-            edits.into_iter().for_each(|edit| layers.open.take(edit));
-            layers.open.bytes() >= self.shared.bytes_max
+            let mut memtables = self.shared.memtables.write();
+            edits.into_iter().for_each(|edit| memtables.active.apply(edit));
+            memtables.active.bytes() >= self.shared.bytes_max
         };
-        if let (true, Some(settler)) = (is_full, &self.settler) {
-            settler.wake();
+        if let (true, Some(writeback)) = (is_full, &self.writeback) {
+            writeback.wake();
         }
         Ok(())
     }
@@ -111,112 +112,118 @@ impl Buffer {
 
 impl Shared {
     /// Takes everything written so far to the engine. What it refuses stays, and is tried again with the next.
-    fn settle(&self) -> Result<(), StorageError> {
-        let _turn = self.turn.lock();
-        self.settle_in_turn()
+    fn write_back(&self) -> Result<(), StorageError> {
+        let _guard = self.writeback_lock.lock();
+        self.write_back_locked()
     }
 
-    fn settle_in_turn(&self) -> Result<(), StorageError> {
+    fn write_back_locked(&self) -> Result<(), StorageError> {
         // One that was refused comes first.
-        self.settle_former()?;
-        let former = {
-            let layers = self.layers.read();
-            if layers.open.is_empty() {
+        self.write_back_frozen()?;
+        let frozen = {
+            let memtables = self.memtables.read();
+            if memtables.active.is_empty() {
                 return Ok(());
             }
-            layers.former()
+            memtables.frozen()
         };
-        if let Some(former) = former {
-            self.rows.take_over(&former);
+        if let Some(frozen) = frozen {
+            self.rows.take_over(&frozen);
         }
-        let replaced = self.layers.write().turn_over();
+        let replaced = self.memtables.write().freeze();
         // Thousands of rows are let go of here, and not while others wait for the layers.
         drop(replaced);
-        self.settle_former()
+        self.write_back_frozen()
     }
 
-    fn settle_former(&self) -> Result<(), StorageError> {
-        let Some(layer) = self.layers.read().unsettled() else { return Ok(()) };
-        self.engine.write_rows(&layer.in_order())?;
-        self.layers.write().is_settled = true;
+    fn write_back_frozen(&self) -> Result<(), StorageError> {
+        let Some(memtable) = self.memtables.read().pending_writeback() else { return Ok(()) };
+        self.engine.write_rows(&memtable.sorted_rows())?;
+        self.memtables.write().is_written_back = true;
         Ok(())
     }
 
     /// Edits that no layer can hold, with nothing between them and what was written before.
     fn write_through(&self, edits: &[Edit]) -> Result<(), StorageError> {
-        let _turn = self.turn.lock();
-        self.settle_in_turn()?;
-        let mut layers = self.layers.write();
-        if !layers.open.is_empty() {
-            self.engine.write_rows(&layers.open.in_order())?;
-            layers.open = Layer::default();
+        let _guard = self.writeback_lock.lock();
+        self.write_back_locked()?;
+        let mut memtables = self.memtables.write();
+        if !memtables.active.is_empty() {
+            self.engine.write_rows(&memtables.active.sorted_rows())?;
+            memtables.active = Memtable::default();
         }
         // In one moment: some of the rows are older than what the layer said that hides them.
-        layers.forget_former();
+        memtables.drop_frozen();
         self.rows.clear();
         self.engine.write_edits(edits)
     }
 
     /// Lets a former layer go that the engine has.
-    fn let_former_go(&self) {
-        let former = self.layers.read().former();
-        if let Some(former) = former {
-            self.rows.take_over(&former);
+    fn release_frozen(&self) {
+        let frozen = self.memtables.read().frozen();
+        if let Some(frozen) = frozen {
+            self.rows.take_over(&frozen);
         }
-        self.layers.write().forget_former();
+        self.memtables.write().drop_frozen();
     }
 
     /// What the layers or the row cache know of a key, or else the current turn.
-    fn known(&self, column: Column, key: &[u8], reader: Reader<'_>) -> Result<Option<Bytes>, u64> {
-        let turn = {
-            let layers = self.layers.read();
-            if let Some(value) = layers.get(column, key) {
+    fn get_buffered(&self, column: ColumnFamily, key: &[u8], reader: Reader<'_>) -> Result<Option<Bytes>, u64> {
+        let generation = {
+            let memtables = self.memtables.read();
+            if let Some(value) = memtables.get(column, key) {
                 count(reader, ReadSource::WriteBuffer);
                 return Ok(value);
             }
-            layers.turn
+            memtables.generation
         };
-        self.in_row_cache(column, key, reader).ok_or(turn)
+        self.in_row_cache(column, key, reader).ok_or(generation)
     }
 
-    fn in_row_cache(&self, column: Column, key: &[u8], reader: Reader<'_>) -> Option<Option<Bytes>> {
+    fn in_row_cache(&self, column: ColumnFamily, key: &[u8], reader: Reader<'_>) -> Option<Option<Bytes>> {
         let value = self.rows.get(column, key)?;
         count(reader, if value.is_some() { ReadSource::Cache } else { ReadSource::NegativeEntry });
         Some(value)
     }
 
-    fn get(&self, column: Column, key: &[u8], reader: Reader<'_>) -> Result<Option<Bytes>, StorageError> {
-        self.known(column, key, reader).or_else(|turn| {
+    fn get(&self, column: ColumnFamily, key: &[u8], reader: Reader<'_>) -> Result<Option<Bytes>, StorageError> {
+        self.get_buffered(column, key, reader).or_else(|generation| {
             let value = self.engine.get(column, key)?;
-            self.keep(column, key, value.as_ref(), turn, reader);
+            self.fill_cache(column, key, value.as_ref(), generation, reader);
             Ok(value)
         })
     }
 
-    fn get_cached(&self, column: Column, key: &[u8], reader: Reader<'_>) -> Result<Cached, StorageError> {
-        match self.known(column, key, reader) {
+    fn get_cached(&self, column: ColumnFamily, key: &[u8], reader: Reader<'_>) -> Result<Cached, StorageError> {
+        match self.get_buffered(column, key, reader) {
             Ok(value) => Ok(Cached::Known(value)),
-            Err(turn) => self.cached_behind(column, key, turn, reader),
+            Err(generation) => self.get_cached_from_engine(column, key, generation, reader),
         }
     }
 
     /// What the engine has in memory of a key that nothing in front of it knew in `turn`.
-    fn cached_behind(&self, column: Column, key: &[u8], turn: u64, reader: Reader<'_>) -> Result<Cached, StorageError> {
+    fn get_cached_from_engine(
+        &self,
+        column: ColumnFamily,
+        key: &[u8],
+        generation: u64,
+        reader: Reader<'_>,
+    ) -> Result<Cached, StorageError> {
         let found = self.engine.get_cached(column, key)?;
         if let Cached::Known(value) = &found {
-            self.keep(column, key, value.as_ref(), turn, reader);
+            self.fill_cache(column, key, value.as_ref(), generation, reader);
         }
         Ok(found)
     }
 
     /// Keeps what the engine said, unless a layer has gone since `turn`: it may have hidden something newer.
-    fn keep(&self, column: Column, key: &[u8], value: Option<&Bytes>, turn: u64, reader: Reader<'_>) {
+    fn fill_cache(&self, column: ColumnFamily, key: &[u8], value: Option<&Bytes>, generation: u64, reader: Reader<'_>) {
         if value.is_none() && reader.is_none() {
             return;
         }
         count(reader, ReadSource::Engine);
-        let layers = self.layers.read();
-        if layers.turn == turn {
+        let memtables = self.memtables.read();
+        if memtables.generation == generation {
             self.rows.fill(column, key, value, reader);
         }
     }
@@ -232,33 +239,33 @@ fn count(reader: Reader<'_>, source: ReadSource) {
 }
 
 impl Engine for Buffer {
-    fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    fn get(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.shared.get(column, key, None)
     }
 
-    fn get_cached(&self, column: Column, key: &[u8]) -> Result<Cached, StorageError> {
+    fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<Cached, StorageError> {
         self.shared.get_cached(column, key, None)
     }
 
     fn read_row(&self, key: &[u8], reader: &KeyspaceCache) -> Result<Option<Bytes>, StorageError> {
-        self.shared.get(Column::Data, key, Some(reader))
+        self.shared.get(ColumnFamily::Data, key, Some(reader))
     }
 
     fn read_row_cached(&self, key: &[u8], reader: &KeyspaceCache) -> Result<Cached, StorageError> {
-        self.shared.get_cached(Column::Data, key, Some(reader))
+        self.shared.get_cached(ColumnFamily::Data, key, Some(reader))
     }
 
     fn read_rows_cached(&self, keys: &[&[u8]], reader: &KeyspaceCache) -> Result<Vec<Cached>, StorageError> {
-        let (newest, turn) = {
-            let layers = self.shared.layers.read();
-            (layers.get_all(Column::Data, keys), layers.turn)
+        let (newest, generation) = {
+            let memtables = self.shared.memtables.read();
+            (memtables.get_all(ColumnFamily::Data, keys), memtables.generation)
         };
         reader.count(ReadSource::WriteBuffer, newest.iter().flatten().count());
         let mut found = Vec::with_capacity(keys.len());
         for (newest, key) in newest.into_iter().zip(keys) {
-            found.push(match newest.or_else(|| self.shared.in_row_cache(Column::Data, key, Some(reader))) {
+            found.push(match newest.or_else(|| self.shared.in_row_cache(ColumnFamily::Data, key, Some(reader))) {
                 Some(value) => Cached::Known(value),
-                None => self.shared.cached_behind(Column::Data, key, turn, Some(reader))?,
+                None => self.shared.get_cached_from_engine(ColumnFamily::Data, key, generation, Some(reader))?,
             });
         }
         Ok(found)
@@ -268,14 +275,14 @@ impl Engine for Buffer {
         Some(&self.shared.rows)
     }
 
-    fn get_persisted(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    fn get_persisted(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.shared.engine.get_persisted(column, key)
     }
 
     fn view(&self) -> Arc<dyn View> {
-        match self.shared.settle() {
+        match self.shared.write_back() {
             Ok(()) => self.shared.engine.view(),
-            Err(why) => Arc::new(NoView { why }),
+            Err(why) => Arc::new(FailedView { why }),
         }
     }
 
@@ -283,20 +290,20 @@ impl Engine for Buffer {
         self.write_owned(edits.to_vec())
     }
 
-    fn take(&self, batch: Batch) -> Result<(), StorageError> {
+    fn write_consuming(&self, batch: Batch) -> Result<(), StorageError> {
         self.write_owned(batch.into_edits())
     }
 
-    fn writes_at_once(&self) -> bool {
-        self.shared.layers.read().open.bytes() < self.shared.bytes_max
+    fn can_write_inline(&self) -> bool {
+        self.shared.memtables.read().active.bytes() < self.shared.bytes_max
     }
 
     fn flush(&self) -> Result<(), StorageError> {
-        self.shared.settle()?;
+        self.shared.write_back()?;
         self.shared.engine.flush()
     }
 
-    fn stage(&self, id: u64) -> Result<Box<dyn Stage>, StorageError> {
+    fn stage(&self, id: u64) -> Result<Box<dyn IngestWriter>, StorageError> {
         self.shared.engine.stage(id)
     }
 
@@ -305,16 +312,16 @@ impl Engine for Buffer {
     }
 
     fn ingest(&self, manifest: &StageManifest) -> Result<(), StorageError> {
-        let _turn = self.shared.turn.lock();
-        self.shared.settle_in_turn()?;
+        let _guard = self.shared.writeback_lock.lock();
+        self.shared.write_back_locked()?;
         // The rows that come are newer than what it says of them. Of all others the newest are kept: whoever writes
         // meanwhile decides by them.
-        self.shared.let_former_go();
-        let taken = self.shared.engine.ingest(manifest);
+        self.shared.release_frozen();
+        let ingested = self.shared.engine.ingest(manifest);
         // Another turn: whoever read while they came keeps nothing.
-        self.shared.layers.write().forget_former();
+        self.shared.memtables.write().drop_frozen();
         self.shared.rows.clear();
-        taken
+        ingested
     }
 
     fn stages(&self) -> Result<Vec<u64>, StorageError> {
@@ -329,8 +336,8 @@ impl Engine for Buffer {
         self.shared.engine.background_error()
     }
 
-    fn work_bytes(&self) -> u64 {
-        self.shared.engine.work_bytes() + self.shared.layers.read().unsettled_bytes() as u64
+    fn scratch_space_bytes(&self) -> u64 {
+        self.shared.engine.scratch_space_bytes() + self.shared.memtables.read().dirty_bytes() as u64
     }
 
     fn reclaim(&self) {
@@ -339,32 +346,32 @@ impl Engine for Buffer {
 
     fn stats(&self) -> EngineStats {
         let stats = self.shared.engine.stats();
-        EngineStats { memory_bytes: stats.memory_bytes + self.shared.layers.read().unsettled_bytes() as u64, ..stats }
+        EngineStats { memory_bytes: stats.memory_bytes + self.shared.memtables.read().dirty_bytes() as u64, ..stats }
     }
 
-    fn estimate(&self, column: Column, ranges: &[KeyRange]) -> Vec<u64> {
+    fn estimate(&self, column: ColumnFamily, ranges: &[KeyRange]) -> Vec<u64> {
         // Cheaper than a look at every row for every range. What cannot settle is left out: it is an estimate.
-        let _ = self.shared.settle();
+        let _ = self.shared.write_back();
         self.shared.engine.estimate(column, ranges)
     }
 }
 
 /// Of an engine that does not take its newest rows: an older view would pass for one of now.
-struct NoView {
+struct FailedView {
     why: StorageError,
 }
 
-impl View for NoView {
-    fn get(&self, _: Column, _: &[u8]) -> Result<Option<Bytes>, StorageError> {
+impl View for FailedView {
+    fn get(&self, _: ColumnFamily, _: &[u8]) -> Result<Option<Bytes>, StorageError> {
         Err(self.why.clone())
     }
 
-    fn cursor(&self, _: Column, _: KeyRange, _: Direction) -> Box<dyn Cursor> {
-        Box::new(NoView { why: self.why.clone() })
+    fn cursor(&self, _: ColumnFamily, _: KeyRange, _: Direction) -> Box<dyn Cursor> {
+        Box::new(FailedView { why: self.why.clone() })
     }
 }
 
-impl Cursor for NoView {
+impl Cursor for FailedView {
     fn next(&mut self) -> Result<Option<(Bytes, Bytes)>, StorageError> {
         Err(self.why.clone())
     }

@@ -9,7 +9,7 @@
 //! [`MemDisk`] is what survives; a [`MemEngine`] is one life of a node on it. Opening the disk again, or losing power,
 //! ends the lives before: they refuse everything from then on, as a killed process would.
 //!
-//! **Invariant.** `flushed` only ever changes by assignment of a whole `now`: a crash leaves every batch wholly or not
+//! **Invariant.** `flushed` only ever changes by assignment of a whole `live`: a crash leaves every batch wholly or not
 //! at all, in all columns alike.
 //!
 //! **Deliberately absent.** Time and chance. Faults happen when a test asks for them.
@@ -19,7 +19,9 @@ mod stage;
 
 pub use disk::MemDisk;
 
-use super::{Cached, Column, Cursor, Direction, Edit, Engine, EngineStats, KeyRange, Stage, StageManifest, View};
+use super::{
+    Cached, ColumnFamily, Cursor, Direction, Edit, Engine, EngineStats, IngestWriter, KeyRange, StageManifest, View,
+};
 use crate::error::StorageError;
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -39,22 +41,22 @@ const CURSOR_ROWS: usize = 64;
 /// The rows of every column. A clone shares everything with its original until one of the two changes.
 #[derive(Clone, Debug, Default)]
 struct Columns {
-    maps: [RedBlackTreeMapSync<Bytes, Bytes>; Column::ALL.len()],
+    maps: [RedBlackTreeMapSync<Bytes, Bytes>; ColumnFamily::ALL.len()],
     bytes: u64,
 }
 
 impl Columns {
-    fn get(&self, column: Column, key: &[u8]) -> Option<Bytes> {
+    fn get(&self, column: ColumnFamily, key: &[u8]) -> Option<Bytes> {
         self.maps[column.slot()].get(key).cloned()
     }
 
-    fn put(&mut self, column: Column, key: Bytes, value: Bytes) {
+    fn put(&mut self, column: ColumnFamily, key: Bytes, value: Bytes) {
         self.delete(column, &key);
         self.bytes += (key.len() + value.len()) as u64;
         self.maps[column.slot()].insert_mut(key, value);
     }
 
-    fn delete(&mut self, column: Column, key: &[u8]) {
+    fn delete(&mut self, column: ColumnFamily, key: &[u8]) {
         let map = &mut self.maps[column.slot()];
         if let Some(value) = map.get(key) {
             self.bytes -= (key.len() + value.len()) as u64;
@@ -62,7 +64,7 @@ impl Columns {
         }
     }
 
-    fn delete_range(&mut self, column: Column, start: &[u8], end: &[u8]) {
+    fn delete_range(&mut self, column: ColumnFamily, start: &[u8], end: &[u8]) {
         if start >= end {
             return;
         }
@@ -89,8 +91,8 @@ impl Columns {
 /// One life of a node on a [`MemDisk`].
 pub struct MemEngine {
     disk: MemDisk,
-    life: u64,
-    now: RwLock<Columns>,
+    boot: u64,
+    live: RwLock<Columns>,
     unflushed_bytes: AtomicU64,
 }
 
@@ -107,72 +109,72 @@ impl MemEngine {
         &self.disk
     }
 
-    fn admit(&self) -> Result<(), StorageError> {
-        if self.disk.life() == self.life { Ok(()) } else { Err(StorageError::Stopped) }
+    fn ensure_running(&self) -> Result<(), StorageError> {
+        if self.disk.boot() == self.boot { Ok(()) } else { Err(StorageError::Stopped) }
     }
 }
 
 impl Engine for MemEngine {
-    fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.admit()?;
-        Ok(self.now.read().get(column, key))
+    fn get(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.ensure_running()?;
+        Ok(self.live.read().get(column, key))
     }
 
-    fn get_cached(&self, column: Column, key: &[u8]) -> Result<Cached, StorageError> {
+    fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<Cached, StorageError> {
         self.get(column, key).map(Cached::Known)
     }
 
-    fn get_persisted(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.disk.of_life(self.life, |state| Ok(state.flushed.get(column, key)))
+    fn get_persisted(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.disk.with_state(self.boot, |state| Ok(state.flushed.get(column, key)))
     }
 
     fn view(&self) -> Arc<dyn View> {
-        Arc::new(MemView { columns: self.now.read().clone() })
+        Arc::new(MemView { columns: self.live.read().clone() })
     }
 
     fn write_edits(&self, edits: &[Edit]) -> Result<(), StorageError> {
-        self.disk.of_life(self.life, |state| {
+        self.disk.with_state(self.boot, |state| {
             state.admit_write()?;
-            self.now.write().apply(edits);
+            self.live.write().apply(edits);
             self.unflushed_bytes.fetch_add(edits.iter().map(|edit| edit.bytes() as u64).sum(), Ordering::Relaxed);
             Ok(())
         })
     }
 
-    fn writes_at_once(&self) -> bool {
+    fn can_write_inline(&self) -> bool {
         true
     }
 
     fn flush(&self) -> Result<(), StorageError> {
-        self.disk.of_life(self.life, |state| {
+        self.disk.with_state(self.boot, |state| {
             state.admit_flush()?;
-            state.flushed = self.now.read().clone();
+            state.flushed = self.live.read().clone();
             state.flushes += 1;
             self.unflushed_bytes.store(0, Ordering::Relaxed);
             Ok(())
         })
     }
 
-    fn stage(&self, id: u64) -> Result<Box<dyn Stage>, StorageError> {
-        stage::MemStage::begin(self.disk.clone(), self.life, id)
+    fn stage(&self, id: u64) -> Result<Box<dyn IngestWriter>, StorageError> {
+        stage::MemIngestWriter::begin(self.disk.clone(), self.boot, id)
     }
 
     fn verify_stage(&self, manifest: &StageManifest) -> Result<(), StorageError> {
-        self.disk.of_life(self.life, |state| {
+        self.disk.with_state(self.boot, |state| {
             state.begin_installation();
             stage::verify(&state.stages, manifest)
         })
     }
 
     fn ingest(&self, manifest: &StageManifest) -> Result<(), StorageError> {
-        self.disk.of_life(self.life, |state| {
+        self.disk.with_state(self.boot, |state| {
             let rows = stage::rows(&state.stages, manifest)?;
             state.admit_flush()?;
-            let mut now = self.now.write();
+            let mut live = self.live.write();
             for (column, key, value) in rows {
-                now.put(column, key, value);
+                live.put(column, key, value);
             }
-            state.flushed = now.clone();
+            state.flushed = live.clone();
             state.flushes += 1;
             self.unflushed_bytes.store(0, Ordering::Relaxed);
             Ok(())
@@ -180,23 +182,23 @@ impl Engine for MemEngine {
     }
 
     fn stages(&self) -> Result<Vec<u64>, StorageError> {
-        self.disk.of_life(self.life, |state| Ok(state.stages.keys().copied().collect()))
+        self.disk.with_state(self.boot, |state| Ok(state.stages.keys().copied().collect()))
     }
 
     fn discard_stage(&self, id: u64) -> Result<(), StorageError> {
-        self.disk.of_life(self.life, |state| {
-            state.take_power()?;
+        self.disk.with_state(self.boot, |state| {
+            state.count_operation()?;
             state.stages.remove(&id);
             Ok(())
         })
     }
 
     fn background_error(&self) -> Option<StorageError> {
-        self.disk.of_life(self.life, |state| Ok(state.background_error.clone())).ok().flatten()
+        self.disk.with_state(self.boot, |state| Ok(state.background_error.clone())).ok().flatten()
     }
 
     fn stats(&self) -> EngineStats {
-        let disk_bytes = self.disk.of_life(self.life, |state| Ok(state.flushed.bytes)).unwrap_or_default();
+        let disk_bytes = self.disk.with_state(self.boot, |state| Ok(state.flushed.bytes)).unwrap_or_default();
         EngineStats {
             memory_bytes: self.unflushed_bytes.load(Ordering::Relaxed),
             disk_bytes,
@@ -205,14 +207,14 @@ impl Engine for MemEngine {
         }
     }
 
-    fn estimate(&self, column: Column, ranges: &[KeyRange]) -> Vec<u64> {
-        let now = self.now.read().maps[column.slot()].clone();
+    fn estimate(&self, column: ColumnFamily, ranges: &[KeyRange]) -> Vec<u64> {
+        let live = self.live.read().maps[column.slot()].clone();
         let bytes_in = |range: &KeyRange| {
             if range.is_empty() {
                 return 0;
             }
             let end = range.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-            let rows = now.range::<[u8], _>((Bound::Included(range.start.as_slice()), end));
+            let rows = live.range::<[u8], _>((Bound::Included(range.start.as_slice()), end));
             rows.map(|(key, value)| (key.len() + value.len()) as u64).sum()
         };
         ranges.iter().map(bytes_in).collect()
@@ -225,11 +227,11 @@ struct MemView {
 }
 
 impl View for MemView {
-    fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    fn get(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         Ok(self.columns.get(column, key))
     }
 
-    fn cursor(&self, column: Column, range: KeyRange, direction: Direction) -> Box<dyn Cursor> {
+    fn cursor(&self, column: ColumnFamily, range: KeyRange, direction: Direction) -> Box<dyn Cursor> {
         let map = self.columns.maps[column.slot()].clone();
         Box::new(MemCursor { map, range, direction, last: None, rows: VecDeque::new() })
     }
@@ -278,23 +280,23 @@ mod tests {
     use super::*;
     use crate::engine::{
         Batch,
-        suite::{self, Lab},
+        suite::{self, Fixture},
     };
     use proptest::prelude::*;
 
-    struct MemLab {
+    struct MemFixture {
         disk: MemDisk,
         engine: Arc<MemEngine>,
     }
 
-    impl MemLab {
+    impl MemFixture {
         fn new() -> Self {
             let engine = MemEngine::fresh();
-            MemLab { disk: engine.disk().clone(), engine }
+            MemFixture { disk: engine.disk().clone(), engine }
         }
     }
 
-    impl Lab for MemLab {
+    impl Fixture for MemFixture {
         fn engine(&self) -> &dyn Engine {
             self.engine.as_ref()
         }
@@ -323,34 +325,34 @@ mod tests {
 
     fn put(key: &'static str) -> Batch {
         let mut batch = Batch::new();
-        batch.put(Column::Data, key, "value");
+        batch.put(ColumnFamily::Data, key, "value");
         batch
     }
 
     #[test]
-    fn the_engine_in_memory_keeps_every_promise() {
-        suite::run_cases(MemLab::new);
+    fn mem_engine_passes_the_engine_suite() {
+        suite::run_cases(MemFixture::new);
     }
 
     proptest! {
         #[test]
-        fn the_engine_in_memory_behaves_like_ordered_maps(script in proptest::collection::vec(any::<u8>(), 0..400)) {
-            suite::run_script(&script, &mut MemLab::new());
+        fn mem_engine_behaves_like_ordered_maps(script in proptest::collection::vec(any::<u8>(), 0..400)) {
+            suite::run_script(&script, &mut MemFixture::new());
         }
     }
 
     #[test]
-    fn a_dead_life_is_refused_everything() {
+    fn engine_of_an_earlier_boot_fails_every_call() {
         let disk = MemDisk::new();
         let dead = disk.open();
         dead.write(&put("a")).unwrap();
         disk.lose_power();
-        assert_eq!(dead.get(Column::Data, b"a"), Err(StorageError::Stopped));
+        assert_eq!(dead.get(ColumnFamily::Data, b"a"), Err(StorageError::Stopped));
         let alive = disk.open();
         assert_eq!(dead.write(&put("b")), Err(StorageError::Stopped));
         assert_eq!(dead.flush(), Err(StorageError::Stopped));
         assert!(matches!(dead.stage(1), Err(StorageError::Stopped)));
-        assert_eq!(alive.get(Column::Data, b"a"), Ok(None));
+        assert_eq!(alive.get(ColumnFamily::Data, b"a"), Ok(None));
         assert_eq!(disk.flushes(), 0);
     }
 
@@ -359,18 +361,18 @@ mod tests {
         let engine = MemEngine::fresh();
         engine.disk().fail_next_write(StorageError::DiskFull("by a test".to_owned()));
         assert_eq!(engine.write(&put("a")), Err(StorageError::DiskFull("by a test".to_owned())));
-        assert_eq!(engine.get(Column::Data, b"a"), Ok(None));
+        assert_eq!(engine.get(ColumnFamily::Data, b"a"), Ok(None));
         engine.write(&put("a")).unwrap();
         assert_eq!(engine.background_error(), None);
     }
 
     #[test]
-    fn power_can_fail_in_the_middle_of_an_installation_and_not_before() {
+    fn power_loss_can_be_injected_during_an_install() {
         let disk = MemDisk::new();
         disk.fail_in_installation(1);
         let engine = disk.open();
         let mut stage = engine.stage(1).unwrap();
-        stage.put(Column::Data, b"a", b"value").unwrap();
+        stage.put(ColumnFamily::Data, b"a", b"value").unwrap();
         let manifest = stage.finish().unwrap();
         engine.flush().unwrap();
         assert!(!disk.is_out_of_power());
@@ -378,11 +380,11 @@ mod tests {
         engine.flush().unwrap();
         assert!(disk.is_out_of_power());
         assert_eq!(engine.ingest(&manifest), Err(StorageError::Stopped));
-        assert_eq!(disk.open().get(Column::Data, b"a"), Ok(None));
+        assert_eq!(disk.open().get(ColumnFamily::Data, b"a"), Ok(None));
     }
 
     #[test]
-    fn a_background_failure_ends_with_the_life() {
+    fn background_error_is_cleared_by_restart() {
         let disk = MemDisk::new();
         let engine = disk.open();
         disk.fail_in_background(StorageError::Engine("compaction".to_owned()));
@@ -391,16 +393,16 @@ mod tests {
     }
 
     #[test]
-    fn a_duplicate_holds_what_was_flushed_and_goes_its_own_way() {
+    fn duplicated_disk_has_flushed_data_and_is_independent() {
         let engine = MemEngine::fresh();
         engine.write(&put("a")).unwrap();
         engine.flush().unwrap();
         engine.write(&put("b")).unwrap();
         let copy = engine.disk().duplicate().open();
-        assert_eq!(copy.get(Column::Data, b"b"), Ok(None));
+        assert_eq!(copy.get(ColumnFamily::Data, b"b"), Ok(None));
         copy.write(&put("c")).unwrap();
         copy.flush().unwrap();
-        assert_eq!(engine.get_persisted(Column::Data, b"c"), Ok(None));
-        assert!(copy.get(Column::Data, b"a").unwrap().is_some());
+        assert_eq!(engine.get_persisted(ColumnFamily::Data, b"c"), Ok(None));
+        assert!(copy.get(ColumnFamily::Data, b"a").unwrap().is_some());
     }
 }

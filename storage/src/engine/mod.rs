@@ -27,12 +27,12 @@ use bytes::Bytes;
 use std::sync::Arc;
 
 /// What a key of a column shall be; `None` = removed.
-pub type SettledRow<'a> = (Column, &'a Bytes, Option<&'a Bytes>);
+pub type RowRef<'a> = (ColumnFamily, &'a Bytes, Option<&'a Bytes>);
 
 /// A column family. Numbers are on disk: append only, never reuse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
-pub enum Column {
+pub enum ColumnFamily {
     /// The newest entry of each key.
     Data = 1,
     /// The diary.
@@ -45,19 +45,20 @@ pub enum Column {
     Locks = 5,
 }
 
-impl Column {
+impl ColumnFamily {
     /// Every column, in number order.
-    pub const ALL: [Column; 5] = [Column::Data, Column::Changes, Column::Meta, Column::History, Column::Locks];
+    pub const ALL: [ColumnFamily; 5] =
+        [ColumnFamily::Data, ColumnFamily::Changes, ColumnFamily::Meta, ColumnFamily::History, ColumnFamily::Locks];
 
     /// Its name in the engine.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
-            Column::Data => "data",
-            Column::Changes => "changes",
-            Column::Meta => "meta",
-            Column::History => "history",
-            Column::Locks => "locks",
+            ColumnFamily::Data => "data",
+            ColumnFamily::Changes => "changes",
+            ColumnFamily::Meta => "meta",
+            ColumnFamily::History => "history",
+            ColumnFamily::Locks => "locks",
         }
     }
 
@@ -135,22 +136,22 @@ pub enum Cached {
 }
 
 /// Bytes that a processor gets from memory at once.
-const LINE_BYTES: usize = 64;
+const CACHE_LINE_BYTES: usize = 64;
 
 /// Of a row these are asked for ahead; what follows comes by itself once it is read.
-const FETCHED_BYTES: usize = 8 * LINE_BYTES;
+const PREFETCH_BYTES: usize = 8 * CACHE_LINE_BYTES;
 
 /// Has a row brought from memory, without waiting for it: several that lie anywhere then come at the same time.
-fn fetch(row: &[u8]) {
-    let ahead = &row[..row.len().min(FETCHED_BYTES)];
-    ahead.iter().step_by(LINE_BYTES).chain(ahead.last()).for_each(|byte| _ = std::hint::black_box(*byte));
+fn prefetch(row: &[u8]) {
+    let head = &row[..row.len().min(PREFETCH_BYTES)];
+    head.iter().step_by(CACHE_LINE_BYTES).chain(head.last()).for_each(|byte| _ = std::hint::black_box(*byte));
 }
 
 impl Cached {
     /// Has the row brought from memory, without waiting for it.
-    pub fn fetch(&self) {
+    pub fn prefetch(&self) {
         if let Cached::Known(Some(row)) = self {
-            fetch(row);
+            prefetch(row);
         }
     }
 }
@@ -168,7 +169,7 @@ pub struct StageManifest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StageFile {
     /// Column its rows belong to.
-    pub column: Column,
+    pub column: ColumnFamily,
     /// Its name inside the stage's directory.
     pub name: String,
     /// Its size.
@@ -181,19 +182,19 @@ pub struct StageFile {
 /// through [`crate::Blocking`].
 pub trait Engine: Send + Sync + 'static {
     /// The value of a key now.
-    fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
+    fn get(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
     /// The value of a key now, without waiting for the disk.
-    fn get_cached(&self, column: Column, key: &[u8]) -> Result<Cached, StorageError>;
+    fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<Cached, StorageError>;
 
     /// [`Engine::get`] of the `data` column on behalf of a read, which the row cache counts and may cache.
     fn read_row(&self, key: &[u8], _reader: &KeyspaceCache) -> Result<Option<Bytes>, StorageError> {
-        self.get(Column::Data, key)
+        self.get(ColumnFamily::Data, key)
     }
 
     /// [`Engine::read_row`] without waiting for the disk.
     fn read_row_cached(&self, key: &[u8], _reader: &KeyspaceCache) -> Result<Cached, StorageError> {
-        self.get_cached(Column::Data, key)
+        self.get_cached(ColumnFamily::Data, key)
     }
 
     /// [`Engine::read_row_cached`] of each of `keys`, in their order.
@@ -207,7 +208,7 @@ pub trait Engine: Send + Sync + 'static {
     }
 
     /// The value of a key as of the last flush: what a crash now would leave behind.
-    fn get_persisted(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
+    fn get_persisted(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
     /// Everything as of now, unmoved by later writes. Holding one keeps old bytes alive: give it a deadline.
     fn view(&self) -> Arc<dyn View>;
@@ -221,12 +222,12 @@ pub trait Engine: Send + Sync + 'static {
     }
 
     /// The same with a batch that nobody needs afterwards: an engine that keeps rows in memory takes them as they are.
-    fn take(&self, batch: Batch) -> Result<(), StorageError> {
+    fn write_consuming(&self, batch: Batch) -> Result<(), StorageError> {
         self.write(&batch)
     }
 
     /// Sets or removes each of these keys, all at once: as edits, and nobody has to own them.
-    fn write_rows(&self, rows: &[SettledRow<'_>]) -> Result<(), StorageError> {
+    fn write_rows(&self, rows: &[RowRef<'_>]) -> Result<(), StorageError> {
         let edits = rows.iter().map(|&(column, key, value)| match value {
             Some(value) => Edit::Put(column, key.clone(), value.clone()),
             None => Edit::Delete(column, key.clone()),
@@ -235,7 +236,7 @@ pub trait Engine: Send + Sync + 'static {
     }
 
     /// Whether a write now would touch memory only, and be done in microseconds.
-    fn writes_at_once(&self) -> bool {
+    fn can_write_inline(&self) -> bool {
         false
     }
 
@@ -244,7 +245,7 @@ pub trait Engine: Send + Sync + 'static {
     fn flush(&self) -> Result<(), StorageError>;
 
     /// Begins a stage: sorted files that [`Engine::ingest`] takes in. An existing stage of that id is replaced.
-    fn stage(&self, id: u64) -> Result<Box<dyn Stage>, StorageError>;
+    fn stage(&self, id: u64) -> Result<Box<dyn IngestWriter>, StorageError>;
 
     /// Checks that every file of a stage is there with its size and checksum.
     fn verify_stage(&self, manifest: &StageManifest) -> Result<(), StorageError>;
@@ -264,7 +265,7 @@ pub trait Engine: Send + Sync + 'static {
     fn background_error(&self) -> Option<StorageError>;
 
     /// Disk space that the next flush and the next compaction may need, besides what is in use.
-    fn work_bytes(&self) -> u64 {
+    fn scratch_space_bytes(&self) -> u64 {
         0
     }
 
@@ -277,16 +278,16 @@ pub trait Engine: Send + Sync + 'static {
 
     /// About how many bytes lie in each of these ranges of a column, without reading them: good enough to weigh shards
     /// against each other, never to be decided on by a protocol.
-    fn estimate(&self, column: Column, ranges: &[KeyRange]) -> Vec<u64>;
+    fn estimate(&self, column: ColumnFamily, ranges: &[KeyRange]) -> Vec<u64>;
 }
 
 /// An unmoving view of the engine.
 pub trait View: Send + Sync {
     /// The value of a key in this view.
-    fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
+    fn get(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
     /// Walks a range of this view. `fill_cache` is false for walks that touch much and come once.
-    fn cursor(&self, column: Column, range: KeyRange, direction: Direction) -> Box<dyn Cursor>;
+    fn cursor(&self, column: ColumnFamily, range: KeyRange, direction: Direction) -> Box<dyn Cursor>;
 }
 
 /// Walks rows in key order. Owns its view.
@@ -296,9 +297,9 @@ pub trait Cursor: Send {
 }
 
 /// Writes the files of one stage. Rows arrive in ascending key order within a column, one column after the other.
-pub trait Stage: Send {
+pub trait IngestWriter: Send {
     /// Adds one row.
-    fn put(&mut self, column: Column, key: &[u8], value: &[u8]) -> Result<(), StorageError>;
+    fn put(&mut self, column: ColumnFamily, key: &[u8], value: &[u8]) -> Result<(), StorageError>;
 
     /// Finishes and syncs all files and their directory.
     fn finish(self: Box<Self>) -> Result<StageManifest, StorageError>;

@@ -4,20 +4,20 @@
 //!
 //! **Deliberately absent.** Sorting: whoever stages rows reads them from something ordered.
 
-use super::Column;
+use super::ColumnFamily;
 use crate::error::StorageError;
 use bytes::{Bytes, BytesMut};
 
 /// Checks the order of rows.
 #[derive(Debug, Default)]
 pub(super) struct RowOrder {
-    begun: Vec<Column>,
+    started: Vec<ColumnFamily>,
     last_key: BytesMut,
 }
 
 /// Where an admitted row stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Admitted {
+pub(super) enum RowPosition {
     /// It opens its column: rows of the former one are complete.
     FirstOfColumn,
     /// It follows another row of its column.
@@ -26,9 +26,9 @@ pub(super) enum Admitted {
 
 impl RowOrder {
     /// Admits a row, or says why it must not come now.
-    pub(super) fn admit(&mut self, column: Column, key: &[u8]) -> Result<Admitted, StorageError> {
-        let is_current = self.begun.last() == Some(&column);
-        if !is_current && self.begun.contains(&column) {
+    pub(super) fn check_next(&mut self, column: ColumnFamily, key: &[u8]) -> Result<RowPosition, StorageError> {
+        let is_current = self.started.last() == Some(&column);
+        if !is_current && self.started.contains(&column) {
             return Err(StorageError::Engine(format!("stage: column {} is already complete", column.name())));
         }
         if is_current && key <= self.last_key.as_ref() {
@@ -38,9 +38,9 @@ impl RowOrder {
         self.last_key.clear();
         self.last_key.extend_from_slice(key);
         if is_current {
-            return Ok(Admitted::Following);
+            return Ok(RowPosition::Following);
         }
-        self.begun.push(column);
-        Ok(Admitted::FirstOfColumn)
+        self.started.push(column);
+        Ok(RowPosition::FirstOfColumn)
     }
 }

@@ -21,17 +21,17 @@ mod view;
 
 pub use options::RocksOptions;
 
-use super::{Cached, Column, Edit, Engine, EngineStats, KeyRange, SettledRow, Stage, StageManifest, View};
+use super::{Cached, ColumnFamily, Edit, Engine, EngineStats, IngestWriter, KeyRange, RowRef, StageManifest, View};
 use crate::error::StorageError;
 use bytes::Bytes;
 use failure::{Health, engine_error};
-use options::Shape;
+use options::Tuning;
 use rocksdb::{
     BoundColumnFamily, Cache, DB, ErrorKind, FlushOptions, IngestExternalFileOptions, ReadOptions, ReadTier,
     WriteBatch, WriteOptions, properties,
 };
 use self_cell::self_cell;
-use stage::{RocksStage, StageDirectory};
+use stage::{RocksIngestWriter, StageDirectory};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -39,9 +39,9 @@ use std::{
 use view::RocksView;
 
 /// What a row costs in a batch besides its bytes: kind, column, lengths.
-const ROW_BYTES: usize = 12;
+const ROW_OVERHEAD_BYTES: usize = 12;
 
-type Handles<'db> = [Arc<BoundColumnFamily<'db>>; Column::ALL.len()];
+type Handles<'db> = [Arc<BoundColumnFamily<'db>>; ColumnFamily::ALL.len()];
 
 self_cell!(
     /// The database with the handles of its columns, looked up once instead of by name at every read.
@@ -57,7 +57,7 @@ impl Database {
         self.borrow_owner()
     }
 
-    fn handle(&self, column: Column) -> &Arc<BoundColumnFamily<'_>> {
+    fn handle(&self, column: ColumnFamily) -> &Arc<BoundColumnFamily<'_>> {
         &self.borrow_dependent()[column.slot()]
     }
 }
@@ -67,7 +67,7 @@ pub struct RocksEngine {
     database: Arc<Database>,
     health: Arc<Health>,
     cache: Cache,
-    shape: Shape,
+    tuning: Tuning,
     stages: StageDirectory,
     directory: PathBuf,
     read_all: ReadOptions,
@@ -84,23 +84,24 @@ impl RocksEngine {
     pub fn open(directory: &Path, options: &RocksOptions) -> Result<Self, StorageError> {
         foreign::return_freed_memory();
         let stages = StageDirectory::open(directory)?;
-        let shape = Shape::of(options);
+        let tuning = Tuning::new(options);
         let health = Arc::new(Health::default());
         let path = directory.join("db");
-        let refused = |error: rocksdb::Error| failure::open_error(&path, &error);
-        let database_options = shape.database();
-        foreign::guard(&database_options, Arc::clone(&health));
-        let db = DB::open_cf_descriptors(&database_options, &path, shape.columns()).map_err(refused)?;
+        let map_open_error = |error: rocksdb::Error| failure::open_error(&path, &error);
+        let database_options = tuning.database();
+        foreign::configure(&database_options, Arc::clone(&health));
+        let db = DB::open_cf_descriptors(&database_options, &path, tuning.columns()).map_err(map_open_error)?;
         let database = Database::new(db, |db| {
-            Column::ALL.map(|column| db.cf_handle(column.name()).expect("every column was opened with the database"))
+            ColumnFamily::ALL
+                .map(|column| db.cf_handle(column.name()).expect("every column was opened with the database"))
         });
         let mut write = WriteOptions::default();
         write.disable_wal(true);
         Ok(RocksEngine {
             database: Arc::new(database),
             health,
-            cache: shape.cache().clone(),
-            shape,
+            cache: tuning.cache().clone(),
+            tuning,
             stages,
             directory: directory.to_owned(),
             read_all: ReadOptions::default(),
@@ -116,7 +117,7 @@ impl RocksEngine {
         &self.directory
     }
 
-    fn read(&self, column: Column, key: &[u8], options: &ReadOptions) -> Result<Option<Bytes>, rocksdb::Error> {
+    fn read(&self, column: ColumnFamily, key: &[u8], options: &ReadOptions) -> Result<Option<Bytes>, rocksdb::Error> {
         let value = self.database.db().get_pinned_cf_opt(self.database.handle(column), key, options)?;
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
@@ -129,10 +130,10 @@ impl RocksEngine {
     fn sum_over_columns(&self, property: &properties::PropName) -> u64 {
         let of = |column| self.database.db().property_int_value_cf(self.database.handle(column), property);
         // A figure that cannot be had counts as nothing: it is shown, never decided on.
-        Column::ALL.into_iter().filter_map(|column| of(column).ok().flatten()).sum()
+        ColumnFamily::ALL.into_iter().filter_map(|column| of(column).ok().flatten()).sum()
     }
 
-    fn figure(&self, property: &properties::PropName) -> u64 {
+    fn int_property(&self, property: &properties::PropName) -> u64 {
         self.database.db().property_int_value(property).ok().flatten().unwrap_or_default()
     }
 }
@@ -155,11 +156,11 @@ fn read_options(tier: ReadTier) -> ReadOptions {
 }
 
 impl Engine for RocksEngine {
-    fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    fn get(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.read(column, key, &self.read_all).map_err(|error| engine_error("read", &error))
     }
 
-    fn get_cached(&self, column: Column, key: &[u8]) -> Result<Cached, StorageError> {
+    fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<Cached, StorageError> {
         match self.read(column, key, &self.read_cached) {
             Ok(value) => Ok(Cached::Known(value)),
             Err(error) if error.kind() == ErrorKind::Incomplete => Ok(Cached::WouldBlock),
@@ -167,17 +168,17 @@ impl Engine for RocksEngine {
         }
     }
 
-    fn get_persisted(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    fn get_persisted(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.read(column, key, &self.read_persisted).map_err(|error| engine_error("read", &error))
     }
 
     fn view(&self) -> Arc<dyn View> {
-        Arc::new(RocksView::of(Arc::clone(&self.database)))
+        Arc::new(RocksView::new(Arc::clone(&self.database)))
     }
 
     fn write_edits(&self, edits: &[Edit]) -> Result<(), StorageError> {
         self.health.check()?;
-        let bytes = edits.iter().map(|edit| edit.bytes() + ROW_BYTES).sum();
+        let bytes = edits.iter().map(|edit| edit.bytes() + ROW_OVERHEAD_BYTES).sum();
         let mut rows = WriteBatch::with_capacity_bytes(bytes);
         for edit in edits {
             match edit {
@@ -193,9 +194,10 @@ impl Engine for RocksEngine {
         self.write_batch(rows)
     }
 
-    fn write_rows(&self, rows: &[SettledRow<'_>]) -> Result<(), StorageError> {
+    fn write_rows(&self, rows: &[RowRef<'_>]) -> Result<(), StorageError> {
         self.health.check()?;
-        let bytes = rows.iter().map(|(_, key, value)| key.len() + value.map_or(0, Bytes::len) + ROW_BYTES).sum();
+        let bytes =
+            rows.iter().map(|(_, key, value)| key.len() + value.map_or(0, Bytes::len) + ROW_OVERHEAD_BYTES).sum();
         let mut batch = WriteBatch::with_capacity_bytes(bytes);
         for (column, key, value) in rows {
             let column = self.database.handle(*column);
@@ -209,13 +211,13 @@ impl Engine for RocksEngine {
 
     fn flush(&self) -> Result<(), StorageError> {
         self.health.check()?;
-        let handles: Vec<_> = Column::ALL.map(|column| self.database.handle(column)).to_vec();
+        let handles: Vec<_> = ColumnFamily::ALL.map(|column| self.database.handle(column)).to_vec();
         let flushed = self.database.db().flush_cfs_opt(&handles, &FlushOptions::default());
         flushed.map_err(|error| self.health.fail(engine_error("flush", &error)))
     }
 
-    fn stage(&self, id: u64) -> Result<Box<dyn Stage>, StorageError> {
-        Ok(Box::new(RocksStage::begin(&self.stages, &self.shape, id)?))
+    fn stage(&self, id: u64) -> Result<Box<dyn IngestWriter>, StorageError> {
+        Ok(Box::new(RocksIngestWriter::begin(&self.stages, &self.tuning, id)?))
     }
 
     fn verify_stage(&self, manifest: &StageManifest) -> Result<(), StorageError> {
@@ -230,13 +232,14 @@ impl Engine for RocksEngine {
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
         options.set_snapshot_consistency(true);
-        for column in Column::ALL {
+        for column in ColumnFamily::ALL {
             let paths: Vec<&PathBuf> = files.iter().filter(|(of, _)| *of == column).map(|(_, path)| path).collect();
             if paths.is_empty() {
                 continue;
             }
-            let taken = self.database.db().ingest_external_file_cf_opts(self.database.handle(column), &options, paths);
-            taken.map_err(|error| self.health.fail(engine_error("ingest", &error)))?;
+            let ingested =
+                self.database.db().ingest_external_file_cf_opts(self.database.handle(column), &options, paths);
+            ingested.map_err(|error| self.health.fail(engine_error("ingest", &error)))?;
         }
         Ok(())
     }
@@ -253,16 +256,16 @@ impl Engine for RocksEngine {
         self.health.check().err()
     }
 
-    fn work_bytes(&self) -> u64 {
+    fn scratch_space_bytes(&self) -> u64 {
         let of = |column| self.database.db().property_value_cf(self.database.handle(column), properties::LEVELSTATS);
-        let levels = Column::ALL.into_iter().filter_map(|column| of(column).ok().flatten());
+        let levels = ColumnFamily::ALL.into_iter().filter_map(|column| of(column).ok().flatten());
         // One compaction runs at a time.
         let compaction = levels.map(|levels| level_zero_compaction_bytes(&levels)).max().unwrap_or(0);
         compaction + self.sum_over_columns(properties::CUR_SIZE_ALL_MEM_TABLES)
     }
 
     fn reclaim(&self) {
-        for column in Column::ALL {
+        for column in ColumnFamily::ALL {
             foreign::suggest_compaction(self.database.db(), self.database.handle(column));
         }
     }
@@ -272,12 +275,12 @@ impl Engine for RocksEngine {
             memory_bytes: self.sum_over_columns(properties::CUR_SIZE_ALL_MEM_TABLES),
             disk_bytes: self.sum_over_columns(properties::TOTAL_SST_FILES_SIZE),
             cache_bytes: self.cache.get_usage() as u64,
-            is_stalled: self.figure(properties::IS_WRITE_STOPPED) != 0
-                || self.figure(properties::ACTUAL_DELAYED_WRITE_RATE) != 0,
+            is_stalled: self.int_property(properties::IS_WRITE_STOPPED) != 0
+                || self.int_property(properties::ACTUAL_DELAYED_WRITE_RATE) != 0,
         }
     }
 
-    fn estimate(&self, column: Column, ranges: &[KeyRange]) -> Vec<u64> {
+    fn estimate(&self, column: ColumnFamily, ranges: &[KeyRange]) -> Vec<u64> {
         foreign::estimate(self.database.db(), self.database.handle(column), ranges)
     }
 }

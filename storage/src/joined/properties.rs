@@ -4,9 +4,9 @@
 //! Three replicas write, send what they hold, get it late, twice or never, and begin new lives, perhaps from an older
 //! state. The model knows of every write which ones its writer had seen.
 
-use super::{Change, Joined};
+use super::{CrdtOp, CrdtState};
 use bytes::Bytes;
-use kvorum_api::{Actor, Dot, MergeRule, NodeId, StartCount, Vector};
+use kvorum_api::{Actor, Dot, MergeRule, NodeId, StartCount, VersionVector};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ enum Step {
     Read(usize),
     Send(usize),
     /// One of the messages arrives, and may arrive again.
-    Arrive(prop::sample::Index, usize),
+    Deliver(prop::sample::Index, usize),
     /// What a replica holds now survives everything.
     Flush(usize),
     /// A new life; what came after the last flush is lost if it says so.
@@ -30,42 +30,42 @@ fn step() -> impl Strategy<Value = Step> {
         5 => (0usize..3, 0u8..4, prop::bool::weighted(0.7)).prop_map(|(at, what, adds)| Step::Write(at, what, adds)),
         1 => (0usize..3).prop_map(Step::Read),
         3 => (0usize..3).prop_map(Step::Send),
-        4 => (any::<prop::sample::Index>(), 0usize..3).prop_map(|(which, at)| Step::Arrive(which, at)),
+        4 => (any::<prop::sample::Index>(), 0usize..3).prop_map(|(which, at)| Step::Deliver(which, at)),
         1 => (0usize..3).prop_map(Step::Flush),
         1 => (0usize..3, any::<bool>()).prop_map(|(at, loses)| Step::Restart(at, loses)),
     ]
 }
 
 /// What somebody holds, and which writes of the model are in it.
-type Held = (Joined, BTreeSet<usize>);
+type ReplicaState = (CrdtState, BTreeSet<usize>);
 
-struct Written {
+struct ModelWrite {
     what: u8,
     adds: bool,
     /// The writes whose effects it may take away.
     seen: BTreeSet<usize>,
 }
 
-struct World {
+struct Model {
     rule: MergeRule,
-    held: [Held; 3],
-    flushed: [Held; 3],
-    lives: [u64; 3],
+    local: [ReplicaState; 3],
+    flushed: [ReplicaState; 3],
+    start_counts: [u64; 3],
     numbers: [u64; 3],
-    messages: Vec<Held>,
-    read: (Vector, BTreeSet<usize>),
-    written: Vec<Written>,
+    messages: Vec<ReplicaState>,
+    read: (VersionVector, BTreeSet<usize>),
+    written: Vec<ModelWrite>,
     /// Every state that was ever seen, by its context.
-    states: BTreeMap<Vec<u8>, Joined>,
+    states: BTreeMap<Vec<u8>, CrdtState>,
 }
 
-impl World {
+impl Model {
     fn new(rule: MergeRule) -> Self {
-        World {
+        Model {
             rule,
-            held: Default::default(),
+            local: Default::default(),
             flushed: Default::default(),
-            lives: [1; 3],
+            start_counts: [1; 3],
             numbers: [0; 3],
             messages: Vec::new(),
             read: Default::default(),
@@ -74,105 +74,105 @@ impl World {
         }
     }
 
-    fn change_of(&self, what: u8, adds: bool) -> Change {
+    fn change_of(&self, what: u8, adds: bool) -> CrdtOp {
         let value = Bytes::from(vec![b'a' + what]);
         match (self.rule, adds) {
-            (MergeRule::Siblings, _) => Change::Replace { seen: self.read.0.clone(), value: adds.then_some(value) },
-            (MergeRule::Counter, true) => Change::Increment(i64::from(what) * 3 - 4),
-            (MergeRule::Counter, false) => Change::Reset,
-            (MergeRule::Set | MergeRule::Lww, true) => Change::Add(value),
-            (MergeRule::Set | MergeRule::Lww, false) if what == 0 => Change::Clear,
-            (MergeRule::Set | MergeRule::Lww, false) => Change::Remove(value),
+            (MergeRule::Siblings, _) => CrdtOp::Replace { seen: self.read.0.clone(), value: adds.then_some(value) },
+            (MergeRule::Counter, true) => CrdtOp::Increment(i64::from(what) * 3 - 4),
+            (MergeRule::Counter, false) => CrdtOp::Reset,
+            (MergeRule::Set | MergeRule::Lww, true) => CrdtOp::Add(value),
+            (MergeRule::Set | MergeRule::Lww, false) if what == 0 => CrdtOp::Clear,
+            (MergeRule::Set | MergeRule::Lww, false) => CrdtOp::Remove(value),
         }
     }
 
-    fn take(&mut self, step: Step) {
+    fn apply(&mut self, step: Step) {
         match step {
             Step::Write(at, what, adds) => {
                 // Other keys have dots, too.
                 self.numbers[at] += 1 + u64::from(what % 2);
-                let actor = Actor { node: NodeId(at as u64 + 1), start: StartCount(self.lives[at]) };
+                let actor = Actor { node: NodeId(at as u64 + 1), start: StartCount(self.start_counts[at]) };
                 let change = self.change_of(what, adds);
-                self.held[at].0.change(Dot { actor, number: self.numbers[at] }, change).unwrap();
+                self.local[at].0.change(Dot { actor, number: self.numbers[at] }, change).unwrap();
                 let is_of_reader = self.rule == MergeRule::Siblings;
-                let seen = if is_of_reader { self.read.1.clone() } else { self.held[at].1.clone() };
-                self.held[at].1.extend(seen.iter().copied());
-                self.held[at].1.insert(self.written.len());
-                self.written.push(Written { what, adds, seen });
+                let seen = if is_of_reader { self.read.1.clone() } else { self.local[at].1.clone() };
+                self.local[at].1.extend(seen.iter().copied());
+                self.local[at].1.insert(self.written.len());
+                self.written.push(ModelWrite { what, adds, seen });
             }
-            Step::Read(at) => self.read = (self.held[at].0.context().clone(), self.held[at].1.clone()),
-            Step::Send(at) => self.messages.push(self.held[at].clone()),
-            Step::Arrive(_, _) if self.messages.is_empty() => {}
-            Step::Arrive(which, at) => {
+            Step::Read(at) => self.read = (self.local[at].0.context().clone(), self.local[at].1.clone()),
+            Step::Send(at) => self.messages.push(self.local[at].clone()),
+            Step::Deliver(_, _) if self.messages.is_empty() => {}
+            Step::Deliver(which, at) => {
                 let message = which.get(&self.messages).clone();
                 self.merge(at, message);
             }
-            Step::Flush(at) => self.flushed[at] = self.held[at].clone(),
+            Step::Flush(at) => self.flushed[at] = self.local[at].clone(),
             Step::Restart(at, loses) => {
-                (self.lives[at], self.numbers[at]) = (self.lives[at] + 1, 0);
+                (self.start_counts[at], self.numbers[at]) = (self.start_counts[at] + 1, 0);
                 if loses {
-                    self.held[at] = self.flushed[at].clone();
+                    self.local[at] = self.flushed[at].clone();
                 }
             }
         }
-        for (state, _) in &self.held {
+        for (state, _) in &self.local {
             let mut context = Vec::new();
             state.context().encode_into(&mut context);
             let known = self.states.entry(context).or_insert_with(|| state.clone());
             assert_eq!(known, state, "the context says everything");
-            assert_eq!(Joined::decode(state.encode()).as_ref(), Ok(state));
+            assert_eq!(CrdtState::decode(state.encode()).as_ref(), Ok(state));
         }
     }
 
-    fn merge(&mut self, at: usize, (state, known): Held) {
-        let (held, knows) = std::mem::take(&mut self.held[at]);
-        assert_eq!(held.clone().merge(held.clone()), held);
-        assert_eq!(held.clone().merge(state.clone()), state.clone().merge(held.clone()));
-        self.held[at] = (held.merge(state), knows.union(&known).copied().collect());
+    fn merge(&mut self, at: usize, (state, known): ReplicaState) {
+        let (local, knows) = std::mem::take(&mut self.local[at]);
+        assert_eq!(local.clone().merge(local.clone()), local);
+        assert_eq!(local.clone().merge(state.clone()), state.clone().merge(local.clone()));
+        self.local[at] = (local.merge(state), knows.union(&known).copied().collect());
     }
 
     /// What is shown to whoever knows these writes.
     fn expected(&self, known: &BTreeSet<usize>) -> Vec<Bytes> {
-        let takes_away = |by: &Written, write: &Written| match self.rule {
+        let cancels = |by: &ModelWrite, write: &ModelWrite| match self.rule {
             MergeRule::Siblings => true,
             MergeRule::Counter => !by.adds,
             MergeRule::Set | MergeRule::Lww => !by.adds && (by.what == 0 || by.what == write.what),
         };
-        let lives = known.iter().filter(|id| {
+        let live = known.iter().filter(|id| {
             let write = &self.written[**id];
-            let is_gone =
-                known.iter().map(|by| &self.written[*by]).any(|by| by.seen.contains(id) && takes_away(by, write));
-            write.adds && !is_gone
+            let is_cancelled =
+                known.iter().map(|by| &self.written[*by]).any(|by| by.seen.contains(id) && cancels(by, write));
+            write.adds && !is_cancelled
         });
-        let lives: Vec<u8> = lives.map(|id| self.written[*id].what).collect();
+        let live: Vec<u8> = live.map(|id| self.written[*id].what).collect();
         if self.rule == MergeRule::Counter {
-            let sum: i64 = lives.iter().map(|what| i64::from(*what) * 3 - 4).sum();
-            return if lives.is_empty() { Vec::new() } else { vec![sum.to_string().into()] };
+            let sum: i64 = live.iter().map(|what| i64::from(*what) * 3 - 4).sum();
+            return if live.is_empty() { Vec::new() } else { vec![sum.to_string().into()] };
         }
-        let lives: BTreeSet<Bytes> = lives.into_iter().map(|what| Bytes::from(vec![b'a' + what])).collect();
-        lives.into_iter().collect()
+        let live: BTreeSet<Bytes> = live.into_iter().map(|what| Bytes::from(vec![b'a' + what])).collect();
+        live.into_iter().collect()
     }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_500))]
     #[test]
-    fn whatever_happens_everybody_is_shown_what_the_writes_mean(
+    fn reads_match_the_model_and_replicas_converge(
         rule in prop::sample::select(vec![MergeRule::Siblings, MergeRule::Counter, MergeRule::Set]),
         steps in proptest::collection::vec(step(), 0..60),
     ) {
-        let mut world = World::new(rule);
+        let mut model = Model::new(rule);
         for step in steps {
-            world.take(step);
-            for (state, known) in &world.held {
-                prop_assert_eq!(state.shown(rule), world.expected(known), "{:?}", step);
+            model.apply(step);
+            for (state, known) in &model.local {
+                prop_assert_eq!(state.visible_values(rule), model.expected(known), "{:?}", step);
             }
         }
         for (from, to) in [(0, 1), (1, 2), (2, 0), (0, 1)] {
-            let held = world.held[from].clone();
-            world.merge(to, held);
+            let replicas = model.local[from].clone();
+            model.merge(to, replicas);
         }
-        prop_assert_eq!(&world.held[0], &world.held[1]);
-        prop_assert_eq!(&world.held[1], &world.held[2]);
+        prop_assert_eq!(&model.local[0], &model.local[1]);
+        prop_assert_eq!(&model.local[1], &model.local[2]);
     }
 }

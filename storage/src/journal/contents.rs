@@ -4,9 +4,9 @@
 
 use super::BatchNumber;
 use super::disk::MemDisk;
-use super::medium::Medium as _;
+use super::medium::FileSystem as _;
 use super::segment::{Role, Segment};
-use super::walk::{Visit, Walk};
+use super::walk::{ScanItem, SegmentScanner};
 use crate::error::StorageError;
 use kvorum_api::GroupId;
 use std::collections::BTreeMap;
@@ -21,22 +21,22 @@ use std::collections::BTreeMap;
 /// # Panics
 /// If a journal has the disk open.
 pub fn contents(disk: &MemDisk) -> Result<BTreeMap<BatchNumber, Vec<GroupId>>, StorageError> {
-    let medium = disk.take().expect("nobody else has the copy open");
-    let io = |operation, why: std::io::Error| StorageError::io(operation, medium.path("."), &why);
+    let fs = disk.try_lock().expect("nobody else has the copy open");
+    let io = |operation, why: std::io::Error| StorageError::io(operation, fs.path("."), &why);
     let mut batches: BTreeMap<BatchNumber, Vec<GroupId>> = BTreeMap::new();
-    for name in medium.names().map_err(|why| io("list", why))? {
+    for name in fs.names().map_err(|why| io("list", why))? {
         let Some((Role::Segment, epoch)) = Role::parse(&name) else { continue };
-        let file = medium.open(&name).map_err(|why| io("open", why))?;
+        let file = fs.open(&name).map_err(|why| io("open", why))?;
         let segment = Segment { epoch, length: file.length().map_err(|why| io("open", why))?, file };
         let mut found: Vec<(BatchNumber, GroupId)> = Vec::new();
         let mut visit = |visit| {
-            if let Visit::Record { record, place } = visit {
+            if let ScanItem::Record { record, location: place } = visit {
                 found.push((place.batch, record.group));
             }
             Ok(())
         };
-        let walked = Walk::new(&segment, &medium.path(&name)).run(None, &mut visit)?;
-        for (batch, group) in found.into_iter().filter(|(batch, _)| *batch <= walked.complete) {
+        let scanned = SegmentScanner::new(&segment, &fs.path(&name)).run(None, &mut visit)?;
+        for (batch, group) in found.into_iter().filter(|(batch, _)| *batch <= scanned.complete) {
             batches.entry(batch).or_default().push(group);
         }
     }
@@ -45,18 +45,18 @@ pub fn contents(disk: &MemDisk) -> Result<BTreeMap<BatchNumber, Vec<GroupId>>, S
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Completion, Journal as _, JournalOptions, Mark, MemJournal};
+    use super::super::{Completion, Journal as _, JournalOptions, MemJournal, MetaRecord};
     use super::*;
 
     #[test]
-    fn a_start_keeps_the_numbers_of_batches() {
+    fn recovery_preserves_batch_numbers() {
         let disk = MemDisk::new();
         let journal = MemJournal::open(disk.clone(), JournalOptions::small()).unwrap();
         for group in [3, 4, 3] {
-            let (done, told) = std::sync::mpsc::channel();
+            let (done, receiver) = std::sync::mpsc::channel();
             let done = Completion::Signal(Box::new(move |result| done.send(result).unwrap()));
-            journal.mark(GroupId(group), Mark::Vote("v".into()), done).unwrap();
-            assert_eq!(told.recv().unwrap(), Ok(()));
+            journal.append_meta(GroupId(group), MetaRecord::Vote("v".into()), done).unwrap();
+            assert_eq!(receiver.recv().unwrap(), Ok(()));
         }
         let before = contents(&disk.image()).unwrap();
         let groups: Vec<u64> = before.values().flatten().map(|group| group.0).collect();

@@ -10,7 +10,7 @@
 //! **Invariant.** Synced sectors survive everything but the damage a test asks for by name. Names change in order: a
 //! lost rename takes all later ones with it, as on a journalling file system.
 
-use super::medium::{Medium, SegmentFile};
+use super::medium::{FileSystem, SegmentFile};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -53,7 +53,7 @@ struct Disk {
     names_unsynced: Vec<BTreeMap<String, FileId>>,
     next_file: FileId,
     /// Who may write: handles of an earlier life are dead.
-    life: u64,
+    boot: u64,
     is_open: bool,
     is_stalled: bool,
     capacity_bytes: Option<u64>,
@@ -87,8 +87,8 @@ impl Content {
 }
 
 impl Disk {
-    fn check_write(&mut self, life: u64) -> io::Result<()> {
-        self.check(life)?;
+    fn check_write(&mut self, boot: u64) -> io::Result<()> {
+        self.check(boot)?;
         match &mut self.operations_left {
             Some(0) => Err(io::Error::other("the power has failed")),
             Some(left) => {
@@ -99,17 +99,17 @@ impl Disk {
         }
     }
 
-    fn check(&self, life: u64) -> io::Result<()> {
-        let is_alive = life == self.life && self.operations_left != Some(0);
+    fn check(&self, boot: u64) -> io::Result<()> {
+        let is_alive = boot == self.boot && self.operations_left != Some(0);
         if is_alive { Ok(()) } else { Err(io::Error::other("the power has failed")) }
     }
 
-    fn note_names(&mut self) {
+    fn record_directory_change(&mut self) {
         self.names_unsynced.push(self.names.clone());
     }
 
-    fn end_life(&mut self) {
-        self.life += 1;
+    fn crash(&mut self) {
+        self.boot += 1;
         self.is_open = false;
         self.is_stalled = false;
         self.failing_syncs = 0;
@@ -138,7 +138,7 @@ impl Disk {
                 }
             }
         }
-        self.end_life();
+        self.crash();
     }
 }
 
@@ -156,7 +156,7 @@ impl MemDisk {
 
     /// The process dies and the machine does not: everything written stays, whoever had the disk open has lost it.
     pub fn kill(&self) {
-        self.disk.lock().end_life();
+        self.disk.lock().crash();
     }
 
     /// After this many writing operations all fail, until [`MemDisk::lose_power`].
@@ -171,7 +171,7 @@ impl MemDisk {
     }
 
     /// The power does not fail after all.
-    pub fn keep_power(&self) {
+    pub fn cancel_power_loss(&self) {
         self.disk.lock().operations_left = None;
     }
 
@@ -242,23 +242,23 @@ impl MemDisk {
     }
 
     /// Takes the disk for one journal; `None` if another has it.
-    pub(super) fn take(&self) -> Option<MemMedium> {
+    pub(super) fn try_lock(&self) -> Option<MemFileSystem> {
         let mut disk = self.disk.lock();
         let is_free = !std::mem::replace(&mut disk.is_open, true);
-        is_free.then(|| MemMedium { disk: self.disk.clone(), life: disk.life })
+        is_free.then(|| MemFileSystem { disk: self.disk.clone(), boot: disk.boot })
     }
 }
 
 /// The disk in the hands of one journal.
-pub(super) struct MemMedium {
+pub(super) struct MemFileSystem {
     disk: Arc<Mutex<Disk>>,
-    life: u64,
+    boot: u64,
 }
 
-impl Drop for MemMedium {
+impl Drop for MemFileSystem {
     fn drop(&mut self) {
         let mut disk = self.disk.lock();
-        if disk.life == self.life {
+        if disk.boot == self.boot {
             disk.is_open = false;
         }
     }
@@ -268,58 +268,58 @@ fn missing(name: &str) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("{name} is not there"))
 }
 
-impl MemMedium {
+impl MemFileSystem {
     fn handle(&self, id: FileId) -> Arc<dyn SegmentFile> {
-        Arc::new(MemFile { disk: self.disk.clone(), id, life: self.life })
+        Arc::new(MemFile { disk: self.disk.clone(), id, boot: self.boot })
     }
 }
 
-impl Medium for MemMedium {
+impl FileSystem for MemFileSystem {
     fn names(&self) -> io::Result<Vec<String>> {
         let disk = self.disk.lock();
-        disk.check(self.life)?;
+        disk.check(self.boot)?;
         Ok(disk.names.keys().cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn SegmentFile>> {
         let disk = self.disk.lock();
-        disk.check(self.life)?;
+        disk.check(self.boot)?;
         let id = *disk.names.get(name).ok_or_else(|| missing(name))?;
         Ok(self.handle(id))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn SegmentFile>> {
         let mut disk = self.disk.lock();
-        disk.check_write(self.life)?;
+        disk.check_write(self.boot)?;
         disk.next_file += 1;
         let id = disk.next_file;
         disk.files.insert(id, Content::default());
         disk.names.insert(name.to_owned(), id);
-        disk.note_names();
+        disk.record_directory_change();
         Ok(self.handle(id))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut disk = self.disk.lock();
-        disk.check_write(self.life)?;
+        disk.check_write(self.boot)?;
         let id = disk.names.remove(from).ok_or_else(|| missing(from))?;
         let old = disk.names.insert(to.to_owned(), id);
         assert!(old.is_none(), "{to} must not exist");
-        disk.note_names();
+        disk.record_directory_change();
         Ok(())
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut disk = self.disk.lock();
-        disk.check_write(self.life)?;
+        disk.check_write(self.boot)?;
         disk.names.remove(name).ok_or_else(|| missing(name))?;
-        disk.note_names();
+        disk.record_directory_change();
         Ok(())
     }
 
     fn sync_directory(&self) -> io::Result<()> {
         let mut disk = self.disk.lock();
-        disk.check_write(self.life)?;
+        disk.check_write(self.boot)?;
         disk.names_unsynced.clear();
         disk.names_synced = disk.names.clone();
         let Disk { files, names, .. } = &mut *disk;
@@ -332,23 +332,23 @@ impl Medium for MemMedium {
     }
 }
 
-/// A file of a [`MemMedium`].
+/// A file of a [`MemFileSystem`].
 struct MemFile {
     disk: Arc<Mutex<Disk>>,
     id: FileId,
-    life: u64,
+    boot: u64,
 }
 
 impl SegmentFile for MemFile {
     fn length(&self) -> io::Result<u64> {
         let disk = self.disk.lock();
-        disk.check(self.life)?;
+        disk.check(self.boot)?;
         Ok(disk.files.get(&self.id).ok_or_else(|| missing("the file"))?.bytes.len() as u64)
     }
 
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
         let disk = self.disk.lock();
-        disk.check(self.life)?;
+        disk.check(self.boot)?;
         let bytes = &disk.files.get(&self.id).ok_or_else(|| missing("the file"))?.bytes;
         let from = bytes.len().min(offset as usize);
         let count = into.len().min(bytes.len() - from);
@@ -358,7 +358,7 @@ impl SegmentFile for MemFile {
 
     fn write_at(&self, offset: u64, parts: &mut [IoSlice<'_>]) -> io::Result<()> {
         let mut disk = self.disk.lock();
-        disk.check_write(self.life)?;
+        disk.check_write(self.boot)?;
         if disk.failing_writes > 0 {
             disk.failing_writes -= 1;
             return Err(io::Error::other("the write was told to fail"));
@@ -375,9 +375,9 @@ impl SegmentFile for MemFile {
         Ok(())
     }
 
-    fn prewrite(&self, from: u64, to: u64) -> io::Result<()> {
+    fn preallocate(&self, from: u64, to: u64) -> io::Result<()> {
         let mut disk = self.disk.lock();
-        disk.check_write(self.life)?;
+        disk.check_write(self.boot)?;
         let used: u64 = disk.files.values().map(|content| content.bytes.len() as u64).sum();
         if disk.capacity_bytes.is_some_and(|capacity| used + (to - from) > capacity) {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is full"));
@@ -390,7 +390,7 @@ impl SegmentFile for MemFile {
 
     fn sync(&self) -> io::Result<()> {
         let mut disk = self.disk.lock();
-        disk.check_write(self.life)?;
+        disk.check_write(self.boot)?;
         if disk.failing_syncs > 0 {
             disk.failing_syncs -= 1;
             return Err(io::Error::other("the sync was told to fail"));
@@ -404,37 +404,37 @@ impl SegmentFile for MemFile {
 mod tests {
     use super::*;
 
-    fn written(disk: &MemDisk) -> MemMedium {
-        let medium = disk.take().unwrap();
-        let file = medium.create("a").unwrap();
-        file.prewrite(0, 2048).unwrap();
+    fn written(disk: &MemDisk) -> MemFileSystem {
+        let fs = disk.try_lock().unwrap();
+        let file = fs.create("a").unwrap();
+        file.preallocate(0, 2048).unwrap();
         file.sync().unwrap();
-        medium.sync_directory().unwrap();
+        fs.sync_directory().unwrap();
         file.write_at(500, &mut [IoSlice::new(&[1; 20]), IoSlice::new(&[2; 20])]).unwrap();
-        medium
+        fs
     }
 
     #[test]
     fn each_unsynced_sector_keeps_the_new_bytes_or_the_old() {
         for kept in 0..2 {
             let disk = MemDisk::new();
-            let medium = written(&disk);
-            let mut asked = Vec::new();
+            let fs = written(&disk);
+            let mut candidates = Vec::new();
             disk.lose_power(|unsynced| {
-                asked.push(unsynced.clone());
+                candidates.push(unsynced.clone());
                 *unsynced == Unsynced::Sector { file: "a".into(), sector: kept }
             });
-            assert_eq!(asked.len(), 2);
+            assert_eq!(candidates.len(), 2);
             let bytes = disk.read("a").unwrap();
             assert_eq!((bytes[500] == 1, bytes[530] == 2), (kept == 0, kept == 1));
-            assert!(medium.names().is_err(), "who had the disk has lost it");
+            assert!(fs.names().is_err(), "who had the disk has lost it");
         }
     }
 
     #[test]
-    fn a_killed_process_leaves_everything_it_wrote_still_unsynced() {
+    fn kill_keeps_writes_but_leaves_them_unsynced() {
         let disk = MemDisk::new();
-        let _medium = written(&disk);
+        let _fs = written(&disk);
         disk.kill();
         assert_eq!(disk.read("a").unwrap()[530], 2);
         disk.lose_power(|_| false);
@@ -442,21 +442,21 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_name_takes_all_later_ones_with_it() {
+    fn lost_rename_loses_all_later_ones() {
         let disk = MemDisk::new();
-        let medium = written(&disk);
-        medium.rename("a", "b").unwrap();
-        medium.rename("b", "c").unwrap();
+        let fs = written(&disk);
+        fs.rename("a", "b").unwrap();
+        fs.rename("b", "c").unwrap();
         disk.lose_power(|unsynced| *unsynced == Unsynced::Name { change: 1 });
         assert_eq!(disk.files(), ["a"]);
     }
 
     #[test]
-    fn only_one_journal_has_the_disk() {
+    fn only_one_journal_can_lock_the_disk() {
         let disk = MemDisk::new();
-        let medium = disk.take().unwrap();
-        assert!(disk.take().is_none());
-        drop(medium);
-        assert!(disk.take().is_some());
+        let fs = disk.try_lock().unwrap();
+        assert!(disk.try_lock().is_none());
+        drop(fs);
+        assert!(disk.try_lock().is_some());
     }
 }

@@ -10,16 +10,16 @@
 //! **Invariant.** A caller waits for the disk in two cases only: it reads an entry that is not cached, or its records
 //! would outrun the prewritten space while more is being prepared.
 
-use super::medium::{Medium, SegmentFile};
-use super::record::Content;
+use super::medium::{FileSystem, SegmentFile};
+use super::record::RecordBody;
 use super::recover;
 use super::shared::Shared;
-use super::spares::RETRY;
-use super::state::{Lack, State};
+use super::spares::RETRY_INTERVAL;
+use super::state::{NoSpace, State};
 use super::writer::{Step, Writer};
-use super::{BatchNumber, Completion, GroupState, Journal, JournalOptions, JournalStatus, LogRecord, Mark};
+use super::{BatchNumber, Completion, GroupState, Journal, JournalOptions, JournalStatus, LogRecord, MetaRecord};
 use crate::error::StorageError;
-use crate::turns::Turns;
+use crate::turns::SchedSlice;
 use kvorum_api::GroupId;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::io::{Errno, pwritev};
@@ -38,7 +38,7 @@ const LOCK: &str = "lock";
 
 /// How long a synced batch waits for the next one, which names it as synced, before it gets a header that does. Until
 /// then rot in it would pass for a torn end (rule J1).
-const NAMED_AFTER: Duration = Duration::from_millis(10);
+const SYNC_MARKER_DELAY: Duration = Duration::from_millis(10);
 
 /// A journal in a directory. See the module.
 pub struct FileJournal {
@@ -52,7 +52,7 @@ struct Signals {
     /// Something was queued, or the journal stops.
     work: Condvar,
     /// Room was made, or could not be.
-    room: Condvar,
+    space: Condvar,
 }
 
 impl FileJournal {
@@ -62,12 +62,12 @@ impl FileJournal {
     /// Another process has it open; the disk refuses; or its bytes are not what was synced (then the file and the byte
     /// are named).
     pub fn open(dir: &Path, options: JournalOptions) -> Result<Arc<FileJournal>, StorageError> {
-        let medium = Directory::open(dir)?;
-        let writer = recover::open(Box::new(medium), options)?;
+        let fs = Directory::open(dir)?;
+        let writer = recover::open(Box::new(fs), options)?;
         let shared = writer.shared.clone();
-        let signals = Arc::new(Signals { shared, work: Condvar::new(), room: Condvar::new() });
-        let driven = signals.clone();
-        let thread = thread::Builder::new().name("journal".to_owned()).spawn(move || driven.run(writer));
+        let signals = Arc::new(Signals { shared, work: Condvar::new(), space: Condvar::new() });
+        let thread_signals = signals.clone();
+        let thread = thread::Builder::new().name("journal".to_owned()).spawn(move || thread_signals.run(writer));
         let thread = thread.map_err(|why| StorageError::io("start a thread", dir.display().to_string(), &why))?;
         Ok(Arc::new(FileJournal { signals, thread: Mutex::new(Some(thread)) }))
     }
@@ -76,8 +76,8 @@ impl FileJournal {
         &self.signals.shared
     }
 
-    fn submit(&self, group: GroupId, contents: Vec<Content>, done: Completion) -> Result<(), StorageError> {
-        self.shared().submit(group, contents, done, &|state, lack| self.wait_for_room(state, lack))?;
+    fn submit(&self, group: GroupId, contents: Vec<RecordBody>, done: Completion) -> Result<(), StorageError> {
+        self.shared().submit(group, contents, done, &|state, no_space| self.wait_for_space(state, no_space))?;
         self.wake();
         Ok(())
     }
@@ -89,19 +89,19 @@ impl FileJournal {
         }
     }
 
-    fn wait_for_room(&self, state: &mut MutexGuard<'_, State>, lack: Lack) -> Result<(), StorageError> {
+    fn wait_for_space(&self, state: &mut MutexGuard<'_, State>, no_space: NoSpace) -> Result<(), StorageError> {
         let is_writer =
             self.thread.lock().as_ref().is_some_and(|writer| writer.thread().id() == thread::current().id());
-        if let Some(why) = &state.room.full {
+        if let Some(why) = &state.space.full {
             return Err(StorageError::DiskFull(why.clone()));
         }
         if is_writer {
             // A completion that appends: the thread that would make room is this one.
             return Err(StorageError::DiskFull("no prewritten segment is ready".to_owned()));
         }
-        state.room.spares_wanted = state.room.spares_wanted.max(lack.spares);
+        state.space.spares_wanted = state.space.spares_wanted.max(no_space.spares);
         self.signals.work.notify_one();
-        if self.signals.room.wait_for(state, RETRY).timed_out() {
+        if self.signals.space.wait_for(state, RETRY_INTERVAL).timed_out() {
             // A disk that stalls must not hold the caller: the queue is full of bytes, which is what the limit is for.
             return Err(StorageError::DiskFull("the disk does not keep up, no prewritten segment is ready".to_owned()));
         }
@@ -111,18 +111,18 @@ impl FileJournal {
 
 impl Signals {
     fn run(&self, mut writer: Writer) {
-        let (mut turns, mut records) = (Turns::default(), 0);
+        let (mut sched, mut records) = (SchedSlice::default(), 0);
         loop {
             match writer.unsynced() {
-                0 => turns.begin(records),
+                0 => sched.before_batch(records),
                 written => records = written,
             }
             let step = writer.step();
             if step == Step::Idle && self.shared.state.lock().check_open().is_ok() {
                 writer.prepare(false);
             }
-            let is_short = writer.is_short_of_spares();
-            self.room.notify_all();
+            let needs_spares = writer.needs_spares();
+            self.space.notify_all();
             let mut state = self.shared.state.lock();
             if state.poisoned.is_some() {
                 while !state.is_stopped {
@@ -130,20 +130,20 @@ impl Signals {
                 }
                 break;
             }
-            let is_asked = state.is_due() || state.room.spares_wanted > 0 && !state.is_stopped;
-            if step == Step::Synced && !is_asked && !is_short && !writer.has_more() && !state.is_stopped {
-                self.work.wait_for(&mut state, NAMED_AFTER);
+            let has_work = state.is_due() || state.space.spares_wanted > 0 && !state.is_stopped;
+            if step == Step::Synced && !has_work && !needs_spares && !writer.has_more() && !state.is_stopped {
+                self.work.wait_for(&mut state, SYNC_MARKER_DELAY);
             }
-            if step != Step::Idle || is_asked {
+            if step != Step::Idle || has_work {
                 continue;
             }
             if state.is_stopped {
                 break;
             }
-            match (is_short, &state.room.full) {
+            match (needs_spares, &state.space.full) {
                 (true, None) => {}
                 (true, Some(_)) => {
-                    self.work.wait_for(&mut state, RETRY);
+                    self.work.wait_for(&mut state, RETRY_INTERVAL);
                 }
                 (false, _) => self.work.wait(&mut state),
             }
@@ -151,22 +151,22 @@ impl Signals {
         writer.finish();
         drop(writer);
         self.shared.release();
-        self.room.notify_all();
+        self.space.notify_all();
     }
 }
 
 impl Journal for FileJournal {
     fn append(&self, group: GroupId, entries: Vec<LogRecord>, done: Completion) -> Result<(), StorageError> {
         if entries.is_empty() {
-            self.shared().submit_nothing(group, done)?;
+            self.shared().submit_empty(group, done)?;
             self.wake();
             return Ok(());
         }
-        self.submit(group, entries.into_iter().map(Content::Entry).collect(), done)
+        self.submit(group, entries.into_iter().map(RecordBody::Entry).collect(), done)
     }
 
-    fn mark(&self, group: GroupId, mark: Mark, done: Completion) -> Result<(), StorageError> {
-        self.submit(group, vec![Content::Mark(mark)], done)
+    fn append_meta(&self, group: GroupId, mark: MetaRecord, done: Completion) -> Result<(), StorageError> {
+        self.submit(group, vec![RecordBody::Meta(mark)], done)
     }
 
     fn entries(&self, group: GroupId, range: Range<u64>, bytes_max: usize) -> Result<Vec<LogRecord>, StorageError> {
@@ -250,7 +250,7 @@ impl Directory {
     }
 }
 
-impl Medium for Directory {
+impl FileSystem for Directory {
     fn names(&self) -> io::Result<Vec<String>> {
         let names = std::fs::read_dir(&self.path)?;
         names.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
@@ -259,12 +259,12 @@ impl Medium for Directory {
     fn open(&self, name: &str) -> io::Result<Arc<dyn SegmentFile>> {
         let file = OpenOptions::new().read(true).write(true).open(self.path.join(name))?;
         let length = AtomicU64::new(file.metadata()?.len());
-        Ok(Arc::new(Prewritten { file, length }))
+        Ok(Arc::new(PreallocatedFile { file, length }))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn SegmentFile>> {
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(self.path.join(name))?;
-        Ok(Arc::new(Prewritten { file, length: AtomicU64::new(0) }))
+        Ok(Arc::new(PreallocatedFile { file, length: AtomicU64::new(0) }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -295,7 +295,7 @@ const ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
 /// Has writes of a file go to the disk past the kernel's cache, or no more.
 #[cfg(target_os = "linux")]
-fn go_direct(file: &File, is_direct: bool) -> io::Result<()> {
+fn set_direct_io(file: &File, is_direct: bool) -> io::Result<()> {
     use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
     let mut flags = fcntl_getfl(file)?;
     flags.set(OFlags::DIRECT, is_direct);
@@ -304,14 +304,14 @@ fn go_direct(file: &File, is_direct: bool) -> io::Result<()> {
 
 /// Elsewhere they always go through it.
 #[cfg(not(target_os = "linux"))]
-fn go_direct(_: &File, is_direct: bool) -> io::Result<()> {
+fn set_direct_io(_: &File, is_direct: bool) -> io::Result<()> {
     if is_direct { Err(io::ErrorKind::Unsupported.into()) } else { Ok(()) }
 }
 
 fn write_zeros(file: &File, from: u64, to: u64) -> io::Result<()> {
-    let room = vec![0; ZEROS_BYTES + PAGE_BYTES];
+    let buffer = vec![0; ZEROS_BYTES + PAGE_BYTES];
     // The disk fetches them itself, from where a page begins.
-    let zeros = &room[room.as_ptr().align_offset(PAGE_BYTES)..][..ZEROS_BYTES];
+    let zeros = &buffer[buffer.as_ptr().align_offset(PAGE_BYTES)..][..ZEROS_BYTES];
     let mut at = from;
     while at < to {
         let count = zeros.len().min((to - at) as usize);
@@ -322,14 +322,14 @@ fn write_zeros(file: &File, from: u64, to: u64) -> io::Result<()> {
 }
 
 /// A file that is written only where it was prewritten.
-struct Prewritten {
+struct PreallocatedFile {
     file: File,
     /// Its length in bytes. Not asked for again: a file system that has shown the time of the last change notes the
     /// next one exactly, which costs some of them a write more at every sync.
     length: AtomicU64,
 }
 
-impl SegmentFile for Prewritten {
+impl SegmentFile for PreallocatedFile {
     fn length(&self) -> io::Result<u64> {
         Ok(self.length.load(Ordering::Acquire))
     }
@@ -370,11 +370,11 @@ impl SegmentFile for Prewritten {
         Ok(())
     }
 
-    fn prewrite(&self, from: u64, to: u64) -> io::Result<()> {
+    fn preallocate(&self, from: u64, to: u64) -> io::Result<()> {
         // Past the kernel's cache where the file system can: zeros would only take the place of something of use, and a
         // page costs more there than on the disk.
-        let written = go_direct(&self.file, true).and_then(|()| write_zeros(&self.file, from, to));
-        go_direct(&self.file, false)?;
+        let written = set_direct_io(&self.file, true).and_then(|()| write_zeros(&self.file, from, to));
+        set_direct_io(&self.file, false)?;
         match written {
             Err(why) if matches!(why.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {
                 write_zeros(&self.file, from, to)?;

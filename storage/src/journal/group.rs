@@ -20,7 +20,7 @@ pub(super) struct Ticket(pub(super) u64);
 
 /// Where a synced record lies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct RecordLocation {
     pub(super) epoch: Epoch,
     pub(super) offset: u32,
     /// Bytes of the whole record, padding included.
@@ -30,17 +30,17 @@ pub(super) struct Place {
 
 /// How far a record has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(super) enum SyncState {
     /// Queued, perhaps written, not synced.
     Pending(Ticket),
-    Synced(Place),
+    Synced(RecordLocation),
 }
 
-impl Stage {
-    pub(super) fn place(self) -> Option<Place> {
+impl SyncState {
+    pub(super) fn location(self) -> Option<RecordLocation> {
         match self {
-            Stage::Pending(_) => None,
-            Stage::Synced(place) => Some(place),
+            SyncState::Pending(_) => None,
+            SyncState::Synced(location) => Some(location),
         }
     }
 }
@@ -49,7 +49,7 @@ impl Stage {
 #[derive(Clone, Debug)]
 pub(super) struct Slot {
     pub(super) term: u64,
-    pub(super) stage: Stage,
+    pub(super) sync_state: SyncState,
     pub(super) payload_bytes: u32,
     /// Always there while pending; afterwards as long as the cache has room.
     pub(super) payload: Option<Bytes>,
@@ -57,30 +57,30 @@ pub(super) struct Slot {
 
 /// The newest mark of one kind.
 #[derive(Clone, Debug)]
-pub(super) struct Newest {
+pub(super) struct LatestMeta {
     pub(super) bytes: Bytes,
-    pub(super) stage: Stage,
+    pub(super) sync_state: SyncState,
 }
 
 /// The kinds of marks of which the newest is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum MarkKind {
+pub(super) enum MetaRecordKind {
     Vote,
     Committed,
     Purged,
     Installing,
-    Note,
+    NodeState,
     Replica,
 }
 
-impl MarkKind {
-    pub(super) const ALL: [MarkKind; 6] = [
-        MarkKind::Vote,
-        MarkKind::Committed,
-        MarkKind::Purged,
-        MarkKind::Installing,
-        MarkKind::Note,
-        MarkKind::Replica,
+impl MetaRecordKind {
+    pub(super) const ALL: [MetaRecordKind; 6] = [
+        MetaRecordKind::Vote,
+        MetaRecordKind::Committed,
+        MetaRecordKind::Purged,
+        MetaRecordKind::Installing,
+        MetaRecordKind::NodeState,
+        MetaRecordKind::Replica,
     ];
 }
 
@@ -95,8 +95,8 @@ pub(super) struct Span {
 
 /// One group.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Group {
-    marks: [Option<Newest>; 6],
+pub(super) struct GroupLog {
+    meta: [Option<LatestMeta>; 6],
     pub(super) purged_index: Option<u64>,
     /// Index of the front of `entries`.
     first: u64,
@@ -105,31 +105,31 @@ pub(super) struct Group {
     spans: Vec<Span>,
 }
 
-impl Group {
+impl GroupLog {
     pub(super) fn state(&self) -> GroupState {
-        let bytes = |kind| self.newest(kind).map(|newest| newest.bytes.clone());
+        let bytes = |kind| self.latest(kind).map(|latest| latest.bytes.clone());
         GroupState {
-            vote: bytes(MarkKind::Vote),
-            committed: bytes(MarkKind::Committed),
-            purged: self.purged_index.zip(bytes(MarkKind::Purged)),
+            vote: bytes(MetaRecordKind::Vote),
+            committed: bytes(MetaRecordKind::Committed),
+            purged: self.purged_index.zip(bytes(MetaRecordKind::Purged)),
             entries: self.range(),
-            installing: bytes(MarkKind::Installing),
-            note: bytes(MarkKind::Note),
-            replica: bytes(MarkKind::Replica).map(|id| super::record::be_u64(&id)),
+            installing: bytes(MetaRecordKind::Installing),
+            node_state: bytes(MetaRecordKind::NodeState),
+            replica: bytes(MetaRecordKind::Replica).map(|id| super::record::be_u64(&id)),
         }
     }
 
     /// Nothing is known of it.
     pub(super) fn is_empty(&self) -> bool {
-        self.entries.is_empty() && self.marks.iter().all(Option::is_none)
+        self.entries.is_empty() && self.meta.iter().all(Option::is_none)
     }
 
-    pub(super) fn newest(&self, kind: MarkKind) -> Option<&Newest> {
-        self.marks[kind as usize].as_ref()
+    pub(super) fn latest(&self, kind: MetaRecordKind) -> Option<&LatestMeta> {
+        self.meta[kind as usize].as_ref()
     }
 
-    pub(super) fn newest_mut(&mut self, kind: MarkKind) -> &mut Option<Newest> {
-        &mut self.marks[kind as usize]
+    pub(super) fn latest_mut(&mut self, kind: MetaRecordKind) -> &mut Option<LatestMeta> {
+        &mut self.meta[kind as usize]
     }
 
     /// First and last index.
@@ -181,49 +181,49 @@ impl Group {
         &self.spans
     }
 
-    /// Notes that an entry of this group now lies at `place`.
-    pub(super) fn hold(&mut self, index: u64, place: Place) {
-        let position = self.spans.iter().rposition(|span| span.epoch == place.epoch).unwrap_or_else(|| {
-            self.spans.push(Span { epoch: place.epoch, entries: 0, bytes: 0, index_max: index });
+    /// Notes that an entry of this group now lies at `location`.
+    pub(super) fn hold(&mut self, index: u64, location: RecordLocation) {
+        let position = self.spans.iter().rposition(|span| span.epoch == location.epoch).unwrap_or_else(|| {
+            self.spans.push(Span { epoch: location.epoch, entries: 0, bytes: 0, index_max: index });
             self.spans.len() - 1
         });
         let span = &mut self.spans[position];
         span.entries += 1;
-        span.bytes += u64::from(place.bytes);
+        span.bytes += u64::from(location.bytes);
         span.index_max = span.index_max.max(index);
     }
 
-    /// Notes that an entry that lay at `place` is gone.
-    pub(super) fn release(&mut self, place: Place) {
-        let position = self.spans.iter().position(|span| span.epoch == place.epoch);
+    /// Notes that an entry that lay at `location` is gone.
+    pub(super) fn release(&mut self, location: RecordLocation) {
+        let position = self.spans.iter().position(|span| span.epoch == location.epoch);
         let position = position.expect("a released entry was held");
         let span = &mut self.spans[position];
         span.entries -= 1;
-        span.bytes -= u64::from(place.bytes);
+        span.bytes -= u64::from(location.bytes);
         if span.entries == 0 {
             self.spans.remove(position);
         }
     }
 
     /// Indexes and places of the entries that `epoch` holds.
-    pub(super) fn held_by(&self, epoch: Epoch) -> Vec<(u64, Place)> {
+    pub(super) fn entries_in(&self, epoch: Epoch) -> Vec<(u64, RecordLocation)> {
         if !self.spans.iter().any(|span| span.epoch == epoch) {
             return Vec::new();
         }
-        let places = self.entries.iter().zip(self.first..);
-        places
-            .filter_map(|(slot, index)| Some((index, slot.stage.place()?)))
+        let locations = self.entries.iter().zip(self.first..);
+        locations
+            .filter_map(|(slot, index)| Some((index, slot.sync_state.location()?)))
             .filter(|(_, p)| p.epoch == epoch)
             .collect()
     }
 
     /// The ticket of the youngest record of this group that is not synced.
     pub(super) fn last_pending(&self) -> Option<Ticket> {
-        let marks = self.marks.iter().flatten().map(|newest| newest.stage);
-        let stages = marks.chain(self.entries.back().map(|slot| slot.stage));
-        let pending = stages.filter_map(|stage| match stage {
-            Stage::Pending(ticket) => Some(ticket),
-            Stage::Synced(_) => None,
+        let meta = self.meta.iter().flatten().map(|latest| latest.sync_state);
+        let sync_states = meta.chain(self.entries.back().map(|slot| slot.sync_state));
+        let pending = sync_states.filter_map(|sync_state| match sync_state {
+            SyncState::Pending(ticket) => Some(ticket),
+            SyncState::Synced(_) => None,
         });
         pending.max()
     }
@@ -234,11 +234,11 @@ mod tests {
     use super::*;
 
     fn pending(ticket: u64) -> Slot {
-        Slot { term: 1, stage: Stage::Pending(Ticket(ticket)), payload_bytes: 0, payload: Some(Bytes::new()) }
+        Slot { term: 1, sync_state: SyncState::Pending(Ticket(ticket)), payload_bytes: 0, payload: Some(Bytes::new()) }
     }
 
-    fn group(first: u64, last: u64) -> Group {
-        let mut group = Group::default();
+    fn group(first: u64, last: u64) -> GroupLog {
+        let mut group = GroupLog::default();
         for index in first..=last {
             group.push(index, pending(index));
         }
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_purge_the_log_continues_behind_it() {
+    fn log_continues_after_the_purged_index() {
         let mut log = group(0, 3);
         assert_eq!(log.take_through(u64::MAX).len(), 4);
         log.purged_index = Some(90);
@@ -270,14 +270,14 @@ mod tests {
     #[test]
     fn spans_count_what_a_segment_holds() {
         let mut log = group(1, 2);
-        let place = |epoch| Place { epoch: Epoch(epoch), offset: 0, bytes: 64, batch: BatchNumber(1) };
-        log.hold(1, place(1));
-        log.hold(2, place(1));
-        log.hold(3, place(2));
+        let location = |epoch| RecordLocation { epoch: Epoch(epoch), offset: 0, bytes: 64, batch: BatchNumber(1) };
+        log.hold(1, location(1));
+        log.hold(2, location(1));
+        log.hold(3, location(2));
         assert_eq!(log.spans()[0].index_max, 2);
-        log.release(place(1));
+        log.release(location(1));
         assert_eq!((log.spans()[0].entries, log.spans()[0].bytes), (1, 64));
-        log.release(place(1));
+        log.release(location(1));
         assert_eq!(log.spans().len(), 1);
     }
 }

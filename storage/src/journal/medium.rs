@@ -12,7 +12,7 @@ use std::io::{self, IoSlice};
 use std::sync::Arc;
 
 /// A directory of files that this journal alone may touch.
-pub(super) trait Medium: Send {
+pub(super) trait FileSystem: Send {
     /// Names of all files, in any order.
     fn names(&self) -> io::Result<Vec<String>>;
 
@@ -48,7 +48,7 @@ pub(super) trait SegmentFile: Send + Sync {
     fn write_at(&self, offset: u64, parts: &mut [IoSlice<'_>]) -> io::Result<()>;
 
     /// Gives the bytes from `from` to `to` real blocks full of zeros. The file ends at `from`.
-    fn prewrite(&self, from: u64, to: u64) -> io::Result<()>;
+    fn preallocate(&self, from: u64, to: u64) -> io::Result<()>;
 
     /// Makes everything written so far survive.
     fn sync(&self) -> io::Result<()>;

@@ -7,12 +7,12 @@
 //! **Invariant.** No thread, no clock but tokio's, no chance: the same calls give the same bytes.
 
 use super::disk::MemDisk;
-use super::record::Content;
+use super::record::RecordBody;
 use super::recover;
 use super::shared::Shared;
-use super::state::{Lack, State};
+use super::state::{NoSpace, State};
 use super::writer::{Step, Writer};
-use super::{BatchNumber, Completion, GroupState, Journal, JournalOptions, JournalStatus, LogRecord, Mark};
+use super::{BatchNumber, Completion, GroupState, Journal, JournalOptions, JournalStatus, LogRecord, MetaRecord};
 use crate::error::StorageError;
 use kvorum_api::GroupId;
 use parking_lot::{MutexGuard, ReentrantMutex};
@@ -52,11 +52,11 @@ impl MemJournal {
     }
 
     fn make(disk: MemDisk, options: JournalOptions, is_stepped: bool) -> Result<Arc<MemJournal>, StorageError> {
-        let Some(medium) = disk.take() else {
+        let Some(fs) = disk.try_lock() else {
             let why = "another journal has it open".to_owned();
             return Err(StorageError::Io { operation: "lock", path: "memory".into(), why });
         };
-        let writer = recover::open(Box::new(medium), options)?;
+        let writer = recover::open(Box::new(fs), options)?;
         let shared = writer.shared.clone();
         Ok(Arc::new(MemJournal { shared, writer: ReentrantMutex::new(RefCell::new(Some(writer))), disk, is_stepped }))
     }
@@ -70,15 +70,15 @@ impl MemJournal {
     /// Does the next thing: writes what is queued as one batch, or syncs the batch that was written and tells
     /// everybody. A stalled disk does not sync.
     pub fn step(&self) -> Step {
-        let owned = self.writer.lock();
+        let guard = self.writer.lock();
         // A completion that comes back here leaves the work to whoever told it.
-        let Ok(mut borrowed) = owned.try_borrow_mut() else { return Step::Idle };
+        let Ok(mut borrowed) = guard.try_borrow_mut() else { return Step::Idle };
         let Some(writer) = borrowed.as_mut() else { return Step::Idle };
         if writer.unsynced() > 0 && self.disk.is_stalled() {
             return Step::Idle;
         }
         let step = writer.step();
-        if step == Step::Idle && writer.is_short_of_spares() {
+        if step == Step::Idle && writer.needs_spares() {
             writer.prepare(false);
         }
         step
@@ -89,8 +89,8 @@ impl MemJournal {
         while self.step() != Step::Idle {}
     }
 
-    fn submit(&self, group: GroupId, contents: Vec<Content>, done: Completion) -> Result<(), StorageError> {
-        self.shared.submit(group, contents, done, &|state, lack| self.make_room(state, lack))?;
+    fn submit(&self, group: GroupId, contents: Vec<RecordBody>, done: Completion) -> Result<(), StorageError> {
+        self.shared.submit(group, contents, done, &|state, no_space| self.make_space(state, no_space))?;
         self.drive();
         Ok(())
     }
@@ -101,19 +101,19 @@ impl MemJournal {
         }
     }
 
-    fn make_room(&self, state: &mut MutexGuard<'_, State>, lack: Lack) -> Result<(), StorageError> {
-        state.room.spares_wanted = lack.spares;
+    fn make_space(&self, state: &mut MutexGuard<'_, State>, no_space: NoSpace) -> Result<(), StorageError> {
+        state.space.spares_wanted = no_space.spares;
         MutexGuard::unlocked(state, || {
-            let owned = self.writer.lock();
-            if let Ok(mut borrowed) = owned.try_borrow_mut() {
+            let guard = self.writer.lock();
+            if let Ok(mut borrowed) = guard.try_borrow_mut() {
                 borrowed.iter_mut().for_each(|writer| writer.prepare(false));
             }
         });
-        if state.room.spares >= lack.spares {
+        if state.space.spares >= no_space.spares {
             return Ok(());
         }
-        state.room.spares_wanted = 0;
-        let why = state.room.full.clone();
+        state.space.spares_wanted = 0;
+        let why = state.space.full.clone();
         Err(StorageError::DiskFull(why.unwrap_or_else(|| "no prewritten segment is ready".to_owned())))
     }
 }
@@ -121,15 +121,15 @@ impl MemJournal {
 impl Journal for MemJournal {
     fn append(&self, group: GroupId, entries: Vec<LogRecord>, done: Completion) -> Result<(), StorageError> {
         if entries.is_empty() {
-            self.shared.submit_nothing(group, done)?;
+            self.shared.submit_empty(group, done)?;
             self.drive();
             return Ok(());
         }
-        self.submit(group, entries.into_iter().map(Content::Entry).collect(), done)
+        self.submit(group, entries.into_iter().map(RecordBody::Entry).collect(), done)
     }
 
-    fn mark(&self, group: GroupId, mark: Mark, done: Completion) -> Result<(), StorageError> {
-        self.submit(group, vec![Content::Mark(mark)], done)
+    fn append_meta(&self, group: GroupId, mark: MetaRecord, done: Completion) -> Result<(), StorageError> {
+        self.submit(group, vec![RecordBody::Meta(mark)], done)
     }
 
     fn entries(&self, group: GroupId, range: Range<u64>, bytes_max: usize) -> Result<Vec<LogRecord>, StorageError> {
@@ -169,8 +169,8 @@ impl Journal for MemJournal {
     fn stop(&self) {
         self.shared.state.lock().is_stopped = true;
         self.run();
-        let owned = self.writer.lock();
-        let Some(mut writer) = owned.try_borrow_mut().ok().and_then(|mut borrowed| borrowed.take()) else { return };
+        let guard = self.writer.lock();
+        let Some(mut writer) = guard.try_borrow_mut().ok().and_then(|mut borrowed| borrowed.take()) else { return };
         if writer.unsynced() > 0 {
             writer.poison(&StorageError::Stopped);
         }

@@ -76,7 +76,7 @@ pub struct LogRecord {
 
 /// Something of a group of which only the newest counts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Mark {
+pub enum MetaRecord {
     /// For whom and in which term this replica voted.
     Vote(Bytes),
     /// How far the group has committed, as this replica knew it. With `Completion::None` it asks for no sync of its
@@ -91,7 +91,7 @@ pub enum Mark {
     },
     /// Every entry after `index` is void (`None`: all of them).
     TruncatedAfter(Option<u64>),
-    /// A snapshot installation has begun; it is open until [`Mark::InstallDone`].
+    /// A snapshot installation has begun; it is open until [`MetaRecord::InstallDone`].
     InstallBegin(Bytes),
     /// The installation that was open is complete. The log continues after `index`.
     InstallDone,
@@ -100,7 +100,7 @@ pub enum Mark {
     /// Whose log, vote and rows the group's data are: the replica's id, before anything else of it.
     Replica(u64),
     /// A note of the owner's own, under [`NODE_GROUP`]: what the node must remember about its peers and its clock.
-    Note(Bytes),
+    NodeState(Bytes),
 }
 
 /// The group under which a node keeps its own notes. It has no entries.
@@ -133,7 +133,7 @@ pub struct GroupState {
     /// An installation that was begun and not finished.
     pub installing: Option<Bytes>,
     /// Newest note.
-    pub note: Option<Bytes>,
+    pub node_state: Option<Bytes>,
     /// Whose data it is, if that was said.
     pub replica: Option<u64>,
 }
@@ -177,7 +177,7 @@ pub trait Journal: Send + Sync + 'static {
     ///
     /// # Errors
     /// As [`Journal::append`].
-    fn mark(&self, group: GroupId, mark: Mark, done: Completion) -> Result<(), StorageError>;
+    fn append_meta(&self, group: GroupId, meta: MetaRecord, done: Completion) -> Result<(), StorageError>;
 
     /// Entries with indexes in `range`, from its start, until `bytes_max` is reached (at least one if there is one).
     ///

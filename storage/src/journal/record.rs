@@ -28,7 +28,7 @@
 //!
 //! **Invariant.** Decoding any bytes gives a record that was written, or says why not; it never panics.
 
-use super::{LogRecord, Mark};
+use super::{LogRecord, MetaRecord};
 use bytes::{BufMut, Bytes};
 use kvorum_api::GroupId;
 use std::io::IoSlice;
@@ -49,25 +49,25 @@ const TRUNCATED_AFTER: u8 = 6;
 const INSTALL_BEGIN: u8 = 7;
 const INSTALL_DONE: u8 = 8;
 const REPLICA_REMOVED: u8 = 9;
-const NOTE: u8 = 10;
+const NODE_STATE: u8 = 10;
 const REPLICA: u8 = 11;
 
 /// What one record says about its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Content {
+pub(super) enum RecordBody {
     /// An entry that follows the group's last one.
     Entry(LogRecord),
     /// An entry that an older segment held and that stands here again; younger entries may come before it.
     EntryCopy(LogRecord),
     /// Anything of which only the newest counts.
-    Mark(Mark),
+    Meta(MetaRecord),
 }
 
 /// A record as read back.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Decoded {
+pub(super) struct DecodedRecord {
     pub(super) group: GroupId,
-    pub(super) content: Content,
+    pub(super) content: RecordBody,
     /// Bytes it takes, padding included.
     pub(super) total: usize,
 }
@@ -82,24 +82,24 @@ pub(super) enum BadRecord {
     /// The checksum is right, but the kind is of a later format.
     Kind(u8),
     /// The checksum is right, but the fixed part is not complete.
-    Shape,
+    Incomplete,
 }
 
 impl BadRecord {
-    pub(super) fn why(self) -> &'static str {
+    pub(super) fn reason(self) -> &'static str {
         match self {
             BadRecord::Short => "a record is cut short",
             BadRecord::Checksum => "the checksum of a record does not match",
             BadRecord::Kind(_) => "a record is of an unknown kind",
-            BadRecord::Shape => "a record is incomplete",
+            BadRecord::Incomplete => "a record is incomplete",
         }
     }
 }
 
 /// Bytes a record takes in a segment, padding included.
-pub(super) fn total_bytes(content: &Content) -> usize {
-    let shape = Shape::of(content);
-    padded(HEADER_BYTES + shape.fixed_bytes + shape.payload.len())
+pub(super) fn total_bytes(content: &RecordBody) -> usize {
+    let layout = RecordLayout::of(content);
+    padded(HEADER_BYTES + layout.fixed_bytes + layout.payload.len())
 }
 
 fn padded(bytes: usize) -> usize {
@@ -107,21 +107,21 @@ fn padded(bytes: usize) -> usize {
 }
 
 /// What is written for a content: kind, fixed part, payload.
-struct Shape<'a> {
+struct RecordLayout<'a> {
     kind: u8,
     fixed: [u8; 16],
     fixed_bytes: usize,
     payload: &'a Bytes,
 }
 
-static NOTHING: Bytes = Bytes::new();
+static EMPTY: Bytes = Bytes::new();
 
-impl<'a> Shape<'a> {
-    fn of(content: &'a Content) -> Self {
+impl<'a> RecordLayout<'a> {
+    fn of(content: &'a RecordBody) -> Self {
         match content {
-            Content::Entry(record) => Shape::entry(ENTRY, record),
-            Content::EntryCopy(record) => Shape::entry(ENTRY_COPY, record),
-            Content::Mark(mark) => Shape::mark(mark),
+            RecordBody::Entry(record) => RecordLayout::entry(ENTRY, record),
+            RecordBody::EntryCopy(record) => RecordLayout::entry(ENTRY_COPY, record),
+            RecordBody::Meta(meta) => RecordLayout::meta(meta),
         }
     }
 
@@ -129,33 +129,33 @@ impl<'a> Shape<'a> {
         let mut fixed = [0; 16];
         fixed[..8].copy_from_slice(&record.index.to_be_bytes());
         fixed[8..].copy_from_slice(&record.term.to_be_bytes());
-        Shape { kind, fixed, fixed_bytes: 16, payload: &record.payload }
+        RecordLayout { kind, fixed, fixed_bytes: 16, payload: &record.payload }
     }
 
-    fn mark(mark: &'a Mark) -> Self {
-        let bare = |kind, payload| Shape { kind, fixed: [0; 16], fixed_bytes: 0, payload };
-        match mark {
-            Mark::Vote(bytes) => bare(VOTE, bytes),
-            Mark::Committed(bytes) => bare(COMMITTED, bytes),
-            Mark::Purged { index, log_id } => {
+    fn meta(meta: &'a MetaRecord) -> Self {
+        let bare = |kind, payload| RecordLayout { kind, fixed: [0; 16], fixed_bytes: 0, payload };
+        match meta {
+            MetaRecord::Vote(bytes) => bare(VOTE, bytes),
+            MetaRecord::Committed(bytes) => bare(COMMITTED, bytes),
+            MetaRecord::Purged { index, log_id } => {
                 let mut fixed = [0; 16];
                 fixed[..8].copy_from_slice(&index.to_be_bytes());
-                Shape { kind: PURGED, fixed, fixed_bytes: 8, payload: log_id }
+                RecordLayout { kind: PURGED, fixed, fixed_bytes: 8, payload: log_id }
             }
-            Mark::TruncatedAfter(last) => {
+            MetaRecord::TruncatedAfter(last) => {
                 let mut fixed = [0; 16];
                 fixed[0] = u8::from(last.is_some());
                 fixed[1..9].copy_from_slice(&last.unwrap_or(0).to_be_bytes());
-                Shape { kind: TRUNCATED_AFTER, fixed, fixed_bytes: 9, payload: &NOTHING }
+                RecordLayout { kind: TRUNCATED_AFTER, fixed, fixed_bytes: 9, payload: &EMPTY }
             }
-            Mark::InstallBegin(bytes) => bare(INSTALL_BEGIN, bytes),
-            Mark::InstallDone => bare(INSTALL_DONE, &NOTHING),
-            Mark::ReplicaRemoved => bare(REPLICA_REMOVED, &NOTHING),
-            Mark::Note(bytes) => bare(NOTE, bytes),
-            Mark::Replica(id) => {
+            MetaRecord::InstallBegin(bytes) => bare(INSTALL_BEGIN, bytes),
+            MetaRecord::InstallDone => bare(INSTALL_DONE, &EMPTY),
+            MetaRecord::ReplicaRemoved => bare(REPLICA_REMOVED, &EMPTY),
+            MetaRecord::NodeState(bytes) => bare(NODE_STATE, bytes),
+            MetaRecord::Replica(id) => {
                 let mut fixed = [0; 16];
                 fixed[..8].copy_from_slice(&id.to_be_bytes());
-                Shape { kind: REPLICA, fixed, fixed_bytes: 8, payload: &NOTHING }
+                RecordLayout { kind: REPLICA, fixed, fixed_bytes: 8, payload: &EMPTY }
             }
         }
     }
@@ -163,14 +163,14 @@ impl<'a> Shape<'a> {
 
 /// The bytes of one batch on their way to the disk: small parts copied together, large payloads where they lie.
 #[derive(Debug, Default)]
-pub(super) struct Parts {
+pub(super) struct BatchBuffer {
     small: Vec<u8>,
     /// Large payloads and the position in `small` before which each belongs.
     large: Vec<(usize, Bytes)>,
     large_bytes: usize,
 }
 
-impl Parts {
+impl BatchBuffer {
     pub(super) fn clear(&mut self) {
         self.small.clear();
         self.large.clear();
@@ -194,22 +194,22 @@ impl Parts {
     }
 
     /// Appends a record and its padding.
-    pub(super) fn put_record(&mut self, group: GroupId, content: &Content, seed: u32) {
-        let shape = Shape::of(content);
-        let length = shape.fixed_bytes + shape.payload.len();
+    pub(super) fn put_record(&mut self, group: GroupId, content: &RecordBody, seed: u32) {
+        let layout = RecordLayout::of(content);
+        let length = layout.fixed_bytes + layout.payload.len();
         let start = self.small.len();
         self.small.put_u32(u32::try_from(length).expect("a record fits into a segment"));
         self.small.put_u32(0);
         self.small.put_u64(group.0);
-        self.small.put_u8(shape.kind);
-        self.small.put_slice(&shape.fixed[..shape.fixed_bytes]);
-        let checksum = checksum(seed, &self.small[start..], shape.payload);
+        self.small.put_u8(layout.kind);
+        self.small.put_slice(&layout.fixed[..layout.fixed_bytes]);
+        let checksum = checksum(seed, &self.small[start..], layout.payload);
         self.small[start + 4..start + 8].copy_from_slice(&checksum.to_be_bytes());
-        if shape.payload.len() >= LARGE_BYTES {
-            self.large.push((self.small.len(), shape.payload.clone()));
-            self.large_bytes += shape.payload.len();
+        if layout.payload.len() >= LARGE_BYTES {
+            self.large.push((self.small.len(), layout.payload.clone()));
+            self.large_bytes += layout.payload.len();
         } else {
-            self.small.put_slice(shape.payload);
+            self.small.put_slice(layout.payload);
         }
         let padding = padded(HEADER_BYTES + length) - HEADER_BYTES - length;
         self.small.put_bytes(0, padding);
@@ -239,7 +239,7 @@ fn checksum(seed: u32, head: &[u8], payload: &[u8]) -> u32 {
 }
 
 /// Reads the record at the start of `bytes`; its payload shares their memory.
-pub(super) fn decode(bytes: &Bytes, seed: u32) -> Result<Decoded, BadRecord> {
+pub(super) fn decode(bytes: &Bytes, seed: u32) -> Result<DecodedRecord, BadRecord> {
     let total = peek_total(bytes)?;
     if bytes.len() < total {
         return Err(BadRecord::Short);
@@ -250,7 +250,7 @@ pub(super) fn decode(bytes: &Bytes, seed: u32) -> Result<Decoded, BadRecord> {
         return Err(BadRecord::Checksum);
     }
     let content = content(bytes[16], &body)?;
-    Ok(Decoded { group: GroupId(be_u64(&bytes[8..16])), content, total })
+    Ok(DecodedRecord { group: GroupId(be_u64(&bytes[8..16])), content, total })
 }
 
 /// Bytes the record at the start of `bytes` claims to take, padding included.
@@ -261,37 +261,39 @@ pub(super) fn peek_total(bytes: &[u8]) -> Result<usize, BadRecord> {
     Ok(padded(HEADER_BYTES + be_u32(&bytes[..4]) as usize))
 }
 
-fn content(kind: u8, body: &Bytes) -> Result<Content, BadRecord> {
-    let bare = |length: usize, content| if length == 0 { Ok(content) } else { Err(BadRecord::Shape) };
+fn content(kind: u8, body: &Bytes) -> Result<RecordBody, BadRecord> {
+    let bare = |length: usize, content| if length == 0 { Ok(content) } else { Err(BadRecord::Incomplete) };
     Ok(match kind {
-        ENTRY => Content::Entry(entry(body)?),
-        ENTRY_COPY => Content::EntryCopy(entry(body)?),
-        VOTE => Content::Mark(Mark::Vote(body.clone())),
-        COMMITTED => Content::Mark(Mark::Committed(body.clone())),
-        PURGED if body.len() >= 8 => Content::Mark(Mark::Purged { index: be_u64(&body[..8]), log_id: body.slice(8..) }),
-        TRUNCATED_AFTER if body.len() == 9 => {
-            Content::Mark(Mark::TruncatedAfter((body[0] == 1).then(|| be_u64(&body[1..9]))))
+        ENTRY => RecordBody::Entry(entry(body)?),
+        ENTRY_COPY => RecordBody::EntryCopy(entry(body)?),
+        VOTE => RecordBody::Meta(MetaRecord::Vote(body.clone())),
+        COMMITTED => RecordBody::Meta(MetaRecord::Committed(body.clone())),
+        PURGED if body.len() >= 8 => {
+            RecordBody::Meta(MetaRecord::Purged { index: be_u64(&body[..8]), log_id: body.slice(8..) })
         }
-        REPLICA if body.len() == 8 => Content::Mark(Mark::Replica(be_u64(body))),
-        PURGED | TRUNCATED_AFTER | REPLICA => return Err(BadRecord::Shape),
-        INSTALL_BEGIN => Content::Mark(Mark::InstallBegin(body.clone())),
-        INSTALL_DONE => bare(body.len(), Content::Mark(Mark::InstallDone))?,
-        REPLICA_REMOVED => bare(body.len(), Content::Mark(Mark::ReplicaRemoved))?,
-        NOTE => Content::Mark(Mark::Note(body.clone())),
+        TRUNCATED_AFTER if body.len() == 9 => {
+            RecordBody::Meta(MetaRecord::TruncatedAfter((body[0] == 1).then(|| be_u64(&body[1..9]))))
+        }
+        REPLICA if body.len() == 8 => RecordBody::Meta(MetaRecord::Replica(be_u64(body))),
+        PURGED | TRUNCATED_AFTER | REPLICA => return Err(BadRecord::Incomplete),
+        INSTALL_BEGIN => RecordBody::Meta(MetaRecord::InstallBegin(body.clone())),
+        INSTALL_DONE => bare(body.len(), RecordBody::Meta(MetaRecord::InstallDone))?,
+        REPLICA_REMOVED => bare(body.len(), RecordBody::Meta(MetaRecord::ReplicaRemoved))?,
+        NODE_STATE => RecordBody::Meta(MetaRecord::NodeState(body.clone())),
         unknown => return Err(BadRecord::Kind(unknown)),
     })
 }
 
 fn entry(body: &Bytes) -> Result<LogRecord, BadRecord> {
     if body.len() < 16 {
-        return Err(BadRecord::Shape);
+        return Err(BadRecord::Incomplete);
     }
     Ok(LogRecord { index: be_u64(&body[..8]), term: be_u64(&body[8..16]), payload: body.slice(16..) })
 }
 
 /// Eight bytes.
-pub(super) fn word(word: u64) -> Bytes {
-    Bytes::copy_from_slice(&word.to_be_bytes())
+pub(super) fn u64_bytes(u64_bytes: u64) -> Bytes {
+    Bytes::copy_from_slice(&u64_bytes.to_be_bytes())
 }
 
 /// Reads four bytes.
@@ -309,54 +311,54 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn contents() -> impl Strategy<Value = Content> {
+    fn contents() -> impl Strategy<Value = RecordBody> {
         let bytes = || proptest::collection::vec(any::<u8>(), 0..200).prop_map(Bytes::from);
         let record = || {
             (any::<u64>(), any::<u64>(), bytes()).prop_map(|(index, term, payload)| LogRecord { index, term, payload })
         };
         prop_oneof![
-            record().prop_map(Content::Entry),
-            record().prop_map(Content::EntryCopy),
-            bytes().prop_map(|b| Content::Mark(Mark::Vote(b))),
-            bytes().prop_map(|b| Content::Mark(Mark::Committed(b))),
-            (any::<u64>(), bytes()).prop_map(|(index, log_id)| Content::Mark(Mark::Purged { index, log_id })),
-            any::<Option<u64>>().prop_map(|last| Content::Mark(Mark::TruncatedAfter(last))),
-            bytes().prop_map(|b| Content::Mark(Mark::InstallBegin(b))),
-            Just(Content::Mark(Mark::InstallDone)),
-            Just(Content::Mark(Mark::ReplicaRemoved)),
-            bytes().prop_map(|b| Content::Mark(Mark::Note(b))),
-            any::<u64>().prop_map(|id| Content::Mark(Mark::Replica(id))),
+            record().prop_map(RecordBody::Entry),
+            record().prop_map(RecordBody::EntryCopy),
+            bytes().prop_map(|b| RecordBody::Meta(MetaRecord::Vote(b))),
+            bytes().prop_map(|b| RecordBody::Meta(MetaRecord::Committed(b))),
+            (any::<u64>(), bytes()).prop_map(|(index, log_id)| RecordBody::Meta(MetaRecord::Purged { index, log_id })),
+            any::<Option<u64>>().prop_map(|last| RecordBody::Meta(MetaRecord::TruncatedAfter(last))),
+            bytes().prop_map(|b| RecordBody::Meta(MetaRecord::InstallBegin(b))),
+            Just(RecordBody::Meta(MetaRecord::InstallDone)),
+            Just(RecordBody::Meta(MetaRecord::ReplicaRemoved)),
+            bytes().prop_map(|b| RecordBody::Meta(MetaRecord::NodeState(b))),
+            any::<u64>().prop_map(|id| RecordBody::Meta(MetaRecord::Replica(id))),
         ]
     }
 
-    fn written(parts: &Parts) -> Bytes {
-        parts.slices().iter().flat_map(|slice| slice.to_vec()).collect::<Vec<u8>>().into()
+    fn written(buffer: &BatchBuffer) -> Bytes {
+        buffer.slices().iter().flat_map(|slice| slice.to_vec()).collect::<Vec<u8>>().into()
     }
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(group: u64, content in contents(), seed: u32) {
-            let mut parts = Parts::default();
-            parts.put_record(GroupId(group), &content, seed);
-            let bytes = written(&parts);
+        fn record_round_trips(group: u64, content in contents(), seed: u32) {
+            let mut buffer = BatchBuffer::default();
+            buffer.put_record(GroupId(group), &content, seed);
+            let bytes = written(&buffer);
             prop_assert_eq!(bytes.len(), total_bytes(&content));
             prop_assert_eq!(bytes.len() % ALIGNMENT, 0);
             let decoded = decode(&bytes, seed).unwrap();
-            prop_assert_eq!(decoded, Decoded { group: GroupId(group), content, total: bytes.len() });
+            prop_assert_eq!(decoded, DecodedRecord { group: GroupId(group), content, total: bytes.len() });
         }
 
         #[test]
-        fn another_epoch_never_passes(content in contents(), seed: u32, other: u32) {
+        fn checksum_fails_under_another_epoch(content in contents(), seed: u32, other: u32) {
             prop_assume!(seed != other);
-            let mut parts = Parts::default();
-            parts.put_record(GroupId(1), &content, seed);
-            prop_assert_eq!(decode(&written(&parts), other), Err(BadRecord::Checksum));
+            let mut buffer = BatchBuffer::default();
+            buffer.put_record(GroupId(1), &content, seed);
+            prop_assert_eq!(decode(&written(&buffer), other), Err(BadRecord::Checksum));
         }
     }
 
     /// Also records whose length and checksum fit what they say.
     #[test]
-    fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
+    fn fuzz_decode_rejects_or_round_trips() {
         bolero::check!().with_iterations(4_000).with_max_len(100).for_each(|input: &[u8]| {
             assert!(decode(&Bytes::copy_from_slice(input), 5).is_err(), "a checksum does not fit by chance");
             let Some((kind, body)) = input.split_first() else { return };
@@ -367,32 +369,32 @@ mod tests {
             bytes.extend_from_slice(body);
             bytes.resize(padded(bytes.len()), 0);
             if let Ok(decoded) = decode(&bytes.into(), 5) {
-                let mut parts = Parts::default();
-                parts.put_record(GroupId(7), &decoded.content, 5);
-                assert_eq!(decode(&written(&parts), 5), Ok(decoded));
+                let mut buffer = BatchBuffer::default();
+                buffer.put_record(GroupId(7), &decoded.content, 5);
+                assert_eq!(decode(&written(&buffer), 5), Ok(decoded));
             }
         });
     }
 
     #[test]
-    fn a_large_payload_is_written_from_where_it_lies() {
+    fn large_payload_is_not_copied() {
         let payload = Bytes::from(vec![7; LARGE_BYTES]);
-        let content = Content::Entry(LogRecord { index: 1, term: 1, payload: payload.clone() });
-        let mut parts = Parts::default();
-        parts.put_record(GroupId(1), &content, 5);
-        assert!(parts.slices().iter().any(|slice| slice.as_ptr() == payload.as_ptr()));
-        assert_eq!(decode(&written(&parts), 5).unwrap().content, content);
-        assert_eq!(parts.len(), total_bytes(&content));
+        let content = RecordBody::Entry(LogRecord { index: 1, term: 1, payload: payload.clone() });
+        let mut buffer = BatchBuffer::default();
+        buffer.put_record(GroupId(1), &content, 5);
+        assert!(buffer.slices().iter().any(|slice| slice.as_ptr() == payload.as_ptr()));
+        assert_eq!(decode(&written(&buffer), 5).unwrap().content, content);
+        assert_eq!(buffer.len(), total_bytes(&content));
     }
 
     /// The bytes of version 1. A change here is a new version of the segment format.
     #[test]
-    fn fixture_of_version_1() {
-        let mut parts = Parts::default();
+    fn format_1_golden_bytes() {
+        let mut buffer = BatchBuffer::default();
         let payload = Bytes::from_static(b"kvorum");
-        parts.put_record(GroupId(7), &Content::Entry(LogRecord { index: 3, term: 2, payload }), 9);
-        parts.put_record(GroupId(7), &Content::Mark(Mark::TruncatedAfter(Some(2))), 9);
-        let hex: String = written(&parts).iter().map(|byte| format!("{byte:02x}")).collect();
+        buffer.put_record(GroupId(7), &RecordBody::Entry(LogRecord { index: 3, term: 2, payload }), 9);
+        buffer.put_record(GroupId(7), &RecordBody::Meta(MetaRecord::TruncatedAfter(Some(2))), 9);
+        let hex: String = written(&buffer).iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, FIXTURE);
     }
 

@@ -13,15 +13,15 @@
 //! **Invariant (J1).** What is cut was never reported done. The one exception, rot inside the very last synced batch,
 //! is kept short by the bare header behind it.
 
-use super::medium::Medium;
-use super::record::Parts;
+use super::medium::FileSystem;
+use super::record::BatchBuffer;
 use super::replay::Replay;
 use super::rewrite::Rewrite;
 use super::segment::{Epoch, Role, SEGMENT_HEADER_BYTES, Segment, SegmentHeader};
-use super::shared::{ADVICE, Shared};
-use super::spares::{Spare, Spares, remove};
+use super::shared::{CORRUPTION_ADVICE, Shared};
+use super::spares::{SegmentPool, Spare, remove};
 use super::state::State;
-use super::walk::{Evidence, Visit, Walk, Walked};
+use super::walk::{ScanItem, ScanResult, SegmentScanner, SyncEvidence};
 use super::writer::Writer;
 use super::{BatchNumber, JournalOptions};
 use crate::error::StorageError;
@@ -35,44 +35,44 @@ use std::sync::atomic::AtomicU64;
 const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 1 << 10..=1 << 30;
 
 /// Reads the directory and makes it ready for writing.
-pub(super) fn open(medium: Box<dyn Medium>, options: JournalOptions) -> Result<Writer, StorageError> {
-    let directory = medium.path(".");
+pub(super) fn open(fs: Box<dyn FileSystem>, options: JournalOptions) -> Result<Writer, StorageError> {
+    let directory = fs.path(".");
     let directory = directory.trim_end_matches("/.").to_owned();
     if !SEGMENT_BYTES.contains(&options.segment_bytes) || !options.segment_bytes.is_multiple_of(512) {
         let why = format!("segment_bytes {} is not a multiple of 512 in {SEGMENT_BYTES:?}", options.segment_bytes);
         return Err(StorageError::Io { operation: "open", path: directory, why });
     }
-    let mut start = Start::read(&*medium, &options)?;
-    let found = start.find_end()?;
-    let Found { replay, last, number_max } = found;
-    let tail = start.drop_beyond(last)?;
+    let mut recovery = Recovery::read(&*fs, &options)?;
+    let found = recovery.find_end()?;
+    let LogEnd { replay, last, number_max } = found;
+    let tail = recovery.drop_beyond(last)?;
     let number = BatchNumber(number_max.max(options.resume_above).0 + 1);
-    let rewrite = Rewrite { medium: &*medium, options: &options, number };
-    let Start { mut segments, mut spares, mut last_epoch, .. } = start;
+    let rewrite = Rewrite { fs: &*fs, options: &options, number };
+    let Recovery { mut segments, mut spares, mut last_epoch, .. } = recovery;
     let before = segments.pop_if(|_| tail.is_some());
     let (active, replay) = rewrite.run(before.as_ref(), tail, replay, &mut spares, &mut last_epoch)?;
-    if let Some(spare) = before.map(|old| Spare::retire(old, Role::Segment, &*medium, &options)).transpose()? {
+    if let Some(spare) = before.map(|old| Spare::retire(old, Role::Segment, &*fs, &options)).transpose()? {
         spares.extend(spare);
     }
     let index = replay.finish(options.cache_bytes_max, &directory)?;
     let mut state = State::new(&options, index, number);
     state.segments.extend(segments.into_iter().chain([active.segment.clone()]).map(|segment| (segment.epoch, segment)));
-    state.room.active_free = active.free();
+    state.space.active_free = active.free();
     let shared =
         Arc::new(Shared { last_synced: AtomicU64::new(state.last_synced.0), state: Mutex::new(state), directory });
     let mut writer = Writer {
         shared,
-        medium,
+        fs,
         options,
         active,
-        spares: Spares::default(),
+        spares: SegmentPool::default(),
         last_epoch,
         last_batch: number,
         last_synced: number,
         backlog: VecDeque::new(),
         unsynced: None,
-        is_unnamed: false,
-        parts: Parts::default(),
+        needs_sync_marker: false,
+        buffer: BatchBuffer::default(),
         is_copying_blocked: false,
     };
     spares.into_iter().for_each(|spare| writer.spares.add(spare));
@@ -82,8 +82,8 @@ pub(super) fn open(medium: Box<dyn Medium>, options: JournalOptions) -> Result<W
 }
 
 /// What lies in the directory.
-struct Start<'a> {
-    medium: &'a dyn Medium,
+struct Recovery<'a> {
+    fs: &'a dyn FileSystem,
     options: &'a JournalOptions,
     /// Oldest first.
     segments: Vec<Segment>,
@@ -92,7 +92,7 @@ struct Start<'a> {
 }
 
 /// Where the log ends.
-struct Found {
+struct LogEnd {
     /// Everything in the segments before the last one.
     replay: Replay,
     /// The last segment with anything in it, and what came before it.
@@ -107,34 +107,34 @@ pub(super) struct Tail {
     pub(super) before: Option<BatchNumber>,
 }
 
-impl<'a> Start<'a> {
-    fn read(medium: &'a dyn Medium, options: &'a JournalOptions) -> Result<Self, StorageError> {
-        let mut start = Start { medium, options, segments: Vec::new(), spares: Vec::new(), last_epoch: Epoch(0) };
-        let mut names = medium.names().map_err(|why| StorageError::io("list", medium.path("."), &why))?;
+impl<'a> Recovery<'a> {
+    fn read(fs: &'a dyn FileSystem, options: &'a JournalOptions) -> Result<Self, StorageError> {
+        let mut recovery = Recovery { fs, options, segments: Vec::new(), spares: Vec::new(), last_epoch: Epoch(0) };
+        let mut names = fs.names().map_err(|why| StorageError::io("list", fs.path("."), &why))?;
         names.sort();
         for name in names {
             let Some((role, epoch)) = Role::parse(&name) else { continue };
-            start.last_epoch = start.last_epoch.max(epoch);
+            recovery.last_epoch = recovery.last_epoch.max(epoch);
             if role == Role::Preparing {
-                remove(medium, &name)?;
+                remove(fs, &name)?;
                 continue;
             }
-            let opened = medium.open(&name).and_then(|file| Ok((file.length()?, file)));
-            let (length, file) = opened.map_err(|why| StorageError::io("open", medium.path(&name), &why))?;
+            let opened = fs.open(&name).and_then(|file| Ok((file.length()?, file)));
+            let (length, file) = opened.map_err(|why| StorageError::io("open", fs.path(&name), &why))?;
             if role == Role::Segment {
-                start.segments.push(Segment { epoch, length, file });
+                recovery.segments.push(Segment { epoch, length, file });
             } else if length == options.segment_bytes {
-                start.spares.push(Spare { epoch, role, length, file });
+                recovery.spares.push(Spare { epoch, role, length, file });
             } else {
-                remove(medium, &name)?;
+                remove(fs, &name)?;
             }
         }
-        start.drop_replaced()?;
-        Ok(start)
+        recovery.drop_replaced()?;
+        Ok(recovery)
     }
 
     fn path(&self, segment: &Segment) -> String {
-        self.medium.path(&Role::Segment.name(segment.epoch))
+        self.fs.path(&Role::Segment.name(segment.epoch))
     }
 
     /// A start that was killed between renaming the new last segment in and the old one out left both.
@@ -158,50 +158,50 @@ impl<'a> Start<'a> {
 
     fn retire(&mut self, position: usize) -> Result<(), StorageError> {
         let segment = self.segments.remove(position);
-        let spare = Spare::retire(segment, Role::Segment, self.medium, self.options)?;
+        let spare = Spare::retire(segment, Role::Segment, self.fs, self.options)?;
         self.spares.extend(spare);
         Ok(())
     }
 
     /// Walks all segments and finds the end of the log, or refuses.
-    fn find_end(&self) -> Result<Found, StorageError> {
+    fn find_end(&self) -> Result<LogEnd, StorageError> {
         let mut number_max = BatchNumber(0);
         let mut last = self.last_with_content()?;
         'again: loop {
             let mut replay = Replay::default();
-            let Some(end) = last else { return Ok(Found { replay, last: None, number_max }) };
+            let Some(end) = last else { return Ok(LogEnd { replay, last: None, number_max }) };
             let mut before = None;
             for position in 0..=end {
                 let is_last = position == end;
                 let mut visit = |visit| {
-                    if let (Visit::Record { record, place }, false) = (visit, is_last) {
-                        replay.apply(record.group, &record.content, place);
+                    if let (ScanItem::Record { record, location }, false) = (visit, is_last) {
+                        replay.apply(record.group, &record.content, location);
                     }
                     Ok(())
                 };
                 let segment = &self.segments[position];
-                let walked = Walk::new(segment, &self.path(segment)).run(before, &mut visit)?;
-                number_max = number_max.max(walked.number_max).max(walked.complete);
-                if is_last || self.continues(position, &walked)? {
+                let scanned = SegmentScanner::new(segment, &self.path(segment)).run(before, &mut visit)?;
+                number_max = number_max.max(scanned.number_max).max(scanned.complete);
+                if is_last || self.continues(position, &scanned)? {
                     if is_last {
-                        number_max = number_max.max(self.judge(position, &walked)?.number_max);
+                        number_max = number_max.max(self.check_torn_tail(position, &scanned)?.number_max);
                         break;
                     }
-                    before = Some(walked.complete);
+                    before = Some(scanned.complete);
                     continue;
                 }
-                number_max = number_max.max(self.judge(position, &walked)?.number_max);
+                number_max = number_max.max(self.check_torn_tail(position, &scanned)?.number_max);
                 last = Some(position);
                 continue 'again;
             }
-            return Ok(Found { replay, last: Some((end, Tail { before })), number_max });
+            return Ok(LogEnd { replay, last: Some((end, Tail { before })), number_max });
         }
     }
 
     fn last_with_content(&self) -> Result<Option<usize>, StorageError> {
         for (position, segment) in self.segments.iter().enumerate().rev() {
             let has_header = self.header(segment)?.is_some();
-            if has_header || Evidence::search(segment, &self.path(segment), 0)?.is_found {
+            if has_header || SyncEvidence::search(segment, &self.path(segment), 0)?.is_found {
                 return Ok(Some(position));
             }
         }
@@ -209,31 +209,31 @@ impl<'a> Start<'a> {
     }
 
     /// Whether the next segment begins where this one ended.
-    fn continues(&self, position: usize, walked: &Walked) -> Result<bool, StorageError> {
+    fn continues(&self, position: usize, scanned: &ScanResult) -> Result<bool, StorageError> {
         let Some(next) = self.segments.get(position + 1) else { return Ok(false) };
-        Ok(self.header(next)?.is_some_and(|header| header.previous == walked.complete))
+        Ok(self.header(next)?.is_some_and(|header| header.previous == scanned.complete))
     }
 
     /// Tells a torn tail from corruption: looks at every header behind the first bad place.
-    fn judge(&self, position: usize, walked: &Walked) -> Result<Evidence, StorageError> {
+    fn check_torn_tail(&self, position: usize, scanned: &ScanResult) -> Result<SyncEvidence, StorageError> {
         let segment = &self.segments[position];
-        let here = Evidence::search(segment, &self.path(segment), walked.end)?;
+        let here = SyncEvidence::search(segment, &self.path(segment), scanned.end)?;
         let mut found = here;
         for later in &self.segments[position + 1..] {
-            found = found.and(Evidence::search(later, &self.path(later), 0)?);
+            found = found.merge(SyncEvidence::search(later, &self.path(later), 0)?);
         }
-        if found.synced < walked.expected || planted!("bug-rot-is-cut") {
+        if found.synced < scanned.expected || planted!("bug-rot-is-cut") {
             return Ok(found);
         }
         let next = self.segments.get(position + 1);
-        let (place, offset, why) = match next {
+        let (corrupt, offset, why) = match next {
             // Nothing more is in this segment, and the next one has lost its header: that is where the rot is.
             Some(next) if !here.is_found && self.header(next)?.is_none() => (next, 0, "the segment header is damaged"),
-            _ => (segment, walked.end, walked.why),
+            _ => (segment, scanned.end, scanned.why),
         };
-        let (expected, synced) = (walked.expected.0, found.synced.0);
-        let why = format!("{why} in batch {expected}, and batch {synced} is known to be synced; {ADVICE}");
-        Err(StorageError::Corrupt { file: self.path(place), offset, why })
+        let (expected, synced) = (scanned.expected.0, found.synced.0);
+        let why = format!("{why} in batch {expected}, and batch {synced} is known to be synced; {CORRUPTION_ADVICE}");
+        Err(StorageError::Corrupt { file: self.path(corrupt), offset, why })
     }
 
     /// Takes the segments behind the end of the log out of it. They hold nothing that was ever synced.

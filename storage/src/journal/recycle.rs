@@ -22,7 +22,7 @@ use crate::planted;
 use std::sync::Arc;
 
 /// A segment is copied forward only if at most one part in so many of it lives: copying then frees more than it takes.
-const LIVE_PART_MAX: u64 = 2;
+const LIVE_FRACTION_DIVISOR: u64 = 2;
 
 /// What to do about the oldest segment.
 enum Plan {
@@ -40,10 +40,10 @@ impl Writer {
                 Plan::CopyEntries(epoch) => return self.copy_entries(epoch),
                 Plan::Recycle(segment) => {
                     tracing::debug!(epoch = segment.epoch.0, "a journal segment is recycled");
-                    if let Some(spare) = Spare::retire(segment, Role::Segment, &*self.medium, &self.options)? {
+                    if let Some(spare) = Spare::retire(segment, Role::Segment, &*self.fs, &self.options)? {
                         self.spares.add(spare);
                     }
-                    self.shared.state.lock().room.spares = self.spares.len();
+                    self.shared.state.lock().space.spares = self.spares.len();
                 }
             }
         }
@@ -56,26 +56,26 @@ impl Writer {
         if epoch == self.active.segment.epoch {
             return Plan::Nothing;
         }
-        let (length, is_read) = (segment.length, Arc::strong_count(&segment.file) > 1);
+        let (length, has_readers) = (segment.length, Arc::strong_count(&segment.file) > 1);
         let live = state.index.live(epoch);
-        if live.entries == 0 && live.marks > 0 && !planted!("bug-vote-recycled") {
-            for (group, mark) in state.index.marks_in(epoch) {
-                if !state.queue_again(group, mark) {
+        if live.entries == 0 && live.meta_records > 0 && !planted!("bug-vote-recycled") {
+            for (group, meta) in state.index.meta_records_in(epoch) {
+                if !state.requeue_meta(group, meta) {
                     break;
                 }
             }
             return Plan::Nothing;
         }
         if live.entries == 0 {
-            if live.released_by > state.synced || is_read {
+            if live.released_by > state.synced || has_readers {
                 return Plan::Nothing;
             }
-            state.index.forget_segment(epoch);
+            state.index.remove_segment(epoch);
             return state.segments.remove(&epoch).map_or(Plan::Nothing, Plan::Recycle);
         }
         let bytes: u64 = state.segments.values().map(|segment| segment.length).sum();
-        let is_worth_it = bytes > state.bytes_max && live.entry_bytes <= length / LIVE_PART_MAX;
-        if is_worth_it && !self.is_copying_blocked && state.has_room_to_copy(live) {
+        let is_worth_it = bytes > state.bytes_max && live.entry_bytes <= length / LIVE_FRACTION_DIVISOR;
+        if is_worth_it && !self.is_copying_blocked && state.has_space_to_copy(live) {
             Plan::CopyEntries(epoch)
         } else {
             Plan::Nothing
@@ -89,9 +89,9 @@ impl Writer {
             let Some(segment) = state.segments.get(&epoch).cloned() else { return Ok(()) };
             (state.index.entries_in(epoch), segment)
         };
-        for (group, index, place) in entries {
-            match self.shared.read_one(group, index, place, &segment) {
-                Ok(record) => self.shared.state.lock().queue_copy(group, record, place),
+        for (group, index, location) in entries {
+            match self.shared.read_one(group, index, location, &segment) {
+                Ok(record) => self.shared.state.lock().queue_copy(group, record, location),
                 Err(error) => {
                     // The entry is lost here, its peers have it: the segment stays, and a reader gets the same answer.
                     tracing::error!(%error, "a live entry cannot be copied forward");

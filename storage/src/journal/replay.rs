@@ -5,11 +5,11 @@
 //!
 //! **Invariant.** The result is what the index held when the last record was queued.
 
-use super::group::{Group, MarkKind, Newest, Place, Slot, Stage};
+use super::group::{GroupLog, LatestMeta, MetaRecordKind, RecordLocation, Slot, SyncState};
 use super::index::Index;
-use super::record::{Content, word};
-use super::shared::ADVICE;
-use super::{LogRecord, Mark};
+use super::record::{RecordBody, u64_bytes};
+use super::shared::CORRUPTION_ADVICE;
+use super::{LogRecord, MetaRecord};
 use crate::error::StorageError;
 use bytes::Bytes;
 use kvorum_api::GroupId;
@@ -18,42 +18,42 @@ use std::collections::BTreeMap;
 /// All logs, while they are read.
 #[derive(Default)]
 pub(super) struct Replay {
-    groups: BTreeMap<GroupId, Collected>,
+    groups: BTreeMap<GroupId, ReplayedLog>,
 }
 
 /// One log, while it is read.
 #[derive(Default)]
-struct Collected {
-    group: Group,
+struct ReplayedLog {
+    group: GroupLog,
     entries: BTreeMap<u64, Slot>,
 }
 
 impl Replay {
-    pub(super) fn apply(&mut self, group: GroupId, content: &Content, place: Place) {
-        let known = self.groups.entry(group).or_default();
+    pub(super) fn apply(&mut self, group: GroupId, content: &RecordBody, location: RecordLocation) {
+        let log = self.groups.entry(group).or_default();
         match content {
-            Content::Entry(record) | Content::EntryCopy(record) => {
-                known.entries.insert(record.index, on_disk(record, place));
+            RecordBody::Entry(record) | RecordBody::EntryCopy(record) => {
+                log.entries.insert(record.index, on_disk(record, location));
             }
-            Content::Mark(mark) => match mark {
-                Mark::Vote(bytes) => known.set(MarkKind::Vote, bytes, place),
-                Mark::Committed(bytes) => known.set(MarkKind::Committed, bytes, place),
-                Mark::InstallBegin(bytes) => known.set(MarkKind::Installing, bytes, place),
-                Mark::Note(bytes) => known.set(MarkKind::Note, bytes, place),
-                Mark::Replica(id) => known.set(MarkKind::Replica, &word(*id), place),
+            RecordBody::Meta(meta) => match meta {
+                MetaRecord::Vote(bytes) => log.set(MetaRecordKind::Vote, bytes, location),
+                MetaRecord::Committed(bytes) => log.set(MetaRecordKind::Committed, bytes, location),
+                MetaRecord::InstallBegin(bytes) => log.set(MetaRecordKind::Installing, bytes, location),
+                MetaRecord::NodeState(bytes) => log.set(MetaRecordKind::NodeState, bytes, location),
+                MetaRecord::Replica(id) => log.set(MetaRecordKind::Replica, &u64_bytes(*id), location),
                 // Two owners raced, and the index kept the higher mark.
-                Mark::Purged { index, .. } if known.group.purged_index > Some(*index) => {}
-                Mark::Purged { index, log_id } => {
-                    known.group.purged_index = Some(*index);
-                    known.entries = known.entries.split_off(&index.saturating_add(1));
-                    known.set(MarkKind::Purged, log_id, place);
+                MetaRecord::Purged { index, .. } if log.group.purged_index > Some(*index) => {}
+                MetaRecord::Purged { index, log_id } => {
+                    log.group.purged_index = Some(*index);
+                    log.entries = log.entries.split_off(&index.saturating_add(1));
+                    log.set(MetaRecordKind::Purged, log_id, location);
                 }
-                Mark::TruncatedAfter(Some(last)) => {
-                    known.entries.split_off(&last.saturating_add(1));
+                MetaRecord::TruncatedAfter(Some(last)) => {
+                    log.entries.split_off(&last.saturating_add(1));
                 }
-                Mark::TruncatedAfter(None) => known.entries.clear(),
-                Mark::InstallDone => *known.group.newest_mut(MarkKind::Installing) = None,
-                Mark::ReplicaRemoved => {
+                MetaRecord::TruncatedAfter(None) => log.entries.clear(),
+                MetaRecord::InstallDone => *log.group.latest_mut(MetaRecordKind::Installing) = None,
+                MetaRecord::ReplicaRemoved => {
                     self.groups.remove(&group);
                 }
             },
@@ -63,11 +63,13 @@ impl Replay {
     /// The index of what was read.
     pub(super) fn finish(self, cache_bytes_max: usize, directory: &str) -> Result<Index, StorageError> {
         let mut index = Index::new(cache_bytes_max);
-        for (id, Collected { mut group, entries }) in self.groups {
+        for (id, ReplayedLog { mut group, entries }) in self.groups {
             for (position, slot) in entries {
                 let expected = group.next_index().unwrap_or(position);
                 if position != expected {
-                    let why = format!("entry {expected} of group {id} is missing before entry {position}; {ADVICE}");
+                    let why = format!(
+                        "entry {expected} of group {id} is missing before entry {position}; {CORRUPTION_ADVICE}"
+                    );
                     return Err(StorageError::Corrupt { file: directory.to_owned(), offset: 0, why });
                 }
                 group.push(position, slot);
@@ -80,15 +82,15 @@ impl Replay {
     }
 }
 
-impl Collected {
-    fn set(&mut self, kind: MarkKind, bytes: &Bytes, place: Place) {
+impl ReplayedLog {
+    fn set(&mut self, kind: MetaRecordKind, bytes: &Bytes, location: RecordLocation) {
         // Copied: a slice would keep the whole window it was read with in memory.
         let bytes = Bytes::copy_from_slice(bytes);
-        *self.group.newest_mut(kind) = Some(Newest { bytes, stage: Stage::Synced(place) });
+        *self.group.latest_mut(kind) = Some(LatestMeta { bytes, sync_state: SyncState::Synced(location) });
     }
 }
 
-fn on_disk(record: &LogRecord, place: Place) -> Slot {
+fn on_disk(record: &LogRecord, location: RecordLocation) -> Slot {
     let payload_bytes = record.payload.len() as u32;
-    Slot { term: record.term, stage: Stage::Synced(place), payload_bytes, payload: None }
+    Slot { term: record.term, sync_state: SyncState::Synced(location), payload_bytes, payload: None }
 }

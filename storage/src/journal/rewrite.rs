@@ -10,16 +10,16 @@
 //! **Invariant.** The same records, batches and order; batch numbers stay, empty batches go, and one bare header at the
 //! end carries the number from which this life counts on.
 
-use super::group::Place;
-use super::medium::{Medium, SegmentFile};
-use super::record::Parts;
+use super::group::RecordLocation;
+use super::medium::{FileSystem, SegmentFile};
+use super::record::BatchBuffer;
 use super::recover::Tail;
 use super::replay::Replay;
 use super::segment::{BATCH_HEADER_BYTES, BatchHeader, Epoch, Role, SEGMENT_HEADER_BYTES, Segment, SegmentHeader};
-use super::spares::{Spare, Spares, rename};
+use super::spares::{SegmentPool, Spare, rename};
 use super::state::RESERVE_BYTES;
-use super::walk::{Visit, Walk};
-use super::writer::Active;
+use super::walk::{ScanItem, SegmentScanner};
+use super::writer::ActiveSegment;
 use super::{BatchNumber, JournalOptions};
 use crate::error::StorageError;
 use std::io::{self, IoSlice};
@@ -32,11 +32,11 @@ const WRITE_BYTES: usize = 1 << 20;
 const BLOCK_BYTES: u64 = 512;
 
 /// What a segment that is shorter than others takes besides what it repeats.
-const MARKS_BYTES: u64 = 64 << 10;
+const META_BYTES: u64 = 64 << 10;
 
 /// The making of the first segment of this life.
 pub(super) struct Rewrite<'a> {
-    pub(super) medium: &'a dyn Medium,
+    pub(super) fs: &'a dyn FileSystem,
     pub(super) options: &'a JournalOptions,
     /// The number of the bare header at the end.
     pub(super) number: BatchNumber,
@@ -51,32 +51,35 @@ impl Rewrite<'_> {
         mut replay: Replay,
         spares: &mut Vec<Spare>,
         last_epoch: &mut Epoch,
-    ) -> Result<(Active, Replay), StorageError> {
-        let whole = old.map_or(0, |old| old.length).max(self.options.segment_bytes);
-        let mut least = || self.least_bytes(old, tail);
-        let Fresh { file, epoch, length } = self.fresh_file(whole, &mut least, spares, last_epoch)?;
+    ) -> Result<(ActiveSegment, Replay), StorageError> {
+        let full_bytes = old.map_or(0, |old| old.length).max(self.options.segment_bytes);
+        let mut least = || self.min_bytes(old, tail);
+        let FreshFile { file, epoch, length } = self.fresh_file(full_bytes, &mut least, spares, last_epoch)?;
         let name = Role::Rewrite.name(epoch);
-        let io = |operation, why: std::io::Error| StorageError::io(operation, self.medium.path(&name), &why);
-        let mut copy = Copy {
+        let io = |operation, why: std::io::Error| StorageError::io(operation, self.fs.path(&name), &why);
+        let mut copier = SegmentCopier {
             out: Output { file: &*file, offset: 0, bytes: Vec::new() },
             epoch,
             previous: self.previous(old, tail)?,
             batch: None,
-            parts: Parts::default(),
-            places: &mut |record, place| replay.apply(record.group, &record.content, place),
+            buffer: BatchBuffer::default(),
+            on_record: &mut |record, location| replay.apply(record.group, &record.content, location),
         };
-        let (replaces, previous) = (old.map(|old| old.epoch), copy.previous);
-        copy.out.put(&SegmentHeader { epoch, replaces, length, previous }.encode()).map_err(|why| io("write", why))?;
+        let (replaces, previous) = (old.map(|old| old.epoch), copier.previous);
+        copier
+            .out
+            .put(&SegmentHeader { epoch, replaces, length, previous }.encode())
+            .map_err(|why| io("write", why))?;
         if let Some(old) = old {
-            let path = self.medium.path(&Role::Segment.name(old.epoch));
+            let path = self.fs.path(&Role::Segment.name(old.epoch));
             let before = tail.and_then(|tail| tail.before);
-            let mut visit = |visit| copy.visit(visit).map_err(|why| io("write", why));
-            Walk::new(old, &path).run(before, &mut visit)?;
+            let mut visit = |visit| copier.visit(visit).map_err(|why| io("write", why));
+            SegmentScanner::new(old, &path).run(before, &mut visit)?;
         }
-        let offset = copy.finish(self.number).map_err(|why| io("write", why))?;
+        let offset = copier.finish(self.number).map_err(|why| io("write", why))?;
         file.sync().map_err(|why| io("sync", why))?;
-        rename(self.medium, &name, &Role::Segment.name(epoch))?;
-        Ok((Active { segment: Segment { epoch, length, file }, offset }, replay))
+        rename(self.fs, &name, &Role::Segment.name(epoch))?;
+        Ok((ActiveSegment { segment: Segment { epoch, length, file }, offset }, replay))
     }
 
     /// The last batch before the old segment.
@@ -86,62 +89,62 @@ impl Rewrite<'_> {
             return Ok(before);
         }
         // The oldest segment says itself what came before it; without a readable header it holds nothing.
-        let path = self.medium.path(&Role::Segment.name(old.epoch));
-        let nothing = Walk::new(old, &path).previous()?;
-        Ok(nothing.unwrap_or_default())
+        let path = self.fs.path(&Role::Segment.name(old.epoch));
+        let previous = SegmentScanner::new(old, &path).previous()?;
+        Ok(previous.unwrap_or_default())
     }
 
     /// What the new segment must take: all that `old` holds, and some marks.
-    fn least_bytes(&self, old: Option<&Segment>, tail: Option<Tail>) -> Result<u64, StorageError> {
+    fn min_bytes(&self, old: Option<&Segment>, tail: Option<Tail>) -> Result<u64, StorageError> {
         let used = match old {
             Some(old) => {
-                let path = self.medium.path(&Role::Segment.name(old.epoch));
-                Walk::new(old, &path).run(tail.and_then(|tail| tail.before), &mut |_| Ok(()))?.end
+                let path = self.fs.path(&Role::Segment.name(old.epoch));
+                SegmentScanner::new(old, &path).run(tail.and_then(|tail| tail.before), &mut |_| Ok(()))?.end
             }
             None => 0,
         };
-        let marks = MARKS_BYTES.min(self.options.segment_bytes / 8);
-        let bytes = used.max(SEGMENT_HEADER_BYTES as u64) + BATCH_HEADER_BYTES as u64 + RESERVE_BYTES + marks;
+        let meta_bytes = META_BYTES.min(self.options.segment_bytes / 8);
+        let bytes = used.max(SEGMENT_HEADER_BYTES as u64) + BATCH_HEADER_BYTES as u64 + RESERVE_BYTES + meta_bytes;
         Ok(bytes.next_multiple_of(BLOCK_BYTES))
     }
 
     /// A prewritten file under a name that no other life has had.
     fn fresh_file(
         &self,
-        whole: u64,
+        full_bytes: u64,
         least: &mut dyn FnMut() -> Result<u64, StorageError>,
         spares: &mut Vec<Spare>,
         last_epoch: &mut Epoch,
-    ) -> Result<Fresh, StorageError> {
-        let spare = match spares.iter().position(|spare| spare.length == whole) {
+    ) -> Result<FreshFile, StorageError> {
+        let spare = match spares.iter().position(|spare| spare.length == full_bytes) {
             Some(position) => spares.swap_remove(position),
-            None => self.prepare(whole, least, last_epoch)?,
+            None => self.prepare(full_bytes, least, last_epoch)?,
         };
         *last_epoch = last_epoch.next();
         let epoch = *last_epoch;
-        rename(self.medium, &spare.role.name(spare.epoch), &Role::Rewrite.name(epoch))?;
-        Ok(Fresh { file: spare.file, epoch, length: spare.length })
+        rename(self.fs, &spare.role.name(spare.epoch), &Role::Rewrite.name(epoch))?;
+        Ok(FreshFile { file: spare.file, epoch, length: spare.length })
     }
 
     /// New space: for a whole segment, or else for half of that, and so on down to the least that does.
     fn prepare(
         &self,
-        whole: u64,
+        full_bytes: u64,
         least: &mut dyn FnMut() -> Result<u64, StorageError>,
         last_epoch: &mut Epoch,
     ) -> Result<Spare, StorageError> {
-        let mut length = whole;
+        let mut length = full_bytes;
         loop {
-            let mut fresh = Spares::default();
+            let mut fresh = SegmentPool::default();
             let failed = loop {
-                match fresh.prepare_piece(self.medium, length, last_epoch) {
+                match fresh.prepare_piece(self.fs, length, last_epoch) {
                     Ok(false) => {}
                     Ok(true) => return Ok(fresh.take().expect("it is ready")),
                     Err(why) => break why,
                 }
             };
-            fresh.abandon(self.medium);
-            let directory = self.medium.path(".");
+            fresh.abandon(self.fs);
+            let directory = self.fs.path(".");
             let directory = directory.trim_end_matches("/.");
             if failed.kind() != io::ErrorKind::StorageFull {
                 return Err(StorageError::io("prepare", directory, &failed));
@@ -158,38 +161,38 @@ impl Rewrite<'_> {
 }
 
 /// A prewritten file that is about to become a segment.
-struct Fresh {
+struct FreshFile {
     file: Arc<dyn SegmentFile>,
     epoch: Epoch,
     length: u64,
 }
 
 /// Records on their way from one segment to another.
-struct Copy<'a> {
+struct SegmentCopier<'a> {
     out: Output<'a>,
     epoch: Epoch,
     /// The last batch written.
     previous: BatchNumber,
     /// The batch being collected: its number and its count of records.
     batch: Option<(BatchNumber, u32)>,
-    parts: Parts,
-    places: &'a mut dyn FnMut(super::record::Decoded, Place),
+    buffer: BatchBuffer,
+    on_record: &'a mut dyn FnMut(super::record::DecodedRecord, RecordLocation),
 }
 
-impl Copy<'_> {
-    fn visit(&mut self, visit: Visit) -> std::io::Result<()> {
+impl SegmentCopier<'_> {
+    fn visit(&mut self, visit: ScanItem) -> std::io::Result<()> {
         match visit {
-            Visit::Batch(header) => {
+            ScanItem::Batch(header) => {
                 self.end_batch()?;
                 self.batch = Some((header.number, 0));
                 Ok(())
             }
-            Visit::Record { record, place } => {
+            ScanItem::Record { record, location } => {
                 let (_, records) = self.batch.as_mut().expect("a record belongs to a batch");
                 *records += 1;
-                let offset = self.out.offset + BATCH_HEADER_BYTES as u64 + self.parts.len() as u64;
-                self.parts.put_record(record.group, &record.content, self.epoch.seed());
-                (self.places)(record, Place { epoch: self.epoch, offset: offset as u32, ..place });
+                let offset = self.out.offset + BATCH_HEADER_BYTES as u64 + self.buffer.len() as u64;
+                self.buffer.put_record(record.group, &record.content, self.epoch.seed());
+                (self.on_record)(record, RecordLocation { epoch: self.epoch, offset: offset as u32, ..location });
                 Ok(())
             }
         }
@@ -203,13 +206,13 @@ impl Copy<'_> {
     fn put_batch(&mut self, number: BatchNumber, records: u32) -> std::io::Result<()> {
         // True when it is read: the file joins the log after its sync.
         let synced = self.previous;
-        let (offset, bytes) = (self.out.offset, self.parts.len() as u32);
+        let (offset, bytes) = (self.out.offset, self.buffer.len() as u32);
         let header = BatchHeader { number, previous: self.previous, synced, offset, records, bytes };
         self.out.put(&header.encode(self.epoch))?;
-        for slice in self.parts.slices() {
+        for slice in self.buffer.slices() {
             self.out.put(&slice)?;
         }
-        self.parts.clear();
+        self.buffer.clear();
         self.previous = number;
         Ok(())
     }

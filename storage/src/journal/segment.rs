@@ -63,7 +63,7 @@ pub(super) enum Role {
 impl Role {
     const ALL: [Role; 4] = [Role::Segment, Role::Spare, Role::Rewrite, Role::Preparing];
 
-    fn word(self) -> &'static str {
+    fn prefix(self) -> &'static str {
         match self {
             Role::Segment => "segment",
             Role::Spare => "spare",
@@ -74,13 +74,13 @@ impl Role {
 
     /// The name of a file in this role.
     pub(super) fn name(self, epoch: Epoch) -> String {
-        format!("{}-{:016x}", self.word(), epoch.0)
+        format!("{}-{:016x}", self.prefix(), epoch.0)
     }
 
     /// What a name says; `None` for a file that is not the journal's.
     pub(super) fn parse(name: &str) -> Option<(Role, Epoch)> {
-        let (word, digits) = name.split_once('-')?;
-        let role = Role::ALL.into_iter().find(|role| role.word() == word)?;
+        let (prefix, digits) = name.split_once('-')?;
+        let role = Role::ALL.into_iter().find(|role| role.prefix() == prefix)?;
         if digits.len() != 16 {
             return None;
         }
@@ -122,12 +122,13 @@ impl SegmentHeader {
         bytes.put_u64(self.length);
         bytes.put_u64(self.previous.0);
         bytes.put_bytes(0, 16);
-        sealed(bytes, 8, self.epoch.seed())
+        with_checksum(bytes, 8, self.epoch.seed())
     }
 
     /// `None`: these bytes are no header of this epoch.
     pub(super) fn decode(bytes: &[u8], epoch: Epoch, path: &str) -> Result<Option<SegmentHeader>, StorageError> {
-        if !is_sealed::<SEGMENT_HEADER_BYTES>(bytes, SEGMENT_MAGIC, 8, epoch.seed()) || be_u64(&bytes[16..]) != epoch.0
+        if !has_valid_checksum::<SEGMENT_HEADER_BYTES>(bytes, SEGMENT_MAGIC, 8, epoch.seed())
+            || be_u64(&bytes[16..]) != epoch.0
         {
             return Ok(None);
         }
@@ -175,12 +176,12 @@ impl BatchHeader {
         bytes.put_u32(self.records);
         bytes.put_u32(self.bytes);
         bytes.put_u32(0);
-        sealed(bytes, 4, epoch.seed())
+        with_checksum(bytes, 4, epoch.seed())
     }
 
     /// `None`: these bytes are no header of this epoch at this offset.
     pub(super) fn decode(bytes: &[u8], epoch: Epoch, offset: u64) -> Option<BatchHeader> {
-        if !is_sealed::<BATCH_HEADER_BYTES>(bytes, BATCH_MAGIC, 4, epoch.seed()) {
+        if !has_valid_checksum::<BATCH_HEADER_BYTES>(bytes, BATCH_MAGIC, 4, epoch.seed()) {
             return None;
         }
         let header = BatchHeader {
@@ -201,13 +202,13 @@ impl BatchHeader {
 }
 
 /// Writes the checksum of all other bytes at `at`.
-fn sealed<const N: usize>(mut bytes: Vec<u8>, at: usize, seed: u32) -> [u8; N] {
+fn with_checksum<const N: usize>(mut bytes: Vec<u8>, at: usize, seed: u32) -> [u8; N] {
     let checksum = checksum_around(&bytes, at, seed);
     bytes[at..at + 4].copy_from_slice(&checksum.to_be_bytes());
     bytes.try_into().expect("a header has its size")
 }
 
-fn is_sealed<const N: usize>(bytes: &[u8], magic: &[u8; 4], at: usize, seed: u32) -> bool {
+fn has_valid_checksum<const N: usize>(bytes: &[u8], magic: &[u8; 4], at: usize, seed: u32) -> bool {
     bytes.len() >= N && bytes.starts_with(magic) && be_u32(&bytes[at..]) == checksum_around(&bytes[..N], at, seed)
 }
 
@@ -252,7 +253,7 @@ impl<'a> Window<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spoil::spoiled;
+    use crate::spoil::mutate;
     use proptest::prelude::*;
 
     fn segment_header() -> SegmentHeader {
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_are_read_as_written() {
+    fn headers_round_trip() {
         let header = segment_header();
         assert_eq!(SegmentHeader::decode(&header.encode(), Epoch(5), "s"), Ok(Some(header)));
         assert_eq!(SegmentHeader::decode(&header.encode(), Epoch(6), "s"), Ok(None));
@@ -276,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_is_seen() {
+    fn any_bit_flip_is_detected() {
         let (segment, batch) = (segment_header().encode(), batch_header().encode(Epoch(5)));
         for bit in 0..segment.len() * 8 {
             let mut damaged = segment;
@@ -291,25 +292,25 @@ mod tests {
     }
 
     #[test]
-    fn a_later_version_is_refused_by_name() {
+    fn newer_version_is_rejected_with_version_and_path() {
         let mut bytes = segment_header().encode().to_vec();
         bytes[4] = 2;
         bytes[8..12].fill(0);
-        let bytes: [u8; SEGMENT_HEADER_BYTES] = sealed(bytes, 8, Epoch(5).seed());
+        let bytes: [u8; SEGMENT_HEADER_BYTES] = with_checksum(bytes, 8, Epoch(5).seed());
         let refused = SegmentHeader::decode(&bytes, Epoch(5), "journal/segment-5").unwrap_err();
         assert!(refused.to_string().contains("version 2 in journal/segment-5"), "{refused}");
     }
 
     /// The bytes of version 1. A change here is a new version of the segment format.
     #[test]
-    fn fixture_of_version_1() {
+    fn format_1_golden_bytes() {
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         assert_eq!(hex(&segment_header().encode()), SEGMENT_FIXTURE);
         assert_eq!(hex(&batch_header().encode(Epoch(5))), BATCH_FIXTURE);
     }
 
     #[test]
-    fn a_name_that_only_reads_like_one_of_ours_is_of_another_file() {
+    fn non_canonical_file_names_are_ignored() {
         assert_eq!(Role::parse("segment-00000000000000ab"), Some((Role::Segment, Epoch(0xab))));
         for other in ["segment-00000000000000AB", "segment-+0000000000000ab", "segment-ab", "segment_00000000000000ab"]
         {
@@ -326,7 +327,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn names_are_read_as_written(epoch: u64) {
+        fn file_names_round_trip(epoch: u64) {
             for role in Role::ALL {
                 prop_assert_eq!(Role::parse(&role.name(Epoch(epoch))), Some((role, Epoch(epoch))));
             }
@@ -335,26 +336,26 @@ mod tests {
 
     /// Also headers whose checksum fits what they say.
     #[test]
-    fn fuzz_any_bytes_are_no_header_or_read_as_what_they_say() {
+    fn fuzz_header_decode_rejects_or_round_trips() {
         let (segment, batch) = (segment_header().encode(), batch_header().encode(Epoch(5)));
         bolero::check!().with_iterations(4_000).with_max_len(100).for_each(|input: &[u8]| {
             assert_eq!(SegmentHeader::decode(input, Epoch(5), "s"), Ok(None));
             assert_eq!(BatchHeader::decode(input, Epoch(5), 64), None);
 
-            let mut bytes = spoiled(&segment, input);
+            let mut bytes = mutate(&segment, input);
             bytes.resize(SEGMENT_HEADER_BYTES, 0);
             bytes[..4].copy_from_slice(SEGMENT_MAGIC);
             bytes[8..12].fill(0);
-            let bytes: [u8; SEGMENT_HEADER_BYTES] = sealed(bytes, 8, Epoch(5).seed());
+            let bytes: [u8; SEGMENT_HEADER_BYTES] = with_checksum(bytes, 8, Epoch(5).seed());
             if let Ok(Some(header)) = SegmentHeader::decode(&bytes, Epoch(5), "s") {
                 assert_eq!(SegmentHeader::decode(&header.encode(), Epoch(5), "s"), Ok(Some(header)));
             }
 
-            let mut bytes = spoiled(&batch, input);
+            let mut bytes = mutate(&batch, input);
             bytes.resize(BATCH_HEADER_BYTES, 0);
             bytes[..4].copy_from_slice(BATCH_MAGIC);
             bytes[4..8].fill(0);
-            let bytes: [u8; BATCH_HEADER_BYTES] = sealed(bytes, 4, Epoch(5).seed());
+            let bytes: [u8; BATCH_HEADER_BYTES] = with_checksum(bytes, 4, Epoch(5).seed());
             if let Some(header) = BatchHeader::decode(&bytes, Epoch(5), 64) {
                 assert_eq!(BatchHeader::decode(&header.encode(Epoch(5)), Epoch(5), 64), Some(header));
             }
@@ -362,10 +363,10 @@ mod tests {
     }
 
     #[test]
-    fn fuzz_any_name_is_of_a_role_or_of_another_file() {
+    fn fuzz_name_parse_rejects_or_round_trips() {
         bolero::check!().with_iterations(2_000).with_max_len(40).for_each(|input: &[u8]| {
-            let spoiled = spoiled(Role::Rewrite.name(Epoch(0xa5)).as_bytes(), input);
-            for name in [input, &spoiled] {
+            let mutated = mutate(Role::Rewrite.name(Epoch(0xa5)).as_bytes(), input);
+            for name in [input, &mutated] {
                 let name = String::from_utf8_lossy(name);
                 if let Some((role, epoch)) = Role::parse(&name) {
                     assert_eq!(role.name(epoch), name);

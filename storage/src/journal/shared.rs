@@ -4,11 +4,11 @@
 //!
 //! **Invariant.** No completion is told while the state is locked, so a completion may call the journal again.
 
-use super::group::Place;
-use super::index::Found;
-use super::record::{self, Content};
+use super::group::RecordLocation;
+use super::index::EntrySource;
+use super::record::{self, RecordBody};
 use super::segment::{Epoch, Role, Segment};
-use super::state::{Lack, State, Waiter};
+use super::state::{NoSpace, State, Waiter};
 use super::{BatchNumber, Completion, LogRecord};
 use crate::error::StorageError;
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// What an operator can do about rot that this node cannot repair.
-pub(super) const ADVICE: &str = "other nodes, if there are any, still have their replicas: `kvctl node forget` has \
+pub(super) const CORRUPTION_ADVICE: &str = "other nodes, if there are any, still have their replicas: `kvctl node forget` has \
                                  those of this one made again, and it may return as a new node, with an empty \
                                  directory, `--join` and `--cluster-key`";
 
@@ -29,7 +29,7 @@ const READ_BYTES: u64 = 256 << 10;
 const READ_GAP_BYTES: u64 = 16 << 10;
 
 /// Has prewritten space prepared while the state may be unlocked, or says why there is none.
-type MakeRoom<'a> = &'a dyn Fn(&mut MutexGuard<'_, State>, Lack) -> Result<(), StorageError>;
+type MakeSpace<'a> = &'a dyn Fn(&mut MutexGuard<'_, State>, NoSpace) -> Result<(), StorageError>;
 
 /// The state, and where it lies.
 pub(super) struct Shared {
@@ -45,33 +45,33 @@ impl Shared {
         BatchNumber(self.last_synced.load(Ordering::Acquire))
     }
 
-    /// Queues records of one group. Where prewritten space lacks, `make_room` has one more prepared or says why not.
+    /// Queues records of one group. Where prewritten space lacks, `make_space` has one more prepared or says why not.
     pub(super) fn submit(
         &self,
         group: GroupId,
-        contents: Vec<Content>,
+        contents: Vec<RecordBody>,
         done: Completion,
-        make_room: MakeRoom<'_>,
+        make_space: MakeSpace<'_>,
     ) -> Result<(), StorageError> {
         let mut state = self.state.lock();
-        let need = state.need(&contents)?;
+        let reservation = state.reservation_for(&contents)?;
         loop {
             state.check_open()?;
-            let Err(lack) = state.check_room(need) else { break };
-            make_room(&mut state, lack)?;
+            let Err(no_space) = state.check_space(reservation) else { break };
+            make_space(&mut state, no_space)?;
         }
         state.assert_follows(group, &contents);
-        state.queue(group, contents, need, done);
+        state.queue(group, contents, reservation, done);
         Ok(())
     }
 
     /// An append of nothing is done when everything before it is.
-    pub(super) fn submit_nothing(&self, group: GroupId, done: Completion) -> Result<(), StorageError> {
+    pub(super) fn submit_empty(&self, group: GroupId, done: Completion) -> Result<(), StorageError> {
         self.state.lock().check_open()?;
         match done {
             Completion::None => {}
-            Completion::Watermark(tell) | Completion::Signal(tell) => {
-                self.when_durable(group, u64::MAX, Box::new(move |result| tell(result.map(|_| ()))));
+            Completion::Watermark(callback) | Completion::Signal(callback) => {
+                self.when_durable(group, u64::MAX, Box::new(move |result| callback(result.map(|_| ()))));
             }
         }
         Ok(())
@@ -101,9 +101,9 @@ impl Shared {
         let found = state.index.find(group, range, bytes_max);
         // Held until the read is over: a segment is not used again while somebody reads it.
         let mut segments = BTreeMap::new();
-        for place in found.iter().filter_map(Found::place) {
-            let Some(segment) = state.segments.get(&place.epoch) else { return Err(StorageError::Stopped) };
-            segments.entry(place.epoch).or_insert_with(|| segment.clone());
+        for location in found.iter().filter_map(EntrySource::location) {
+            let Some(segment) = state.segments.get(&location.epoch) else { return Err(StorageError::Stopped) };
+            segments.entry(location.epoch).or_insert_with(|| segment.clone());
         }
         drop(state);
         self.read(group, found, &segments)
@@ -112,26 +112,28 @@ impl Shared {
     fn read(
         &self,
         group: GroupId,
-        found: Vec<Found>,
+        found: Vec<EntrySource>,
         segments: &BTreeMap<Epoch, Segment>,
     ) -> Result<Vec<LogRecord>, StorageError> {
         let mut records = Vec::with_capacity(found.len());
-        let mut piece = Piece::default();
+        let mut buffer = ReadBuffer::default();
         for (position, wanted) in found.iter().enumerate() {
-            let (index, place) = match wanted {
-                Found::Memory(record) => {
+            let (index, location) = match wanted {
+                EntrySource::Memory(record) => {
                     records.push(record.clone());
                     continue;
                 }
-                Found::Disk { index, place } => (*index, *place),
+                EntrySource::Disk { index, location } => (*index, *location),
             };
-            let segment = &segments[&place.epoch];
-            if !piece.covers(place) {
-                let path = self.path(place.epoch);
-                let length = run_bytes(place, found[position + 1..].iter().filter_map(Found::place));
-                piece = Piece::read(segment, place, length).map_err(|why| StorageError::io("read", path, &why))?;
+            let segment = &segments[&location.epoch];
+            if !buffer.covers(location) {
+                let path = self.path(location.epoch);
+                let length =
+                    coalesced_read_bytes(location, found[position + 1..].iter().filter_map(EntrySource::location));
+                buffer =
+                    ReadBuffer::read(segment, location, length).map_err(|why| StorageError::io("read", path, &why))?;
             }
-            records.push(self.decode(group, index, place, &piece.bytes(place))?);
+            records.push(self.decode(group, index, location, &buffer.bytes(location))?);
         }
         Ok(records)
     }
@@ -141,26 +143,34 @@ impl Shared {
         &self,
         group: GroupId,
         index: u64,
-        place: Place,
+        location: RecordLocation,
         segment: &Segment,
     ) -> Result<LogRecord, StorageError> {
-        let piece = Piece::read(segment, place, u64::from(place.bytes));
-        let piece = piece.map_err(|why| StorageError::io("read", self.path(place.epoch), &why))?;
-        self.decode(group, index, place, &piece.bytes(place))
+        let buffer = ReadBuffer::read(segment, location, u64::from(location.bytes));
+        let buffer = buffer.map_err(|why| StorageError::io("read", self.path(location.epoch), &why))?;
+        self.decode(group, index, location, &buffer.bytes(location))
     }
 
-    fn decode(&self, group: GroupId, index: u64, place: Place, bytes: &Bytes) -> Result<LogRecord, StorageError> {
-        let why = match record::decode(bytes, place.epoch.seed()) {
-            Ok(record::Decoded {
-                group: found, content: Content::Entry(record) | Content::EntryCopy(record), ..
+    fn decode(
+        &self,
+        group: GroupId,
+        index: u64,
+        location: RecordLocation,
+        bytes: &Bytes,
+    ) -> Result<LogRecord, StorageError> {
+        let why = match record::decode(bytes, location.epoch.seed()) {
+            Ok(record::DecodedRecord {
+                group: found,
+                content: RecordBody::Entry(record) | RecordBody::EntryCopy(record),
+                ..
             }) if found == group && record.index == index => {
                 return Ok(record);
             }
             Ok(_) => "another record is in the place of an entry",
-            Err(bad) => bad.why(),
+            Err(bad) => bad.reason(),
         };
-        let why = format!("{why}; {ADVICE}");
-        Err(StorageError::Corrupt { file: self.path(place.epoch), offset: u64::from(place.offset), why })
+        let why = format!("{why}; {CORRUPTION_ADVICE}");
+        Err(StorageError::Corrupt { file: self.path(location.epoch), offset: u64::from(location.offset), why })
     }
 
     /// Lets the files go. Entries in memory can still be read.
@@ -173,22 +183,22 @@ impl Shared {
     }
 }
 
-impl Found {
-    fn place(&self) -> Option<&Place> {
+impl EntrySource {
+    fn location(&self) -> Option<&RecordLocation> {
         match self {
-            Found::Memory(_) => None,
-            Found::Disk { place, .. } => Some(place),
+            EntrySource::Memory(_) => None,
+            EntrySource::Disk { location, .. } => Some(location),
         }
     }
 }
 
 /// Bytes from `first` on that hold it and those of `next` that lie close behind it.
-fn run_bytes<'a>(first: Place, next: impl Iterator<Item = &'a Place>) -> u64 {
+fn coalesced_read_bytes<'a>(first: RecordLocation, next: impl Iterator<Item = &'a RecordLocation>) -> u64 {
     let start = u64::from(first.offset);
     let mut end = start + u64::from(first.bytes);
-    for place in next {
-        let (from, to) = (u64::from(place.offset), u64::from(place.offset) + u64::from(place.bytes));
-        let is_close = place.epoch == first.epoch && from >= end && from - end <= READ_GAP_BYTES;
+    for location in next {
+        let (from, to) = (u64::from(location.offset), u64::from(location.offset) + u64::from(location.bytes));
+        let is_close = location.epoch == first.epoch && from >= end && from - end <= READ_GAP_BYTES;
         if !is_close || to - start > READ_BYTES {
             break;
         }
@@ -199,37 +209,37 @@ fn run_bytes<'a>(first: Place, next: impl Iterator<Item = &'a Place>) -> u64 {
 
 /// A piece of a segment in memory.
 #[derive(Default)]
-struct Piece {
+struct ReadBuffer {
     epoch: Epoch,
     start: u64,
     bytes: Bytes,
 }
 
-impl Piece {
-    fn read(segment: &Segment, place: Place, length: u64) -> std::io::Result<Piece> {
+impl ReadBuffer {
+    fn read(segment: &Segment, location: RecordLocation, length: u64) -> std::io::Result<ReadBuffer> {
         let mut bytes = vec![0; length as usize];
-        let start = u64::from(place.offset);
+        let start = u64::from(location.offset);
         let read = segment.file.read_at(start, &mut bytes)?;
         bytes.truncate(read);
-        Ok(Piece { epoch: place.epoch, start, bytes: bytes.into() })
+        Ok(ReadBuffer { epoch: location.epoch, start, bytes: bytes.into() })
     }
 
-    fn covers(&self, place: Place) -> bool {
-        let from = u64::from(place.offset);
+    fn covers(&self, location: RecordLocation) -> bool {
+        let from = u64::from(location.offset);
         let end = self.start + self.bytes.len() as u64;
-        self.epoch == place.epoch && from >= self.start && from + u64::from(place.bytes) <= end
+        self.epoch == location.epoch && from >= self.start && from + u64::from(location.bytes) <= end
     }
 
     /// The bytes of a record, or fewer where the file has ended.
-    fn bytes(&self, place: Place) -> Bytes {
-        let from = (u64::from(place.offset) - self.start) as usize;
-        let to = (from + place.bytes as usize).min(self.bytes.len());
+    fn bytes(&self, location: RecordLocation) -> Bytes {
+        let from = (u64::from(location.offset) - self.start) as usize;
+        let to = (from + location.bytes as usize).min(self.bytes.len());
         self.bytes.slice(from.min(to)..to)
     }
 }
 
 /// Tells everybody who waits for a batch number.
-pub(super) fn tell_waiters(waiters: Vec<Waiter>, result: &Result<BatchNumber, StorageError>) {
+pub(super) fn notify_waiters(waiters: Vec<Waiter>, result: &Result<BatchNumber, StorageError>) {
     for waiter in waiters {
         waiter(result.clone());
     }
@@ -237,10 +247,10 @@ pub(super) fn tell_waiters(waiters: Vec<Waiter>, result: &Result<BatchNumber, St
 
 impl Completion {
     /// Tells whoever waits, if somebody does.
-    pub(super) fn tell(self, result: Result<(), StorageError>) {
+    pub(super) fn complete(self, result: Result<(), StorageError>) {
         match self {
             Completion::None => {}
-            Completion::Watermark(tell) | Completion::Signal(tell) => tell(result),
+            Completion::Watermark(callback) | Completion::Signal(callback) => callback(result),
         }
     }
 }

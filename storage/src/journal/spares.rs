@@ -7,7 +7,7 @@
 //! because it gets a new one before its first record.
 
 use super::JournalOptions;
-use super::medium::{Medium, SegmentFile};
+use super::medium::{FileSystem, SegmentFile};
 use super::segment::{Epoch, Role, Segment};
 use super::writer::Writer;
 use crate::error::StorageError;
@@ -22,7 +22,7 @@ const SPARES_MAX: u64 = 4;
 const PIECE_BYTES: u64 = 1 << 20;
 
 /// How long a full disk is left alone, unless somebody waits.
-pub(super) const RETRY: Duration = Duration::from_secs(1);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A prewritten file.
 pub(super) struct Spare {
@@ -34,8 +34,8 @@ pub(super) struct Spare {
 
 impl Spare {
     /// Renames it into the log.
-    pub(super) fn activate(self, medium: &dyn Medium, epoch: Epoch) -> Result<Segment, StorageError> {
-        rename(medium, &self.role.name(self.epoch), &Role::Segment.name(epoch))?;
+    pub(super) fn activate(self, fs: &dyn FileSystem, epoch: Epoch) -> Result<Segment, StorageError> {
+        rename(fs, &self.role.name(self.epoch), &Role::Segment.name(epoch))?;
         Ok(Segment { epoch, length: self.length, file: self.file })
     }
 
@@ -43,29 +43,29 @@ impl Spare {
     pub(super) fn retire(
         segment: Segment,
         role: Role,
-        medium: &dyn Medium,
+        fs: &dyn FileSystem,
         options: &JournalOptions,
     ) -> Result<Option<Spare>, StorageError> {
         let Segment { epoch, length, file } = segment;
         if length != options.segment_bytes {
-            remove(medium, &role.name(epoch))?;
+            remove(fs, &role.name(epoch))?;
             return Ok(None);
         }
-        rename(medium, &role.name(epoch), &Role::Spare.name(epoch))?;
+        rename(fs, &role.name(epoch), &Role::Spare.name(epoch))?;
         Ok(Some(Spare { epoch, role: Role::Spare, length, file }))
     }
 }
 
 /// Renames a file and makes the new name survive.
-pub(super) fn rename(medium: &dyn Medium, from: &str, to: &str) -> Result<(), StorageError> {
-    let renamed = medium.rename(from, to).and_then(|()| medium.sync_directory());
-    renamed.map_err(|why| StorageError::io("rename", medium.path(from), &why))
+pub(super) fn rename(fs: &dyn FileSystem, from: &str, to: &str) -> Result<(), StorageError> {
+    let renamed = fs.rename(from, to).and_then(|()| fs.sync_directory());
+    renamed.map_err(|why| StorageError::io("rename", fs.path(from), &why))
 }
 
 /// Removes a file for good.
-pub(super) fn remove(medium: &dyn Medium, name: &str) -> Result<(), StorageError> {
-    let removed = medium.remove(name).and_then(|()| medium.sync_directory());
-    removed.map_err(|why| StorageError::io("remove", medium.path(name), &why))
+pub(super) fn remove(fs: &dyn FileSystem, name: &str) -> Result<(), StorageError> {
+    let removed = fs.remove(name).and_then(|()| fs.sync_directory());
+    removed.map_err(|why| StorageError::io("remove", fs.path(name), &why))
 }
 
 /// The spare that is being prewritten.
@@ -77,14 +77,14 @@ struct Preparing {
 
 /// All spares.
 #[derive(Default)]
-pub(super) struct Spares {
+pub(super) struct SegmentPool {
     ready: Vec<Spare>,
     preparing: Option<Preparing>,
     /// When preparing one failed, if the last attempt did.
     failed: Option<Instant>,
 }
 
-impl Spares {
+impl SegmentPool {
     pub(super) fn is_empty(&self) -> bool {
         self.ready.is_empty()
     }
@@ -105,7 +105,7 @@ impl Spares {
     /// Does one piece of the work of one more spare. True: it is ready.
     pub(super) fn prepare_piece(
         &mut self,
-        medium: &dyn Medium,
+        fs: &dyn FileSystem,
         bytes: u64,
         last_epoch: &mut Epoch,
     ) -> io::Result<bool> {
@@ -113,29 +113,29 @@ impl Spares {
             Some(preparing) => preparing,
             None => {
                 let epoch = last_epoch.next();
-                let file = medium.create(&Role::Preparing.name(epoch))?;
+                let file = fs.create(&Role::Preparing.name(epoch))?;
                 *last_epoch = epoch;
                 self.preparing.insert(Preparing { epoch, file, written: 0 })
             }
         };
         let to = (preparing.written + PIECE_BYTES).min(bytes);
-        preparing.file.prewrite(preparing.written, to)?;
+        preparing.file.preallocate(preparing.written, to)?;
         preparing.written = to;
         if to < bytes {
             return Ok(false);
         }
         preparing.file.sync()?;
         let Preparing { epoch, file, .. } = self.preparing.take().expect("just worked on");
-        medium.rename(&Role::Preparing.name(epoch), &Role::Spare.name(epoch))?;
-        medium.sync_directory()?;
+        fs.rename(&Role::Preparing.name(epoch), &Role::Spare.name(epoch))?;
+        fs.sync_directory()?;
         self.ready.push(Spare { epoch, role: Role::Spare, length: bytes, file });
         Ok(true)
     }
 
     /// Gives the space of an unfinished spare back.
-    pub(super) fn abandon(&mut self, medium: &dyn Medium) {
+    pub(super) fn abandon(&mut self, fs: &dyn FileSystem) {
         let Some(preparing) = self.preparing.take() else { return };
-        if let Err(error) = remove(medium, &Role::Preparing.name(preparing.epoch)) {
+        if let Err(error) = remove(fs, &Role::Preparing.name(preparing.epoch)) {
             tracing::warn!(%error, "an unfinished segment stays behind");
         }
     }
@@ -145,12 +145,12 @@ impl Writer {
     /// Spares that should be ready now.
     fn spares_due(&self) -> u64 {
         let is_filling = self.active.offset > self.active.segment.length / 4;
-        let wanted = self.shared.state.lock().room.spares_wanted;
+        let wanted = self.shared.state.lock().space.spares_wanted;
         (1 + u64::from(is_filling)).max(wanted)
     }
 
     /// Whether a spare is missing.
-    pub(super) fn is_short_of_spares(&self) -> bool {
+    pub(super) fn needs_spares(&self) -> bool {
         self.spares.len() < self.spares_due()
     }
 
@@ -159,49 +159,49 @@ impl Writer {
         loop {
             let due = self.spares_due().max(u64::from(is_urgent));
             if self.spares.len() >= due {
-                return self.settle_spares(due);
+                return self.trim_spares(due);
             }
-            let is_awaited = is_urgent || self.shared.state.lock().room.spares_wanted > 0;
-            if !is_awaited && self.spares.failed.is_some_and(|failed| failed.elapsed() < RETRY) {
+            let is_awaited = is_urgent || self.shared.state.lock().space.spares_wanted > 0;
+            if !is_awaited && self.spares.failed.is_some_and(|failed| failed.elapsed() < RETRY_INTERVAL) {
                 return;
             }
             let bytes = self.options.segment_bytes;
-            match self.spares.prepare_piece(&*self.medium, bytes, &mut self.last_epoch) {
+            match self.spares.prepare_piece(&*self.fs, bytes, &mut self.last_epoch) {
                 Ok(is_ready) => {
-                    self.shared.state.lock().room.spares = self.spares.len();
+                    self.shared.state.lock().space.spares = self.spares.len();
                     if !is_ready && !is_awaited {
                         return;
                     }
                 }
-                Err(why) => return self.note_full(&why),
+                Err(why) => return self.record_disk_full(&why),
             }
         }
     }
 
-    fn note_full(&mut self, why: &io::Error) {
-        self.spares.abandon(&*self.medium);
+    fn record_disk_full(&mut self, why: &io::Error) {
+        self.spares.abandon(&*self.fs);
         self.spares.failed = Some(Instant::now());
         let bytes = self.options.segment_bytes;
         let mut state = self.shared.state.lock();
-        if state.room.full.is_none() {
+        if state.space.full.is_none() {
             tracing::warn!(%why, "no space for another journal segment");
         }
-        state.room.full = Some(format!("no space for a journal segment of {bytes} bytes: {why}"));
-        state.room.spares_wanted = 0;
+        state.space.full = Some(format!("no space for a journal segment of {bytes} bytes: {why}"));
+        state.space.spares_wanted = 0;
     }
 
     /// There are enough: more than that go back to the file system.
-    fn settle_spares(&mut self, due: u64) {
+    fn trim_spares(&mut self, due: u64) {
         while self.spares.len() > due.max(SPARES_MAX) {
             let Some(spare) = self.spares.take() else { break };
-            if let Err(error) = remove(&*self.medium, &spare.role.name(spare.epoch)) {
+            if let Err(error) = remove(&*self.fs, &spare.role.name(spare.epoch)) {
                 tracing::warn!(%error, "a spare segment stays behind");
             }
         }
         self.spares.failed = None;
         let mut state = self.shared.state.lock();
-        state.room.full = None;
-        state.room.spares_wanted = 0;
-        state.room.spares = self.spares.len();
+        state.space.full = None;
+        state.space.spares_wanted = 0;
+        state.space.spares = self.spares.len();
     }
 }

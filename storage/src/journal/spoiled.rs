@@ -3,8 +3,8 @@
 //! **Invariant (J1).** A journal on spoiled files opens or refuses; what it serves is what was written. One flipped bit
 //! costs at most the very last batch.
 
-use super::{Completion, Journal, JournalOptions, LogRecord, Mark, MemDisk, MemJournal};
-use crate::{error::StorageError, spoil::spoiled};
+use super::{Completion, Journal, JournalOptions, LogRecord, MemDisk, MemJournal, MetaRecord};
+use crate::{error::StorageError, spoil::mutate};
 use bytes::Bytes;
 use kvorum_api::GroupId;
 use std::{panic::AssertUnwindSafe, sync::Arc};
@@ -32,9 +32,9 @@ fn directory() -> MemDisk {
             journal.append(group, vec![record(group, index)], Completion::None).unwrap();
         }
         if index == PURGED {
-            let mark = Mark::Purged { index, log_id: Bytes::from_static(b"log id") };
-            journal.mark(GROUPS[1], mark, Completion::None).unwrap();
-            journal.mark(GROUPS[0], Mark::Vote(Bytes::from_static(b"vote")), Completion::None).unwrap();
+            let meta = MetaRecord::Purged { index, log_id: Bytes::from_static(b"log id") };
+            journal.append_meta(GROUPS[1], meta, Completion::None).unwrap();
+            journal.append_meta(GROUPS[0], MetaRecord::Vote(Bytes::from_static(b"vote")), Completion::None).unwrap();
         }
         journal.run();
     }
@@ -48,7 +48,7 @@ fn segments(disk: &MemDisk) -> Vec<String> {
 }
 
 /// Opens, or refuses with a reason that names what is wrong.
-fn opened(disk: &MemDisk) -> Option<Arc<MemJournal>> {
+fn try_open(disk: &MemDisk) -> Option<Arc<MemJournal>> {
     match MemJournal::open(disk.clone(), options()) {
         Ok(journal) => Some(journal),
         Err(StorageError::Corrupt { .. } | StorageError::UnknownFormat { .. }) => None,
@@ -57,7 +57,7 @@ fn opened(disk: &MemDisk) -> Option<Arc<MemJournal>> {
 }
 
 /// Everything that is served is what was written; how many entries that is.
-fn served(journal: &MemJournal) -> usize {
+fn verify_entries(journal: &MemJournal) -> usize {
     let mut count = 0;
     for group in GROUPS {
         let found = match journal.entries(group, 0..u64::MAX, usize::MAX) {
@@ -76,38 +76,38 @@ fn served(journal: &MemJournal) -> usize {
 
 /// Rule J1: a flipped bit is refused, or makes no difference, or costs the very last batch.
 #[test]
-fn fuzz_a_flipped_bit_costs_at_most_the_last_batch() {
+fn fuzz_bit_flip_loses_at_most_the_last_batch() {
     let disk = AssertUnwindSafe(directory());
-    let whole = served(&opened(&disk.image()).unwrap());
-    assert_eq!(whole as u64, ENTRIES + ENTRIES - PURGED);
+    let total = verify_entries(&try_open(&disk.image()).unwrap());
+    assert_eq!(total as u64, ENTRIES + ENTRIES - PURGED);
     let files = segments(&disk);
     assert!(files.len() > 3, "{files:?}");
-    bolero::check!().with_iterations(400).with_type::<(u8, u16, u8)>().for_each(|(file, place, bit)| {
+    bolero::check!().with_iterations(400).with_type::<(u8, u16, u8)>().for_each(|(file, offset, bit)| {
         let disk = disk.image();
         disk.damage(&files[usize::from(*file) % files.len()], |bytes| {
-            let at = usize::from(*place) % bytes.len();
+            let at = usize::from(*offset) % bytes.len();
             bytes[at] ^= 1 << (bit % 8);
         });
-        if let Some(journal) = opened(&disk) {
-            assert!(served(&journal) + 1 >= whole, "{} of {whole} entries", served(&journal));
+        if let Some(journal) = try_open(&disk) {
+            assert!(verify_entries(&journal) + 1 >= total, "{} of {total} entries", verify_entries(&journal));
         }
     });
 }
 
 /// Rule J1: whatever lies in the files, nothing is served that was not written, also when it rots afterwards.
 #[test]
-fn fuzz_spoiled_files_are_refused_or_serve_what_was_written() {
+fn fuzz_corrupt_files_are_rejected_or_serve_written_data() {
     let disk = AssertUnwindSafe(directory());
     let files = segments(&disk);
     bolero::check!().with_iterations(400).with_max_len(40).for_each(|input: &[u8]| {
         let [first, second, script @ ..] = input else { return };
         let (before, after) = script.split_at(script.len() / 8 * 4);
         let disk = disk.image();
-        disk.damage(&files[usize::from(*first) % files.len()], |bytes| *bytes = spoiled(bytes, before));
-        let Some(journal) = opened(&disk) else { return };
-        served(&journal);
+        disk.damage(&files[usize::from(*first) % files.len()], |bytes| *bytes = mutate(bytes, before));
+        let Some(journal) = try_open(&disk) else { return };
+        verify_entries(&journal);
         let files = segments(&disk);
-        disk.damage(&files[usize::from(*second) % files.len()], |bytes| *bytes = spoiled(bytes, after));
-        served(&journal);
+        disk.damage(&files[usize::from(*second) % files.len()], |bytes| *bytes = mutate(bytes, after));
+        verify_entries(&journal);
     });
 }

@@ -8,20 +8,20 @@
 //! **Invariant.** What a walk visits was written, in this order, under this epoch. It never panics on any bytes.
 
 use super::BatchNumber;
-use super::group::Place;
-use super::record::{self, BadRecord, Decoded, HEADER_BYTES};
+use super::group::RecordLocation;
+use super::record::{self, BadRecord, DecodedRecord, HEADER_BYTES};
 use super::segment::{BATCH_HEADER_BYTES, BatchHeader, SEGMENT_HEADER_BYTES, Segment, SegmentHeader, Window};
 use crate::error::StorageError;
 
 /// What a walk comes by.
-pub(super) enum Visit {
+pub(super) enum ScanItem {
     Batch(BatchHeader),
-    Record { record: Decoded, place: Place },
+    Record { record: DecodedRecord, location: RecordLocation },
 }
 
 /// How far a walk came.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Walked {
+pub(super) struct ScanResult {
     /// The last whole batch, or the one before the segment.
     pub(super) complete: BatchNumber,
     /// Offset of the first byte that is not trusted.
@@ -34,21 +34,21 @@ pub(super) struct Walked {
 }
 
 /// A segment being read.
-pub(super) struct Walk<'a> {
+pub(super) struct SegmentScanner<'a> {
     segment: &'a Segment,
     path: &'a str,
     window: Window<'a>,
-    walked: Walked,
+    result: ScanResult,
 }
 
 /// Why a batch is not whole: where, and what is wrong.
 type Torn = (u64, &'static str);
 
-impl<'a> Walk<'a> {
+impl<'a> SegmentScanner<'a> {
     pub(super) fn new(segment: &'a Segment, path: &'a str) -> Self {
         let nothing = BatchNumber(0);
-        let walked = Walked { complete: nothing, end: 0, expected: nothing, why: "", number_max: nothing };
-        Walk { segment, path, window: Window::new(segment), walked }
+        let result = ScanResult { complete: nothing, end: 0, expected: nothing, why: "", number_max: nothing };
+        SegmentScanner { segment, path, window: Window::new(segment), result }
     }
 
     /// The batch before this segment, as its header says.
@@ -61,8 +61,8 @@ impl<'a> Walk<'a> {
     pub(super) fn run(
         mut self,
         before: Option<BatchNumber>,
-        visit: &mut dyn FnMut(Visit) -> Result<(), StorageError>,
-    ) -> Result<Walked, StorageError> {
+        visit: &mut dyn FnMut(ScanItem) -> Result<(), StorageError>,
+    ) -> Result<ScanResult, StorageError> {
         let bytes = self.read(0, SEGMENT_HEADER_BYTES)?;
         let header = SegmentHeader::decode(&bytes, self.segment.epoch, self.path)?;
         let Some(header) = header else {
@@ -79,25 +79,25 @@ impl<'a> Walk<'a> {
             let Some(batch) = batch.filter(|b| b.previous == previous && b.number > previous) else {
                 return Ok(self.ended(offset, previous, "there is no batch header"));
             };
-            self.walked.number_max = batch.number;
-            visit(Visit::Batch(batch))?;
+            self.result.number_max = batch.number;
+            visit(ScanItem::Batch(batch))?;
             if let Some((at, why)) = self.records(&batch, visit)? {
-                self.walked.expected = batch.number;
-                return Ok(Walked { complete: previous, end: at, why, ..self.walked });
+                self.result.expected = batch.number;
+                return Ok(ScanResult { complete: previous, end: at, why, ..self.result });
             }
             previous = batch.number;
             offset += BATCH_HEADER_BYTES as u64 + u64::from(batch.bytes);
         }
     }
 
-    fn ended(&self, end: u64, complete: BatchNumber, why: &'static str) -> Walked {
-        Walked { complete, end, expected: BatchNumber(complete.0 + 1), why, ..self.walked }
+    fn ended(&self, end: u64, complete: BatchNumber, why: &'static str) -> ScanResult {
+        ScanResult { complete, end, expected: BatchNumber(complete.0 + 1), why, ..self.result }
     }
 
     fn records(
         &mut self,
         batch: &BatchHeader,
-        visit: &mut dyn FnMut(Visit) -> Result<(), StorageError>,
+        visit: &mut dyn FnMut(ScanItem) -> Result<(), StorageError>,
     ) -> Result<Option<Torn>, StorageError> {
         let mut at = batch.offset + BATCH_HEADER_BYTES as u64;
         let end = at + u64::from(batch.bytes);
@@ -105,19 +105,20 @@ impl<'a> Walk<'a> {
             let head = self.read(at, HEADER_BYTES)?;
             let total = record::peek_total(&head).unwrap_or(usize::MAX);
             if total as u64 > end - at {
-                return Ok(Some((at, BadRecord::Short.why())));
+                return Ok(Some((at, BadRecord::Short.reason())));
             }
             match record::decode(&self.read(at, total)?, self.segment.epoch.seed()) {
                 Ok(record) => {
                     let Segment { epoch, .. } = self.segment;
-                    let place = Place { epoch: *epoch, offset: at as u32, bytes: total as u32, batch: batch.number };
-                    visit(Visit::Record { record, place })?;
+                    let location =
+                        RecordLocation { epoch: *epoch, offset: at as u32, bytes: total as u32, batch: batch.number };
+                    visit(ScanItem::Record { record, location })?;
                 }
                 Err(BadRecord::Kind(kind)) => {
                     let found = format!("kind {kind} at byte {at} of {}", self.path);
                     return Err(StorageError::UnknownFormat { what: "journal record", found });
                 }
-                Err(bad) => return Ok(Some((at, bad.why()))),
+                Err(bad) => return Ok(Some((at, bad.reason()))),
             }
             at += total as u64;
         }
@@ -131,7 +132,7 @@ impl<'a> Walk<'a> {
 
 /// What valid headers say, wherever they stand.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Evidence {
+pub(super) struct SyncEvidence {
     /// Some header was valid.
     pub(super) is_found: bool,
     /// The highest batch shown to be synced.
@@ -140,9 +141,9 @@ pub(super) struct Evidence {
     pub(super) number_max: BatchNumber,
 }
 
-impl Evidence {
-    pub(super) fn and(self, other: Evidence) -> Evidence {
-        Evidence {
+impl SyncEvidence {
+    pub(super) fn merge(self, other: SyncEvidence) -> SyncEvidence {
+        SyncEvidence {
             is_found: self.is_found || other.is_found,
             synced: self.synced.max(other.synced),
             number_max: self.number_max.max(other.number_max),
@@ -150,15 +151,15 @@ impl Evidence {
     }
 
     /// Looks for headers of `segment` from byte `from` on, at every boundary where one may stand.
-    pub(super) fn search(segment: &Segment, path: &str, from: u64) -> Result<Evidence, StorageError> {
-        let mut found = Evidence::default();
+    pub(super) fn search(segment: &Segment, path: &str, from: u64) -> Result<SyncEvidence, StorageError> {
+        let mut found = SyncEvidence::default();
         let mut window = Window::new(segment);
         let mut read = |offset, length| window.get(offset, length).map_err(|why| StorageError::io("read", path, &why));
         if from == 0 {
             let bytes = read(0, SEGMENT_HEADER_BYTES)?;
             if let Some(header) = SegmentHeader::decode(&bytes, segment.epoch, path)? {
                 // A segment begins only when everything before it is synced.
-                found = Evidence { is_found: true, synced: header.previous, number_max: header.previous };
+                found = SyncEvidence { is_found: true, synced: header.previous, number_max: header.previous };
             }
         }
         let mut start = from.next_multiple_of(8);
@@ -169,9 +170,9 @@ impl Evidence {
                     continue;
                 }
                 if let Some(header) = BatchHeader::decode(&read(at, BATCH_HEADER_BYTES)?, segment.epoch, at) {
-                    let Evidence { synced, number_max, .. } = found;
+                    let SyncEvidence { synced, number_max, .. } = found;
                     let (synced, number_max) = (synced.max(header.synced), number_max.max(header.number));
-                    found = Evidence { is_found: true, synced, number_max };
+                    found = SyncEvidence { is_found: true, synced, number_max };
                 }
             }
             if chunk.len() < SEARCH_BYTES {

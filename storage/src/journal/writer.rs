@@ -15,13 +15,13 @@
 //!
 //! **Deliberately absent.** A timer: what arrives during a sync rides the next one.
 
-use super::group::Place;
-use super::medium::Medium;
-use super::record::Parts;
+use super::group::RecordLocation;
+use super::medium::FileSystem;
+use super::record::BatchBuffer;
 use super::segment::{BATCH_HEADER_BYTES, BatchHeader, Epoch, SEGMENT_HEADER_BYTES, Segment, SegmentHeader};
-use super::shared::{Shared, tell_waiters};
-use super::spares::Spares;
-use super::state::{Queued, RESERVE_BYTES, Settled, Settling};
+use super::shared::{Shared, notify_waiters};
+use super::spares::SegmentPool;
+use super::state::{IndexUpdate, QueuedRecord, RESERVE_BYTES, WrittenRecord};
 use super::{BatchNumber, Completion, JournalOptions};
 use crate::error::StorageError;
 use std::collections::{BTreeSet, VecDeque};
@@ -41,13 +41,13 @@ pub enum Step {
 }
 
 /// The segment that is being written.
-pub(super) struct Active {
+pub(super) struct ActiveSegment {
     pub(super) segment: Segment,
     /// Where the next batch goes; 0: not even the segment header is there.
     pub(super) offset: u64,
 }
 
-impl Active {
+impl ActiveSegment {
     /// Bytes of records that one more batch may bring.
     pub(super) fn free(&self) -> u64 {
         let header = if self.offset == 0 { SEGMENT_HEADER_BYTES as u64 } else { 0 };
@@ -58,18 +58,18 @@ impl Active {
 /// The half of the journal that owns the files.
 pub(super) struct Writer {
     pub(super) shared: Arc<Shared>,
-    pub(super) medium: Box<dyn Medium>,
+    pub(super) fs: Box<dyn FileSystem>,
     pub(super) options: JournalOptions,
-    pub(super) active: Active,
-    pub(super) spares: Spares,
+    pub(super) active: ActiveSegment,
+    pub(super) spares: SegmentPool,
     pub(super) last_epoch: Epoch,
     pub(super) last_batch: BatchNumber,
     pub(super) last_synced: BatchNumber,
-    pub(super) backlog: VecDeque<Queued>,
-    pub(super) unsynced: Option<Vec<Settling>>,
+    pub(super) backlog: VecDeque<QueuedRecord>,
+    pub(super) unsynced: Option<Vec<WrittenRecord>>,
     /// No header says yet that the last batch is synced.
-    pub(super) is_unnamed: bool,
-    pub(super) parts: Parts,
+    pub(super) needs_sync_marker: bool,
+    pub(super) buffer: BatchBuffer,
     /// A read for copying forward failed: the oldest segment stays as it is.
     pub(super) is_copying_blocked: bool,
 }
@@ -106,7 +106,7 @@ impl Writer {
             self.backlog.extend(state.take_due());
             if self.backlog.is_empty() {
                 drop(state);
-                return self.name_last_batch().map(|()| Step::Idle);
+                return self.write_sync_marker().map(|()| Step::Idle);
             }
         }
         if u64::from(self.backlog[0].bytes) > self.active.free() {
@@ -117,41 +117,41 @@ impl Writer {
         let written = self.build(number);
         // What follows can only fail as a whole: the records go with the batch, so that poison finds them.
         self.unsynced = Some(written);
-        let mut slices = self.parts.slices();
+        let mut slices = self.buffer.slices();
         let file = &self.active.segment.file;
         file.write_at(self.active.offset, &mut slices).map_err(|why| self.io("write", &why))?;
-        self.active.offset += self.parts.len() as u64;
+        self.active.offset += self.buffer.len() as u64;
         self.last_batch = number;
-        self.is_unnamed = false;
+        self.needs_sync_marker = false;
         let records = self.unsynced.as_ref().expect("just set");
         self.shared.state.lock().written(records, self.active.free());
         Ok(Step::Written)
     }
 
     /// Encodes as much of the backlog as one batch and the active segment take.
-    fn build(&mut self, number: BatchNumber) -> Vec<Settling> {
+    fn build(&mut self, number: BatchNumber) -> Vec<WrittenRecord> {
         let (epoch, start) = (self.active.segment.epoch, self.active.offset);
         let bytes_max = self.active.free().min(self.options.batch_bytes_max as u64);
-        self.parts.clear();
+        self.buffer.clear();
         if start == 0 {
-            self.parts.put(&self.segment_header().encode());
+            self.buffer.put(&self.segment_header().encode());
         }
-        let header_at = self.parts.len();
+        let header_at = self.buffer.len();
         let records_at = header_at + BATCH_HEADER_BYTES;
-        self.parts.put(&[0; BATCH_HEADER_BYTES]);
+        self.buffer.put(&[0; BATCH_HEADER_BYTES]);
         let mut written = Vec::new();
         while let Some(queued) = self.backlog.front() {
-            let bytes = (self.parts.len() - records_at) as u64 + u64::from(queued.bytes);
+            let bytes = (self.buffer.len() - records_at) as u64 + u64::from(queued.bytes);
             if bytes > bytes_max && !written.is_empty() {
                 break;
             }
             let queued = self.backlog.pop_front().expect("looked at just now");
-            let offset = (start + self.parts.len() as u64) as u32;
-            let place = Place { epoch, offset, bytes: queued.bytes, batch: number };
-            self.parts.put_record(queued.group, &queued.content, epoch.seed());
-            let what = Settled::of(&queued.content);
-            let Queued { ticket, group, done, .. } = queued;
-            written.push(Settling { ticket, group, what, place, done });
+            let offset = (start + self.buffer.len() as u64) as u32;
+            let location = RecordLocation { epoch, offset, bytes: queued.bytes, batch: number };
+            self.buffer.put_record(queued.group, &queued.content, epoch.seed());
+            let update = IndexUpdate::of(&queued.content);
+            let QueuedRecord { ticket, group, done, .. } = queued;
+            written.push(WrittenRecord { ticket, group, update, location, done });
         }
         let header = BatchHeader {
             number,
@@ -159,9 +159,9 @@ impl Writer {
             synced: self.last_synced,
             offset: start + header_at as u64,
             records: written.len() as u32,
-            bytes: (self.parts.len() - records_at) as u32,
+            bytes: (self.buffer.len() - records_at) as u32,
         };
-        self.parts.patch(header_at, &header.encode(epoch));
+        self.buffer.patch(header_at, &header.encode(epoch));
         written
     }
 
@@ -170,14 +170,14 @@ impl Writer {
         SegmentHeader { epoch, replaces: None, length, previous: self.last_batch }
     }
 
-    fn sync(&mut self, written: Vec<Settling>) -> Result<(), StorageError> {
+    fn sync(&mut self, written: Vec<WrittenRecord>) -> Result<(), StorageError> {
         if let Err(why) = self.active.segment.file.sync() {
             self.unsynced = Some(written);
             return Err(self.io("sync", &why));
         }
         let number = self.last_batch;
         self.last_synced = number;
-        self.is_unnamed = true;
+        self.needs_sync_marker = true;
         // Before anybody is told: who was told what is durable names at least that batch.
         self.shared.last_synced.store(number.0, Ordering::Release);
         let waiters = {
@@ -188,10 +188,10 @@ impl Writer {
             }
             waiters
         };
-        for done in newest_watermarks(written) {
-            done.tell(Ok(()));
+        for done in completions_to_run(written) {
+            done.complete(Ok(()));
         }
-        tell_waiters(waiters, &Ok(number));
+        notify_waiters(waiters, &Ok(number));
         self.recycle()?;
         self.prepare(false);
         Ok(())
@@ -199,21 +199,21 @@ impl Writer {
 
     /// Where no batch follows, one more header tells the next start that the last one is synced (J1). It is not waited
     /// for.
-    fn name_last_batch(&mut self) -> Result<(), StorageError> {
+    fn write_sync_marker(&mut self) -> Result<(), StorageError> {
         let end = self.active.offset + BATCH_HEADER_BYTES as u64;
-        if !std::mem::take(&mut self.is_unnamed) || self.active.offset == 0 || end > self.active.segment.length {
+        if !std::mem::take(&mut self.needs_sync_marker) || self.active.offset == 0 || end > self.active.segment.length {
             return Ok(());
         }
         let number = BatchNumber(self.last_batch.0 + 1);
         let (previous, synced, offset) = (self.last_batch, self.last_synced, self.active.offset);
         let header = BatchHeader { number, previous, synced, offset, records: 0, bytes: 0 };
-        self.parts.clear();
-        self.parts.put(&header.encode(self.active.segment.epoch));
+        self.buffer.clear();
+        self.buffer.put(&header.encode(self.active.segment.epoch));
         let file = &self.active.segment.file;
-        file.write_at(offset, &mut self.parts.slices()).map_err(|why| self.io("write", &why))?;
+        file.write_at(offset, &mut self.buffer.slices()).map_err(|why| self.io("write", &why))?;
         self.active.offset = end;
         self.last_batch = number;
-        self.shared.state.lock().room.active_free = self.active.free();
+        self.shared.state.lock().space.active_free = self.active.free();
         Ok(())
     }
 
@@ -229,16 +229,16 @@ impl Writer {
         }
         let Some(spare) = self.spares.take() else {
             let why = "no prewritten segment is left".to_owned();
-            return Err(StorageError::Io { operation: "rotate", path: self.medium.path("."), why });
+            return Err(StorageError::Io { operation: "rotate", path: self.fs.path("."), why });
         };
         self.last_epoch = self.last_epoch.next();
-        let segment = spare.activate(&*self.medium, self.last_epoch)?;
+        let segment = spare.activate(&*self.fs, self.last_epoch)?;
         tracing::debug!(epoch = segment.epoch.0, "a journal segment begins");
         let mut state = self.shared.state.lock();
         state.segments.insert(segment.epoch, segment.clone());
-        self.active = Active { segment, offset: 0 };
-        state.room.active_free = self.active.free();
-        state.room.spares = self.spares.len();
+        self.active = ActiveSegment { segment, offset: 0 };
+        state.space.active_free = self.active.free();
+        state.space.spares = self.spares.len();
         Ok(())
     }
 
@@ -248,13 +248,13 @@ impl Writer {
         tracing::error!(why, "the journal is poisoned");
         let (queue, waiters) = self.shared.state.lock().poison(&why);
         let refused = StorageError::Poisoned(why);
-        for settling in self.unsynced.take().unwrap_or_default() {
-            settling.done.tell(Err(refused.clone()));
+        for record in self.unsynced.take().unwrap_or_default() {
+            record.done.complete(Err(refused.clone()));
         }
         for queued in self.backlog.drain(..).chain(queue) {
-            queued.done.tell(Err(refused.clone()));
+            queued.done.complete(Err(refused.clone()));
         }
-        tell_waiters(waiters, &Err(refused));
+        notify_waiters(waiters, &Err(refused));
     }
 
     /// After the last batch: syncs the header that names it.
@@ -262,7 +262,7 @@ impl Writer {
         if self.shared.state.lock().poisoned.is_some() {
             return;
         }
-        if let Err(error) = self.name_last_batch() {
+        if let Err(error) = self.write_sync_marker() {
             tracing::warn!(%error, "the last header of the journal is not written");
         }
         if let Err(why) = self.active.segment.file.sync() {
@@ -276,16 +276,16 @@ impl Writer {
 }
 
 /// Who is told of a success, oldest first: of the watermarks of a group only the newest (J5).
-fn newest_watermarks(written: Vec<Settling>) -> Vec<Completion> {
+fn completions_to_run(written: Vec<WrittenRecord>) -> Vec<Completion> {
     let mut seen = BTreeSet::new();
-    let mut told = Vec::new();
-    for settling in written.into_iter().rev() {
-        match settling.done {
+    let mut completions = Vec::new();
+    for record in written.into_iter().rev() {
+        match record.done {
             Completion::None => {}
-            Completion::Watermark(_) if !seen.insert(settling.group) => {}
-            done => told.push(done),
+            Completion::Watermark(_) if !seen.insert(record.group) => {}
+            done => completions.push(done),
         }
     }
-    told.reverse();
-    told
+    completions.reverse();
+    completions
 }

@@ -6,18 +6,18 @@
 //!                                                      └──paid──▶ nothing
 //! ```
 //!
-//! **Invariant.** Every write of the own log is confirmed, or a dirty key, or the walk's, or above the `settled` of the
-//! last flush, and then the log still has it: see [`MergingShard::flushed`].
+//! **Invariant.** Every write of the own log is confirmed, or a dirty key, or the walk's, or above the `acked_index` of the
+//! last flush, and then the log still has it: see [`ApShard::flushed`].
 //!
 //! **Deliberately absent.** Values: what is sent is what is held when it is sent.
 
 use super::{
-    MergingShard,
-    state::{self, Debt},
+    ApShard,
+    state::{self, PeerHints},
 };
 use crate::{
     codec::{Reader, Writer},
-    engine::{Batch, Column, Direction},
+    engine::{Batch, ColumnFamily, Direction},
     error::StorageError,
     keys::{self, MetaKind},
     planted,
@@ -29,62 +29,62 @@ use kvorum_api::{ReplicaId, Version};
 const FORMAT: u8 = 1;
 
 /// How many keys are noted for one replica. Beyond that, comparing everything is cheaper, and so is noting nothing.
-pub const DIRTY_KEYS_MAX: u64 = 100_000;
+pub const HINTS_MAX: u64 = 100_000;
 
 /// A debt, and what only this life knows of it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Owing {
-    pub(super) debt: Debt,
+pub(super) struct PendingHints {
+    pub(super) peer_hints: PeerHints,
     /// Where it began, for as long as no row on the disk says anything of it.
-    pub(super) began: u64,
+    pub(super) initial_acked_index: u64,
     /// What was owed when this record had been merged was not noted by key: a walk that began earlier may have missed
     /// some of it.
     pub(super) lost_at: u64,
     /// Whether a walk is under way that began after the last loss: what it may have passed is noted by key again.
-    pub(super) is_walked: bool,
+    pub(super) is_repairing: bool,
 }
 
-impl Owing {
-    pub(super) fn new(debt: Debt, merged: u64) -> Self {
-        Owing { debt, began: debt.settled, lost_at: merged, is_walked: false }
+impl PendingHints {
+    pub(super) fn new(peer_hints: PeerHints, merged: u64) -> Self {
+        PendingHints { peer_hints, initial_acked_index: peer_hints.acked_index, lost_at: merged, is_repairing: false }
     }
 
     /// Something is owed that no key says: it is the next walk's.
-    fn lose(&mut self, merged: u64) {
-        self.debt.needs_walk = true;
-        (self.lost_at, self.is_walked) = (merged, false);
+    fn record_unhinted_miss(&mut self, merged: u64) {
+        self.peer_hints.needs_full_repair = true;
+        (self.lost_at, self.is_repairing) = (merged, false);
     }
 }
 
 /// A walk that has begun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use = "a walk that nobody ends pays nothing"]
-pub struct Walk {
+pub struct FullRepair {
     replica: ReplicaId,
     /// What was merged when it began.
     merged: u64,
 }
 
-impl MergingShard {
+impl ApShard {
     /// Says which other replicas there are. The debts of those not known yet begin so, the others stay what they are.
     /// To be called before the first record is merged, and whenever the replicas change.
     ///
     /// # Panics
     /// If a debt begins with keys: those are noted here or nowhere.
-    pub fn know(&self, replicas: &[(ReplicaId, Debt)]) {
+    pub fn add_peers(&self, replicas: &[(ReplicaId, PeerHints)]) {
         let merged = self.merged();
-        let mut debts = self.debts.lock();
-        for (replica, debt) in replicas {
-            assert_eq!(debt.keys, 0, "a debt begins without keys");
-            debts.entry(*replica).or_insert_with(|| Owing::new(*debt, merged));
+        let mut hints = self.hints.lock();
+        for (replica, peer_hints) in replicas {
+            assert_eq!(peer_hints.keys, 0, "a debt begins without keys");
+            hints.entry(*replica).or_insert_with(|| PendingHints::new(*peer_hints, merged));
         }
     }
 
     /// Another replica has confirmed everything of the own log up to here, except what is owed to it. In memory only:
-    /// the number rides along with the next batch, or with [`MergingShard::write_down`].
-    pub fn settle(&self, replica: ReplicaId, up_to: u64) {
-        if let Some(owing) = self.debts.lock().get_mut(&replica) {
-            owing.debt.settled = owing.debt.settled.max(up_to);
+    /// the number rides along with the next batch, or with [`ApShard::persist_hints`].
+    pub fn ack_up_to(&self, replica: ReplicaId, up_to: u64) {
+        if let Some(pending) = self.hints.lock().get_mut(&replica) {
+            pending.peer_hints.acked_index = pending.peer_hints.acked_index.max(up_to);
         }
     }
 
@@ -93,65 +93,70 @@ impl MergingShard {
     ///
     /// # Errors
     /// The engine's, or `Installing`.
-    pub fn write_down(&self) -> Result<(), StorageError> {
+    pub fn persist_hints(&self) -> Result<(), StorageError> {
         let _writer = self.begin_write()?;
         let state = self.state();
-        let row = self.engine.get(Column::Meta, &keys::meta_key(MetaKind::Merging, self.spec.shard))?;
+        let row = self.engine.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::ApState, self.spec.shard))?;
         if row == Some(state::encode(&self.spec, &state)) { Ok(()) } else { self.write(Batch::new(), state) }
     }
 
-    /// Another replica may lack these writes, and has confirmed or is owed everything up to `settled`. Keys and number
+    /// Another replica may lack these writes, and has confirmed or is owed everything up to `acked_index`. Keys and number
     /// are one batch. All of the writes must have been merged here: a walk covers what is in the rows. Nothing happens
     /// for a replica that is not known.
     ///
     /// # Errors
     /// The engine's, or `Installing`: nothing was noted or settled then.
-    pub fn owe(&self, replica: ReplicaId, writes: &[(Bytes, Version)], settled: u64) -> Result<(), StorageError> {
+    pub fn add_hints(
+        &self,
+        replica: ReplicaId,
+        writes: &[(Bytes, Version)],
+        acked_index: u64,
+    ) -> Result<(), StorageError> {
         let _writer = self.begin_write()?;
         let merged = self.merged();
-        let Some(mut owing) = self.owing(replica) else { return Ok(()) };
-        owing.debt.settled = owing.debt.settled.max(settled);
-        if owing.debt.needs_walk && !owing.is_walked {
+        let Some(mut pending) = self.peer(replica) else { return Ok(()) };
+        pending.peer_hints.acked_index = pending.peer_hints.acked_index.max(acked_index);
+        if pending.peer_hints.needs_full_repair && !pending.is_repairing {
             // The walk to come covers them, and nothing needs to be written for a replica that is away for days.
-            owing.lose(merged);
-            self.put_owing(replica, owing);
+            pending.record_unhinted_miss(merged);
+            self.update_peer(replica, pending);
             return Ok(());
         }
         let mut batch = Batch::new();
         for (key, version) in writes {
-            let dirty = keys::dirty_key(self.spec.shard, replica, key);
-            let noted = self.noted(&batch, &dirty)?;
-            if noted.is_none_or(|noted| noted < *version) {
-                owing.debt.keys += u64::from(noted.is_none());
-                batch.put(Column::Meta, dirty, encode(*version));
+            let hint_key = keys::hint_key(self.spec.shard, replica, key);
+            let hinted = self.hinted(&batch, &hint_key)?;
+            if hinted.is_none_or(|hinted| hinted < *version) {
+                pending.peer_hints.keys += u64::from(hinted.is_none());
+                batch.put(ColumnFamily::Meta, hint_key, encode(*version));
             }
         }
-        if owing.debt.keys > self.dirty_keys_max {
-            batch = self.batch_without(replica);
-            owing.debt.keys = 0;
-            owing.lose(merged);
+        if pending.peer_hints.keys > self.hints_max {
+            batch = self.delete_hints_batch(replica);
+            pending.peer_hints.keys = 0;
+            pending.record_unhinted_miss(merged);
         }
-        self.write_owing(batch, replica, owing)
+        self.write_peer(batch, replica, pending)
     }
 
     /// What is owed to another replica, by key, from the first one above `after` on. May wait for the disk.
     ///
     /// # Errors
     /// The engine's, or `Installing`.
-    pub fn owed(
+    pub fn pending_hints(
         &self,
         replica: ReplicaId,
         after: Option<&[u8]>,
         keys_max: usize,
     ) -> Result<Vec<(Bytes, Version)>, StorageError> {
-        let range = keys::dirty_range(self.spec.shard, replica, after);
-        let mut cursor = self.view()?.cursor(Column::Meta, range, Direction::Forward);
-        let mut owed = Vec::new();
-        while owed.len() < keys_max {
+        let range = keys::hint_range(self.spec.shard, replica, after);
+        let mut cursor = self.view()?.cursor(ColumnFamily::Meta, range, Direction::Forward);
+        let mut hints = Vec::new();
+        while hints.len() < keys_max {
             let Some((key, version)) = cursor.next()? else { break };
-            owed.push((keys::parse_dirty_key(&key), decode(version)?));
+            hints.push((keys::parse_hint_key(&key), decode(version)?));
         }
-        Ok(owed)
+        Ok(hints)
     }
 
     /// Another replica has merged what was held here of these keys when the versions were owed. A key that was written
@@ -159,40 +164,40 @@ impl MergingShard {
     ///
     /// # Errors
     /// The engine's, or `Installing`.
-    pub fn paid(&self, replica: ReplicaId, answered: &[(Bytes, Version)]) -> Result<(), StorageError> {
+    pub fn ack_hints(&self, replica: ReplicaId, replayed: &[(Bytes, Version)]) -> Result<(), StorageError> {
         let _writer = self.begin_write()?;
-        let Some(mut owing) = self.owing(replica) else { return Ok(()) };
+        let Some(mut pending) = self.peer(replica) else { return Ok(()) };
         let mut batch = Batch::new();
-        for (key, version) in answered {
-            let dirty = keys::dirty_key(self.spec.shard, replica, key);
-            let noted = self.noted(&batch, &dirty)?;
-            if noted == Some(*version) || (planted!("bug-dirty-key-cleared") && noted.is_some()) {
-                owing.debt.keys -= 1;
-                batch.delete(Column::Meta, dirty);
+        for (key, version) in replayed {
+            let hint_key = keys::hint_key(self.spec.shard, replica, key);
+            let hinted = self.hinted(&batch, &hint_key)?;
+            if hinted == Some(*version) || (planted!("bug-dirty-key-cleared") && hinted.is_some()) {
+                pending.peer_hints.keys -= 1;
+                batch.delete(ColumnFamily::Meta, hint_key);
             }
         }
-        if batch.is_empty() { Ok(()) } else { self.write_owing(batch, replica, owing) }
+        if batch.is_empty() { Ok(()) } else { self.write_peer(batch, replica, pending) }
     }
 
     /// Whatever is known of another replica, it is to be compared with as a whole.
     ///
     /// # Errors
     /// The engine's, or `Installing`.
-    pub fn doubt(&self, replica: ReplicaId) -> Result<(), StorageError> {
+    pub fn request_full_repair(&self, replica: ReplicaId) -> Result<(), StorageError> {
         let _writer = self.begin_write()?;
-        let Some(mut owing) = self.owing(replica) else { return Ok(()) };
-        owing.lose(self.merged());
-        self.write_owing(Batch::new(), replica, owing)
+        let Some(mut pending) = self.peer(replica) else { return Ok(()) };
+        pending.record_unhinted_miss(self.merged());
+        self.write_peer(Batch::new(), replica, pending)
     }
 
     /// A walk with another replica begins: what is owed from now on is noted by key again, for the walk may have passed
     /// it. May wait for a batch that is being written.
-    pub fn begin_walk(&self, replica: ReplicaId) -> Walk {
+    pub fn begin_full_repair(&self, replica: ReplicaId) -> FullRepair {
         let _writer = self.writer.lock();
-        if let Some(owing) = self.debts.lock().get_mut(&replica) {
-            owing.is_walked = true;
+        if let Some(pending) = self.hints.lock().get_mut(&replica) {
+            pending.is_repairing = true;
         }
-        Walk { replica, merged: self.merged() }
+        FullRepair { replica, merged: self.merged() }
     }
 
     /// A walk has ended, and the other replica has everything that was here when it began. The debt needs none any
@@ -200,68 +205,68 @@ impl MergingShard {
     ///
     /// # Errors
     /// The engine's, or `Installing`.
-    pub fn walked(&self, walk: Walk) -> Result<(), StorageError> {
+    pub fn finish_full_repair(&self, repair: FullRepair) -> Result<(), StorageError> {
         let _writer = self.begin_write()?;
-        let Some(mut owing) = self.owing(walk.replica) else { return Ok(()) };
-        if !owing.debt.needs_walk || walk.merged < owing.lost_at {
+        let Some(mut pending) = self.peer(repair.replica) else { return Ok(()) };
+        if !pending.peer_hints.needs_full_repair || repair.merged < pending.lost_at {
             return Ok(());
         }
-        (owing.debt.needs_walk, owing.is_walked) = (false, false);
-        self.write_owing(Batch::new(), walk.replica, owing)
+        (pending.peer_hints.needs_full_repair, pending.is_repairing) = (false, false);
+        self.write_peer(Batch::new(), repair.replica, pending)
     }
 
     /// Another replica is gone for good, and its debt with it.
     ///
     /// # Errors
     /// The engine's, or `Installing`: the debt stays then.
-    pub fn forgive(&self, replica: ReplicaId) -> Result<(), StorageError> {
+    pub fn drop_peer(&self, replica: ReplicaId) -> Result<(), StorageError> {
         let _writer = self.begin_write()?;
-        if self.owing(replica).is_none() {
+        if self.peer(replica).is_none() {
             return Ok(());
         }
         let mut state = self.state();
-        state.debts.remove(&replica);
-        self.write(self.batch_without(replica), state)?;
-        self.debts.lock().remove(&replica);
+        state.hints.remove(&replica);
+        self.write(self.delete_hints_batch(replica), state)?;
+        self.hints.lock().remove(&replica);
         Ok(())
     }
 
-    fn owing(&self, replica: ReplicaId) -> Option<Owing> {
-        self.debts.lock().get(&replica).copied()
+    fn peer(&self, replica: ReplicaId) -> Option<PendingHints> {
+        self.hints.lock().get(&replica).copied()
     }
 
     /// The version under a dirty key, as it will be once the batch is written.
-    fn noted(&self, batch: &Batch, dirty: &[u8]) -> Result<Option<Version>, StorageError> {
-        let noted = match batch.get(Column::Meta, dirty) {
-            Some(drafted) => drafted.cloned(),
-            None => self.engine.get(Column::Meta, dirty)?,
+    fn hinted(&self, batch: &Batch, hint_key: &[u8]) -> Result<Option<Version>, StorageError> {
+        let hinted = match batch.get(ColumnFamily::Meta, hint_key) {
+            Some(batched) => batched.cloned(),
+            None => self.engine.get(ColumnFamily::Meta, hint_key)?,
         };
-        noted.map(decode).transpose()
+        hinted.map(decode).transpose()
     }
 
     /// A batch that removes every dirty key of a replica.
-    fn batch_without(&self, replica: ReplicaId) -> Batch {
-        let range = keys::dirty_range(self.spec.shard, replica, None);
+    fn delete_hints_batch(&self, replica: ReplicaId) -> Batch {
+        let range = keys::hint_range(self.spec.shard, replica, None);
         let mut batch = Batch::new();
-        batch.delete_range(Column::Meta, range.start, range.end.expect("the last shard is reserved"));
+        batch.delete_range(ColumnFamily::Meta, range.start, range.end.expect("the last shard is reserved"));
         batch
     }
 
     /// Writes a batch with a debt that has changed, and believes the change once it is written.
-    fn write_owing(&self, batch: Batch, replica: ReplicaId, owing: Owing) -> Result<(), StorageError> {
+    fn write_peer(&self, batch: Batch, replica: ReplicaId, pending: PendingHints) -> Result<(), StorageError> {
         let mut state = self.state();
-        state.debts.insert(replica, owing.debt);
+        state.hints.insert(replica, pending.peer_hints);
         self.write(batch, state)?;
-        self.put_owing(replica, owing);
+        self.update_peer(replica, pending);
         Ok(())
     }
 
     /// Only the number changes without the writer's lock, and it only grows.
-    fn put_owing(&self, replica: ReplicaId, mut owing: Owing) {
-        let mut debts = self.debts.lock();
-        let settled = debts.get(&replica).map_or(0, |now| now.debt.settled);
-        owing.debt.settled = owing.debt.settled.max(settled);
-        debts.insert(replica, owing);
+    fn update_peer(&self, replica: ReplicaId, mut pending: PendingHints) {
+        let mut hints = self.hints.lock();
+        let acked_index = hints.get(&replica).map_or(0, |now| now.peer_hints.acked_index);
+        pending.peer_hints.acked_index = pending.peer_hints.acked_index.max(acked_index);
+        hints.insert(replica, pending);
     }
 }
 
@@ -282,11 +287,11 @@ fn decode(bytes: Bytes) -> Result<Version, StorageError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spoil::raw_and_spoiled;
+    use crate::spoil::raw_and_mutated;
     use kvorum_api::{Actor, NodeId, Stamp, StartCount};
 
     #[test]
-    fn what_lies_under_a_dirty_key_is_what_it_was() {
+    fn hint_golden_bytes() {
         let version = Version { stamp: Stamp(1), actor: Actor { node: NodeId(2), start: StartCount(3) } };
         let fixture: &[u8] = &[1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3];
         assert_eq!(encode(version), fixture);
@@ -294,10 +299,10 @@ mod tests {
     }
 
     #[test]
-    fn fuzz_any_bytes_are_refused_or_read_as_exactly_what_they_say() {
-        let sound = encode(Version::default());
+    fn fuzz_decode_rejects_or_round_trips() {
+        let valid = encode(Version::default());
         bolero::check!().with_iterations(1_000).with_max_len(40).for_each(|input: &[u8]| {
-            for bytes in raw_and_spoiled(&sound, input) {
+            for bytes in raw_and_mutated(&valid, input) {
                 if let Ok(version) = decode(bytes.clone()) {
                     assert_eq!(encode(version), bytes);
                 }

@@ -14,10 +14,10 @@
 //!
 //! **Deliberately absent.** How replicas agree on a floor.
 
-use super::MergingShard;
+use super::ApShard;
 use crate::{
-    engine::{Batch, Column, Direction},
-    entry::{Entry, Imprint},
+    engine::{Batch, ColumnFamily, Direction},
+    entry::{Entry, EntryDigest},
     error::StorageError,
     keys,
 };
@@ -32,19 +32,19 @@ const SWEEP_BYTES: usize = 2 << 20;
 
 /// What one step of a sweep has done.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Swept {
+pub struct GcProgress {
     /// Where the next one begins; `None` = this was the last.
     pub next: Option<Bytes>,
     /// How many rows went.
-    pub gone: u64,
+    pub removed: u64,
     /// The lowest floor at which another of these rows may go; [`NEVER`] = none ever.
-    pub due: Stamp,
+    pub gc_due: Stamp,
 }
 
 impl Entry {
     /// The floor at which it may be forgotten; [`NEVER`] = as long as it is the newest, it may not. A joined state
     /// never may: what it says of writes that were taken away would be missed by one that begins anew.
-    pub(super) fn due(&self) -> Stamp {
+    pub(super) fn gc_due(&self) -> Stamp {
         let stamp = self.version.stamp;
         match (&self.value, self.expires_ms) {
             (None, _) => stamp,
@@ -54,26 +54,26 @@ impl Entry {
     }
 }
 
-impl MergingShard {
+impl ApShard {
     /// The lowest floor at which something may be forgotten, or one below it; [`NEVER`] = nothing ever. From memory.
     #[must_use]
-    pub fn due(&self) -> Stamp {
-        self.standing.read().due
+    pub fn gc_due(&self) -> Stamp {
+        self.published.read().gc_due
     }
 
     /// Whether an entry with that imprint would say anything new, were it offered. May wait for the disk.
     ///
     /// # Errors
-    /// As [`MergingShard::entry`].
-    pub fn lacks(&self, key: &[u8], offered: &Imprint) -> Result<bool, StorageError> {
-        let floor = self.standing.read().marks.floor;
-        Ok(self.entry(key)?.map_or(offered.version.stamp > floor, |own| !own.imprint().has(offered)))
+    /// As [`ApShard::entry`].
+    pub fn lacks(&self, key: &[u8], offered: &EntryDigest) -> Result<bool, StorageError> {
+        let gc_watermark = self.published.read().marks.gc_watermark;
+        Ok(self.entry(key)?.map_or(offered.version.stamp > gc_watermark, |own| !own.digest().covers(offered)))
     }
 
     /// A sweep begins: what is merged from now on is remembered beside it.
     pub fn begin_sweep(&self) {
         let _writer = self.writer.lock();
-        *self.due_meanwhile.lock() = NEVER;
+        *self.gc_due_since_sweep.lock() = NEVER;
     }
 
     /// Forgets what the floor has passed among the next `rows_max` rows, from a placement key on. May wait for the
@@ -81,52 +81,52 @@ impl MergingShard {
     ///
     /// # Errors
     /// The engine's, or `Installing`: nothing of this step is gone then.
-    pub fn sweep(&self, start: &[u8], rows_max: usize) -> Result<Swept, StorageError> {
-        let (passed, swept) = self.look_for_passed(start, rows_max)?;
-        let gone = if passed.is_empty() { 0 } else { self.forget(&passed)? };
-        Ok(Swept { gone, ..swept })
+    pub fn sweep(&self, start: &[u8], rows_max: usize) -> Result<GcProgress, StorageError> {
+        let (garbage, progress) = self.find_garbage(start, rows_max)?;
+        let removed = if garbage.is_empty() { 0 } else { self.delete_garbage(&garbage)? };
+        Ok(GcProgress { removed, ..progress })
     }
 
     /// The rows that may go, as the engine names them.
-    pub(super) fn look_for_passed(&self, start: &[u8], rows_max: usize) -> Result<(Vec<Bytes>, Swept), StorageError> {
+    pub(super) fn find_garbage(&self, start: &[u8], rows_max: usize) -> Result<(Vec<Bytes>, GcProgress), StorageError> {
         let range = PlacementRange { start: Bytes::copy_from_slice(start), end: None };
-        let floor = self.marks().floor;
-        let mut rows = self.view()?.cursor(Column::Data, self.rows(&range), Direction::Forward);
-        let (mut read, mut bytes, mut passed) = (0, 0, Vec::new());
-        let mut swept = Swept { next: None, gone: 0, due: NEVER };
+        let gc_watermark = self.marks().gc_watermark;
+        let mut rows = self.view()?.cursor(ColumnFamily::Data, self.rows(&range), Direction::Forward);
+        let (mut read, mut bytes, mut garbage) = (0, 0, Vec::new());
+        let mut progress = GcProgress { next: None, removed: 0, gc_due: NEVER };
         while let Some((key, row)) = rows.next()? {
             if read >= rows_max || bytes > SWEEP_BYTES {
-                swept.next = Some(keys::placement_key(&key));
+                progress.next = Some(keys::placement_key(&key));
                 break;
             }
             (read, bytes) = (read + 1, bytes + key.len() + row.len());
-            match Entry::decode(row)?.due() {
-                due if due <= floor => passed.push(key),
-                due => swept.due = swept.due.min(due),
+            match Entry::decode(row)?.gc_due() {
+                gc_due if gc_due <= gc_watermark => garbage.push(key),
+                gc_due => progress.gc_due = progress.gc_due.min(gc_due),
             }
         }
-        Ok((passed, swept))
+        Ok((garbage, progress))
     }
 
     /// Removes rows that may go, unless they were written again since they were looked at.
-    pub(super) fn forget(&self, passed: &[Bytes]) -> Result<u64, StorageError> {
+    pub(super) fn delete_garbage(&self, garbage: &[Bytes]) -> Result<u64, StorageError> {
         let _writer = self.begin_write()?;
-        let (mut batch, mut gone, floor) = (Batch::new(), 0, self.marks().floor);
-        for key in passed {
-            let held = self.engine.get(Column::Data, key)?.map(Entry::decode).transpose()?;
-            if held.is_some_and(|entry| entry.due() <= floor) {
-                batch.delete(Column::Data, key.clone());
-                gone += 1;
+        let (mut batch, mut removed, gc_watermark) = (Batch::new(), 0, self.marks().gc_watermark);
+        for key in garbage {
+            let stored = self.engine.get(ColumnFamily::Data, key)?.map(Entry::decode).transpose()?;
+            if stored.is_some_and(|entry| entry.gc_due() <= gc_watermark) {
+                batch.delete(ColumnFamily::Data, key.clone());
+                removed += 1;
             }
         }
         self.write(batch, self.state())?;
-        Ok(gone)
+        Ok(removed)
     }
 
-    /// A sweep has ended, and found nothing that may go below `due`.
-    pub fn end_sweep(&self, due: Stamp) {
+    /// A sweep has ended, and found nothing that may go below `gc_due`.
+    pub fn end_sweep(&self, gc_due: Stamp) {
         let _writer = self.writer.lock();
-        let meanwhile = *self.due_meanwhile.lock();
-        self.standing.write().due = due.min(meanwhile);
+        let since_sweep = *self.gc_due_since_sweep.lock();
+        self.published.write().gc_due = gc_due.min(since_sweep);
     }
 }

@@ -7,15 +7,15 @@
 //! ```
 //!
 //! **Invariant.** Two replicas that hold the same entries in a range have the same digest of it, tombstones and expired
-//! included, except what their floor has passed: whether that is still there is each one's own. An [`Imprint`] says
+//! included, except what their floor has passed: whether that is still there is each one's own. An [`EntryDigest`] says
 //! which entry it is, so keys and imprints say everything.
 //!
 //! **Deliberately absent.** Digests kept with the data: vectors say whether a walk is due at all.
 
-use super::MergingShard;
+use super::ApShard;
 use crate::{
-    engine::{Column, Cursor, Direction},
-    entry::{Entry, Imprint},
+    engine::{ColumnFamily, Cursor, Direction},
+    entry::{Entry, EntryDigest},
     error::StorageError,
     keys, planted,
 };
@@ -24,11 +24,11 @@ use kvorum_api::{PlacementRange, Stamp};
 use xxhash_rust::xxh3::Xxh3;
 
 /// Bytes of rows after which a portion ends: they are all read for it.
-const PORTION_BYTES: usize = 2 << 20;
+const RANGE_BYTES_MAX: usize = 2 << 20;
 
 /// Some rows that follow one another, in short.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Portion {
+pub struct RangeDigest {
     /// The first placement key it speaks of.
     pub start: Bytes,
     /// The first one beyond; `None` = it was the last portion.
@@ -43,29 +43,29 @@ pub struct Portion {
 
 /// Some rows that follow one another, as one replica has them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stretch {
+pub struct ScanPage {
     /// What was looked at: these are all of the rows in it.
     pub range: PlacementRange,
     /// Keys and entries in placement order, without what the floor has passed.
     pub rows: Vec<(Bytes, Entry)>,
-    /// Over them, as [`MergingShard::digest`] has it.
+    /// Over them, as [`ApShard::digest`] has it.
     pub digest: u64,
 }
 
-impl MergingShard {
+impl ApShard {
     /// The first rows of a range, or the last ones with `reverse`: at most `rows_max`, at least one unless there is
     /// none, all from one view. May wait for the disk.
     ///
     /// # Errors
     /// The engine's, or `Installing`.
-    pub fn stretch(&self, range: &PlacementRange, reverse: bool, rows_max: usize) -> Result<Stretch, StorageError> {
+    pub fn scan_page(&self, range: &PlacementRange, reverse: bool, rows_max: usize) -> Result<ScanPage, StorageError> {
         let mut range = self.spec.range.intersection(range);
         let direction = if reverse { Direction::Reverse } else { Direction::Forward };
-        let cursor = self.view()?.cursor(Column::Data, self.rows(&range), direction);
-        let mut versions = Versions { rows: cursor, floor: self.marks().floor, bytes: 0 };
+        let cursor = self.view()?.cursor(ColumnFamily::Data, self.rows(&range), direction);
+        let mut versions = DigestCursor { rows: cursor, gc_watermark: self.marks().gc_watermark, bytes: 0 };
         let mut rows: Vec<(Bytes, Entry)> = Vec::new();
         while let Some((key, entry)) = versions.next_entry()? {
-            if !rows.is_empty() && (rows.len() >= rows_max || versions.bytes > PORTION_BYTES) {
+            if !rows.is_empty() && (rows.len() >= rows_max || versions.bytes > RANGE_BYTES_MAX) {
                 match reverse {
                     // The first key above it.
                     true => range.start = [&key[..], &[0]].concat().into(),
@@ -78,27 +78,27 @@ impl MergingShard {
         if reverse {
             rows.reverse();
         }
-        let mut digest = Digest::default();
-        rows.iter().for_each(|(key, entry)| digest.add(key, entry.imprint()));
-        Ok(Stretch { range, rows, digest: digest.hash.digest() })
+        let mut digest = DigestBuilder::default();
+        rows.iter().for_each(|(key, entry)| digest.add(key, entry.digest()));
+        Ok(ScanPage { range, rows, digest: digest.hash.digest() })
     }
 
     /// The portion that begins at a placement key: at most `rows_max` rows, at least one. May wait for the disk.
     ///
     /// # Errors
     /// The engine's, or `Installing`.
-    pub fn portion(&self, start: &[u8], rows_max: usize) -> Result<Portion, StorageError> {
+    pub fn next_range_digest(&self, start: &[u8], rows_max: usize) -> Result<RangeDigest, StorageError> {
         let start = Bytes::copy_from_slice(start);
-        let mut versions = self.walk(&PlacementRange { start: start.clone(), end: None })?;
-        let mut digest = Digest::default();
-        while let Some((key, imprint)) = versions.next()? {
-            let is_full = digest.rows as usize >= rows_max || versions.bytes > PORTION_BYTES;
+        let mut versions = self.digest_cursor(&PlacementRange { start: start.clone(), end: None })?;
+        let mut digest = DigestBuilder::default();
+        while let Some((key, entry_digest)) = versions.next()? {
+            let is_full = digest.rows as usize >= rows_max || versions.bytes > RANGE_BYTES_MAX;
             if is_full && digest.rows > 0 {
-                return Ok(digest.portion(start, Some(key), versions.bytes));
+                return Ok(digest.finish(start, Some(key), versions.bytes));
             }
-            digest.add(&key, imprint);
+            digest.add(&key, entry_digest);
         }
-        Ok(digest.portion(start, None, versions.bytes))
+        Ok(digest.finish(start, None, versions.bytes))
     }
 
     /// How many rows a range has here, and the digest of their keys and imprints; beyond `rows_max` neither is looked
@@ -107,12 +107,12 @@ impl MergingShard {
     /// # Errors
     /// The engine's, or `Installing`.
     pub fn digest(&self, range: &PlacementRange, rows_max: u32) -> Result<(u32, u64), StorageError> {
-        let mut versions = self.walk(range)?;
-        let mut digest = Digest::default();
+        let mut versions = self.digest_cursor(range)?;
+        let mut digest = DigestBuilder::default();
         while digest.rows < rows_max
-            && let Some((key, imprint)) = versions.next()?
+            && let Some((key, entry_digest)) = versions.next()?
         {
-            digest.add(&key, imprint);
+            digest.add(&key, entry_digest);
         }
         Ok((digest.rows, digest.hash.digest()))
     }
@@ -121,8 +121,8 @@ impl MergingShard {
     ///
     /// # Errors
     /// The engine's, or `Installing`.
-    pub fn versions(&self, range: &PlacementRange, rows_max: usize) -> Result<Vec<(Bytes, Imprint)>, StorageError> {
-        let mut versions = self.walk(range)?;
+    pub fn versions(&self, range: &PlacementRange, rows_max: usize) -> Result<Vec<(Bytes, EntryDigest)>, StorageError> {
+        let mut versions = self.digest_cursor(range)?;
         let mut found = Vec::new();
         while found.len() < rows_max {
             let Some(row) = versions.next()? else { break };
@@ -131,24 +131,28 @@ impl MergingShard {
         Ok(found)
     }
 
-    fn walk(&self, range: &PlacementRange) -> Result<Versions, StorageError> {
-        let floor = self.marks().floor;
-        Ok(Versions { rows: self.view()?.cursor(Column::Data, self.rows(range), Direction::Forward), floor, bytes: 0 })
+    fn digest_cursor(&self, range: &PlacementRange) -> Result<DigestCursor, StorageError> {
+        let gc_watermark = self.marks().gc_watermark;
+        Ok(DigestCursor {
+            rows: self.view()?.cursor(ColumnFamily::Data, self.rows(range), Direction::Forward),
+            gc_watermark,
+            bytes: 0,
+        })
     }
 }
 
 /// Keys and imprints of rows.
-struct Versions {
+struct DigestCursor {
     rows: Box<dyn Cursor>,
     /// What may be forgotten is passed over.
-    floor: Stamp,
+    gc_watermark: Stamp,
     /// Of the rows read so far.
     bytes: usize,
 }
 
-impl Versions {
-    fn next(&mut self) -> Result<Option<(Bytes, Imprint)>, StorageError> {
-        Ok(self.next_entry()?.map(|(key, entry)| (key, entry.imprint())))
+impl DigestCursor {
+    fn next(&mut self) -> Result<Option<(Bytes, EntryDigest)>, StorageError> {
+        Ok(self.next_entry()?.map(|(key, entry)| (key, entry.digest())))
     }
 
     fn next_entry(&mut self) -> Result<Option<(Bytes, Entry)>, StorageError> {
@@ -158,7 +162,7 @@ impl Versions {
             if planted!("bug-digest-ignores-deletes") && entry.value.is_none() {
                 continue;
             }
-            if entry.due() > self.floor {
+            if entry.gc_due() > self.gc_watermark {
                 return Ok(Some((keys::placement_key(&key), entry)));
             }
         }
@@ -168,23 +172,23 @@ impl Versions {
 
 /// A digest under way.
 #[derive(Default)]
-struct Digest {
+struct DigestBuilder {
     rows: u32,
     hash: Xxh3,
 }
 
-impl Digest {
-    fn add(&mut self, key: &[u8], imprint: Imprint) {
+impl DigestBuilder {
+    fn add(&mut self, key: &[u8], entry_digest: EntryDigest) {
         self.rows += 1;
         self.hash.update(&(key.len() as u64).to_be_bytes());
         self.hash.update(key);
-        self.hash.update(&imprint.version.to_bytes());
-        if imprint.mark != 0 {
-            self.hash.update(&imprint.mark.to_be_bytes());
+        self.hash.update(&entry_digest.version.to_bytes());
+        if entry_digest.context_hash != 0 {
+            self.hash.update(&entry_digest.context_hash.to_be_bytes());
         }
     }
 
-    fn portion(self, start: Bytes, end: Option<Bytes>, bytes: usize) -> Portion {
-        Portion { start, end, rows: self.rows, digest: self.hash.digest(), bytes }
+    fn finish(self, start: Bytes, end: Option<Bytes>, bytes: usize) -> RangeDigest {
+        RangeDigest { start, end, rows: self.rows, digest: self.hash.digest(), bytes }
     }
 }

@@ -5,17 +5,17 @@
 //!
 //! **Deliberately absent.** Whether it had seen them: its vector says so, and `consensus` asks for that.
 
-use super::MergingShard;
+use super::ApShard;
 use crate::entry::Entry;
 use kvorum_api::{Dot, MergeRule, NodeId, Version};
 use std::sync::atomic::Ordering;
 
 /// So many are remembered: a count that misses some is still a lower bound.
-const NOTED_MAX: usize = 100_000;
+const OVERWRITTEN_MAX: usize = 100_000;
 
 /// A write that was coordinated here and is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Replaced {
+pub struct OverwrittenWrite {
     /// Its name.
     pub dot: Dot,
     /// Its version.
@@ -24,33 +24,37 @@ pub struct Replaced {
     pub by: NodeId,
 }
 
-impl MergingShard {
+impl ApShard {
     /// Notes a write of this node that is about to be replaced by one of another.
-    pub(super) fn note_replaced(&self, held: &Entry, comes: &Entry) {
-        let (here, by) = (self.spec.node, comes.version.actor.node);
-        if held.version.actor.node != here
+    pub(super) fn record_overwritten(&self, stored: &Entry, incoming: &Entry) {
+        let (here, by) = (self.spec.node, incoming.version.actor.node);
+        if stored.version.actor.node != here
             || by == here
-            || comes.version <= held.version
-            || comes.rule != MergeRule::Lww
+            || incoming.version <= stored.version
+            || incoming.rule != MergeRule::Lww
         {
             return;
         }
-        let is_owing = self.debts.lock().values().any(|owing| owing.debt.keys > 0 || owing.debt.needs_walk);
-        if let Some(dot) = held.dot().filter(|_| is_owing) {
-            let mut noted = self.replaced.lock();
-            if noted.len() < NOTED_MAX {
-                noted.push(Replaced { dot, version: held.version, by });
+        let has_hints = self
+            .hints
+            .lock()
+            .values()
+            .any(|pending| pending.peer_hints.keys > 0 || pending.peer_hints.needs_full_repair);
+        if let Some(dot) = stored.dot().filter(|_| has_hints) {
+            let mut recorded = self.overwritten.lock();
+            if recorded.len() < OVERWRITTEN_MAX {
+                recorded.push(OverwrittenWrite { dot, version: stored.version, by });
             }
         }
     }
 
     /// Writes of this node that those of that one have replaced since this was last asked.
-    pub fn take_replaced(&self, by: NodeId) -> Vec<Replaced> {
-        self.replaced.lock().extract_if(.., |replaced| replaced.by == by).collect()
+    pub fn take_overwritten(&self, by: NodeId) -> Vec<OverwrittenWrite> {
+        self.overwritten.lock().extract_if(.., |write| write.by == by).collect()
     }
 
     /// So many more writes that were coordinated here have lost to one that had not seen them.
-    pub fn lose_updates(&self, count: u64) {
+    pub fn add_lost_updates(&self, count: u64) {
         self.lost_updates.fetch_add(count, Ordering::Relaxed);
     }
 }

@@ -4,26 +4,26 @@
 //!
 //! **Deliberately absent.** A deadline, as in [`crate::shard::Scan`]: who holds a scan is the one who ends it.
 
-use super::{MergingShard, state};
+use super::{ApShard, state};
 use crate::{
-    engine::Column,
+    engine::ColumnFamily,
     error::StorageError,
     keys::{self, MetaKind},
-    shard::{Row, Rows, ScanRange},
+    shard::{Row, RowPager, ScanRange},
 };
-use kvorum_api::{PlacementRange, Vector};
+use kvorum_api::{PlacementRange, VersionVector};
 use std::sync::Arc;
 
 /// A scan over one unmoving view.
-pub struct MergingScan {
-    rows: Rows,
-    vector: Arc<Vector>,
+pub struct ApScan {
+    rows: RowPager,
+    vector: Arc<VersionVector>,
 }
 
-impl MergingScan {
+impl ApScan {
     /// What the rows cover.
     #[must_use]
-    pub fn vector(&self) -> &Arc<Vector> {
+    pub fn vector(&self) -> &Arc<VersionVector> {
         &self.vector
     }
 
@@ -37,19 +37,19 @@ impl MergingScan {
     }
 }
 
-impl MergingShard {
+impl ApShard {
     /// A scan over one unmoving view, of what is neither deleted nor expired at `now_ms`; of what is asked for, the
     /// part that is the shard's own.
     ///
     /// # Errors
     /// The engine's, or `Installing`.
-    pub fn scan(&self, range: ScanRange, now_ms: u64) -> Result<MergingScan, StorageError> {
+    pub fn scan(&self, range: ScanRange, now_ms: u64) -> Result<ApScan, StorageError> {
         let view = self.view()?;
-        let asked = PlacementRange { start: range.start.clone(), end: range.end.clone() };
-        let row = view.get(Column::Meta, &keys::meta_key(MetaKind::Merging, self.spec.shard))?;
+        let requested = PlacementRange { start: range.start.clone(), end: range.end.clone() };
+        let row = view.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::ApState, self.spec.shard))?;
         let vector = row.map(|row| state::decode(self.spec.shard, row)).transpose()?;
-        Ok(MergingScan {
-            rows: Rows::over(&*view, self.rows(&asked), &range, now_ms),
+        Ok(ApScan {
+            rows: RowPager::over(&*view, self.rows(&requested), &range, now_ms),
             vector: vector.map(|(_, state)| state.vector).unwrap_or_default(),
         })
     }

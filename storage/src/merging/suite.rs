@@ -18,14 +18,14 @@ mod debts;
 mod floor;
 mod rows;
 
-use super::{Merge, MergeWrite, MergingShard, MergingSpec};
+use super::{ApRecord, ApShard, ApShardSpec, ApWrite};
 use crate::{engine::Engine, entry::Entry, shard::suite::Case};
 use bytes::Bytes;
 use kvorum_api::{Actor, Dot, KeyspaceId, MergeRule, NodeId, PlacementRange, ShardId, Stamp, StartCount, Version};
 use std::sync::Arc;
 
 /// The shard of most cases: the lower half of its keyspace.
-pub(super) static SHARD: MergingSpec = MergingSpec {
+pub(super) static SHARD: ApShardSpec = ApShardSpec {
     shard: ShardId(3),
     keyspace: KeyspaceId(7),
     range: PlacementRange { start: Bytes::new(), end: Some(Bytes::from_static(b"n")) },
@@ -38,8 +38,8 @@ pub fn cases() -> Vec<Case> {
     [rows::CASES, debts::CASES, floor::CASES, changelog::CASES].concat()
 }
 
-fn open(engine: &Arc<dyn Engine>) -> Arc<MergingShard> {
-    MergingShard::open(engine.clone(), SHARD.clone()).unwrap()
+fn open(engine: &Arc<dyn Engine>) -> Arc<ApShard> {
+    ApShard::open(engine.clone(), SHARD.clone()).unwrap()
 }
 
 fn actor(node: u64) -> Actor {
@@ -50,26 +50,26 @@ fn version(stamp: u64) -> Version {
     Version { stamp: Stamp(stamp), actor: actor(1) }
 }
 
-fn put(key: &'static str, stamp: u64, value: &'static str) -> MergeWrite {
+fn put(key: &'static str, stamp: u64, value: &'static str) -> ApWrite {
     let entry =
         Entry { version: version(stamp), value: Some(value.into()), expires_ms: None, number: 0, rule: MergeRule::Lww };
-    MergeWrite { key: key.into(), entry }
+    ApWrite { key: key.into(), entry }
 }
 
-fn delete(key: &'static str, stamp: u64) -> MergeWrite {
-    MergeWrite {
+fn delete(key: &'static str, stamp: u64) -> ApWrite {
+    ApWrite {
         key: key.into(),
         entry: Entry { version: version(stamp), value: None, expires_ms: None, number: 0, rule: MergeRule::Lww },
     }
 }
 
 /// A record of node 1, whose first write is the `number`th there.
-fn record(number: u64, writes: Vec<MergeWrite>) -> Merge {
-    Merge { first: Some(Dot { actor: actor(1), number }), writes, ..Merge::default() }
+fn record(number: u64, writes: Vec<ApWrite>) -> ApRecord {
+    ApRecord { first: Some(Dot { actor: actor(1), number }), writes, ..ApRecord::default() }
 }
 
 /// Merges records as the next ones of the log, in one run.
-fn merge(shard: &MergingShard, records: impl IntoIterator<Item = Merge>) {
+fn merge(shard: &ApShard, records: impl IntoIterator<Item = ApRecord>) {
     let next = shard.merged() + 1;
     shard.merge(&(next..).zip(records).collect::<Vec<_>>()).unwrap();
 }
@@ -77,13 +77,13 @@ fn merge(shard: &MergingShard, records: impl IntoIterator<Item = Merge>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shard::suite::tests::MemLab;
+    use crate::shard::suite::tests::MemFixture;
 
     #[test]
-    fn a_leaderless_replica_over_the_engine_in_memory_keeps_every_promise() {
+    fn ap_shard_passes_the_suite_on_the_mem_engine() {
         for (name, case) in cases() {
             println!("case: {name}");
-            case(&mut MemLab::default());
+            case(&mut MemFixture::default());
         }
     }
 }

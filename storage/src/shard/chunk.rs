@@ -15,7 +15,7 @@
 use super::state::{Applied, ShardSpec};
 use crate::{
     codec::{Reader, Writer},
-    engine::Column,
+    engine::ColumnFamily,
     error::StorageError,
 };
 use bytes::Bytes;
@@ -62,7 +62,7 @@ pub(super) struct Chunk {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Body {
     Head(Head),
-    Rows(Column, Vec<(Bytes, Bytes)>),
+    Rows(ColumnFamily, Vec<(Bytes, Bytes)>),
     End(Totals),
 }
 
@@ -79,7 +79,7 @@ pub(super) struct Head {
 pub(super) struct RowsWriter(Writer);
 
 impl RowsWriter {
-    pub(super) fn new(spec: ShardSpec, sequence: u64, column: Column, capacity: usize) -> Self {
+    pub(super) fn new(spec: ShardSpec, sequence: u64, column: ColumnFamily, capacity: usize) -> Self {
         let mut writer = open(spec, sequence, ROWS, capacity);
         writer.u8(column as u8);
         RowsWriter(writer)
@@ -101,10 +101,10 @@ impl RowsWriter {
 
 pub(super) fn encode_head(spec: ShardSpec, sequence: u64, head: &Head) -> Bytes {
     let Head { applied, range } = head;
-    let is_whole = range.as_ref() == Some(&PlacementRange::all());
-    let kind = if is_whole { HEAD } else { HEAD_WITH_RANGE };
+    let is_full_range = range.as_ref() == Some(&PlacementRange::all());
+    let kind = if is_full_range { HEAD } else { HEAD_WITH_RANGE };
     let mut writer = open(spec, sequence, kind, 128 + applied.membership.len());
-    if !is_whole {
+    if !is_full_range {
         writer.range(range.as_ref());
     }
     writer.rest(&applied.encode());
@@ -160,17 +160,17 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Chunk, StorageError> {
             Body::Rows(column, rows)
         }
         END => Body::End(Totals { chunks: reader.u64()?, rows: reader.u64()?, bytes: reader.u64()? }),
-        other => return Err(reader.unknown(format!("kind {other}"))),
+        other => return Err(reader.format_error(format!("kind {other}"))),
     };
     reader.end()?;
     Ok(Chunk { spec, sequence, body })
 }
 
 /// Reads the number of a column.
-pub(super) fn column(reader: &mut Reader) -> Result<Column, StorageError> {
+pub(super) fn column(reader: &mut Reader) -> Result<ColumnFamily, StorageError> {
     let number = reader.u8()?;
-    let known = Column::ALL.into_iter().find(|column| *column as u8 == number);
-    known.ok_or_else(|| reader.unknown(format!("column {number}")))
+    let known = ColumnFamily::ALL.into_iter().find(|column| *column as u8 == number);
+    known.ok_or_else(|| reader.format_error(format!("column {number}")))
 }
 
 fn damaged(bytes: usize, why: &str) -> StorageError {
@@ -180,14 +180,14 @@ fn damaged(bytes: usize, why: &str) -> StorageError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{journal::BatchNumber, spoil::raw_and_spoiled};
+    use crate::{journal::BatchNumber, spoil::raw_and_mutated};
     use kvorum_api::LogPosition;
     use proptest::prelude::*;
 
     const SPEC: ShardSpec = ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(2) };
 
     fn rows_chunk(rows: &[(Vec<u8>, Vec<u8>)]) -> Bytes {
-        let mut writer = RowsWriter::new(SPEC, 3, Column::Meta, 100);
+        let mut writer = RowsWriter::new(SPEC, 3, ColumnFamily::Meta, 100);
         for (key, value) in rows {
             writer.put(key, value);
         }
@@ -196,7 +196,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rows_read_back_and_no_flipped_bit_passes(
+        fn rows_round_trip_and_bit_flips_are_detected(
             rows in proptest::collection::vec(
                 (proptest::collection::vec(any::<u8>(), 0..9), proptest::collection::vec(any::<u8>(), 0..9)), 0..5
             ),
@@ -206,7 +206,7 @@ mod tests {
             let bytes = rows_chunk(&rows);
             let chunk = decode(&bytes).unwrap();
             let rows: Vec<_> = rows.into_iter().map(|(key, value)| (Bytes::from(key), Bytes::from(value))).collect();
-            prop_assert_eq!(chunk, Chunk { spec: SPEC, sequence: 3, body: Body::Rows(Column::Meta, rows) });
+            prop_assert_eq!(chunk, Chunk { spec: SPEC, sequence: 3, body: Body::Rows(ColumnFamily::Meta, rows) });
             let mut flipped = bytes.to_vec();
             flipped[at.index(bytes.len())] ^= 1 << bit;
             prop_assert!(decode(&flipped).is_err());
@@ -216,18 +216,18 @@ mod tests {
 
     /// What no honest sender makes, but with a checksum that holds.
     #[test]
-    fn fuzz_any_sealed_bytes_are_refused_without_a_panic() {
+    fn fuzz_decode_with_valid_checksum_never_panics() {
         let applied = Applied { position: Some(LogPosition { term: 4, index: 5 }), ..Applied::default() };
         let range = Some(PlacementRange { start: "b".into(), end: Some("d".into()) });
-        let sound = [
+        let valid = [
             encode_head(SPEC, 0, &Head { applied, range }),
             rows_chunk(&[(b"key".to_vec(), b"value".to_vec()), (b"l".to_vec(), Vec::new())]),
             encode_end(SPEC, 4, Totals { chunks: 1, rows: 2, bytes: 9 }),
         ];
         bolero::check!().with_iterations(3_000).with_max_len(100).for_each(|input: &[u8]| {
             assert!(decode(input).is_err(), "a checksum does not fit by chance");
-            for chunk in &sound {
-                for content in raw_and_spoiled(&chunk[..chunk.len() - CRC_BYTES], input) {
+            for chunk in &valid {
+                for content in raw_and_mutated(&chunk[..chunk.len() - CRC_BYTES], input) {
                     let bytes = [&content[..], &crc32fast::hash(&content).to_be_bytes()].concat();
                     if let Ok(Chunk { body: Body::Rows(_, rows), .. }) = decode(&bytes) {
                         assert!(rows.len() <= content.len());
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn format_1_is_what_it_was() {
+    fn format_1_golden_bytes() {
         let position = Some(LogPosition { term: 4, index: 5 });
         let applied = Applied { position, batch: BatchNumber(6), membership: "m".into() };
         #[rustfmt::skip]

@@ -15,14 +15,14 @@
 //! **Deliberately absent.** Anything replicated: the rows are the truth, and what this keeps in memory (floors and
 //! which sequences have outcomes) can be dropped at any moment and read again.
 
-use super::{draft::Draft, state::ShardState};
+use super::{draft::BatchOverlay, state::ShardState};
 use crate::{
     codec::{
         Reader, Writer,
         outcome::{outcome, put_outcome, put_written},
     },
-    command::{ExpiredBecause, OperationResult, Outcome, Previous, RequestId},
-    engine::Column,
+    command::{OperationResult, Outcome, Previous, RequestExpiry, RequestId},
+    engine::ColumnFamily,
     error::StorageError,
     keys, planted,
 };
@@ -38,98 +38,100 @@ const FORMAT: u8 = 1;
 const MARGIN_MS: u64 = 60_000;
 
 /// Rows that one entry removes at most to forget idle clients.
-const FORGET_ROWS_MAX: u32 = 256;
+const EVICT_ROWS_MAX: u32 = 256;
 
 /// Clients and sequences kept in memory, per generation of the cache.
 const CACHED_MAX: usize = 4_096;
 
 /// What is known of one client.
 #[derive(Debug, Default)]
-struct Client {
+struct ClientState {
     /// Sequences below are refused.
-    floor: u64,
+    ack_watermark: u64,
     /// The latest of logged time and `first_sent` over its commands.
     seen_ms: u64,
     /// Where the index by age has it: at most `seen_ms`. `None` = not yet.
-    noted_ms: Option<u64>,
+    indexed_ms: Option<u64>,
     /// Sequences with a remembered outcome, all at or above the floor.
     sequences: BTreeSet<u64>,
 }
 
 /// The request ids of one shard.
 #[derive(Debug)]
-pub(super) struct Clients {
+pub(super) struct DedupTable {
     shard: ShardId,
     /// Recently used clients; when they are many, they become the former ones, and those are dropped.
-    recent: BTreeMap<u128, Client>,
-    former: BTreeMap<u128, Client>,
+    recent: BTreeMap<u128, ClientState>,
+    previous: BTreeMap<u128, ClientState>,
     /// About what `recent` holds, clients and sequences.
     recent_weight: usize,
     /// Clients whose record the entry under way changed.
     changed: BTreeSet<u128>,
     /// No client is noted in the index by age before this.
-    oldest_noted_ms: u64,
+    oldest_indexed_ms: u64,
 }
 
-impl Clients {
+impl DedupTable {
     pub(super) fn new(shard: ShardId) -> Self {
-        Clients {
+        DedupTable {
             shard,
             recent: BTreeMap::new(),
-            former: BTreeMap::new(),
+            previous: BTreeMap::new(),
             recent_weight: 0,
             changed: BTreeSet::new(),
-            oldest_noted_ms: 0,
+            oldest_indexed_ms: 0,
         }
     }
 
     /// Drops everything kept in memory: after a batch that was not written, or after the rows were replaced.
     pub(super) fn clear(&mut self) {
-        *self = Clients::new(self.shard);
+        *self = DedupTable::new(self.shard);
     }
 
     /// Whether a client is in memory.
-    pub(super) fn knows(&self, id: u128) -> bool {
-        self.recent.contains_key(&id) || self.former.contains_key(&id)
+    pub(super) fn is_cached(&self, id: u128) -> bool {
+        self.recent.contains_key(&id) || self.previous.contains_key(&id)
     }
 
     /// Whether a request is to be executed (`None`), or what to answer instead.
     pub(super) fn admit(
         &mut self,
-        draft: &mut Draft<'_>,
+        overlay: &mut BatchOverlay<'_>,
         state: &ShardState,
         request: &RequestId,
     ) -> Result<Option<Outcome>, StorageError> {
         if request.first_sent.ms() < state.request_horizon_ms {
-            return Ok(Some(Outcome::RequestIdExpired { why: ExpiredBecause::TooOld }));
+            return Ok(Some(Outcome::RequestIdExpired { why: RequestExpiry::TooOld }));
         }
         let shard = self.shard;
         self.changed.insert(request.client);
-        let client = self.client(draft, request.client)?;
+        let client = self.client(overlay, request.client)?;
         client.seen_ms = client.seen_ms.max(state.logged_time_ms).max(request.first_sent.ms());
-        if request.lowest_unanswered > client.floor {
-            client.floor = request.lowest_unanswered;
-            while let Some(sequence) = client.sequences.first().copied().filter(|sequence| *sequence < client.floor) {
+        if request.lowest_unanswered > client.ack_watermark {
+            client.ack_watermark = request.lowest_unanswered;
+            while let Some(sequence) =
+                client.sequences.first().copied().filter(|sequence| *sequence < client.ack_watermark)
+            {
                 client.sequences.pop_first();
-                draft.delete(Column::Meta, keys::outcome_key(shard, request.client, sequence));
+                overlay.delete(ColumnFamily::Meta, keys::outcome_key(shard, request.client, sequence));
             }
         }
-        if request.sequence < client.floor {
-            return Ok(Some(Outcome::RequestIdExpired { why: ExpiredBecause::BelowFloor }));
+        if request.sequence < client.ack_watermark {
+            return Ok(Some(Outcome::RequestIdExpired { why: RequestExpiry::BelowWatermark }));
         }
         if !client.sequences.contains(&request.sequence) {
             return Ok(None);
         }
         let key = keys::outcome_key(shard, request.client, request.sequence);
-        let stored = draft.get(Column::Meta, &key)?.expect("a remembered sequence has its outcome row");
+        let stored = overlay.get(ColumnFamily::Meta, &key)?.expect("a remembered sequence has its outcome row");
         decode_outcome(stored).map(Some)
     }
 
-    /// Remembers what came of a request that [`Clients::admit`] let pass in the same entry. `key` is the placement key
+    /// Remembers what came of a request that [`DedupTable::admit`] let pass in the same entry. `key` is the placement key
     /// it is filed under.
-    pub(super) fn remember(
+    pub(super) fn record_outcome(
         &mut self,
-        draft: &mut Draft<'_>,
+        overlay: &mut BatchOverlay<'_>,
         state: &ShardState,
         request: &RequestId,
         (key, outcome): (&[u8], &Outcome),
@@ -137,92 +139,96 @@ impl Clients {
         let outcomes_max = state.settings.as_ref().map_or(0, |settings| settings.request_outcomes_max as usize);
         let row = keys::outcome_key(self.shard, request.client, request.sequence);
         // Most are removed before the engine's buffer has let go of them, and then never reach the engine.
-        draft.put_new(Column::Meta, row, encode_outcome(key, outcome));
+        overlay.put_new(ColumnFamily::Meta, row, encode_outcome(key, outcome));
         self.recent_weight += 1;
         let client = self.recent.get_mut(&request.client).expect("admit has loaded the client");
         client.sequences.insert(request.sequence);
         while client.sequences.len() > outcomes_max {
             let Some(lowest) = client.sequences.pop_first() else { break };
-            client.floor = client.floor.max(lowest.saturating_add(1));
-            draft.delete(Column::Meta, keys::outcome_key(self.shard, request.client, lowest));
+            client.ack_watermark = client.ack_watermark.max(lowest.saturating_add(1));
+            overlay.delete(ColumnFamily::Meta, keys::outcome_key(self.shard, request.client, lowest));
         }
     }
 
     /// Writes the records of the clients that the entry changed.
-    pub(super) fn end_entry(&mut self, draft: &mut Draft<'_>) {
+    pub(super) fn end_entry(&mut self, overlay: &mut BatchOverlay<'_>) {
         for id in std::mem::take(&mut self.changed) {
             let client = self.recent.get_mut(&id).expect("a changed client is a recent one");
-            let noted_ms = *client.noted_ms.get_or_insert_with(|| {
-                draft.put(
-                    Column::Meta,
+            let indexed_ms = *client.indexed_ms.get_or_insert_with(|| {
+                overlay.put(
+                    ColumnFamily::Meta,
                     keys::client_age_key(self.shard, client.seen_ms, id),
                     Bytes::from_static(keys::MARKER),
                 );
-                self.oldest_noted_ms = self.oldest_noted_ms.min(client.seen_ms);
+                self.oldest_indexed_ms = self.oldest_indexed_ms.min(client.seen_ms);
                 client.seen_ms
             });
-            draft.put(Column::Meta, keys::client_key(self.shard, id), encode_client(client, noted_ms));
+            overlay.put(ColumnFamily::Meta, keys::client_key(self.shard, id), encode_client(client, indexed_ms));
         }
         if self.recent_weight > CACHED_MAX {
-            self.former = std::mem::take(&mut self.recent);
+            self.previous = std::mem::take(&mut self.recent);
             self.recent_weight = 0;
         }
     }
 
-    /// Whether [`Clients::forget_idle`] would look for somebody in an entry of that time.
-    pub(super) fn may_forget(&self, state: &ShardState, time_ms: u64) -> bool {
-        self.oldest_noted_ms < state.request_horizon_at(time_ms).saturating_sub(MARGIN_MS)
+    /// Whether [`DedupTable::evict_idle`] would look for somebody in an entry of that time.
+    pub(super) fn may_evict(&self, state: &ShardState, time_ms: u64) -> bool {
+        self.oldest_indexed_ms < state.request_horizon_at(time_ms).saturating_sub(MARGIN_MS)
     }
 
     /// Forgets clients that have not been heard for longer than the window, a bounded number of rows.
-    pub(super) fn forget_idle(&mut self, draft: &mut Draft<'_>, state: &ShardState) -> Result<(), StorageError> {
+    pub(super) fn evict_idle(
+        &mut self,
+        overlay: &mut BatchOverlay<'_>,
+        state: &ShardState,
+    ) -> Result<(), StorageError> {
         let before_ms = state.request_horizon_ms.saturating_sub(MARGIN_MS);
-        if self.oldest_noted_ms >= before_ms {
+        if self.oldest_indexed_ms >= before_ms {
             return Ok(());
         }
         let shard = self.shard;
         // Looks one beyond: whatever is noted first says until when there is nothing to look for.
-        let mut walk = draft.walk(Column::Meta, keys::client_age_range(shard, u64::MAX));
-        let mut rows_left = FORGET_ROWS_MAX;
-        while let Some((row, _)) = walk.next(draft)? {
-            let (noted_ms, id) = keys::parse_client_age_key(&row);
-            if rows_left == 0 || noted_ms >= before_ms {
-                self.oldest_noted_ms = noted_ms;
+        let mut cursor = overlay.cursor(ColumnFamily::Meta, keys::client_age_range(shard, u64::MAX));
+        let mut rows_left = EVICT_ROWS_MAX;
+        while let Some((row, _)) = cursor.next(overlay)? {
+            let (indexed_ms, id) = keys::parse_client_age_key(&row);
+            if rows_left == 0 || indexed_ms >= before_ms {
+                self.oldest_indexed_ms = indexed_ms;
                 return Ok(());
             }
             rows_left -= 1;
-            let client = self.client(draft, id)?;
+            let client = self.client(overlay, id)?;
             if client.seen_ms >= before_ms {
                 // It was heard since it was noted: noted anew, once per window and not with every command.
-                client.noted_ms = None;
-                draft.delete(Column::Meta, row);
+                client.indexed_ms = None;
+                overlay.delete(ColumnFamily::Meta, row);
                 self.changed.insert(id);
                 continue;
             }
             while rows_left > 0 {
                 let Some(sequence) = client.sequences.pop_first() else { break };
-                draft.delete(Column::Meta, keys::outcome_key(shard, id, sequence));
+                overlay.delete(ColumnFamily::Meta, keys::outcome_key(shard, id, sequence));
                 rows_left -= 1;
             }
             if !client.sequences.is_empty() {
-                self.oldest_noted_ms = noted_ms;
+                self.oldest_indexed_ms = indexed_ms;
                 return Ok(());
             }
             self.recent.remove(&id);
-            draft.delete(Column::Meta, keys::client_key(shard, id));
-            draft.delete(Column::Meta, row);
+            overlay.delete(ColumnFamily::Meta, keys::client_key(shard, id));
+            overlay.delete(ColumnFamily::Meta, row);
         }
         // Nobody is noted; whoever will be lowers it.
-        self.oldest_noted_ms = u64::MAX;
+        self.oldest_indexed_ms = u64::MAX;
         Ok(())
     }
 
     /// A client, from memory or from its rows; a new one if there are none.
-    fn client(&mut self, draft: &mut Draft<'_>, id: u128) -> Result<&mut Client, StorageError> {
+    fn client(&mut self, overlay: &mut BatchOverlay<'_>, id: u128) -> Result<&mut ClientState, StorageError> {
         if !self.recent.contains_key(&id) {
-            let client = match self.former.remove(&id) {
+            let client = match self.previous.remove(&id) {
                 Some(client) => client,
-                None => load(draft, self.shard, id)?,
+                None => load(overlay, self.shard, id)?,
             };
             self.recent_weight += 1 + client.sequences.len();
             self.recent.insert(id, client);
@@ -231,24 +237,26 @@ impl Clients {
     }
 }
 
-fn load(draft: &mut Draft<'_>, shard: ShardId, id: u128) -> Result<Client, StorageError> {
-    let Some(bytes) = draft.get(Column::Meta, &keys::client_key(shard, id))? else { return Ok(Client::default()) };
+fn load(overlay: &mut BatchOverlay<'_>, shard: ShardId, id: u128) -> Result<ClientState, StorageError> {
+    let Some(bytes) = overlay.get(ColumnFamily::Meta, &keys::client_key(shard, id))? else {
+        return Ok(ClientState::default());
+    };
     let mut reader = Reader::open("client", bytes, FORMAT)?;
-    let (floor, seen_ms, noted_ms) = (reader.u64()?, reader.u64()?, reader.u64()?);
+    let (ack_watermark, seen_ms, indexed_ms) = (reader.u64()?, reader.u64()?, reader.u64()?);
     reader.end()?;
     let mut sequences = BTreeSet::new();
-    let mut walk = draft.walk(Column::Meta, keys::outcome_range(shard, id));
-    while let Some((key, _)) = walk.next(draft)?.filter(|_| !planted!("bug-retry-applied-twice")) {
+    let mut cursor = overlay.cursor(ColumnFamily::Meta, keys::outcome_range(shard, id));
+    while let Some((key, _)) = cursor.next(overlay)?.filter(|_| !planted!("bug-retry-applied-twice")) {
         sequences.insert(keys::outcome_sequence(&key));
     }
-    Ok(Client { floor, seen_ms, noted_ms: Some(noted_ms), sequences })
+    Ok(ClientState { ack_watermark, seen_ms, indexed_ms: Some(indexed_ms), sequences })
 }
 
-fn encode_client(client: &Client, noted_ms: u64) -> Bytes {
+fn encode_client(client: &ClientState, indexed_ms: u64) -> Bytes {
     let mut writer = Writer::new(FORMAT, 24);
-    writer.u64(client.floor);
+    writer.u64(client.ack_watermark);
     writer.u64(client.seen_ms);
-    writer.u64(noted_ms);
+    writer.u64(indexed_ms);
     writer.finish()
 }
 
@@ -262,7 +270,7 @@ fn encode_outcome(key: &[u8], outcome: &Outcome) -> Bytes {
             let mut results = results.clone();
             for result in &mut results {
                 if let Some(version) = too_large(result) {
-                    result.previous = Previous::Forgotten(version);
+                    result.previous = Previous::VersionOnly(version);
                 }
             }
             put_written(&mut writer, *applied, true, &results);
@@ -290,14 +298,14 @@ fn decode_outcome(bytes: Bytes) -> Result<Outcome, StorageError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spoil::raw_and_spoiled;
+    use crate::spoil::raw_and_mutated;
 
     #[test]
-    fn fuzz_any_remembered_outcome_is_refused_or_read() {
+    fn fuzz_stored_outcome_is_rejected_or_round_trips() {
         let outcome = Outcome::Written { applied: true, repeated: true, results: Vec::new() };
-        let sound = encode_outcome(b"key", &outcome);
+        let valid = encode_outcome(b"key", &outcome);
         bolero::check!().with_iterations(2_000).with_max_len(80).for_each(|input: &[u8]| {
-            for bytes in raw_and_spoiled(&sound, input) {
+            for bytes in raw_and_mutated(&valid, input) {
                 if let Ok(outcome) = decode_outcome(bytes) {
                     let again = encode_outcome(b"key", &outcome);
                     assert_eq!(encode_outcome(b"key", &decode_outcome(again.clone()).unwrap()), again);
@@ -307,8 +315,8 @@ mod tests {
     }
 
     #[test]
-    fn format_1_is_what_it_was() {
-        let client = Client { floor: 1, seen_ms: 2, ..Client::default() };
+    fn format_1_golden_bytes() {
+        let client = ClientState { ack_watermark: 1, seen_ms: 2, ..ClientState::default() };
         #[rustfmt::skip]
         let fixture: &[u8] = &[1,  0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 2,  0, 0, 0, 0, 0, 0, 0, 3];
         assert_eq!(encode_client(&client, 3), fixture);

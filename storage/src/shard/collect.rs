@@ -3,27 +3,27 @@
 //! **Invariant.** A chore of each replica alone: it changes how far back the diary reaches and nothing that any other
 //! read may see.
 
-use super::Shard;
+use super::CpShard;
 use crate::{
-    changelog::page::Changes,
-    engine::{Batch, Column, Direction},
+    changelog::page::PageReader,
+    engine::{Batch, ColumnFamily, Direction},
     error::StorageError,
     keys,
 };
 
 /// Changes after which one call looks at no other page.
-const COLLECTED_MAX: u64 = 4_096;
+const TRIMMED_MAX: u64 = 4_096;
 
 /// The oldest page that trimming found and left, so that it need not be read again to see that it is still young.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Oldest {
+pub(super) struct OldestPage {
     seq: u64,
     time_ms: u64,
 }
 
 /// What one round of trimming did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Collected {
+pub struct TrimResult {
     /// Changes removed.
     pub changes: u64,
     /// Bytes they took.
@@ -32,64 +32,64 @@ pub struct Collected {
     pub more: bool,
 }
 
-impl Shard {
+impl CpShard {
     /// Removes the oldest pages of changes: those whose last was made longer than `age_ms_max` ago by logged time, and
     /// as many as the diary needs to fit into `bytes_max`. A bounded number per call. May wait for the disk.
     ///
     /// # Errors
     /// The engine's, or `Installing`.
-    pub fn collect_changes(&self, age_ms_max: u64, bytes_max: u64) -> Result<Collected, StorageError> {
-        let mut oldest = self.collecting.lock();
+    pub fn trim_changelog(&self, age_ms_max: u64, bytes_max: u64) -> Result<TrimResult, StorageError> {
+        let mut oldest = self.trim_lock.lock();
         // Page by page: the removal of a range costs a buffer all the rows that it keeps, those of every shard.
         let mut batch = Batch::new();
         // Looked up without the writer's lock: whatever is appended meanwhile comes after what is removed.
-        let (state, collected) = self.unmoved(|| {
+        let (state, trimmed) = self.unless_installing(|| {
             let state = self.state();
-            let young_ms = state.logged_time_ms.saturating_sub(age_ms_max);
-            let mut collected = Collected::default();
-            let is_known = oldest.seq == state.change_oldest_seq && oldest.time_ms >= young_ms;
+            let cutoff_ms = state.logged_time_ms.saturating_sub(age_ms_max);
+            let mut trimmed = TrimResult::default();
+            let is_known = oldest.seq == state.change_oldest_seq && oldest.time_ms >= cutoff_ms;
             if state.change_next_seq == state.change_oldest_seq || is_known && state.change_bytes <= bytes_max {
-                return Ok((state, collected));
+                return Ok((state, trimmed));
             }
             let range = keys::changes_from(self.spec.shard, state.change_oldest_seq);
-            let mut cursor = self.engine.view().cursor(Column::Changes, range, Direction::Forward);
+            let mut cursor = self.engine.view().cursor(ColumnFamily::Changes, range, Direction::Forward);
             while let Some((key, row)) = cursor.next()? {
                 let bytes = (key.len() + row.len()) as u64;
-                let page = Changes::open(keys::change_seq(&key), row)?;
+                let page = PageReader::open(keys::change_seq(&key), row)?;
                 let (seq, changes) = (page.next_seq(), keys::change_seq(&key) + 1 - page.next_seq());
-                let is_over = state.change_bytes - collected.bytes > bytes_max;
+                let is_over = state.change_bytes - trimmed.bytes > bytes_max;
                 if !is_over {
                     // A page goes once its youngest change may.
                     let time_ms = page.last()?.time_ms;
-                    if time_ms >= young_ms {
-                        *oldest = Oldest { seq, time_ms };
+                    if time_ms >= cutoff_ms {
+                        *oldest = OldestPage { seq, time_ms };
                         break;
                     }
                 }
-                if collected.changes >= COLLECTED_MAX {
-                    collected.more = true;
+                if trimmed.changes >= TRIMMED_MAX {
+                    trimmed.more = true;
                     break;
                 }
-                collected.changes += changes;
-                collected.bytes += bytes;
-                batch.delete(Column::Changes, key);
+                trimmed.changes += changes;
+                trimmed.bytes += bytes;
+                batch.delete(ColumnFamily::Changes, key);
             }
-            Ok((state, collected))
+            Ok((state, trimmed))
         })?;
-        if collected.changes == 0 {
-            return Ok(collected);
+        if trimmed.changes == 0 {
+            return Ok(trimmed);
         }
-        let oldest_seq = state.change_oldest_seq + collected.changes;
+        let oldest_seq = state.change_oldest_seq + trimmed.changes;
         let _writer = self.writer.lock();
         let mut state = self.state();
         if state.is_installing || state.change_oldest_seq >= oldest_seq {
             return Err(StorageError::Installing);
         }
         state.change_oldest_seq = oldest_seq;
-        state.change_bytes -= collected.bytes;
-        state.put_diary_into(&mut batch, self.spec.shard);
-        self.engine.take(batch)?;
+        state.change_bytes -= trimmed.bytes;
+        state.put_changelog_bounds_into(&mut batch, self.spec.shard);
+        self.engine.write_consuming(batch)?;
         self.publish(state);
-        Ok(collected)
+        Ok(trimmed)
     }
 }

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 
 /// What a write is judged by besides the rows it names.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Ground {
+pub(super) struct EvalContext {
     /// The shard's logged time.
     pub(super) time_ms: u64,
     /// The highest version assigned so far.
@@ -33,7 +33,7 @@ pub(super) struct Ground {
     pub(super) actor: Actor,
 }
 
-impl Ground {
+impl EvalContext {
     fn next_version(&mut self) -> Version {
         let stamp = self.hint.max(self.last_version.stamp.next());
         self.last_version = Version { stamp, actor: self.actor };
@@ -43,7 +43,7 @@ impl Ground {
 
 /// What a write would do.
 #[derive(Debug)]
-pub(super) struct Evaluated {
+pub(super) struct Evaluation {
     /// Whether it happens.
     pub(super) is_applied: bool,
     /// One per operation.
@@ -61,7 +61,7 @@ pub(super) struct RowChange {
     /// What is stored there, gone or not.
     pub(super) stored: Option<Entry>,
     /// Whether what is stored there was gone already, by logged time.
-    pub(super) was_gone: bool,
+    pub(super) was_expired: bool,
     /// What will be there; `None` = nothing.
     pub(super) after: Option<Entry>,
     /// The version of this change.
@@ -69,7 +69,7 @@ pub(super) struct RowChange {
 }
 
 /// What one operation would do to what is there.
-enum Judged {
+enum RowAction {
     Nothing,
     Remove,
     Put { value: Bytes, expires_ms: Option<u64>, number: Option<i64> },
@@ -78,10 +78,10 @@ enum Judged {
 /// Evaluates a write. `stored` gives the row of a key as the shard holds it, gone or not.
 pub(super) fn evaluate(
     write: &WriteCommand,
-    mut ground: Ground,
+    mut context: EvalContext,
     mut stored: impl FnMut(&Bytes) -> Result<Option<Entry>, StorageError>,
-) -> Result<Evaluated, StorageError> {
-    let before = ground.last_version;
+) -> Result<Evaluation, StorageError> {
+    let before = context.last_version;
     let count = write.operations.len();
     let mut results = Vec::with_capacity(count);
     let mut rows = Vec::with_capacity(count);
@@ -92,25 +92,25 @@ pub(super) fn evaluate(
             Some(entry) => entry.clone(),
             None => stored(key)?,
         };
-        let was_gone = row.as_ref().is_some_and(|entry| entry.is_gone(ground.time_ms));
-        let found = row.as_ref().filter(|_| !was_gone);
-        let judged = match judge(operation, found, ground.time_ms) {
-            Ok(judged) => judged,
+        let was_expired = row.as_ref().is_some_and(|entry| entry.is_expired_at(context.time_ms));
+        let found = row.as_ref().filter(|_| !was_expired);
+        let action = match evaluate_operation(operation, found, context.time_ms) {
+            Ok(action) => action,
             Err(status) => {
-                let results = refusal(count, at, status, found);
-                return Ok(Evaluated { is_applied: false, results, rows: Vec::new(), last_version: before });
+                let results = failure_results(count, at, status, found);
+                return Ok(Evaluation { is_applied: false, results, rows: Vec::new(), last_version: before });
             }
         };
-        let previous = if returns_previous(operation) { previous(found) } else { Previous::NotAsked };
-        let (after, number) = match judged {
-            Judged::Nothing => {
+        let previous = if returns_previous(operation) { previous(found) } else { Previous::NotRequested };
+        let (after, number) = match action {
+            RowAction::Nothing => {
                 results.push(applied(previous, None, None));
                 continue;
             }
-            Judged::Remove => (None, None),
-            Judged::Put { value, expires_ms, number } => (Some((value, expires_ms)), number),
+            RowAction::Remove => (None, None),
+            RowAction::Put { value, expires_ms, number } => (Some((value, expires_ms)), number),
         };
-        let version = ground.next_version();
+        let version = context.next_version();
         let after = after.map(|(value, expires_ms)| Entry {
             version,
             value: Some(value),
@@ -122,21 +122,25 @@ pub(super) fn evaluate(
         if at + 1 < count {
             staged.insert(key, after.clone());
         }
-        rows.push(RowChange { key: key.clone(), stored: row, was_gone, after, version });
+        rows.push(RowChange { key: key.clone(), stored: row, was_expired, after, version });
     }
-    Ok(Evaluated { is_applied: true, results, rows, last_version: ground.last_version })
+    Ok(Evaluation { is_applied: true, results, rows, last_version: context.last_version })
 }
 
-fn judge(operation: &Operation, found: Option<&Entry>, time_ms: u64) -> Result<Judged, OperationStatus> {
+fn evaluate_operation(
+    operation: &Operation,
+    found: Option<&Entry>,
+    time_ms: u64,
+) -> Result<RowAction, OperationStatus> {
     match operation {
         Operation::Put { value, ttl_ms, condition, .. } => {
             require(condition, found)?;
             let expires_ms = ttl_ms.map(|ttl_ms| time_ms.saturating_add(ttl_ms));
-            Ok(Judged::Put { value: value.clone(), expires_ms, number: None })
+            Ok(RowAction::Put { value: value.clone(), expires_ms, number: None })
         }
         Operation::Delete { condition, .. } => {
             require(condition, found)?;
-            Ok(if found.is_some() { Judged::Remove } else { Judged::Nothing })
+            Ok(if found.is_some() { RowAction::Remove } else { RowAction::Nothing })
         }
         Operation::Increment { delta, .. } => {
             let number = match found {
@@ -145,7 +149,7 @@ fn judge(operation: &Operation, found: Option<&Entry>, time_ms: u64) -> Result<J
             };
             let number = number.checked_add(*delta).ok_or(OperationStatus::Overflow)?;
             let expires_ms = found.and_then(|entry| entry.expires_ms);
-            Ok(Judged::Put { value: Bytes::from(number.to_string()), expires_ms, number: Some(number) })
+            Ok(RowAction::Put { value: Bytes::from(number.to_string()), expires_ms, number: Some(number) })
         }
     }
 }
@@ -187,9 +191,13 @@ fn applied(previous: Previous, number: Option<i64>, version: Option<Version>) ->
 }
 
 /// Everything skipped but the operation at `at`, which says why and what it met.
-fn refusal(count: usize, at: usize, status: OperationStatus, found: Option<&Entry>) -> Vec<OperationResult> {
-    let skipped =
-        OperationResult { status: OperationStatus::Skipped, previous: Previous::NotAsked, number: None, version: None };
+fn failure_results(count: usize, at: usize, status: OperationStatus, found: Option<&Entry>) -> Vec<OperationResult> {
+    let skipped = OperationResult {
+        status: OperationStatus::Skipped,
+        previous: Previous::NotRequested,
+        number: None,
+        version: None,
+    };
     let mut results = vec![skipped; count];
     results[at] = OperationResult { status, previous: previous(found), number: None, version: None };
     results

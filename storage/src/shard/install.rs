@@ -14,15 +14,15 @@
 //!
 //! **Deliberately absent.** The journal: who calls writes `InstallBegin` before and `InstallDone` after (rule S4).
 
-use super::{Shard, receive::StagedSnapshot, state::ShardState};
+use super::{CpShard, receive::StagedSnapshot, state::ShardState};
 use crate::{
-    engine::{Batch, Column, Direction},
+    engine::{Batch, ColumnFamily, Direction},
     error::StorageError,
     keys::{self, MetaKind},
 };
 use kvorum_api::PlacementRange;
 
-impl Shard {
+impl CpShard {
     /// Replaces everything by a staged snapshot. A redo: the caller has `InstallBegin` durable before and writes
     /// `InstallDone` after; repeating it is harmless. Reads and applies are refused meanwhile, and after a failure.
     ///
@@ -33,13 +33,13 @@ impl Shard {
     /// If the snapshot is another shard's.
     pub fn install(&self, staged: &StagedSnapshot) -> Result<(), StorageError> {
         assert_eq!(staged.spec, self.spec, "a snapshot is installed into its own shard");
-        let mut clients = self.writer.lock();
+        let mut dedup = self.writer.lock();
         self.begin_installing();
         self.engine.verify_stage(&staged.manifest)?;
         self.remove_rows(staged.range.as_ref())?;
         self.engine.ingest(&staged.manifest)?;
-        self.put_own_records(staged)?;
-        clients.clear();
+        self.write_local_records(staged)?;
+        dedup.clear();
         let state = self.load()?;
         self.push_to_ring(Vec::new(), &state);
         self.publish(state);
@@ -57,7 +57,7 @@ impl Shard {
         let state = ShardState::in_view(&*view, self.spec)?;
         let mut batch = Batch::new();
         let ranges = keys::shard_ranges(self.spec, state.range());
-        let more = range.map(|range| (Column::Data, keys::data_range(self.spec.keyspace, range)));
+        let more = range.map(|range| (ColumnFamily::Data, keys::data_range(self.spec.keyspace, range)));
         for (column, range) in ranges.chain(more) {
             if view.cursor(column, range.clone(), Direction::Forward).next()?.is_some() {
                 let end = range.end.expect("the last shard and the last keyspace are reserved");
@@ -69,15 +69,15 @@ impl Shard {
 
     /// What a snapshot does not carry because it is each replica's own. The position comes last: where it is found,
     /// everything else is there.
-    fn put_own_records(&self, staged: &StagedSnapshot) -> Result<(), StorageError> {
+    fn write_local_records(&self, staged: &StagedSnapshot) -> Result<(), StorageError> {
         let mut state = ShardState::in_view(&*self.engine.view(), self.spec)?;
         state.applied = staged.applied.clone();
         // Rule S3: the diary does not travel, so this replica's begins here.
         state.change_oldest_seq = state.change_next_seq;
         state.change_bytes = 0;
         let mut batch = Batch::new();
-        batch.put(Column::Meta, keys::meta_key(MetaKind::Position, self.spec.shard), state.applied.encode());
-        state.put_diary_into(&mut batch, self.spec.shard);
+        batch.put(ColumnFamily::Meta, keys::meta_key(MetaKind::Position, self.spec.shard), state.applied.encode());
+        state.put_changelog_bounds_into(&mut batch, self.spec.shard);
         self.engine.write(&batch)?;
         self.engine.flush()
     }

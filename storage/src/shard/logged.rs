@@ -12,12 +12,12 @@ pub struct LoggedEntry {
     /// The journal batch that holds it on this node.
     pub batch: BatchNumber,
     /// What it does.
-    pub step: Step,
+    pub payload: LogPayload,
 }
 
 /// What an entry of the log does to the shard.
 #[derive(Clone, Debug)]
-pub enum Step {
+pub enum LogPayload {
     /// Nothing but move the position (a new leader's first entry).
     Blank,
     /// The group has new members; the bytes are the consensus crate's and are kept with the position.

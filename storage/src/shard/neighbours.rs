@@ -6,14 +6,14 @@
 //! ```
 
 use super::{
-    Shard, ShardSnapshot, ShardSpec,
-    suite::{BEGIN_MS, SPEC, apply_next, settings, tests::MemLab},
+    CpShard, ShardSnapshot, ShardSpec,
+    suite::{BEGIN_MS, SPEC, apply_next, settings, tests::MemFixture},
 };
 use crate::{
     command::{Command, Condition, Operation, Outcome, Settings, WriteCommand},
     engine::{Engine, mem::MemEngine},
     error::StorageError,
-    shard::{ScanRange, suite::Lab},
+    shard::{ScanRange, suite::Fixture},
 };
 use bytes::Bytes;
 use kvorum_api::{PlacementRange, ShardId};
@@ -25,14 +25,17 @@ const KEYS: [&str; 6] = ["", "a", "lz", "m", "ma", "z"];
 /// What one shard should hold: values and when they are due, and the time it has logged.
 #[derive(Clone, Default)]
 struct Model {
-    is_founded: bool,
+    is_configured: bool,
     rows: BTreeMap<Bytes, (Bytes, Option<u64>)>,
     time_ms: u64,
 }
 
 impl Model {
     fn alive(&self) -> Vec<(Bytes, Bytes)> {
-        let rows = self.rows.iter().filter(|(_, (_, due_ms))| due_ms.is_none_or(|due_ms| due_ms > self.time_ms));
+        let rows = self
+            .rows
+            .iter()
+            .filter(|(_, (_, expires_ms))| expires_ms.is_none_or(|expires_ms| expires_ms > self.time_ms));
         rows.map(|(key, (value, _))| (key.clone(), value.clone())).collect()
     }
 
@@ -40,13 +43,14 @@ impl Model {
         for operation in operations {
             match operation {
                 Operation::Put { key, value, ttl_ms, .. } => {
-                    let due_ms = ttl_ms.map(|ttl_ms| self.time_ms + ttl_ms);
-                    self.rows.insert(key.clone(), (value.clone(), due_ms));
+                    let expires_ms = ttl_ms.map(|ttl_ms| self.time_ms + ttl_ms);
+                    self.rows.insert(key.clone(), (value.clone(), expires_ms));
                 }
                 // What is due already is not there to be removed: `Expire` does that.
                 Operation::Delete { key, .. } => {
-                    let is_due =
-                        |(_, due_ms): &(Bytes, Option<u64>)| due_ms.is_some_and(|due_ms| due_ms <= self.time_ms);
+                    let is_due = |(_, expires_ms): &(Bytes, Option<u64>)| {
+                        expires_ms.is_some_and(|expires_ms| expires_ms <= self.time_ms)
+                    };
                     if !self.rows.get(key).is_some_and(is_due) {
                         self.rows.remove(key);
                     }
@@ -59,7 +63,7 @@ impl Model {
 
 /// What happens next, to one of the two or to both.
 #[derive(Clone, Debug)]
-enum Deed {
+enum Step {
     /// A write, of keys that may not be its own.
     Write(Vec<Operation>),
     /// Time passes for one shard, and what is due goes.
@@ -88,14 +92,14 @@ fn operation() -> impl Strategy<Value = Operation> {
     ]
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
+fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        8 => proptest::collection::vec(operation(), 1..3).prop_map(Deed::Write),
-        2 => (0..20u64).prop_map(|after_ms| Deed::Expire { after_ms }),
-        1 => Just(Deed::Install),
-        1 => Just(Deed::Remove),
-        1 => Just(Deed::Flush),
-        1 => Just(Deed::LosePower),
+        8 => proptest::collection::vec(operation(), 1..3).prop_map(Step::Write),
+        2 => (0..20u64).prop_map(|after_ms| Step::Expire { after_ms }),
+        1 => Just(Step::Install),
+        1 => Just(Step::Remove),
+        1 => Just(Step::Flush),
+        1 => Just(Step::LosePower),
     ]
 }
 
@@ -109,20 +113,20 @@ fn ranges() -> [PlacementRange; 2] {
 }
 
 /// Two shards in one engine, and what they should hold.
-struct Street {
-    lab: MemLab,
+struct ShardPair {
+    fixture: MemFixture,
     engine: Arc<dyn Engine>,
-    shards: [Arc<Shard>; 2],
+    shards: [Arc<CpShard>; 2],
     models: [Model; 2],
     flushed: [Model; 2],
 }
 
-impl Street {
+impl ShardPair {
     fn new() -> Self {
-        let mut lab = MemLab::default();
-        let engine = lab.begin_life();
+        let mut fixture = MemFixture::default();
+        let engine = fixture.restart();
         let shards = open(&engine);
-        Street { lab, engine, shards, models: Default::default(), flushed: Default::default() }
+        ShardPair { fixture, engine, shards, models: Default::default(), flushed: Default::default() }
     }
 
     fn flush(&mut self) {
@@ -134,16 +138,16 @@ impl Street {
         let model = &mut self.models[side];
         model.time_ms = model.time_ms.max(BEGIN_MS);
         let mut commands = vec![command];
-        if !std::mem::replace(&mut model.is_founded, true) {
+        if !std::mem::replace(&mut model.is_configured, true) {
             commands.insert(0, Command::Configure(Settings { range: ranges()[side].clone(), epoch: 2, ..settings() }));
         }
         let time_ms = model.time_ms;
         apply_next(&self.shards[side], time_ms, commands).pop().unwrap()
     }
 
-    fn perform(&mut self, side: usize, deed: Deed) {
-        match deed {
-            Deed::Write(operations) => {
+    fn perform(&mut self, side: usize, step: Step) {
+        match step {
+            Step::Write(operations) => {
                 let is_own = operations.iter().all(|operation| ranges()[side].contains(operation.key()));
                 let write = WriteCommand { request: None, operations: operations.clone() };
                 let outcome = self.apply(side, Command::Write(write));
@@ -152,14 +156,14 @@ impl Street {
                     self.models[side].write(&operations);
                 }
             }
-            Deed::Expire { after_ms } => {
+            Step::Expire { after_ms } => {
                 let up_to_ms = self.models[side].time_ms.max(BEGIN_MS) + after_ms;
                 self.apply(side, Command::Expire { up_to_ms });
                 let model = &mut self.models[side];
                 model.time_ms = up_to_ms;
-                model.rows.retain(|_, (_, due_ms)| due_ms.is_none_or(|due_ms| due_ms > up_to_ms));
+                model.rows.retain(|_, (_, expires_ms)| expires_ms.is_none_or(|expires_ms| expires_ms > up_to_ms));
             }
-            Deed::Install => {
+            Step::Install => {
                 let shard = &self.shards[side];
                 let chunks = chunks_of(shard.snapshot().unwrap());
                 let mut receiver = shard.receive_snapshot(side as u64).unwrap();
@@ -167,15 +171,15 @@ impl Street {
                 shard.install(&receiver.finish().unwrap()).unwrap();
                 self.flush();
             }
-            Deed::Remove => {
+            Step::Remove => {
                 self.shards[side].remove(None, &[side as u64]).unwrap();
-                self.shards[side] = Shard::open(self.engine.clone(), spec(side)).unwrap();
+                self.shards[side] = CpShard::open(self.engine.clone(), spec(side)).unwrap();
                 self.models[side] = Model::default();
                 self.flush();
             }
-            Deed::Flush => self.flush(),
-            Deed::LosePower => {
-                self.engine = self.lab.begin_life();
+            Step::Flush => self.flush(),
+            Step::LosePower => {
+                self.engine = self.fixture.restart();
                 self.shards = open(&self.engine);
                 self.models = self.flushed.clone();
             }
@@ -193,8 +197,8 @@ impl Street {
                 assert_eq!(rows, expected);
             }
             for key in KEYS {
-                let found = shard.get(key.as_bytes()).map(|answer| answer.entry);
-                if model.is_founded && !ranges()[side].contains(key.as_bytes()) {
+                let found = shard.get(key.as_bytes()).map(|result| result.entry);
+                if model.is_configured && !ranges()[side].contains(key.as_bytes()) {
                     assert_eq!(found, Err(StorageError::OutOfRange { epoch: 2 }));
                 } else {
                     let value = found.unwrap().map(|entry| entry.value.unwrap());
@@ -202,17 +206,17 @@ impl Street {
                     assert_eq!(value.as_ref(), row.map(|(_, value)| value));
                 }
             }
-            let due_ms = model.rows.values().filter_map(|(_, due_ms)| *due_ms).min();
-            assert_eq!(shard.state().next_expiry_ms, due_ms);
+            let expires_ms = model.rows.values().filter_map(|(_, expires_ms)| *expires_ms).min();
+            assert_eq!(shard.state().next_expiry_ms, expires_ms);
         }
     }
 }
 
-fn open(engine: &Arc<dyn Engine>) -> [Arc<Shard>; 2] {
-    [0, 1].map(|side| Shard::open(engine.clone(), spec(side)).unwrap())
+fn open(engine: &Arc<dyn Engine>) -> [Arc<CpShard>; 2] {
+    [0, 1].map(|side| CpShard::open(engine.clone(), spec(side)).unwrap())
 }
 
-fn scan(shard: &Shard, reverse: bool) -> Vec<(Bytes, Bytes)> {
+fn scan(shard: &CpShard, reverse: bool) -> Vec<(Bytes, Bytes)> {
     let mut scan = shard.scan(ScanRange { reverse, ..ScanRange::default() }).unwrap();
     let rows = scan.next(usize::MAX, usize::MAX).unwrap();
     rows.into_iter().map(|row| (row.key, row.entry.value.unwrap())).collect()
@@ -224,17 +228,17 @@ fn chunks_of(mut snapshot: ShardSnapshot) -> Vec<Bytes> {
 
 proptest! {
     #[test]
-    fn neighbours_are_two_maps(deeds in proptest::collection::vec((0..2usize, deed()), 1..60)) {
-        let mut street = Street::new();
-        for (side, deed) in deeds {
-            street.perform(side, deed);
-            street.check();
+    fn adjacent_shards_are_independent_maps(steps in proptest::collection::vec((0..2usize, step()), 1..60)) {
+        let mut pair = ShardPair::new();
+        for (side, step) in steps {
+            pair.perform(side, step);
+            pair.check();
         }
         // And what is left when both are gone is nothing.
-        for shard in &street.shards {
+        for shard in &pair.shards {
             shard.remove(None, &[]).unwrap();
         }
-        street.engine.flush().unwrap();
-        prop_assert_eq!(MemEngine::stats(&street.lab.0.open()).disk_bytes, 0);
+        pair.engine.flush().unwrap();
+        prop_assert_eq!(MemEngine::stats(&pair.fixture.0.open()).disk_bytes, 0);
     }
 }

@@ -15,7 +15,7 @@
 //! replica: it is removed by [`Shard::remove`](super::Shard::remove), which also keeps everybody out.
 
 use crate::{
-    engine::{Batch, Column, Direction, Engine, KeyRange, View},
+    engine::{Batch, ColumnFamily, Direction, Engine, KeyRange, View},
     error::StorageError,
     keys,
 };
@@ -31,12 +31,12 @@ pub struct Orphans {
 }
 
 impl Orphans {
-    /// Removes everything of these shards from the engine, and the rows of every keyspace of which `is_no_more` says
+    /// Removes everything of these shards from the engine, and the rows of every keyspace of which `is_dropped` says
     /// so, durably with the engine's next flush. Looks once at each keyspace that has rows.
     ///
     /// # Errors
     /// The engine's: then it is to be repeated.
-    pub fn erase(&self, engine: &dyn Engine, is_no_more: impl Fn(KeyspaceId) -> bool) -> Result<(), StorageError> {
+    pub fn erase(&self, engine: &dyn Engine, is_dropped: impl Fn(KeyspaceId) -> bool) -> Result<(), StorageError> {
         let view = engine.view();
         let mut batch = Batch::new();
         for (column, range) in self.shards.iter().flat_map(|shard| keys::own_ranges(*shard)) {
@@ -44,8 +44,8 @@ impl Orphans {
                 remove(&mut batch, column, range);
             }
         }
-        for keyspace in keyspaces(&*view)?.into_iter().filter(|keyspace| is_no_more(*keyspace)) {
-            remove(&mut batch, Column::Data, keys::keyspace_range(keyspace));
+        for keyspace in keyspaces(&*view)?.into_iter().filter(|keyspace| is_dropped(*keyspace)) {
+            remove(&mut batch, ColumnFamily::Data, keys::keyspace_range(keyspace));
         }
         if !batch.is_empty() {
             engine.write(&batch)?;
@@ -58,7 +58,7 @@ impl Orphans {
 fn keyspaces(view: &dyn View) -> Result<Vec<KeyspaceId>, StorageError> {
     let mut found = Vec::new();
     let mut rest = KeyRange::all();
-    while let Some(key) = first_key(view, Column::Data, rest)? {
+    while let Some(key) = first_key(view, ColumnFamily::Data, rest)? {
         let keyspace = keys::keyspace_of(&key);
         found.push(keyspace);
         let Some(next) = keys::keyspace_range(keyspace).end else { break };
@@ -67,11 +67,11 @@ fn keyspaces(view: &dyn View) -> Result<Vec<KeyspaceId>, StorageError> {
     Ok(found)
 }
 
-fn first_key(view: &dyn View, column: Column, range: KeyRange) -> Result<Option<bytes::Bytes>, StorageError> {
+fn first_key(view: &dyn View, column: ColumnFamily, range: KeyRange) -> Result<Option<bytes::Bytes>, StorageError> {
     Ok(view.cursor(column, range, Direction::Forward).next()?.map(|(key, _)| key))
 }
 
-fn remove(batch: &mut Batch, column: Column, range: KeyRange) {
+fn remove(batch: &mut Batch, column: ColumnFamily, range: KeyRange) {
     let end = range.end.expect("the last shard and the last keyspace are reserved");
     batch.delete_range(column, range.start, end);
 }

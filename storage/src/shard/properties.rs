@@ -7,13 +7,13 @@
 //! ```
 
 use super::{
-    Shard,
-    suite::{World, delete, increment, put, put_if, put_ttl, settings, tests::MemLab},
+    CpShard,
+    suite::{TestReplica, delete, increment, put, put_if, put_ttl, settings, tests::MemFixture},
 };
 use crate::{
     changelog::{Change, ChangeKind},
     command::{Command, Condition, Operation, Outcome, RequestId, Settings, WriteCommand},
-    engine::{Column, Direction, Engine},
+    engine::{ColumnFamily, Direction, Engine},
     entry::Entry,
     keys::{self, MetaKind},
 };
@@ -25,7 +25,7 @@ use std::{
 };
 
 /// Everything a shard has in its engine.
-fn dump(engine: &dyn Engine, shard: &Shard) -> Vec<(Column, Bytes, Bytes)> {
+fn dump(engine: &dyn Engine, shard: &CpShard) -> Vec<(ColumnFamily, Bytes, Bytes)> {
     let view = engine.view();
     let mut rows = Vec::new();
     for (column, range) in keys::shard_ranges(shard.spec(), shard.state().range()) {
@@ -100,24 +100,24 @@ proptest! {
     /// Invariant 3: a replica that applies entries one by one and one that applies them in runs, losing power and
     /// resting in between, end equal to the byte.
     #[test]
-    fn runs_and_crashes_leave_no_trace(
+    fn state_is_independent_of_batching_and_crashes(
         history in history(), runs in proptest::collection::vec((1..9usize, 0..4u8), 1..9)
     ) {
-        let (mut single_lab, mut other_lab) = (MemLab::default(), MemLab::default());
-        let (mut single, mut other) = (World::new(&mut single_lab), World::new(&mut other_lab));
+        let (mut single_fixture, mut other_fixture) = (MemFixture::default(), MemFixture::default());
+        let (mut single, mut other) = (TestReplica::new(&mut single_fixture), TestReplica::new(&mut other_fixture));
         for (commands, step_ms) in history {
             single.time_ms += step_ms;
             single.apply(commands);
         }
         other.log = single.log.clone();
-        for (run, fate) in runs.into_iter().cycle() {
+        for (run, action) in runs.into_iter().cycle() {
             let applied = other.state().applied.position.map_or(0, |position| position.index as usize);
             let end = other.log.len().min(applied + run);
             other.shard.apply(&other.log[applied..end]).unwrap();
-            match fate {
+            match action {
                 0 => other.engine.flush().unwrap(),
                 1 => { other.lose_power(); }
-                2 => other.shard.rest(),
+                2 => other.shard.release_caches(),
                 _ => {}
             }
             // A loss of power before the first flush would repeat for ever.
@@ -136,38 +136,38 @@ proptest! {
 
     /// Invariant 1: rows, diary and expiry index are one story.
     #[test]
-    fn the_diary_played_back_is_the_map(history in history()) {
-        let mut lab = MemLab::default();
-        let mut world = World::new(&mut lab);
+    fn replayed_changelog_equals_the_rows(history in history()) {
+        let mut fixture = MemFixture::default();
+        let mut replica = TestReplica::new(&mut fixture);
         for (commands, step_ms) in history {
-            world.time_ms += step_ms;
-            world.apply(commands);
+            replica.time_ms += step_ms;
+            replica.apply(commands);
         }
-        let stored = play_back(&world.changes(1));
-        let rows: BTreeMap<_, _> = dump(&*world.engine, &world.shard).into_iter().filter_map(|(column, key, value)| {
-            (column == Column::Data).then(|| (keys::placement_key(&key), Entry::decode(value).unwrap()))
+        let stored = play_back(&replica.changes(1));
+        let rows: BTreeMap<_, _> = dump(&*replica.engine, &replica.shard).into_iter().filter_map(|(column, key, value)| {
+            (column == ColumnFamily::Data).then(|| (keys::placement_key(&key), Entry::decode(value).unwrap()))
         }).collect();
         prop_assert_eq!(&stored, &rows);
         let mut due: Vec<_> = rows.iter().filter_map(|(key, entry)| Some((entry.expires_ms?, key.clone()))).collect();
         due.sort();
-        let view = world.engine.view();
-        let range = keys::meta_range(MetaKind::Expiry, world.shard.spec().shard);
-        let mut cursor = view.cursor(Column::Meta, range, Direction::Forward);
+        let view = replica.engine.view();
+        let range = keys::meta_range(MetaKind::Expiry, replica.shard.spec().shard);
+        let mut cursor = view.cursor(ColumnFamily::Meta, range, Direction::Forward);
         let rows_of_index = std::iter::from_fn(|| cursor.next().unwrap());
         let index: Vec<_> = rows_of_index.map(|(key, _)| keys::parse_expiry_key(&key)).collect();
         prop_assert_eq!(&index, &due);
-        prop_assert_eq!(world.state().next_expiry_ms, due.first().map(|(expires_ms, _)| *expires_ms));
+        prop_assert_eq!(replica.state().next_expiry_ms, due.first().map(|(expires_ms, _)| *expires_ms));
         for (key, entry) in &rows {
-            let found = world.shard.get(key).unwrap().entry;
-            prop_assert_eq!(found.as_ref(), Some(entry).filter(|entry| !entry.is_gone(world.state().logged_time_ms)));
+            let found = replica.shard.get(key).unwrap().entry;
+            prop_assert_eq!(found.as_ref(), Some(entry).filter(|entry| !entry.is_expired_at(replica.state().logged_time_ms)));
         }
     }
 
     /// Two histories that differ in one value differ in their hash from there on.
     #[test]
-    fn the_rolling_hash_tells_histories_apart(history in history(), at in any::<prop::sample::Index>()) {
-        let (mut left_lab, mut right_lab) = (MemLab::default(), MemLab::default());
-        let (mut left, mut right) = (World::new(&mut left_lab), World::new(&mut right_lab));
+    fn rolling_hash_distinguishes_histories(history in history(), at in any::<prop::sample::Index>()) {
+        let (mut left_fixture, mut right_fixture) = (MemFixture::default(), MemFixture::default());
+        let (mut left, mut right) = (TestReplica::new(&mut left_fixture), TestReplica::new(&mut right_fixture));
         let differs_at = at.index(history.len());
         for (number, (commands, step_ms)) in history.into_iter().enumerate() {
             prop_assert_eq!(left.state().rolling_hash == right.state().rolling_hash, number <= differs_at);
@@ -184,27 +184,27 @@ proptest! {
 
 /// What a client and the network between do next.
 #[derive(Clone, Debug)]
-enum Deed {
+enum Step {
     /// A client sends its next request; it may stay on its way.
     Send { client: usize, arrives: bool },
     /// Any copy ever sent arrives, with the floor it was sent with, or as a retry with the floor of now.
     Arrive { which: prop::sample::Index, is_retry: bool },
     /// A client has its outcome, or drops the handle: it waits no longer for its oldest.
-    Settle { client: usize },
+    Acknowledge { client: usize },
     /// Time passes, in hundredths of the window.
     Pass { hundredths: u64 },
     /// Power is lost.
     Crash { flushed: bool },
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
+fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        6 => (0..3usize, any::<bool>()).prop_map(|(client, arrives)| Deed::Send { client, arrives }),
+        6 => (0..3usize, any::<bool>()).prop_map(|(client, arrives)| Step::Send { client, arrives }),
         6 => (any::<prop::sample::Index>(), any::<bool>())
-            .prop_map(|(which, is_retry)| Deed::Arrive { which, is_retry }),
-        3 => (0..3usize).prop_map(|client| Deed::Settle { client }),
-        2 => (0..150u64).prop_map(|hundredths| Deed::Pass { hundredths }),
-        1 => any::<bool>().prop_map(|flushed| Deed::Crash { flushed }),
+            .prop_map(|(which, is_retry)| Step::Arrive { which, is_retry }),
+        3 => (0..3usize).prop_map(|client| Step::Acknowledge { client }),
+        2 => (0..150u64).prop_map(|hundredths| Step::Pass { hundredths }),
+        1 => any::<bool>().prop_map(|flushed| Step::Crash { flushed }),
     ]
 }
 
@@ -219,9 +219,9 @@ struct Schedule {
 }
 
 impl Schedule {
-    fn deliver(&mut self, world: &mut World<'_>, id: RequestId) {
+    fn deliver(&mut self, replica: &mut TestReplica<'_>, id: RequestId) {
         let name = (id.client, id.sequence);
-        let outcome = world.request(id, vec![increment(&format!("{name:?}"), 1)]);
+        let outcome = replica.request(id, vec![increment(&format!("{name:?}"), 1)]);
         match &outcome {
             Outcome::Written { repeated: false, .. } => {
                 assert!(!self.refused.contains_key(&name), "{name:?} was refused and executed later");
@@ -237,14 +237,14 @@ impl Schedule {
         }
     }
 
-    fn perform(&mut self, world: &mut World<'_>, deed: Deed) {
-        match deed {
-            Deed::Send { client, arrives } => {
-                let id = world.id(client as u128, self.next_sequence[client], self.lowest_unanswered[client]);
+    fn perform(&mut self, replica: &mut TestReplica<'_>, step: Step) {
+        match step {
+            Step::Send { client, arrives } => {
+                let id = replica.id(client as u128, self.next_sequence[client], self.lowest_unanswered[client]);
                 self.next_sequence[client] += 1;
                 self.sent.push(id);
                 if arrives {
-                    self.deliver(world, id);
+                    self.deliver(replica, id);
                     let name = (id.client, id.sequence);
                     assert!(
                         self.executed.contains_key(&name),
@@ -253,26 +253,26 @@ impl Schedule {
                     );
                 }
             }
-            Deed::Arrive { which, is_retry } if !self.sent.is_empty() => {
+            Step::Arrive { which, is_retry } if !self.sent.is_empty() => {
                 let mut id = *which.get(&self.sent);
-                let floor = self.lowest_unanswered[id.client as usize];
-                if is_retry && id.sequence >= floor {
-                    id.lowest_unanswered = floor;
+                let watermark = self.lowest_unanswered[id.client as usize];
+                if is_retry && id.sequence >= watermark {
+                    id.lowest_unanswered = watermark;
                 }
-                self.deliver(world, id);
+                self.deliver(replica, id);
             }
-            Deed::Arrive { .. } => {}
-            Deed::Settle { client } => {
+            Step::Arrive { .. } => {}
+            Step::Acknowledge { client } => {
                 let lowest = &mut self.lowest_unanswered[client];
                 *lowest = (*lowest + 1).min(self.next_sequence[client]);
             }
-            Deed::Pass { hundredths } => world.time_ms += hundredths * settings().request_window_ms / 100,
-            Deed::Crash { flushed } => {
+            Step::Pass { hundredths } => replica.time_ms += hundredths * settings().request_window_ms / 100,
+            Step::Crash { flushed } => {
                 if flushed {
-                    world.engine.flush().unwrap();
+                    replica.engine.flush().unwrap();
                 }
-                world.lose_power();
-                world.replay(5);
+                replica.lose_power();
+                replica.replay(5);
             }
         }
     }
@@ -283,18 +283,18 @@ proptest! {
     /// never executed.
     #[test]
     fn no_schedule_executes_an_id_twice(
-        deeds in proptest::collection::vec(deed(), 1..120), request_outcomes_max in 1..5u32
+        steps in proptest::collection::vec(step(), 1..120), request_outcomes_max in 1..5u32
     ) {
-        let mut lab = MemLab::default();
-        let mut world = World::founded(&mut lab, Settings { request_outcomes_max, ..settings() });
+        let mut fixture = MemFixture::default();
+        let mut replica = TestReplica::with_settings(&mut fixture, Settings { request_outcomes_max, ..settings() });
         let mut schedule = Schedule::default();
-        for deed in deeds {
-            schedule.perform(&mut world, deed);
+        for step in steps {
+            schedule.perform(&mut replica, step);
         }
         for id in &schedule.sent {
             let name = (id.client, id.sequence);
             let expected = schedule.executed.contains_key(&name).then_some("1");
-            let value = world.value(&format!("{name:?}"));
+            let value = replica.value(&format!("{name:?}"));
             prop_assert_eq!(value.as_deref(), expected);
         }
     }
@@ -303,29 +303,29 @@ proptest! {
 /// Rule C1: the founding configure is a group's first command.
 #[test]
 #[should_panic(expected = "rule C1")]
-fn nothing_applies_before_the_founding_configure() {
-    let mut lab = MemLab::default();
-    World::empty(&mut lab).write(vec![put("a", "1")]);
+fn write_before_the_first_configure_panics() {
+    let mut fixture = MemFixture::default();
+    TestReplica::empty(&mut fixture).write(vec![put("a", "1")]);
 }
 
 #[test]
 #[should_panic(expected = "applied once and in order")]
 fn an_entry_is_not_applied_twice() {
-    let mut lab = MemLab::default();
-    let mut world = World::new(&mut lab);
-    let entry = world.log(vec![]);
-    world.shard.apply(std::slice::from_ref(&entry)).unwrap();
-    let _ = world.shard.apply(&[entry]);
+    let mut fixture = MemFixture::default();
+    let mut replica = TestReplica::new(&mut fixture);
+    let entry = replica.log(vec![]);
+    replica.shard.apply(std::slice::from_ref(&entry)).unwrap();
+    let _ = replica.shard.apply(&[entry]);
 }
 
 /// A key that is due all the time and rewritten in the very entry that raises the time is never absent to a reader, and
 /// what one command writes is seen together.
 #[test]
-fn readers_beside_the_writer_see_only_states_that_were() {
-    let mut lab = MemLab::default();
-    let mut world = World::new(&mut lab);
-    world.must(vec![put_ttl("a", "0", 1), put_ttl("b", "0", 1)]);
-    let (shard, is_done) = (world.shard.clone(), AtomicBool::new(false));
+fn concurrent_readers_see_only_committed_states() {
+    let mut fixture = MemFixture::default();
+    let mut replica = TestReplica::new(&mut fixture);
+    replica.write_ok(vec![put_ttl("a", "0", 1), put_ttl("b", "0", 1)]);
+    let (shard, is_done) = (replica.shard.clone(), AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done.load(Ordering::SeqCst) {
@@ -337,9 +337,9 @@ fn readers_beside_the_writer_see_only_states_that_were() {
             }
         });
         for number in 0..3_000 {
-            world.time_ms += 10;
+            replica.time_ms += 10;
             let value = number.to_string();
-            world.must(vec![put_ttl("a", &value, 1), put_ttl("b", &value, 1)]);
+            replica.write_ok(vec![put_ttl("a", &value, 1), put_ttl("b", &value, 1)]);
         }
         is_done.store(true, Ordering::SeqCst);
     });

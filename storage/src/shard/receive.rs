@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     codec::{Reader, Writer},
-    engine::{Column, Engine, KeyRange, Stage, StageFile, StageManifest},
+    engine::{ColumnFamily, Engine, IngestWriter, KeyRange, StageFile, StageManifest},
     error::StorageError,
     journal::BatchNumber,
     keys::{self, MetaKind},
@@ -20,22 +20,22 @@ use bytes::Bytes;
 use kvorum_api::{KeyspaceId, PlacementRange, ShardId};
 
 /// The format of staged snapshots of shards that have every key: the only one of releases that knew no ranges.
-const FORMAT_WHOLE: u8 = 1;
+const FORMAT_FULL_RANGE: u8 = 1;
 /// The format of all others.
 const FORMAT_WITH_RANGE: u8 = 2;
 
 /// Takes the chunks of a [`ShardSnapshot`](super::ShardSnapshot) in, on another node.
 pub struct SnapshotReceiver {
     spec: ShardSpec,
-    stage: Box<dyn Stage>,
+    stage: Box<dyn IngestWriter>,
     next_sequence: u64,
     head: Option<Head>,
     /// The range that the replicated state names.
     range_seen: Option<PlacementRange>,
     /// What may still come, in order.
-    ranges: Vec<(Column, KeyRange)>,
+    ranges: Vec<(ColumnFamily, KeyRange)>,
     /// The last row that came.
-    last: Option<(Column, Bytes)>,
+    last: Option<(ColumnFamily, Bytes)>,
     totals: Totals,
     is_ended: bool,
 }
@@ -121,12 +121,12 @@ impl SnapshotReceiver {
     }
 
     /// Rows lie in the ranges of this shard that a snapshot carries, one range after the other.
-    fn put_row(&mut self, column: Column, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
-        let holds = |(of, range): &(Column, KeyRange)| *of == column && range.contains(key);
+    fn put_row(&mut self, column: ColumnFamily, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
+        let holds = |(of, range): &(ColumnFamily, KeyRange)| *of == column && range.contains(key);
         let Some(at) = self.ranges.iter().position(holds) else {
             return Err(self.refused(format!("a row of column {} that is not this shard's", column.name())));
         };
-        if column == Column::Meta && !keys::is_meta_key(key) {
+        if column == ColumnFamily::Meta && !keys::is_meta_key(key) {
             return Err(self.refused("a row whose key is not one of its kind"));
         }
         self.ranges.drain(..at);
@@ -134,7 +134,7 @@ impl SnapshotReceiver {
         if self.last.as_ref().is_some_and(|(of, last)| *of == column && key <= last.as_ref()) {
             return Err(self.refused(format!("a row of column {} that is out of order", column.name())));
         }
-        if column == Column::Meta && *key == keys::meta_key(MetaKind::State, self.spec.shard) {
+        if column == ColumnFamily::Meta && *key == keys::meta_key(MetaKind::State, self.spec.shard) {
             self.range_seen = ShardState::range_of(Bytes::copy_from_slice(value))?;
         }
         self.last = Some((column, Bytes::copy_from_slice(key)));
@@ -152,11 +152,11 @@ impl StagedSnapshot {
     /// For `InstallBegin`.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let is_whole = self.range.as_ref() == Some(&PlacementRange::all());
-        let mut writer = Writer::new(if is_whole { FORMAT_WHOLE } else { FORMAT_WITH_RANGE }, 128);
+        let is_full_range = self.range.as_ref() == Some(&PlacementRange::all());
+        let mut writer = Writer::new(if is_full_range { FORMAT_FULL_RANGE } else { FORMAT_WITH_RANGE }, 128);
         writer.u64(self.spec.shard.0);
         writer.u32(self.spec.keyspace.0);
-        if !is_whole {
+        if !is_full_range {
             writer.range(self.range.as_ref());
         }
         writer.bytes(&self.applied.encode());
@@ -177,12 +177,12 @@ impl StagedSnapshot {
     /// A format this build does not know.
     pub fn decode(bytes: &[u8]) -> Result<Self, StorageError> {
         let has_range = bytes.first() == Some(&FORMAT_WITH_RANGE);
-        let format = if has_range { FORMAT_WITH_RANGE } else { FORMAT_WHOLE };
+        let format = if has_range { FORMAT_WITH_RANGE } else { FORMAT_FULL_RANGE };
         let mut reader = Reader::open("staged snapshot", Bytes::copy_from_slice(bytes), format)?;
         let spec = ShardSpec { shard: ShardId(reader.u64()?), keyspace: KeyspaceId(reader.u32()?) };
         let range = if has_range { reader.range()? } else { Some(PlacementRange::all()) };
         if has_range && range.as_ref() == Some(&PlacementRange::all()) {
-            return Err(reader.unknown("every key, in the layout with a range"));
+            return Err(reader.format_error("every key, in the layout with a range"));
         }
         let applied = Applied::decode(reader.bytes()?)?;
         let id = reader.u64()?;
@@ -195,14 +195,14 @@ impl StagedSnapshot {
 
 fn file(reader: &mut Reader) -> Result<StageFile, StorageError> {
     let column = chunk::column(reader)?;
-    let name = String::from_utf8(reader.bytes()?.to_vec()).map_err(|_| reader.unknown("a file name"))?;
+    let name = String::from_utf8(reader.bytes()?.to_vec()).map_err(|_| reader.format_error("a file name"))?;
     Ok(StageFile { column, name, bytes: reader.u64()?, crc: reader.u32()? })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{engine::mem::MemEngine, spoil::raw_and_spoiled};
+    use crate::{engine::mem::MemEngine, spoil::raw_and_mutated};
     use kvorum_api::LogPosition;
 
     fn staged(range: Option<PlacementRange>) -> StagedSnapshot {
@@ -216,7 +216,7 @@ mod tests {
             range,
             manifest: StageManifest {
                 id: 5,
-                files: vec![StageFile { column: Column::Meta, name: "f".into(), bytes: 6, crc: 7 }],
+                files: vec![StageFile { column: ColumnFamily::Meta, name: "f".into(), bytes: 6, crc: 7 }],
             },
         }
     }
@@ -226,10 +226,10 @@ mod tests {
     }
 
     #[test]
-    fn fuzz_any_record_is_refused_or_read_as_exactly_what_it_says() {
-        let sound = [Some(range()), Some(PlacementRange::all()), None].map(|range| staged(range).encode());
+    fn fuzz_decode_rejects_or_round_trips() {
+        let valid = [Some(range()), Some(PlacementRange::all()), None].map(|range| staged(range).encode());
         bolero::check!().with_iterations(2_000).with_max_len(120).for_each(|input: &[u8]| {
-            for bytes in sound.iter().flat_map(|sound| raw_and_spoiled(sound, input)) {
+            for bytes in valid.iter().flat_map(|valid| raw_and_mutated(valid, input)) {
                 if let Ok(read) = StagedSnapshot::decode(&bytes) {
                     assert_eq!(read.encode(), bytes);
                 }
@@ -239,23 +239,23 @@ mod tests {
 
     /// Such a row would make every later start panic: the expiry index is read at once.
     #[test]
-    fn a_row_whose_key_is_not_one_of_its_kind_is_refused() {
+    fn row_with_a_malformed_meta_key_is_rejected() {
         let spec = ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(2) };
         for (more, is_refused) in [(7, true), (8, false)] {
             let key = [&keys::meta_key(MetaKind::Expiry, spec.shard)[..], &[0; 8][..more]].concat();
-            let mut rows = chunk::RowsWriter::new(spec, 1, Column::Meta, 100);
+            let mut rows = chunk::RowsWriter::new(spec, 1, ColumnFamily::Meta, 100);
             rows.put(&key, keys::MARKER);
             let head = Head { applied: Applied::default(), range: None };
             let engine = MemEngine::fresh();
             let mut receiver = SnapshotReceiver::begin(&*engine, spec, 1).unwrap();
             receiver.put_chunk(&chunk::encode_head(spec, 0, &head)).unwrap();
-            let taken = receiver.put_chunk(&rows.finish());
-            assert_eq!(matches!(taken, Err(StorageError::Refused(_))), is_refused, "{taken:?}");
+            let result = receiver.put_chunk(&rows.finish());
+            assert_eq!(matches!(result, Err(StorageError::Refused(_))), is_refused, "{result:?}");
         }
     }
 
     #[test]
-    fn format_1_is_what_it_was() {
+    fn format_1_golden_bytes() {
         #[rustfmt::skip]
         let fixture: &[u8] = &[
             1,  0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 2,
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn format_2_is_what_it_was() {
+    fn format_2_golden_bytes() {
         #[rustfmt::skip]
         let (head, range_of, tail): (&[u8], &[u8], &[u8]) = (
             &[2,  0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 2],

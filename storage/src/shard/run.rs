@@ -10,16 +10,16 @@
 //! replica that applies entries one by one and one that applies a thousand at once end equal to the byte.
 
 use super::{
-    clients::Clients,
-    draft::Draft,
-    evaluate::{Ground, RowChange, evaluate},
-    logged::{LoggedEntry, Step},
+    clients::DedupTable,
+    draft::BatchOverlay,
+    evaluate::{EvalContext, RowChange, evaluate},
+    logged::{LogPayload, LoggedEntry},
     state::{ShardSpec, ShardState},
 };
 use crate::{
     changelog::{Change, ChangeKind, page::Page},
-    command::{Command, Images, Outcome, Proposal, RequestId, Settings, WriteCommand},
-    engine::{Batch, Column, Engine},
+    command::{ChangeImages, Command, Outcome, Proposal, RequestId, Settings, WriteCommand},
+    engine::{Batch, ColumnFamily, Engine},
     entry::Entry,
     error::StorageError,
     keys, planted,
@@ -30,21 +30,21 @@ use kvorum_api::Version;
 /// The newest version of the behaviour of `apply` that this build knows; it knows all before it as well, from 1 on.
 /// 2 applies as 1 does; in a cluster that was raised to it, every node knows AP keyspaces. From 3 on the diary has
 /// pages. 4 applies as 3 does; in a cluster that was raised to it, every node knows keyspace options and AP changelogs.
-pub const BEHAVIOUR: u32 = 4;
+pub const FEATURE_VERSION: u32 = 4;
 
 /// Entries that one `Expire` removes at most.
 pub const EXPIRED_PER_COMMAND_MAX: u32 = 1_024;
 
 /// Entries of the log on their way into one batch.
-pub(super) struct Run<'a> {
+pub(super) struct ApplyContext<'a> {
     spec: ShardSpec,
-    draft: Draft<'a>,
-    clients: &'a mut Clients,
+    overlay: BatchOverlay<'a>,
+    dedup: &'a mut DedupTable,
     state: ShardState,
     /// What a planted bug writes instead: the state before.
     before: Option<ShardState>,
     /// Nothing is due before this; `None` = nothing is due ever.
-    expiry_floor_ms: Option<u64>,
+    expiry_min_ms: Option<u64>,
     /// Whether the first entry of the expiry index may be gone.
     is_expiry_head_moved: bool,
     /// The key that was looked up last: its room serves the next.
@@ -55,18 +55,18 @@ pub(super) struct Run<'a> {
     collected: Option<Vec<Change>>,
 }
 
-impl<'a> Run<'a> {
-    pub(super) fn new(engine: &'a dyn Engine, spec: ShardSpec, state: ShardState, clients: &'a mut Clients) -> Self {
-        let expiry_floor_ms = state.next_expiry_ms;
+impl<'a> ApplyContext<'a> {
+    pub(super) fn new(engine: &'a dyn Engine, spec: ShardSpec, state: ShardState, dedup: &'a mut DedupTable) -> Self {
+        let expiry_min_ms = state.next_expiry_ms;
         let before = planted!("bug-position-outside-batch").then(|| state.clone());
-        let (draft, data_key, page) = (Draft::new(engine), Vec::new(), Page::default());
-        Run {
+        let (overlay, data_key, page) = (BatchOverlay::new(engine), Vec::new(), Page::default());
+        ApplyContext {
             spec,
-            draft,
-            clients,
+            overlay,
+            dedup,
             state,
             before,
-            expiry_floor_ms,
+            expiry_min_ms,
             is_expiry_head_moved: false,
             data_key,
             page,
@@ -86,20 +86,20 @@ impl<'a> Run<'a> {
             "entries are applied once and in order: {} after {last:?}",
             entry.position,
         );
-        self.draft.begin_entry(self.state.rolling_hash, entry.position);
-        let outcomes = match &entry.step {
-            Step::Blank => Vec::new(),
-            Step::Membership(members) => {
-                self.draft.hash(members);
+        self.overlay.begin_entry(self.state.rolling_hash, entry.position);
+        let outcomes = match &entry.payload {
+            LogPayload::Blank => Vec::new(),
+            LogPayload::Membership(members) => {
+                self.overlay.hash(members);
                 self.state.applied.membership = members.clone();
                 Vec::new()
             }
-            Step::Commands(proposal) => self.proposal(proposal)?,
+            LogPayload::Commands(proposal) => self.proposal(proposal)?,
         };
         self.end_page();
         let replicated = self.state.encode_replicated();
-        self.draft.hash(&replicated);
-        self.state.rolling_hash = self.draft.end_entry();
+        self.overlay.hash(&replicated);
+        self.state.rolling_hash = self.overlay.end_entry();
         self.state.applied.position = Some(entry.position);
         self.state.applied.batch = entry.batch;
         Ok(outcomes)
@@ -107,27 +107,27 @@ impl<'a> Run<'a> {
 
     /// The batch, the state once it is written, and the collected changes.
     pub(super) fn finish(mut self) -> Result<(Batch, ShardState, Option<Vec<Change>>), StorageError> {
-        self.state.next_expiry_ms = match self.expiry_floor_ms {
-            Some(floor_ms) if self.is_expiry_head_moved => {
-                let range = keys::expiry_range(self.spec.shard, floor_ms, u64::MAX);
-                let head = self.draft.walk(Column::Meta, range).next(&mut self.draft)?;
+        self.state.next_expiry_ms = match self.expiry_min_ms {
+            Some(min_ms) if self.is_expiry_head_moved => {
+                let range = keys::expiry_range(self.spec.shard, min_ms, u64::MAX);
+                let head = self.overlay.cursor(ColumnFamily::Meta, range).next(&mut self.overlay)?;
                 head.map(|(key, _)| keys::parse_expiry_key(&key).0)
             }
-            floor_ms => floor_ms,
+            min_ms => min_ms,
         };
-        let mut batch = self.draft.into_batch();
+        let mut batch = self.overlay.into_batch();
         self.before.as_ref().unwrap_or(&self.state).put_into(&mut batch, self.spec.shard);
         Ok((batch, self.state, self.collected))
     }
 
     fn proposal(&mut self, proposal: &Proposal) -> Result<Vec<Outcome>, StorageError> {
         self.state.raise_time(proposal.time_ms);
-        self.clients.forget_idle(&mut self.draft, &self.state)?;
+        self.dedup.evict_idle(&mut self.overlay, &self.state)?;
         let mut outcomes = Vec::with_capacity(proposal.commands.len());
         for command in &proposal.commands {
             outcomes.push(self.command(proposal, command)?);
         }
-        self.clients.end_entry(&mut self.draft);
+        self.dedup.end_entry(&mut self.overlay);
         Ok(outcomes)
     }
 
@@ -146,7 +146,7 @@ impl<'a> Run<'a> {
 
     /// Rule C3: ranges and epochs are replicated state, and one epoch names one range.
     fn configure(&mut self, settings: &Settings) -> Result<Outcome, StorageError> {
-        require_known(settings)?;
+        require_supported(settings)?;
         if let Some(Settings { epoch, range, .. }) = &self.state.settings
             && (settings.epoch < *epoch || settings.epoch == *epoch && settings.range != *range)
         {
@@ -158,21 +158,26 @@ impl<'a> Run<'a> {
 
     /// A write under its request id, if it has one. What is known of the id comes before the range (rule I1): a
     /// repetition gets its outcome also where its keys have left.
-    fn request(&mut self, proposal: &Proposal, write: &WriteCommand, images: Images) -> Result<Outcome, StorageError> {
+    fn request(
+        &mut self,
+        proposal: &Proposal,
+        write: &WriteCommand,
+        images: ChangeImages,
+    ) -> Result<Outcome, StorageError> {
         let Some(request) = &write.request else {
             return self.out_of_range(write).map_or_else(|| self.write(proposal, write, images), Ok);
         };
-        if let Some(answer) = self.clients.admit(&mut self.draft, &self.state, request)?
+        if let Some(known_outcome) = self.dedup.admit(&mut self.overlay, &self.state, request)?
             && !planted!("bug-request-ids-ignored")
         {
-            return Ok(answer);
+            return Ok(known_outcome);
         }
         if let Some(refused) = self.out_of_range(write) {
             return Ok(refused);
         }
         let outcome = self.write(proposal, write, images)?;
         let key = write.operations.first().map_or(&[][..], |operation| operation.key());
-        self.clients.remember(&mut self.draft, &self.state, request, (key, &outcome));
+        self.dedup.record_outcome(&mut self.overlay, &self.state, request, (key, &outcome));
         Ok(outcome)
     }
 
@@ -183,17 +188,22 @@ impl<'a> Run<'a> {
         (!is_own).then_some(Outcome::OutOfRange { epoch: *epoch })
     }
 
-    fn write(&mut self, proposal: &Proposal, write: &WriteCommand, images: Images) -> Result<Outcome, StorageError> {
-        let ground = Ground {
+    fn write(
+        &mut self,
+        proposal: &Proposal,
+        write: &WriteCommand,
+        images: ChangeImages,
+    ) -> Result<Outcome, StorageError> {
+        let context = EvalContext {
             time_ms: self.state.logged_time_ms,
             last_version: self.state.last_version,
             hint: proposal.stamp,
             actor: proposal.actor,
         };
-        let (draft, keyspace, data_key) = (&self.draft, self.spec.keyspace, &mut self.data_key);
-        let evaluated = evaluate(write, ground, |key| {
+        let (overlay, keyspace, data_key) = (&self.overlay, self.spec.keyspace, &mut self.data_key);
+        let evaluated = evaluate(write, context, |key| {
             keys::write_data_key(data_key, keyspace, key);
-            draft.get(Column::Data, data_key)?.map(Entry::decode).transpose()
+            overlay.get(ColumnFamily::Data, data_key)?.map(Entry::decode).transpose()
         })?;
         self.state.last_version = evaluated.last_version;
         let last = evaluated.rows.len().saturating_sub(1);
@@ -204,19 +214,25 @@ impl<'a> Run<'a> {
     }
 
     /// Makes one row what it shall be, and notes it in the diary.
-    fn change_row(&mut self, row: RowChange, request: Option<&RequestId>, images: Images, is_last_of_batch: bool) {
-        let RowChange { key, stored, was_gone, after, version } = row;
+    fn change_row(
+        &mut self,
+        row: RowChange,
+        request: Option<&RequestId>,
+        images: ChangeImages,
+        is_last_of_batch: bool,
+    ) {
+        let RowChange { key, stored, was_expired, after, version } = row;
         let data_key = keys::data_key(self.spec.keyspace, &key);
         match &after {
-            Some(entry) => self.draft.put(Column::Data, data_key, entry.encode()),
-            None => self.draft.delete(Column::Data, data_key),
+            Some(entry) => self.overlay.put(ColumnFamily::Data, data_key, entry.encode()),
+            None => self.overlay.delete(ColumnFamily::Data, data_key),
         }
         let expiry_before = stored.as_ref().and_then(|entry| entry.expires_ms);
         self.move_expiry(&key, expiry_before, after.as_ref().and_then(|entry| entry.expires_ms));
         let old = match stored {
             // Readers of the diary see it go before they see what took its place.
-            Some(gone) if was_gone => {
-                self.note_expired(key.clone(), gone, images, false);
+            Some(expired) if was_expired => {
+                self.record_expiry(key.clone(), expired, images, false);
                 None
             }
             stored => stored,
@@ -227,21 +243,22 @@ impl<'a> Run<'a> {
             (Some(_), None) => ChangeKind::Remove,
         };
         let request = request.map(|request| (request.client, request.sequence));
-        self.note(Noted { kind, key, version, request, new: after, old }, images, is_last_of_batch);
+        self.record_change(PendingChange { kind, key, version, request, new: after, old }, images, is_last_of_batch);
     }
 
-    fn expire(&mut self, up_to_ms: u64, images: Images) -> Result<Outcome, StorageError> {
+    fn expire(&mut self, up_to_ms: u64, images: ChangeImages) -> Result<Outcome, StorageError> {
         self.state.raise_time(up_to_ms);
-        let (mut looked_at, mut removed) = (0, 0);
-        let Some(from_ms) = self.expiry_floor_ms.filter(|from_ms| *from_ms <= up_to_ms) else {
+        let (mut scanned, mut removed) = (0, 0);
+        let Some(from_ms) = self.expiry_min_ms.filter(|from_ms| *from_ms <= up_to_ms) else {
             return Ok(Outcome::Expired { removed, more: false });
         };
-        let mut walk = self.draft.walk(Column::Meta, keys::expiry_range(self.spec.shard, from_ms, up_to_ms));
-        while let Some((index_key, _)) = walk.next(&mut self.draft)? {
-            if looked_at == EXPIRED_PER_COMMAND_MAX {
+        let mut cursor =
+            self.overlay.cursor(ColumnFamily::Meta, keys::expiry_range(self.spec.shard, from_ms, up_to_ms));
+        while let Some((index_key, _)) = cursor.next(&mut self.overlay)? {
+            if scanned == EXPIRED_PER_COMMAND_MAX {
                 return Ok(Outcome::Expired { removed, more: true });
             }
-            looked_at += 1;
+            scanned += 1;
             let (expires_ms, key) = keys::parse_expiry_key(&index_key);
             if !self.state.range().is_some_and(|range| range.contains(&key)) {
                 // It was ours when it was noted; the row is another shard's by now, and so is its end.
@@ -249,12 +266,12 @@ impl<'a> Run<'a> {
                 continue;
             }
             let data_key = keys::data_key(self.spec.keyspace, &key);
-            let stored = self.draft.get(Column::Data, &data_key)?.map(Entry::decode).transpose()?;
-            let gone = stored.filter(|entry| entry.expires_ms == Some(expires_ms));
-            let gone = gone.expect("the expiry index names entries that are there and expire then");
-            self.draft.delete(Column::Data, data_key);
+            let stored = self.overlay.get(ColumnFamily::Data, &data_key)?.map(Entry::decode).transpose()?;
+            let expired = stored.filter(|entry| entry.expires_ms == Some(expires_ms));
+            let expired = expired.expect("the expiry index names entries that are there and expire then");
+            self.overlay.delete(ColumnFamily::Data, data_key);
             self.move_expiry(&key, Some(expires_ms), None);
-            self.note_expired(key, gone, images, true);
+            self.record_expiry(key, expired, images, true);
             removed += 1;
         }
         Ok(Outcome::Expired { removed, more: false })
@@ -266,43 +283,49 @@ impl<'a> Run<'a> {
             return;
         }
         if let Some(from_ms) = from_ms {
-            self.draft.delete(Column::Meta, keys::expiry_key(self.spec.shard, from_ms, key));
-            self.is_expiry_head_moved |= self.expiry_floor_ms.is_some_and(|floor_ms| from_ms <= floor_ms);
+            self.overlay.delete(ColumnFamily::Meta, keys::expiry_key(self.spec.shard, from_ms, key));
+            self.is_expiry_head_moved |= self.expiry_min_ms.is_some_and(|min_ms| from_ms <= min_ms);
         }
         if let Some(to_ms) = to_ms {
             let index_key = keys::expiry_key(self.spec.shard, to_ms, key);
-            self.draft.put(Column::Meta, index_key, Bytes::from_static(keys::MARKER));
-            self.expiry_floor_ms = Some(self.expiry_floor_ms.map_or(to_ms, |floor_ms| floor_ms.min(to_ms)));
+            self.overlay.put(ColumnFamily::Meta, index_key, Bytes::from_static(keys::MARKER));
+            self.expiry_min_ms = Some(self.expiry_min_ms.map_or(to_ms, |min_ms| min_ms.min(to_ms)));
         }
     }
 
-    fn note_expired(&mut self, key: Bytes, gone: Entry, images: Images, is_last_of_batch: bool) {
-        let noted =
-            Noted { kind: ChangeKind::Expire, key, version: gone.version, request: None, new: None, old: Some(gone) };
-        self.note(noted, images, is_last_of_batch);
+    fn record_expiry(&mut self, key: Bytes, expired: Entry, images: ChangeImages, is_last_of_batch: bool) {
+        let pending = PendingChange {
+            kind: ChangeKind::Expire,
+            key,
+            version: expired.version,
+            request: None,
+            new: None,
+            old: Some(expired),
+        };
+        self.record_change(pending, images, is_last_of_batch);
     }
 
     /// Notes a change in the diary.
-    fn note(&mut self, noted: Noted, images: Images, is_last_of_batch: bool) {
+    fn record_change(&mut self, pending: PendingChange, images: ChangeImages, is_last_of_batch: bool) {
         let seq = self.state.change_next_seq;
         let change = Change {
             seq,
             is_last_of_batch,
-            kind: noted.kind,
-            key: noted.key,
-            version: noted.version,
-            request: noted.request,
+            kind: pending.kind,
+            key: pending.key,
+            version: pending.version,
+            request: pending.request,
             principal: Bytes::new(),
             time_ms: self.state.logged_time_ms,
-            new: noted.new,
-            old: noted.old,
+            new: pending.new,
+            old: pending.old,
         };
         self.state.change_next_seq += 1;
         if let Some(collected) = &mut self.collected {
             collected.push(change.clone());
         }
-        let behaviour = self.state.settings.as_ref().map_or(0, |settings| settings.behaviour);
-        if self.page.add(&change.with_images(images), behaviour) {
+        let feature_version = self.state.settings.as_ref().map_or(0, |settings| settings.feature_version);
+        if self.page.add(&change.with_images(images), feature_version) {
             self.end_page();
         }
     }
@@ -311,12 +334,12 @@ impl<'a> Run<'a> {
         let Some(row) = self.page.finish() else { return };
         let key = keys::change_key(self.spec.shard, self.state.change_next_seq - 1);
         self.state.change_bytes += (key.len() + row.len()) as u64;
-        self.draft.put_change(key, row);
+        self.overlay.put_change(key, row);
     }
 }
 
 /// What a record of the diary says, besides when.
-struct Noted {
+struct PendingChange {
     kind: ChangeKind,
     key: Bytes,
     version: Version,
@@ -326,12 +349,12 @@ struct Noted {
 }
 
 /// Refuses settings of a behaviour that this build does not know.
-pub(super) fn require_known(settings: &Settings) -> Result<(), StorageError> {
-    if (1..=BEHAVIOUR).contains(&settings.behaviour) {
+pub(super) fn require_supported(settings: &Settings) -> Result<(), StorageError> {
+    if (1..=FEATURE_VERSION).contains(&settings.feature_version) {
         return Ok(());
     }
     Err(StorageError::UnknownFormat {
         what: "behaviour of apply",
-        found: format!("version {} (this build knows {BEHAVIOUR})", settings.behaviour),
+        found: format!("version {} (this build knows {FEATURE_VERSION})", settings.feature_version),
     })
 }

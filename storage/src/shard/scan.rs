@@ -7,7 +7,7 @@
 
 use super::state::{Applied, ShardSpec, ShardState};
 use crate::{
-    engine::{Column, Cursor, Direction, KeyRange, View},
+    engine::{ColumnFamily, Cursor, Direction, KeyRange, View},
     entry::Entry,
     error::StorageError,
     keys,
@@ -47,26 +47,26 @@ impl Row {
 
 /// A scan over one unmoving view.
 pub struct Scan {
-    rows: Rows,
+    rows: RowPager,
     applied: Applied,
     change_next_seq: u64,
 }
 
 impl Scan {
     pub(crate) fn over(view: &dyn View, spec: ShardSpec, state: &ShardState, range: &ScanRange) -> Self {
-        let asked = PlacementRange { start: range.start.clone(), end: range.end.clone() };
+        let requested = PlacementRange { start: range.start.clone(), end: range.end.clone() };
         let bounds = match state.range() {
-            Some(own) => keys::data_range(spec.keyspace, &own.intersection(&asked)),
+            Some(own) => keys::data_range(spec.keyspace, &own.intersection(&requested)),
             None => KeyRange::new([], Some([])),
         };
         Scan {
-            rows: Rows::over(view, bounds, range, state.logged_time_ms),
+            rows: RowPager::over(view, bounds, range, state.logged_time_ms),
             applied: state.applied.clone(),
             change_next_seq: state.change_next_seq,
         }
     }
 
-    pub(super) fn into_rows(self) -> Rows {
+    pub(super) fn into_rows(self) -> RowPager {
         self.rows
     }
 
@@ -94,20 +94,20 @@ impl Scan {
 }
 
 /// The living rows of a view, portion by portion.
-pub(crate) struct Rows {
+pub(crate) struct RowPager {
     cursor: Box<dyn Cursor>,
     time_ms: u64,
     keys_only: bool,
     /// A row that did not fit into the last portion.
-    ahead: Option<Row>,
+    peeked: Option<Row>,
 }
 
-impl Rows {
+impl RowPager {
     /// Those within `bounds`, walked as `range` says, that live at `time_ms`.
     pub(crate) fn over(view: &dyn View, bounds: KeyRange, range: &ScanRange, time_ms: u64) -> Self {
         let direction = if range.reverse { Direction::Reverse } else { Direction::Forward };
-        let cursor = view.cursor(Column::Data, bounds, direction);
-        Rows { cursor, time_ms, keys_only: range.keys_only, ahead: None }
+        let cursor = view.cursor(ColumnFamily::Data, bounds, direction);
+        RowPager { cursor, time_ms, keys_only: range.keys_only, peeked: None }
     }
 
     /// As [`Scan::next`].
@@ -118,7 +118,7 @@ impl Rows {
             let Some(row) = self.next_row()? else { break };
             bytes += row.bytes();
             if bytes > bytes_max && !rows.is_empty() {
-                self.ahead = Some(row);
+                self.peeked = Some(row);
                 break;
             }
             rows.push(row);
@@ -127,12 +127,12 @@ impl Rows {
     }
 
     fn next_row(&mut self) -> Result<Option<Row>, StorageError> {
-        if let Some(row) = self.ahead.take() {
+        if let Some(row) = self.peeked.take() {
             return Ok(Some(row));
         }
         while let Some((key, value)) = self.cursor.next()? {
             let mut entry = Entry::decode(value)?;
-            if entry.is_deleted() || entry.is_gone(self.time_ms) {
+            if entry.is_deleted() || entry.is_expired_at(self.time_ms) {
                 continue;
             }
             if self.keys_only {

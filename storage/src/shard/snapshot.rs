@@ -15,7 +15,7 @@ use super::{
     state::{Applied, ShardSpec, ShardState},
 };
 use crate::{
-    engine::{Column, Cursor, Direction, KeyRange, View},
+    engine::{ColumnFamily, Cursor, Direction, KeyRange, View},
     error::StorageError,
     keys, planted,
 };
@@ -33,11 +33,11 @@ pub struct ShardSnapshot {
     head: Head,
     sequence: u64,
     /// The range under way.
-    cursor: Option<(Column, Box<dyn Cursor>)>,
+    cursor: Option<(ColumnFamily, Box<dyn Cursor>)>,
     /// The ranges after it.
-    ranges: VecDeque<(Column, KeyRange)>,
+    ranges: VecDeque<(ColumnFamily, KeyRange)>,
     /// A row that did not fit into the last chunk.
-    ahead: Option<(Column, Bytes, Bytes)>,
+    peeked: Option<(ColumnFamily, Bytes, Bytes)>,
     totals: Totals,
     is_ended: bool,
 }
@@ -56,7 +56,7 @@ impl ShardSnapshot {
             cursor: None,
             ranges: keys::snapshot_ranges(spec, range.as_ref()).collect(),
             head: Head { applied, range },
-            ahead: None,
+            peeked: None,
             totals: Totals::default(),
             is_ended: false,
         })
@@ -90,7 +90,7 @@ impl ShardSnapshot {
         self.put(&mut writer, &key, &value);
         while let Some((next_column, key, value)) = self.next_row()? {
             if next_column != column || writer.bytes() + key.len() + value.len() > bytes_max {
-                self.ahead = Some((next_column, key, value));
+                self.peeked = Some((next_column, key, value));
                 break;
             }
             self.put(&mut writer, &key, &value);
@@ -104,8 +104,8 @@ impl ShardSnapshot {
         self.totals.add_row(key, value);
     }
 
-    fn next_row(&mut self) -> Result<Option<(Column, Bytes, Bytes)>, StorageError> {
-        if let Some(row) = self.ahead.take() {
+    fn next_row(&mut self) -> Result<Option<(ColumnFamily, Bytes, Bytes)>, StorageError> {
+        if let Some(row) = self.peeked.take() {
             return Ok(Some(row));
         }
         loop {

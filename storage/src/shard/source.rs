@@ -1,6 +1,6 @@
 //! The CP shard as a source of changes.
 
-use super::{ScanRange, Shard, ShardState, scan::Scan};
+use super::{CpShard, ScanRange, ShardState, scan::Scan};
 use crate::{
     changelog::{
         ChangeBatch, ChangeReader, ChangeSource, Changes, ChangesError, Point, RingBudget, RingReader, RowSnapshot,
@@ -9,7 +9,7 @@ use crate::{
     entry::Entry,
     error::StorageError,
 };
-use kvorum_api::Vector;
+use kvorum_api::VersionVector;
 use std::sync::Arc;
 
 pub(super) fn point_of(state: &ShardState) -> Point {
@@ -21,14 +21,14 @@ pub(super) fn point_of(state: &ShardState) -> Point {
     }
 }
 
-impl ChangeSource for Shard {
+impl ChangeSource for CpShard {
     fn try_attach(&self) -> Option<RingReader> {
         self.ring.get().map(RingReader::at_head)
     }
 
     fn attach(&self, budget: &Arc<RingBudget>) -> Result<RingReader, StorageError> {
         let _writer = self.writer.lock();
-        self.unmoved(|| Ok(self.ring.attach(budget, || point_of(&self.state()))))
+        self.unless_installing(|| Ok(self.ring.attach(budget, || point_of(&self.state()))))
     }
 
     fn row_snapshot(&self, range: &ScanRange, _now_ms: u64) -> Result<RowSnapshot, StorageError> {
@@ -48,7 +48,7 @@ impl ChangeSource for Shard {
         Ok(Changes { first_seq: from_seq, batches: vec![Arc::new(batch)], end })
     }
 
-    fn locate(&self, next_seq: u64, _delivered: &Vector) -> Result<Point, SourceError> {
+    fn locate(&self, next_seq: u64, _delivered: &VersionVector) -> Result<Point, SourceError> {
         match self.state().change_oldest_seq {
             oldest if next_seq < oldest => Err(ChangesError::Truncated { oldest }.into()),
             _ => Ok(Point { next_seq, ..Point::default() }),

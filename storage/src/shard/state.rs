@@ -15,7 +15,7 @@ use crate::{
         settings::{put_settings, settings},
     },
     command::Settings,
-    engine::{Batch, Column, Direction, View},
+    engine::{Batch, ColumnFamily, Direction, View},
     error::StorageError,
     journal::BatchNumber,
     keys::{self, MetaKind},
@@ -79,7 +79,7 @@ impl Applied {
 
     /// Where the replica stands in a view.
     pub(super) fn in_view(view: &dyn View, shard: ShardId) -> Result<Self, StorageError> {
-        let stored = view.get(Column::Meta, &keys::meta_key(MetaKind::Position, shard))?;
+        let stored = view.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::Position, shard))?;
         stored.map_or_else(|| Ok(Applied::default()), Applied::decode)
     }
 }
@@ -140,17 +140,17 @@ impl ShardState {
     /// The range that a record under the state key names.
     pub(super) fn range_of(record: Bytes) -> Result<Option<PlacementRange>, StorageError> {
         let mut state = ShardState::default();
-        state.take_replicated(record)?;
+        state.decode_replicated(record)?;
         Ok(state.settings.map(|settings| settings.range))
     }
 
     /// Everything of it that a view holds.
     pub(super) fn in_view(view: &dyn View, spec: ShardSpec) -> Result<Self, StorageError> {
         let mut state = ShardState { applied: Applied::in_view(view, spec.shard)?, ..ShardState::default() };
-        if let Some(bytes) = view.get(Column::Meta, &keys::meta_key(MetaKind::State, spec.shard))? {
-            state.take_replicated(bytes)?;
+        if let Some(bytes) = view.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::State, spec.shard))? {
+            state.decode_replicated(bytes)?;
         }
-        if let Some(bytes) = view.get(Column::Meta, &keys::meta_key(MetaKind::Diary, spec.shard))? {
+        if let Some(bytes) = view.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::ChangelogBounds, spec.shard))? {
             let mut reader = Reader::open("diary", bytes, FORMAT)?;
             (state.change_oldest_seq, state.change_bytes) = (reader.u64()?, reader.u64()?);
             reader.end()?;
@@ -160,23 +160,23 @@ impl ShardState {
 
     /// When the first entry of the expiry index is due, in a view.
     pub(super) fn first_expiry(view: &dyn View, shard: ShardId) -> Result<Option<u64>, StorageError> {
-        let mut cursor = view.cursor(Column::Meta, keys::meta_range(MetaKind::Expiry, shard), Direction::Forward);
+        let mut cursor = view.cursor(ColumnFamily::Meta, keys::meta_range(MetaKind::Expiry, shard), Direction::Forward);
         Ok(cursor.next()?.map(|(key, _)| keys::parse_expiry_key(&key).0))
     }
 
     /// Adds the three records to a batch.
     pub(super) fn put_into(&self, batch: &mut Batch, shard: ShardId) {
-        batch.put(Column::Meta, keys::meta_key(MetaKind::Position, shard), self.applied.encode());
-        batch.put(Column::Meta, keys::meta_key(MetaKind::State, shard), self.encode_replicated());
-        self.put_diary_into(batch, shard);
+        batch.put(ColumnFamily::Meta, keys::meta_key(MetaKind::Position, shard), self.applied.encode());
+        batch.put(ColumnFamily::Meta, keys::meta_key(MetaKind::State, shard), self.encode_replicated());
+        self.put_changelog_bounds_into(batch, shard);
     }
 
     /// Adds the ends of the diary to a batch.
-    pub(super) fn put_diary_into(&self, batch: &mut Batch, shard: ShardId) {
+    pub(super) fn put_changelog_bounds_into(&self, batch: &mut Batch, shard: ShardId) {
         let mut writer = Writer::new(FORMAT, 16);
         writer.u64(self.change_oldest_seq);
         writer.u64(self.change_bytes);
-        batch.put(Column::Meta, keys::meta_key(MetaKind::Diary, shard), writer.finish());
+        batch.put(ColumnFamily::Meta, keys::meta_key(MetaKind::ChangelogBounds, shard), writer.finish());
     }
 
     /// Raises the logged time (rule T2), and the horizon of request ids with it.
@@ -206,7 +206,7 @@ impl ShardState {
         writer.finish()
     }
 
-    fn take_replicated(&mut self, bytes: Bytes) -> Result<(), StorageError> {
+    fn decode_replicated(&mut self, bytes: Bytes) -> Result<(), StorageError> {
         let mut reader = Reader::open("shard state", bytes, FORMAT)?;
         let flags = reader.flags(HAS_SETTINGS)?;
         self.last_version = reader.version()?;
@@ -222,7 +222,7 @@ impl ShardState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{command::Images, engine::Engine, engine::mem::MemEngine, spoil::raw_and_spoiled};
+    use crate::{command::ChangeImages, engine::Engine, engine::mem::MemEngine, spoil::raw_and_mutated};
     use kvorum_api::{Actor, NodeId, Stamp, StartCount};
 
     const SPEC: ShardSpec = ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(2) };
@@ -240,8 +240,8 @@ mod tests {
             next_expiry_ms: None,
             rolling_hash: 9,
             settings: Some(Settings {
-                behaviour: 1,
-                images: Images::Keys,
+                feature_version: 1,
+                images: ChangeImages::Keys,
                 request_window_ms: 10,
                 request_outcomes_max: 11,
                 range: PlacementRange::all(),
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_stored_reads_back() {
+    fn state_round_trips() {
         let engine = MemEngine::fresh();
         for state in [state(), ShardState { settings: None, ..state() }] {
             let mut batch = Batch::new();
@@ -267,10 +267,10 @@ mod tests {
     }
 
     #[test]
-    fn format_1_is_what_it_was() {
+    fn format_1_golden_bytes() {
         let mut batch = Batch::new();
         state().put_into(&mut batch, SPEC.shard);
-        let value = |kind| batch.get(Column::Meta, &keys::meta_key(kind, SPEC.shard)).flatten().unwrap();
+        let value = |kind| batch.get(ColumnFamily::Meta, &keys::meta_key(kind, SPEC.shard)).flatten().unwrap();
         #[rustfmt::skip]
         let position: &[u8] = &[
             1, 1,  0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 2,  0, 0, 0, 0, 0, 0, 0, 3,  b'm',
@@ -284,22 +284,22 @@ mod tests {
         ];
         assert_eq!(value(MetaKind::Position), position);
         assert_eq!(value(MetaKind::State), replicated);
-        assert_eq!(value(MetaKind::Diary), &[1, 0, 0, 0, 0, 0, 0, 0, 12, 0, 0, 0, 0, 0, 0, 0, 14][..]);
+        assert_eq!(value(MetaKind::ChangelogBounds), &[1, 0, 0, 0, 0, 0, 0, 0, 12, 0, 0, 0, 0, 0, 0, 0, 14][..]);
     }
 
     #[test]
-    fn fuzz_any_records_are_refused_or_read_as_exactly_what_they_say() {
+    fn fuzz_decode_rejects_or_round_trips() {
         let state = state();
         let (applied, replicated) = (state.applied.encode(), state.encode_replicated());
         bolero::check!().with_iterations(2_000).with_max_len(120).for_each(|input: &[u8]| {
-            for bytes in raw_and_spoiled(&applied, input) {
+            for bytes in raw_and_mutated(&applied, input) {
                 if let Ok(read) = Applied::decode(bytes.clone()) {
                     assert_eq!(read.encode(), bytes);
                 }
             }
-            for bytes in raw_and_spoiled(&replicated, input) {
+            for bytes in raw_and_mutated(&replicated, input) {
                 let mut read = ShardState::default();
-                if read.take_replicated(bytes.clone()).is_ok() {
+                if read.decode_replicated(bytes.clone()).is_ok() {
                     assert_eq!(read.encode_replicated(), bytes);
                 }
             }
@@ -308,7 +308,7 @@ mod tests {
 
     /// The layout with a range, an epoch and leases.
     #[test]
-    fn state_with_a_range_is_what_it_was() {
+    fn ranged_state_golden_bytes() {
         let mut state = state();
         let settings = state.settings.as_mut().unwrap();
         settings.range = PlacementRange { start: "b".into(), end: Some("d".into()) };
@@ -323,7 +323,7 @@ mod tests {
         ];
         assert_eq!(state.encode_replicated(), replicated);
         let mut read = ShardState::default();
-        read.take_replicated(Bytes::from_static(replicated)).unwrap();
+        read.decode_replicated(Bytes::from_static(replicated)).unwrap();
         assert_eq!(read.settings, state.settings);
     }
 

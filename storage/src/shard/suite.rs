@@ -24,27 +24,29 @@ mod snapshots;
 mod world;
 mod writes;
 
-pub use fuse::Fuse;
-pub use world::{BEGIN_MS, SPEC, World, apply_next, contents_of, delete, increment, put, put_if, put_ttl, settings};
+pub use fuse::FaultyEngine;
+pub use world::{
+    BEGIN_MS, SPEC, TestReplica, apply_next, contents_of, delete, increment, put, put_if, put_ttl, settings,
+};
 
 use crate::engine::Engine;
 use std::sync::Arc;
 
 /// One disk.
-pub trait Lab {
+pub trait Fixture {
     /// Loses power, if there was a life before: what was not flushed is gone. A new life begins.
-    fn begin_life(&mut self) -> Arc<dyn Engine>;
+    fn restart(&mut self) -> Arc<dyn Engine>;
 }
 
 /// A named promise.
-pub type Case = (&'static str, fn(&mut dyn Lab));
+pub type Case = (&'static str, fn(&mut dyn Fixture));
 
 /// Every promise.
 #[must_use]
 pub fn cases() -> Vec<Case> {
     let data = [writes::CASES, expiry::CASES, requests::CASES, diary::CASES].concat();
-    let places = [snapshots::CASES, crashes::CASES, ranges::CASES, orphans::CASES].concat();
-    [data, places].concat()
+    let lifecycle = [snapshots::CASES, crashes::CASES, ranges::CASES, orphans::CASES].concat();
+    [data, lifecycle].concat()
 }
 
 #[cfg(test)]
@@ -54,20 +56,20 @@ pub(crate) mod tests {
 
     /// A disk in memory.
     #[derive(Default)]
-    pub(crate) struct MemLab(pub(crate) MemDisk);
+    pub(crate) struct MemFixture(pub(crate) MemDisk);
 
-    impl Lab for MemLab {
-        fn begin_life(&mut self) -> Arc<dyn Engine> {
+    impl Fixture for MemFixture {
+        fn restart(&mut self) -> Arc<dyn Engine> {
             self.0.lose_power();
             self.0.open()
         }
     }
 
     #[test]
-    fn a_shard_over_the_engine_in_memory_keeps_every_promise() {
+    fn cp_shard_passes_the_suite_on_the_mem_engine() {
         for (name, case) in cases() {
             println!("case: {name}");
-            case(&mut MemLab::default());
+            case(&mut MemFixture::default());
         }
     }
 }

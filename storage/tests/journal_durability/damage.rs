@@ -1,24 +1,24 @@
 //! Rot and cuts: a wrong byte is refused by name or harmless, and never an entry that nobody wrote.
 
-use crate::model::{Model, Op, picture, tiny};
+use crate::model::{Model, Op, snapshot, tiny};
 use kvorum_storage::StorageError;
 use kvorum_storage::journal::{Journal, MemDisk, MemJournal};
 
 /// A journal whose files have been recycled, in its last batch idle, and what it holds.
-fn aged(rounds: u64) -> (MemDisk, Model) {
+fn recycled_journal(rounds: u64) -> (MemDisk, Model) {
     let disk = MemDisk::new();
     let journal = MemJournal::open(disk.clone(), tiny()).unwrap();
     let mut model = Model::new();
-    let mut ask = |op| model.ask(&*journal, &op).unwrap();
-    ask(Op::Vote { group: 2 });
+    let mut submit = |op| model.submit(&*journal, &op).unwrap();
+    submit(Op::Vote { group: 2 });
     for _ in 0..rounds {
-        ask(Op::Append { group: 1, count: 3, bytes: 90 });
-        ask(Op::Append { group: 2, count: 1, bytes: 20 });
-        ask(Op::TruncateAfter { group: 2, back: 1 });
-        ask(Op::Purge { group: 1, ahead: 3 });
+        submit(Op::Append { group: 1, count: 3, bytes: 90 });
+        submit(Op::Append { group: 2, count: 1, bytes: 20 });
+        submit(Op::TruncateAfter { group: 2, back: 1 });
+        submit(Op::Purge { group: 1, ahead: 3 });
     }
     for group in 1..3 {
-        ask(Op::Append { group, count: 2, bytes: 30 });
+        submit(Op::Append { group, count: 2, bytes: 30 });
     }
     journal.stop();
     (disk, model)
@@ -30,8 +30,8 @@ fn segments(disk: &MemDisk) -> Vec<String> {
 
 /// J1: a bare header names the last batch, so every synced byte is proven by a later header.
 #[test]
-fn every_flipped_bit_is_refused_by_file_and_byte_or_harmless() {
-    let (disk, model) = aged(6);
+fn every_bit_flip_is_reported_with_file_and_offset_or_harmless() {
+    let (disk, model) = recycled_journal(6);
     let mut refusals = 0;
     for segment in segments(&disk) {
         for bit in 0..disk.read(&segment).unwrap().len() * 8 {
@@ -39,7 +39,7 @@ fn every_flipped_bit_is_refused_by_file_and_byte_or_harmless() {
             damaged.damage(&segment, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
             match MemJournal::open(damaged, tiny()) {
                 Ok(journal) => {
-                    assert_eq!(model.matching(&picture(&*journal)), Some(model.last()), "bit {bit} of {segment}");
+                    assert_eq!(model.matching(&snapshot(&*journal)), Some(model.last()), "bit {bit} of {segment}");
                 }
                 Err(StorageError::Corrupt { file, offset, why }) => {
                     refusals += 1;
@@ -56,19 +56,19 @@ fn every_flipped_bit_is_refused_by_file_and_byte_or_harmless() {
 }
 
 /// A journal in which every record lives, so that nothing has been recycled.
-fn young() -> (MemDisk, Model) {
+fn unrecycled_journal() -> (MemDisk, Model) {
     let disk = MemDisk::new();
     let journal = MemJournal::open(disk.clone(), tiny()).unwrap();
     let mut model = Model::new();
     for _ in 0..11 {
         for group in 1..3 {
-            model.ask(&*journal, &Op::Vote { group }).unwrap();
-            model.ask(&*journal, &Op::Append { group, count: 2, bytes: 40 }).unwrap();
+            model.submit(&*journal, &Op::Vote { group }).unwrap();
+            model.submit(&*journal, &Op::Append { group, count: 2, bytes: 40 }).unwrap();
         }
-        model.ask(&*journal, &Op::Append { group: 3, count: 2, bytes: 4 }).unwrap();
+        model.submit(&*journal, &Op::Append { group: 3, count: 2, bytes: 4 }).unwrap();
         // Between them, so that no two pictures are alike.
-        model.ask(&*journal, &Op::Vote { group: 3 }).unwrap();
-        model.ask(&*journal, &Op::TruncateAfter { group: 3, back: 1 }).unwrap();
+        model.submit(&*journal, &Op::Vote { group: 3 }).unwrap();
+        model.submit(&*journal, &Op::TruncateAfter { group: 3, back: 1 }).unwrap();
     }
     journal.stop();
     (disk, model)
@@ -76,9 +76,9 @@ fn young() -> (MemDisk, Model) {
 
 /// A cut of the last segment leaves exactly the records before it; a cut of an older one is refused.
 #[test]
-fn a_cut_at_every_byte_leaves_the_records_before_it() {
-    let (disk, model) = young();
-    model.forget_reports();
+fn truncation_at_every_byte_keeps_the_records_before_it() {
+    let (disk, model) = unrecycled_journal();
+    model.clear_reports();
     let segments = segments(&disk);
     let (last, older) = segments.split_last().unwrap();
     let mut reached = Vec::new();
@@ -86,7 +86,7 @@ fn a_cut_at_every_byte_leaves_the_records_before_it() {
         let damaged = disk.image();
         damaged.damage(last, |bytes| bytes.truncate(length));
         let journal = MemJournal::open(damaged, tiny()).unwrap_or_else(|error| panic!("cut at {length}: {error}"));
-        let now = model.matching(&picture(&*journal)).unwrap_or_else(|| panic!("a wrong entry, cut at {length}"));
+        let now = model.matching(&snapshot(&*journal)).unwrap_or_else(|| panic!("a wrong entry, cut at {length}"));
         reached.push(now);
     }
     assert!(reached.is_sorted(), "more bytes, fewer records");
@@ -106,15 +106,15 @@ fn a_cut_at_every_byte_leaves_the_records_before_it() {
 
 /// A cut that takes marks which have been carried forward with it loses them; what remains is still what was written.
 #[test]
-fn a_cut_of_a_recycled_journal_never_shows_what_nobody_wrote() {
-    let (disk, model) = aged(12);
+fn truncated_recycled_journal_returns_only_written_entries() {
+    let (disk, model) = recycled_journal(12);
     for segment in segments(&disk) {
         for length in (0..2048).step_by(8) {
             let damaged = disk.image();
             damaged.damage(&segment, |bytes| bytes.truncate(length));
             match MemJournal::open(damaged, tiny()) {
                 Ok(journal) => {
-                    for (group, (_, entries)) in picture(&*journal) {
+                    for (group, (_, entries)) in snapshot(&*journal) {
                         assert!(entries.iter().all(|entry| model.was_written(group, entry)), "cut at {length}");
                     }
                 }
@@ -127,7 +127,7 @@ fn a_cut_of_a_recycled_journal_never_shows_what_nobody_wrote() {
 /// Bytes of an earlier life of a segment never pass, wherever the present life ends.
 #[test]
 fn recycled_segments_never_show_old_records() {
-    let (disk, model) = aged(20);
+    let (disk, model) = recycled_journal(20);
     let spares = disk.files().into_iter().filter(|name| name.starts_with("spare"));
     let mut old = spares.map(|name| disk.read(&name).unwrap());
     let old = old.find(|bytes| bytes.windows(4).any(|bytes| bytes == b"KVJB")).expect("a spare that was a segment");
@@ -137,16 +137,16 @@ fn recycled_segments_never_show_old_records() {
     let damaged = disk.image();
     damaged.damage(last, |bytes| bytes[end..].copy_from_slice(&old[end..]));
     let journal = MemJournal::open(damaged, tiny()).unwrap();
-    assert_eq!(model.matching(&picture(&*journal)), Some(model.last()));
+    assert_eq!(model.matching(&snapshot(&*journal)), Some(model.last()));
 }
 
 /// Without the bare header the rot would look like a torn tail.
 #[test]
-fn rot_in_the_very_last_synced_batch_is_refused() {
+fn corruption_in_the_last_synced_batch_is_detected() {
     let disk = MemDisk::new();
     let journal = MemJournal::open(disk.clone(), tiny()).unwrap();
     let mut model = Model::new();
-    model.ask(&*journal, &Op::Append { group: 1, count: 1, bytes: 10 }).unwrap();
+    model.submit(&*journal, &Op::Append { group: 1, count: 1, bytes: 10 }).unwrap();
     disk.kill();
     let segment = segments(&disk).pop().unwrap();
     let damaged = disk.image();
@@ -156,5 +156,5 @@ fn rot_in_the_very_last_synced_batch_is_refused() {
     });
     let refused = MemJournal::open(damaged, tiny()).err().expect("the batch was reported done");
     assert!(matches!(refused, StorageError::Corrupt { .. }), "{refused}");
-    assert!(model.matching(&picture(&*MemJournal::open(disk, tiny()).unwrap())).is_some());
+    assert!(model.matching(&snapshot(&*MemJournal::open(disk, tiny()).unwrap())).is_some());
 }

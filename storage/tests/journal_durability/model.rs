@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvorum_api::GroupId;
-use kvorum_storage::journal::{Completion, GroupState, Journal, LogRecord, Mark, NODE_GROUP};
+use kvorum_storage::journal::{Completion, GroupState, Journal, LogRecord, MetaRecord, NODE_GROUP};
 use kvorum_storage::{StorageError, journal::JournalOptions};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -10,14 +10,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Everything a journal can be asked.
-pub type Picture = BTreeMap<GroupId, (GroupState, Vec<LogRecord>)>;
+pub type Snapshot = BTreeMap<GroupId, (GroupState, Vec<LogRecord>)>;
 
 /// What a journal answers now.
-pub fn picture(journal: &dyn Journal) -> Picture {
-    try_picture(journal).expect("a running disk reads")
+pub fn snapshot(journal: &dyn Journal) -> Snapshot {
+    try_snapshot(journal).expect("a running disk reads")
 }
 
-fn try_picture(journal: &dyn Journal) -> Result<Picture, StorageError> {
+fn try_snapshot(journal: &dyn Journal) -> Result<Snapshot, StorageError> {
     let entries = |group| journal.entries(group, 0..u64::MAX, usize::MAX);
     journal.groups().into_iter().map(|group| Ok((group, (journal.group(group), entries(group)?)))).collect()
 }
@@ -39,7 +39,7 @@ pub enum Op {
     InstallBegin { group: u64 },
     InstallDone { group: u64 },
     Remove { group: u64 },
-    Note,
+    NodeState,
 }
 
 pub fn ops() -> impl Strategy<Value = Op> {
@@ -54,13 +54,13 @@ pub fn ops() -> impl Strategy<Value = Op> {
         1 => group.clone().prop_map(|group| Op::InstallBegin { group }),
         1 => group.clone().prop_map(|group| Op::InstallDone { group }),
         1 => group.prop_map(|group| Op::Remove { group }),
-        1 => Just(Op::Note),
+        1 => Just(Op::NodeState),
     ]
 }
 
 /// All pictures so far, and how many of them are known to survive.
 pub struct Model {
-    history: Vec<Picture>,
+    history: Vec<Snapshot>,
     reported: Arc<AtomicUsize>,
     /// Makes every payload and mark unlike all others.
     unique: u64,
@@ -68,10 +68,10 @@ pub struct Model {
 
 impl Model {
     pub fn new() -> Self {
-        Model { history: vec![Picture::new()], reported: Arc::default(), unique: 0 }
+        Model { history: vec![Snapshot::new()], reported: Arc::default(), unique: 0 }
     }
 
-    fn now(&self) -> &Picture {
+    fn now(&self) -> &Snapshot {
         self.history.last().unwrap()
     }
 
@@ -81,36 +81,36 @@ impl Model {
     }
 
     /// Asks the journal for `op`; once accepted, the model has it too.
-    pub fn ask(&mut self, journal: &dyn Journal, op: &Op) -> Result<(), StorageError> {
+    pub fn submit(&mut self, journal: &dyn Journal, op: &Op) -> Result<(), StorageError> {
         let (group, records) = self.records(op);
         if records.is_empty() {
             return Ok(());
         }
-        let mut pictures = Vec::new();
+        let mut snapshots = Vec::new();
         for record in &records {
-            let mut next = pictures.last().unwrap_or(self.now()).clone();
+            let mut next = snapshots.last().unwrap_or(self.now()).clone();
             apply(&mut next, group, record);
-            pictures.push(next);
+            snapshots.push(next);
         }
-        let (reported, upto) = (self.reported.clone(), self.history.len() + pictures.len() - 1);
+        let (reported, upto) = (self.reported.clone(), self.history.len() + snapshots.len() - 1);
         let done = Completion::Signal(Box::new(move |result| {
             if result.is_ok() {
                 reported.fetch_max(upto, Ordering::SeqCst);
             }
         }));
         match records.into_iter().next().unwrap() {
-            Record::Mark(mark) => journal.mark(group, mark, done)?,
+            Record::Meta(meta) => journal.append_meta(group, meta, done)?,
             Record::Entry(first) => {
-                let count = pictures.len() as u64;
+                let count = snapshots.len() as u64;
                 let entry = |index| {
-                    let (_, entries) = &pictures.last().unwrap()[&group];
+                    let (_, entries) = &snapshots.last().unwrap()[&group];
                     entries.iter().find(|entry| entry.index == index).unwrap().clone()
                 };
                 journal.append(group, (first.index..first.index + count).map(entry).collect(), done)?;
             }
         }
-        self.history.extend(pictures);
-        match try_picture(journal) {
+        self.history.extend(snapshots);
+        match try_snapshot(journal) {
             Ok(found) => assert_eq!(&found, self.now(), "readable as soon as the call returns"),
             Err(error) => assert!(matches!(error, StorageError::Io { .. }), "{error}"),
         }
@@ -119,7 +119,7 @@ impl Model {
 
     fn records(&mut self, op: &Op) -> (GroupId, Vec<Record>) {
         let known = |group| self.now().get(&GroupId(group)).cloned().unwrap_or_default();
-        let (group, mark) = match *op {
+        let (group, meta) = match *op {
             Op::Append { group, count, bytes } => {
                 let (state, entries) = known(group);
                 let purged = state.purged.as_ref().map(|(index, _)| *index);
@@ -129,33 +129,33 @@ impl Model {
                 return (GroupId(group), (next..next + count).map(entry).map(Record::Entry).collect());
             }
             Op::TruncateAfter { group, back } => match known(group).1.last() {
-                Some(last) => (group, Mark::TruncatedAfter(last.index.checked_sub(back))),
+                Some(last) => (group, MetaRecord::TruncatedAfter(last.index.checked_sub(back))),
                 None => return (GroupId(group), Vec::new()),
             },
             Op::Purge { group, ahead } => {
                 let (state, entries) = known(group);
                 let from = state.purged.map_or(0, |(index, _)| index);
                 let index = entries.first().map_or(from, |first| first.index - 1) + ahead;
-                (group, Mark::Purged { index: index.max(from), log_id: self.unique() })
+                (group, MetaRecord::Purged { index: index.max(from), log_id: self.unique() })
             }
-            Op::Vote { group } => (group, Mark::Vote(self.unique())),
-            Op::Committed { group } => (group, Mark::Committed(self.unique())),
-            Op::InstallBegin { group } => (group, Mark::InstallBegin(self.unique())),
-            Op::InstallDone { group } => (group, Mark::InstallDone),
-            Op::Remove { group } => (group, Mark::ReplicaRemoved),
-            Op::Note => (NODE_GROUP.0, Mark::Note(self.unique())),
+            Op::Vote { group } => (group, MetaRecord::Vote(self.unique())),
+            Op::Committed { group } => (group, MetaRecord::Committed(self.unique())),
+            Op::InstallBegin { group } => (group, MetaRecord::InstallBegin(self.unique())),
+            Op::InstallDone { group } => (group, MetaRecord::InstallDone),
+            Op::Remove { group } => (group, MetaRecord::ReplicaRemoved),
+            Op::NodeState => (NODE_GROUP.0, MetaRecord::NodeState(self.unique())),
             Op::Replica { group } => {
                 let _ = self.unique();
-                (group, Mark::Replica(self.unique))
+                (group, MetaRecord::Replica(self.unique))
             }
         };
-        (GroupId(group), vec![Record::Mark(mark)])
+        (GroupId(group), vec![Record::Meta(meta)])
     }
 
     /// How many pictures a journal in this state has, if nothing that was reported is missing and nothing is wrong.
-    pub fn matching(&self, found: &Picture) -> Option<usize> {
+    pub fn matching(&self, found: &Snapshot) -> Option<usize> {
         let reported = self.reported.load(Ordering::SeqCst);
-        let position = self.history[reported..].iter().rposition(|picture| picture == found)?;
+        let position = self.history[reported..].iter().rposition(|snapshot| snapshot == found)?;
         Some(reported + position)
     }
 
@@ -166,16 +166,16 @@ impl Model {
 
     /// Whether this entry ever stood in the log of `group`.
     pub fn was_written(&self, group: GroupId, entry: &LogRecord) -> bool {
-        self.history.iter().filter_map(|picture| picture.get(&group)).any(|(_, entries)| entries.contains(entry))
+        self.history.iter().filter_map(|snapshot| snapshot.get(&group)).any(|(_, entries)| entries.contains(entry))
     }
 
     /// Lets go of what was reported, for damage that no journal can prove.
-    pub fn forget_reports(&self) {
+    pub fn clear_reports(&self) {
         self.reported.store(0, Ordering::SeqCst);
     }
 
     /// Goes on from what a start has found.
-    pub fn resume(&mut self, found: Picture) {
+    pub fn resume(&mut self, found: Snapshot) {
         self.history = vec![found];
         self.reported = Arc::default();
     }
@@ -183,31 +183,31 @@ impl Model {
 
 enum Record {
     Entry(LogRecord),
-    Mark(Mark),
+    Meta(MetaRecord),
 }
 
-fn apply(picture: &mut Picture, group: GroupId, record: &Record) {
-    let (state, entries) = picture.entry(group).or_default();
+fn apply(snapshot: &mut Snapshot, group: GroupId, record: &Record) {
+    let (state, entries) = snapshot.entry(group).or_default();
     match record {
         Record::Entry(entry) => entries.push(entry.clone()),
-        Record::Mark(Mark::Vote(bytes)) => state.vote = Some(bytes.clone()),
-        Record::Mark(Mark::Committed(bytes)) => state.committed = Some(bytes.clone()),
-        Record::Mark(Mark::Note(bytes)) => state.note = Some(bytes.clone()),
-        Record::Mark(Mark::Replica(id)) => state.replica = Some(*id),
-        Record::Mark(Mark::InstallBegin(bytes)) => state.installing = Some(bytes.clone()),
-        Record::Mark(Mark::InstallDone) => state.installing = None,
-        Record::Mark(Mark::Purged { index, log_id }) => {
+        Record::Meta(MetaRecord::Vote(bytes)) => state.vote = Some(bytes.clone()),
+        Record::Meta(MetaRecord::Committed(bytes)) => state.committed = Some(bytes.clone()),
+        Record::Meta(MetaRecord::NodeState(bytes)) => state.node_state = Some(bytes.clone()),
+        Record::Meta(MetaRecord::Replica(id)) => state.replica = Some(*id),
+        Record::Meta(MetaRecord::InstallBegin(bytes)) => state.installing = Some(bytes.clone()),
+        Record::Meta(MetaRecord::InstallDone) => state.installing = None,
+        Record::Meta(MetaRecord::Purged { index, log_id }) => {
             state.purged = Some((*index, log_id.clone()));
             entries.retain(|entry| entry.index > *index);
         }
-        Record::Mark(Mark::TruncatedAfter(last)) => entries.retain(|entry| Some(entry.index) <= *last),
-        Record::Mark(Mark::ReplicaRemoved) => {
+        Record::Meta(MetaRecord::TruncatedAfter(last)) => entries.retain(|entry| Some(entry.index) <= *last),
+        Record::Meta(MetaRecord::ReplicaRemoved) => {
             *state = GroupState::default();
             entries.clear();
         }
     }
     state.entries = entries.first().zip(entries.last()).map(|(first, last)| (first.index, last.index));
     if *state == GroupState::default() {
-        picture.remove(&group);
+        snapshot.remove(&group);
     }
 }

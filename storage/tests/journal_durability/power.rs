@@ -1,15 +1,17 @@
 //! Power fails at any operation and any subset of unsynced sectors survives.
 
-use crate::model::{Model, Op, ops, picture, tiny};
+use crate::model::{Model, Op, ops, snapshot, tiny};
 use bytes::Bytes;
 use kvorum_api::GroupId;
 use kvorum_storage::StorageError;
-use kvorum_storage::journal::{BatchNumber, Completion, Journal, LogRecord, Mark, MemDisk, MemJournal, Step, Unsynced};
+use kvorum_storage::journal::{
+    BatchNumber, Completion, Journal, LogRecord, MemDisk, MemJournal, MetaRecord, Step, Unsynced,
+};
 use proptest::prelude::*;
 
 /// What the world does to one life of a journal.
 #[derive(Clone, Debug)]
-struct Life {
+struct Boot {
     actions: Vec<Action>,
     /// Writing operations until the power fails in the middle of one.
     operations: Option<u64>,
@@ -20,7 +22,7 @@ struct Life {
 
 #[derive(Clone, Debug)]
 enum Action {
-    Ask(Op),
+    Submit(Op),
     Step,
 }
 
@@ -57,55 +59,55 @@ fn survivors() -> impl Strategy<Value = Survivors> {
     ]
 }
 
-fn life() -> impl Strategy<Value = Life> {
-    let action = prop_oneof![2 => ops().prop_map(Action::Ask), 3 => Just(Action::Step)];
+fn boot() -> impl Strategy<Value = Boot> {
+    let action = prop_oneof![2 => ops().prop_map(Action::Submit), 3 => Just(Action::Step)];
     let actions = proptest::collection::vec(action, 1..120);
     let starts = proptest::collection::vec(0..40u64, 0..3);
     (actions, proptest::option::of(0..200u64), starts, survivors())
-        .prop_map(|(actions, operations, starts, survivors)| Life { actions, operations, starts, survivors })
+        .prop_map(|(actions, operations, starts, survivors)| Boot { actions, operations, starts, survivors })
 }
 
 /// Lets the power fail during starts; each leaves a directory that the next one must accept.
-fn interrupted_starts(disk: &MemDisk, life: &Life) {
-    for operations in &life.starts {
+fn interrupted_starts(disk: &MemDisk, boot: &Boot) {
+    for operations in &boot.starts {
         disk.fail_after_operations(*operations);
         if let Err(error) = MemJournal::open_stepped(disk.clone(), tiny()) {
             assert!(!matches!(error, StorageError::Corrupt { .. }), "an honest node is stopped: {error}");
         }
-        life.survivors.lose_power(disk);
+        boot.survivors.lose_power(disk);
     }
 }
 
-fn live(lives: &[Life]) {
+fn run_boots(boots: &[Boot]) {
     let disk = MemDisk::new();
     let mut model = Model::new();
     let mut synced = BatchNumber(0);
-    for life in lives {
-        interrupted_starts(&disk, life);
+    for boot in boots {
+        interrupted_starts(&disk, boot);
         let journal = MemJournal::open_stepped(disk.clone(), tiny()).expect("an honest node is never stopped");
-        let found = picture(&*journal);
+        let found = snapshot(&*journal);
         assert!(model.matching(&found).is_some(), "something reported is lost, or something else is there: {found:?}");
         model.resume(found);
         assert!(journal.status().last_synced >= synced, "batch numbers never go back");
-        if let Some(operations) = life.operations {
+        if let Some(operations) = boot.operations {
             disk.fail_after_operations(operations);
         }
-        for action in &life.actions {
+        for action in &boot.actions {
             match action {
                 Action::Step => drop(journal.step()),
-                Action::Ask(op) => match model.ask(&*journal, op) {
+                Action::Submit(op) => match model.submit(&*journal, op) {
                     Ok(()) => {}
-                    Err(StorageError::Poisoned(_) | StorageError::DiskFull(_)) if life.operations.is_some() => break,
+                    Err(StorageError::Poisoned(_) | StorageError::DiskFull(_)) if boot.operations.is_some() => break,
                     Err(error) => panic!("refused without a reason: {error}"),
                 },
             }
         }
         synced = journal.status().last_synced;
-        life.survivors.lose_power(&disk);
+        boot.survivors.lose_power(&disk);
         assert_eq!(journal.step(), Step::Idle, "a dead journal does nothing");
     }
     let journal = MemJournal::open(disk, tiny()).expect("an honest node is never stopped");
-    assert!(model.matching(&picture(&*journal)).is_some());
+    assert!(model.matching(&snapshot(&*journal)).is_some());
 }
 
 proptest! {
@@ -114,17 +116,17 @@ proptest! {
     /// J1, J4: what recovery cuts was never reported, copies and recycled segments never bring anything back, and no
     /// honest node is ever stopped.
     #[test]
-    fn power_loss_loses_nothing_reported_and_stops_nobody(lives in proptest::collection::vec(life(), 1..5)) {
-        live(&lives);
+    fn power_loss_keeps_durable_records_and_recovery_succeeds(boots in proptest::collection::vec(boot(), 1..5)) {
+        run_boots(&boots);
     }
 }
 
 /// Every moment of one fixed life, so that no run depends on luck to cut a start or a recycling in half.
 #[test]
 fn power_may_fail_at_every_single_operation() {
-    let append = |group| Action::Ask(Op::Append { group, count: 2, bytes: 100 });
-    let purge = |group, ahead| Action::Ask(Op::Purge { group, ahead });
-    let round = [append(1), Action::Ask(Op::Vote { group: 2 }), Action::Step, Action::Step, append(3), Action::Step];
+    let append = |group| Action::Submit(Op::Append { group, count: 2, bytes: 100 });
+    let purge = |group, ahead| Action::Submit(Op::Purge { group, ahead });
+    let round = [append(1), Action::Submit(Op::Vote { group: 2 }), Action::Step, Action::Step, append(3), Action::Step];
     let mut actions = vec![append(2)];
     for _ in 0..12 {
         actions.extend(round.clone());
@@ -132,13 +134,13 @@ fn power_may_fail_at_every_single_operation() {
     }
     for operations in 0..160 {
         for survivors in [Survivors::All, Survivors::Nothing, Survivors::Some(operations * 7919)] {
-            let quiet = |operations, starts: &[u64]| Life {
+            let quiet = |operations, starts: &[u64]| Boot {
                 actions: actions.clone(),
                 operations,
                 starts: starts.to_vec(),
                 survivors: survivors.clone(),
             };
-            live(&[quiet(Some(operations), &[]), quiet(None, &[operations % 30])]);
+            run_boots(&[quiet(Some(operations), &[]), quiet(None, &[operations % 30])]);
         }
     }
 }
@@ -149,15 +151,17 @@ fn power_may_fail_at_every_single_operation() {
 fn a_torn_batch_in_a_recycled_segment_never_shows_the_old_record() {
     const GROUP: GroupId = GroupId(1);
     // Fills the first sector behind the headers, so that the entry begins with the second.
-    let vote = || Mark::Vote(Bytes::from(vec![7; 383]));
+    let vote = || MetaRecord::Vote(Bytes::from(vec![7; 383]));
     let entry = |index| LogRecord { index, term: 1, payload: Bytes::from(vec![index as u8; 1000]) };
     for kept in 0..16u64 {
         let disk = MemDisk::new();
         let journal = MemJournal::open_stepped(disk.clone(), tiny()).unwrap();
         for index in 1..=12 {
-            journal.mark(GROUP, vote(), Completion::None).unwrap();
+            journal.append_meta(GROUP, vote(), Completion::None).unwrap();
             journal.append(GROUP, vec![entry(index)], Completion::None).unwrap();
-            journal.mark(GROUP, Mark::Purged { index: index - 1, log_id: Bytes::new() }, Completion::None).unwrap();
+            journal
+                .append_meta(GROUP, MetaRecord::Purged { index: index - 1, log_id: Bytes::new() }, Completion::None)
+                .unwrap();
             if index < 12 {
                 journal.run();
             }

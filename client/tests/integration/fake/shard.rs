@@ -3,7 +3,7 @@
 //! Entries are in the order of their placement keys, as a real shard keeps them.
 
 use bytes::Bytes;
-use kvorum_api::{KeyspaceId, LogPosition, PlacementRange, Seen, SessionToken, ShardId, Stamp, limits, proto};
+use kvorum_api::{KeyspaceId, LogPosition, PlacementRange, SessionToken, ShardId, ShardPosition, Stamp, limits, proto};
 use proto::{condition::Kind as Condition, operation::Kind as Operation, operation_result::Status};
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ impl Shard {
     }
 
     pub fn receipt(&self, node: usize, keyspace: u32, stamp: u64) -> proto::Receipt {
-        let seen = Seen { incarnation: 0, position: LogPosition { term: 2, index: self.index } };
+        let seen = ShardPosition { incarnation: 0, position: LogPosition { term: 2, index: self.index } };
         let shards = BTreeMap::from([(ShardId(self.id), seen)]);
         let token = SessionToken { stamp: Stamp(stamp), shards, ..SessionToken::new(KeyspaceId(keyspace)) };
         proto::Receipt {

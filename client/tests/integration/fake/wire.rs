@@ -4,8 +4,8 @@ use super::{door::Door, shard::Frame};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use kvorum_api::{
-    Actor, KeyspaceId, LogPosition, Mode, NodeId, ReadLevel, Receipt, SessionToken, ShardId, Stamp, StartCount, Vector,
-    Version, frame, proto,
+    Actor, KeyspaceId, LogPosition, Mode, NodeId, ReadLevel, Receipt, SessionToken, ShardId, Stamp, StartCount,
+    Version, VersionVector, frame, proto,
 };
 use proto::{StreamFrame, condition::Kind as Condition, kv_stream_server::KvStream, operation::Kind, read_level};
 use std::{pin::Pin, time::Duration};
@@ -75,8 +75,8 @@ impl Door {
             },
         };
         let stamp = Stamp(self.world.lock().stamp_of(self.node));
-        let answers_of = vec![frame::Answer { id, outcome }];
-        let reply = frame::Reply { node: NodeId(self.node as u64 + 1), stamp, answers: answers_of };
+        let answers_of = vec![frame::Response { id, outcome }];
+        let reply = frame::ResponseFrame { node: NodeId(self.node as u64 + 1), stamp, answers: answers_of };
         drop(answers.send(Ok(StreamFrame { body: reply.encode(frame::ReplyFormat::Whole) })).await);
     }
 
@@ -195,7 +195,7 @@ fn result_of(result: proto::OperationResult) -> frame::OperationResult {
     frame::OperationResult { status, previous, number: result.number, version: result.version.map(version_of) }
 }
 
-fn delivered_of(receipt: &proto::Receipt) -> frame::Delivered {
+fn delivered_of(receipt: &proto::Receipt) -> frame::WireReceipt {
     let token = SessionToken::decode(&receipt.session_token).unwrap();
     let level = match receipt.level.as_str() {
         "" => None,
@@ -222,7 +222,7 @@ fn delivered_of(receipt: &proto::Receipt) -> frame::Delivered {
         at_risk: None,
         stamp: Stamp(receipt.stamp),
         ack: None,
-        seen: Vector::new(),
+        seen: VersionVector::new(),
     };
-    frame::Delivered { keyspace: KeyspaceId(token.keyspace.0), receipt }
+    frame::WireReceipt { keyspace: KeyspaceId(token.keyspace.0), receipt }
 }

@@ -80,7 +80,7 @@ pub fn decode_verdict(bytes: Bytes) -> Result<Verdict, DecodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_spoiled;
+    use kvorum_storage::spoil::raw_and_mutated;
     use proptest::prelude::*;
 
     #[test]
@@ -103,7 +103,7 @@ mod tests {
     fn fuzz_any_bytes_are_refused_or_read_as_exactly_what_they_say() {
         let sound = [encode_question(&[(5, 6), (7, 8)]), encode_verdict(Verdict::Differs(7))];
         bolero::check!().with_iterations(1_000).with_max_len(60).for_each(|input: &[u8]| {
-            for bytes in sound.iter().flat_map(|sound| raw_and_spoiled(sound, input)) {
+            for bytes in sound.iter().flat_map(|sound| raw_and_mutated(sound, input)) {
                 if let Ok(behind) = decode_question(bytes.clone()) {
                     assert_eq!(encode_question(&behind), bytes);
                 }

@@ -39,7 +39,7 @@ pub fn decode_mark_reply(bytes: Bytes) -> Result<u64, DecodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_spoiled;
+    use kvorum_storage::spoil::raw_and_mutated;
     use proptest::prelude::*;
 
     #[test]
@@ -60,7 +60,7 @@ mod tests {
     fn fuzz_any_bytes_are_refused_or_read_as_exactly_what_they_say() {
         let sound = encode_mark_reply(0x0102);
         bolero::check!().with_iterations(1_000).with_max_len(20).for_each(|input: &[u8]| {
-            for bytes in raw_and_spoiled(&sound, input) {
+            for bytes in raw_and_mutated(&sound, input) {
                 if decode_mark_request(bytes.clone()).is_ok() {
                     assert_eq!(encode_mark_request(), bytes);
                 }

@@ -7,7 +7,7 @@ use kvorum_api::{Actor, NodeId, Stamp, StartCount};
 use kvorum_storage::{
     command::{Command, Proposal},
     journal::LogRecord,
-    spoil::raw_and_spoiled,
+    spoil::raw_and_mutated,
 };
 use openraft::{
     EntryPayload,
@@ -266,7 +266,7 @@ fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
     sound.iter().cloned().for_each(decode_as_everything);
     bolero::check!().with_iterations(1_000).with_max_len(300).for_each(|input: &[u8]| {
         decode_as_everything(Bytes::from([&[1], input].concat()));
-        sound.iter().flat_map(|sound| raw_and_spoiled(sound, input)).for_each(decode_as_everything);
+        sound.iter().flat_map(|sound| raw_and_mutated(sound, input)).for_each(decode_as_everything);
     });
 }
 

@@ -308,7 +308,7 @@ fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
     one_of_each().iter().for_each(|record| record.encode(&mut sound));
     let home = tempfile::tempdir().unwrap();
     bolero::check!().with_iterations(1_000).with_max_len(120).for_each(|input: &[u8]| {
-        for bytes in kvorum_storage::spoil::raw_and_spoiled(&sound, input) {
+        for bytes in kvorum_storage::spoil::raw_and_mutated(&sound, input) {
             let (mut rest, mut read) = (&bytes[..], Vec::new());
             while let Ok(Some(record)) = Record::decode(&mut rest) {
                 read.push(record);

@@ -12,7 +12,7 @@ use crate::sim::{
     workload::{Client, Desk},
 };
 use bytes::Bytes;
-use kvorum_api::{Effect, KeyspaceId, MergeRule, ReadLevel, Vector, WriteAck};
+use kvorum_api::{Effect, KeyspaceId, MergeRule, ReadLevel, VersionVector, WriteAck};
 use kvorum_consensus::{RequestContext, replicator::Found};
 use kvorum_storage::{Condition, Entry, Operation, WriteCommand};
 use std::{collections::BTreeSet, time::Duration};
@@ -33,7 +33,7 @@ pub struct Clerk {
     keyspace: KeyspaceId,
     rule: MergeRule,
     /// What was read last: the key, what was shown, and what says so to the store.
-    seen: Option<(Bytes, BTreeSet<Bytes>, Vector)>,
+    seen: Option<(Bytes, BTreeSet<Bytes>, VersionVector)>,
 }
 
 /// Has them come, if there is such a keyspace.
@@ -139,8 +139,8 @@ impl Clerk {
 
     fn found(&mut self, key: &Key, found: Found) -> Told {
         self.client.take_receipt(key, &found.receipt);
-        let state = found.entry.as_ref().and_then(Entry::joined).unwrap_or_default();
-        let shown: BTreeSet<Bytes> = state.shown(self.rule).into_iter().collect();
+        let state = found.entry.as_ref().and_then(Entry::crdt).unwrap_or_default();
+        let shown: BTreeSet<Bytes> = state.visible_values(self.rule).into_iter().collect();
         self.seen = Some((key.name.clone(), shown.clone(), state.context().clone()));
         Told::Found(shown)
     }

@@ -11,11 +11,11 @@
 
 use super::handoff::Logged;
 use bytes::Bytes;
-use kvorum_api::{Dot, NodeId, PlacementRange, ReplicaId, Stamp, Vector, Version};
+use kvorum_api::{Dot, NodeId, PlacementRange, ReplicaId, Stamp, Version, VersionVector};
 use kvorum_consensus::ap::LeaderlessReplica;
 use kvorum_storage::{
     Entry, Journal, StorageError,
-    merging::{Merge, MergingShard},
+    merging::{ApRecord, ApShard},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,7 +43,7 @@ struct Stand {
     /// In this life: the last record of its log that was read.
     read: u64,
     /// In this life: its vector, and how many dots were known then.
-    covered: (Arc<Vector>, usize),
+    covered: (Arc<VersionVector>, usize),
     /// In this life: dots that it covers, and that were found in its rows.
     found: BTreeSet<Dot>,
 }
@@ -77,7 +77,7 @@ impl Dots {
     fn read_log(
         &mut self,
         id: (NodeId, ReplicaId),
-        shard: &MergingShard,
+        shard: &ApShard,
         journal: &dyn Journal,
         found: &mut Vec<String>,
         own: &mut Vec<Logged>,
@@ -89,7 +89,7 @@ impl Dots {
             return Ok(());
         }
         for record in journal.entries(group, next..last + 1, usize::MAX)? {
-            let merge = Merge::decode(record.payload)?;
+            let merge = ApRecord::decode(record.payload)?;
             if merge.first.is_some_and(|first| first.actor.node == id.0) {
                 own.extend(merge.writes.iter().map(|write| (record.index, write.key.clone(), write.entry.version)));
             }
@@ -100,7 +100,7 @@ impl Dots {
     }
 
     /// Takes one record in.
-    fn take(&mut self, id: NodeId, merge: Merge, found: &mut Vec<String>) {
+    fn take(&mut self, id: NodeId, merge: ApRecord, found: &mut Vec<String>) {
         for write in merge.writes {
             let version = write.entry.version;
             if let Some(dot) = write.entry.dot() {
@@ -130,12 +130,12 @@ impl Dots {
     fn look_at_rows(
         &mut self,
         id: (NodeId, ReplicaId),
-        shard: &MergingShard,
+        shard: &ApShard,
         found: &mut Vec<String>,
     ) -> Result<(), StorageError> {
         let rows = shard.versions(&PlacementRange::all(), usize::MAX)?.into_iter();
         let rows: BTreeMap<Bytes, Version> = rows.map(|(key, imprint)| (key, imprint.version)).collect();
-        let floor = shard.marks().floor;
+        let floor = shard.marks().gc_watermark;
         let mut stand = self.stands.remove(&id).unwrap_or_default();
         for (key, before) in &stand.held {
             let now = rows.get(key);
@@ -147,7 +147,7 @@ impl Dots {
         let covered = (shard.vector(), self.writes.len());
         let claims = if stand.covered == covered { None } else { Some(&self.writes) };
         for (dot, (key, version)) in claims.into_iter().flatten() {
-            let has_ended = covered.0.has_ended(dot.actor);
+            let has_ended = covered.0.is_retired(dot.actor);
             if !covered.0.has(*dot) || (has_ended && !self.named.contains(dot)) || !stand.found.insert(*dot) {
                 continue;
             }
@@ -171,7 +171,7 @@ mod tests {
     use kvorum_api::{Actor, KeyspaceId, MergeRule, ShardId, StartCount};
     use kvorum_storage::{
         engine::mem::MemEngine,
-        merging::{Marks, MergeWrite, MergingSpec},
+        merging::{ApShardSpec, ApWrite, DurableMarks},
     };
 
     const ONE: (NodeId, ReplicaId) = (NodeId(1), ReplicaId(1));
@@ -181,16 +181,16 @@ mod tests {
         Actor { node: NodeId(1), start: StartCount(1) }
     }
 
-    fn merge(number: u64, key: &'static str, stamp: u64) -> Merge {
+    fn merge(number: u64, key: &'static str, stamp: u64) -> ApRecord {
         let version = Version { stamp: Stamp(stamp), actor: actor() };
         let entry = Entry { version, value: Some(key.into()), expires_ms: None, number, rule: MergeRule::Lww };
-        let writes = vec![MergeWrite { key: key.into(), entry }];
-        Merge { first: Some(Dot { actor: actor(), number }), writes, ..Merge::default() }
+        let writes = vec![ApWrite { key: key.into(), entry }];
+        ApRecord { first: Some(Dot { actor: actor(), number }), writes, ..ApRecord::default() }
     }
 
-    fn shard() -> Arc<MergingShard> {
+    fn shard() -> Arc<ApShard> {
         let (shard, keyspace, range, node) = (ShardId(1), KeyspaceId(1), PlacementRange::all(), NodeId(1));
-        MergingShard::open(MemEngine::fresh(), MergingSpec { shard, keyspace, range, node }).unwrap()
+        ApShard::open(MemEngine::fresh(), ApShardSpec { shard, keyspace, range, node }).unwrap()
     }
 
     #[test]
@@ -215,9 +215,9 @@ mod tests {
         dots.look_at_rows(ONE, &honest, &mut found).unwrap();
         assert_eq!(found, Vec::<String>::new());
         let liar = shard();
-        let mut covered = Vector::new();
+        let mut covered = VersionVector::new();
         covered.add_run(actor(), 1, 1);
-        liar.merge(&[(1, Merge { covered, ..Merge::default() })]).unwrap();
+        liar.merge(&[(1, ApRecord { covered, ..ApRecord::default() })]).unwrap();
         dots.look_at_rows(THREE, &liar, &mut found).unwrap();
         assert!(found.join("").contains("node 3 claims"), "{found:?}");
         dots.look_at_rows(ONE, &shard(), &mut found).unwrap();
@@ -234,9 +234,9 @@ mod tests {
                 honest.merge(&[(1, merge(1, "a", 5))]).unwrap();
                 dots.look_at_rows(ONE, &honest, &mut found).unwrap();
             }
-            let (other, mut covered) = (shard(), Vector::new());
-            covered.end_before(actor().node, StartCount(2));
-            other.merge(&[(1, Merge { covered, ..Merge::default() })]).unwrap();
+            let (other, mut covered) = (shard(), VersionVector::new());
+            covered.retire_actors_before(actor().node, StartCount(2));
+            other.merge(&[(1, ApRecord { covered, ..ApRecord::default() })]).unwrap();
             dots.look_at_rows(THREE, &other, &mut found).unwrap();
             found.len()
         };
@@ -255,8 +255,8 @@ mod tests {
             honest.merge(&[(1, merge(1, "a", 5)), (2, last)]).unwrap();
             dots.look_at_rows(ONE, &honest, &mut found).unwrap();
             let forgetful = shard();
-            let marks = Marks { floor: Stamp(floor), ..Marks::default() };
-            forgetful.merge(&[(1, Merge { marks, ..Merge::default() })]).unwrap();
+            let marks = DurableMarks { gc_watermark: Stamp(floor), ..DurableMarks::default() };
+            forgetful.merge(&[(1, ApRecord { marks, ..ApRecord::default() })]).unwrap();
             dots.look_at_rows(ONE, &forgetful, &mut found).unwrap();
             found.len()
         };

@@ -10,7 +10,7 @@ use kvorum_consensus::{
     Node,
     metadata::{ClusterMap, KeyspaceWish, METADATA_SHARD, MetadataCommand, ShardRow},
 };
-use kvorum_storage::command::Images;
+use kvorum_storage::command::ChangeImages;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -24,7 +24,7 @@ impl World {
             return false;
         }
         let Some(replicas) = self.drawn.leaderless.as_ref().map(|drawn| drawn.replicas) else { return true };
-        let images = if self.seed.is_multiple_of(2) { Images::Keys } else { Images::NewAndOld };
+        let images = if self.seed.is_multiple_of(2) { ChangeImages::Keys } else { ChangeImages::NewAndOld };
         let deadline = Instant::now() + PATIENCE;
         while Instant::now() < deadline {
             if let Some((node, _)) = self.leader_of(METADATA_SHARD).and_then(|leader| self.network.node(leader)) {

@@ -5,7 +5,7 @@
 //! - A new replica that is ready covers what a majority of the old ones covered before they began to ask it.
 
 use bytes::Bytes;
-use kvorum_api::{NodeId, ReplicaId, Vector, Version};
+use kvorum_api::{NodeId, ReplicaId, Version, VersionVector};
 use kvorum_consensus::{ap::LeaderlessReplica, metadata::Standing};
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,7 +18,7 @@ pub struct Handoff {
     /// By coordinator and receiver: writes of the coordinator's current run that were not seen there yet.
     pending: BTreeMap<(NodeId, ReplicaId, ReplicaId), Vec<Logged>>,
     /// By replica and the last epoch in which it had turned: the last vector seen.
-    vectors: BTreeMap<(ReplicaId, u64), Arc<Vector>>,
+    vectors: BTreeMap<(ReplicaId, u64), Arc<VersionVector>>,
     /// By new replica: the epoch in which it joins, and the old replicas.
     joining: BTreeMap<ReplicaId, (u64, Vec<ReplicaId>)>,
 }
@@ -42,13 +42,13 @@ impl Handoff {
         let mut violations: Vec<String> = replicas.values().filter_map(|replica| self.check_move(replica)).collect();
         for ((_, from, to), writes) in &mut self.pending {
             let Some((coordinator, receiver)) = replicas.get(from).zip(replicas.get(to)) else { continue };
-            let floor = receiver.shard().marks().floor;
+            let floor = receiver.shard().marks().gc_watermark;
             writes.retain(|(_, key, version)| version.stamp > floor && !holds(receiver, key, *version));
-            let debt = coordinator.shard().state().debts.get(to).copied();
-            let Some(debt) = debt.filter(|debt| !debt.needs_walk && !writes.is_empty()) else { continue };
-            let Ok(owed) = coordinator.shard().owed(*to, None, usize::MAX) else { continue };
+            let debt = coordinator.shard().state().hints.get(to).copied();
+            let Some(debt) = debt.filter(|debt| !debt.needs_full_repair && !writes.is_empty()) else { continue };
+            let Ok(owed) = coordinator.shard().pending_hints(*to, None, usize::MAX) else { continue };
             let is_dropped =
-                |(index, key, _): &mut Logged| *index <= debt.settled && !owed.iter().any(|owed| owed.0 == *key);
+                |(index, key, _): &mut Logged| *index <= debt.acked_index && !owed.iter().any(|owed| owed.0 == *key);
             violations.extend(writes.extract_if(.., is_dropped).map(|(_, key, version)| {
                 format!("replica {from} does not owe {key:?} to replica {to}, which lacks {version:?}")
             }));
@@ -58,7 +58,7 @@ impl Handoff {
 
     fn check_move(&mut self, replica: &LeaderlessReplica) -> Option<String> {
         let (id, config, covered) = (replica.id(), replica.config(), replica.shard().vector());
-        self.vectors.insert((id, replica.shard().marks().turned), covered.clone());
+        self.vectors.insert((id, replica.shard().marks().joint_epoch), covered.clone());
         if config.replicas.iter().any(|row| row.replica == id && row.standing == Standing::Joining) {
             let old = config.replicas.iter().filter(|row| row.is_in()).map(|row| row.replica);
             self.joining.insert(id, (config.settings.epoch, old.collect()));

@@ -16,7 +16,7 @@ use crate::sim::{
 use bytes::Bytes;
 use kvorum_api::{MergeRule, NodeId, PlacementRange, Stamp, Version};
 use kvorum_consensus::{ap::LeaderlessReplica, metadata::Origin};
-use kvorum_storage::Imprint;
+use kvorum_storage::EntryDigest;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -42,7 +42,7 @@ impl World {
         }
         if !self.wait_until(PATIENCE, World::is_together).await {
             let stands = self.leaderless(NAME).chain(self.leaderless(joined::NAME)).map(|(id, replica)| {
-                let debts = replica.shard().state().debts;
+                let debts = replica.shard().state().hints;
                 let (shard, covers) = (replica.shard_id(), replica.shard().vector());
                 format!("node {id}, shard {shard} covers {covers}, owes {debts:?}, holds {:?}", rows(&replica))
             });
@@ -50,7 +50,8 @@ impl World {
             self.complain(format!("replicas without a leader stay apart for {PATIENCE:?}: {}", stands.join("; ")));
         }
         let held = self.leaderless(NAME).next().map(|(_, replica)| rows(&replica)).unwrap_or_default();
-        let floor = self.leaderless(NAME).map(|(_, replica)| replica.shard().marks().floor).max().unwrap_or_default();
+        let floor =
+            self.leaderless(NAME).map(|(_, replica)| replica.shard().marks().gc_watermark).max().unwrap_or_default();
         let replicas = Replicas { count, floor, ..self.changes(NAME) };
         let mut visits = desk.visits.lock().clone();
         let replicas = match self.drawn.has_ap_interval() {
@@ -122,14 +123,14 @@ impl World {
 /// What a reader is shown of each key.
 fn shown(replica: &LeaderlessReplica, rule: MergeRule) -> BTreeMap<Bytes, BTreeSet<Bytes>> {
     let shown = |key: &Bytes| {
-        let state = replica.shard().entry(key).ok()??.joined()?;
-        Some(state.shown(rule).into_iter().collect())
+        let state = replica.shard().entry(key).ok()??.crdt()?;
+        Some(state.visible_values(rule).into_iter().collect())
     };
     rows(replica).into_keys().map(|key| (key.clone(), shown(&key).unwrap_or_default())).collect()
 }
 
 /// What tells the entry of each key that a replica holds from others, tombstones among them.
-fn imprints(replica: &LeaderlessReplica) -> BTreeMap<Bytes, Imprint> {
+fn imprints(replica: &LeaderlessReplica) -> BTreeMap<Bytes, EntryDigest> {
     let rows = replica.shard().versions(&PlacementRange::all(), usize::MAX);
     rows.map(|rows| rows.into_iter().collect()).unwrap_or_default()
 }

@@ -4,12 +4,12 @@ use super::context;
 use bytes::Bytes;
 use kvorum_api::{
     MergeRule, Receipt, ShardId, WriteError,
-    frame::{self, Delivered},
+    frame::{self, WireReceipt},
 };
 use kvorum_consensus::{Written, metadata::KeyspaceRow, replicator::Found};
 use kvorum_storage::{
     Entry, OperationResult, Outcome,
-    command::{ExpiredBecause, OperationStatus, Previous},
+    command::{OperationStatus, Previous, RequestExpiry},
 };
 
 /// What came of a read of that placement key.
@@ -18,13 +18,13 @@ pub fn found(found: Found, key: &[u8], keyspace: &KeyspaceRow) -> frame::Outcome
     let Found { entry: stored, receipt } = found;
     let context = match keyspace.merge {
         MergeRule::Siblings => {
-            let state = stored.as_ref().and_then(Entry::joined).unwrap_or_default();
+            let state = stored.as_ref().and_then(Entry::crdt).unwrap_or_default();
             context::encode(keyspace.id, key, state.context())
         }
         MergeRule::Lww | MergeRule::Counter | MergeRule::Set => Bytes::new(),
     };
     let entry = stored.filter(|entry| !entry.is_deleted()).map(entry);
-    frame::Outcome::Found { delivered: Delivered { keyspace: keyspace.id, receipt }, entry, context }
+    frame::Outcome::Found { delivered: WireReceipt { keyspace: keyspace.id, receipt }, entry, context }
 }
 
 /// What came of a write.
@@ -38,7 +38,7 @@ pub fn written(written: Written, keyspace: kvorum_api::KeyspaceId) -> Result<fra
             results: results.into_iter().map(result).collect(),
             applied,
             repeated,
-            delivered: Delivered { keyspace, receipt },
+            delivered: WireReceipt { keyspace, receipt },
         }),
         other => Err(untried(other, receipt.shard)),
     }
@@ -56,10 +56,10 @@ fn untried(outcome: Outcome, shard: ShardId) -> WriteError {
     }
 }
 
-fn expired_because(why: ExpiredBecause) -> &'static str {
+fn expired_because(why: RequestExpiry) -> &'static str {
     match why {
-        ExpiredBecause::TooOld => "it was first sent too long ago for its outcome to be remembered",
-        ExpiredBecause::BelowFloor => "it is below what the shard remembers of this client",
+        RequestExpiry::TooOld => "it was first sent too long ago for its outcome to be remembered",
+        RequestExpiry::BelowWatermark => "it is below what the shard remembers of this client",
     }
 }
 
@@ -67,10 +67,10 @@ fn expired_because(why: ExpiredBecause) -> &'static str {
 #[must_use]
 pub fn entry(entry: Entry) -> frame::Entry {
     let (version, expires_ms) = (entry.version, entry.expires_ms);
-    let Some(state) = entry.joined() else {
+    let Some(state) = entry.crdt() else {
         return frame::Entry { value: entry.value.unwrap_or_default(), values: Vec::new(), version, expires_ms };
     };
-    let mut values = state.shown(entry.rule);
+    let mut values = state.visible_values(entry.rule);
     let value = match entry.rule {
         MergeRule::Counter => values.pop(),
         MergeRule::Siblings if values.len() == 1 => values.first().cloned(),
@@ -89,9 +89,9 @@ fn result(result: OperationResult) -> frame::OperationResult {
             OperationStatus::Skipped => frame::OperationStatus::Skipped,
         },
         previous: match result.previous {
-            Previous::NotAsked | Previous::Absent => frame::Previous::None,
+            Previous::NotRequested | Previous::Absent => frame::Previous::None,
             Previous::Found(found) => frame::Previous::Found(entry(found)),
-            Previous::Forgotten(version) => frame::Previous::Forgotten(version),
+            Previous::VersionOnly(version) => frame::Previous::Forgotten(version),
         },
         number: result.number,
         version: result.version,
@@ -100,6 +100,6 @@ fn result(result: OperationResult) -> frame::OperationResult {
 
 /// A receipt of a keyspace.
 #[must_use]
-pub fn delivered(receipt: &Receipt, keyspace: kvorum_api::KeyspaceId) -> Delivered {
-    Delivered { keyspace, receipt: receipt.clone() }
+pub fn delivered(receipt: &Receipt, keyspace: kvorum_api::KeyspaceId) -> WireReceipt {
+    WireReceipt { keyspace, receipt: receipt.clone() }
 }

@@ -3,7 +3,7 @@
 use super::malformed;
 use kvorum_api::{
     Actor, NodeId, ReadLevel, Refused, Stamp, StartCount, Version, WriteAck,
-    frame::{Condition, Operation, RequestParts},
+    frame::{Condition, Operation, RequestIdSuffix},
     limits,
     proto::{self, condition, operation, read_level::Kind},
 };
@@ -17,7 +17,7 @@ pub struct AskedId {
     /// Below it nothing is waited for.
     pub lowest_unanswered: u64,
     /// The call's own parts.
-    pub parts: RequestParts,
+    pub parts: RequestIdSuffix,
 }
 
 /// A request id.
@@ -32,7 +32,7 @@ pub fn request_id(id: &proto::RequestId) -> Result<AskedId, Refused> {
     Ok(AskedId {
         client: u128::from_be_bytes(client),
         lowest_unanswered: id.lowest_unanswered,
-        parts: RequestParts { sequence: id.sequence, first_sent: Stamp(id.first_sent) },
+        parts: RequestIdSuffix { sequence: id.sequence, first_sent: Stamp(id.first_sent) },
     })
 }
 

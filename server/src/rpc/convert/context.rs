@@ -9,7 +9,7 @@
 
 use super::malformed;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use kvorum_api::{KeyspaceId, Refused, Vector};
+use kvorum_api::{KeyspaceId, Refused, VersionVector};
 use sha2::{Digest as _, Sha256};
 
 const FORMAT: u8 = 1;
@@ -22,7 +22,7 @@ fn seal(keyspace: KeyspaceId, key: &[u8], seen: &[u8]) -> u64 {
 
 /// What was read of a key, by its placement key.
 #[must_use]
-pub fn encode(keyspace: KeyspaceId, key: &[u8], seen: &Vector) -> Bytes {
+pub fn encode(keyspace: KeyspaceId, key: &[u8], seen: &VersionVector) -> Bytes {
     let mut read = BytesMut::with_capacity(seen.encoded_bytes());
     seen.encode_into(&mut read);
     let mut context = BytesMut::with_capacity(1 + 4 + 8 + read.len());
@@ -37,7 +37,7 @@ pub fn encode(keyspace: KeyspaceId, key: &[u8], seen: &Vector) -> Bytes {
 ///
 /// # Errors
 /// It is of another key or keyspace, or none.
-pub fn decode(mut context: Bytes, keyspace: KeyspaceId, key: &[u8]) -> Result<Vector, Refused> {
+pub fn decode(mut context: Bytes, keyspace: KeyspaceId, key: &[u8]) -> Result<VersionVector, Refused> {
     const FIX: &str = "read the key again, and write with the context of that answer";
     let refuse = |problem: &str| malformed("context", format!("{problem}: {FIX}"));
     if context.len() < 1 + 4 + 8 || context.get_u8() != FORMAT {
@@ -50,7 +50,7 @@ pub fn decode(mut context: Bytes, keyspace: KeyspaceId, key: &[u8]) -> Result<Ve
     if context.get_u64() != seal(keyspace, key, &context) {
         return Err(refuse("is of another key, or was changed on the way"));
     }
-    let seen = Vector::decode_from(&mut context).filter(|_| context.is_empty());
+    let seen = VersionVector::decode_from(&mut context).filter(|_| context.is_empty());
     seen.ok_or_else(|| refuse("is none that this build knows"))
 }
 
@@ -61,11 +61,14 @@ mod tests {
 
     #[test]
     fn a_context_is_of_one_key_and_says_what_was_read() {
-        let mut seen = Vector::new();
+        let mut seen = VersionVector::new();
         seen.add_run(Actor { node: NodeId(1), start: StartCount(2) }, 1, 3);
         let context = encode(KeyspaceId(7), b"k", &seen);
         assert_eq!(decode(context.clone(), KeyspaceId(7), b"k").unwrap(), seen);
-        assert_eq!(decode(encode(KeyspaceId(7), b"", &Vector::new()), KeyspaceId(7), b"").unwrap(), Vector::new());
+        assert_eq!(
+            decode(encode(KeyspaceId(7), b"", &VersionVector::new()), KeyspaceId(7), b"").unwrap(),
+            VersionVector::new()
+        );
         let said = |context: Bytes, keyspace, key| decode(context, KeyspaceId(keyspace), key).unwrap_err().to_string();
         assert!(said(context.clone(), 8, b"k").contains("is of keyspace number 7, and this is number 8"));
         assert!(said(context.clone(), 7, b"j").contains("is of another key"));

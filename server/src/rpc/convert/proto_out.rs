@@ -4,7 +4,7 @@ use super::answer;
 use bytes::Bytes;
 use kvorum_api::{
     LogPosition, Mode, Sharding, Version,
-    frame::{Delivered, Entry, OperationResult, OperationStatus, Previous},
+    frame::{Entry, OperationResult, OperationStatus, Previous, WireReceipt},
     proto,
 };
 use kvorum_storage::shard::Row;
@@ -21,7 +21,7 @@ fn position(position: LogPosition) -> proto::Position {
 
 /// A receipt, with the token of what was seen by it. A write has no level, a read no acknowledgement, AP no position.
 #[must_use]
-pub fn receipt(delivered: &Delivered) -> proto::Receipt {
+pub fn receipt(delivered: &WireReceipt) -> proto::Receipt {
     let receipt = &delivered.receipt;
     proto::Receipt {
         mode: receipt.mode.to_string(),

@@ -4,16 +4,16 @@ use super::{answer, asked, command, proto_out};
 use crate::router::tests::keyspace;
 use bytes::Bytes;
 use kvorum_api::{
-    KeyspaceId, Limits, LogPosition, NodeId, ReadLevel, Receipt, Refused, SessionToken, ShardId, Stamp, Vector,
-    Version, WriteError,
-    frame::{self, Delivered},
+    KeyspaceId, Limits, LogPosition, NodeId, ReadLevel, Receipt, Refused, SessionToken, ShardId, Stamp, Version,
+    VersionVector, WriteError,
+    frame::{self, WireReceipt},
     limits,
     proto::{self, operation, read_level::Kind},
 };
 use kvorum_consensus::{Written, metadata::KeyspaceRow};
 use kvorum_storage::{
     Condition, Operation, OperationResult, Outcome, WriteCommand,
-    command::{ExpiredBecause, OperationStatus, Previous},
+    command::{OperationStatus, Previous, RequestExpiry},
 };
 use proptest::prelude::*;
 use std::time::Duration;
@@ -160,12 +160,12 @@ fn receipt() -> Receipt {
         at_risk: None,
         stamp: Stamp(9),
         ack: None,
-        seen: Vector::new(),
+        seen: VersionVector::new(),
     }
 }
 
-fn delivered(receipt: Receipt) -> Delivered {
-    Delivered { keyspace: KeyspaceId(6), receipt }
+fn delivered(receipt: Receipt) -> WireReceipt {
+    WireReceipt { keyspace: KeyspaceId(6), receipt }
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn outcome(outcome: Outcome) -> Result<frame::Outcome, WriteError> {
 
 #[test]
 fn an_expired_request_id_is_an_error_with_unknown_effect_and_a_foreign_key_one_with_none() {
-    let expired = outcome(Outcome::RequestIdExpired { why: ExpiredBecause::TooOld }).unwrap_err();
+    let expired = outcome(Outcome::RequestIdExpired { why: RequestExpiry::TooOld }).unwrap_err();
     assert_eq!(expired.effect(), kvorum_api::Effect::Unknown);
     let foreign = outcome(Outcome::OutOfRange { epoch: 3 }).unwrap_err();
     assert!(matches!(foreign, WriteError::StaleEpoch { epoch: 3, .. }));
@@ -204,7 +204,7 @@ fn an_expired_request_id_is_an_error_with_unknown_effect_and_a_foreign_key_one_w
 fn a_forgotten_previous_value_says_that_it_is_forgotten() {
     let result = OperationResult {
         status: OperationStatus::Applied,
-        previous: Previous::Forgotten(Version::default()),
+        previous: Previous::VersionOnly(Version::default()),
         number: None,
         version: None,
     };

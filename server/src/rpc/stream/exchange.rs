@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::{FutureExt as _, Stream, StreamExt as _, stream::FuturesUnordered};
 use kvorum_api::{
     Refused,
-    frame::{Answer, BYTES_MAX, CALLS_MAX, ReplyFormat, ReplyWriter, Request},
+    frame::{BYTES_MAX, CALLS_MAX, ReplyFormat, ReplyWriter, Request, Response},
     proto::StreamFrame,
 };
 use std::{collections::VecDeque, sync::Arc, time::Duration};
@@ -196,7 +196,7 @@ impl Exchange {
         })
     }
 
-    fn push(&mut self, answer: &Answer) {
+    fn push(&mut self, answer: &Response) {
         let (format, likely) = (self.replies, self.last_bytes.min(FRAME_BYTES) + ANSWER_BYTES);
         let open = self.open.get_or_insert_with(|| ReplyWriter::new(format, likely));
         open.push(answer);

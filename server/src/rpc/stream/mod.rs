@@ -79,7 +79,7 @@ impl StreamService {
     fn begin(&self, headers: &HeaderMap, body: Body) -> Replies {
         let (sender, frames) = mpsc::channel(FRAMES_WAITING_MAX);
         let replies = headers.get(REPLIES).and_then(|said| said.to_str().ok());
-        let exchange = Exchange::new(self.door.clone(), sender, ReplyFormat::read_by(replies));
+        let exchange = Exchange::new(self.door.clone(), sender, ReplyFormat::negotiate(replies));
         let decoder = ProstCodec::<StreamFrame, StreamFrame>::new().decoder();
         self.door.tasks.spawn(exchange.run(Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX))));
         Replies::of(frames)

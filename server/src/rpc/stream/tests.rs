@@ -8,7 +8,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{
     PlacementRange, SessionToken, Sharding, Stamp,
-    frame::{Body, Call, Condition, Failure, Operation, Outcome, Reply, RequestParts},
+    frame::{Body, Call, Condition, Failure, Operation, Outcome, RequestIdSuffix, ResponseFrame},
 };
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -48,9 +48,9 @@ impl Client {
         self.frames.as_ref().unwrap().send(Ok(frame)).await.unwrap();
     }
 
-    async fn reply(&mut self) -> Reply {
+    async fn reply(&mut self) -> ResponseFrame {
         let frame = self.replies.recv().await.expect("the stream goes on").expect("a frame");
-        Reply::decode(frame.body).unwrap()
+        ResponseFrame::decode(frame.body).unwrap()
     }
 
     /// So many answers, by id, and in how many frames they came.
@@ -156,7 +156,7 @@ async fn each_call_is_refused_by_itself_and_says_its_effect() {
         Body::Single { operation, .. } => operation,
         _ => unreachable!(),
     };
-    let future = RequestParts { sequence: 1, first_sent: Stamp::from_ms(NOW_MS + 60_000) };
+    let future = RequestIdSuffix { sequence: 1, first_sent: Stamp::from_ms(NOW_MS + 60_000) };
     let from_the_future =
         Call { id: 6, body: Body::Single { request: Some(future), operation: operation("k") }, ..get(6, "") };
     let quorum = Body::Get { key: "k".into(), level: Some(kvorum_api::ReadLevel::Quorum) };
@@ -312,7 +312,7 @@ async fn answers_that_nobody_takes_are_bounded_in_bytes_and_in_time() {
     assert_eq!(world.door.admission.in_flight().requests, 0, "it holds nobody up any more");
     let mut taken = 0;
     while let Some(Ok(frame)) = client.replies.recv().await {
-        taken += Reply::decode(frame.body).unwrap().answers.len() as u64;
+        taken += ResponseFrame::decode(frame.body).unwrap().answers.len() as u64;
     }
     assert!(taken < 100);
 }

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{
     MergeRule, Mode, ReadError, ReadLevel, Refused, ShardId, Stamp, WriteAck, WriteError,
-    frame::{Answer, Body, Call, Delivered, Failure, Operation, Outcome, Request, RequestParts},
+    frame::{Body, Call, Failure, Operation, Outcome, Request, RequestIdSuffix, Response, WireReceipt},
 };
 use kvorum_consensus::{Replicator, RequestContext, replicator::FoundMany};
 use kvorum_storage::{Entry, WriteCommand};
@@ -48,7 +48,7 @@ pub struct Admitted {
 enum Outcomes {
     Each(Box<dyn ExactSizeIterator<Item = Outcome> + Send>),
     /// Plain values, with one receipt but for their versions.
-    Values(Vec<Option<Entry>>, Box<Delivered>),
+    Values(Vec<Option<Entry>>, Box<WireReceipt>),
 }
 
 /// What came of waiting.
@@ -93,7 +93,7 @@ pub enum Begun {
         /// When its frame was read.
         started: Instant,
         /// Why.
-        answer: Box<Answer>,
+        answer: Box<Response>,
     },
     /// It is in flight now.
     Work(Work),
@@ -141,7 +141,7 @@ pub fn begin(door: &Door, request: Request, mut tell: impl FnMut(Begun)) {
     let refused = |id: u64, op: Op, failure: Failure| Begun::Refused {
         op,
         started,
-        answer: Box::new(Answer { id, outcome: Outcome::Failed(failure) }),
+        answer: Box::new(Response { id, outcome: Outcome::Failed(failure) }),
     };
     let mut entered = match door.enter(asked) {
         Ok(entered) => entered,
@@ -253,7 +253,7 @@ impl Frame<'_> {
         })
     }
 
-    fn request_id(&self, parts: RequestParts) -> AskedId {
+    fn request_id(&self, parts: RequestIdSuffix) -> AskedId {
         AskedId { client: self.client, lowest_unanswered: self.lowest_unanswered, parts }
     }
 
@@ -282,7 +282,7 @@ impl Frame<'_> {
             let keys = if entered.keyspace.row.merge == MergeRule::Siblings { asked.clone() } else { Vec::new() };
             let read = match replicator.get_many(asked, level, context).await {
                 FoundMany::Alike { entries, receipt } if entered.keyspace.row.merge == MergeRule::Lww => {
-                    let delivered = Delivered { keyspace: entered.keyspace_id(), receipt };
+                    let delivered = WireReceipt { keyspace: entered.keyspace_id(), receipt };
                     return Outcomes::Values(entries, Box::new(delivered));
                 }
                 read => read.into_each(),
@@ -410,17 +410,17 @@ impl Together {
 
 impl Done {
     /// Tells each call its answer; gives what is still to be waited for.
-    pub fn tell(self, mut tell: impl FnMut(&Admitted, &Answer)) -> Option<Work> {
+    pub fn tell(self, mut tell: impl FnMut(&Admitted, &Response)) -> Option<Work> {
         match self.outcomes {
             Outcomes::Each(outcomes) => {
                 for (call, outcome) in waiting(&self.calls, outcomes) {
-                    tell(call, &Answer { id: call.id, outcome });
+                    tell(call, &Response { id: call.id, outcome });
                 }
             }
             // One answer serves all: it is as large as most values.
             Outcomes::Values(entries, delivered) => {
                 let outcome = Outcome::Found { delivered: *delivered, entry: None, context: Bytes::new() };
-                let mut told = Answer { id: 0, outcome };
+                let mut told = Response { id: 0, outcome };
                 for (call, stored) in waiting(&self.calls, entries.into_iter()) {
                     if let Outcome::Found { delivered, entry, .. } = &mut told.outcome {
                         delivered.receipt.version = stored.as_ref().map(|stored| stored.version);

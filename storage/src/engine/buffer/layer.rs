@@ -3,13 +3,13 @@
 //! **Invariant.** A key that was put as new and removed within one layer is named by it no more; every other edit
 //! leaves a row, so that no older layer shows through.
 
-use crate::engine::{Column, Edit, SettledRow, fetch};
+use crate::engine::{ColumnFamily, Edit, RowRef, prefetch};
 use bytes::Bytes;
 use hashbrown::{HashMap, hash_map::Entry};
 use std::{hash::BuildHasher as _, hint::black_box, sync::Arc};
 
 /// Bytes a row costs besides its own.
-pub(super) const ROW_BYTES: usize = 96;
+pub(super) const ROW_OVERHEAD_BYTES: usize = 96;
 
 /// Up to this size, rows that are read together are copied: to share one is to wait for the memory that counts its
 /// holders, one row after the other.
@@ -25,14 +25,14 @@ struct Row {
 
 /// Rows by column and key: the last edit of each. Nobody walks them but in the order of keys.
 #[derive(Default)]
-pub(super) struct Layer {
-    rows: [HashMap<Bytes, Row>; Column::ALL.len()],
+pub(super) struct Memtable {
+    rows: [HashMap<Bytes, Row>; ColumnFamily::ALL.len()],
     bytes: usize,
 }
 
-impl Layer {
+impl Memtable {
     /// Takes an edit in. Range removals are none of its edits.
-    pub(super) fn take(&mut self, edit: Edit) {
+    pub(super) fn apply(&mut self, edit: Edit) {
         match edit {
             Edit::Put(column, key, value) => self.put(column, key, value, false),
             Edit::PutNew(column, key, value) => self.put(column, key, value, true),
@@ -41,7 +41,7 @@ impl Layer {
         }
     }
 
-    fn put(&mut self, column: Column, key: Bytes, value: Bytes, is_new: bool) {
+    fn put(&mut self, column: ColumnFamily, key: Bytes, value: Bytes, is_new: bool) {
         let rows = &mut self.rows[column.slot()];
         self.bytes += value.len();
         match rows.entry(key) {
@@ -49,50 +49,50 @@ impl Layer {
                 let before = row.get_mut().value.replace(value);
                 self.bytes -= before.map_or(0, |value| value.len());
             }
-            Entry::Vacant(place) => {
-                self.bytes += place.key().len() + ROW_BYTES;
-                place.insert(Row { value: Some(value), is_new });
+            Entry::Vacant(vacant) => {
+                self.bytes += vacant.key().len() + ROW_OVERHEAD_BYTES;
+                vacant.insert(Row { value: Some(value), is_new });
             }
         }
     }
 
-    fn delete(&mut self, column: Column, key: Bytes) {
+    fn delete(&mut self, column: ColumnFamily, key: Bytes) {
         let rows = &mut self.rows[column.slot()];
         match rows.entry(key) {
             Entry::Occupied(mut row) => {
                 self.bytes -= row.get_mut().value.take().map_or(0, |value| value.len());
                 if row.get().is_new {
-                    self.bytes -= row.key().len() + ROW_BYTES;
+                    self.bytes -= row.key().len() + ROW_OVERHEAD_BYTES;
                     row.remove();
                 }
             }
-            Entry::Vacant(place) => {
-                self.bytes += place.key().len() + ROW_BYTES;
-                place.insert(Row { value: None, is_new: false });
+            Entry::Vacant(vacant) => {
+                self.bytes += vacant.key().len() + ROW_OVERHEAD_BYTES;
+                vacant.insert(Row { value: None, is_new: false });
             }
         }
     }
 
     /// What it says of a key; `None` = nothing.
-    fn get(&self, column: Column, key: &[u8]) -> Option<&Option<Bytes>> {
+    fn get(&self, column: ColumnFamily, key: &[u8]) -> Option<&Option<Bytes>> {
         self.rows[column.slot()].get(key).map(|row| &row.value)
     }
 
-    /// Adds what it says of those `keys` of which nothing is `said` yet.
-    fn get_all<'a>(&'a self, column: Column, keys: &[&[u8]], said: &mut [Option<&'a Option<Bytes>>]) {
+    /// Adds what it says of those `keys` of which nothing is `results` yet.
+    fn get_all<'a>(&'a self, column: ColumnFamily, keys: &[&[u8]], results: &mut [Option<&'a Option<Bytes>>]) {
         let rows = &self.rows[column.slot()];
         // Nothing is compared until all rows are asked for, so no step waits for the memory of the one before it.
-        let mut likely = Vec::with_capacity(keys.len());
-        for (key, said) in keys.iter().zip(said).filter(|(_, said)| said.is_none()) {
+        let mut candidates = Vec::with_capacity(keys.len());
+        for (key, results) in keys.iter().zip(results).filter(|(_, results)| results.is_none()) {
             let found = rows.raw_entry().from_hash(rows.hasher().hash_one(key), |_| true);
-            likely.extend(found.map(|(found, row)| (*key, said, found, row)));
+            candidates.extend(found.map(|(found, row)| (*key, results, found, row)));
         }
-        for (_, _, found, row) in &likely {
+        for (_, _, found, row) in &candidates {
             black_box(found.last().copied());
-            row.value.iter().for_each(|value| fetch(value));
+            row.value.iter().for_each(|value| prefetch(value));
         }
-        for (key, said, found, row) in likely {
-            *said = if found == key { Some(&row.value) } else { self.get(column, key) };
+        for (key, results, found, row) in candidates {
+            *results = if found == key { Some(&row.value) } else { self.get(column, key) };
         }
     }
 
@@ -106,17 +106,18 @@ impl Layer {
     }
 
     /// An empty one with room for as many rows.
-    fn another(&self) -> Layer {
-        let room = |rows: &HashMap<_, _>| HashMap::with_capacity(rows.capacity());
-        Layer { rows: self.rows.each_ref().map(room), bytes: 0 }
+    fn empty_like(&self) -> Memtable {
+        let with_same_capacity = |rows: &HashMap<_, _>| HashMap::with_capacity(rows.capacity());
+        Memtable { rows: self.rows.each_ref().map(with_same_capacity), bytes: 0 }
     }
 
     /// Everything it says, column by column in the order of keys, which is how an engine takes them fastest.
-    pub(super) fn in_order(&self) -> Vec<SettledRow<'_>> {
+    pub(super) fn sorted_rows(&self) -> Vec<RowRef<'_>> {
         let mut all = Vec::with_capacity(self.rows.iter().map(HashMap::len).sum());
-        for column in Column::ALL {
-            let shared = shared_bytes(self.rows(column).map(|(key, _)| key));
-            let mut rows: Vec<_> = self.rows(column).map(|(key, value)| (word_at(key, shared), key, value)).collect();
+        for column in ColumnFamily::ALL {
+            let shared = common_prefix_len(self.rows(column).map(|(key, _)| key));
+            let mut rows: Vec<_> =
+                self.rows(column).map(|(key, value)| (sort_prefix(key, shared), key, value)).collect();
             rows.sort_unstable_by(|one, other| (one.0, one.1).cmp(&(other.0, other.1)));
             all.extend(rows.into_iter().map(|(_, key, value)| (column, key, value)));
         }
@@ -124,20 +125,20 @@ impl Layer {
     }
 
     /// What it says of each key of a column, in no order.
-    pub(super) fn rows(&self, column: Column) -> impl Iterator<Item = (&Bytes, Option<&Bytes>)> {
+    pub(super) fn rows(&self, column: ColumnFamily) -> impl Iterator<Item = (&Bytes, Option<&Bytes>)> {
         self.rows[column.slot()].iter().map(|(key, row)| (key, row.value.as_ref()))
     }
 }
 
 /// How many bytes all keys begin with alike.
-fn shared_bytes<'a>(mut keys: impl Iterator<Item = &'a Bytes>) -> usize {
+fn common_prefix_len<'a>(mut keys: impl Iterator<Item = &'a Bytes>) -> usize {
     let Some(first) = keys.next() else { return 0 };
     let shared = |key: &Bytes, of: usize| first[..of].iter().zip(key).take_while(|(one, other)| one == other).count();
     keys.fold(first.len(), |bytes, key| shared(key, bytes))
 }
 
 /// Eight bytes of a key, so that most pairs are told apart without a look at the keys themselves, which lie anywhere.
-fn word_at(key: &[u8], at: usize) -> u64 {
+fn sort_prefix(key: &[u8], at: usize) -> u64 {
     let mut word = [0; 8];
     word.iter_mut().zip(&key[at..]).for_each(|(to, from)| *to = *from);
     u64::from_be_bytes(word)
@@ -145,65 +146,65 @@ fn word_at(key: &[u8], at: usize) -> u64 {
 
 /// The layer that is written to, and the one before it.
 #[derive(Default)]
-pub(super) struct Layers {
-    pub(super) open: Layer,
-    former: Option<Arc<Layer>>,
+pub(super) struct Memtables {
+    pub(super) active: Memtable,
+    frozen: Option<Arc<Memtable>>,
     /// Whether the engine has the former one.
-    pub(super) is_settled: bool,
+    pub(super) is_written_back: bool,
     /// Another number whenever a layer has gone.
-    pub(super) turn: u64,
+    pub(super) generation: u64,
 }
 
-impl Layers {
+impl Memtables {
     /// What the newest layer that knows a key says of it.
-    pub(super) fn get(&self, column: Column, key: &[u8]) -> Option<Option<Bytes>> {
-        self.open.get(column, key).or_else(|| self.former.as_ref()?.get(column, key)).cloned()
+    pub(super) fn get(&self, column: ColumnFamily, key: &[u8]) -> Option<Option<Bytes>> {
+        self.active.get(column, key).or_else(|| self.frozen.as_ref()?.get(column, key)).cloned()
     }
 
-    /// [`Layers::get`] of each key, with one wait for memory instead of several a key.
-    pub(super) fn get_all(&self, column: Column, keys: &[&[u8]]) -> Vec<Option<Option<Bytes>>> {
-        let mut said = vec![None; keys.len()];
-        for layer in [&self.open].into_iter().chain(self.former.as_deref()) {
-            layer.get_all(column, keys, &mut said);
+    /// [`Memtables::get`] of each key, with one wait for memory instead of several a key.
+    pub(super) fn get_all(&self, column: ColumnFamily, keys: &[&[u8]]) -> Vec<Option<Option<Bytes>>> {
+        let mut results = vec![None; keys.len()];
+        for memtable in [&self.active].into_iter().chain(self.frozen.as_deref()) {
+            memtable.get_all(column, keys, &mut results);
         }
         let is_small = |value: &Bytes| value.len() <= COPIED_BYTES_MAX;
-        let small = || said.iter().filter_map(|said| (*said)?.as_ref().filter(|value| is_small(value)));
+        let small = || results.iter().filter_map(|results| (*results)?.as_ref().filter(|value| is_small(value)));
         let mut copies = Vec::with_capacity(small().map(Bytes::len).sum());
         small().for_each(|value| copies.extend_from_slice(value));
         let mut copies = Bytes::from(copies);
         let mut own = |value: &Bytes| if is_small(value) { copies.split_to(value.len()) } else { value.clone() };
-        said.iter().map(|said| said.map(|value| value.as_ref().map(&mut own))).collect()
+        results.iter().map(|results| results.map(|value| value.as_ref().map(&mut own))).collect()
     }
 
     /// The former layer, if the engine lacks it.
-    pub(super) fn unsettled(&self) -> Option<Arc<Layer>> {
-        self.former.clone().filter(|_| !self.is_settled)
+    pub(super) fn pending_writeback(&self) -> Option<Arc<Memtable>> {
+        self.frozen.clone().filter(|_| !self.is_written_back)
     }
 
     /// The open layer becomes the former one, unless it is empty. Gives the one before, which the engine has.
-    pub(super) fn turn_over(&mut self) -> Option<Arc<Layer>> {
-        if self.open.is_empty() {
+    pub(super) fn freeze(&mut self) -> Option<Arc<Memtable>> {
+        if self.active.is_empty() {
             return None;
         }
-        self.is_settled = false;
-        self.turn += 1;
-        let next = self.open.another();
-        self.former.replace(Arc::new(std::mem::replace(&mut self.open, next)))
+        self.is_written_back = false;
+        self.generation += 1;
+        let next = self.active.empty_like();
+        self.frozen.replace(Arc::new(std::mem::replace(&mut self.active, next)))
     }
 
     /// The former layer.
-    pub(super) fn former(&self) -> Option<Arc<Layer>> {
-        self.former.clone()
+    pub(super) fn frozen(&self) -> Option<Arc<Memtable>> {
+        self.frozen.clone()
     }
 
     /// The engine knows better from now on.
-    pub(super) fn forget_former(&mut self) {
-        self.former = None;
-        self.turn += 1;
+    pub(super) fn drop_frozen(&mut self) {
+        self.frozen = None;
+        self.generation += 1;
     }
 
-    pub(super) fn unsettled_bytes(&self) -> usize {
-        self.open.bytes + self.unsettled().map_or(0, |former| former.bytes)
+    pub(super) fn dirty_bytes(&self) -> usize {
+        self.active.bytes + self.pending_writeback().map_or(0, |frozen| frozen.bytes)
     }
 }
 
@@ -213,23 +214,23 @@ mod tests {
 
     /// With so many keys, some have a neighbour in the table that looks the same until it is compared.
     #[test]
-    fn keys_read_together_are_what_each_is_alone() {
+    fn multi_get_matches_single_gets() {
         let keys: Vec<Bytes> = (0..6_000).map(|number| Bytes::from(format!("{number}"))).collect();
-        let mut layers = Layers::default();
+        let mut memtables = Memtables::default();
         for step in [2, 3] {
-            layers.turn_over();
+            memtables.freeze();
             for (number, key) in keys.iter().cloned().enumerate().step_by(step) {
                 let value = vec![(number + step) as u8; number % (2 * COPIED_BYTES_MAX)];
-                layers.open.take(match (number + step) % 7 {
-                    0 => Edit::Delete(Column::Data, key),
-                    _ => Edit::Put(Column::Data, key, value.into()),
+                memtables.active.apply(match (number + step) % 7 {
+                    0 => Edit::Delete(ColumnFamily::Data, key),
+                    _ => Edit::Put(ColumnFamily::Data, key, value.into()),
                 });
             }
         }
         for some in keys.chunks(32) {
             let some: Vec<&[u8]> = some.iter().map(|key| &key[..]).collect();
-            let each: Vec<_> = some.iter().map(|key| layers.get(Column::Data, key)).collect();
-            assert_eq!(layers.get_all(Column::Data, &some), each);
+            let each: Vec<_> = some.iter().map(|key| memtables.get(ColumnFamily::Data, key)).collect();
+            assert_eq!(memtables.get_all(ColumnFamily::Data, &some), each);
         }
     }
 }

@@ -3,8 +3,8 @@
 //! **Invariant.** For a key that no write layer holds, the cached entry equals the engine's. So, whatever the policy,
 //! a layer's keys are updated or evicted here before the layer is dropped.
 
-use super::layer::{Layer, ROW_BYTES};
-use crate::{engine::Column, keys};
+use super::layer::{Memtable, ROW_OVERHEAD_BYTES};
+use crate::{engine::ColumnFamily, keys};
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, RowCachePolicy};
 use parking_lot::RwLock;
@@ -72,7 +72,7 @@ struct RowWeigher;
 
 impl Weighter<Bytes, Option<Bytes>> for RowWeigher {
     fn weight(&self, key: &Bytes, value: &Option<Bytes>) -> u64 {
-        (key.len() + value.as_ref().map_or(0, Bytes::len) + ROW_BYTES) as u64
+        (key.len() + value.as_ref().map_or(0, Bytes::len) + ROW_OVERHEAD_BYTES) as u64
     }
 }
 
@@ -85,7 +85,7 @@ pub struct RowCache {
 
 impl RowCache {
     pub(super) fn new(bytes_max: usize) -> Self {
-        let rows = (bytes_max / (4 * ROW_BYTES)).min(ROWS_EXPECTED_MAX);
+        let rows = (bytes_max / (4 * ROW_OVERHEAD_BYTES)).min(ROWS_EXPECTED_MAX);
         let cache = || Cache::with_weighter(rows, bytes_max as u64, RowWeigher);
         RowCache { cache: (bytes_max > 0).then(cache), keyspaces: RwLock::default() }
     }
@@ -130,14 +130,14 @@ impl RowCache {
         usages
     }
 
-    pub(super) fn get(&self, column: Column, key: &[u8]) -> Option<Option<Bytes>> {
-        if column == Column::Data { self.cache.as_ref()?.get(key) } else { None }
+    pub(super) fn get(&self, column: ColumnFamily, key: &[u8]) -> Option<Option<Bytes>> {
+        if column == ColumnFamily::Data { self.cache.as_ref()?.get(key) } else { None }
     }
 
     /// Caches what the engine returned for a key. Only a read (`reader`) caches an absence: a write that looked for
     /// the key is about to create it. The caller ensures that no layer was dropped since it checked the layers.
-    pub(super) fn fill(&self, column: Column, key: &[u8], value: Option<&Bytes>, reader: Option<&KeyspaceCache>) {
-        let (Some(cache), Column::Data) = (&self.cache, column) else { return };
+    pub(super) fn fill(&self, column: ColumnFamily, key: &[u8], value: Option<&Bytes>, reader: Option<&KeyspaceCache>) {
+        let (Some(cache), ColumnFamily::Data) = (&self.cache, column) else { return };
         let is_wanted = match reader {
             Some(keyspace) => keyspace.policy() != RowCachePolicy::Off,
             None => value.is_some() && is_write_through(&self.keyspaces.read(), key),
@@ -148,10 +148,10 @@ impl RowCache {
     }
 
     /// Updates or evicts the keys of a layer that is about to be dropped.
-    pub(super) fn take_over(&self, layer: &Layer) {
+    pub(super) fn take_over(&self, layer: &Memtable) {
         let Some(cache) = &self.cache else { return };
         let keyspaces = self.keyspaces.read();
-        for (key, value) in layer.rows(Column::Data) {
+        for (key, value) in layer.rows(ColumnFamily::Data) {
             match value {
                 Some(value) if value.len() <= ROW_BYTES_MAX && is_write_through(&keyspaces, key) => {
                     cache.insert(key.clone(), Some(value.clone()));

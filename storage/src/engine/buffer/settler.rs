@@ -9,58 +9,58 @@ use std::{
 };
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Wanted {
-    Nothing,
+enum Signal {
+    Idle,
     Work,
-    End,
+    Stop,
 }
 
-struct Bell {
-    wanted: Mutex<Wanted>,
-    rung: Condvar,
+struct Wakeup {
+    signal: Mutex<Signal>,
+    condvar: Condvar,
 }
 
 /// A thread that works whenever it is woken.
-pub(super) struct Settler {
-    bell: Arc<Bell>,
+pub(super) struct WritebackThread {
+    wakeup: Arc<Wakeup>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Settler {
+impl WritebackThread {
     pub(super) fn start(work: impl Fn() + Send + 'static) -> Self {
-        let bell = Arc::new(Bell { wanted: Mutex::new(Wanted::Nothing), rung: Condvar::new() });
-        let heard = Arc::clone(&bell);
-        let attend = move || {
+        let wakeup = Arc::new(Wakeup { signal: Mutex::new(Signal::Idle), condvar: Condvar::new() });
+        let shared = Arc::clone(&wakeup);
+        let run = move || {
             loop {
-                let mut wanted = heard.wanted.lock();
-                while *wanted == Wanted::Nothing {
-                    heard.rung.wait(&mut wanted);
+                let mut signal = shared.signal.lock();
+                while *signal == Signal::Idle {
+                    shared.condvar.wait(&mut signal);
                 }
-                if *wanted == Wanted::End {
+                if *signal == Signal::Stop {
                     return;
                 }
-                *wanted = Wanted::Nothing;
-                drop(wanted);
+                *signal = Signal::Idle;
+                drop(signal);
                 work();
             }
         };
-        let thread = thread::Builder::new().name("engine-buffer".to_owned()).spawn(attend);
-        Settler { bell, thread: Some(thread.expect("the system gives a few threads at start")) }
+        let thread = thread::Builder::new().name("engine-buffer".to_owned()).spawn(run);
+        WritebackThread { wakeup, thread: Some(thread.expect("the system gives a few threads at start")) }
     }
 
     pub(super) fn wake(&self) {
-        let mut wanted = self.bell.wanted.lock();
-        if *wanted == Wanted::Nothing {
-            *wanted = Wanted::Work;
-            self.bell.rung.notify_one();
+        let mut signal = self.wakeup.signal.lock();
+        if *signal == Signal::Idle {
+            *signal = Signal::Work;
+            self.wakeup.condvar.notify_one();
         }
     }
 }
 
-impl Drop for Settler {
+impl Drop for WritebackThread {
     fn drop(&mut self) {
-        *self.bell.wanted.lock() = Wanted::End;
-        self.bell.rung.notify_one();
+        *self.wakeup.signal.lock() = Signal::Stop;
+        self.wakeup.condvar.notify_one();
         if let Some(thread) = self.thread.take() {
             // A panic there was a bug that has been printed; dropping is no place for another.
             let _ = thread.join();

@@ -4,35 +4,35 @@ use super::*;
 use crate::engine::{
     Batch,
     mem::{MemDisk, MemEngine},
-    suite::{self, Lab},
+    suite::{self, Fixture},
 };
 use crate::{
-    Shard,
+    CpShard,
     command::{Command, WriteCommand},
-    shard::suite::{self as shards, Fuse},
+    shard::suite::{self as shards, FaultyEngine},
 };
 use proptest::prelude::*;
 
 /// A buffer over an engine whose disk can be mistreated.
-struct BufferLab {
+struct BufferFixture {
     disk: MemDisk,
     buffer: Buffer,
     options: BufferOptions,
     has_thread: bool,
 }
 
-impl BufferLab {
-    fn new(layer_bytes: usize, row_bytes: usize, has_thread: bool) -> Self {
-        let (disk, options) = (MemDisk::new(), BufferOptions { layer_bytes, row_bytes });
-        BufferLab { buffer: Self::over(disk.open(), options, has_thread), disk, options, has_thread }
+impl BufferFixture {
+    fn new(memtable_bytes: usize, row_bytes: usize, has_thread: bool) -> Self {
+        let (disk, options) = (MemDisk::new(), BufferOptions { memtable_bytes, row_bytes });
+        BufferFixture { buffer: Self::over(disk.open(), options, has_thread), disk, options, has_thread }
     }
 
     fn over(engine: Arc<MemEngine>, options: BufferOptions, has_thread: bool) -> Buffer {
-        if has_thread { Buffer::settled_by_a_thread(engine, options) } else { Buffer::inline(engine, options) }
+        if has_thread { Buffer::with_writeback_thread(engine, options) } else { Buffer::inline(engine, options) }
     }
 }
 
-impl Lab for BufferLab {
+impl Fixture for BufferFixture {
     fn engine(&self) -> &dyn Engine {
         &self.buffer
     }
@@ -60,97 +60,97 @@ impl Lab for BufferLab {
 }
 
 #[test]
-fn a_buffer_keeps_every_promise_of_an_engine() {
-    for (layer_bytes, has_thread) in [(0, false), (300, false), (1 << 20, false), (0, true), (300, true)] {
+fn buffer_passes_the_engine_suite() {
+    for (memtable_bytes, has_thread) in [(0, false), (300, false), (1 << 20, false), (0, true), (300, true)] {
         for row_bytes in [0, 1 << 20] {
-            suite::run_cases(|| BufferLab::new(layer_bytes, row_bytes, has_thread));
+            suite::run_cases(|| BufferFixture::new(memtable_bytes, row_bytes, has_thread));
         }
     }
 }
 
 /// An engine of which a test knows what was written to it.
-fn observed() -> (Arc<MemEngine>, Buffer) {
+fn engine_and_buffer() -> (Arc<MemEngine>, Buffer) {
     let engine = MemEngine::fresh();
-    (engine.clone(), Buffer::inline(engine, BufferOptions { layer_bytes: 1 << 20, row_bytes: 1 << 20 }))
+    (engine.clone(), Buffer::inline(engine, BufferOptions { memtable_bytes: 1 << 20, row_bytes: 1 << 20 }))
 }
 
 fn put(key: &'static str, value: &'static str) -> Batch {
     let mut batch = Batch::new();
-    batch.put(Column::Data, key, value);
+    batch.put(ColumnFamily::Data, key, value);
     batch
 }
 
-fn keys_of(engine: &dyn Engine, column: Column) -> Vec<Bytes> {
+fn keys_of(engine: &dyn Engine, column: ColumnFamily) -> Vec<Bytes> {
     let mut cursor = engine.view().cursor(column, KeyRange::all(), Direction::Forward);
     std::iter::from_fn(|| cursor.next().unwrap()).map(|(key, _)| key).collect()
 }
 
 #[test]
-fn what_came_and_went_within_a_layer_never_reaches_the_engine() {
-    let (engine, buffer) = observed();
+fn row_created_and_deleted_in_one_memtable_skips_the_engine() {
+    let (engine, buffer) = engine_and_buffer();
     let mut batch = Batch::new();
-    batch.put_new(Column::Meta, "outcome", "1");
-    batch.put(Column::Meta, "floor", "1");
+    batch.put_new(ColumnFamily::Meta, "outcome", "1");
+    batch.put(ColumnFamily::Meta, "floor", "1");
     buffer.write(&batch).unwrap();
     let mut batch = Batch::new();
-    batch.delete(Column::Meta, "outcome");
-    batch.put(Column::Meta, "floor", "2");
+    batch.delete(ColumnFamily::Meta, "outcome");
+    batch.put(ColumnFamily::Meta, "floor", "2");
     buffer.write(&batch).unwrap();
-    assert_eq!(buffer.get(Column::Meta, b"outcome").unwrap(), None);
-    let left = (Column::Meta, &"floor".into(), Some(&"2".into()));
-    assert_eq!(buffer.shared.layers.read().open.in_order(), [left]);
+    assert_eq!(buffer.get(ColumnFamily::Meta, b"outcome").unwrap(), None);
+    let left = (ColumnFamily::Meta, &"floor".into(), Some(&"2".into()));
+    assert_eq!(buffer.shared.memtables.read().active.sorted_rows(), [left]);
     assert_eq!(engine.stats().memory_bytes, 0, "nothing has settled");
-    assert_eq!(keys_of(&buffer, Column::Meta), ["floor"], "a view settles everything");
-    assert_eq!(engine.get(Column::Meta, b"floor").unwrap(), Some("2".into()));
+    assert_eq!(keys_of(&buffer, ColumnFamily::Meta), ["floor"], "a view settles everything");
+    assert_eq!(engine.get(ColumnFamily::Meta, b"floor").unwrap(), Some("2".into()));
 }
 
 #[test]
-fn rows_settle_in_the_order_of_their_keys() {
-    let mut layer = Layer::default();
+fn rows_are_written_back_in_key_order() {
+    let mut memtable = Memtable::default();
     // Shorter and longer than the word they are told apart by, one the beginning of the other, with zeros at the end.
     let keys = ["row", "row\0", "row\0\0", "row/a", "row/a-long-key-1", "row/a-long-key-2", "row/b", "s"];
     for key in [5, 2, 7, 0, 3, 6, 1, 4].map(|at| keys[at]) {
-        layer.take(Edit::Put(Column::Data, key.into(), Bytes::new()));
+        memtable.apply(Edit::Put(ColumnFamily::Data, key.into(), Bytes::new()));
     }
-    assert_eq!(layer.in_order().into_iter().map(|(_, key, _)| key).collect::<Vec<_>>(), keys);
+    assert_eq!(memtable.sorted_rows().into_iter().map(|(_, key, _)| key).collect::<Vec<_>>(), keys);
 }
 
 #[test]
-fn what_an_engine_refuses_stays_in_front_of_it_and_is_tried_again() {
-    let (engine, buffer) = observed();
+fn failed_write_back_stays_buffered_and_is_retried() {
+    let (engine, buffer) = engine_and_buffer();
     buffer.write(&put("a", "1")).unwrap();
     engine.disk().fail_next_write(StorageError::Engine("not now".to_owned()));
     let view = buffer.view();
-    assert!(view.get(Column::Data, b"a").is_err(), "no view rather than an older one");
-    assert!(view.cursor(Column::Data, KeyRange::all(), Direction::Forward).next().is_err());
+    assert!(view.get(ColumnFamily::Data, b"a").is_err(), "no view rather than an older one");
+    assert!(view.cursor(ColumnFamily::Data, KeyRange::all(), Direction::Forward).next().is_err());
     buffer.write(&put("b", "2")).unwrap();
-    assert_eq!(buffer.get(Column::Data, b"a").unwrap(), Some("1".into()));
-    assert_eq!(keys_of(&buffer, Column::Data), ["a", "b"]);
+    assert_eq!(buffer.get(ColumnFamily::Data, b"a").unwrap(), Some("1".into()));
+    assert_eq!(keys_of(&buffer, ColumnFamily::Data), ["a", "b"]);
 }
 
 /// Somebody looks for a key, the key is written and its layer goes, and only then comes what the engine said before.
 #[test]
-fn what_was_read_before_a_layer_went_is_not_kept() {
-    let (_, buffer) = observed();
+fn read_from_an_older_generation_does_not_fill_the_cache() {
+    let (_, buffer) = engine_and_buffer();
     buffer.write(&put("a", "1")).unwrap();
     buffer.flush().unwrap();
-    buffer.shared.layers.write().forget_former();
-    let turn = buffer.shared.known(Column::Data, b"a", None).unwrap_err();
+    buffer.shared.memtables.write().drop_frozen();
+    let generation = buffer.shared.get_buffered(ColumnFamily::Data, b"a", None).unwrap_err();
     for value in ["2", "3"] {
         buffer.write(&put("a", value)).unwrap();
         buffer.flush().unwrap();
     }
     buffer.write(&put("b", "1")).unwrap();
     buffer.flush().unwrap();
-    buffer.shared.keep(Column::Data, b"a", Some(&"1".into()), turn, None);
-    assert_eq!(buffer.get(Column::Data, b"a").unwrap(), Some("3".into()));
+    buffer.shared.fill_cache(ColumnFamily::Data, b"a", Some(&"1".into()), generation, None);
+    assert_eq!(buffer.get(ColumnFamily::Data, b"a").unwrap(), Some("3".into()));
 }
 
 /// Other shards go on while one takes a snapshot in, and decide by what they read.
 #[test]
-fn while_rows_are_taken_in_no_other_row_is_older_than_it_was() {
-    let fuse = Fuse::new(MemEngine::fresh(), u64::MAX);
-    let options = BufferOptions { layer_bytes: 1 << 20, row_bytes: 1 << 20 };
+fn reads_of_other_rows_are_not_stale_during_ingest() {
+    let fuse = FaultyEngine::new(MemEngine::fresh(), u64::MAX);
+    let options = BufferOptions { memtable_bytes: 1 << 20, row_bytes: 1 << 20 };
     let buffer = Arc::new(Buffer::inline(fuse.clone(), options));
     // 1 is kept among the rows, 2 is in the layer that goes.
     for (key, value) in [("a", "1"), ("b", "1"), ("a", "2")] {
@@ -158,64 +158,64 @@ fn while_rows_are_taken_in_no_other_row_is_older_than_it_was() {
         buffer.flush().unwrap();
     }
     let mut stage = buffer.stage(1).unwrap();
-    stage.put(Column::Data, b"c", b"1").unwrap();
+    stage.put(ColumnFamily::Data, b"c", b"1").unwrap();
     let manifest = stage.finish().unwrap();
     let (reader, seen) = (Arc::clone(&buffer), Arc::new(Mutex::new(None)));
-    let told = Arc::clone(&seen);
-    fuse.while_ingesting(move || *told.lock() = Some(reader.get(Column::Data, b"a")));
+    let slot = Arc::clone(&seen);
+    fuse.while_ingesting(move || *slot.lock() = Some(reader.get(ColumnFamily::Data, b"a")));
     buffer.ingest(&manifest).unwrap();
     assert_eq!(*seen.lock(), Some(Ok(Some("2".into()))));
-    assert_eq!(["a", "c"].map(|key| buffer.get(Column::Data, key.as_bytes()).unwrap().unwrap()), ["2", "1"]);
+    assert_eq!(["a", "c"].map(|key| buffer.get(ColumnFamily::Data, key.as_bytes()).unwrap().unwrap()), ["2", "1"]);
 }
 
 #[test]
-fn rows_that_are_read_again_are_not_asked_of_the_engine() {
-    let (engine, buffer) = observed();
+fn repeated_read_is_served_from_the_row_cache() {
+    let (engine, buffer) = engine_and_buffer();
     engine.write(&put("a", "1")).unwrap();
-    assert_eq!(buffer.get(Column::Data, b"a").unwrap(), Some("1".into()));
+    assert_eq!(buffer.get(ColumnFamily::Data, b"a").unwrap(), Some("1".into()));
     // Nobody writes behind a buffer's back but a test.
     engine.write(&put("a", "2")).unwrap();
-    assert_eq!(buffer.get(Column::Data, b"a").unwrap(), Some("1".into()));
+    assert_eq!(buffer.get(ColumnFamily::Data, b"a").unwrap(), Some("1".into()));
     let mut batch = Batch::new();
-    batch.delete_range(Column::Data, "x", "y");
+    batch.delete_range(ColumnFamily::Data, "x", "y");
     buffer.write(&batch).unwrap();
-    assert_eq!(buffer.get(Column::Data, b"a").unwrap(), Some("2".into()), "a range removal forgets all");
+    assert_eq!(buffer.get(ColumnFamily::Data, b"a").unwrap(), Some("2".into()), "a range removal forgets all");
 }
 
 /// A diary that is as old or as large as it may be is trimmed every second, for ever.
 #[test]
-fn rows_are_kept_while_a_diary_is_trimmed() {
-    let (engine, buffer) = observed();
+fn changelog_trimming_does_not_clear_the_row_cache() {
+    let (engine, buffer) = engine_and_buffer();
     let buffer = Arc::new(buffer);
-    let shard = Shard::open(buffer.clone(), shards::SPEC).unwrap();
+    let shard = CpShard::open(buffer.clone(), shards::SPEC).unwrap();
     let write = WriteCommand { request: None, operations: vec![shards::put("k", "v")] };
     shards::apply_next(&shard, shards::BEGIN_MS, vec![Command::Configure(shards::settings()), Command::Write(write)]);
     engine.write(&put("a", "1")).unwrap();
-    buffer.get(Column::Data, b"a").unwrap();
-    assert_eq!(shard.collect_changes(0, 0).unwrap().changes, 1);
-    assert_eq!(buffer.shared.known(Column::Data, b"a", None), Ok(Some("1".into())));
-    assert!(keys_of(&*buffer, Column::Changes).is_empty());
+    buffer.get(ColumnFamily::Data, b"a").unwrap();
+    assert_eq!(shard.trim_changelog(0, 0).unwrap().changes, 1);
+    assert_eq!(buffer.shared.get_buffered(ColumnFamily::Data, b"a", None), Ok(Some("1".into())));
+    assert!(keys_of(&*buffer, ColumnFamily::Changes).is_empty());
 }
 
 /// A view waits for a stalled engine, and a thread that serves requests must not.
 #[test]
-fn entries_that_need_a_view_are_not_at_hand() {
+fn entries_that_need_a_view_are_not_applied_inline() {
     struct Buffered;
-    impl shards::Lab for Buffered {
-        fn begin_life(&mut self) -> Arc<dyn Engine> {
-            Arc::new(observed().1)
+    impl shards::Fixture for Buffered {
+        fn restart(&mut self) -> Arc<dyn Engine> {
+            Arc::new(engine_and_buffer().1)
         }
     }
-    let mut lab = Buffered;
-    let mut world = shards::World::new(&mut lab);
-    world.must(vec![shards::put_ttl("first", "v", 1_000), shards::put_ttl("later", "v", 2_000)]);
+    let mut fixture = Buffered;
+    let mut world = shards::TestReplica::new(&mut fixture);
+    world.write_ok(vec![shards::put_ttl("first", "v", 1_000), shards::put_ttl("later", "v", 2_000)]);
     let [first, later] = ["first", "later"].map(|key| {
         [world.log(vec![Command::Write(WriteCommand { request: None, operations: vec![shards::put(key, "w")] })])]
     });
-    assert!(world.shard.is_at_hand(&later));
-    assert!(!world.shard.is_at_hand(&first), "what expires next would be looked for");
-    let opened = Shard::open(world.engine.clone(), shards::SPEC).unwrap();
-    assert!(!opened.is_at_hand(&later), "idle clients would be looked for");
+    assert!(world.shard.can_apply_inline(&later));
+    assert!(!world.shard.can_apply_inline(&first), "what expires next would be looked for");
+    let opened = CpShard::open(world.engine.clone(), shards::SPEC).unwrap();
+    assert!(!opened.can_apply_inline(&later), "idle clients would be looked for");
 }
 
 /// One edit of a history: which key, and what becomes of it.
@@ -227,46 +227,46 @@ proptest! {
     #[test]
     fn a_buffer_behaves_like_ordered_maps(
         script in proptest::collection::vec(any::<u8>(), 0..400),
-        (layer_bytes, row_bytes) in (0usize..2_000, prop_oneof![Just(0), 300usize..3_000]),
+        (memtable_bytes, row_bytes) in (0usize..2_000, prop_oneof![Just(0), 300usize..3_000]),
         has_thread: bool,
     ) {
-        suite::run_script(&script, &mut BufferLab::new(layer_bytes, row_bytes, has_thread));
+        suite::run_script(&script, &mut BufferFixture::new(memtable_bytes, row_bytes, has_thread));
     }
 
     /// With keys that are announced as new whenever they are: what a crash leaves is a state between two batches.
     #[test]
     fn a_crash_leaves_a_state_between_two_batches(
-        batches in edits(), layer_bytes in 0usize..1_500, flush_at in 0usize..30,
+        batches in edits(), memtable_bytes in 0usize..1_500, flush_at in 0usize..30,
     ) {
-        let mut lab = BufferLab::new(layer_bytes, 2_000, false);
+        let mut fixture = BufferFixture::new(memtable_bytes, 2_000, false);
         let mut model = std::collections::BTreeMap::new();
         let mut flushed = model.clone();
         for (number, edits) in batches.into_iter().enumerate() {
             let mut batch = Batch::new();
             for (key, value) in edits {
                 match value {
-                    Some(value) if model.insert(key, value).is_none() && batch.get(Column::Data, &[key]).is_none() => {
-                        batch.put_new(Column::Data, vec![key], vec![value]);
+                    Some(value) if model.insert(key, value).is_none() && batch.get(ColumnFamily::Data, &[key]).is_none() => {
+                        batch.put_new(ColumnFamily::Data, vec![key], vec![value]);
                     }
-                    Some(value) => batch.put(Column::Data, vec![key], vec![value]),
+                    Some(value) => batch.put(ColumnFamily::Data, vec![key], vec![value]),
                     None => {
                         model.remove(&key);
-                        batch.delete(Column::Data, vec![key]);
+                        batch.delete(ColumnFamily::Data, vec![key]);
                     }
                 }
             }
-            lab.engine().write(&batch).unwrap();
+            fixture.engine().write(&batch).unwrap();
             for key in 0..6 {
-                let found = lab.engine().get(Column::Data, &[key]).unwrap().map(|value| value[0]);
+                let found = fixture.engine().get(ColumnFamily::Data, &[key]).unwrap().map(|value| value[0]);
                 prop_assert_eq!(found, model.get(&key).copied());
             }
             if number == flush_at {
-                lab.engine().flush().unwrap();
+                fixture.engine().flush().unwrap();
                 flushed = model.clone();
             }
         }
-        lab.lose_power();
-        let left: Vec<u8> = keys_of(lab.engine(), Column::Data).iter().map(|key| key[0]).collect();
+        fixture.lose_power();
+        let left: Vec<u8> = keys_of(fixture.engine(), ColumnFamily::Data).iter().map(|key| key[0]).collect();
         prop_assert_eq!(left, flushed.keys().copied().collect::<Vec<_>>());
     }
 }
@@ -279,7 +279,7 @@ fn row_cache_follows_the_policy_of_each_keyspace() {
     let cases =
         [(WriteThrough, [hit, hit, miss, negative]), (WriteAround, [miss, hit, miss, negative]), (Off, [miss; 4])];
     for (policy, expected) in cases {
-        let ((_, buffer), id) = (observed(), KeyspaceId(1));
+        let ((_, buffer), id) = (engine_and_buffer(), KeyspaceId(1));
         buffer.row_cache().unwrap().set_policies(&[(id, policy)].into());
         let keyspace = buffer.row_cache().unwrap().keyspace(id);
         let write_out = |key, value| {

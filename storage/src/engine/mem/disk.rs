@@ -24,7 +24,7 @@ pub struct MemDisk {
 #[derive(Default)]
 struct Shared {
     /// Counts up with every opening and every loss of power. Read without the lock on the read path.
-    life: AtomicU64,
+    boot: AtomicU64,
     state: Mutex<DiskState>,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct DiskState {
     /// Durable operations until the power fails.
     operations_left: Option<u64>,
     /// Durable operations until the power fails, from the beginning of the next installation.
-    operations_left_then: Option<u64>,
+    operations_left_in_install: Option<u64>,
 }
 
 impl DiskState {
@@ -57,7 +57,7 @@ impl DiskState {
 
     /// Whether a flush may happen now. A failed flush is a background error that stays, as it is in RocksDB.
     pub(super) fn admit_flush(&mut self) -> Result<(), StorageError> {
-        self.take_power()?;
+        self.count_operation()?;
         if self.background_error.is_none() {
             self.background_error = self.next_flush_error.take();
         }
@@ -68,11 +68,11 @@ impl DiskState {
 impl DiskState {
     /// An installation begins: from now on operations are counted if that was asked for.
     pub(super) fn begin_installation(&mut self) {
-        self.operations_left = self.operations_left_then.take().or(self.operations_left);
+        self.operations_left = self.operations_left_in_install.take().or(self.operations_left);
     }
 
     /// Whether the power lasts for one more durable operation.
-    pub(super) fn take_power(&mut self) -> Result<(), StorageError> {
+    pub(super) fn count_operation(&mut self) -> Result<(), StorageError> {
         match &mut self.operations_left {
             Some(0) => Err(StorageError::Stopped),
             Some(left) => {
@@ -97,16 +97,16 @@ impl MemDisk {
         let mut state = self.shared.state.lock();
         state.background_error = None;
         state.operations_left = None;
-        let life = self.shared.life.fetch_add(1, Ordering::SeqCst) + 1;
-        let now = RwLock::new(state.flushed.clone());
-        Arc::new(MemEngine { disk: self.clone(), life, now, unflushed_bytes: AtomicU64::new(0) })
+        let boot = self.shared.boot.fetch_add(1, Ordering::SeqCst) + 1;
+        let live = RwLock::new(state.flushed.clone());
+        Arc::new(MemEngine { disk: self.clone(), boot, live, unflushed_bytes: AtomicU64::new(0) })
     }
 
     /// Cuts the power: everything that is not flushed is gone, and the engine that runs on this disk with it.
     pub fn lose_power(&self) {
         let mut state = self.shared.state.lock();
         (state.next_write_error, state.next_flush_error) = (None, None);
-        self.shared.life.fetch_add(1, Ordering::SeqCst);
+        self.shared.boot.fetch_add(1, Ordering::SeqCst);
     }
 
     /// Another disk with the same flushed bytes and stages: a copy of the data directory.
@@ -140,7 +140,7 @@ impl MemDisk {
     /// After this many of those operations of the next installation the power fails. An installation begins where its
     /// stage is verified; what comes before it does not count, nor does the end of a life.
     pub fn fail_in_installation(&self, operations: u64) {
-        self.shared.state.lock().operations_left_then = Some(operations);
+        self.shared.state.lock().operations_left_in_install = Some(operations);
     }
 
     /// Whether the power has failed by [`MemDisk::fail_after_operations`], and is not back.
@@ -150,9 +150,9 @@ impl MemDisk {
     }
 
     /// The power does not fail after all.
-    pub fn keep_power(&self) {
+    pub fn cancel_power_loss(&self) {
         let mut state = self.shared.state.lock();
-        (state.operations_left, state.operations_left_then) = (None, None);
+        (state.operations_left, state.operations_left_in_install) = (None, None);
     }
 
     /// A background chore fails: from now on every write and flush of this life is refused with `error`.
@@ -179,20 +179,20 @@ impl MemDisk {
         state.stages.get_mut(&id).is_some_and(|files| files.remove(name).is_some())
     }
 
-    pub(super) fn life(&self) -> u64 {
-        self.shared.life.load(Ordering::SeqCst)
+    pub(super) fn boot(&self) -> u64 {
+        self.shared.boot.load(Ordering::SeqCst)
     }
 
-    /// Runs `act` on the disk if `life` is still the newest one.
-    pub(super) fn of_life<T>(
+    /// Runs `f` on the disk if `boot` is still the newest one.
+    pub(super) fn with_state<T>(
         &self,
-        life: u64,
-        act: impl FnOnce(&mut DiskState) -> Result<T, StorageError>,
+        boot: u64,
+        f: impl FnOnce(&mut DiskState) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
         let mut state = self.shared.state.lock();
-        if self.life() != life {
+        if self.boot() != boot {
             return Err(StorageError::Stopped);
         }
-        act(&mut state)
+        f(&mut state)
     }
 }

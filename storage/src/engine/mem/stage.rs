@@ -9,8 +9,8 @@
 use super::disk::MemDisk;
 use crate::{
     engine::{
-        Column, Stage, StageFile, StageManifest,
-        order::{Admitted, RowOrder},
+        ColumnFamily, IngestWriter, StageFile, StageManifest,
+        order::{RowOrder, RowPosition},
     },
     error::StorageError,
 };
@@ -24,23 +24,23 @@ const FILE_BYTES: usize = 256 * 1024;
 pub(super) type MemFiles = BTreeMap<String, Vec<u8>>;
 
 /// Writes one stage.
-pub(super) struct MemStage {
+pub(super) struct MemIngestWriter {
     disk: MemDisk,
-    life: u64,
+    boot: u64,
     order: RowOrder,
-    open: Option<(Column, Vec<u8>)>,
+    open: Option<(ColumnFamily, Vec<u8>)>,
     manifest: StageManifest,
 }
 
-impl MemStage {
-    pub(super) fn begin(disk: MemDisk, life: u64, id: u64) -> Result<Box<dyn Stage>, StorageError> {
-        disk.of_life(life, |state| {
-            state.take_power()?;
+impl MemIngestWriter {
+    pub(super) fn begin(disk: MemDisk, boot: u64, id: u64) -> Result<Box<dyn IngestWriter>, StorageError> {
+        disk.with_state(boot, |state| {
+            state.count_operation()?;
             state.stages.insert(id, MemFiles::new());
             Ok(())
         })?;
         let manifest = StageManifest { id, files: Vec::new() };
-        Ok(Box::new(MemStage { disk, life, order: RowOrder::default(), open: None, manifest }))
+        Ok(Box::new(MemIngestWriter { disk, boot, order: RowOrder::default(), open: None, manifest }))
     }
 
     fn complete_file(&mut self) -> Result<(), StorageError> {
@@ -48,8 +48,8 @@ impl MemStage {
         let name = format!("{:03}.rows", self.manifest.files.len());
         let crc = crc32fast::hash(&bytes);
         self.manifest.files.push(StageFile { column, name: name.clone(), bytes: bytes.len() as u64, crc });
-        self.disk.of_life(self.life, |state| {
-            state.take_power()?;
+        self.disk.with_state(self.boot, |state| {
+            state.count_operation()?;
             // A stage that was discarded while it was written is gone for good.
             let Some(files) = state.stages.get_mut(&self.manifest.id) else {
                 return Err(StorageError::Engine(format!("stage {} was discarded", self.manifest.id)));
@@ -60,10 +60,10 @@ impl MemStage {
     }
 }
 
-impl Stage for MemStage {
-    fn put(&mut self, column: Column, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
+impl IngestWriter for MemIngestWriter {
+    fn put(&mut self, column: ColumnFamily, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
         let is_full = self.open.as_ref().is_some_and(|(_, bytes)| bytes.len() >= FILE_BYTES);
-        if self.order.admit(column, key)? == Admitted::FirstOfColumn || is_full {
+        if self.order.check_next(column, key)? == RowPosition::FirstOfColumn || is_full {
             self.complete_file()?;
         }
         let (_, bytes) = self.open.get_or_insert_with(|| (column, Vec::new()));
@@ -98,7 +98,7 @@ pub(super) fn verify(stages: &BTreeMap<u64, MemFiles>, manifest: &StageManifest)
 pub(super) fn rows(
     stages: &BTreeMap<u64, MemFiles>,
     manifest: &StageManifest,
-) -> Result<Vec<(Column, Bytes, Bytes)>, StorageError> {
+) -> Result<Vec<(ColumnFamily, Bytes, Bytes)>, StorageError> {
     let mut rows = Vec::new();
     for file in &manifest.files {
         let mut rest = Bytes::copy_from_slice(bytes_of(stages, manifest.id, file)?);

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_disk_is_called_so() {
+    fn enospc_maps_to_disk_full() {
         let message =
             "IO error: No space left on device: While appending to file: /x/000012.sst: No space left on device";
         assert!(matches!(from_message("flush", message), StorageError::DiskFull(_)));
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_failure_stays() {
+    fn first_failure_is_sticky() {
         let health = Health::default();
         health.check().unwrap();
         let first = health.fail(StorageError::Engine("first".to_owned()));

@@ -8,7 +8,7 @@
 //!                  └─on_compaction_completed(state, database, job)─▶ Graves.expect(each input)
 //! ```
 //!
-//! **Invariant.** The state handed to RocksDB is one [`Witness`], given back by the listener's destructor and by
+//! **Invariant.** The state handed to RocksDB is one [`ErrorListener`], given back by the listener's destructor and by
 //! nothing else.
 //!
 //! **Deliberately absent.** The other callbacks: stalls and sizes are polled, they need not be heard at once.
@@ -20,8 +20,8 @@
 
 use super::{
     failure::{Health, from_message},
-    graves::Graves,
-    options::PORTION_BYTES,
+    graves::FileDeleter,
+    options::SYNC_CHUNK_BYTES,
 };
 use crate::{engine::KeyRange, error::StorageError, turns};
 use librocksdb_sys as ffi;
@@ -37,9 +37,9 @@ use std::{
 };
 
 /// Who is told what RocksDB does by itself.
-struct Witness {
+struct ErrorListener {
     health: Arc<Health>,
-    graves: Graves,
+    deleter: FileDeleter,
 }
 
 /// RocksDB's `BackgroundErrorReason::kCompaction`.
@@ -67,13 +67,13 @@ pub(super) fn return_freed_memory() {
 /// promises nothing: a sync of the whole file later finds little left that would hold up others.
 #[cfg(target_os = "linux")]
 pub(super) fn write_back(file: &File, range: Range<u64>) {
-    let how = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    for begin in range.clone().step_by(PORTION_BYTES as usize) {
-        let bytes = PORTION_BYTES.min(range.end - begin);
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    for begin in range.clone().step_by(SYNC_CHUNK_BYTES as usize) {
+        let bytes = SYNC_CHUNK_BYTES.min(range.end - begin);
         // SAFETY: the descriptor is open for this call, which changes nothing but when pages are written. A refusal
         // costs time only, so its answer is not needed.
         unsafe {
-            libc::sync_file_range(file.as_raw_fd(), begin as i64, bytes as i64, how);
+            libc::sync_file_range(file.as_raw_fd(), begin as i64, bytes as i64, flags);
         }
     }
 }
@@ -85,8 +85,8 @@ pub(super) fn write_back(_file: &File, _range: Range<u64>) {}
 /// Makes every database opened with `options` report its background errors to `health`, never retry after one by
 /// itself, never flush at closing (only a flush that was asked for makes anything durable), and never have more than a
 /// portion of a file on its way to the disk.
-pub(super) fn guard(options: &Options, health: Arc<Health>) {
-    let state = Box::into_raw(Box::new(Witness { health, graves: Graves::dig() })).cast::<c_void>();
+pub(super) fn configure(options: &Options, health: Arc<Health>) {
+    let state = Box::into_raw(Box::new(ErrorListener { health, deleter: FileDeleter::start() })).cast::<c_void>();
     // SAFETY: the pointer is that of a live `Options`, used within this call only; the setters copy their argument. The
     // listener takes `state` (one witness, released in `release`) and ten functions that live as long as the
     // program; `rocksdb_options_add_eventlistener` takes the listener, so that it is freed with the last of the options
@@ -99,14 +99,14 @@ pub(super) fn guard(options: &Options, health: Arc<Health>) {
         let listener = ffi::rocksdb_eventlistener_create(
             state,
             Some(release),
-            Some(flush_begins),
+            Some(on_flush_begin),
             Some(ignore_flush),
-            Some(compaction_begins),
-            Some(compaction_completed),
+            Some(on_compaction_begin),
+            Some(on_compaction_completed),
             Some(ignore_subcompaction),
             Some(ignore_subcompaction),
             Some(ignore_ingestion),
-            Some(background_error),
+            Some(on_background_error),
             Some(ignore_stall),
             Some(ignore_memtable),
         );
@@ -163,12 +163,12 @@ pub(super) fn suggest_compaction(db: &DB, column: &impl AsColumnFamilyRef) {
 }
 
 unsafe extern "C" fn release(state: *mut c_void) {
-    // SAFETY: `state` came from `Box::into_raw` in `guard`, and RocksDB destroys a listener once.
-    drop(unsafe { Box::from_raw(state.cast::<Witness>()) });
+    // SAFETY: `state` came from `Box::into_raw` in `configure`, and RocksDB destroys a listener once.
+    drop(unsafe { Box::from_raw(state.cast::<ErrorListener>()) });
 }
 
 /// Called before the files that went into a compaction are deleted.
-unsafe extern "C" fn compaction_completed(
+unsafe extern "C" fn on_compaction_completed(
     state: *mut c_void,
     _: *mut ffi::rocksdb_t,
     job: *const ffi::rocksdb_compactionjobinfo_t,
@@ -177,17 +177,17 @@ unsafe extern "C" fn compaction_completed(
     // calls from threads of its own. `job` is valid for this call, and so are the names in it, each of as many bytes as
     // it says.
     unsafe {
-        let witness = &*state.cast_const().cast::<Witness>();
+        let listener = &*state.cast_const().cast::<ErrorListener>();
         for at in 0..ffi::rocksdb_compactionjobinfo_input_files_count(job) {
             let mut bytes = 0;
             let name = ffi::rocksdb_compactionjobinfo_input_file_at(job, at, &raw mut bytes);
             let name = slice::from_raw_parts(name.cast::<u8>(), bytes);
-            witness.graves.expect(Path::new(OsStr::from_bytes(name)));
+            listener.deleter.watch(Path::new(OsStr::from_bytes(name)));
         }
     }
 }
 
-unsafe extern "C" fn background_error(state: *mut c_void, reason: u32, status: *mut ffi::rocksdb_status_ptr_t) {
+unsafe extern "C" fn on_background_error(state: *mut c_void, reason: u32, status: *mut ffi::rocksdb_status_ptr_t) {
     let mut message: *mut c_char = ptr::null_mut();
     // SAFETY: `state` is the witness that `release` gives back, alive while the listener is, and `Sync`, as RocksDB
     // calls from threads of its own. `status` is valid for this call; its text is a C string that we own and free.
@@ -200,7 +200,7 @@ unsafe extern "C" fn background_error(state: *mut c_void, reason: u32, status: *
             ffi::rocksdb_free(message.cast::<c_void>());
             text
         };
-        (&(*state.cast_const().cast::<Witness>()).health, text)
+        (&(*state.cast_const().cast::<ErrorListener>()).health, text)
     };
     match from_message("background work", &text) {
         StorageError::DiskFull(why) if reason == REASON_COMPACTION => {
@@ -213,18 +213,18 @@ unsafe extern "C" fn background_error(state: *mut c_void, reason: u32, status: *
 }
 
 /// Called on the thread that flushes, which is one of RocksDB's.
-unsafe extern "C" fn flush_begins(_: *mut c_void, _: *mut ffi::rocksdb_t, _: *const ffi::rocksdb_flushjobinfo_t) {
-    turns::stand_back();
+unsafe extern "C" fn on_flush_begin(_: *mut c_void, _: *mut ffi::rocksdb_t, _: *const ffi::rocksdb_flushjobinfo_t) {
+    turns::mark_thread_as_background();
 }
 
 /// Called on the thread that compacts. With a lower priority it would get next to nothing of a busy processor: files
 /// would pile up, every write would look into all of them, and in the end RocksDB would stall.
-unsafe extern "C" fn compaction_begins(
+unsafe extern "C" fn on_compaction_begin(
     _: *mut c_void,
     _: *mut ffi::rocksdb_t,
     _: *const ffi::rocksdb_compactionjobinfo_t,
 ) {
-    turns::stand_back();
+    turns::mark_thread_as_background();
 }
 
 unsafe extern "C" fn ignore_flush(_: *mut c_void, _: *mut ffi::rocksdb_t, _: *const ffi::rocksdb_flushjobinfo_t) {}

@@ -22,73 +22,73 @@ use std::{
 };
 
 /// Freed at once. The more files wait, the more portions there are between two pauses.
-const PORTION_BYTES: u64 = 2 << 20;
+const TRUNCATE_BYTES: u64 = 2 << 20;
 
 /// Files below this size are freed quickly enough.
-const WORTH_BYTES: u64 = 2 * PORTION_BYTES;
+const FILE_BYTES_MIN: u64 = 2 * TRUNCATE_BYTES;
 
 /// Between two portions, and between two looks at what still has a name.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Looks after which a file is let go that still has a name: a long scan reads it, or it only changed its level.
-const LOOKS_MAX: u32 = 1_500;
+const CHECKS_MAX: u32 = 1_500;
 
 /// Files watched at once.
 const WATCHED_MAX: usize = 256;
 
 /// So many files more are a portion more: a backlog takes room that RocksDB believes to be free.
-const BACKLOG: usize = 8;
+const FILES_PER_EXTRA_STEP: usize = 8;
 
 /// Frees deleted files slowly.
-pub(super) struct Graves {
-    yard: Arc<Yard>,
+pub(super) struct FileDeleter {
+    shared: Arc<DeleterState>,
     thread: Option<JoinHandle<()>>,
 }
 
 #[derive(Default)]
-struct Yard {
+struct DeleterState {
     state: Mutex<State>,
-    rung: Condvar,
+    condvar: Condvar,
 }
 
 #[derive(Default)]
 struct State {
-    watched: Vec<Watched>,
-    is_over: bool,
+    watched: Vec<WatchedFile>,
+    is_stopped: bool,
 }
 
-struct Watched {
+struct WatchedFile {
     path: PathBuf,
     file: File,
-    looks: u32,
+    checks: u32,
 }
 
-impl Graves {
-    pub(super) fn dig() -> Self {
-        let yard = Arc::new(Yard::default());
-        let attended = Arc::clone(&yard);
-        let thread = thread::Builder::new().name("engine-graves".to_owned()).spawn(move || attended.attend());
-        Graves { yard, thread: Some(thread.expect("the system gives a few threads at start")) }
+impl FileDeleter {
+    pub(super) fn start() -> Self {
+        let shared = Arc::new(DeleterState::default());
+        let worker = Arc::clone(&shared);
+        let thread = thread::Builder::new().name("engine-graves".to_owned()).spawn(move || worker.run());
+        FileDeleter { shared, thread: Some(thread.expect("the system gives a few threads at start")) }
     }
 
     /// Expects a file to be deleted soon. What cannot be opened, or is small, is left to the file system.
-    pub(super) fn expect(&self, path: &Path) {
+    pub(super) fn watch(&self, path: &Path) {
         let Ok(file) = OpenOptions::new().write(true).open(path) else { return };
-        if file.metadata().is_ok_and(|metadata| metadata.len() < WORTH_BYTES) {
+        if file.metadata().is_ok_and(|metadata| metadata.len() < FILE_BYTES_MIN) {
             return;
         }
-        let mut state = self.yard.state.lock();
+        let mut state = self.shared.state.lock();
         if state.watched.len() < WATCHED_MAX {
-            state.watched.push(Watched { path: path.to_owned(), file, looks: 0 });
-            self.yard.rung.notify_one();
+            state.watched.push(WatchedFile { path: path.to_owned(), file, checks: 0 });
+            self.shared.condvar.notify_one();
         }
     }
 }
 
-impl Drop for Graves {
+impl Drop for FileDeleter {
     fn drop(&mut self) {
-        self.yard.state.lock().is_over = true;
-        self.yard.rung.notify_one();
+        self.shared.state.lock().is_stopped = true;
+        self.shared.condvar.notify_one();
         if let Some(thread) = self.thread.take() {
             // A panic there was a bug that has been printed; dropping is no place for another.
             let _ = thread.join();
@@ -96,38 +96,38 @@ impl Drop for Graves {
     }
 }
 
-impl Yard {
-    fn attend(&self) {
+impl DeleterState {
+    fn run(&self) {
         loop {
             let mut state = self.state.lock();
-            while state.watched.is_empty() && !state.is_over {
-                self.rung.wait(&mut state);
+            while state.watched.is_empty() && !state.is_stopped {
+                self.condvar.wait(&mut state);
             }
-            if state.is_over {
+            if state.is_stopped {
                 return;
             }
             // Without the lock: RocksDB's threads must not wait for the file system.
             let mut watched = mem::take(&mut state.watched);
             drop(state);
-            cut(&mut watched);
+            truncate_pass(&mut watched);
             let mut state = self.state.lock();
             state.watched.append(&mut watched);
-            if !state.is_over {
-                self.rung.wait_for(&mut state, PAUSE);
+            if !state.is_stopped {
+                self.condvar.wait_for(&mut state, PAUSE);
             }
         }
     }
 }
 
 /// Frees what may go between two pauses, and forgets what needs no more.
-fn cut(watched: &mut Vec<Watched>) {
-    let mut portions = 1 + watched.len() / BACKLOG;
+fn truncate_pass(watched: &mut Vec<WatchedFile>) {
+    let mut steps = 1 + watched.len() / FILES_PER_EXTRA_STEP;
     watched.retain_mut(|watched| {
-        while portions > 0 {
-            match watched.look() {
-                Left::Named => return true,
-                Left::Nothing => return false,
-                Left::Cut => portions -= 1,
+        while steps > 0 {
+            match watched.step() {
+                Progress::Linked => return true,
+                Progress::Done => return false,
+                Progress::Truncated => steps -= 1,
             }
         }
         true
@@ -135,26 +135,26 @@ fn cut(watched: &mut Vec<Watched>) {
 }
 
 #[derive(PartialEq, Eq)]
-enum Left {
+enum Progress {
     /// It still has a name.
-    Named,
+    Linked,
     /// A portion was cut off.
-    Cut,
+    Truncated,
     /// Nothing, or nothing that can be freed here.
-    Nothing,
+    Done,
 }
 
-impl Watched {
-    fn look(&mut self) -> Left {
-        let Ok(metadata) = self.file.metadata() else { return Left::Nothing };
+impl WatchedFile {
+    fn step(&mut self) -> Progress {
+        let Ok(metadata) = self.file.metadata() else { return Progress::Done };
         // Asked twice: to cut a file that is in use would be the end of its rows.
-        let is_there = fs::metadata(&self.path).is_ok_and(|there| there.ino() == metadata.ino());
-        if metadata.nlink() > 0 || is_there {
-            self.looks += 1;
-            return if self.looks < LOOKS_MAX { Left::Named } else { Left::Nothing };
+        let exists = fs::metadata(&self.path).is_ok_and(|there| there.ino() == metadata.ino());
+        if metadata.nlink() > 0 || exists {
+            self.checks += 1;
+            return if self.checks < CHECKS_MAX { Progress::Linked } else { Progress::Done };
         }
-        let rest = metadata.len().saturating_sub(PORTION_BYTES);
-        if rest > 0 && self.file.set_len(rest).is_ok() { Left::Cut } else { Left::Nothing }
+        let rest = metadata.len().saturating_sub(TRUNCATE_BYTES);
+        if rest > 0 && self.file.set_len(rest).is_ok() { Progress::Truncated } else { Progress::Done }
     }
 }
 
@@ -169,53 +169,53 @@ mod tests {
         (directory, path)
     }
 
-    fn watched(path: &Path) -> Watched {
-        Watched { path: path.to_owned(), file: OpenOptions::new().write(true).open(path).unwrap(), looks: 0 }
+    fn watched(path: &Path) -> WatchedFile {
+        WatchedFile { path: path.to_owned(), file: OpenOptions::new().write(true).open(path).unwrap(), checks: 0 }
     }
 
     #[test]
-    fn what_has_a_name_is_never_cut() {
-        let (_directory, path) = file(3 * PORTION_BYTES);
+    fn linked_file_is_never_truncated() {
+        let (_directory, path) = file(3 * TRUNCATE_BYTES);
         let mut watched = watched(&path);
-        let looks = std::iter::repeat_with(|| watched.look()).take_while(|left| *left == Left::Named).count();
-        assert_eq!(looks as u32, LOOKS_MAX - 1, "it is let go in the end");
-        assert_eq!(fs::metadata(&path).unwrap().len(), 3 * PORTION_BYTES);
+        let checks = std::iter::repeat_with(|| watched.step()).take_while(|left| *left == Progress::Linked).count();
+        assert_eq!(checks as u32, CHECKS_MAX - 1, "it is let go in the end");
+        assert_eq!(fs::metadata(&path).unwrap().len(), 3 * TRUNCATE_BYTES);
     }
 
     #[test]
-    fn what_has_none_is_freed_a_portion_at_a_time() {
-        let (_directory, path) = file(3 * PORTION_BYTES);
+    fn unlinked_file_is_truncated_in_steps() {
+        let (_directory, path) = file(3 * TRUNCATE_BYTES);
         let mut watched = watched(&path);
         fs::remove_file(&path).unwrap();
         for left in [2, 1] {
-            assert!(watched.look() == Left::Cut);
-            assert_eq!(watched.file.metadata().unwrap().len(), left * PORTION_BYTES);
+            assert!(watched.step() == Progress::Truncated);
+            assert_eq!(watched.file.metadata().unwrap().len(), left * TRUNCATE_BYTES);
         }
-        assert!(watched.look() == Left::Nothing);
+        assert!(watched.step() == Progress::Done);
     }
 
     #[test]
-    fn another_name_keeps_it_whole() {
-        let (directory, path) = file(3 * PORTION_BYTES);
+    fn file_with_another_hard_link_is_not_truncated() {
+        let (directory, path) = file(3 * TRUNCATE_BYTES);
         let other = directory.path().join("backup");
         fs::hard_link(&path, &other).unwrap();
         let mut watched = watched(&path);
         fs::remove_file(&path).unwrap();
-        assert!(watched.look() == Left::Named);
-        assert_eq!(fs::metadata(&other).unwrap().len(), 3 * PORTION_BYTES);
+        assert!(watched.step() == Progress::Linked);
+        assert_eq!(fs::metadata(&other).unwrap().len(), 3 * TRUNCATE_BYTES);
     }
 
     #[test]
-    fn a_deleted_file_is_cut_though_somebody_holds_it_open() {
-        let (_directory, path) = file(5 * PORTION_BYTES);
+    fn deleted_file_is_truncated_even_while_open() {
+        let (_directory, path) = file(5 * TRUNCATE_BYTES);
         let held = File::open(&path).unwrap();
-        let graves = Graves::dig();
-        graves.expect(&path);
+        let deleter = FileDeleter::start();
+        deleter.watch(&path);
         fs::remove_file(&path).unwrap();
-        let is_cut = (0..1_000).any(|_| {
+        let is_truncated = (0..1_000).any(|_| {
             thread::park_timeout(Duration::from_millis(10));
-            held.metadata().unwrap().len() <= PORTION_BYTES
+            held.metadata().unwrap().len() <= TRUNCATE_BYTES
         });
-        assert!(is_cut);
+        assert!(is_truncated);
     }
 }

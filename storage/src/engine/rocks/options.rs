@@ -9,7 +9,7 @@
 //!
 //! **Deliberately absent.** A setting per column: what a column needs is known here, not by an operator.
 
-use super::Column;
+use super::ColumnFamily;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
     DEFAULT_COLUMN_FAMILY_NAME, DataBlockIndexType, LogLevel, Options, WriteBufferManager,
@@ -19,7 +19,7 @@ const MIB: usize = 1024 * 1024;
 
 /// Of a file that is being written, what may be on its way to the disk: the journal's next sync waits for it, and a
 /// third as long as behind 1 MiB that nobody waits for (`benches/syncs.py`).
-pub(super) const PORTION_BYTES: u64 = 128 << 10;
+pub(super) const SYNC_CHUNK_BYTES: u64 = 128 << 10;
 
 /// What an operator may choose.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,21 +47,21 @@ impl Default for RocksOptions {
 }
 
 /// The set-up of one engine.
-pub(super) struct Shape {
+pub(super) struct Tuning {
     options: RocksOptions,
     cache: Cache,
     write_buffers: WriteBufferManager,
 }
 
-impl Shape {
-    pub(super) fn of(options: &RocksOptions) -> Self {
+impl Tuning {
+    pub(super) fn new(options: &RocksOptions) -> Self {
         let options = RocksOptions { memory_bytes: options.memory_bytes.max(8 * MIB), ..options.clone() };
         // The clock cache has fewer locks but, measured on rows of 250 bytes, a quarter more resident memory.
         let cache = Cache::new_lru_cache(options.memory_bytes);
         // Never stalls by itself: stalling is RocksDB's files-and-bytes rule, which is shown in the figures.
         let write_buffers =
             WriteBufferManager::new_write_buffer_manager_with_cache(options.memory_bytes / 2, false, cache.clone());
-        Shape { options, cache, write_buffers }
+        Tuning { options, cache, write_buffers }
     }
 
     pub(super) fn cache(&self) -> &Cache {
@@ -83,8 +83,8 @@ impl Shape {
         options.set_write_buffer_manager(&self.write_buffers);
         options.set_max_background_jobs(i32::from(self.options.background_jobs.max(2)));
         options.set_max_subcompactions(1);
-        options.set_bytes_per_sync(PORTION_BYTES);
-        options.set_writable_file_max_buffer_size(PORTION_BYTES);
+        options.set_bytes_per_sync(SYNC_CHUNK_BYTES);
+        options.set_writable_file_max_buffer_size(SYNC_CHUNK_BYTES);
         options.set_avoid_unnecessary_blocking_io(true);
         options.set_skip_stats_update_on_db_open(true);
         options.set_max_file_opening_threads(2);
@@ -102,13 +102,13 @@ impl Shape {
 
     /// The column families, RocksDB's own empty one included.
     pub(super) fn columns(&self) -> Vec<ColumnFamilyDescriptor> {
-        let ours = Column::ALL.map(|column| ColumnFamilyDescriptor::new(column.name(), self.column(column)));
+        let ours = ColumnFamily::ALL.map(|column| ColumnFamilyDescriptor::new(column.name(), self.column(column)));
         let unused = ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, Options::default());
         ours.into_iter().chain([unused]).collect()
     }
 
     /// Options of one column, for its files in the database and in stages alike.
-    pub(super) fn column(&self, column: Column) -> Options {
+    pub(super) fn column(&self, column: ColumnFamily) -> Options {
         let mut options = Options::default();
         options.set_write_buffer_size(self.options.memory_bytes / 4);
         options.set_max_write_buffer_number(4);
@@ -124,7 +124,7 @@ impl Shape {
         options.set_level_zero_slowdown_writes_trigger(20);
         options.set_level_zero_stop_writes_trigger(36);
         options.set_compression_type(DBCompressionType::Lz4);
-        if column != Column::Changes {
+        if column != ColumnFamily::Changes {
             // The diary is trimmed before denser files would pay.
             options.set_bottommost_compression_type(DBCompressionType::Zstd);
         }
@@ -164,9 +164,9 @@ impl Shape {
 }
 
 /// Whether a column is asked for single keys; the others are walked.
-fn is_read_by_key(column: Column) -> bool {
+fn is_read_by_key(column: ColumnFamily) -> bool {
     match column {
-        Column::Data | Column::Meta | Column::Locks => true,
-        Column::Changes | Column::History => false,
+        ColumnFamily::Data | ColumnFamily::Meta | ColumnFamily::Locks => true,
+        ColumnFamily::Changes | ColumnFamily::History => false,
     }
 }

@@ -10,11 +10,11 @@
 //!
 //! **Deliberately absent.** The manifest itself: the caller keeps it, synced, in the journal.
 
-use super::{failure::engine_error, foreign::write_back, options::Shape};
+use super::{failure::engine_error, foreign::write_back, options::Tuning};
 use crate::{
     engine::{
-        Column, Stage, StageFile, StageManifest,
-        order::{Admitted, RowOrder},
+        ColumnFamily, IngestWriter, StageFile, StageManifest,
+        order::{RowOrder, RowPosition},
     },
     error::StorageError,
 };
@@ -31,7 +31,7 @@ use std::{
 const WRITE_BACK_BYTES: u64 = 2 << 20;
 
 /// Where the names lie that the database takes, within a stage.
-const LINKS: &str = "taken";
+const LINKS_DIRECTORY: &str = "taken";
 
 /// Read at a time when a checksum is computed.
 const READ_BYTES: usize = 256 * 1024;
@@ -54,7 +54,7 @@ impl StageDirectory {
     /// Makes the engine's directory and the one of its stages, durably.
     pub(super) fn open(directory: &Path) -> Result<Self, StorageError> {
         let path = directory.join("stage");
-        fs::create_dir_all(&path).map_err(|why| failed("create", &path, &why))?;
+        fs::create_dir_all(&path).map_err(|why| io_error("create", &path, &why))?;
         sync_directory(directory)?;
         if let Some(parent) = directory.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             sync_directory(parent)?;
@@ -64,8 +64,8 @@ impl StageDirectory {
 
     pub(super) fn list(&self) -> Result<Vec<u64>, StorageError> {
         let mut ids = Vec::new();
-        for entry in fs::read_dir(&self.path).map_err(|why| failed("list", &self.path, &why))? {
-            let entry = entry.map_err(|why| failed("list", &self.path, &why))?;
+        for entry in fs::read_dir(&self.path).map_err(|why| io_error("list", &self.path, &why))? {
+            let entry = entry.map_err(|why| io_error("list", &self.path, &why))?;
             // Whatever else lies here is not ours.
             ids.extend(entry.file_name().to_str().and_then(|name| name.parse::<u64>().ok()));
         }
@@ -74,19 +74,19 @@ impl StageDirectory {
     }
 
     pub(super) fn discard(&self, id: u64) -> Result<(), StorageError> {
-        let path = self.of(id);
+        let path = self.stage_path(id);
         // The last chunk of a snapshot that was given up may begin a file just now.
         match fs::remove_dir_all(&path).or_else(|_| fs::remove_dir_all(&path)) {
             Ok(()) => sync_directory(&self.path),
             Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(why) => Err(failed("remove", &path, &why)),
+            Err(why) => Err(io_error("remove", &path, &why)),
         }
     }
 
     /// Checks size and checksum of every file.
     pub(super) fn verify(&self, manifest: &StageManifest) -> Result<(), StorageError> {
         for (file, (_, path)) in manifest.files.iter().zip(self.paths(manifest)?) {
-            let (bytes, crc) = measure(&path)?;
+            let (bytes, crc) = size_and_crc(&path)?;
             if bytes != file.bytes {
                 return Err(corrupt(&path, format!("{bytes} bytes instead of {}", file.bytes)));
             }
@@ -98,8 +98,8 @@ impl StageDirectory {
     }
 
     /// Where the files of a manifest lie; all of them are there.
-    pub(super) fn paths(&self, manifest: &StageManifest) -> Result<Vec<(Column, PathBuf)>, StorageError> {
-        let directory = self.of(manifest.id);
+    pub(super) fn paths(&self, manifest: &StageManifest) -> Result<Vec<(ColumnFamily, PathBuf)>, StorageError> {
+        let directory = self.stage_path(manifest.id);
         let locate = |file: &StageFile| {
             let path = directory.join(&file.name);
             let mut parts = Path::new(&file.name).components();
@@ -110,38 +110,38 @@ impl StageDirectory {
             match fs::metadata(&path) {
                 Ok(_) => Ok((file.column, path)),
                 Err(why) if why.kind() == io::ErrorKind::NotFound => Err(corrupt(&path, "it is missing".to_owned())),
-                Err(why) => Err(failed("look", &path, &why)),
+                Err(why) => Err(io_error("look", &path, &why)),
             }
         };
         manifest.files.iter().map(locate).collect()
     }
 
     /// A further name for every file of a manifest, for the database to take.
-    pub(super) fn links(&self, manifest: &StageManifest) -> Result<Vec<(Column, PathBuf)>, StorageError> {
+    pub(super) fn links(&self, manifest: &StageManifest) -> Result<Vec<(ColumnFamily, PathBuf)>, StorageError> {
         let files = self.paths(manifest)?;
-        let directory = self.of(manifest.id).join(LINKS);
+        let directory = self.stage_path(manifest.id).join(LINKS_DIRECTORY);
         // An attempt that was interrupted left some.
         match fs::remove_dir_all(&directory) {
-            Err(why) if why.kind() != io::ErrorKind::NotFound => return Err(failed("remove", &directory, &why)),
-            _ => fs::create_dir(&directory).map_err(|why| failed("create", &directory, &why))?,
+            Err(why) if why.kind() != io::ErrorKind::NotFound => return Err(io_error("remove", &directory, &why)),
+            _ => fs::create_dir(&directory).map_err(|why| io_error("create", &directory, &why))?,
         }
-        let link = |(column, path): (Column, PathBuf)| {
+        let link = |(column, path): (ColumnFamily, PathBuf)| {
             let link = directory.join(path.file_name().unwrap_or_default());
             // Not every file system has second names.
             let linked = fs::hard_link(&path, &link).or_else(|_| fs::copy(&path, &link).map(drop));
-            linked.map_err(|why| failed("copy", &path, &why))?;
+            linked.map_err(|why| io_error("copy", &path, &why))?;
             Ok((column, link))
         };
         files.into_iter().map(link).collect()
     }
 
-    fn of(&self, id: u64) -> PathBuf {
+    fn stage_path(&self, id: u64) -> PathBuf {
         self.path.join(id.to_string())
     }
 }
 
 /// Writes one stage.
-pub(super) struct RocksStage {
+pub(super) struct RocksIngestWriter {
     directory: StageDirectory,
     path: PathBuf,
     options: Vec<Options>,
@@ -152,7 +152,7 @@ pub(super) struct RocksStage {
 }
 
 struct OpenFile {
-    column: Column,
+    column: ColumnFamily,
     name: String,
     writer: Writer,
     /// The same file, to have it written back.
@@ -160,29 +160,29 @@ struct OpenFile {
     written_back: u64,
 }
 
-impl RocksStage {
-    pub(super) fn begin(directory: &StageDirectory, shape: &Shape, id: u64) -> Result<Self, StorageError> {
+impl RocksIngestWriter {
+    pub(super) fn begin(directory: &StageDirectory, tuning: &Tuning, id: u64) -> Result<Self, StorageError> {
         directory.discard(id)?;
-        let path = directory.of(id);
-        fs::create_dir(&path).map_err(|why| failed("create", &path, &why))?;
+        let path = directory.stage_path(id);
+        fs::create_dir(&path).map_err(|why| io_error("create", &path, &why))?;
         sync_directory(&directory.path)?;
-        Ok(RocksStage {
+        Ok(RocksIngestWriter {
             directory: directory.clone(),
             path,
-            options: Column::ALL.map(|column| shape.column(column)).to_vec(),
-            file_bytes: shape.stage_file_bytes(),
+            options: ColumnFamily::ALL.map(|column| tuning.column(column)).to_vec(),
+            file_bytes: tuning.stage_file_bytes(),
             order: RowOrder::default(),
             open: None,
             manifest: StageManifest { id, files: Vec::new() },
         })
     }
 
-    fn open_file(&mut self, column: Column) -> Result<OpenFile, StorageError> {
+    fn open_file(&mut self, column: ColumnFamily) -> Result<OpenFile, StorageError> {
         let name = format!("{:03}.sst", self.manifest.files.len());
         let writer = Writer::new(self.options[column.slot()].clone(), |options| SstFileWriter::create(options));
         let path = self.path.join(&name);
         writer.borrow_dependent().open(&path).map_err(|error| engine_error("stage", &error))?;
-        let file = File::open(&path).map_err(|why| failed("open", &path, &why))?;
+        let file = File::open(&path).map_err(|why| io_error("open", &path, &why))?;
         Ok(OpenFile { column, name, writer, file, written_back: 0 })
     }
 
@@ -191,18 +191,18 @@ impl RocksStage {
         let Some(OpenFile { column, name, mut writer, .. }) = self.open.take() else { return Ok(()) };
         let finished = writer.with_dependent_mut(|_, writer| writer.finish());
         finished.map_err(|error| engine_error("stage", &error))?;
-        let (bytes, crc) = measure(&self.path.join(&name))?;
+        let (bytes, crc) = size_and_crc(&self.path.join(&name))?;
         self.manifest.files.push(StageFile { column, name, bytes, crc });
         Ok(())
     }
 }
 
-impl Stage for RocksStage {
-    fn put(&mut self, column: Column, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
-        let admitted = self.order.admit(column, key)?;
+impl IngestWriter for RocksIngestWriter {
+    fn put(&mut self, column: ColumnFamily, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
+        let position = self.order.check_next(column, key)?;
         let is_full =
             self.open.as_ref().is_some_and(|open| open.writer.borrow_dependent().file_size() >= self.file_bytes);
-        if admitted == Admitted::FirstOfColumn || is_full {
+        if position == RowPosition::FirstOfColumn || is_full {
             self.complete_file()?;
         }
         let mut open = match self.open.take() {
@@ -229,13 +229,13 @@ impl Stage for RocksStage {
 }
 
 /// Size and checksum of a file.
-fn measure(path: &Path) -> Result<(u64, u32), StorageError> {
-    let mut file = File::open(path).map_err(|why| failed("open", path, &why))?;
+fn size_and_crc(path: &Path) -> Result<(u64, u32), StorageError> {
+    let mut file = File::open(path).map_err(|why| io_error("open", path, &why))?;
     let mut hasher = crc32fast::Hasher::new();
     let mut buffer = vec![0; READ_BYTES];
     let mut bytes = 0;
     loop {
-        match file.read(&mut buffer).map_err(|why| failed("read", path, &why))? {
+        match file.read(&mut buffer).map_err(|why| io_error("read", path, &why))? {
             0 => return Ok((bytes, hasher.finalize())),
             read => {
                 hasher.update(&buffer[..read]);
@@ -247,10 +247,10 @@ fn measure(path: &Path) -> Result<(u64, u32), StorageError> {
 
 fn sync_directory(path: &Path) -> Result<(), StorageError> {
     let synced = File::open(path).and_then(|directory| directory.sync_all());
-    synced.map_err(|why| failed("sync", path, &why))
+    synced.map_err(|why| io_error("sync", path, &why))
 }
 
-fn failed(operation: &'static str, path: &Path, why: &io::Error) -> StorageError {
+fn io_error(operation: &'static str, path: &Path, why: &io::Error) -> StorageError {
     StorageError::io(operation, path.display().to_string(), why)
 }
 

@@ -11,7 +11,7 @@
 
 use super::{Database, failure::engine_error};
 use crate::{
-    engine::{Column, Cursor, Direction, KeyRange, View},
+    engine::{ColumnFamily, Cursor, Direction, KeyRange, View},
     error::StorageError,
 };
 use bytes::Bytes;
@@ -22,7 +22,7 @@ use std::sync::Arc;
 type RawIterator<'view> = DBRawIteratorWithThreadMode<'view, DB>;
 
 self_cell!(
-    struct Pinned {
+    struct OwnedSnapshot {
         owner: Arc<Database>,
         #[covariant]
         dependent: Snapshot,
@@ -30,8 +30,8 @@ self_cell!(
 );
 
 self_cell!(
-    struct Walk {
-        owner: Arc<Pinned>,
+    struct OwnedIterator {
+        owner: Arc<OwnedSnapshot>,
         #[covariant]
         dependent: RawIterator,
     }
@@ -39,27 +39,27 @@ self_cell!(
 
 /// A snapshot of the database.
 pub(super) struct RocksView {
-    pinned: Arc<Pinned>,
+    snapshot: Arc<OwnedSnapshot>,
 }
 
 impl RocksView {
-    pub(super) fn of(database: Arc<Database>) -> Self {
-        RocksView { pinned: Arc::new(Pinned::new(database, |database| database.db().snapshot())) }
+    pub(super) fn new(database: Arc<Database>) -> Self {
+        RocksView { snapshot: Arc::new(OwnedSnapshot::new(database, |database| database.db().snapshot())) }
     }
 }
 
 impl View for RocksView {
-    fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let handle = self.pinned.borrow_owner().handle(column);
-        let value = self.pinned.borrow_dependent().get_pinned_cf(handle, key);
+    fn get(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let handle = self.snapshot.borrow_owner().handle(column);
+        let value = self.snapshot.borrow_dependent().get_pinned_cf(handle, key);
         let value = value.map_err(|error| engine_error("read", &error))?;
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    fn cursor(&self, column: Column, range: KeyRange, direction: Direction) -> Box<dyn Cursor> {
+    fn cursor(&self, column: ColumnFamily, range: KeyRange, direction: Direction) -> Box<dyn Cursor> {
         if range.is_empty() {
             // RocksDB does not accept bounds that cross.
-            return Box::new(RocksCursor { walk: None, direction });
+            return Box::new(RocksCursor { iter: None, direction });
         }
         let mut options = ReadOptions::default();
         // A walk comes once: its blocks must not push out what is read by key.
@@ -68,29 +68,29 @@ impl View for RocksView {
         if let Some(end) = range.end {
             options.set_iterate_upper_bound(end);
         }
-        let mut walk = Walk::new(Arc::clone(&self.pinned), |pinned| {
-            pinned.borrow_dependent().raw_iterator_cf_opt(pinned.borrow_owner().handle(column), options)
+        let mut iter = OwnedIterator::new(Arc::clone(&self.snapshot), |snapshot| {
+            snapshot.borrow_dependent().raw_iterator_cf_opt(snapshot.borrow_owner().handle(column), options)
         });
-        walk.with_dependent_mut(|_, iterator| match direction {
+        iter.with_dependent_mut(|_, iterator| match direction {
             Direction::Forward => iterator.seek_to_first(),
             Direction::Reverse => iterator.seek_to_last(),
         });
-        Box::new(RocksCursor { walk: Some(walk), direction })
+        Box::new(RocksCursor { iter: Some(iter), direction })
     }
 }
 
 /// Walks one range of a snapshot.
 struct RocksCursor {
     /// `None` after the end, so that a finished cursor holds nothing.
-    walk: Option<Walk>,
+    iter: Option<OwnedIterator>,
     direction: Direction,
 }
 
 impl Cursor for RocksCursor {
     fn next(&mut self) -> Result<Option<(Bytes, Bytes)>, StorageError> {
-        let Some(walk) = &mut self.walk else { return Ok(None) };
+        let Some(iter) = &mut self.iter else { return Ok(None) };
         let direction = self.direction;
-        let step = walk.with_dependent_mut(|_, iterator| {
+        let step = iter.with_dependent_mut(|_, iterator| {
             let Some((key, value)) = iterator.item() else { return iterator.status().map(|()| None) };
             let row = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
             match direction {
@@ -101,7 +101,7 @@ impl Cursor for RocksCursor {
         });
         let row = step.map_err(|error| engine_error("scan", &error))?;
         if row.is_none() {
-            self.walk = None;
+            self.iter = None;
         }
         Ok(row)
     }

@@ -3,20 +3,20 @@
 //!
 //! **Invariant.** Every byte string is a script, so a property test may shrink it freely.
 
-use super::Lab;
-use crate::engine::{Batch, Cached, Column, Direction, Engine, KeyRange, View};
+use super::Fixture;
+use crate::engine::{Batch, Cached, ColumnFamily, Direction, Engine, KeyRange, View};
 use bytes::Bytes;
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 /// Columns the scripts use: enough to see a flush that is not atomic.
-const COLUMNS: [Column; 3] = [Column::Data, Column::Changes, Column::Meta];
+const COLUMNS: [ColumnFamily; 3] = [ColumnFamily::Data, ColumnFamily::Changes, ColumnFamily::Meta];
 
-type Rows = BTreeMap<(Column, Vec<u8>), Vec<u8>>;
+type Rows = BTreeMap<(ColumnFamily, Vec<u8>), Vec<u8>>;
 
 /// What the engine should hold.
 #[derive(Default)]
 struct Model {
-    now: Rows,
+    live: Rows,
     flushed: Rows,
 }
 
@@ -33,7 +33,7 @@ impl Script<'_> {
         *first
     }
 
-    fn column(&mut self) -> Column {
+    fn column(&mut self) -> ColumnFamily {
         COLUMNS[usize::from(self.byte()) % COLUMNS.len()]
     }
 
@@ -55,42 +55,42 @@ impl Script<'_> {
 ///
 /// # Panics
 /// At the first answer that differs from the model's.
-pub fn run_script(bytes: &[u8], lab: &mut dyn Lab) {
+pub fn run_script(bytes: &[u8], fixture: &mut dyn Fixture) {
     let mut script = Script { rest: bytes, written: 0 };
     let mut model = Model::default();
     let mut view: Option<(Arc<dyn View>, Rows)> = None;
     while !script.rest.is_empty() {
         match script.byte() % 16 {
-            0..=8 => write(&mut script, lab.engine(), &mut model.now),
+            0..=8 => write(&mut script, fixture.engine(), &mut model.live),
             9 | 10 => {
-                lab.engine().flush().unwrap();
-                model.flushed = model.now.clone();
+                fixture.engine().flush().unwrap();
+                model.flushed = model.live.clone();
             }
             11 => {
                 view = None;
-                lab.lose_power();
-                model.now = model.flushed.clone();
+                fixture.lose_power();
+                model.live = model.flushed.clone();
             }
             12 => {
                 view = None;
-                lab.reopen();
-                model.now = model.flushed.clone();
+                fixture.reopen();
+                model.live = model.flushed.clone();
             }
-            13 => view = Some((lab.engine().view(), model.now.clone())),
+            13 => view = Some((fixture.engine().view(), model.live.clone())),
             14 => {
-                take_in(&mut script, lab.engine(), &mut model.now);
-                model.flushed = model.now.clone();
+                ingest(&mut script, fixture.engine(), &mut model.live);
+                model.flushed = model.live.clone();
             }
-            _ => look_up(&mut script, lab.engine(), &model),
+            _ => look_up(&mut script, fixture.engine(), &model),
         }
-        compare_view(&lab.engine().view(), &model.now, &mut script);
+        compare_view(&fixture.engine().view(), &model.live, &mut script);
         if let Some((view, rows)) = &view {
             compare_view(view, rows, &mut script);
         }
     }
 }
 
-fn write(script: &mut Script<'_>, engine: &dyn Engine, now: &mut Rows) {
+fn write(script: &mut Script<'_>, engine: &dyn Engine, live: &mut Rows) {
     let mut batch = Batch::new();
     for _ in 0..=script.byte() % 4 {
         let (column, key) = (script.column(), script.key());
@@ -98,21 +98,21 @@ fn write(script: &mut Script<'_>, engine: &dyn Engine, now: &mut Rows) {
             0 | 1 => {
                 let value = script.value();
                 batch.put(column, key.clone(), value.clone());
-                now.insert((column, key), value);
+                live.insert((column, key), value);
             }
             2 => {
                 batch.delete(column, key.clone());
-                now.remove(&(column, key));
+                live.remove(&(column, key));
             }
             _ => {
                 let end = script.key();
                 batch.delete_range(column, key.clone(), end.clone());
-                now.retain(|(of, held), _| *of != column || !(key <= *held && *held < end));
+                live.retain(|(of, row_key), _| *of != column || !(key <= *row_key && *row_key < end));
             }
         }
-        for (column, key) in now.keys().take(4) {
-            let expected = now[&(*column, key.clone())].as_slice();
-            let read_through = batch.get(*column, key).map(|said| said.cloned());
+        for (column, key) in live.keys().take(4) {
+            let expected = live[&(*column, key.clone())].as_slice();
+            let read_through = batch.get(*column, key).map(|edit| edit.cloned());
             let seen = read_through.unwrap_or_else(|| engine.get(*column, key).unwrap());
             assert_eq!(seen.as_deref(), Some(expected), "read through the batch");
         }
@@ -120,7 +120,7 @@ fn write(script: &mut Script<'_>, engine: &dyn Engine, now: &mut Rows) {
     engine.write(&batch).unwrap();
 }
 
-fn take_in(script: &mut Script<'_>, engine: &dyn Engine, now: &mut Rows) {
+fn ingest(script: &mut Script<'_>, engine: &dyn Engine, live: &mut Rows) {
     let mut rows = Rows::new();
     for _ in 0..script.byte() % 6 {
         let (column, key) = (script.column(), script.key());
@@ -133,14 +133,14 @@ fn take_in(script: &mut Script<'_>, engine: &dyn Engine, now: &mut Rows) {
     let manifest = stage.finish().unwrap();
     engine.verify_stage(&manifest).unwrap();
     engine.ingest(&manifest).unwrap();
-    now.extend(rows);
+    live.extend(rows);
 }
 
 fn look_up(script: &mut Script<'_>, engine: &dyn Engine, model: &Model) {
     for _ in 0..4 {
-        let place = (script.column(), script.key());
-        let (now, flushed) = (model.now.get(&place), model.flushed.get(&place));
-        let (column, key) = (place.0, place.1.as_slice());
+        let row_key = (script.column(), script.key());
+        let (live, flushed) = (model.live.get(&row_key), model.flushed.get(&row_key));
+        let (column, key) = (row_key.0, row_key.1.as_slice());
         let several = [key, &key[..key.len().div_ceil(2)], key];
         let found = engine.read_rows_cached(&several, &Default::default()).unwrap();
         assert_eq!(found.len(), several.len());
@@ -148,15 +148,15 @@ fn look_up(script: &mut Script<'_>, engine: &dyn Engine, model: &Model) {
             if let Cached::Known(value) = found {
                 assert_eq!(
                     value.as_deref(),
-                    model.now.get(&(Column::Data, key.to_vec())).map(Vec::as_slice),
+                    model.live.get(&(ColumnFamily::Data, key.to_vec())).map(Vec::as_slice),
                     "together"
                 );
             }
         }
-        assert_eq!(engine.get(column, key).unwrap().as_deref(), now.map(Vec::as_slice));
+        assert_eq!(engine.get(column, key).unwrap().as_deref(), live.map(Vec::as_slice));
         assert_eq!(engine.get_persisted(column, key).unwrap().as_deref(), flushed.map(Vec::as_slice), "persisted");
         match engine.get_cached(column, key).unwrap() {
-            Cached::Known(value) => assert_eq!(value.as_deref(), now.map(Vec::as_slice), "cached"),
+            Cached::Known(value) => assert_eq!(value.as_deref(), live.map(Vec::as_slice), "cached"),
             Cached::WouldBlock => {}
         }
     }
@@ -168,12 +168,12 @@ fn compare_view(view: &Arc<dyn View>, rows: &Rows, script: &mut Script<'_>) {
     for range in ranges {
         for direction in [Direction::Forward, Direction::Reverse] {
             let mut cursor = view.cursor(column, range.clone(), direction);
-            let mut walked: Vec<(Bytes, Bytes)> = Vec::new();
+            let mut scanned: Vec<(Bytes, Bytes)> = Vec::new();
             while let Some(row) = cursor.next().unwrap() {
-                walked.push(row);
+                scanned.push(row);
             }
             if direction == Direction::Reverse {
-                walked.reverse();
+                scanned.reverse();
             }
             let of_column = rows.range((Bound::Included((column, Vec::new())), Bound::Unbounded));
             let expected = of_column.take_while(|((of, _), _)| *of == column);
@@ -181,7 +181,7 @@ fn compare_view(view: &Arc<dyn View>, rows: &Rows, script: &mut Script<'_>) {
                 .filter(|((_, key), _)| range.contains(key))
                 .map(|((_, key), value)| (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))
                 .collect();
-            assert_eq!(walked, expected, "{direction:?} over {range:?} of {}", column.name());
+            assert_eq!(scanned, expected, "{direction:?} over {range:?} of {}", column.name());
         }
     }
     let key = script.key();

@@ -1,138 +1,138 @@
 //! Promises about stages: sorted files that are taken in as a whole.
 
-use super::{Damage, Lab, get, keys, puts, stage};
+use super::{Damage, Fixture, get, keys, puts, stage};
 use crate::{
-    engine::{Batch, Column, Direction, KeyRange, StageManifest},
+    engine::{Batch, ColumnFamily, Direction, KeyRange, StageManifest},
     error::StorageError,
 };
 
-const ROWS: &[(Column, &str, &str)] =
-    &[(Column::Data, "a", "staged"), (Column::Data, "c", "staged"), (Column::Meta, "m", "staged")];
+const ROWS: &[(ColumnFamily, &str, &str)] =
+    &[(ColumnFamily::Data, "a", "staged"), (ColumnFamily::Data, "c", "staged"), (ColumnFamily::Meta, "m", "staged")];
 
-fn data(lab: &dyn Lab) -> String {
-    keys(&lab.engine().view(), KeyRange::all(), Direction::Forward)
+fn data(fixture: &dyn Fixture) -> String {
+    keys(&fixture.engine().view(), KeyRange::all(), Direction::Forward)
 }
 
-pub(super) fn a_stage_is_taken_in_durably(lab: &mut dyn Lab) {
-    let manifest = stage(lab.engine(), 7, ROWS).unwrap();
+pub(super) fn ingest_is_durable(fixture: &mut dyn Fixture) {
+    let manifest = stage(fixture.engine(), 7, ROWS).unwrap();
     assert_eq!(manifest.id, 7);
-    let columns: Vec<Column> = manifest.files.iter().map(|file| file.column).collect();
-    assert_eq!(columns, [Column::Data, Column::Meta], "one file a column");
-    assert_eq!(data(lab), "", "nothing is visible before");
-    lab.engine().verify_stage(&manifest).unwrap();
-    lab.engine().ingest(&manifest).unwrap();
-    for life in 0..3 {
-        assert_eq!(data(lab), "a c", "life {life}");
-        assert_eq!(get(lab.engine(), Column::Meta, "m").as_deref(), Some("staged"));
-        lab.engine().verify_stage(&manifest).unwrap();
-        if life == 0 { lab.lose_power() } else { lab.reopen() }
+    let columns: Vec<ColumnFamily> = manifest.files.iter().map(|file| file.column).collect();
+    assert_eq!(columns, [ColumnFamily::Data, ColumnFamily::Meta], "one file a column");
+    assert_eq!(data(fixture), "", "nothing is visible before");
+    fixture.engine().verify_stage(&manifest).unwrap();
+    fixture.engine().ingest(&manifest).unwrap();
+    for boot in 0..3 {
+        assert_eq!(data(fixture), "a c", "life {boot}");
+        assert_eq!(get(fixture.engine(), ColumnFamily::Meta, "m").as_deref(), Some("staged"));
+        fixture.engine().verify_stage(&manifest).unwrap();
+        if boot == 0 { fixture.lose_power() } else { fixture.reopen() }
     }
 }
 
-pub(super) fn taking_in_makes_earlier_writes_durable(lab: &mut dyn Lab) {
-    let manifest = stage(lab.engine(), 1, ROWS).unwrap();
+pub(super) fn ingest_makes_earlier_writes_durable(fixture: &mut dyn Fixture) {
+    let manifest = stage(fixture.engine(), 1, ROWS).unwrap();
     // Nothing that overlaps the staged rows: an engine that flushes only what it must would leave these behind.
-    let mut batch = puts(Column::Data, &[("x", "1")]);
-    batch.put(Column::Changes, "before", "1");
-    lab.engine().write(&batch).unwrap();
-    lab.engine().ingest(&manifest).unwrap();
+    let mut batch = puts(ColumnFamily::Data, &[("x", "1")]);
+    batch.put(ColumnFamily::Changes, "before", "1");
+    fixture.engine().write(&batch).unwrap();
+    fixture.engine().ingest(&manifest).unwrap();
     assert_eq!(
-        lab.engine().get_persisted(Column::Changes, b"before").unwrap().as_deref(),
+        fixture.engine().get_persisted(ColumnFamily::Changes, b"before").unwrap().as_deref(),
         Some(b"1".as_slice()),
         "a staged row must not be durable where an earlier write is not"
     );
-    lab.lose_power();
-    assert_eq!(data(lab), "a c x");
+    fixture.lose_power();
+    assert_eq!(data(fixture), "a c x");
 }
 
-pub(super) fn rows_of_a_stage_win_over_older_rows(lab: &mut dyn Lab) {
-    lab.engine().write(&puts(Column::Data, &[("a", "flushed"), ("b", "flushed")])).unwrap();
-    lab.engine().flush().unwrap();
-    lab.engine().write(&puts(Column::Data, &[("c", "unflushed")])).unwrap();
-    let manifest = stage(lab.engine(), 1, ROWS).unwrap();
-    lab.engine().ingest(&manifest).unwrap();
-    assert_eq!(get(lab.engine(), Column::Data, "a").as_deref(), Some("staged"));
-    assert_eq!(get(lab.engine(), Column::Data, "b").as_deref(), Some("flushed"));
-    assert_eq!(get(lab.engine(), Column::Data, "c").as_deref(), Some("staged"));
-    lab.engine().write(&puts(Column::Data, &[("a", "later")])).unwrap();
-    assert_eq!(get(lab.engine(), Column::Data, "a").as_deref(), Some("later"));
+pub(super) fn rows_of_a_stage_win_over_older_rows(fixture: &mut dyn Fixture) {
+    fixture.engine().write(&puts(ColumnFamily::Data, &[("a", "flushed"), ("b", "flushed")])).unwrap();
+    fixture.engine().flush().unwrap();
+    fixture.engine().write(&puts(ColumnFamily::Data, &[("c", "unflushed")])).unwrap();
+    let manifest = stage(fixture.engine(), 1, ROWS).unwrap();
+    fixture.engine().ingest(&manifest).unwrap();
+    assert_eq!(get(fixture.engine(), ColumnFamily::Data, "a").as_deref(), Some("staged"));
+    assert_eq!(get(fixture.engine(), ColumnFamily::Data, "b").as_deref(), Some("flushed"));
+    assert_eq!(get(fixture.engine(), ColumnFamily::Data, "c").as_deref(), Some("staged"));
+    fixture.engine().write(&puts(ColumnFamily::Data, &[("a", "later")])).unwrap();
+    assert_eq!(get(fixture.engine(), ColumnFamily::Data, "a").as_deref(), Some("later"));
 }
 
-pub(super) fn a_stage_replaces_a_removed_range(lab: &mut dyn Lab) {
-    lab.engine().write(&puts(Column::Data, &[("a", "old"), ("b", "old"), ("z", "other shard")])).unwrap();
-    lab.engine().flush().unwrap();
-    let manifest = stage(lab.engine(), 1, ROWS).unwrap();
+pub(super) fn a_stage_replaces_a_removed_range(fixture: &mut dyn Fixture) {
+    fixture.engine().write(&puts(ColumnFamily::Data, &[("a", "old"), ("b", "old"), ("z", "other shard")])).unwrap();
+    fixture.engine().flush().unwrap();
+    let manifest = stage(fixture.engine(), 1, ROWS).unwrap();
     let mut batch = Batch::new();
-    batch.delete_range(Column::Data, "a", "y");
-    lab.engine().write(&batch).unwrap();
-    lab.engine().ingest(&manifest).unwrap();
+    batch.delete_range(ColumnFamily::Data, "a", "y");
+    fixture.engine().write(&batch).unwrap();
+    fixture.engine().ingest(&manifest).unwrap();
     for _ in 0..2 {
-        assert_eq!(data(lab), "a c z");
-        assert_eq!(get(lab.engine(), Column::Data, "a").as_deref(), Some("staged"));
-        assert_eq!(get(lab.engine(), Column::Data, "b"), None);
-        lab.lose_power();
+        assert_eq!(data(fixture), "a c z");
+        assert_eq!(get(fixture.engine(), ColumnFamily::Data, "a").as_deref(), Some("staged"));
+        assert_eq!(get(fixture.engine(), ColumnFamily::Data, "b"), None);
+        fixture.lose_power();
     }
 }
 
-pub(super) fn taking_in_twice_is_harmless(lab: &mut dyn Lab) {
-    let manifest = stage(lab.engine(), 1, ROWS).unwrap();
+pub(super) fn ingest_is_idempotent(fixture: &mut dyn Fixture) {
+    let manifest = stage(fixture.engine(), 1, ROWS).unwrap();
     for _ in 0..3 {
-        lab.engine().ingest(&manifest).unwrap();
-        lab.engine().verify_stage(&manifest).unwrap();
-        assert_eq!(data(lab), "a c");
+        fixture.engine().ingest(&manifest).unwrap();
+        fixture.engine().verify_stage(&manifest).unwrap();
+        assert_eq!(data(fixture), "a c");
     }
     let mut batch = Batch::new();
-    batch.delete(Column::Data, "a");
-    lab.engine().write(&batch).unwrap();
-    lab.engine().flush().unwrap();
-    lab.lose_power();
-    assert_eq!(data(lab), "c", "no copy of a row comes back");
+    batch.delete(ColumnFamily::Data, "a");
+    fixture.engine().write(&batch).unwrap();
+    fixture.engine().flush().unwrap();
+    fixture.lose_power();
+    assert_eq!(data(fixture), "c", "no copy of a row comes back");
 }
 
-pub(super) fn taking_in_is_repeated_after_a_crash(lab: &mut dyn Lab) {
-    lab.engine().write(&puts(Column::Data, &[("b", "old")])).unwrap();
-    lab.engine().flush().unwrap();
-    let manifest = stage(lab.engine(), 1, ROWS).unwrap();
-    lab.lose_power();
-    assert_eq!(data(lab), "b");
+pub(super) fn ingest_can_be_repeated_after_a_crash(fixture: &mut dyn Fixture) {
+    fixture.engine().write(&puts(ColumnFamily::Data, &[("b", "old")])).unwrap();
+    fixture.engine().flush().unwrap();
+    let manifest = stage(fixture.engine(), 1, ROWS).unwrap();
+    fixture.lose_power();
+    assert_eq!(data(fixture), "b");
     for _ in 0..2 {
-        lab.engine().verify_stage(&manifest).unwrap();
+        fixture.engine().verify_stage(&manifest).unwrap();
         let mut batch = Batch::new();
-        batch.delete_range(Column::Data, "a", "z");
-        lab.engine().write(&batch).unwrap();
-        lab.engine().ingest(&manifest).unwrap();
-        lab.lose_power();
-        assert_eq!(data(lab), "a c");
+        batch.delete_range(ColumnFamily::Data, "a", "z");
+        fixture.engine().write(&batch).unwrap();
+        fixture.engine().ingest(&manifest).unwrap();
+        fixture.lose_power();
+        assert_eq!(data(fixture), "a c");
     }
 }
 
-pub(super) fn views_do_not_see_what_is_taken_in_later(lab: &mut dyn Lab) {
-    lab.engine().write(&puts(Column::Data, &[("a", "before")])).unwrap();
-    let manifest = stage(lab.engine(), 1, ROWS).unwrap();
-    let view = lab.engine().view();
-    lab.engine().ingest(&manifest).unwrap();
+pub(super) fn views_ignore_later_ingests(fixture: &mut dyn Fixture) {
+    fixture.engine().write(&puts(ColumnFamily::Data, &[("a", "before")])).unwrap();
+    let manifest = stage(fixture.engine(), 1, ROWS).unwrap();
+    let view = fixture.engine().view();
+    fixture.engine().ingest(&manifest).unwrap();
     assert_eq!(keys(&view, KeyRange::all(), Direction::Forward), "a");
-    assert_eq!(view.get(Column::Data, b"a").unwrap().as_deref(), Some(b"before".as_slice()));
-    assert_eq!(data(lab), "a c");
+    assert_eq!(view.get(ColumnFamily::Data, b"a").unwrap().as_deref(), Some(b"before".as_slice()));
+    assert_eq!(data(fixture), "a c");
     // A column where nothing lies in the way, so that the engine has no other reason to date the rows.
-    let manifest = stage(lab.engine(), 2, &[(Column::Changes, "a", "staged")]).unwrap();
-    let view = lab.engine().view();
-    lab.engine().ingest(&manifest).unwrap();
-    assert_eq!(view.get(Column::Changes, b"a").unwrap(), None);
-    assert_eq!(get(lab.engine(), Column::Changes, "a").as_deref(), Some("staged"));
+    let manifest = stage(fixture.engine(), 2, &[(ColumnFamily::Changes, "a", "staged")]).unwrap();
+    let view = fixture.engine().view();
+    fixture.engine().ingest(&manifest).unwrap();
+    assert_eq!(view.get(ColumnFamily::Changes, b"a").unwrap(), None);
+    assert_eq!(get(fixture.engine(), ColumnFamily::Changes, "a").as_deref(), Some("staged"));
 }
 
-pub(super) fn an_empty_stage_is_a_stage(lab: &mut dyn Lab) {
-    let manifest = stage(lab.engine(), 3, &[]).unwrap();
+pub(super) fn empty_stage_can_be_ingested(fixture: &mut dyn Fixture) {
+    let manifest = stage(fixture.engine(), 3, &[]).unwrap();
     assert_eq!(manifest, StageManifest { id: 3, files: Vec::new() });
-    lab.engine().verify_stage(&manifest).unwrap();
-    lab.engine().ingest(&manifest).unwrap();
-    assert_eq!(lab.engine().stages().unwrap(), [3]);
-    assert_eq!(data(lab), "");
+    fixture.engine().verify_stage(&manifest).unwrap();
+    fixture.engine().ingest(&manifest).unwrap();
+    assert_eq!(fixture.engine().stages().unwrap(), [3]);
+    assert_eq!(data(fixture), "");
 }
 
-pub(super) fn large_stages_have_several_files(lab: &mut dyn Lab) {
-    let mut writer = lab.engine().stage(1).unwrap();
+pub(super) fn large_stages_have_several_files(fixture: &mut dyn Fixture) {
+    let mut writer = fixture.engine().stage(1).unwrap();
     let mut noise = 1u64;
     for number in 0..2_000u32 {
         // Bytes that do not compress, so that the files grow.
@@ -142,15 +142,15 @@ pub(super) fn large_stages_have_several_files(lab: &mut dyn Lab) {
         })
         .take(1024)
         .collect();
-        writer.put(Column::Data, &number.to_be_bytes(), &value).unwrap();
+        writer.put(ColumnFamily::Data, &number.to_be_bytes(), &value).unwrap();
     }
     let manifest = writer.finish().unwrap();
     assert!(manifest.files.len() > 1, "{} file", manifest.files.len());
-    lab.engine().verify_stage(&manifest).unwrap();
-    lab.engine().ingest(&manifest).unwrap();
-    lab.lose_power();
-    let view = lab.engine().view();
-    let mut cursor = view.cursor(Column::Data, KeyRange::all(), Direction::Forward);
+    fixture.engine().verify_stage(&manifest).unwrap();
+    fixture.engine().ingest(&manifest).unwrap();
+    fixture.lose_power();
+    let view = fixture.engine().view();
+    let mut cursor = view.cursor(ColumnFamily::Data, KeyRange::all(), Direction::Forward);
     for number in 0..2_000u32 {
         let (key, value) = cursor.next().unwrap().expect("all rows are there");
         assert_eq!((key.as_ref(), value.len()), (number.to_be_bytes().as_slice(), 1024));
@@ -158,7 +158,7 @@ pub(super) fn large_stages_have_several_files(lab: &mut dyn Lab) {
     assert_eq!(cursor.next().unwrap(), None);
 }
 
-pub(super) fn a_damaged_stage_does_not_verify(lab: &mut dyn Lab) {
+pub(super) fn a_damaged_stage_does_not_verify(fixture: &mut dyn Fixture) {
     let damages: [Damage<'_>; 4] = [
         &|bytes| bytes[0] ^= 1,
         &|bytes| *bytes.last_mut().expect("a file is never empty") ^= 0x80,
@@ -166,68 +166,68 @@ pub(super) fn a_damaged_stage_does_not_verify(lab: &mut dyn Lab) {
         &|bytes| bytes.push(0),
     ];
     for damage in damages {
-        let manifest = stage(lab.engine(), 1, ROWS).unwrap();
-        lab.engine().verify_stage(&manifest).unwrap();
-        lab.damage_stage_file(1, &manifest.files[1].name, damage);
-        let error = lab.engine().verify_stage(&manifest).unwrap_err();
+        let manifest = stage(fixture.engine(), 1, ROWS).unwrap();
+        fixture.engine().verify_stage(&manifest).unwrap();
+        fixture.damage_stage_file(1, &manifest.files[1].name, damage);
+        let error = fixture.engine().verify_stage(&manifest).unwrap_err();
         let StorageError::Corrupt { file, .. } = &error else { panic!("not called corrupt: {error}") };
         assert!(file.contains(&manifest.files[1].name), "{error}");
     }
-    let manifest = stage(lab.engine(), 1, ROWS).unwrap();
-    lab.remove_stage_file(1, &manifest.files[0].name);
-    assert!(matches!(lab.engine().verify_stage(&manifest), Err(StorageError::Corrupt { .. })));
-    lab.engine().ingest(&manifest).unwrap_err();
-    assert_eq!(lab.engine().background_error(), None, "a stage that is missing is not a broken disk");
-    lab.engine().discard_stage(1).unwrap();
-    assert!(matches!(lab.engine().verify_stage(&manifest), Err(StorageError::Corrupt { .. })));
-    assert_eq!(data(lab), "");
+    let manifest = stage(fixture.engine(), 1, ROWS).unwrap();
+    fixture.remove_stage_file(1, &manifest.files[0].name);
+    assert!(matches!(fixture.engine().verify_stage(&manifest), Err(StorageError::Corrupt { .. })));
+    fixture.engine().ingest(&manifest).unwrap_err();
+    assert_eq!(fixture.engine().background_error(), None, "a stage that is missing is not a broken disk");
+    fixture.engine().discard_stage(1).unwrap();
+    assert!(matches!(fixture.engine().verify_stage(&manifest), Err(StorageError::Corrupt { .. })));
+    assert_eq!(data(fixture), "");
 }
 
-pub(super) fn a_name_that_leads_out_of_the_stage_is_refused(lab: &mut dyn Lab) {
-    let genuine = stage(lab.engine(), 1, ROWS).unwrap();
+pub(super) fn file_name_outside_the_stage_is_rejected(fixture: &mut dyn Fixture) {
+    let genuine = stage(fixture.engine(), 1, ROWS).unwrap();
     for name in ["../1/000.sst", "/etc/hostname", "..", ""] {
         let mut manifest = genuine.clone();
         manifest.files[0].name = name.to_owned();
-        assert!(matches!(lab.engine().verify_stage(&manifest), Err(StorageError::Corrupt { .. })), "{name:?}");
-        lab.engine().ingest(&manifest).unwrap_err();
+        assert!(matches!(fixture.engine().verify_stage(&manifest), Err(StorageError::Corrupt { .. })), "{name:?}");
+        fixture.engine().ingest(&manifest).unwrap_err();
     }
 }
 
-pub(super) fn rows_out_of_order_are_refused(lab: &mut dyn Lab) {
-    let engine = lab.engine();
-    let sequences: [&[(Column, &str, &str)]; 3] = [
-        &[(Column::Data, "b", ""), (Column::Data, "a", "")],
-        &[(Column::Data, "a", ""), (Column::Data, "a", "")],
-        &[(Column::Data, "a", ""), (Column::Meta, "a", ""), (Column::Data, "b", "")],
+pub(super) fn rows_out_of_order_are_refused(fixture: &mut dyn Fixture) {
+    let engine = fixture.engine();
+    let sequences: [&[(ColumnFamily, &str, &str)]; 3] = [
+        &[(ColumnFamily::Data, "b", ""), (ColumnFamily::Data, "a", "")],
+        &[(ColumnFamily::Data, "a", ""), (ColumnFamily::Data, "a", "")],
+        &[(ColumnFamily::Data, "a", ""), (ColumnFamily::Meta, "a", ""), (ColumnFamily::Data, "b", "")],
     ];
     for rows in sequences {
         assert!(matches!(stage(engine, 1, rows), Err(StorageError::Engine(_))), "{rows:?}");
     }
     // Columns come in any order, once each.
-    stage(engine, 1, &[(Column::Meta, "b", ""), (Column::Data, "a", "")]).unwrap();
+    stage(engine, 1, &[(ColumnFamily::Meta, "b", ""), (ColumnFamily::Data, "a", "")]).unwrap();
 }
 
-pub(super) fn stages_are_listed_and_discarded(lab: &mut dyn Lab) {
-    assert_eq!(lab.engine().stages().unwrap(), Vec::<u64>::new());
-    stage(lab.engine(), 5, ROWS).unwrap();
-    stage(lab.engine(), u64::MAX, ROWS).unwrap();
+pub(super) fn stages_are_listed_and_discarded(fixture: &mut dyn Fixture) {
+    assert_eq!(fixture.engine().stages().unwrap(), Vec::<u64>::new());
+    stage(fixture.engine(), 5, ROWS).unwrap();
+    stage(fixture.engine(), u64::MAX, ROWS).unwrap();
     // Begun and left: it lies on the disk like any other.
-    drop(lab.engine().stage(2).unwrap());
+    drop(fixture.engine().stage(2).unwrap());
     for _ in 0..2 {
-        assert_eq!(lab.engine().stages().unwrap(), [2, 5, u64::MAX]);
-        lab.lose_power();
+        assert_eq!(fixture.engine().stages().unwrap(), [2, 5, u64::MAX]);
+        fixture.lose_power();
     }
-    lab.engine().discard_stage(2).unwrap();
-    lab.engine().discard_stage(5).unwrap();
-    lab.engine().discard_stage(5).unwrap();
-    lab.lose_power();
-    assert_eq!(lab.engine().stages().unwrap(), [u64::MAX]);
+    fixture.engine().discard_stage(2).unwrap();
+    fixture.engine().discard_stage(5).unwrap();
+    fixture.engine().discard_stage(5).unwrap();
+    fixture.lose_power();
+    assert_eq!(fixture.engine().stages().unwrap(), [u64::MAX]);
 }
 
-pub(super) fn an_existing_stage_is_replaced(lab: &mut dyn Lab) {
-    let former = stage(lab.engine(), 1, ROWS).unwrap();
-    let newer = stage(lab.engine(), 1, &[(Column::Data, "new", "1")]).unwrap();
-    assert!(lab.engine().verify_stage(&former).is_err());
-    lab.engine().ingest(&newer).unwrap();
-    assert_eq!(data(lab), "new");
+pub(super) fn an_existing_stage_is_replaced(fixture: &mut dyn Fixture) {
+    let older = stage(fixture.engine(), 1, ROWS).unwrap();
+    let newer = stage(fixture.engine(), 1, &[(ColumnFamily::Data, "new", "1")]).unwrap();
+    assert!(fixture.engine().verify_stage(&older).is_err());
+    fixture.engine().ingest(&newer).unwrap();
+    assert_eq!(data(fixture), "new");
 }

@@ -3,12 +3,12 @@
 use super::{actor, delete, merge, open, put, record};
 use crate::{
     changelog::{ChangeKind, ChangeSource, RingBudget, SourceError},
-    command::Images,
-    merging::{Merge, MergeWrite, MergingShard},
-    shard::suite::{Case, Lab},
+    command::ChangeImages,
+    merging::{ApRecord, ApShard, ApWrite},
+    shard::suite::{Case, Fixture},
 };
 use bytes::Bytes;
-use kvorum_api::Vector;
+use kvorum_api::VersionVector;
 
 pub(super) const CASES: &[Case] = &[
     ("only merges that change a row are logged", only_merges_that_change_a_row_are_logged),
@@ -16,30 +16,30 @@ pub(super) const CASES: &[Case] = &[
     ("writes cut from the vector are not skipped", writes_cut_from_the_vector_are_not_skipped),
 ];
 
-fn numbered(number: u64, mut write: MergeWrite) -> Merge {
+fn numbered(number: u64, mut write: ApWrite) -> ApRecord {
     write.entry.number = number;
     record(number, vec![write])
 }
 
-fn up_to(number: u64) -> Vector {
-    let mut vector = Vector::new();
+fn up_to(number: u64) -> VersionVector {
+    let mut vector = VersionVector::new();
     vector.add_run(actor(1), 1, number);
     vector
 }
 
-fn stored(shard: &MergingShard, from_seq: u64) -> Vec<(ChangeKind, Option<Bytes>)> {
+fn stored(shard: &ApShard, from_seq: u64) -> Vec<(ChangeKind, Option<Bytes>)> {
     let changes = shard.read_stored(from_seq, shard.next_seq(), usize::MAX).unwrap();
     changes.iter().map(|change| (change.kind, change.new.clone().and_then(|entry| entry.value))).collect()
 }
 
-fn only_merges_that_change_a_row_are_logged(lab: &mut dyn Lab) {
-    let engine = lab.begin_life();
+fn only_merges_that_change_a_row_are_logged(fixture: &mut dyn Fixture) {
+    let engine = fixture.restart();
     let shard = open(&engine);
     merge(&shard, [numbered(1, put("a", 1, "before the changelog"))]);
-    shard.set_changelog(Some(Images::Keys)).unwrap();
+    shard.set_changelog(Some(ChangeImages::Keys)).unwrap();
     let mut live = shard.attach(&RingBudget::new(1 << 20)).unwrap();
     merge(&shard, [numbered(2, put("a", 5, "new")), numbered(3, put("a", 4, "loses"))]);
-    shard.set_changelog(Some(Images::New)).unwrap();
+    shard.set_changelog(Some(ChangeImages::New)).unwrap();
     merge(&shard, [numbered(4, put("b", 6, "kept")), numbered(5, delete("a", 7)), numbered(6, delete("c", 8))]);
 
     let (modify, insert) = (ChangeKind::Modify, ChangeKind::Insert);
@@ -54,9 +54,9 @@ fn only_merges_that_change_a_row_are_logged(lab: &mut dyn Lab) {
     assert!(matches!(open(&engine).locate(0, &up_to(6)), Err(SourceError::Truncated(_))));
 }
 
-fn subscriber_is_located_by_its_vector(lab: &mut dyn Lab) {
-    let shard = open(&lab.begin_life());
-    shard.set_changelog(Some(Images::Keys)).unwrap();
+fn subscriber_is_located_by_its_vector(fixture: &mut dyn Fixture) {
+    let shard = open(&fixture.restart());
+    shard.set_changelog(Some(ChangeImages::Keys)).unwrap();
     (1..=20).for_each(|number| merge(&shard, [numbered(number, put("a", number, "v"))]));
     for delivered in 1..=20 {
         assert_eq!(shard.locate(0, &up_to(delivered)).unwrap().next_seq, delivered + 1);
@@ -70,9 +70,9 @@ fn subscriber_is_located_by_its_vector(lab: &mut dyn Lab) {
     assert_eq!(shard.trim_changelog(u64::MAX, u64::MAX).unwrap().changes, 20 - trimmed);
 }
 
-fn writes_cut_from_the_vector_are_not_skipped(lab: &mut dyn Lab) {
-    let shard = open(&lab.begin_life());
-    shard.set_changelog(Some(Images::Keys)).unwrap();
+fn writes_cut_from_the_vector_are_not_skipped(fixture: &mut dyn Fixture) {
+    let shard = open(&fixture.restart());
+    shard.set_changelog(Some(ChangeImages::Keys)).unwrap();
     (1..=300).for_each(|run| merge(&shard, [numbered(2 * run, put("a", run, "v"))]));
     assert!(shard.vector().last_of(actor(1)) < 600, "the vector was cut");
     assert!(shard.locate(0, &shard.vector()).unwrap().next_seq <= 257);

@@ -2,57 +2,57 @@
 
 use super::{SHARD, actor, delete, merge, open, put, record, version};
 use crate::{
-    engine::{Column, Direction, Engine, KeyRange},
+    engine::{ColumnFamily, Direction, Engine, KeyRange},
     error::StorageError,
-    merging::{Debt, Merge, MergedLookup, MergingShard, MergingSpec},
+    merging::{ApLookup, ApRecord, ApShard, ApShardSpec, PeerHints},
     shard::{
         ScanRange,
         orphans::Orphans,
-        suite::{Case, Fuse, Lab},
+        suite::{Case, FaultyEngine, Fixture},
     },
 };
 use bytes::Bytes;
-use kvorum_api::{Dot, KeyspaceId, PlacementRange, ReplicaId, ShardId, Stamp, StartCount, Vector};
+use kvorum_api::{Dot, KeyspaceId, PlacementRange, ReplicaId, ShardId, Stamp, StartCount, VersionVector};
 use std::sync::Arc;
 
 pub(super) const CASES: &[Case] = &[
-    ("the newest entry of a key stays, whatever comes when", the_newest_entry_of_a_key_stays),
-    ("a scan shows what lives, and the vector of its view", a_scan_shows_what_lives_and_the_vector_of_its_view),
+    ("the newest entry of a key stays, whatever comes when", newest_entry_wins_in_any_order),
+    ("a scan shows what lives, and the vector of its view", scan_returns_live_rows_and_the_vector_of_its_view),
     ("a crash goes back to the last flush, and the log is merged again", a_crash_goes_back_to_the_last_flush),
-    ("what was read is covered by what was seen", what_was_read_is_covered_by_what_was_seen),
-    ("a batch that the engine refuses merges nothing", a_batch_that_the_engine_refuses_merges_nothing),
+    ("what was read is covered by what was seen", seen_vector_covers_what_was_read),
+    ("a batch that the engine refuses merges nothing", failed_engine_write_merges_nothing),
     ("a vector with too many gaps covers less, never more", a_vector_with_too_many_gaps_covers_less),
-    ("former lives are left out of both vectors", former_lives_are_left_out_of_both_vectors),
+    ("former lives are left out of both vectors", retired_actors_are_compacted_in_both_vectors),
     ("two replicas find where they differ", two_replicas_find_where_they_differ),
-    ("a shard goes as a whole and alone, whenever power is lost", a_shard_goes_as_a_whole_and_alone),
-    ("a leftover says what it was, and goes with the orphans", a_leftover_says_what_it_was_and_goes),
+    ("a shard goes as a whole and alone, whenever power is lost", shard_removal_is_atomic_and_spares_other_shards),
+    ("a leftover says what it was, and goes with the orphans", leftover_shard_is_identified_and_erased),
 ];
 
-fn value(shard: &MergingShard, key: &str) -> Option<Bytes> {
+fn value(shard: &ApShard, key: &str) -> Option<Bytes> {
     shard.entry(key.as_bytes()).unwrap().and_then(|entry| entry.value)
 }
 
-fn covered(last: u64) -> Vector {
-    let mut vector = Vector::new();
+fn covered(last: u64) -> VersionVector {
+    let mut vector = VersionVector::new();
     vector.add_run(actor(1), 1, last);
     vector
 }
 
-fn the_newest_entry_of_a_key_stays(lab: &mut dyn Lab) {
-    let shard = open(&lab.begin_life());
+fn newest_entry_wins_in_any_order(fixture: &mut dyn Fixture) {
+    let shard = open(&fixture.restart());
     assert_eq!(shard.entry(b"a").unwrap(), None);
     merge(&shard, [record(1, vec![put("a", 5, "new"), put("a", 3, "old")]), record(3, vec![put("a", 4, "older")])]);
     merge(&shard, [record(4, vec![put("a", 2, "oldest"), put("b", 9, "")])]);
     assert_eq!(value(&shard, "a").unwrap(), "new");
     assert_eq!((shard.merged(), &*shard.vector(), shard.highest()), (3, &covered(5), Stamp(9)));
-    merge(&shard, [Merge { first: None, ..record(1, vec![delete("a", 6)]) }]);
+    merge(&shard, [ApRecord { first: None, ..record(1, vec![delete("a", 6)]) }]);
     assert_eq!(shard.entry(b"a").unwrap(), Some(delete("a", 6).entry), "a tombstone is an entry");
-    assert_eq!(shard.entry_cached(b"a").unwrap(), MergedLookup::Known(Some(delete("a", 6).entry)));
+    assert_eq!(shard.entry_cached(b"a").unwrap(), ApLookup::Known(Some(delete("a", 6).entry)));
     let both = shard.entries_cached(&[Bytes::from_static(b"b"), Bytes::from_static(b"a"), Bytes::from_static(b"c")]);
-    let stored = [b"b", b"a", b"c"].map(|key| MergedLookup::Known(shard.entry(key).unwrap()));
+    let stored = [b"b", b"a", b"c"].map(|key| ApLookup::Known(shard.entry(key).unwrap()));
     assert_eq!(both.unwrap(), stored, "in the order in which they are asked for");
     assert_eq!(*shard.vector(), covered(5), "a copy has no dot");
-    merge(&shard, [Merge { covered: covered(8), ..Merge::default() }]);
+    merge(&shard, [ApRecord { covered: covered(8), ..ApRecord::default() }]);
     assert_eq!(*shard.vector(), covered(8));
     assert_eq!(*shard.state().logged, covered(5), "of what others say it has coordinated, it owes nobody anything");
     assert!(matches!(shard.entry(b"n"), Err(StorageError::Refused(_))), "another shard's key");
@@ -60,9 +60,9 @@ fn the_newest_entry_of_a_key_stays(lab: &mut dyn Lab) {
     assert!(matches!(foreign, Err(StorageError::Refused(_))), "another shard's key");
 }
 
-fn a_scan_shows_what_lives_and_the_vector_of_its_view(lab: &mut dyn Lab) {
-    let shard = open(&lab.begin_life());
-    assert_eq!(**shard.scan(ScanRange::default(), 0).unwrap().vector(), Vector::new());
+fn scan_returns_live_rows_and_the_vector_of_its_view(fixture: &mut dyn Fixture) {
+    let shard = open(&fixture.restart());
+    assert_eq!(**shard.scan(ScanRange::default(), 0).unwrap().vector(), VersionVector::new());
     let mut expires = put("c", 1, "3");
     expires.entry.expires_ms = Some(10);
     merge(&shard, [record(1, vec![put("a", 1, "1"), put("b", 1, "2"), expires, delete("b", 2), put("d", 1, "4")])]);
@@ -77,17 +77,17 @@ fn a_scan_shows_what_lives_and_the_vector_of_its_view(lab: &mut dyn Lab) {
     assert_eq!(keys(shard.scan(range, 10).unwrap().next(1_000, 9).unwrap()), ["d", "aa"], "expired at 10");
 }
 
-fn a_crash_goes_back_to_the_last_flush(lab: &mut dyn Lab) {
-    let engine = lab.begin_life();
+fn a_crash_goes_back_to_the_last_flush(fixture: &mut dyn Fixture) {
+    let engine = fixture.restart();
     let shard = open(&engine);
-    let log: Vec<Merge> = (1..=9).map(|number| record(number, vec![put("a", number, "v")])).collect();
+    let log: Vec<ApRecord> = (1..=9).map(|number| record(number, vec![put("a", number, "v")])).collect();
     merge(&shard, log[..4].to_vec());
     engine.flush().unwrap();
     let kept = shard.state();
     merge(&shard, log[4..].to_vec());
     let reached = shard.state();
     drop((shard, engine));
-    let shard = open(&lab.begin_life());
+    let shard = open(&fixture.restart());
     assert_eq!(shard.state(), kept);
     assert_eq!(shard.entry(b"a").unwrap().unwrap().version, version(4));
     merge(&shard, log[4..].to_vec());
@@ -97,15 +97,15 @@ fn a_crash_goes_back_to_the_last_flush(lab: &mut dyn Lab) {
 
 /// A batch is visible in the engine a moment before the state says so. Whoever reads in between must get a vector that
 /// covers what was read, and must not be told that the rows cover what they may not show yet.
-fn what_was_read_is_covered_by_what_was_seen(lab: &mut dyn Lab) {
-    let fuse = Fuse::new(lab.begin_life(), u64::MAX);
-    let shard = MergingShard::open(fuse.clone(), SHARD.clone()).unwrap();
+fn seen_vector_covers_what_was_read(fixture: &mut dyn Fixture) {
+    let faulty = FaultyEngine::new(fixture.restart(), u64::MAX);
+    let shard = ApShard::open(faulty.clone(), SHARD.clone()).unwrap();
     let dot = Dot { actor: actor(1), number: 1 };
     // A writer looks at what is held before it writes: nothing of the batch is visible then.
     let reader = shard.clone();
-    fuse.meanwhile(move || assert!(!reader.vector().has(dot)));
+    faulty.after_read(move || assert!(!reader.vector().has(dot)));
     let reader = shard.clone();
-    fuse.after_write(move || {
+    faulty.after_write(move || {
         assert_eq!(value(&reader, "a").unwrap(), "1");
         assert!(reader.seen().has(dot), "read, and not covered");
         assert_eq!(reader.highest(), Stamp(5), "a write after this read would lose to it");
@@ -115,66 +115,66 @@ fn what_was_read_is_covered_by_what_was_seen(lab: &mut dyn Lab) {
     assert!(shard.vector().has(dot));
 }
 
-fn a_batch_that_the_engine_refuses_merges_nothing(lab: &mut dyn Lab) {
-    let fuse = Fuse::new(lab.begin_life(), 1);
-    let shard = MergingShard::open(fuse.clone(), SHARD.clone()).unwrap();
+fn failed_engine_write_merges_nothing(fixture: &mut dyn Fixture) {
+    let faulty = FaultyEngine::new(fixture.restart(), 1);
+    let shard = ApShard::open(faulty.clone(), SHARD.clone()).unwrap();
     merge(&shard, [record(1, vec![put("a", 1, "1")])]);
     let run = [(2, record(2, vec![put("a", 2, "2")]))];
     assert_eq!(shard.merge(&run), Err(StorageError::Stopped));
     assert_eq!((shard.merged(), &*shard.vector(), value(&shard, "a").unwrap()), (1, &covered(1), "1".into()));
-    fuse.burn_after(1);
+    faulty.fail_after(1);
     shard.merge(&run).unwrap();
     assert_eq!((shard.merged(), value(&shard, "a").unwrap()), (2, "2".into()));
 }
 
-fn a_vector_with_too_many_gaps_covers_less(lab: &mut dyn Lab) {
-    let shard = open(&lab.begin_life());
+fn a_vector_with_too_many_gaps_covers_less(fixture: &mut dyn Fixture) {
+    let shard = open(&fixture.restart());
     merge(&shard, (1..=300).map(|number| record(2 * number, vec![put("a", number, "")])));
     let vector = shard.vector();
     assert_eq!((vector.last_of(actor(1)), vector.has(Dot { actor: actor(1), number: 3 })), (512, false));
-    merge(&shard, [Merge { covered: covered(601), ..Merge::default() }]);
+    merge(&shard, [ApRecord { covered: covered(601), ..ApRecord::default() }]);
     assert_eq!(*shard.vector(), covered(601), "handed over");
 }
 
-fn former_lives_are_left_out_of_both_vectors(lab: &mut dyn Lab) {
-    let engine = lab.begin_life();
+fn retired_actors_are_compacted_in_both_vectors(fixture: &mut dyn Fixture) {
+    let engine = fixture.restart();
     let shard = open(&engine);
     merge(&shard, [record(1, vec![put("a", 1, "1")])]);
-    let mut ended = Vector::new();
-    ended.end_before(SHARD.node, StartCount(9));
+    let mut ended = VersionVector::new();
+    ended.retire_actors_before(SHARD.node, StartCount(9));
     let before = shard.state();
-    merge(&shard, [Merge { covered: ended.clone(), ..Merge::default() }]);
+    merge(&shard, [ApRecord { covered: ended.clone(), ..ApRecord::default() }]);
     let state = open(&engine).state();
     assert!(state.vector.covers(&before.vector) && state.logged.covers(&before.logged));
     assert_eq!((&*state.vector, &*state.logged), (&ended, &ended));
 }
 
-fn two_replicas_find_where_they_differ(lab: &mut dyn Lab) {
-    let engine = lab.begin_life();
-    let other = MergingSpec { shard: ShardId(4), keyspace: KeyspaceId(8), ..SHARD.clone() };
-    let (one, two) = (open(&engine), MergingShard::open(engine, other).unwrap());
+fn two_replicas_find_where_they_differ(fixture: &mut dyn Fixture) {
+    let engine = fixture.restart();
+    let other = ApShardSpec { shard: ShardId(4), keyspace: KeyspaceId(8), ..SHARD.clone() };
+    let (one, two) = (open(&engine), ApShard::open(engine, other).unwrap());
     let keys = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
     merge(&one, [record(1, keys.map(|key| put(key, 1, "")).to_vec())]);
     merge(&two, [record(1, keys.iter().filter(|key| **key != "f").map(|key| put(key, 1, "")).collect())]);
     merge(&two, [record(10, vec![delete("i", 2)])]);
-    let (mut start, mut portions, mut differing) = (Bytes::new(), 0, Vec::new());
+    let (mut start, mut ranges, mut differing) = (Bytes::new(), 0, Vec::new());
     loop {
-        let portion = one.portion(&start, 4).unwrap();
-        let range = PlacementRange { start: portion.start.clone(), end: portion.end.clone() };
-        assert_eq!(one.digest(&range, u32::MAX).unwrap(), (portion.rows, portion.digest));
-        if two.digest(&range, u32::MAX).unwrap() != (portion.rows, portion.digest) {
+        let digest = one.next_range_digest(&start, 4).unwrap();
+        let range = PlacementRange { start: digest.start.clone(), end: digest.end.clone() };
+        assert_eq!(one.digest(&range, u32::MAX).unwrap(), (digest.rows, digest.digest));
+        if two.digest(&range, u32::MAX).unwrap() != (digest.rows, digest.digest) {
             let (ours, theirs) = (one.versions(&range, 9).unwrap(), two.versions(&range, 9).unwrap());
             differing.extend(ours.into_iter().filter(|row| !theirs.contains(row)).map(|(key, _)| key));
         }
-        portions += 1;
-        let Some(end) = portion.end else { break };
+        ranges += 1;
+        let Some(end) = digest.end else { break };
         start = end;
     }
-    assert_eq!((portions, differing), (3, vec![Bytes::from("f"), Bytes::from("i")]));
-    assert_eq!(one.portion(b"j", 1).unwrap().end, None, "the last row ends the last portion");
+    assert_eq!((ranges, differing), (3, vec![Bytes::from("f"), Bytes::from("i")]));
+    assert_eq!(one.next_range_digest(b"j", 1).unwrap().end, None, "the last row ends the last portion");
     assert_eq!(one.versions(&PlacementRange::all(), 2).unwrap().len(), 2);
-    merge(&one, [Merge { first: None, ..record(1, vec![delete("i", 2)]) }]);
-    merge(&two, [Merge { first: None, ..record(1, vec![put("f", 1, "")]) }]);
+    merge(&one, [ApRecord { first: None, ..record(1, vec![delete("i", 2)]) }]);
+    merge(&two, [ApRecord { first: None, ..record(1, vec![put("f", 1, "")]) }]);
     assert_eq!(
         one.digest(&PlacementRange::all(), u32::MAX).unwrap(),
         two.digest(&PlacementRange::all(), u32::MAX).unwrap()
@@ -182,22 +182,22 @@ fn two_replicas_find_where_they_differ(lab: &mut dyn Lab) {
 }
 
 /// Beside [`SHARD`] in its keyspace, and in the keyspaces beside it.
-fn neighbours() -> [MergingSpec; 3] {
+fn neighbours() -> [ApShardSpec; 3] {
     let above = PlacementRange { start: "n".into(), end: None };
     [
-        MergingSpec { shard: ShardId(4), range: above, ..SHARD.clone() },
-        MergingSpec { shard: ShardId(2), keyspace: KeyspaceId(8), ..SHARD.clone() },
-        MergingSpec { shard: ShardId(5), keyspace: KeyspaceId(6), ..SHARD.clone() },
+        ApShardSpec { shard: ShardId(4), range: above, ..SHARD.clone() },
+        ApShardSpec { shard: ShardId(2), keyspace: KeyspaceId(8), ..SHARD.clone() },
+        ApShardSpec { shard: ShardId(5), keyspace: KeyspaceId(6), ..SHARD.clone() },
     ]
 }
 
 /// A shard with something of every kind.
-fn fill(engine: &Arc<dyn Engine>, spec: &MergingSpec) {
-    let shard = MergingShard::open(engine.clone(), spec.clone()).unwrap();
-    shard.know(&[(ReplicaId(1), Debt::default())]);
+fn fill(engine: &Arc<dyn Engine>, spec: &ApShardSpec) {
+    let shard = ApShard::open(engine.clone(), spec.clone()).unwrap();
+    shard.add_peers(&[(ReplicaId(1), PeerHints::default())]);
     let key = if spec.range.start.is_empty() { "a" } else { "z" };
     merge(&shard, [record(1, vec![put(key, 1, "1")])]);
-    shard.owe(ReplicaId(1), &[(key.into(), version(1))], 1).unwrap();
+    shard.add_hints(ReplicaId(1), &[(key.into(), version(1))], 1).unwrap();
 }
 
 /// Rows of both columns.
@@ -206,19 +206,19 @@ fn count(engine: &dyn Engine) -> usize {
         let mut cursor = engine.view().cursor(column, KeyRange::all(), Direction::Forward);
         std::iter::from_fn(|| cursor.next().unwrap()).count()
     };
-    of(Column::Data) + of(Column::Meta)
+    of(ColumnFamily::Data) + of(ColumnFamily::Meta)
 }
 
-fn a_shard_goes_as_a_whole_and_alone(lab: &mut dyn Lab) {
+fn shard_removal_is_atomic_and_spares_other_shards(fixture: &mut dyn Fixture) {
     for steps in 0..2 {
-        let engine = lab.begin_life();
+        let engine = fixture.restart();
         neighbours().iter().for_each(|spec| fill(&engine, spec));
-        let living = count(&*engine);
+        let others = count(&*engine);
         fill(&engine, &SHARD);
         engine.flush().unwrap();
-        assert_eq!(count(&*engine), living + 3, "a row, the state, a dirty key");
-        let fuse = Fuse::new(engine.clone(), steps);
-        let shard = MergingShard::open(fuse, SHARD.clone()).unwrap();
+        assert_eq!(count(&*engine), others + 3, "a row, the state, a dirty key");
+        let faulty = FaultyEngine::new(engine.clone(), steps);
+        let shard = ApShard::open(faulty, SHARD.clone()).unwrap();
         assert_eq!(shard.remove().is_ok(), steps == 1);
         engine.flush().unwrap();
         assert_eq!(shard.entry(b"a"), Err(StorageError::Installing));
@@ -228,27 +228,27 @@ fn a_shard_goes_as_a_whole_and_alone(lab: &mut dyn Lab) {
             shard.scan(ScanRange::default(), 0).is_err() && shard.digest(&PlacementRange::all(), u32::MAX).is_err()
         );
         drop((shard, engine));
-        let engine = lab.begin_life();
-        assert_eq!(count(&*engine), if steps == 1 { living } else { living + 3 }, "all or nothing");
+        let engine = fixture.restart();
+        assert_eq!(count(&*engine), if steps == 1 { others } else { others + 3 }, "all or nothing");
         open(&engine).remove().unwrap();
-        assert_eq!(count(&*engine), living);
-        assert_eq!(open(&engine).state(), crate::merging::MergingState::default());
+        assert_eq!(count(&*engine), others);
+        assert_eq!(open(&engine).state(), crate::merging::ApShardState::default());
         neighbours().iter().for_each(|spec| {
-            MergingShard::open(engine.clone(), spec.clone()).unwrap().remove().unwrap();
+            ApShard::open(engine.clone(), spec.clone()).unwrap().remove().unwrap();
         });
         assert_eq!(count(&*engine), 0);
         engine.flush().unwrap();
     }
 }
 
-fn a_leftover_says_what_it_was_and_goes(lab: &mut dyn Lab) {
-    let engine = lab.begin_life();
+fn leftover_shard_is_identified_and_erased(fixture: &mut dyn Fixture) {
+    let engine = fixture.restart();
     neighbours().iter().for_each(|spec| fill(&engine, spec));
-    assert_eq!(MergingSpec::stored(&*engine, SHARD.shard).unwrap(), None);
+    assert_eq!(ApShardSpec::stored(&*engine, SHARD.shard).unwrap(), None);
     fill(&engine, &SHARD);
-    assert_eq!(MergingSpec::stored(&*engine, SHARD.shard).unwrap(), Some(SHARD.clone()));
+    assert_eq!(ApShardSpec::stored(&*engine, SHARD.shard).unwrap(), Some(SHARD.clone()));
     let orphans = Orphans { shards: vec![SHARD.shard, ShardId(4)], stages: Vec::new() };
     orphans.erase(&*engine, |keyspace| keyspace == SHARD.keyspace).unwrap();
-    assert_eq!(MergingSpec::stored(&*engine, SHARD.shard).unwrap(), None);
+    assert_eq!(ApShardSpec::stored(&*engine, SHARD.shard).unwrap(), None);
     assert_eq!(count(&*engine), 6, "two neighbours live in other keyspaces");
 }

@@ -2,7 +2,7 @@
 //! and its answer.
 
 use crate::{
-    engine::{Cached, Column, Edit, Engine, EngineStats, KeyRange, Stage, StageManifest, View},
+    engine::{Cached, ColumnFamily, Edit, Engine, EngineStats, IngestWriter, KeyRange, StageManifest, View},
     error::StorageError,
 };
 use bytes::Bytes;
@@ -13,54 +13,54 @@ use std::sync::{
 };
 
 /// What somebody else does meanwhile.
-type Meanwhile = Box<dyn FnOnce() + Send>;
+type Hook = Box<dyn FnOnce() + Send>;
 
 /// An engine that refuses every change after a number of them.
-pub struct Fuse {
+pub struct FaultyEngine {
     engine: Arc<dyn Engine>,
     steps: AtomicU64,
-    meanwhile: Mutex<Option<Meanwhile>>,
-    after_write: Mutex<Option<Meanwhile>>,
-    while_ingesting: Mutex<Option<Meanwhile>>,
+    after_read: Mutex<Option<Hook>>,
+    after_write: Mutex<Option<Hook>>,
+    while_ingesting: Mutex<Option<Hook>>,
 }
 
-impl Fuse {
+impl FaultyEngine {
     /// One that takes `steps` changes.
     #[must_use]
     pub fn new(engine: Arc<dyn Engine>, steps: u64) -> Arc<Self> {
-        Arc::new(Fuse {
+        Arc::new(FaultyEngine {
             engine,
             steps: AtomicU64::new(steps),
-            meanwhile: Mutex::new(None),
+            after_read: Mutex::new(None),
             after_write: Mutex::new(None),
             while_ingesting: Mutex::new(None),
         })
     }
 
     /// From now on it takes `steps` changes.
-    pub fn burn_after(&self, steps: u64) {
+    pub fn fail_after(&self, steps: u64) {
         self.steps.store(steps, Ordering::SeqCst);
     }
 
     /// Happens once: after the next read has found its row and before it answers.
-    pub(crate) fn meanwhile(&self, act: impl FnOnce() + Send + 'static) {
-        *self.meanwhile.lock() = Some(Box::new(act));
+    pub(crate) fn after_read(&self, hook: impl FnOnce() + Send + 'static) {
+        *self.after_read.lock() = Some(Box::new(hook));
     }
 
     /// Happens once: after the next batch is visible and before whoever wrote it goes on.
-    pub(crate) fn after_write(&self, act: impl FnOnce() + Send + 'static) {
-        *self.after_write.lock() = Some(Box::new(act));
+    pub(crate) fn after_write(&self, hook: impl FnOnce() + Send + 'static) {
+        *self.after_write.lock() = Some(Box::new(hook));
     }
 
     /// Happens once: while the rows of a stage are taken in.
-    pub fn while_ingesting(&self, act: impl FnOnce() + Send + 'static) {
-        *self.while_ingesting.lock() = Some(Box::new(act));
+    pub fn while_ingesting(&self, hook: impl FnOnce() + Send + 'static) {
+        *self.while_ingesting.lock() = Some(Box::new(hook));
     }
 
-    fn let_others_in(whom: &Mutex<Option<Meanwhile>>) {
-        let act = whom.lock().take();
-        if let Some(act) = act {
-            act();
+    fn run_hook(slot: &Mutex<Option<Hook>>) {
+        let hook = slot.lock().take();
+        if let Some(hook) = hook {
+            hook();
         }
     }
 
@@ -70,38 +70,38 @@ impl Fuse {
     }
 }
 
-impl Engine for Fuse {
-    fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+impl Engine for FaultyEngine {
+    fn get(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let found = self.engine.get(column, key);
-        Self::let_others_in(&self.meanwhile);
+        Self::run_hook(&self.after_read);
         found
     }
 
-    fn get_cached(&self, column: Column, key: &[u8]) -> Result<Cached, StorageError> {
+    fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<Cached, StorageError> {
         let found = self.engine.get_cached(column, key);
-        Self::let_others_in(&self.meanwhile);
+        Self::run_hook(&self.after_read);
         found
     }
 
-    fn get_persisted(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    fn get_persisted(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.engine.get_persisted(column, key)
     }
 
     fn view(&self) -> Arc<dyn View> {
         let view = self.engine.view();
-        Self::let_others_in(&self.meanwhile);
+        Self::run_hook(&self.after_read);
         view
     }
 
     fn write_edits(&self, edits: &[Edit]) -> Result<(), StorageError> {
         self.step()?;
         let written = self.engine.write_edits(edits);
-        Self::let_others_in(&self.after_write);
+        Self::run_hook(&self.after_write);
         written
     }
 
-    fn writes_at_once(&self) -> bool {
-        self.engine.writes_at_once()
+    fn can_write_inline(&self) -> bool {
+        self.engine.can_write_inline()
     }
 
     fn flush(&self) -> Result<(), StorageError> {
@@ -109,7 +109,7 @@ impl Engine for Fuse {
         self.engine.flush()
     }
 
-    fn stage(&self, id: u64) -> Result<Box<dyn Stage>, StorageError> {
+    fn stage(&self, id: u64) -> Result<Box<dyn IngestWriter>, StorageError> {
         self.engine.stage(id)
     }
 
@@ -120,7 +120,7 @@ impl Engine for Fuse {
 
     fn ingest(&self, manifest: &StageManifest) -> Result<(), StorageError> {
         self.step()?;
-        Self::let_others_in(&self.while_ingesting);
+        Self::run_hook(&self.while_ingesting);
         self.engine.ingest(manifest)
     }
 
@@ -141,7 +141,7 @@ impl Engine for Fuse {
         self.engine.stats()
     }
 
-    fn estimate(&self, column: Column, ranges: &[KeyRange]) -> Vec<u64> {
+    fn estimate(&self, column: ColumnFamily, ranges: &[KeyRange]) -> Vec<u64> {
         self.engine.estimate(column, ranges)
     }
 }

@@ -1,32 +1,32 @@
 //! Orphans: what dropped shards have left is found without knowing what they were.
 
 use super::{
-    Case, Lab,
-    fuse::Fuse,
+    Case, Fixture,
+    fuse::FaultyEngine,
     ranges::everything,
-    world::{SPEC, World, apply_next, bytes, contents_of, put, put_ttl, settings},
+    world::{SPEC, TestReplica, apply_next, bytes, contents_of, put, put_ttl, settings},
 };
 use crate::{
     command::{Command, RequestId, Settings, WriteCommand},
-    engine::Column,
-    shard::{Shard, ShardSpec, orphans::Orphans},
+    engine::ColumnFamily,
+    shard::{CpShard, ShardSpec, orphans::Orphans},
 };
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, PlacementRange, ShardId, Stamp};
 use std::sync::Arc;
 
 pub(super) const CASES: &[Case] = &[
-    ("orphans go and the living stay", orphans_go_and_the_living_stay),
+    ("orphans go and the living stay", orphans_are_erased_and_live_shards_stay),
     ("erasing orphans is finished after power was lost at any step", erasing_orphans_is_finished_after_any_crash),
-    ("an orphan in a living keyspace takes no rows along", an_orphan_in_a_living_keyspace_takes_no_rows_along),
-    ("of an engine without orphans nothing is erased", of_an_engine_without_orphans_nothing_is_erased),
+    ("an orphan in a living keyspace takes no rows along", orphan_in_a_live_keyspace_erases_no_rows),
+    ("of an engine without orphans nothing is erased", nothing_is_erased_without_orphans),
 ];
 
 /// Beside [`SPEC`] in the keyspace that was dropped.
 const TWIN: ShardSpec = ShardSpec { shard: ShardId(9), keyspace: SPEC.keyspace };
 
 /// Those that live: in keyspaces and with numbers on both sides of the dropped ones, and in between.
-const LIVING: [ShardSpec; 3] = [
+const LIVE: [ShardSpec; 3] = [
     ShardSpec { shard: ShardId(6), keyspace: KeyspaceId(SPEC.keyspace.0 + 1) },
     ShardSpec { shard: ShardId(8), keyspace: KeyspaceId(SPEC.keyspace.0 - 1) },
     ShardSpec { shard: ShardId(10), keyspace: KeyspaceId(u32::MAX - 1) },
@@ -41,16 +41,17 @@ fn orphans() -> Orphans {
 }
 
 /// A shard with something of every kind: rows at both ends, an expiry, a client and its outcome, a diary.
-fn fill(world: &World<'_>, spec: ShardSpec, range: PlacementRange) -> Arc<Shard> {
-    let shard = Shard::open(world.engine.clone(), spec).unwrap();
+fn fill(replica: &TestReplica<'_>, spec: ShardSpec, range: PlacementRange) -> Arc<CpShard> {
+    let shard = CpShard::open(replica.engine.clone(), spec).unwrap();
     let (first, last) = if range.start.is_empty() { ("\0", "lzz") } else { ("m", "\u{7f}") };
-    let request = RequestId { client: 5, sequence: 1, first_sent: Stamp::from_ms(world.time_ms), lowest_unanswered: 0 };
+    let request =
+        RequestId { client: 5, sequence: 1, first_sent: Stamp::from_ms(replica.time_ms), lowest_unanswered: 0 };
     let operations = vec![put(first, "first"), put(last, "last"), put_ttl(first, "expires", 60_000)];
     let commands = vec![
         Command::Configure(Settings { range, ..settings() }),
         Command::Write(WriteCommand { request: Some(request), operations }),
     ];
-    apply_next(&shard, world.time_ms, commands);
+    apply_next(&shard, replica.time_ms, commands);
     shard
 }
 
@@ -62,91 +63,91 @@ fn high() -> PlacementRange {
     PlacementRange { start: bytes("m"), end: None }
 }
 
-fn found_living(world: &World<'_>) -> Vec<Arc<Shard>> {
-    LIVING.into_iter().map(|spec| fill(world, spec, PlacementRange::all())).collect()
+fn create_live_shards(replica: &TestReplica<'_>) -> Vec<Arc<CpShard>> {
+    LIVE.into_iter().map(|spec| fill(replica, spec, PlacementRange::all())).collect()
 }
 
 /// Both dropped shards, and something staged for each.
-fn found_orphans(world: &World<'_>) {
+fn create_orphans(replica: &TestReplica<'_>) {
     for (spec, range) in [(SPEC, low()), (TWIN, high())] {
-        fill(world, spec, range);
-        let mut stage = world.engine.stage(spec.shard.0).unwrap();
-        stage.put(Column::Data, b"staged", b"").unwrap();
+        fill(replica, spec, range);
+        let mut stage = replica.engine.stage(spec.shard.0).unwrap();
+        stage.put(ColumnFamily::Data, b"staged", b"").unwrap();
         stage.finish().unwrap();
     }
 }
 
-fn orphans_go_and_the_living_stay(lab: &mut dyn Lab) {
-    let mut world = World::empty(lab);
-    let living = found_living(&world);
-    world.engine.flush().unwrap();
-    let before = everything(&world);
-    let contents: Vec<_> = living.iter().map(|shard| contents_of(shard)).collect();
-    found_orphans(&world);
-    assert_eq!(world.engine.stages().unwrap(), [7, 9]);
-    orphans().erase(&*world.engine, is_dropped).unwrap();
-    assert_eq!(everything(&world), before, "every column, every kind");
-    assert_eq!(world.engine.stages().unwrap(), Vec::<u64>::new());
-    orphans().erase(&*world.engine, is_dropped).unwrap();
-    world.engine.flush().unwrap();
-    world.lose_power();
-    assert_eq!(everything(&world), before, "durable");
-    let found = LIVING.map(|spec| contents_of(&Shard::open(world.engine.clone(), spec).unwrap()));
+fn orphans_are_erased_and_live_shards_stay(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::empty(fixture);
+    let live = create_live_shards(&replica);
+    replica.engine.flush().unwrap();
+    let before = everything(&replica);
+    let contents: Vec<_> = live.iter().map(|shard| contents_of(shard)).collect();
+    create_orphans(&replica);
+    assert_eq!(replica.engine.stages().unwrap(), [7, 9]);
+    orphans().erase(&*replica.engine, is_dropped).unwrap();
+    assert_eq!(everything(&replica), before, "every column, every kind");
+    assert_eq!(replica.engine.stages().unwrap(), Vec::<u64>::new());
+    orphans().erase(&*replica.engine, is_dropped).unwrap();
+    replica.engine.flush().unwrap();
+    replica.lose_power();
+    assert_eq!(everything(&replica), before, "durable");
+    let found = LIVE.map(|spec| contents_of(&CpShard::open(replica.engine.clone(), spec).unwrap()));
     assert_eq!(found.as_slice(), contents);
 }
 
-fn erasing_orphans_is_finished_after_any_crash(lab: &mut dyn Lab) {
-    let mut world = World::empty(lab);
-    found_living(&world);
-    world.engine.flush().unwrap();
-    let before = everything(&world);
+fn erasing_orphans_is_finished_after_any_crash(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::empty(fixture);
+    create_live_shards(&replica);
+    replica.engine.flush().unwrap();
+    let before = everything(&replica);
     for steps in 0.. {
-        found_orphans(&world);
-        world.engine.flush().unwrap();
-        let is_done = orphans().erase(&*Fuse::new(world.engine.clone(), steps), is_dropped).is_ok();
-        world.lose_power();
-        orphans().erase(&*world.engine, is_dropped).unwrap();
-        world.engine.flush().unwrap();
-        world.lose_power();
-        assert_eq!(everything(&world), before, "after {steps} steps");
-        assert_eq!(world.engine.stages().unwrap(), Vec::<u64>::new(), "after {steps} steps");
+        create_orphans(&replica);
+        replica.engine.flush().unwrap();
+        let is_done = orphans().erase(&*FaultyEngine::new(replica.engine.clone(), steps), is_dropped).is_ok();
+        replica.lose_power();
+        orphans().erase(&*replica.engine, is_dropped).unwrap();
+        replica.engine.flush().unwrap();
+        replica.lose_power();
+        assert_eq!(everything(&replica), before, "after {steps} steps");
+        assert_eq!(replica.engine.stages().unwrap(), Vec::<u64>::new(), "after {steps} steps");
         if is_done {
             assert!(steps >= 3, "write, and two stages: {steps}");
             break;
         }
     }
     // An attempt that has written and no more: the next one finds nothing, and the flush is for both.
-    found_orphans(&world);
-    world.engine.flush().unwrap();
-    orphans().erase(&*Fuse::new(world.engine.clone(), 1), is_dropped).unwrap_err();
-    orphans().erase(&*world.engine, is_dropped).unwrap();
-    world.engine.flush().unwrap();
-    world.lose_power();
-    assert_eq!(everything(&world), before, "flushed");
+    create_orphans(&replica);
+    replica.engine.flush().unwrap();
+    orphans().erase(&*FaultyEngine::new(replica.engine.clone(), 1), is_dropped).unwrap_err();
+    orphans().erase(&*replica.engine, is_dropped).unwrap();
+    replica.engine.flush().unwrap();
+    replica.lose_power();
+    assert_eq!(everything(&replica), before, "flushed");
 }
 
-fn an_orphan_in_a_living_keyspace_takes_no_rows_along(lab: &mut dyn Lab) {
-    let mut world = World::empty(lab);
-    let twin = fill(&world, TWIN, high());
+fn orphan_in_a_live_keyspace_erases_no_rows(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::empty(fixture);
+    let twin = fill(&replica, TWIN, high());
     let contents = contents_of(&twin);
-    let before = everything(&world);
+    let before = everything(&replica);
     let orphan = ShardSpec { shard: SPEC.shard, keyspace: TWIN.keyspace };
-    let shard = Shard::open(world.engine.clone(), orphan).unwrap();
+    let shard = CpShard::open(replica.engine.clone(), orphan).unwrap();
     let settings = Settings { range: low(), ..settings() };
-    apply_next(&shard, world.time_ms, vec![Command::Configure(settings)]);
-    Orphans { shards: vec![SPEC.shard], stages: Vec::new() }.erase(&*world.engine, |_| false).unwrap();
-    assert_eq!(everything(&world), before);
-    world.engine.flush().unwrap();
-    world.lose_power();
-    assert_eq!(contents_of(&Shard::open(world.engine.clone(), TWIN).unwrap()), contents);
+    apply_next(&shard, replica.time_ms, vec![Command::Configure(settings)]);
+    Orphans { shards: vec![SPEC.shard], stages: Vec::new() }.erase(&*replica.engine, |_| false).unwrap();
+    assert_eq!(everything(&replica), before);
+    replica.engine.flush().unwrap();
+    replica.lose_power();
+    assert_eq!(contents_of(&CpShard::open(replica.engine.clone(), TWIN).unwrap()), contents);
 }
 
-fn of_an_engine_without_orphans_nothing_is_erased(lab: &mut dyn Lab) {
-    let world = World::empty(lab);
-    orphans().erase(&*world.engine, |_| true).unwrap();
-    found_living(&world);
-    let before = everything(&world);
-    Orphans::default().erase(&*world.engine, is_dropped).unwrap();
-    orphans().erase(&*world.engine, is_dropped).unwrap();
-    assert_eq!(everything(&world), before);
+fn nothing_is_erased_without_orphans(fixture: &mut dyn Fixture) {
+    let replica = TestReplica::empty(fixture);
+    orphans().erase(&*replica.engine, |_| true).unwrap();
+    create_live_shards(&replica);
+    let before = everything(&replica);
+    Orphans::default().erase(&*replica.engine, is_dropped).unwrap();
+    orphans().erase(&*replica.engine, is_dropped).unwrap();
+    assert_eq!(everything(&replica), before);
 }

@@ -1,30 +1,30 @@
 //! Requests: under one id a write happens once, and never twice (rules I1, I2).
 
 use super::{
-    Case, Lab,
-    world::{World, bytes, increment, put, put_if, settings},
+    Case, Fixture,
+    world::{TestReplica, bytes, increment, put, put_if, settings},
 };
 use crate::{
-    command::{Command, Condition, ExpiredBecause, Operation, Outcome, Previous, RequestId, Settings},
-    engine::{Column, Direction},
+    command::{Command, Condition, Operation, Outcome, Previous, RequestExpiry, RequestId, Settings},
+    engine::{ColumnFamily, Direction},
     keys::{self, MetaKind},
 };
 use kvorum_api::Stamp;
 
 pub(super) const CASES: &[Case] = &[
     ("a repeated request gets its first outcome", a_repeated_request_gets_its_first_outcome),
-    ("a large previous value is forgotten", a_large_previous_value_is_forgotten),
-    ("what a client no longer waits for is refused", what_a_client_no_longer_waits_for_is_refused),
+    ("a large previous value is forgotten", large_previous_value_is_not_stored),
+    ("what a client no longer waits for is refused", sequence_below_the_ack_watermark_is_rejected),
     ("an old id is refused, executed or not", an_old_id_is_refused_executed_or_not),
-    ("a full memory raises the floor", a_full_memory_raises_the_floor),
-    ("a longer window makes no id young again", a_longer_window_makes_no_id_young_again),
-    ("idle clients are forgotten in bounded steps", idle_clients_are_forgotten_in_bounded_steps),
-    ("a client that is heard is kept", a_client_that_is_heard_is_kept),
-    ("repetitions within one run are seen", repetitions_within_one_run_are_seen),
+    ("a full memory raises the floor", outcome_limit_raises_the_watermark),
+    ("a longer window makes no id young again", longer_window_does_not_revive_old_ids),
+    ("idle clients are forgotten in bounded steps", idle_clients_are_evicted_in_bounded_steps),
+    ("a client that is heard is kept", active_client_is_not_evicted),
+    ("repetitions within one run are seen", duplicates_within_one_batch_are_detected),
 ];
 
-const TOO_OLD: Outcome = Outcome::RequestIdExpired { why: ExpiredBecause::TooOld };
-const BELOW_FLOOR: Outcome = Outcome::RequestIdExpired { why: ExpiredBecause::BelowFloor };
+const TOO_OLD: Outcome = Outcome::RequestIdExpired { why: RequestExpiry::TooOld };
+const BELOW_WATERMARK: Outcome = Outcome::RequestIdExpired { why: RequestExpiry::BelowWatermark };
 
 fn repeated(outcome: Outcome) -> Outcome {
     match outcome {
@@ -34,181 +34,183 @@ fn repeated(outcome: Outcome) -> Outcome {
 }
 
 /// How many rows of a kind the shard has.
-fn rows_of(world: &World<'_>, kind: MetaKind) -> usize {
-    let range = keys::meta_range(kind, world.shard.spec().shard);
-    let mut cursor = world.engine.view().cursor(Column::Meta, range, Direction::Forward);
+fn rows_of(replica: &TestReplica<'_>, kind: MetaKind) -> usize {
+    let range = keys::meta_range(kind, replica.shard.spec().shard);
+    let mut cursor = replica.engine.view().cursor(ColumnFamily::Meta, range, Direction::Forward);
     std::iter::from_fn(|| cursor.next().unwrap()).count()
 }
 
-fn a_repeated_request_gets_its_first_outcome(lab: &mut dyn Lab) {
-    let mut world = World::new(lab);
-    let (applied, failed) = (world.id(1, 5, 1), world.id(1, 6, 1));
-    let ask = Operation::Increment { key: bytes("n"), delta: 1, return_previous: true };
-    let first = world.request(applied, vec![ask.clone()]);
+fn a_repeated_request_gets_its_first_outcome(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    let (applied, failed) = (replica.id(1, 5, 1), replica.id(1, 6, 1));
+    let operation = Operation::Increment { key: bytes("n"), delta: 1, return_previous: true };
+    let first = replica.request(applied, vec![operation.clone()]);
     let absent = put_if("n", "", Condition::Absent);
-    let refused = world.request(failed, vec![absent.clone()]);
+    let refused = replica.request(failed, vec![absent.clone()]);
     assert!(matches!(refused, Outcome::Written { applied: false, .. }));
-    world.must(vec![Operation::Delete { key: bytes("n"), condition: Condition::Always, return_previous: false }]);
+    replica.write_ok(vec![Operation::Delete { key: bytes("n"), condition: Condition::Always, return_previous: false }]);
     for _ in 0..2 {
-        let state = world.state();
-        assert_eq!(world.request(applied, vec![ask.clone()]), repeated(first.clone()));
+        let state = replica.state();
+        assert_eq!(replica.request(applied, vec![operation.clone()]), repeated(first.clone()));
         assert_eq!(
-            world.request(failed, vec![absent.clone()]),
+            replica.request(failed, vec![absent.clone()]),
             repeated(refused.clone()),
             "a failure is remembered too"
         );
-        assert_eq!(world.value("n"), None);
-        assert_eq!(world.state().last_version, state.last_version);
-        world.engine.flush().unwrap();
-        world.lose_power();
+        assert_eq!(replica.value("n"), None);
+        assert_eq!(replica.state().last_version, state.last_version);
+        replica.engine.flush().unwrap();
+        replica.lose_power();
     }
-    let other_client = world.id(2, 5, 1);
-    assert!(matches!(world.request(other_client, vec![ask]), Outcome::Written { repeated: false, .. }));
+    let other_client = replica.id(2, 5, 1);
+    assert!(matches!(replica.request(other_client, vec![operation]), Outcome::Written { repeated: false, .. }));
 }
 
-fn a_large_previous_value_is_forgotten(lab: &mut dyn Lab) {
-    let mut world = World::new(lab);
+fn large_previous_value_is_not_stored(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
     let limit = kvorum_api::limits::OUTCOME_VALUE_BYTES_MAX;
     for (sequence, bytes_count) in [(1, limit), (2, limit + 1)] {
-        let version = world.must(vec![put("a", &"x".repeat(bytes_count))])[0].version.unwrap();
-        let ask = |value: &str| {
+        let version = replica.write_ok(vec![put("a", &"x".repeat(bytes_count))])[0].version.unwrap();
+        let operation = |value: &str| {
             let condition = Condition::Always;
             Operation::Put { key: bytes("a"), value: bytes(value), ttl_ms: None, condition, return_previous: true }
         };
-        let id = world.id(1, sequence, 1);
-        let first = world.request(id, vec![ask("y")]);
+        let id = replica.id(1, sequence, 1);
+        let first = replica.request(id, vec![operation("y")]);
         let Outcome::Written { results, .. } = &first else { panic!() };
         assert!(matches!(&results[0].previous, Previous::Found(entry) if entry.version == version));
-        let Outcome::Written { results, repeated: true, .. } = world.request(id, vec![ask("y")]) else { panic!() };
-        let is_forgotten = results[0].previous == Previous::Forgotten(version);
-        assert_eq!(is_forgotten, bytes_count > limit);
+        let Outcome::Written { results, repeated: true, .. } = replica.request(id, vec![operation("y")]) else {
+            panic!()
+        };
+        let is_omitted = results[0].previous == Previous::VersionOnly(version);
+        assert_eq!(is_omitted, bytes_count > limit);
         assert!(results[0].version.is_some());
     }
 }
 
 /// Rule I2: the next frame raises the floor above what was dropped, so that a late copy is refused.
-fn what_a_client_no_longer_waits_for_is_refused(lab: &mut dyn Lab) {
-    let mut world = World::new(lab);
-    let (first, second, dropped) = (world.id(1, 1, 1), world.id(1, 2, 1), world.id(1, 3, 1));
-    world.request(first, vec![increment("n", 1)]);
-    world.request(second, vec![increment("n", 1)]);
-    assert_eq!(rows_of(&world, MetaKind::Outcome), 2);
-    let next = world.id(1, 4, 2);
-    world.request(next, vec![increment("n", 1)]);
-    assert_eq!(rows_of(&world, MetaKind::Outcome), 2, "below the floor nothing is remembered");
-    assert_eq!(world.request(first, vec![increment("n", 1)]), BELOW_FLOOR);
-    assert!(matches!(world.request(second, vec![increment("n", 1)]), Outcome::Written { repeated: true, .. }));
-    let after = world.id(1, 5, 4);
-    world.request(after, vec![increment("n", 1)]);
-    assert_eq!(world.request(dropped, vec![increment("n", 1)]), BELOW_FLOOR, "never executed, and never will be");
-    let contradiction = world.id(1, 6, 7);
-    assert_eq!(world.request(contradiction, vec![increment("n", 1)]), BELOW_FLOOR);
-    assert_eq!(world.value("n").as_deref(), Some("4"));
+fn sequence_below_the_ack_watermark_is_rejected(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    let (first, second, dropped) = (replica.id(1, 1, 1), replica.id(1, 2, 1), replica.id(1, 3, 1));
+    replica.request(first, vec![increment("n", 1)]);
+    replica.request(second, vec![increment("n", 1)]);
+    assert_eq!(rows_of(&replica, MetaKind::Outcome), 2);
+    let next = replica.id(1, 4, 2);
+    replica.request(next, vec![increment("n", 1)]);
+    assert_eq!(rows_of(&replica, MetaKind::Outcome), 2, "below the floor nothing is remembered");
+    assert_eq!(replica.request(first, vec![increment("n", 1)]), BELOW_WATERMARK);
+    assert!(matches!(replica.request(second, vec![increment("n", 1)]), Outcome::Written { repeated: true, .. }));
+    let after = replica.id(1, 5, 4);
+    replica.request(after, vec![increment("n", 1)]);
+    assert_eq!(replica.request(dropped, vec![increment("n", 1)]), BELOW_WATERMARK, "never executed, and never will be");
+    let contradiction = replica.id(1, 6, 7);
+    assert_eq!(replica.request(contradiction, vec![increment("n", 1)]), BELOW_WATERMARK);
+    assert_eq!(replica.value("n").as_deref(), Some("4"));
 }
 
-fn an_old_id_is_refused_executed_or_not(lab: &mut dyn Lab) {
-    let mut world = World::new(lab);
+fn an_old_id_is_refused_executed_or_not(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
     let window_ms = settings().request_window_ms;
-    let (executed, never) = (world.id(1, 1, 1), world.id(1, 2, 1));
-    world.request(executed, vec![increment("n", 1)]);
-    world.time_ms += window_ms;
-    assert!(matches!(world.request(executed, vec![increment("n", 1)]), Outcome::Written { repeated: true, .. }));
-    world.time_ms += 1;
-    assert_eq!(world.request(executed, vec![increment("n", 1)]), TOO_OLD);
-    assert_eq!(world.request(never, vec![increment("n", 1)]), TOO_OLD);
-    world.time_ms -= window_ms;
-    assert_eq!(world.request(never, vec![increment("n", 1)]), TOO_OLD, "by logged time, which never goes back");
-    assert_eq!(world.value("n").as_deref(), Some("1"));
+    let (executed, never) = (replica.id(1, 1, 1), replica.id(1, 2, 1));
+    replica.request(executed, vec![increment("n", 1)]);
+    replica.time_ms += window_ms;
+    assert!(matches!(replica.request(executed, vec![increment("n", 1)]), Outcome::Written { repeated: true, .. }));
+    replica.time_ms += 1;
+    assert_eq!(replica.request(executed, vec![increment("n", 1)]), TOO_OLD);
+    assert_eq!(replica.request(never, vec![increment("n", 1)]), TOO_OLD);
+    replica.time_ms -= window_ms;
+    assert_eq!(replica.request(never, vec![increment("n", 1)]), TOO_OLD, "by logged time, which never goes back");
+    assert_eq!(replica.value("n").as_deref(), Some("1"));
 }
 
-fn a_full_memory_raises_the_floor(lab: &mut dyn Lab) {
-    let mut world = World::founded(lab, Settings { request_outcomes_max: 3, ..settings() });
-    let ids: Vec<RequestId> = [4, 1, 2, 3].map(|sequence| world.id(1, sequence, 0)).to_vec();
+fn outcome_limit_raises_the_watermark(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::with_settings(fixture, Settings { request_outcomes_max: 3, ..settings() });
+    let ids: Vec<RequestId> = [4, 1, 2, 3].map(|sequence| replica.id(1, sequence, 0)).to_vec();
     for id in &ids {
-        world.request(*id, vec![increment("n", 1)]);
+        replica.request(*id, vec![increment("n", 1)]);
     }
-    assert_eq!(world.value("n").as_deref(), Some("4"));
-    assert_eq!(rows_of(&world, MetaKind::Outcome), 3);
-    assert_eq!(world.request(ids[1], vec![increment("n", 1)]), BELOW_FLOOR, "the lowest went");
-    let late = world.id(1, 0, 0);
-    assert_eq!(world.request(late, vec![increment("n", 1)]), BELOW_FLOOR, "and whatever is below it");
+    assert_eq!(replica.value("n").as_deref(), Some("4"));
+    assert_eq!(rows_of(&replica, MetaKind::Outcome), 3);
+    assert_eq!(replica.request(ids[1], vec![increment("n", 1)]), BELOW_WATERMARK, "the lowest went");
+    let late = replica.id(1, 0, 0);
+    assert_eq!(replica.request(late, vec![increment("n", 1)]), BELOW_WATERMARK, "and whatever is below it");
     for id in [ids[0], ids[2], ids[3]] {
-        assert!(matches!(world.request(id, vec![increment("n", 1)]), Outcome::Written { repeated: true, .. }));
+        assert!(matches!(replica.request(id, vec![increment("n", 1)]), Outcome::Written { repeated: true, .. }));
     }
-    assert_eq!(world.value("n").as_deref(), Some("4"));
+    assert_eq!(replica.value("n").as_deref(), Some("4"));
 }
 
-fn a_longer_window_makes_no_id_young_again(lab: &mut dyn Lab) {
-    let mut world = World::new(lab);
+fn longer_window_does_not_revive_old_ids(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
     let window_ms = settings().request_window_ms;
-    let id = world.id(1, 1, 1);
-    world.request(id, vec![increment("n", 1)]);
-    world.time_ms += 2 * window_ms;
-    world.must(vec![put("other", "")]);
-    assert_eq!(rows_of(&world, MetaKind::Client), 0, "the client is forgotten");
-    world.apply(vec![Command::Configure(Settings { request_window_ms: 10 * window_ms, ..settings() })]);
-    assert_eq!(world.request(id, vec![increment("n", 1)]), TOO_OLD);
-    assert_eq!(world.value("n").as_deref(), Some("1"));
+    let id = replica.id(1, 1, 1);
+    replica.request(id, vec![increment("n", 1)]);
+    replica.time_ms += 2 * window_ms;
+    replica.write_ok(vec![put("other", "")]);
+    assert_eq!(rows_of(&replica, MetaKind::Client), 0, "the client is forgotten");
+    replica.apply(vec![Command::Configure(Settings { request_window_ms: 10 * window_ms, ..settings() })]);
+    assert_eq!(replica.request(id, vec![increment("n", 1)]), TOO_OLD);
+    assert_eq!(replica.value("n").as_deref(), Some("1"));
 }
 
 /// Rule I1: a client's floor is kept until no id of it can be young.
-fn idle_clients_are_forgotten_in_bounded_steps(lab: &mut dyn Lab) {
-    let mut world = World::founded(lab, Settings { request_outcomes_max: 1_000, ..settings() });
+fn idle_clients_are_evicted_in_bounded_steps(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::with_settings(fixture, Settings { request_outcomes_max: 1_000, ..settings() });
     for sequence in 0..600 {
-        let id = world.id(1, sequence, 0);
-        world.request(id, vec![put("a", "")]);
+        let id = replica.id(1, sequence, 0);
+        replica.request(id, vec![put("a", "")]);
     }
     for client in 2..50 {
-        let id = world.id(client, 1, 0);
-        world.request(id, vec![put("a", "")]);
+        let id = replica.id(client, 1, 0);
+        replica.request(id, vec![put("a", "")]);
     }
-    let old = world.id(1, 599, 0);
-    world.time_ms += settings().request_window_ms + 60_000;
-    world.must(vec![put("a", "")]);
-    assert_eq!(rows_of(&world, MetaKind::Client), 49, "an id on its way may still arrive");
-    world.time_ms += 1;
-    let mut rows_before = rows_of(&world, MetaKind::Outcome);
+    let old = replica.id(1, 599, 0);
+    replica.time_ms += settings().request_window_ms + 60_000;
+    replica.write_ok(vec![put("a", "")]);
+    assert_eq!(rows_of(&replica, MetaKind::Client), 49, "an id on its way may still arrive");
+    replica.time_ms += 1;
+    let mut rows_before = rows_of(&replica, MetaKind::Outcome);
     let mut entries = 0;
-    while rows_of(&world, MetaKind::Client) > 0 {
-        assert_eq!(world.request(old, vec![increment("n", 1)]), TOO_OLD, "half forgotten, and never executed");
-        let rows = rows_of(&world, MetaKind::Outcome);
+    while rows_of(&replica, MetaKind::Client) > 0 {
+        assert_eq!(replica.request(old, vec![increment("n", 1)]), TOO_OLD, "half forgotten, and never executed");
+        let rows = rows_of(&replica, MetaKind::Outcome);
         assert!(rows_before - rows <= 256, "{rows_before} to {rows} rows in one entry");
         rows_before = rows;
         entries += 1;
     }
     assert!((3..6).contains(&entries), "{entries}");
     for kind in [MetaKind::Client, MetaKind::Outcome, MetaKind::ClientAge] {
-        assert_eq!(rows_of(&world, kind), 0, "{kind:?}");
+        assert_eq!(rows_of(&replica, kind), 0, "{kind:?}");
     }
-    assert_eq!(world.value("n"), None);
+    assert_eq!(replica.value("n"), None);
 }
 
-fn a_client_that_is_heard_is_kept(lab: &mut dyn Lab) {
-    let mut world = World::new(lab);
+fn active_client_is_not_evicted(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
     for sequence in 0..40 {
-        let id = world.id(1, sequence, 0);
-        assert!(matches!(world.request(id, vec![increment("n", 1)]), Outcome::Written { repeated: false, .. }));
-        assert_eq!(rows_of(&world, MetaKind::Client), 1);
-        assert_eq!(rows_of(&world, MetaKind::ClientAge), 1, "noted once");
-        assert!(matches!(world.request(id, vec![increment("n", 1)]), Outcome::Written { repeated: true, .. }));
-        world.time_ms += settings().request_window_ms / 3;
+        let id = replica.id(1, sequence, 0);
+        assert!(matches!(replica.request(id, vec![increment("n", 1)]), Outcome::Written { repeated: false, .. }));
+        assert_eq!(rows_of(&replica, MetaKind::Client), 1);
+        assert_eq!(rows_of(&replica, MetaKind::ClientAge), 1, "noted once");
+        assert!(matches!(replica.request(id, vec![increment("n", 1)]), Outcome::Written { repeated: true, .. }));
+        replica.time_ms += settings().request_window_ms / 3;
     }
-    assert_eq!(world.value("n").as_deref(), Some("40"));
+    assert_eq!(replica.value("n").as_deref(), Some("40"));
     // A stamp ahead of the logged time keeps the client as long as that id may be young.
-    let ahead_ms = world.time_ms + 500_000;
-    let ahead = RequestId { first_sent: Stamp::from_ms(ahead_ms), ..world.id(9, 1, 0) };
-    world.request(ahead, vec![increment("n", 1)]);
-    world.time_ms = ahead_ms + settings().request_window_ms;
-    assert!(matches!(world.request(ahead, vec![increment("n", 1)]), Outcome::Written { repeated: true, .. }));
+    let ahead_ms = replica.time_ms + 500_000;
+    let ahead = RequestId { first_sent: Stamp::from_ms(ahead_ms), ..replica.id(9, 1, 0) };
+    replica.request(ahead, vec![increment("n", 1)]);
+    replica.time_ms = ahead_ms + settings().request_window_ms;
+    assert!(matches!(replica.request(ahead, vec![increment("n", 1)]), Outcome::Written { repeated: true, .. }));
 }
 
-fn repetitions_within_one_run_are_seen(lab: &mut dyn Lab) {
-    let mut world = World::new(lab);
-    let request = Some(world.id(1, 1, 1));
+fn duplicates_within_one_batch_are_detected(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    let request = Some(replica.id(1, 1, 1));
     let write = Command::Write(crate::WriteCommand { request, operations: vec![increment("n", 1)] });
-    let entries = [world.log(vec![write.clone(), write.clone()]), world.log(vec![write])];
-    let outcomes = world.shard.apply(&entries).unwrap();
+    let entries = [replica.log(vec![write.clone(), write.clone()]), replica.log(vec![write])];
+    let outcomes = replica.shard.apply(&entries).unwrap();
     let first = outcomes[0][0].clone();
     assert_eq!(outcomes, [vec![first.clone(), repeated(first.clone())], vec![repeated(first)]]);
-    assert_eq!(world.value("n").as_deref(), Some("1"));
+    assert_eq!(replica.value("n").as_deref(), Some("1"));
 }

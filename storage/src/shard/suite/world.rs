@@ -1,14 +1,15 @@
 //! A shard with its log, driven by a test that plays leader and clock.
 
-use super::Lab;
+use super::Fixture;
 use crate::{
     changelog::Change,
     command::{
-        Command, Condition, Images, Operation, OperationResult, Outcome, Proposal, RequestId, Settings, WriteCommand,
+        ChangeImages, Command, Condition, Operation, OperationResult, Outcome, Proposal, RequestId, Settings,
+        WriteCommand,
     },
     engine::Engine,
     journal::BatchNumber,
-    shard::{Applied, LoggedEntry, ScanRange, Shard, ShardSpec, ShardState, Step},
+    shard::{Applied, CpShard, LogPayload, LoggedEntry, ScanRange, ShardSpec, ShardState},
 };
 use bytes::Bytes;
 use kvorum_api::{Actor, KeyspaceId, LogPosition, NodeId, ShardId, Stamp, StartCount};
@@ -24,8 +25,8 @@ pub const BEGIN_MS: u64 = 1_000_000_000;
 #[must_use]
 pub fn settings() -> Settings {
     Settings {
-        behaviour: crate::shard::BEHAVIOUR,
-        images: Images::NewAndOld,
+        feature_version: crate::shard::FEATURE_VERSION,
+        images: ChangeImages::NewAndOld,
         request_window_ms: 600_000,
         request_outcomes_max: 64,
         range: kvorum_api::PlacementRange::all(),
@@ -72,69 +73,69 @@ pub fn bytes(text: &str) -> Bytes {
 }
 
 /// Applies commands as the entry that comes next in the log of a shard.
-pub fn apply_next(shard: &Shard, time_ms: u64, commands: Vec<Command>) -> Vec<Outcome> {
+pub fn apply_next(shard: &CpShard, time_ms: u64, commands: Vec<Command>) -> Vec<Outcome> {
     let index = shard.state().applied.position.map_or(0, |position| position.index) + 1;
     let (stamp, actor) = (Stamp::from_ms(time_ms), Actor { node: NodeId(1), start: StartCount(1) });
-    let step = Step::Commands(Proposal { time_ms, stamp, actor, commands });
-    let entry = LoggedEntry { position: LogPosition { term: 1, index }, batch: BatchNumber(10 + index), step };
+    let payload = LogPayload::Commands(Proposal { time_ms, stamp, actor, commands });
+    let entry = LoggedEntry { position: LogPosition { term: 1, index }, batch: BatchNumber(10 + index), payload };
     shard.apply(&[entry]).unwrap().remove(0)
 }
 
 /// Rows and state of a shard, without what is this replica's own.
 #[must_use]
-pub fn contents_of(shard: &Shard) -> Contents {
+pub fn contents_of(shard: &CpShard) -> Contents {
     let mut scan = shard.scan(ScanRange::default()).unwrap();
     let rows = scan.next(usize::MAX, usize::MAX).unwrap();
     Contents {
         rows: rows.into_iter().map(|row| format!("{:?} = {:?}", row.key, row.entry)).collect(),
-        state: common(shard.state()),
+        state: replicated_part(shard.state()),
     }
 }
 
 /// A shard with its log.
-pub struct World<'a> {
-    lab: &'a mut dyn Lab,
+pub struct TestReplica<'a> {
+    fixture: &'a mut dyn Fixture,
     /// The engine of the present life.
     pub engine: Arc<dyn Engine>,
     /// The shard of the present life.
-    pub shard: Arc<Shard>,
+    pub shard: Arc<CpShard>,
     /// Everything that was ever logged.
     pub log: Vec<LoggedEntry>,
     /// The leader's clock.
     pub time_ms: u64,
 }
 
-impl<'a> World<'a> {
+impl<'a> TestReplica<'a> {
     /// A shard with the settings of [`settings`].
-    pub fn new(lab: &'a mut dyn Lab) -> Self {
-        World::founded(lab, settings())
+    pub fn new(fixture: &'a mut dyn Fixture) -> Self {
+        TestReplica::with_settings(fixture, settings())
     }
 
     /// A shard whose founding `Configure` says `settings`.
-    pub fn founded(lab: &'a mut dyn Lab, settings: Settings) -> Self {
-        let mut world = World::empty(lab);
-        assert_eq!(world.apply(vec![Command::Configure(settings)]), [Outcome::Configured]);
-        world
+    pub fn with_settings(fixture: &'a mut dyn Fixture, settings: Settings) -> Self {
+        let mut replica = TestReplica::empty(fixture);
+        assert_eq!(replica.apply(vec![Command::Configure(settings)]), [Outcome::Configured]);
+        replica
     }
 
     /// A shard to which nothing was applied.
-    pub fn empty(lab: &'a mut dyn Lab) -> Self {
-        let engine = lab.begin_life();
-        let shard = Shard::open(engine.clone(), SPEC).unwrap();
-        World { lab, engine, shard, log: Vec::new(), time_ms: BEGIN_MS }
+    pub fn empty(fixture: &'a mut dyn Fixture) -> Self {
+        let engine = fixture.restart();
+        let shard = CpShard::open(engine.clone(), SPEC).unwrap();
+        TestReplica { fixture, engine, shard, log: Vec::new(), time_ms: BEGIN_MS }
     }
 
     /// Logs commands as one entry.
     pub fn log(&mut self, commands: Vec<Command>) -> LoggedEntry {
         let stamp = Stamp::from_ms(self.time_ms);
         let actor = Actor { node: NodeId(1), start: StartCount(1) };
-        self.log_step(Step::Commands(Proposal { time_ms: self.time_ms, stamp, actor, commands }))
+        self.log_payload(LogPayload::Commands(Proposal { time_ms: self.time_ms, stamp, actor, commands }))
     }
 
     /// Logs one entry.
-    pub fn log_step(&mut self, step: Step) -> LoggedEntry {
+    pub fn log_payload(&mut self, payload: LogPayload) -> LoggedEntry {
         let index = self.log.len() as u64 + 1;
-        let entry = LoggedEntry { position: LogPosition { term: 1, index }, batch: BatchNumber(10 + index), step };
+        let entry = LoggedEntry { position: LogPosition { term: 1, index }, batch: BatchNumber(10 + index), payload };
         self.log.push(entry.clone());
         entry
     }
@@ -151,7 +152,7 @@ impl<'a> World<'a> {
     }
 
     /// Applies one write that must happen.
-    pub fn must(&mut self, operations: Vec<Operation>) -> Vec<OperationResult> {
+    pub fn write_ok(&mut self, operations: Vec<Operation>) -> Vec<OperationResult> {
         match self.write(operations) {
             Outcome::Written { applied: true, repeated: false, results } => results,
             other => panic!("must happen: {other:?}"),
@@ -190,14 +191,14 @@ impl<'a> World<'a> {
 
     /// Loses power and opens again.
     pub fn lose_power(&mut self) {
-        self.engine = self.lab.begin_life();
-        self.shard = Shard::open(self.engine.clone(), SPEC).unwrap();
+        self.engine = self.fixture.restart();
+        self.shard = CpShard::open(self.engine.clone(), SPEC).unwrap();
     }
 
-    /// Applies what is logged and not applied, in runs of `run` entries.
-    pub fn replay(&mut self, run: usize) {
+    /// Applies what is logged and not applied, in runs of `batch_size` entries.
+    pub fn replay(&mut self, batch_size: usize) {
         let applied = self.state().applied.position.map_or(0, |position| position.index as usize);
-        for entries in self.log[applied..].chunks(run) {
+        for entries in self.log[applied..].chunks(batch_size) {
             self.shard.apply(entries).unwrap();
         }
     }
@@ -218,7 +219,7 @@ pub struct Contents {
 
 /// Leaves out what is a replica's own.
 #[must_use]
-pub fn common(state: ShardState) -> ShardState {
+pub fn replicated_part(state: ShardState) -> ShardState {
     let applied = Applied { batch: BatchNumber(0), ..state.applied };
     ShardState { applied, change_oldest_seq: 0, change_bytes: 0, ..state }
 }
