@@ -16,9 +16,9 @@ use kvorum_api::{
     Sharding, Stamp, StartCount, Version, VersionVector,
 };
 use kvorum_consensus::{
-    envelope::{Envelope, Form},
-    identity::Life,
-    metadata::{ClusterMap, Founding, KeyspaceWish, NodeRow, plan},
+    envelope::{Envelope, EnvelopeForm},
+    identity::BootId,
+    metadata::{BootstrapConfig, ClusterMap, KeyspaceSpec, NodeRow, plan},
 };
 use kvorum_server::router::Router;
 use kvorum_storage::{
@@ -66,10 +66,14 @@ fn client_batch() -> Round {
 /// 16 keys, each from the name of its keyspace to one of 256 shards.
 fn router_route() -> Round {
     let node = NodeRow::of_this_build(NodeId(1), "node:1".to_owned(), "node:2".to_owned(), String::new(), 0);
-    let wish = KeyspaceWish { sharding: Some(Sharding::Hash), shards: Some(256), ..KeyspaceWish::default() };
-    let founding = Founding { nodes: vec![node], keyspaces: vec![("orders".to_owned(), wish)] };
+    let wish = KeyspaceSpec { sharding: Some(Sharding::Hash), shards: Some(256), ..KeyspaceSpec::default() };
+    let founding = BootstrapConfig { nodes: vec![node], keyspaces: vec![("orders".to_owned(), wish)] };
     let mut map = ClusterMap { revision: 1, ..ClusterMap::default() };
-    plan::found(&founding, TIME_MS).expect("an ordinary cluster").edits.into_iter().for_each(|edit| map.apply(edit));
+    plan::plan_bootstrap(&founding, TIME_MS)
+        .expect("an ordinary cluster")
+        .edits
+        .into_iter()
+        .for_each(|edit| map.apply(edit));
     let router = Router::new(NodeId(1), Arc::new(|_| None));
     router.take_in(&Arc::new(map));
     let keys: Vec<Bytes> = (0..AT_ONCE).map(|row| format!("row/{row:012}").into()).collect();
@@ -94,11 +98,11 @@ fn codec_proposal() -> Round {
 /// A message to another node, there and back.
 fn codec_envelope() -> Round {
     let envelope = Envelope {
-        form: Form::Request,
+        form: EnvelopeForm::Request,
         cluster: ClusterId([7; 16]),
         from: NodeId(1),
         to: NodeId(2),
-        life: Life { start: StartCount(1), boot_nonce: 1, last_synced: BatchNumber(1) },
+        boot: BootId { start: StartCount(1), boot_nonce: 1, last_synced: BatchNumber(1) },
         stamp: Stamp::from_ms(TIME_MS),
         physical_ms: TIME_MS,
         group: GroupId(1),

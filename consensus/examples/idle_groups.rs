@@ -21,7 +21,7 @@ use kvorum_api::ShardId;
 use kvorum_consensus::node::Timing;
 use std::{fs, time::Duration};
 use tokio::time::{Instant, sleep};
-use town::{Town, map_of};
+use town::{TestCluster, map_of};
 
 /// The allocator of the real process.
 #[global_allocator]
@@ -43,27 +43,27 @@ fn resident_kib() -> u64 {
     line.split_whitespace().nth(1).and_then(|kib| kib.parse().ok()).unwrap_or(0)
 }
 
-fn open_groups(town: &Town) -> usize {
-    town.nodes.values().map(|node| node.groups().open().len()).sum()
+fn active_groups(cluster: &TestCluster) -> usize {
+    cluster.nodes.values().map(|node| node.replicas().active().len()).sum()
 }
 
-async fn until_closed(town: &Town) {
-    while open_groups(town) > 0 {
+async fn wait_all_hibernated(cluster: &TestCluster) {
+    while active_groups(cluster) > 0 {
         sleep(Duration::from_millis(50)).await;
     }
 }
 
 /// Resident without what stands for disks.
-fn used_kib(town: &Town) -> u64 {
-    let disks: u64 = town.machines.values().map(|machine| machine.journal.used_bytes()).sum();
+fn used_kib(cluster: &TestCluster) -> u64 {
+    let disks: u64 = cluster.machines.values().map(|machine| machine.journal.used_bytes()).sum();
     resident_kib().saturating_sub(disks / 1_024)
 }
 
-async fn report(town: &Town, what: &str, empty_kib: u64, groups: u64) {
+async fn report(cluster: &TestCluster, what: &str, empty_kib: u64, groups: u64) {
     let (before, ticks) = (Instant::now(), cpu_ticks());
     sleep(Duration::from_secs(10)).await;
     let share = (cpu_ticks() - ticks) as f64 / before.elapsed().as_secs_f64();
-    let kib = used_kib(town);
+    let kib = used_kib(cluster);
     let per_replica = kib.saturating_sub(empty_kib) as f64 / (groups * NODES) as f64;
     println!("{what}: {share:.2} % of a core; {kib} KiB resident, {per_replica:.1} KiB per replica");
 }
@@ -71,36 +71,37 @@ async fn report(town: &Town, what: &str, empty_kib: u64, groups: u64) {
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     let groups: u64 = std::env::args().nth(1).and_then(|count| count.parse().ok()).unwrap_or(1_000);
-    let timing = Timing { idle_close_after: Duration::from_secs(1), ..Timing::default() };
-    let mut town = Town::founded_with(1, timing).await;
-    until_closed(&town).await;
-    let empty_kib = used_kib(&town);
-    report(&town, "one group", empty_kib, 1).await;
+    let timing = Timing { hibernate_after: Duration::from_secs(1), ..Timing::default() };
+    let mut cluster = TestCluster::bootstrapped_with(1, timing).await;
+    wait_all_hibernated(&cluster).await;
+    let empty_kib = used_kib(&cluster);
+    report(&cluster, "one group", empty_kib, 1).await;
     let whole = map_of(groups);
-    let began = Instant::now();
+    let start = Instant::now();
     for first in (2..=groups).step_by(BATCH as usize) {
         let batch = first..=(first + BATCH - 1).min(groups);
-        town.change(|map| {
-            for (id, row) in whole.shards.iter().filter(|(id, _)| batch.contains(&id.0)) {
-                map.shards.insert(*id, row.clone());
-                map.keyspaces.insert(row.keyspace, whole.keyspaces[&row.keyspace].clone());
-            }
-        })
-        .await;
-        while town.map.lock().shards.values().any(|row| row.stage != kvorum_consensus::metadata::ShardStage::Ready) {
+        cluster
+            .change(|map| {
+                for (id, row) in whole.shards.iter().filter(|(id, _)| batch.contains(&id.0)) {
+                    map.shards.insert(*id, row.clone());
+                    map.keyspaces.insert(row.keyspace, whole.keyspaces[&row.keyspace].clone());
+                }
+            })
+            .await;
+        while cluster.map.lock().shards.values().any(|row| row.stage != kvorum_consensus::metadata::ShardStage::Ready) {
             sleep(Duration::from_millis(50)).await;
         }
-        town.spread().await;
-        until_closed(&town).await;
+        cluster.distribute_map().await;
+        wait_all_hibernated(&cluster).await;
     }
-    println!("founded and closed {groups} groups in {:?}", began.elapsed());
-    report(&town, "founded", empty_kib, groups).await;
+    println!("founded and closed {groups} groups in {:?}", start.elapsed());
+    report(&cluster, "founded", empty_kib, groups).await;
     let mut times = Vec::new();
     for shard in (1..=groups).map(ShardId) {
-        let began = Instant::now();
-        let leader = town.last_leader(shard);
-        town.put(leader, shard, "k", "v").await.expect("a closed group opens");
-        times.push(began.elapsed());
+        let start = Instant::now();
+        let leader = cluster.last_leader(shard);
+        cluster.put(leader, shard, "k", "v").await.expect("a closed group opens");
+        times.push(start.elapsed());
     }
     times.sort();
     println!(
@@ -108,9 +109,9 @@ async fn main() {
         times[times.len() / 2],
         times[times.len() * 99 / 100]
     );
-    until_closed(&town).await;
-    report(&town, "written", empty_kib, groups).await;
+    wait_all_hibernated(&cluster).await;
+    report(&cluster, "written", empty_kib, groups).await;
     for id in 1..=NODES {
-        town.stop(id).await;
+        cluster.stop(id).await;
     }
 }

@@ -10,24 +10,24 @@
 
 use crate::{
     envelope::Refusal,
-    groups::{Replica, Unanswered},
-    heartbeats::{self, Outcome},
-    hello::may_take_part,
+    groups::{CpReplica, HandleError},
+    heartbeats::{self, HeartbeatOutcome},
+    hello::check_may_participate,
     metadata::ShardStage,
-    node::{HELLO_TIMEOUT, Node},
-    peers::{Incoming, MessageKind, Received},
+    node::{HANDSHAKE_TIMEOUT, Node},
+    peers::{Incoming, MessageKind, VerifiedRequest},
 };
 use bytes::Bytes;
 use std::sync::atomic::Ordering;
 
 impl Node {
-    pub(crate) async fn respond(&self, request: Received) -> Bytes {
-        if let Some(why) = self.peers.silence(request.kind) {
+    pub(crate) async fn respond(&self, request: VerifiedRequest) -> Bytes {
+        if let Some(why) = self.peers.send_block_reason(request.kind) {
             return self.peers.refuse(&request, Refusal::NotNow, why);
         }
         match request.kind {
-            MessageKind::Hello => self.answer_hello(&request).await,
-            MessageKind::MetadataFollow | MessageKind::MetadataCommand => match self.answer_metadata(&request).await {
+            MessageKind::Handshake => self.handle_handshake(&request).await,
+            MessageKind::MetadataSync | MessageKind::MetadataCommand => match self.handle_metadata(&request).await {
                 Ok(payload) => self.peers.reply(&request, payload),
                 Err(why) => self.peers.refuse(&request, Refusal::Replica, why),
             },
@@ -38,28 +38,28 @@ impl Node {
             | MessageKind::SnapshotBegin
             | MessageKind::SnapshotChunk
             | MessageKind::SnapshotFinish
-            | MessageKind::Close
-            | MessageKind::Open
-            | MessageKind::Likeness
-            | MessageKind::Mark => match self.ask_replica(&request).await {
+            | MessageKind::Hibernate
+            | MessageKind::Wake
+            | MessageKind::HashCheck
+            | MessageKind::ReadIndex => match self.dispatch_to_cp_replica(&request).await {
                 Ok(payload) => self.peers.reply(&request, payload),
                 Err((refusal, why)) => self.peers.refuse(&request, refusal, why),
             },
-            MessageKind::Store
-            | MessageKind::Ask
-            | MessageKind::Compare
+            MessageKind::Replicate
+            | MessageKind::Read
+            | MessageKind::GetVector
             | MessageKind::Digest
             | MessageKind::Versions
-            | MessageKind::Stretch
-            | MessageKind::Alike
-            | MessageKind::Anew
-            | MessageKind::Turn
-            | MessageKind::Promise => match self.ask_leaderless(&request).await {
+            | MessageKind::ScanDigest
+            | MessageKind::DigestRead
+            | MessageKind::UncleanRestart
+            | MessageKind::EnterJoint
+            | MessageKind::GcFence => match self.dispatch_to_ap_replica(&request).await {
                 Ok(payload) => self.peers.reply(&request, payload),
                 Err((refusal, why)) => self.peers.refuse(&request, refusal, why),
             },
-            MessageKind::Heartbeats => self.answer_heartbeats(&request).await,
-            MessageKind::Recover => match self.answer_recovery(&request).await {
+            MessageKind::Heartbeats => self.handle_heartbeats(&request).await,
+            MessageKind::Recover => match self.handle_recovery(&request).await {
                 Ok(payload) => self.peers.reply(&request, payload),
                 Err(why) => self.peers.refuse(&request, Refusal::Replica, why),
             },
@@ -67,13 +67,13 @@ impl Node {
     }
 
     /// A hello is answered once the asker's life is known durably: from then on its directory cannot be emptied unseen.
-    async fn answer_hello(&self, request: &Received) -> Bytes {
+    async fn handle_handshake(&self, request: &VerifiedRequest) -> Bytes {
         if !self.is_open.load(Ordering::Acquire) {
             return self.peers.refuse(request, Refusal::NotNow, "this node is starting".to_owned());
         }
-        let (_, revision) = self.peers.lives();
-        match tokio::time::timeout(HELLO_TIMEOUT, self.note.wait_kept(revision)).await {
-            Ok(()) => self.peers.reply(request, self.hello().encode()),
+        let (_, revision) = self.peers.boots();
+        match tokio::time::timeout(HANDSHAKE_TIMEOUT, self.hard_state.wait_persisted(revision)).await {
+            Ok(()) => self.peers.reply(request, self.handshake().encode()),
             Err(_) => {
                 let why = "this node cannot note durably whom it met".to_owned();
                 self.peers.refuse(request, Refusal::NotNow, why)
@@ -82,15 +82,15 @@ impl Node {
     }
 
     /// Every heartbeat of a merged envelope is asked as if it had come alone.
-    async fn answer_heartbeats(&self, request: &Received) -> Bytes {
-        let ask = |heartbeat| async move {
-            match self.ask_replica(&request.part(heartbeat)).await {
-                Ok(payload) => Outcome::Answered(payload),
-                Err((Refusal::UnknownReplica | Refusal::Replica, why)) => Outcome::Refused(why),
-                Err((_, why)) => Outcome::Unreachable(why),
+    async fn handle_heartbeats(&self, request: &VerifiedRequest) -> Bytes {
+        let dispatch = |heartbeat| async move {
+            match self.dispatch_to_cp_replica(&request.for_heartbeat(heartbeat)).await {
+                Ok(payload) => HeartbeatOutcome::Answered(payload),
+                Err((Refusal::UnknownReplica | Refusal::Replica, why)) => HeartbeatOutcome::Refused(why),
+                Err((_, why)) => HeartbeatOutcome::Unreachable(why),
             }
         };
-        match heartbeats::answer(request.envelope.payload.clone(), ask).await {
+        match heartbeats::handle_heartbeats(request.envelope.payload.clone(), dispatch).await {
             Ok(payload) => self.peers.reply(request, payload),
             Err(error) => self.peers.refuse(request, Refusal::Malformed, error.to_string()),
         }
@@ -98,10 +98,10 @@ impl Node {
 
     /// Asks the replica of an ap shard. Its ids are never reused, and an emptied directory is no replica's: whoever is
     /// addressed rightly may answer.
-    async fn ask_leaderless(&self, request: &Received) -> Result<Bytes, (Refusal, String)> {
+    async fn dispatch_to_ap_replica(&self, request: &VerifiedRequest) -> Result<Bytes, (Refusal, String)> {
         let envelope = &request.envelope;
-        let found = self.groups.leaderless(envelope.group.into()).filter(|replica| {
-            envelope.to_replica == replica.id() && replica.knows((envelope.from_replica, envelope.from))
+        let found = self.replicas.ap_replica(envelope.group.into()).filter(|replica| {
+            envelope.to_replica == replica.id() && replica.has_member((envelope.from_replica, envelope.from))
         });
         let Some(replica) = found else {
             let why = format!(
@@ -113,17 +113,17 @@ impl Node {
         if self.health.is_poisoned() {
             return Err((Refusal::NotNow, "this node is poisoned".to_owned()));
         }
-        replica.handle(Incoming::of(request)).await.map_err(|why| (Refusal::Replica, why))
+        replica.handle(Incoming::from_request(request)).await.map_err(|why| (Refusal::Replica, why))
     }
 
-    async fn ask_replica(&self, request: &Received) -> Result<Bytes, (Refusal, String)> {
+    async fn dispatch_to_cp_replica(&self, request: &VerifiedRequest) -> Result<Bytes, (Refusal, String)> {
         let envelope = &request.envelope;
-        let Some(replica) = self.groups.get(envelope.group) else {
+        let Some(replica) = self.replicas.get(envelope.group) else {
             let why = format!("unknown replica: node {} holds none of group {}", self.config.node, envelope.group);
             return Err((Refusal::UnknownReplica, why));
         };
         let sender = (envelope.from_replica, envelope.from);
-        if envelope.to_replica != replica.id() || !replica.knows(sender) {
+        if envelope.to_replica != replica.id() || !replica.is_group_member(sender) {
             let why = format!(
                 "unknown replica: group {} has replica {} on node {}, and the message goes from replica {} on node {} \
                  to replica {}",
@@ -136,30 +136,30 @@ impl Node {
             );
             return Err((Refusal::UnknownReplica, why));
         }
-        self.may_answer(&replica, request).map_err(|why| (Refusal::NotNow, why))?;
-        replica.handle(Incoming::of(request)).await.map_err(|unanswered| match unanswered {
-            Unanswered::NotNow(why) => (Refusal::NotNow, why),
-            Unanswered::Refused(why) => (Refusal::Replica, why),
+        self.check_may_respond(&replica, request).map_err(|why| (Refusal::NotNow, why))?;
+        replica.handle(Incoming::from_request(request)).await.map_err(|unanswered| match unanswered {
+            HandleError::Unavailable(why) => (Refusal::NotNow, why),
+            HandleError::Refused(why) => (Refusal::Replica, why),
         })
     }
 
-    fn may_answer(&self, replica: &Replica, request: &Received) -> Result<(), String> {
+    fn check_may_respond(&self, replica: &CpReplica, request: &VerifiedRequest) -> Result<(), String> {
         if self.health.is_poisoned() {
             return Err("this node is poisoned".to_owned());
         }
-        if request.kind == MessageKind::TransferLeader && !self.duties.lock().is_fit {
+        if request.kind == MessageKind::TransferLeader && !self.eligibility.lock().is_eligible {
             return Err("this node does not stand for election now".to_owned());
         }
-        let place = replica.place();
+        let assignment = replica.assignment();
         // Once the cluster is founded, the identity of its nodes protects a group: no directory comes back emptied.
-        if replica.is_settled() || place.stage == ShardStage::Ready || !place.is_kept {
+        if replica.is_admitted() || assignment.stage == ShardStage::Ready || !assignment.is_pinned {
             return Ok(());
         }
         let is_pristine = replica.is_pristine();
         let (group, me) = (request.envelope.group, self.config.node);
-        may_take_part(group, is_pristine, &place.config.founders, me, &self.peers.answers())?;
+        check_may_participate(group, is_pristine, &assignment.config.initial_members, me, &self.peers.handshakes())?;
         if !is_pristine {
-            replica.settle();
+            replica.admit();
         }
         Ok(())
     }

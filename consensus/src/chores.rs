@@ -20,12 +20,12 @@
 //! them out. Groups are served beside each other, so that one without a majority holds up nobody.
 
 use crate::{
-    hello::{Founding, founding, initializes_shard},
+    hello::{BootstrapStep, bootstrap_step, should_initialize_shard},
     metadata::ShardStage,
-    node::{HELLO_TIMEOUT, Node},
-    peers::Seen,
-    suspect::{self, Judgement},
-    worker::{Step, Workers},
+    node::{HANDSHAKE_TIMEOUT, Node},
+    peers::PeerState,
+    suspect::{self, SkewCheck},
+    worker::{StepResult, Workers},
 };
 use futures::future::{BoxFuture, join_all};
 use kvorum_api::NodeId;
@@ -41,20 +41,20 @@ use tokio::{sync::Notify, time::Instant};
 const CLOCK_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// Between two hellos to one peer, once a majority is met.
-const HELLO_PACE: Duration = Duration::from_millis(500);
+const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Hellos under way, and how the last one to each peer ended.
 #[derive(Default)]
-pub(crate) struct Hellos {
+pub(crate) struct HandshakeTracker {
     state: Mutex<BTreeMap<NodeId, (bool, Option<String>)>>,
 }
 
-impl Hellos {
+impl HandshakeTracker {
     /// Whether none is under way to `node`; from now on one is.
     fn begin(&self, node: NodeId) -> bool {
         let mut state = self.state.lock();
-        let (is_under_way, _) = state.entry(node).or_default();
-        !std::mem::replace(is_under_way, true)
+        let (is_in_flight, _) = state.entry(node).or_default();
+        !std::mem::replace(is_in_flight, true)
     }
 
     fn end(&self, node: NodeId, failure: Option<String>) {
@@ -62,7 +62,7 @@ impl Hellos {
     }
 
     /// What went wrong last.
-    fn verdict(&self) -> Step {
+    fn last_errors(&self) -> StepResult {
         let failures: Vec<String> = self.state.lock().values().filter_map(|(_, failure)| failure.clone()).collect();
         if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
     }
@@ -70,89 +70,91 @@ impl Hellos {
 
 impl Node {
     /// Starts every chore. They end with the node, or when `workers` stop.
-    pub(crate) fn start_chores(self: &Arc<Self>, workers: &Workers) {
+    pub(crate) fn start_tasks(self: &Arc<Self>, workers: &Workers) {
         let quarter = Duration::from_millis(250);
-        let start = |name, pace, wake: Arc<Notify>, step: fn(Arc<Node>) -> BoxFuture<'static, Step>| {
+        let start = |name, interval, wake: Arc<Notify>, step: fn(Arc<Node>) -> BoxFuture<'static, StepResult>| {
             let node: Weak<Node> = Arc::downgrade(self);
-            workers.start(name, pace, wake, move || node.upgrade().map(step));
+            workers.start(name, interval, wake, move || node.upgrade().map(step));
         };
-        start("note", quarter, self.note.wake(), |node| Box::pin(node.keep_note()));
-        start("watch", Duration::from_millis(100), Arc::default(), |node| Box::pin(node.watch()));
-        start("fitness", Duration::from_millis(100), Arc::default(), |node| Box::pin(node.act_on_fitness()));
-        start("hello", quarter, Arc::default(), |node| Box::pin(node.say_hello()));
-        start("founding", quarter, Arc::default(), |node| Box::pin(node.found()));
+        start("note", quarter, self.hard_state.wake(), |node| Box::pin(node.persist_hard_state()));
+        start("watch", Duration::from_millis(100), Arc::default(), |node| Box::pin(node.check_eligibility()));
+        start("fitness", Duration::from_millis(100), Arc::default(), |node| Box::pin(node.apply_eligibility()));
+        start("hello", quarter, Arc::default(), |node| Box::pin(node.run_handshakes()));
+        start("founding", quarter, Arc::default(), |node| Box::pin(node.bootstrap_groups()));
         start("expiry", quarter, Arc::default(), |node| Box::pin(node.expire()));
-        start("retention", Duration::from_secs(1), Arc::default(), |node| Box::pin(node.retain()));
-        start("liveness", Duration::from_millis(100), Arc::default(), |node| Box::pin(node.look_around()));
-        start("closing", Duration::from_millis(500), Arc::default(), |node| Box::pin(node.close_idle()));
-        start("records", Duration::from_secs(1), Arc::default(), |node| Box::pin(node.read_records()));
-        start("moving", Duration::from_secs(2), Arc::default(), |node| Box::pin(node.move_leaders()));
-        start("together", quarter, Arc::default(), |node| Box::pin(node.bring_together()));
-        self.start_metadata_chores(workers);
+        start("retention", Duration::from_secs(1), Arc::default(), |node| Box::pin(node.run_retention()));
+        start("liveness", Duration::from_millis(100), Arc::default(), |node| Box::pin(node.check_liveness()));
+        start("closing", Duration::from_millis(500), Arc::default(), |node| Box::pin(node.hibernate_idle()));
+        start("records", Duration::from_secs(1), Arc::default(), |node| Box::pin(node.check_replica_records()));
+        start("moving", Duration::from_secs(2), Arc::default(), |node| Box::pin(node.transfer_to_preferred_leaders()));
+        start("together", quarter, Arc::default(), |node| Box::pin(node.run_ap_repair()));
+        self.start_metadata_tasks(workers);
     }
 
-    async fn keep_note(self: Arc<Self>) -> Step {
-        self.note.keep(&self.hlc, &self.peers).await.map_err(|error| error.to_string())
+    async fn persist_hard_state(self: Arc<Self>) -> StepResult {
+        self.hard_state.persist_if_due(&self.hlc, &self.peers).await.map_err(|error| error.to_string())
     }
 
     /// Says hello to every peer whose answer is missing or has aged.
-    async fn say_hello(self: Arc<Self>) -> Step {
-        if self.peers.refused().is_some() {
+    async fn run_handshakes(self: Arc<Self>) -> StepResult {
+        if self.peers.rejection().is_some() {
             return Ok(());
         }
         let now = Instant::now();
-        let mine = self.hello();
-        let is_founding = mine.groups.values().any(|held| held.is_pristine);
-        for (node, seen) in self.peers.seen() {
-            let is_due = is_founding
+        let mine = self.handshake();
+        let is_bootstrapping = mine.groups.values().any(|held| held.is_pristine);
+        for (node, seen) in self.peers.peer_states() {
+            let is_due = is_bootstrapping
                 || seen.hello.is_none()
-                || seen.clock.is_none_or(|(_, at)| now.duration_since(at) >= HELLO_PACE);
+                || seen.clock.is_none_or(|(_, at)| now.duration_since(at) >= HANDSHAKE_INTERVAL);
             // At once and beside each other: a peer that does not answer must not hold up those who do.
-            if is_due && self.hellos.begin(node) {
+            if is_due && self.handshakes.begin(node) {
                 let (this, mine) = (self.clone(), mine.clone());
-                self.groups.shared.tasks.spawn(async move {
-                    let answered = this.peers.hello(node, &mine, HELLO_TIMEOUT).await;
-                    this.hellos.end(node, answered.err().map(|error| format!("node {node}: {error}")));
+                self.replicas.context.tasks.spawn(async move {
+                    let result = this.peers.handshake(node, &mine, HANDSHAKE_TIMEOUT).await;
+                    this.handshakes.end(node, result.err().map(|error| format!("node {node}: {error}")));
                     this.admit_if_known();
                 });
             }
         }
-        self.hellos.verdict()
+        self.handshakes.last_errors()
     }
 
     /// Initializes the new groups for which that is this node's task (rule G8).
-    async fn found(self: Arc<Self>) -> Step {
-        let answers = self.peers.answers();
-        let mut unfounded = Vec::new();
-        for replica in self.groups.open() {
-            let (place, group) = (replica.place(), replica.group_id());
-            if place.stage != ShardStage::Creating || replica.has_log() {
+    async fn bootstrap_groups(self: Arc<Self>) -> StepResult {
+        let handshakes = self.peers.handshakes();
+        let mut failures = Vec::new();
+        for replica in self.replicas.active() {
+            let (assignment, group) = (replica.assignment(), replica.group_id());
+            if assignment.stage != ShardStage::Creating || replica.has_log() {
                 continue;
             }
-            let (founders, me) = (&place.config.founders, self.config.node);
+            let (initial_members, me) = (&assignment.config.initial_members, self.config.node);
             let is_lost = |node| self.liveness().is_lost(node);
-            let step = match place.is_kept {
-                true => founding(group, replica.is_pristine(), founders, me, &answers),
-                false if initializes_shard(group, founders, me, &answers, is_lost) => Founding::Initialize,
-                false => Founding::Over,
+            let step = match assignment.is_pinned {
+                true => bootstrap_step(group, replica.is_pristine(), initial_members, me, &handshakes),
+                false if should_initialize_shard(group, initial_members, me, &handshakes, is_lost) => {
+                    BootstrapStep::Initialize
+                }
+                false => BootstrapStep::Done,
             };
             match step {
-                Founding::Over => {}
-                Founding::Initialize if !replica.is_pristine() => replica.initialize_after_vote(),
-                Founding::Wait(why) => unfounded.push(format!("group {group}: {why}")),
-                Founding::Initialize => {
+                BootstrapStep::Done => {}
+                BootstrapStep::Initialize if !replica.is_pristine() => replica.initialize_after_vote(),
+                BootstrapStep::Wait(why) => failures.push(format!("group {group}: {why}")),
+                BootstrapStep::Initialize => {
                     tracing::info!(%group, "founds the group");
-                    let founded = replica.chore(async |group| group.initialize().await).await;
+                    let initialized = replica.run_if_active(async |group| group.initialize().await).await;
                     // One that fails holds up none behind it.
-                    unfounded.extend(founded.and_then(Result::err).map(|error| error.to_string()));
+                    failures.extend(initialized.and_then(Result::err).map(|error| error.to_string()));
                 }
             }
         }
-        if unfounded.is_empty() { Ok(()) } else { Err(unfounded.join("; ")) }
+        if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
     }
 
     /// Whether this node is fit to lead, and what keeps it from it.
-    async fn watch(self: Arc<Self>) -> Step {
+    async fn check_eligibility(self: Arc<Self>) -> StepResult {
         let journal = self.env.journal.status();
         if let Some(why) = journal.poisoned {
             self.health.poison(format!("journal: {why}"));
@@ -162,128 +164,128 @@ impl Node {
         }
         let timing = self.config.timing;
         let offset_max_ms = timing.clock_offset_max.as_millis() as u64;
-        let judge =
-            |after| suspect::judge(self.node_count(), &self.clock_offsets_ms(CLOCK_AGE_MAX, after), offset_max_ms);
-        let clock = judge(None);
+        let check_skew =
+            |after| suspect::check_skew(self.node_count(), &self.clock_offsets_ms(CLOCK_AGE_MAX, after), offset_max_ms);
+        let clock = check_skew(None);
         // Rule T5: whoever was heard before the leap says nothing about it.
-        if let Some(leapt) = self.steady.leapt()
-            && matches!(judge(Some(leapt)), Judgement::Trusted(_))
+        if let Some(jumped_at) = self.guarded_clock.jumped_at()
+            && matches!(check_skew(Some(jumped_at)), SkewCheck::Trusted(_))
         {
-            self.steady.follow();
+            self.guarded_clock.accept_jump();
         }
         self.health.set_clock_suspect(match clock {
-            Judgement::Suspect(ahead_ms) => Some(suspect::sentence(ahead_ms, offset_max_ms)),
-            Judgement::TooFewHeard | Judgement::Trusted(_) => None,
+            SkewCheck::Suspect(ahead_ms) => Some(suspect::skew_message(ahead_ms, offset_max_ms)),
+            SkewCheck::TooFewSamples | SkewCheck::Trusted(_) => None,
         });
         // Rule J6: whoever cannot sync for a whole lease cannot lead.
         let pending = Duration::from_micros(journal.sync_pending_us);
         let sync_overdue =
             (pending > timing.election_max).then(|| format!("the journal has been syncing for {pending:?}"));
 
-        let seen = self.peers.seen();
-        let is_full = |seen: &Seen| seen.hello.as_ref().is_some_and(|(hello, _)| hello.is_disk_full);
+        let seen = self.peers.peer_states();
+        let is_full = |seen: &PeerState| seen.hello.as_ref().is_some_and(|(hello, _)| hello.is_disk_full);
         let full_peers: BTreeSet<NodeId> =
             seen.iter().filter(|(_, seen)| is_full(seen)).map(|(node, _)| *node).collect();
         // Lost peers matter only while some disk is full.
         let is_any_full = !full_peers.is_empty() || self.health.causes().disk_full.is_some();
         let lost_peers = seen.keys().copied().filter(|node| is_any_full && self.liveness().is_lost(*node)).collect();
-        self.health.set_peers_without_room(full_peers, lost_peers);
+        self.health.set_unavailable_peers(full_peers, lost_peers);
 
         let causes = self.health.causes();
         let full_since = {
-            let mut duties = self.duties.lock();
-            let since = causes.disk_full.as_ref().map(|_| duties.full_since.unwrap_or_else(Instant::now));
-            duties.full_since = since;
+            let mut eligibility = self.eligibility.lock();
+            let since = causes.disk_full.as_ref().map(|_| eligibility.full_since.unwrap_or_else(Instant::now));
+            eligibility.full_since = since;
             since
         };
-        let is_fit = causes.poisoned.is_none()
+        let is_eligible = causes.poisoned.is_none()
             && causes.clock_suspect.is_none()
             && !causes.draining
             && sync_overdue.is_none()
-            && full_since.is_none_or(|since| !self.has_roomier_peer(since));
-        let mut duties = self.duties.lock();
-        duties.clock = clock;
-        duties.sync_overdue = sync_overdue;
-        duties.is_fit = is_fit;
+            && full_since.is_none_or(|since| !self.has_peer_with_space(since));
+        let mut eligibility = self.eligibility.lock();
+        eligibility.clock = clock;
+        eligibility.sync_overdue = sync_overdue;
+        eligibility.is_eligible = is_eligible;
         Ok(())
     }
 
     /// Has the groups act on what the watch found. A chore of its own: handing leadership over takes its time, and the
     /// watch must not.
-    async fn act_on_fitness(self: Arc<Self>) -> Step {
-        let (is_fit, was_electable) = {
-            let mut duties = self.duties.lock();
-            let is_fit = duties.is_fit;
-            (is_fit, std::mem::replace(&mut duties.is_electable, is_fit))
+    async fn apply_eligibility(self: Arc<Self>) -> StepResult {
+        let (is_eligible, was_electable) = {
+            let mut eligibility = self.eligibility.lock();
+            let is_eligible = eligibility.is_eligible;
+            (is_eligible, std::mem::replace(&mut eligibility.is_electable, is_eligible))
         };
-        if is_fit && was_electable {
+        if is_eligible && was_electable {
             return Ok(());
         }
-        if is_fit != was_electable {
-            tracing::warn!(is_fit, causes = ?self.health.causes(), "fitness to lead changed");
+        if is_eligible != was_electable {
+            tracing::warn!(is_eligible, causes = ?self.health.causes(), "fitness to lead changed");
         }
         // Repeated for as long as it lasts: a follower that lags now may be able to lead later.
-        self.groups.set_electable(is_fit).await;
+        self.replicas.set_electable(is_eligible).await;
         Ok(())
     }
 
     /// Whether leadership can go where writes are possible. When every disk is full, somebody must still lead, or
     /// nobody could delete anything (rule S5); disks that fill up together must not pass leadership around, so a peer
     /// counts only if it has said that it has room well after this node ran out of it.
-    fn has_roomier_peer(&self, full_since: Instant) -> bool {
-        let seen = self.peers.seen();
+    fn has_peer_with_space(&self, full_since: Instant) -> bool {
+        let seen = self.peers.peer_states();
         seen.values()
             .filter_map(|seen| seen.hello.as_ref())
             .filter(|(hello, _)| !hello.is_disk_full && !hello.is_poisoned)
-            .any(|(_, at)| at.elapsed() <= CLOCK_AGE_MAX && *at >= full_since + HELLO_PACE)
+            .any(|(_, at)| at.elapsed() <= CLOCK_AGE_MAX && *at >= full_since + HANDSHAKE_INTERVAL)
     }
 
-    async fn expire(self: Arc<Self>) -> Step {
-        let open = self.groups.open();
-        join_all(open.iter().map(|replica| replica.chore(async |group| group.expire_due().await))).await;
+    async fn expire(self: Arc<Self>) -> StepResult {
+        let active = self.replicas.active();
+        join_all(active.iter().map(|replica| replica.run_if_active(async |group| group.expire_due().await))).await;
         Ok(())
     }
 
-    async fn retain(self: Arc<Self>) -> Step {
-        let open = self.groups.open();
-        join_all(open.iter().map(|replica| replica.chore(async |group| group.retain().await))).await;
+    async fn run_retention(self: Arc<Self>) -> StepResult {
+        let active = self.replicas.active();
+        join_all(active.iter().map(|replica| replica.run_if_active(async |group| group.run_retention().await))).await;
         let mut failures = Vec::new();
-        for replica in self.groups.all_leaderless() {
-            failures.extend(replica.retain().await.err());
+        for replica in self.replicas.ap_replicas() {
+            failures.extend(replica.run_retention().await.err());
         }
         if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
     }
 
     /// Has the replicas of ap shards meet those from whom they differ.
-    async fn bring_together(self: Arc<Self>) -> Step {
+    async fn run_ap_repair(self: Arc<Self>) -> StepResult {
         if self.health.is_poisoned() {
             return Ok(());
         }
-        let replicas = self.groups.all_leaderless();
+        let replicas = self.replicas.ap_replicas();
         replicas.iter().for_each(|replica| {
-            replica.come_together();
-            replica.settle_down();
+            replica.run_repair_round();
+            replica.advance_gc_watermark();
         });
-        let failures: Vec<String> = replicas.iter().flat_map(|replica| replica.apart_because()).collect();
+        let failures: Vec<String> = replicas.iter().flat_map(|replica| replica.repair_errors()).collect();
         if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
     }
 
-    async fn look_around(self: Arc<Self>) -> Step {
-        self.groups.liveness_round();
+    async fn check_liveness(self: Arc<Self>) -> StepResult {
+        self.replicas.liveness_round();
         Ok(())
     }
 
-    async fn close_idle(self: Arc<Self>) -> Step {
-        self.groups.closing_round(self.config.timing.idle_close_after).await
+    async fn hibernate_idle(self: Arc<Self>) -> StepResult {
+        self.replicas.hibernation_round(self.config.timing.hibernate_after).await
     }
 
-    async fn read_records(self: Arc<Self>) -> Step {
-        self.groups.records_round().await
+    async fn check_replica_records(self: Arc<Self>) -> StepResult {
+        self.replicas.maintenance_round().await
     }
 
-    async fn move_leaders(self: Arc<Self>) -> Step {
-        if self.duties.lock().is_fit {
-            self.groups.moving_round().await;
+    async fn transfer_to_preferred_leaders(self: Arc<Self>) -> StepResult {
+        if self.eligibility.lock().is_eligible {
+            self.replicas.leader_placement_round().await;
         }
         Ok(())
     }

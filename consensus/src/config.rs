@@ -2,7 +2,7 @@
 //!
 //! **Deliberately absent.** Addresses of peers: finding them is the transport's part.
 
-use crate::metadata::{ClusterMap, Founding, ReplicaRow, balance::Rules};
+use crate::metadata::{BootstrapConfig, ClusterMap, ReplicaRow, balance::BalanceConfig};
 use kvorum_api::{ClusterId, KeyspaceId, MergeRule, NodeId, ReplicaId, ShardId, StartCount};
 use kvorum_storage::command::{ChangeImages, Settings};
 use std::{collections::BTreeMap, time::Duration};
@@ -20,7 +20,7 @@ pub struct NodeConfig {
     pub boot_nonce: u64,
     /// What the first start of the first nodes makes. Its row of this node says where this node is, also later; of the
     /// rest nothing counts once there is a map.
-    pub founding: Founding,
+    pub bootstrap: BootstrapConfig,
     /// The durable copy of the newest map that an earlier life of this node, or its joining, has kept.
     pub map: Option<ClusterMap>,
     /// Client addresses of all nodes, itself included (`host:port`), for leader hints.
@@ -30,7 +30,7 @@ pub struct NodeConfig {
     /// Raft timings.
     pub timing: Timing,
     /// Sizes.
-    pub budget: Budget,
+    pub limits: SizeLimits,
 }
 
 /// One shard, as the configuration places it.
@@ -43,18 +43,18 @@ pub struct ShardConfig {
     /// Which incarnation of the shard: grows when a lost majority is recovered by a new group (rule G9).
     pub incarnation: u32,
     /// The founding replicas, immutable: replica id and node. The first that lives initializes the group (rule G8).
-    pub founders: Vec<(ReplicaId, NodeId)>,
+    pub initial_members: Vec<(ReplicaId, NodeId)>,
     /// Its replicas now, as the map says: who comes and who goes among them.
     pub replicas: Vec<ReplicaRow>,
     /// What the founding `Configure` says (rule C1).
     pub settings: Settings,
     /// What becomes of writes that did not know of each other (AP).
-    pub merging: Merging,
+    pub ap: ApConfig,
 }
 
 /// What becomes of writes that did not know of each other, in an AP shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Merging {
+pub struct ApConfig {
     /// How they are merged; a keyspace has one rule for ever.
     pub rule: MergeRule,
     /// Bytes that a merged value may be made to have.
@@ -83,13 +83,13 @@ impl ShardConfig {
     /// The node that holds a replica, if it is one of this shard, or was when the shard was founded.
     #[must_use]
     pub fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
-        let seats = self.replicas.iter().map(ReplicaRow::seat).chain(self.founders.iter().copied());
-        seats.into_iter().find(|(known, _)| *known == replica).map(|(_, node)| node)
+        let addresses = self.replicas.iter().map(ReplicaRow::address).chain(self.initial_members.iter().copied());
+        addresses.into_iter().find(|(known, _)| *known == replica).map(|(_, node)| node)
     }
 
     /// The nodes whose replicas are in: those that are still to come are not asked for anything.
     pub fn holders(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.replicas.iter().filter(|row| row.is_in()).map(|row| row.node)
+        self.replicas.iter().filter(|row| row.is_member()).map(|row| row.node)
     }
 }
 
@@ -105,13 +105,13 @@ pub struct Timing {
     /// A clock further off than this neither leads nor coordinates.
     pub clock_offset_max: Duration,
     /// A group nobody has needed for that long is closed; 0 = never.
-    pub idle_close_after: Duration,
+    pub hibernate_after: Duration,
     /// How long entries of a busy group gather for a follower that its majority does not need; 0 = not at all.
-    pub follower_rest_max: Duration,
+    pub lazy_follower_delay_max: Duration,
     /// How long an entry may wait for those of other shards where the processor is scarce; 0 = not at all.
-    pub convoy_wait_max: Duration,
+    pub cross_shard_batch_delay_max: Duration,
     /// How long deletes and expired entries of AP shards are remembered at least.
-    pub floor_trail: Duration,
+    pub gc_grace: Duration,
 }
 
 impl Default for Timing {
@@ -121,23 +121,23 @@ impl Default for Timing {
             election_min: Duration::from_millis(1_000),
             election_max: Duration::from_millis(1_500),
             clock_offset_max: Duration::from_millis(kvorum_api::limits::CLOCK_OFFSET_MS_MAX),
-            idle_close_after: Duration::from_secs(10),
-            follower_rest_max: Duration::from_millis(40),
-            convoy_wait_max: Duration::from_millis(25),
-            floor_trail: Duration::from_secs(600),
+            hibernate_after: Duration::from_secs(10),
+            lazy_follower_delay_max: Duration::from_millis(40),
+            cross_shard_batch_delay_max: Duration::from_millis(25),
+            gc_grace: Duration::from_secs(600),
         }
     }
 }
 
 /// Sizes of a node's queues and logs.
 #[derive(Clone, Copy, Debug)]
-pub struct Budget {
+pub struct SizeLimits {
     /// Bytes of journal beyond which the engine is flushed and logs are purged.
     pub journal_bytes_max: u64,
     /// Bytes of log kept for a follower that is behind; beyond that it gets a snapshot.
     pub follower_log_bytes_max: u64,
     /// Bytes of log from which a newcomer may learn all that ever happened to a shard; beyond that it gets a snapshot.
-    pub newcomer_log_bytes_max: u64,
+    pub joining_log_bytes_max: u64,
     /// Bytes of one proposal (one larger command travels alone).
     pub proposal_bytes_max: usize,
     /// Commands of one proposal.
@@ -163,15 +163,15 @@ pub struct Budget {
     /// A node must have been silent for that long before a recovery may call it lost.
     pub recover_after: Duration,
     /// What the balancer keeps to, on whichever node leads the metadata.
-    pub balance: Rules,
+    pub balance: BalanceConfig,
 }
 
-impl Default for Budget {
+impl Default for SizeLimits {
     fn default() -> Self {
-        Budget {
+        SizeLimits {
             journal_bytes_max: 512 << 20,
             follower_log_bytes_max: 64 << 20,
-            newcomer_log_bytes_max: 256 << 10,
+            joining_log_bytes_max: 256 << 10,
             proposal_bytes_max: 1 << 20,
             proposal_commands_max: 1_024,
             proposals_in_flight_max: 2,
@@ -183,7 +183,7 @@ impl Default for Budget {
             move_bytes_per_second: 64 << 20,
             erased_wait_max: Duration::ZERO,
             recover_after: Duration::from_secs(60),
-            balance: Rules::default(),
+            balance: BalanceConfig::default(),
         }
     }
 }

@@ -14,12 +14,12 @@ pub(crate) async fn wait_durable(
     group: GroupId,
     index: u64,
 ) -> Result<BatchNumber, StorageError> {
-    let (done, told) = oneshot::channel();
-    let tell = Box::new(move |result| {
+    let (done, receiver) = oneshot::channel();
+    let callback = Box::new(move |result| {
         let _ = done.send(result);
     });
-    journal.when_durable(group, index, tell);
-    told.await.unwrap_or(Err(StorageError::Stopped))
+    journal.when_durable(group, index, callback);
+    receiver.await.unwrap_or(Err(StorageError::Stopped))
 }
 
 /// A failure after which this node must promise nothing more poisons it; a full disk, a stop, an installation under way

@@ -20,7 +20,7 @@ pub struct Env {
     /// Where disk-bound work runs.
     pub blocking: Blocking,
     /// Whether there is time to spare.
-    pub processor: Processor,
+    pub idle_probe: IdleProbe,
     /// Chance.
     pub seed: u64,
 }
@@ -50,22 +50,22 @@ impl fmt::Debug for Clock {
 
 /// The processors that this node runs on, and perhaps shares.
 #[derive(Clone)]
-pub struct Processor(Arc<dyn Fn(Duration) -> BoxFuture<'static, ()> + Send + Sync>);
+pub struct IdleProbe(Arc<dyn Fn(Duration) -> BoxFuture<'static, ()> + Send + Sync>);
 
-impl Processor {
-    /// One whose [`Processor::lull`] is `lull`.
-    pub fn new(lull: impl Fn(Duration) -> BoxFuture<'static, ()> + Send + Sync + 'static) -> Self {
-        Processor(Arc::new(lull))
+impl IdleProbe {
+    /// One whose [`IdleProbe::wait_idle`] is `wait_idle`.
+    pub fn new(wait_idle: impl Fn(Duration) -> BoxFuture<'static, ()> + Send + Sync + 'static) -> Self {
+        IdleProbe(Arc::new(wait_idle))
     }
 
     /// One that always has time to spare.
     #[must_use]
     pub fn idle() -> Self {
-        Processor::new(|_| Box::pin(std::future::ready(())))
+        IdleProbe::new(|_| Box::pin(std::future::ready(())))
     }
 
-    /// Waits until it has nothing else to do. After `patience` nobody wants to know any more.
-    pub async fn lull(&self, patience: Duration) {
-        (self.0)(patience).await;
+    /// Waits until it has nothing else to do. After `timeout` nobody wants to know any more.
+    pub async fn wait_idle(&self, timeout: Duration) {
+        (self.0)(timeout).await;
     }
 }

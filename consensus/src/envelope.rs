@@ -23,7 +23,7 @@
 //!
 //! **Deliberately absent.** What a payload means: `cp` and `hello` have codecs of their own.
 
-use crate::identity::Life;
+use crate::identity::BootId;
 use bytes::{BufMut, Bytes, BytesMut};
 use kvorum_api::{ClusterId, GroupId, NodeId, ReplicaId, Stamp, StartCount};
 use kvorum_storage::journal::BatchNumber;
@@ -41,7 +41,7 @@ const HEAD_BYTES: usize = 101;
 /// What an envelope is. Numbers are on the wire: append only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Form {
+pub enum EnvelopeForm {
     /// Asks for an answer.
     Request = 1,
     /// The answer.
@@ -96,7 +96,7 @@ impl Refusal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
     /// What it is.
-    pub form: Form,
+    pub form: EnvelopeForm,
     /// The sender's cluster.
     pub cluster: ClusterId,
     /// Who sends it.
@@ -104,7 +104,7 @@ pub struct Envelope {
     /// Who is to read it.
     pub to: NodeId,
     /// Which life of the sender.
-    pub life: Life,
+    pub boot: BootId,
     /// The highest stamp of the sender's hybrid logical clock.
     pub stamp: Stamp,
     /// The sender's physical clock, Unix milliseconds.
@@ -139,7 +139,7 @@ pub enum DecodeError {
     Format(u8),
     /// Neither request, nor reply, nor refusal.
     #[error("envelope of form {0}: this build knows 1, 2 and 3")]
-    Form(u8),
+    EnvelopeForm(u8),
 }
 
 impl Envelope {
@@ -154,9 +154,9 @@ impl Envelope {
         bytes.put_slice(&self.cluster.0);
         bytes.put_u64(self.from.0);
         bytes.put_u64(self.to.0);
-        bytes.put_u64(self.life.start.0);
-        bytes.put_u64(self.life.boot_nonce);
-        bytes.put_u64(self.life.last_synced.0);
+        bytes.put_u64(self.boot.start.0);
+        bytes.put_u64(self.boot.boot_nonce);
+        bytes.put_u64(self.boot.last_synced.0);
         bytes.put_u64(self.stamp.0);
         bytes.put_u64(self.physical_ms);
         bytes.put_u64(self.group.0);
@@ -185,10 +185,10 @@ impl Envelope {
         require(HEAD_BYTES + 4)?;
         let word = |at: usize| u64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
         let form = match bytes[1] {
-            1 => Form::Request,
-            2 => Form::Reply,
-            3 => Form::Refusal,
-            other => return Err(DecodeError::Form(other)),
+            1 => EnvelopeForm::Request,
+            2 => EnvelopeForm::Reply,
+            3 => EnvelopeForm::Refusal,
+            other => return Err(DecodeError::EnvelopeForm(other)),
         };
         let trace_end = HEAD_BYTES + usize::from(u16::from_be_bytes([bytes[99], bytes[100]]));
         require(trace_end + 4)?;
@@ -202,7 +202,7 @@ impl Envelope {
             cluster: ClusterId(bytes[2..18].try_into().expect("sixteen bytes")),
             from: NodeId(word(18)),
             to: NodeId(word(26)),
-            life: Life { start: StartCount(word(34)), boot_nonce: word(42), last_synced: BatchNumber(word(50)) },
+            boot: BootId { start: StartCount(word(34)), boot_nonce: word(42), last_synced: BatchNumber(word(50)) },
             stamp: Stamp(word(58)),
             physical_ms: word(66),
             group: GroupId(word(74)),
@@ -223,11 +223,11 @@ mod tests {
 
     fn sample() -> Envelope {
         Envelope {
-            form: Form::Request,
+            form: EnvelopeForm::Request,
             cluster: ClusterId(*b"0123456789abcdef"),
             from: NodeId(1),
             to: NodeId(2),
-            life: Life { start: StartCount(3), boot_nonce: 4, last_synced: BatchNumber(5) },
+            boot: BootId { start: StartCount(3), boot_nonce: 4, last_synced: BatchNumber(5) },
             stamp: Stamp(6),
             physical_ms: 7,
             group: GroupId(8),
@@ -241,7 +241,7 @@ mod tests {
 
     /// The bytes of version 1, for ever.
     #[test]
-    fn version_1_is_what_it_was() {
+    fn version_1_golden_bytes() {
         let mut expected = vec![1, 1];
         expected.extend_from_slice(b"0123456789abcdef");
         for word in [1_u64, 2, 3, 4, 5, 6, 7, 8, 9, 10] {
@@ -253,14 +253,14 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_format_is_named() {
+    fn unknown_format_is_reported_by_number() {
         let mut bytes = sample().encode().to_vec();
         bytes[0] = 9;
         assert_eq!(Envelope::decode(&Bytes::from(bytes)), Err(DecodeError::Format(9)));
     }
 
     #[test]
-    fn a_trace_that_is_too_long_stays_behind() {
+    fn oversized_trace_context_is_dropped() {
         let mut envelope = sample();
         envelope.trace = Bytes::from(vec![b'x'; TRACE_BYTES_MAX + 1]);
         let decoded = Envelope::decode(&envelope.encode()).unwrap();
@@ -271,7 +271,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_envelope_round_trips(
-            form in prop_oneof![Just(Form::Request), Just(Form::Reply), Just(Form::Refusal)],
+            form in prop_oneof![Just(EnvelopeForm::Request), Just(EnvelopeForm::Reply), Just(EnvelopeForm::Refusal)],
             cluster in any::<[u8; 16]>(),
             words in any::<[u64; 10]>(),
             kind in any::<u8>(),
@@ -283,7 +283,7 @@ mod tests {
                 cluster: ClusterId(cluster),
                 from: NodeId(words[0]),
                 to: NodeId(words[1]),
-                life: Life {
+                boot: BootId {
                     start: StartCount(words[2]),
                     boot_nonce: words[3],
                     last_synced: BatchNumber(words[4]),
@@ -301,7 +301,7 @@ mod tests {
         }
 
         #[test]
-        fn a_cut_envelope_is_refused(cut in 0_usize..118) {
+        fn truncated_envelope_is_rejected(cut in 0_usize..118) {
             let bytes = sample().encode();
             prop_assume!(cut < bytes.len());
             prop_assert!(Envelope::decode(&bytes.slice(..cut)).is_err());
@@ -309,11 +309,11 @@ mod tests {
     }
     /// Also a sound head with anything behind.
     #[test]
-    fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
-        let sound = sample().encode();
+    fn fuzz_decode_rejects_or_round_trips() {
+        let valid = sample().encode();
         bolero::check!().with_iterations(3_000).with_max_len(400).for_each(|input: &[u8]| {
-            let headed = Bytes::from([&sound[..HEAD_BYTES - 2], input].concat());
-            for bytes in raw_and_mutated(&sound, input).into_iter().chain([headed]) {
+            let headed = Bytes::from([&valid[..HEAD_BYTES - 2], input].concat());
+            for bytes in raw_and_mutated(&valid, input).into_iter().chain([headed]) {
                 let Ok(envelope) = Envelope::decode(&bytes) else { continue };
                 // A trace that is too long stays behind.
                 if envelope.trace.len() <= TRACE_BYTES_MAX {

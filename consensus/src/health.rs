@@ -10,19 +10,19 @@ use tokio::sync::watch;
 /// Shared, cheap to ask before every proposal.
 #[derive(Debug)]
 pub struct Health {
-    causes: watch::Sender<Causes>,
+    causes: watch::Sender<HealthState>,
     is_clear: AtomicBool,
 }
 
 impl Default for Health {
     fn default() -> Self {
-        Health { causes: watch::Sender::new(Causes::default()), is_clear: AtomicBool::new(true) }
+        Health { causes: watch::Sender::new(HealthState::default()), is_clear: AtomicBool::new(true) }
     }
 }
 
 /// Why a node refuses part of its duties; `None` = it does not.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Causes {
+pub struct HealthState {
     /// A write or sync failed, or the peers refused this node for good: no leading, no voting, no acknowledging;
     /// `local` reads stay.
     pub poisoned: Option<String>,
@@ -41,13 +41,13 @@ pub struct Causes {
 impl Health {
     /// What is wrong now.
     #[must_use]
-    pub fn causes(&self) -> Causes {
+    pub fn causes(&self) -> HealthState {
         self.causes.borrow().clone()
     }
 
     /// Follows what is wrong.
     #[must_use]
-    pub fn watch(&self) -> watch::Receiver<Causes> {
+    pub fn watch(&self) -> watch::Receiver<HealthState> {
         self.causes.subscribe()
     }
 
@@ -88,7 +88,7 @@ impl Health {
     }
 
     /// Says which other nodes cannot take data.
-    pub fn set_peers_without_room(&self, full: BTreeSet<NodeId>, lost: BTreeSet<NodeId>) {
+    pub fn set_unavailable_peers(&self, full: BTreeSet<NodeId>, lost: BTreeSet<NodeId>) {
         self.change(|causes| (causes.full_peers, causes.lost_peers) = (full, lost));
     }
 
@@ -98,11 +98,11 @@ impl Health {
     }
 
     /// Whoever follows is woken only by a change that is one.
-    fn change(&self, edit: impl FnOnce(&mut Causes)) {
+    fn change(&self, edit: impl FnOnce(&mut HealthState)) {
         self.causes.send_if_modified(|causes| {
             let before = causes.clone();
             edit(causes);
-            self.is_clear.store(*causes == Causes::default(), Ordering::Release);
+            self.is_clear.store(*causes == HealthState::default(), Ordering::Release);
             *causes != before
         });
     }
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn poison_is_for_ever_and_keeps_the_first_failure() {
+    fn poison_is_permanent_and_keeps_first_failure() {
         let health = Health::default();
         assert!(health.is_clear());
         health.poison("sync of segment 3: I/O error".into());
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn what_passes_is_cleared_again() {
+    fn transient_condition_can_be_cleared() {
         let health = Health::default();
         let mut watch = health.watch();
         health.set_clock_suspect(Some("10000 ms ahead".into()));

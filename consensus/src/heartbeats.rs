@@ -49,7 +49,7 @@ pub struct Heartbeat {
 
 /// What became of one heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum HeartbeatOutcome {
     /// The reply, in the codec of `cp`.
     Answered(Bytes),
     /// The replica, or its absence, refused it: a sentence.
@@ -97,7 +97,7 @@ pub fn decode_heartbeats(bytes: Bytes) -> Result<Vec<Heartbeat>, DecodeError> {
 
 /// Outcomes as they travel, in the order of the heartbeats.
 #[must_use]
-pub fn encode_outcomes(outcomes: &[Outcome]) -> Bytes {
+pub fn encode_outcomes(outcomes: &[HeartbeatOutcome]) -> Bytes {
     let mut out = begin(4 + outcomes.len() * 64);
     out.put_u32(outcomes.len() as u32);
     for outcome in outcomes {
@@ -106,10 +106,10 @@ pub fn encode_outcomes(outcomes: &[Outcome]) -> Bytes {
             put_bytes(out, bytes);
         };
         match outcome {
-            Outcome::Answered(payload) => put(1, payload, &mut out),
-            Outcome::Refused(why) => put(2, why.as_bytes(), &mut out),
-            Outcome::Unreachable(why) => put(3, why.as_bytes(), &mut out),
-            Outcome::Late => put(4, &[], &mut out),
+            HeartbeatOutcome::Answered(payload) => put(1, payload, &mut out),
+            HeartbeatOutcome::Refused(why) => put(2, why.as_bytes(), &mut out),
+            HeartbeatOutcome::Unreachable(why) => put(3, why.as_bytes(), &mut out),
+            HeartbeatOutcome::Late => put(4, &[], &mut out),
         }
     }
     out.freeze()
@@ -119,19 +119,19 @@ pub fn encode_outcomes(outcomes: &[Outcome]) -> Bytes {
 ///
 /// # Errors
 /// Other bytes.
-pub fn decode_outcomes(bytes: Bytes) -> Result<Vec<Outcome>, DecodeError> {
+pub fn decode_outcomes(bytes: Bytes) -> Result<Vec<HeartbeatOutcome>, DecodeError> {
     let mut reader = Reader::open(bytes, "outcomes of heartbeats")?;
     let count = reader.count(OUTCOME_BYTES)?;
     let mut outcomes = Vec::with_capacity(count);
     for _ in 0..count {
         let number = reader.u8()?;
         let bytes = reader.bytes()?;
-        let words = || String::from_utf8_lossy(&bytes).into_owned();
+        let text = || String::from_utf8_lossy(&bytes).into_owned();
         outcomes.push(match number {
-            1 => Outcome::Answered(bytes),
-            2 => Outcome::Refused(words()),
-            3 => Outcome::Unreachable(words()),
-            4 => Outcome::Late,
+            1 => HeartbeatOutcome::Answered(bytes),
+            2 => HeartbeatOutcome::Refused(text()),
+            3 => HeartbeatOutcome::Unreachable(text()),
+            4 => HeartbeatOutcome::Late,
             found => return Err(reader.unknown(found)),
         });
     }
@@ -143,20 +143,20 @@ pub fn decode_outcomes(bytes: Bytes) -> Result<Vec<Outcome>, DecodeError> {
 ///
 /// # Errors
 /// Bytes that are no heartbeats.
-pub async fn answer<F>(payload: Bytes, ask: impl Fn(Heartbeat) -> F) -> Result<Bytes, DecodeError>
+pub async fn handle_heartbeats<F>(payload: Bytes, handler: impl Fn(Heartbeat) -> F) -> Result<Bytes, DecodeError>
 where
-    F: Future<Output = Outcome>,
+    F: Future<Output = HeartbeatOutcome>,
 {
     let heartbeats = decode_heartbeats(payload)?;
-    let mut outcomes = vec![Outcome::Late; heartbeats.len()];
-    let asked = heartbeats.into_iter().enumerate().map(|(place, heartbeat)| {
-        let asked = ask(heartbeat);
-        async move { (place, asked.await) }
+    let mut outcomes = vec![HeartbeatOutcome::Late; heartbeats.len()];
+    let pending = heartbeats.into_iter().enumerate().map(|(index, heartbeat)| {
+        let pending = handler(heartbeat);
+        async move { (index, pending.await) }
     });
-    let mut open: FuturesUnordered<_> = asked.collect();
+    let mut open: FuturesUnordered<_> = pending.collect();
     let deadline = Instant::now() + SLOW_AFTER;
-    while let Ok(Some((place, outcome))) = timeout_at(deadline, open.next()).await {
-        outcomes[place] = outcome;
+    while let Ok(Some((index, outcome))) = timeout_at(deadline, open.next()).await {
+        outcomes[index] = outcome;
     }
     Ok(encode_outcomes(&outcomes))
 }
@@ -176,18 +176,18 @@ mod tests {
         }
     }
 
-    fn some_outcomes() -> Vec<Outcome> {
+    fn some_outcomes() -> Vec<HeartbeatOutcome> {
         vec![
-            Outcome::Answered(Bytes::from_static(b"ok")),
-            Outcome::Refused("no".to_owned()),
-            Outcome::Unreachable("?".to_owned()),
-            Outcome::Late,
+            HeartbeatOutcome::Answered(Bytes::from_static(b"ok")),
+            HeartbeatOutcome::Refused("no".to_owned()),
+            HeartbeatOutcome::Unreachable("?".to_owned()),
+            HeartbeatOutcome::Late,
         ]
     }
 
     /// The bytes of version 1, for ever.
     #[test]
-    fn version_1_is_what_it_was() {
+    fn version_1_golden_bytes() {
         let mut expected = vec![1, 0, 0, 0, 1];
         for word in [7_u64, 1, 2] {
             expected.extend_from_slice(&word.to_be_bytes());
@@ -209,26 +209,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_replica_is_late_and_holds_nobody_up() {
+    async fn slow_replica_is_reported_late_and_does_not_delay_others() {
         let began = Instant::now();
         let request = encode_heartbeats(&[heartbeat(1), heartbeat(2), heartbeat(3)]);
-        let answer = answer(request, |heartbeat| async move {
+        let response = handle_heartbeats(request, |heartbeat| async move {
             let wait_ms = if heartbeat.group == GroupId(2) { 60_000 } else { 5 };
             tokio::time::sleep(Duration::from_millis(wait_ms)).await;
-            Outcome::Answered(heartbeat.payload)
+            HeartbeatOutcome::Answered(heartbeat.payload)
         });
-        let outcomes = decode_outcomes(answer.await.unwrap()).unwrap();
-        let answered = Outcome::Answered(Bytes::from_static(b"hb"));
-        assert_eq!(outcomes, [answered.clone(), Outcome::Late, answered]);
+        let outcomes = decode_outcomes(response.await.unwrap()).unwrap();
+        let answered = HeartbeatOutcome::Answered(Bytes::from_static(b"hb"));
+        assert_eq!(outcomes, [answered.clone(), HeartbeatOutcome::Late, answered]);
         assert!(began.elapsed() <= SLOW_AFTER + Duration::from_millis(1), "{:?}", began.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn quick_replicas_are_answered_at_once() {
+    async fn response_is_immediate_when_all_replicas_are_fast() {
         let began = Instant::now();
         let request = encode_heartbeats(&[heartbeat(1), heartbeat(2)]);
-        let answer = answer(request, |_| async { Outcome::Refused("no".to_owned()) }).await.unwrap();
-        assert_eq!(decode_outcomes(answer), Ok(vec![Outcome::Refused("no".to_owned()); 2]));
+        let response =
+            handle_heartbeats(request, |_| async { HeartbeatOutcome::Refused("no".to_owned()) }).await.unwrap();
+        assert_eq!(decode_outcomes(response), Ok(vec![HeartbeatOutcome::Refused("no".to_owned()); 2]));
         assert_eq!(began.elapsed(), Duration::ZERO);
     }
 
@@ -256,11 +257,11 @@ mod tests {
         fn any_outcomes_round_trip(outcomes in proptest::collection::vec((0..4_usize, ".{0,20}"), 0..20)) {
             let outcomes: Vec<_> = outcomes
                 .into_iter()
-                .map(|(which, words)| match which {
-                    0 => Outcome::Answered(words.into()),
-                    1 => Outcome::Refused(words),
-                    2 => Outcome::Unreachable(words),
-                    _ => Outcome::Late,
+                .map(|(which, text)| match which {
+                    0 => HeartbeatOutcome::Answered(text.into()),
+                    1 => HeartbeatOutcome::Refused(text),
+                    2 => HeartbeatOutcome::Unreachable(text),
+                    _ => HeartbeatOutcome::Late,
                 })
                 .collect();
             prop_assert_eq!(decode_outcomes(encode_outcomes(&outcomes)), Ok(outcomes));
@@ -269,18 +270,18 @@ mod tests {
 
     /// Also two of anything.
     #[test]
-    fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
-        let sound = [
+    fn fuzz_decode_rejects_or_round_trips() {
+        let valid = [
             encode_heartbeats(&[heartbeat(1), heartbeat(2)]),
             encode_outcomes(&[
-                Outcome::Answered(Bytes::from_static(b"a")),
-                Outcome::Refused("b".into()),
-                Outcome::Late,
+                HeartbeatOutcome::Answered(Bytes::from_static(b"a")),
+                HeartbeatOutcome::Refused("b".into()),
+                HeartbeatOutcome::Late,
             ]),
         ];
         bolero::check!().with_iterations(2_000).with_max_len(200).for_each(|input: &[u8]| {
             let two = Bytes::from([&[1, 0, 0, 0, 2], input].concat());
-            for bytes in sound.iter().flat_map(|sound| raw_and_mutated(sound, input)).chain([two]) {
+            for bytes in valid.iter().flat_map(|valid| raw_and_mutated(valid, input)).chain([two]) {
                 if let Ok(heartbeats) = decode_heartbeats(bytes.clone()) {
                     assert_eq!(encode_heartbeats(&heartbeats), bytes);
                 }

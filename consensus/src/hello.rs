@@ -15,7 +15,7 @@
 //! **Invariant.** A hello is always answered, also by a node that may not vote yet: otherwise nodes that start together
 //! would wait for each other.
 
-use crate::identity::PastLife;
+use crate::identity::PastBoot;
 use bytes::{BufMut, Bytes, BytesMut};
 use kvorum_api::{GroupId, NodeId, ReplicaId, StartCount};
 use kvorum_storage::journal::BatchNumber;
@@ -28,11 +28,11 @@ const FORMAT: u8 = 2;
 const GROUP_BYTES: usize = 17;
 
 /// Bytes of one past life.
-const LIFE_BYTES: usize = 24;
+const BOOT_BYTES: usize = 24;
 
 /// What a node says of itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Hello {
+pub struct Handshake {
     /// Whether it refuses writes for want of space.
     pub is_disk_full: bool,
     /// Whether it promises nothing more: it answers, and is lost to its groups all the same.
@@ -40,7 +40,7 @@ pub struct Hello {
     /// The replicas it holds, by group.
     pub groups: BTreeMap<GroupId, HeldReplica>,
     /// The lives that its directory has lived before this one, oldest first.
-    pub past: Vec<PastLife>,
+    pub past_boots: Vec<PastBoot>,
 }
 
 /// One replica, as its node describes it.
@@ -52,12 +52,13 @@ pub struct HeldReplica {
     pub is_pristine: bool,
 }
 
-impl Hello {
+impl Handshake {
     /// Its bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let count = u16::try_from(self.groups.len()).expect("a node holds fewer than 65,536 replicas");
-        let mut bytes = BytesMut::with_capacity(4 + self.groups.len() * GROUP_BYTES + self.past.len() * LIFE_BYTES);
+        let mut bytes =
+            BytesMut::with_capacity(4 + self.groups.len() * GROUP_BYTES + self.past_boots.len() * BOOT_BYTES);
         bytes.put_u8(FORMAT);
         bytes.put_u8(u8::from(self.is_disk_full) | u8::from(self.is_poisoned) << 1);
         bytes.put_u16(count);
@@ -66,10 +67,10 @@ impl Hello {
             bytes.put_u64(held.replica.0);
             bytes.put_u8(u8::from(held.is_pristine));
         }
-        for life in &self.past {
-            bytes.put_u64(life.start.0);
-            bytes.put_u64(life.boot_nonce);
-            bytes.put_u64(life.found.0);
+        for boot in &self.past_boots {
+            bytes.put_u64(boot.start.0);
+            bytes.put_u64(boot.boot_nonce);
+            bytes.put_u64(boot.recovered_batch.0);
         }
         bytes.freeze()
     }
@@ -87,21 +88,21 @@ impl Hello {
         }
         let count = usize::from(u16::from_be_bytes([*high, *low]));
         let split =
-            rows.split_at_checked(count * GROUP_BYTES).filter(|(_, lives)| lives.len().is_multiple_of(LIFE_BYTES));
-        let Some((rows, lives)) = split else {
+            rows.split_at_checked(count * GROUP_BYTES).filter(|(_, boots)| boots.len().is_multiple_of(BOOT_BYTES));
+        let Some((rows, boots)) = split else {
             return Err(format!("a hello of {count} groups with {} bytes of groups and lives", rows.len()));
         };
         let word = |row: &[u8], at: usize| u64::from_be_bytes(row[at..at + 8].try_into().expect("eight bytes"));
         let groups = rows.chunks_exact(GROUP_BYTES).map(|row| {
             (GroupId(word(row, 0)), HeldReplica { replica: ReplicaId(word(row, 8)), is_pristine: row[16] & 1 == 1 })
         });
-        let past = lives.chunks_exact(LIFE_BYTES).map(|row| PastLife {
+        let past_boots = boots.chunks_exact(BOOT_BYTES).map(|row| PastBoot {
             start: StartCount(word(row, 0)),
             boot_nonce: word(row, 8),
-            found: BatchNumber(word(row, 16)),
+            recovered_batch: BatchNumber(word(row, 16)),
         });
         let (is_disk_full, is_poisoned) = (flags & 1 != 0, flags & 2 != 0);
-        Ok(Hello { is_disk_full, is_poisoned, groups: groups.collect(), past: past.collect() })
+        Ok(Handshake { is_disk_full, is_poisoned, groups: groups.collect(), past_boots: past_boots.collect() })
     }
 }
 
@@ -113,8 +114,8 @@ pub const fn majority(nodes: usize) -> usize {
 
 /// Whether the replicas of a node may speak: it and those who answered its hello in this life are a majority.
 #[must_use]
-pub fn has_met_majority(nodes: usize, answered: usize) -> bool {
-    answered + 1 >= majority(nodes)
+pub fn has_met_majority(nodes: usize, responded: usize) -> bool {
+    responded + 1 >= majority(nodes)
 }
 
 /// Whether a replica may answer votes and appends, beyond what holds for its whole node.
@@ -124,19 +125,19 @@ pub fn has_met_majority(nodes: usize, answered: usize) -> bool {
 ///
 /// # Errors
 /// Whom it waits for.
-pub fn may_take_part(
+pub fn check_may_participate(
     group: GroupId,
     is_pristine: bool,
-    founders: &[(ReplicaId, NodeId)],
+    initial_members: &[(ReplicaId, NodeId)],
     me: NodeId,
-    answers: &BTreeMap<NodeId, Hello>,
+    handshakes: &BTreeMap<NodeId, Handshake>,
 ) -> Result<(), String> {
-    let is_founded_elsewhere =
-        answers.values().filter_map(|hello| hello.groups.get(&group)).any(|held| !held.is_pristine);
-    if !is_pristine || !is_founded_elsewhere {
+    let is_bootstrapped_elsewhere =
+        handshakes.values().filter_map(|handshake| handshake.groups.get(&group)).any(|held| !held.is_pristine);
+    if !is_pristine || !is_bootstrapped_elsewhere {
         return Ok(());
     }
-    let missing = founders.iter().find(|(_, node)| *node != me && !answers.contains_key(node));
+    let missing = initial_members.iter().find(|(_, node)| *node != me && !handshakes.contains_key(node));
     match missing {
         None => Ok(()),
         Some((_, node)) => Err(format!(
@@ -147,60 +148,63 @@ pub fn may_take_part(
 
 /// What the founding chore does next (rule G8).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Founding {
+pub enum BootstrapStep {
     /// This replica makes the founding membership, now.
     Initialize,
     /// Somebody has not answered yet.
     Wait(String),
     /// Nothing to do here: founded already, or another replica's office.
-    Over,
+    Done,
 }
 
 /// For the groups that found a cluster. Only the first founder initializes one, only while every founder is pristine.
 /// One that comes back with an empty directory never does: the others are not pristine any more.
 #[must_use]
-pub fn founding(
+pub fn bootstrap_step(
     group: GroupId,
     is_pristine: bool,
-    founders: &[(ReplicaId, NodeId)],
+    initial_members: &[(ReplicaId, NodeId)],
     me: NodeId,
-    answers: &BTreeMap<NodeId, Hello>,
-) -> Founding {
-    if !is_pristine || founders.first().is_none_or(|(_, node)| *node != me) {
-        return Founding::Over;
+    handshakes: &BTreeMap<NodeId, Handshake>,
+) -> BootstrapStep {
+    if !is_pristine || initial_members.first().is_none_or(|(_, node)| *node != me) {
+        return BootstrapStep::Done;
     }
-    for (replica, node) in founders.iter().skip(1) {
-        let Some(answer) = answers.get(node) else {
-            return Founding::Wait(format!("node {node} has not answered"));
+    for (replica, node) in initial_members.iter().skip(1) {
+        let Some(peer_handshake) = handshakes.get(node) else {
+            return BootstrapStep::Wait(format!("node {node} has not answered"));
         };
-        match answer.groups.get(&group) {
+        match peer_handshake.groups.get(&group) {
             Some(held) if held.replica != *replica => {
-                return Founding::Wait(format!("node {node} holds replica {}, not {replica}", held.replica));
+                return BootstrapStep::Wait(format!("node {node} holds replica {}, not {replica}", held.replica));
             }
             Some(held) if held.is_pristine => {}
-            Some(_) => return Founding::Over,
-            None => return Founding::Wait(format!("node {node} does not hold the group")),
+            Some(_) => return BootstrapStep::Done,
+            None => return BootstrapStep::Wait(format!("node {node} does not hold the group")),
         }
     }
-    Founding::Initialize
+    BootstrapStep::Initialize
 }
 
 /// Whether this node initializes a shard of a cluster that is founded, now: it is the first founder that is not lost,
 /// and all those hold the group and are a majority. Every founder writes the same first entry, so it is safe if several
 /// do; the conditions only avoid needless elections.
 #[must_use]
-pub fn initializes_shard(
+pub fn should_initialize_shard(
     group: GroupId,
-    founders: &[(ReplicaId, NodeId)],
+    initial_members: &[(ReplicaId, NodeId)],
     me: NodeId,
-    answers: &BTreeMap<NodeId, Hello>,
+    handshakes: &BTreeMap<NodeId, Handshake>,
     is_lost: impl Fn(NodeId) -> bool,
 ) -> bool {
-    let living: Vec<_> = founders.iter().filter(|(_, node)| *node == me || !is_lost(*node)).collect();
+    let live: Vec<_> = initial_members.iter().filter(|(_, node)| *node == me || !is_lost(*node)).collect();
     let holds = |(replica, node): &&(ReplicaId, NodeId)| {
-        answers.get(node).and_then(|hello| hello.groups.get(&group)).is_some_and(|held| held.replica == *replica)
+        handshakes
+            .get(node)
+            .and_then(|handshake| handshake.groups.get(&group))
+            .is_some_and(|held| held.replica == *replica)
     };
-    living.len() >= majority(founders.len()) && living[0].1 == me && living[1..].iter().all(holds)
+    live.len() >= majority(initial_members.len()) && live[0].1 == me && live[1..].iter().all(holds)
 }
 
 #[cfg(test)]
@@ -210,71 +214,78 @@ mod tests {
     use proptest::prelude::*;
 
     const GROUP: GroupId = GroupId(7);
-    const FOUNDERS: [(ReplicaId, NodeId); 3] =
+    const INITIAL_MEMBERS: [(ReplicaId, NodeId); 3] =
         [(ReplicaId(11), NodeId(1)), (ReplicaId(12), NodeId(2)), (ReplicaId(13), NodeId(3))];
 
-    fn hello(replica: u64, is_pristine: bool) -> Hello {
+    fn handshake(replica: u64, is_pristine: bool) -> Handshake {
         let held = HeldReplica { replica: ReplicaId(replica), is_pristine };
-        Hello { groups: BTreeMap::from([(GROUP, held)]), ..Hello::default() }
+        Handshake { groups: BTreeMap::from([(GROUP, held)]), ..Handshake::default() }
     }
 
     #[test]
-    fn version_2_is_what_it_was() {
+    fn version_2_golden_bytes() {
         let mut bytes = vec![2, 1, 0, 1, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 12, 1];
         bytes.extend([3_u64, 4, 5].into_iter().flat_map(u64::to_be_bytes));
-        let past = vec![PastLife { start: StartCount(3), boot_nonce: 4, found: BatchNumber(5) }];
-        let expected = Hello { is_disk_full: true, past, ..hello(12, true) };
-        assert_eq!(Hello::decode(&bytes), Ok(expected.clone()));
+        let past_boots = vec![PastBoot { start: StartCount(3), boot_nonce: 4, recovered_batch: BatchNumber(5) }];
+        let expected = Handshake { is_disk_full: true, past_boots, ..handshake(12, true) };
+        assert_eq!(Handshake::decode(&bytes), Ok(expected.clone()));
         assert_eq!(expected.encode(), bytes.as_slice());
         bytes[1] = 2;
-        let poisoned = Hello { is_disk_full: false, is_poisoned: true, ..expected };
-        assert_eq!(Hello::decode(&bytes), Ok(poisoned.clone()));
+        let poisoned = Handshake { is_disk_full: false, is_poisoned: true, ..expected };
+        assert_eq!(Handshake::decode(&bytes), Ok(poisoned.clone()));
         assert_eq!(poisoned.encode(), bytes.as_slice());
     }
 
     /// Rule G8.
     #[test]
-    fn the_first_founder_initializes_when_all_are_pristine() {
-        let mut answers = BTreeMap::from([(NodeId(2), hello(12, true))]);
-        assert!(matches!(founding(GROUP, true, &FOUNDERS, NodeId(1), &answers), Founding::Wait(_)));
-        answers.insert(NodeId(3), hello(13, true));
-        assert_eq!(founding(GROUP, true, &FOUNDERS, NodeId(1), &answers), Founding::Initialize);
-        assert_eq!(founding(GROUP, false, &FOUNDERS, NodeId(1), &answers), Founding::Over);
-        assert_eq!(founding(GROUP, true, &FOUNDERS, NodeId(2), &answers), Founding::Over);
+    fn first_initial_member_initializes_when_all_are_pristine() {
+        let mut handshakes = BTreeMap::from([(NodeId(2), handshake(12, true))]);
+        assert!(matches!(
+            bootstrap_step(GROUP, true, &INITIAL_MEMBERS, NodeId(1), &handshakes),
+            BootstrapStep::Wait(_)
+        ));
+        handshakes.insert(NodeId(3), handshake(13, true));
+        assert_eq!(bootstrap_step(GROUP, true, &INITIAL_MEMBERS, NodeId(1), &handshakes), BootstrapStep::Initialize);
+        assert_eq!(bootstrap_step(GROUP, false, &INITIAL_MEMBERS, NodeId(1), &handshakes), BootstrapStep::Done);
+        assert_eq!(bootstrap_step(GROUP, true, &INITIAL_MEMBERS, NodeId(2), &handshakes), BootstrapStep::Done);
     }
 
     /// Rule G8.
     #[test]
-    fn a_first_founder_that_was_emptied_never_initializes() {
-        let answers = BTreeMap::from([(NodeId(2), hello(12, false)), (NodeId(3), hello(13, true))]);
-        assert_eq!(founding(GROUP, true, &FOUNDERS, NodeId(1), &answers), Founding::Over);
+    fn wiped_first_member_never_initializes() {
+        let handshakes = BTreeMap::from([(NodeId(2), handshake(12, false)), (NodeId(3), handshake(13, true))]);
+        assert_eq!(bootstrap_step(GROUP, true, &INITIAL_MEMBERS, NodeId(1), &handshakes), BootstrapStep::Done);
     }
 
     /// Rule G8.
     #[test]
-    fn a_founder_that_holds_another_replica_is_waited_for() {
-        let answers = BTreeMap::from([(NodeId(2), hello(99, true)), (NodeId(3), hello(13, true))]);
-        assert!(matches!(founding(GROUP, true, &FOUNDERS, NodeId(1), &answers), Founding::Wait(_)));
+    fn bootstrap_waits_for_member_with_wrong_replica_id() {
+        let handshakes = BTreeMap::from([(NodeId(2), handshake(99, true)), (NodeId(3), handshake(13, true))]);
+        assert!(matches!(
+            bootstrap_step(GROUP, true, &INITIAL_MEMBERS, NodeId(1), &handshakes),
+            BootstrapStep::Wait(_)
+        ));
     }
 
     /// Rule G8.
     #[test]
-    fn first_living_founder_initializes_a_shard_with_a_majority() {
-        let answers = BTreeMap::from([(NodeId(3), hello(13, false))]);
-        let initializes =
-            |me, lost: &[u64]| initializes_shard(GROUP, &FOUNDERS, NodeId(me), &answers, |node| lost.contains(&node.0));
+    fn first_live_member_initializes_shard_with_majority() {
+        let handshakes = BTreeMap::from([(NodeId(3), handshake(13, false))]);
+        let initializes = |me, lost: &[u64]| {
+            should_initialize_shard(GROUP, &INITIAL_MEMBERS, NodeId(me), &handshakes, |node| lost.contains(&node.0))
+        };
         assert!(initializes(1, &[2]) && initializes(2, &[1]));
         assert!(!initializes(1, &[]), "node 2 lives and does not hold the group yet");
         assert!(!initializes(2, &[]) && !initializes(1, &[2, 3]));
     }
 
     #[test]
-    fn an_empty_replica_of_a_founded_group_waits_for_every_founder() {
-        let mut answers = BTreeMap::from([(NodeId(2), hello(12, false))]);
-        assert!(may_take_part(GROUP, true, &FOUNDERS, NodeId(1), &answers).is_err());
-        assert!(may_take_part(GROUP, false, &FOUNDERS, NodeId(1), &answers).is_ok());
-        answers.insert(NodeId(3), hello(13, true));
-        assert!(may_take_part(GROUP, true, &FOUNDERS, NodeId(1), &answers).is_ok());
+    fn empty_replica_of_bootstrapped_group_waits_for_all_members() {
+        let mut handshakes = BTreeMap::from([(NodeId(2), handshake(12, false))]);
+        assert!(check_may_participate(GROUP, true, &INITIAL_MEMBERS, NodeId(1), &handshakes).is_err());
+        assert!(check_may_participate(GROUP, false, &INITIAL_MEMBERS, NodeId(1), &handshakes).is_ok());
+        handshakes.insert(NodeId(3), handshake(13, true));
+        assert!(check_may_participate(GROUP, true, &INITIAL_MEMBERS, NodeId(1), &handshakes).is_ok());
     }
 
     #[test]
@@ -289,35 +300,35 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_hello_round_trips(
+        fn any_handshake_round_trips(
             (is_disk_full, is_poisoned) in any::<(bool, bool)>(),
             groups in proptest::collection::btree_map(any::<u64>(), (any::<u64>(), any::<bool>()), 0..20),
-            past in proptest::collection::vec(any::<[u64; 3]>(), 0..9),
+            past_boots in proptest::collection::vec(any::<[u64; 3]>(), 0..9),
         ) {
-            let past = past.into_iter().map(|[start, boot_nonce, found]| {
-                PastLife { start: StartCount(start), boot_nonce, found: BatchNumber(found) }
+            let past_boots = past_boots.into_iter().map(|[start, boot_nonce, found]| {
+                PastBoot { start: StartCount(start), boot_nonce, recovered_batch: BatchNumber(found) }
             });
-            let past = past.collect();
+            let past_boots = past_boots.collect();
             let groups = groups
                 .into_iter()
                 .map(|(group, (replica, is_pristine))| {
                     (GroupId(group), HeldReplica { replica: ReplicaId(replica), is_pristine })
                 })
                 .collect();
-            let hello = Hello { is_disk_full, is_poisoned, groups, past };
-            prop_assert_eq!(Hello::decode(&hello.encode()), Ok(hello));
+            let handshake = Handshake { is_disk_full, is_poisoned, groups, past_boots };
+            prop_assert_eq!(Handshake::decode(&handshake.encode()), Ok(handshake));
         }
     }
 
     #[test]
-    fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
-        let past = vec![PastLife { start: StartCount(3), boot_nonce: 4, found: BatchNumber(5) }];
-        let sound = Hello { past, ..hello(12, true) }.encode();
+    fn fuzz_decode_rejects_or_round_trips() {
+        let past_boots = vec![PastBoot { start: StartCount(3), boot_nonce: 4, recovered_batch: BatchNumber(5) }];
+        let valid = Handshake { past_boots, ..handshake(12, true) }.encode();
         bolero::check!().with_iterations(2_000).with_max_len(100).for_each(|input: &[u8]| {
             let of_format = Bytes::from([&[FORMAT], input].concat());
-            for bytes in raw_and_mutated(&sound, input).into_iter().chain([of_format]) {
-                if let Ok(hello) = Hello::decode(&bytes) {
-                    assert_eq!(Hello::decode(&hello.encode()), Ok(hello));
+            for bytes in raw_and_mutated(&valid, input).into_iter().chain([of_format]) {
+                if let Ok(handshake) = Handshake::decode(&bytes) {
+                    assert_eq!(Handshake::decode(&handshake.encode()), Ok(handshake));
                 }
             }
         });

@@ -60,8 +60,8 @@ impl Hlc {
             // A physical clock that leapt over the ceiling is followed once the bound has been extended.
             if next <= ceiling { next } else { last.saturating_add(1).min(ceiling).max(last) }
         };
-        let given = self.last.fetch_update(Ordering::AcqRel, Ordering::Acquire, |last| Some(step(last)));
-        Stamp(step(given.unwrap_or_else(|last| last)))
+        let issued = self.last.fetch_update(Ordering::AcqRel, Ordering::Acquire, |last| Some(step(last)));
+        Stamp(step(issued.unwrap_or_else(|last| last)))
     }
 
     /// The highest stamp given or adopted.
@@ -71,14 +71,14 @@ impl Hlc {
 
     /// The highest stamp given or adopted, as far as others adopt it: what messages carry, so that whoever gets them
     /// orders itself after them. A node whose earlier life had a wrong clock starts far ahead: it keeps that to itself.
-    pub fn told(&self) -> Stamp {
+    pub fn advertised(&self) -> Stamp {
         self.highest().min(Stamp::from_ms(self.physical_ms() + self.offset_max_ms))
     }
 
     /// The next stamp, as far as others adopt it: what clients are told.
-    pub fn now_told(&self) -> Stamp {
+    pub fn now_advertised(&self) -> Stamp {
         self.now();
-        self.told()
+        self.advertised()
     }
 
     /// Advances past a received stamp; one too far ahead of the physical clock is not adopted, unless it lies behind
@@ -166,32 +166,32 @@ mod tests {
 
     /// Rule T5: what is told is taken, by whoever has a good clock and by itself.
     #[test]
-    fn a_clock_that_starts_far_ahead_keeps_that_to_itself() {
+    fn clock_far_ahead_advertises_capped_stamp() {
         let (ms, clock) = clock(1_000);
         let ahead = Hlc::new(clock.clone(), Stamp::from_ms(208_000), 500);
         let other = Hlc::new(clock, Stamp::default(), 500);
         assert!(ahead.now() > Stamp::from_ms(208_000));
-        for told in [ahead.told(), ahead.now_told()] {
-            assert_eq!(told, Stamp::from_ms(1_500));
-            assert_eq!((other.observe(told), ahead.observe(told)), (Ok(()), Ok(())));
+        for advertised in [ahead.advertised(), ahead.now_advertised()] {
+            assert_eq!(advertised, Stamp::from_ms(1_500));
+            assert_eq!((other.observe(advertised), ahead.observe(advertised)), (Ok(()), Ok(())));
         }
         assert_eq!(ahead.observe(Stamp::from_ms(200_000)), Ok(()), "it was there already");
         assert!(ahead.observe(Stamp::from_ms(300_000)).is_err());
         ms.store(300_000, Ordering::SeqCst);
-        assert_eq!(ahead.now_told(), Stamp::from_ms(300_000), "time has caught up");
+        assert_eq!(ahead.now_advertised(), Stamp::from_ms(300_000), "time has caught up");
     }
 
     #[test]
-    fn a_later_life_starts_above_the_bound_of_the_earlier_one() {
+    fn next_boot_starts_above_previous_bound() {
         let (ms, clock) = clock(50_000);
         let earlier = Hlc::bounded(clock.clone(), Stamp::default(), 500);
         let bound = earlier.wanted_bound().expect("nothing is durable yet");
         earlier.extend(bound);
-        let given = earlier.now();
+        let issued = earlier.now();
         ms.store(1, Ordering::SeqCst);
         let later = Hlc::bounded(clock, bound, 500);
         later.extend(later.wanted_bound().expect("the bound is used up"));
-        assert!(later.now() > given);
+        assert!(later.now() > issued);
         assert!(later.now() > bound);
     }
 
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_clock_gives_nothing_above_what_it_said() {
+    fn closed_clock_stays_below_returned_bound() {
         let (ms, clock) = clock(1_000);
         let hlc = Hlc::bounded(clock, Stamp::default(), 500);
         hlc.extend(Stamp::from_ms(9_000));

@@ -44,7 +44,7 @@ pub mod suspect;
 pub mod transport;
 pub mod worker;
 
-pub use env::{Clock, Env, Processor};
+pub use env::{Clock, Env, IdleProbe};
 pub use node::{Node, NodeConfig};
-pub use replicator::{Replicator, RequestContext, Written};
+pub use replicator::{Replicator, RequestContext, WriteResult};
 pub use transport::{Lane, Transport, TransportError};

@@ -13,7 +13,7 @@ use thiserror::Error;
 #[repr(u8)]
 pub enum MessageKind {
     /// Node to node: who are you, and what do you hold?
-    Hello = 1,
+    Handshake = 1,
     /// Raft AppendEntries, heartbeats included.
     Append = 2,
     /// Raft RequestVote.
@@ -29,41 +29,41 @@ pub enum MessageKind {
     /// It is complete: install it.
     SnapshotFinish = 8,
     /// Node to a metadata replica: what changed in the map since this revision?
-    MetadataFollow = 9,
+    MetadataSync = 9,
     /// Node to a metadata replica: please change the map.
     MetadataCommand = 10,
     /// Leader to follower: let us close the group (rule G2).
-    Close = 11,
+    Hibernate = 11,
     /// To the leader a group's record names: please open it (rule G3).
-    Open = 12,
+    Wake = 12,
     /// Follower to leader: up to which index must I have applied to be as fresh as you are now (rule R1)?
-    Mark = 13,
+    ReadIndex = 13,
     /// Node to node: heartbeats of many groups in one envelope.
     Heartbeats = 14,
     /// Node to node: what has survived with you, and will you have no more to do with those that are lost (rule G9)?
     Recover = 15,
     /// Leader to follower: have you become the same by the same log (rule S6)?
-    Likeness = 16,
+    HashCheck = 16,
     /// To a replica of a leaderless shard: keep these writes, and cover these dots.
-    Store = 20,
+    Replicate = 20,
     /// To a replica of a leaderless shard: what have you got under this key?
-    Ask = 21,
+    Read = 21,
     /// To a replica of a leaderless shard: which dots do you cover?
-    Compare = 22,
+    GetVector = 22,
     /// To a replica of a leaderless shard: which of these portions of the key space look different to you?
     Digest = 23,
     /// To a replica of a leaderless shard: which of these entries do you lack?
     Versions = 24,
     /// To a replica of a leaderless shard, from one that comes: I am ready, so ask me as well.
-    Turn = 25,
+    EnterJoint = 25,
     /// To a replica of a leaderless shard: take nothing at or below this stamp any more from who coordinates.
-    Promise = 26,
+    GcFence = 26,
     /// To a replica of a leaderless shard: have you got the same rows in this part of the key space?
-    Stretch = 27,
+    ScanDigest = 27,
     /// To a replica of a leaderless shard: I have begun anew, and may lack what I have confirmed.
-    Anew = 28,
+    UncleanRestart = 28,
     /// To a replica of a leaderless shard: have you got the same under these keys?
-    Alike = 29,
+    DigestRead = 29,
 }
 
 impl MessageKind {
@@ -71,7 +71,7 @@ impl MessageKind {
     #[must_use]
     pub fn from_number(number: u8) -> Option<Self> {
         Some(match number {
-            1 => MessageKind::Hello,
+            1 => MessageKind::Handshake,
             2 => MessageKind::Append,
             3 => MessageKind::Vote,
             4 => MessageKind::PreVote,
@@ -79,24 +79,24 @@ impl MessageKind {
             6 => MessageKind::SnapshotBegin,
             7 => MessageKind::SnapshotChunk,
             8 => MessageKind::SnapshotFinish,
-            9 => MessageKind::MetadataFollow,
+            9 => MessageKind::MetadataSync,
             10 => MessageKind::MetadataCommand,
-            11 => MessageKind::Close,
-            12 => MessageKind::Open,
-            13 => MessageKind::Mark,
+            11 => MessageKind::Hibernate,
+            12 => MessageKind::Wake,
+            13 => MessageKind::ReadIndex,
             14 => MessageKind::Heartbeats,
             15 => MessageKind::Recover,
-            16 => MessageKind::Likeness,
-            20 => MessageKind::Store,
-            21 => MessageKind::Ask,
-            22 => MessageKind::Compare,
+            16 => MessageKind::HashCheck,
+            20 => MessageKind::Replicate,
+            21 => MessageKind::Read,
+            22 => MessageKind::GetVector,
             23 => MessageKind::Digest,
             24 => MessageKind::Versions,
-            25 => MessageKind::Turn,
-            26 => MessageKind::Promise,
-            27 => MessageKind::Stretch,
-            28 => MessageKind::Anew,
-            29 => MessageKind::Alike,
+            25 => MessageKind::EnterJoint,
+            26 => MessageKind::GcFence,
+            27 => MessageKind::ScanDigest,
+            28 => MessageKind::UncleanRestart,
+            29 => MessageKind::DigestRead,
             _ => return None,
         })
     }

@@ -18,8 +18,8 @@
 //! amnesiac peer in.
 
 use crate::{
-    identity::{Life, Lives, PastLife, UNNOTED},
-    recovery::Promise,
+    identity::{BootHistory, BootId, PastBoot, UNKNOWN_NONCE},
+    recovery::FencedNodes,
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use kvorum_api::{NodeId, Stamp, StartCount};
@@ -30,62 +30,62 @@ use std::collections::BTreeMap;
 const FORMAT: u8 = 4;
 
 /// The format without a promise, which is written as long as there is none.
-const FORMAT_WITHOUT_PROMISE: u8 = 3;
+const FORMAT_WITHOUT_FENCED: u8 = 3;
 
 /// The format without what was erased, which is still read.
 const FORMAT_WITHOUT_ERASED: u8 = 2;
 
 /// The format without lives, which is still read.
-const FORMAT_WITHOUT_LIVES: u8 = 1;
+const FORMAT_WITHOUT_BOOTS: u8 = 1;
 
 /// Bytes of one peer.
 const PEER_BYTES: usize = 32;
 
 /// Bytes of one life.
-const LIFE_BYTES: usize = 24;
+const BOOT_BYTES: usize = 24;
 
 /// What a node remembers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NodeNote {
+pub struct NodeHardState {
     /// A later life starts its clock above this.
     pub bound: Stamp,
     /// The highest life seen of every peer.
-    pub peers: BTreeMap<NodeId, Life>,
+    pub peers: BTreeMap<NodeId, BootId>,
     /// The lives of this directory.
-    pub lives: Lives,
+    pub boots: BootHistory,
     /// The serial of the newest map by which something was erased here: an older copy may name what is gone.
     pub erased_serial: u64,
     /// Which nodes it has promised to have nothing to do with any more.
-    pub promise: Promise,
+    pub fenced: FencedNodes,
 }
 
-impl NodeNote {
+impl NodeHardState {
     /// Its bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let count = u16::try_from(self.peers.len()).expect("a cluster has fewer than 65,536 nodes");
         let mut bytes = BytesMut::with_capacity(11 + self.peers.len() * PEER_BYTES);
-        let has_promise = self.promise != Promise::default();
-        bytes.put_u8(if has_promise { FORMAT } else { FORMAT_WITHOUT_PROMISE });
+        let has_fenced = self.fenced != FencedNodes::default();
+        bytes.put_u8(if has_fenced { FORMAT } else { FORMAT_WITHOUT_FENCED });
         bytes.put_u64(self.bound.0);
         bytes.put_u16(count);
-        for (node, life) in &self.peers {
+        for (node, boot) in &self.peers {
             bytes.put_u64(node.0);
-            bytes.put_u64(life.start.0);
-            bytes.put_u64(life.boot_nonce);
-            bytes.put_u64(life.last_synced.0);
+            bytes.put_u64(boot.start.0);
+            bytes.put_u64(boot.boot_nonce);
+            bytes.put_u64(boot.last_synced.0);
         }
-        let current = self.lives.current.map(|(start, boot_nonce)| (start, boot_nonce, BatchNumber(0)));
-        let past = self.lives.past.iter().map(|life| (life.start, life.boot_nonce, life.found));
-        bytes.put_u16((self.lives.past.len() + usize::from(current.is_some())) as u16);
-        for (start, boot_nonce, found) in past.chain(current) {
+        let current = self.boots.current.map(|(start, boot_nonce)| (start, boot_nonce, BatchNumber(0)));
+        let past = self.boots.past.iter().map(|boot| (boot.start, boot.boot_nonce, boot.recovered_batch));
+        bytes.put_u16((self.boots.past.len() + usize::from(current.is_some())) as u16);
+        for (start, boot_nonce, recovered_batch) in past.chain(current) {
             bytes.put_u64(start.0);
             bytes.put_u64(boot_nonce);
-            bytes.put_u64(found.0);
+            bytes.put_u64(recovered_batch.0);
         }
         bytes.put_u64(self.erased_serial);
-        if has_promise {
-            bytes.put_slice(&self.promise.encode());
+        if has_fenced {
+            bytes.put_slice(&self.fenced.encode());
         }
         bytes.freeze()
     }
@@ -95,56 +95,57 @@ impl NodeNote {
     /// # Errors
     /// A format this build does not know, or bytes that are no note.
     pub fn decode(bytes: &[u8]) -> Result<Self, StorageError> {
-        let unknown = |found: String| StorageError::UnknownFormat { what: "note of the node", found };
-        if bytes.len() < 11 || !(FORMAT_WITHOUT_LIVES..=FORMAT).contains(&bytes[0]) {
+        let unknown =
+            |recovered_batch: String| StorageError::UnknownFormat { what: "note of the node", found: recovered_batch };
+        if bytes.len() < 11 || !(FORMAT_WITHOUT_BOOTS..=FORMAT).contains(&bytes[0]) {
             return Err(unknown(format!("{} bytes, format {:?}", bytes.len(), bytes.first())));
         }
         let word = |at: usize| u64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
         let count = usize::from(u16::from_be_bytes([bytes[9], bytes[10]]));
         let peers_end = 11 + count * PEER_BYTES;
-        let lives = match (bytes[0], bytes.get(peers_end..)) {
-            (FORMAT_WITHOUT_LIVES, Some([])) => {
-                Some((Lives { current: Some((StartCount(0), UNNOTED)), past: Vec::new() }, &[][..]))
+        let boots = match (bytes[0], bytes.get(peers_end..)) {
+            (FORMAT_WITHOUT_BOOTS, Some([])) => {
+                Some((BootHistory { current: Some((StartCount(0), UNKNOWN_NONCE)), past: Vec::new() }, &[][..]))
             }
-            (FORMAT_WITHOUT_LIVES, _) | (_, None) => None,
-            (_, Some(rest)) => decode_lives(rest),
+            (FORMAT_WITHOUT_BOOTS, _) | (_, None) => None,
+            (_, Some(rest)) => decode_boots(rest),
         };
-        let unfit = || unknown(format!("{} bytes for {count} peers", bytes.len()));
-        let (lives, rest) = lives.ok_or_else(unfit)?;
-        let (erased_serial, promise) = match (bytes[0], rest.split_first_chunk()) {
-            (FORMAT_WITHOUT_LIVES | FORMAT_WITHOUT_ERASED, None) if rest.is_empty() => (0, Promise::default()),
-            (FORMAT_WITHOUT_PROMISE, Some((erased, []))) => (u64::from_be_bytes(*erased), Promise::default()),
-            (FORMAT, Some((erased, promise))) => {
-                (u64::from_be_bytes(*erased), Promise::decode(Bytes::copy_from_slice(promise))?)
+        let bad_length = || unknown(format!("{} bytes for {count} peers", bytes.len()));
+        let (boots, rest) = boots.ok_or_else(bad_length)?;
+        let (erased_serial, fenced) = match (bytes[0], rest.split_first_chunk()) {
+            (FORMAT_WITHOUT_BOOTS | FORMAT_WITHOUT_ERASED, None) if rest.is_empty() => (0, FencedNodes::default()),
+            (FORMAT_WITHOUT_FENCED, Some((erased, []))) => (u64::from_be_bytes(*erased), FencedNodes::default()),
+            (FORMAT, Some((erased, fenced))) => {
+                (u64::from_be_bytes(*erased), FencedNodes::decode(Bytes::copy_from_slice(fenced))?)
             }
-            _ => return Err(unfit()),
+            _ => return Err(bad_length()),
         };
         let peers = (0..count).map(|row| {
             let at = 11 + row * PEER_BYTES;
-            let life = Life {
+            let boot = BootId {
                 start: StartCount(word(at + 8)),
                 boot_nonce: word(at + 16),
                 last_synced: BatchNumber(word(at + 24)),
             };
-            (NodeId(word(at)), life)
+            (NodeId(word(at)), boot)
         });
-        Ok(NodeNote { bound: Stamp(word(1)), peers: peers.collect(), lives, erased_serial, promise })
+        Ok(NodeHardState { bound: Stamp(word(1)), peers: peers.collect(), boots, erased_serial, fenced })
     }
 }
 
 /// The lives, and what follows them.
-fn decode_lives(bytes: &[u8]) -> Option<(Lives, &[u8])> {
+fn decode_boots(bytes: &[u8]) -> Option<(BootHistory, &[u8])> {
     let [high, low, rest @ ..] = bytes else { return None };
-    let (rows, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes([*high, *low])) * LIFE_BYTES)?;
+    let (rows, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes([*high, *low])) * BOOT_BYTES)?;
     let word = |row: &[u8], at: usize| u64::from_be_bytes(row[at..at + 8].try_into().expect("eight bytes"));
-    let lives = rows.chunks_exact(LIFE_BYTES).map(|row| PastLife {
+    let boots = rows.chunks_exact(BOOT_BYTES).map(|row| PastBoot {
         start: StartCount(word(row, 0)),
         boot_nonce: word(row, 8),
-        found: BatchNumber(word(row, 16)),
+        recovered_batch: BatchNumber(word(row, 16)),
     });
-    let mut past: Vec<PastLife> = lives.collect();
-    let current = past.pop().map(|life| (life.start, life.boot_nonce));
-    Some((Lives { current, past }, rest))
+    let mut past: Vec<PastBoot> = boots.collect();
+    let current = past.pop().map(|boot| (boot.start, boot.boot_nonce));
+    Some((BootHistory { current, past }, rest))
 }
 
 #[cfg(test)]
@@ -154,45 +155,45 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn version_1_is_what_it_was() {
-        let life = Life { start: StartCount(3), boot_nonce: 4, last_synced: BatchNumber(5) };
-        let lives = Lives { current: Some((StartCount(0), UNNOTED)), past: Vec::new() };
-        let peers = BTreeMap::from([(NodeId(2), life)]);
-        let note = NodeNote { bound: Stamp(9), peers, lives, ..NodeNote::default() };
+    fn version_1_golden_bytes() {
+        let boot = BootId { start: StartCount(3), boot_nonce: 4, last_synced: BatchNumber(5) };
+        let boots = BootHistory { current: Some((StartCount(0), UNKNOWN_NONCE)), past: Vec::new() };
+        let peers = BTreeMap::from([(NodeId(2), boot)]);
+        let state = NodeHardState { bound: Stamp(9), peers, boots, ..NodeHardState::default() };
         let mut expected = vec![1, 0, 0, 0, 0, 0, 0, 0, 9, 0, 1];
         for word in [2_u64, 3, 4, 5] {
             expected.extend_from_slice(&word.to_be_bytes());
         }
-        assert_eq!(NodeNote::decode(&expected), Ok(note));
+        assert_eq!(NodeHardState::decode(&expected), Ok(state));
     }
 
     #[test]
-    fn later_versions_are_what_they_were() {
-        let life = Life { start: StartCount(3), boot_nonce: 4, last_synced: BatchNumber(5) };
-        let past = PastLife { start: StartCount(6), boot_nonce: 7, found: BatchNumber(8) };
-        let lives = Lives { current: Some((StartCount(10), 11)), past: vec![past] };
-        let peers = BTreeMap::from([(NodeId(2), life)]);
-        let mut note = NodeNote { bound: Stamp(9), peers, lives, ..NodeNote::default() };
+    fn versions_2_to_4_golden_bytes() {
+        let boot = BootId { start: StartCount(3), boot_nonce: 4, last_synced: BatchNumber(5) };
+        let past = PastBoot { start: StartCount(6), boot_nonce: 7, recovered_batch: BatchNumber(8) };
+        let boots = BootHistory { current: Some((StartCount(10), 11)), past: vec![past] };
+        let peers = BTreeMap::from([(NodeId(2), boot)]);
+        let mut state = NodeHardState { bound: Stamp(9), peers, boots, ..NodeHardState::default() };
         let mut expected = vec![2, 0, 0, 0, 0, 0, 0, 0, 9, 0, 1];
         expected.extend([2_u64, 3, 4, 5].into_iter().flat_map(u64::to_be_bytes));
         expected.extend([0, 2]);
         expected.extend([6_u64, 7, 8, 10, 11, 0].into_iter().flat_map(u64::to_be_bytes));
-        assert_eq!(NodeNote::decode(&expected), Ok(note.clone()));
+        assert_eq!(NodeHardState::decode(&expected), Ok(state.clone()));
         expected[0] = 3;
         expected.extend(12_u64.to_be_bytes());
-        note.erased_serial = 12;
-        assert_eq!(note.encode(), expected);
-        assert_eq!(NodeNote::decode(&expected), Ok(note.clone()));
-        note.promise.lost.insert(NodeId(3));
+        state.erased_serial = 12;
+        assert_eq!(state.encode(), expected);
+        assert_eq!(NodeHardState::decode(&expected), Ok(state.clone()));
+        state.fenced.lost.insert(NodeId(3));
         expected[0] = 4;
-        expected.extend(note.promise.encode());
-        assert_eq!(note.encode(), expected);
-        assert_eq!(NodeNote::decode(&expected), Ok(note));
+        expected.extend(state.fenced.encode());
+        assert_eq!(state.encode(), expected);
+        assert_eq!(NodeHardState::decode(&expected), Ok(state));
     }
 
     proptest! {
         #[test]
-        fn any_note_round_trips(
+        fn any_hard_state_round_trips(
             bound in any::<u64>(),
             peers in proptest::collection::btree_map(any::<u64>(), any::<[u64; 3]>(), 0..9),
             current in any::<[u64; 2]>(),
@@ -201,34 +202,34 @@ mod tests {
             lost in proptest::collection::btree_set(any::<u64>().prop_map(NodeId), 0..3),
         ) {
             let past = past.into_iter().map(|[start, boot_nonce, batch]| {
-                PastLife { start: StartCount(start), boot_nonce, found: BatchNumber(batch) }
+                PastBoot { start: StartCount(start), boot_nonce, recovered_batch: BatchNumber(batch) }
             });
-            let lives = Lives { current: Some((StartCount(current[0]), current[1])), past: past.collect() };
+            let boots = BootHistory { current: Some((StartCount(current[0]), current[1])), past: past.collect() };
             let peers = peers
                 .into_iter()
                 .map(|(node, [start, boot_nonce, batch])| {
-                    (NodeId(node), Life { start: StartCount(start), boot_nonce, last_synced: BatchNumber(batch) })
+                    (NodeId(node), BootId { start: StartCount(start), boot_nonce, last_synced: BatchNumber(batch) })
                 })
                 .collect();
-            let promise = Promise { lost, ..Promise::default() };
-            let note = NodeNote { bound: Stamp(bound), peers, lives, erased_serial, promise };
-            prop_assert_eq!(NodeNote::decode(&note.encode()), Ok(note));
+            let fenced = FencedNodes { lost, ..FencedNodes::default() };
+            let state = NodeHardState { bound: Stamp(bound), peers, boots, erased_serial, fenced };
+            prop_assert_eq!(NodeHardState::decode(&state.encode()), Ok(state));
         }
     }
 
     #[test]
-    fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
-        let life = Life { start: StartCount(3), boot_nonce: 4, last_synced: BatchNumber(5) };
-        let past = vec![PastLife { start: StartCount(6), boot_nonce: 7, found: BatchNumber(8) }];
-        let lives = Lives { current: Some((StartCount(10), 11)), past };
-        let peers = BTreeMap::from([(NodeId(2), life)]);
-        let promise = Promise { lost: [NodeId(3)].into(), ..Promise::default() };
-        let sound = NodeNote { bound: Stamp(9), peers, lives, erased_serial: 12, promise }.encode();
+    fn fuzz_decode_rejects_or_round_trips() {
+        let boot = BootId { start: StartCount(3), boot_nonce: 4, last_synced: BatchNumber(5) };
+        let past = vec![PastBoot { start: StartCount(6), boot_nonce: 7, recovered_batch: BatchNumber(8) }];
+        let boots = BootHistory { current: Some((StartCount(10), 11)), past };
+        let peers = BTreeMap::from([(NodeId(2), boot)]);
+        let fenced = FencedNodes { lost: [NodeId(3)].into(), ..FencedNodes::default() };
+        let valid = NodeHardState { bound: Stamp(9), peers, boots, erased_serial: 12, fenced }.encode();
         bolero::check!().with_iterations(2_000).with_max_len(100).for_each(|input: &[u8]| {
             let of_a_format = Bytes::from([&[input.len() as u8 % 5], input].concat());
-            for bytes in raw_and_mutated(&sound, input).into_iter().chain([of_a_format]) {
-                if let Ok(note) = NodeNote::decode(&bytes) {
-                    assert_eq!(NodeNote::decode(&note.encode()), Ok(note));
+            for bytes in raw_and_mutated(&valid, input).into_iter().chain([of_a_format]) {
+                if let Ok(state) = NodeHardState::decode(&bytes) {
+                    assert_eq!(NodeHardState::decode(&state.encode()), Ok(state));
                 }
             }
         });

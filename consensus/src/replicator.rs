@@ -35,7 +35,7 @@ pub struct RequestContext {
 
 /// A write that was decided.
 #[derive(Clone, Debug)]
-pub struct Written {
+pub struct WriteResult {
     /// What came of it (a failed condition is an outcome, not an error).
     pub outcome: Outcome,
     /// What is guaranteed.
@@ -44,7 +44,7 @@ pub struct Written {
 
 /// A read that was answered.
 #[derive(Clone, Debug)]
-pub struct Found {
+pub struct ReadResult {
     /// The entry, if there is one.
     pub entry: Option<Entry>,
     /// What is guaranteed.
@@ -54,28 +54,28 @@ pub struct Found {
 /// Reads that were answered together, in the order of their keys.
 #[derive(Clone, Debug)]
 #[allow(clippy::large_enum_variant, reason = "the large one is the usual one")]
-pub enum FoundMany {
+pub enum MultiGetResult {
     /// The same is guaranteed for all of them.
-    Alike {
+    SharedReceipt {
         /// The entry of each key, if there is one.
         entries: Vec<Option<Entry>>,
         /// The receipt of each, but for the version: that is its entry's.
         receipt: Receipt,
     },
     /// Each has an answer of its own.
-    Each(Vec<Result<Found, ReadError>>),
+    PerKey(Vec<Result<ReadResult, ReadError>>),
 }
 
-impl FoundMany {
+impl MultiGetResult {
     /// One answer for each key.
     #[must_use]
-    pub fn into_each(self) -> Vec<Result<Found, ReadError>> {
+    pub fn into_per_key(self) -> Vec<Result<ReadResult, ReadError>> {
         match self {
-            FoundMany::Each(each) => each,
-            FoundMany::Alike { entries, receipt } => {
+            MultiGetResult::PerKey(each) => each,
+            MultiGetResult::SharedReceipt { entries, receipt } => {
                 let found = |entry: Option<Entry>| {
                     let version = entry.as_ref().map(|entry| entry.version);
-                    Ok(Found { entry, receipt: Receipt { version, ..receipt.clone() } })
+                    Ok(ReadResult { entry, receipt: Receipt { version, ..receipt.clone() } })
                 };
                 entries.into_iter().map(found).collect()
             }
@@ -125,7 +125,7 @@ pub struct ReplicaStatus {
     /// Who leads, as far as this replica knows.
     pub leader: Option<NodeId>,
     /// Why nobody can lead now, if that does not lie with this node.
-    pub held_up: Option<String>,
+    pub blocked_reason: Option<String>,
     /// How it differs from another replica that has applied the same log, or that one from it.
     pub differs: Option<String>,
     /// Last index in the log.
@@ -141,31 +141,31 @@ pub struct ReplicaStatus {
     /// The shard's own state.
     pub state: ShardState,
     /// AP: how it stands with the others.
-    pub reconciling: Option<Reconciling>,
+    pub repair: Option<RepairStatus>,
 }
 
 /// What a replica of a leaderless shard knows of what the others have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reconciling {
+pub struct RepairStatus {
     /// Writes that were coordinated here and lost to one that had not seen them: at least so many.
     pub lost_updates: u64,
     /// How it stands with each other replica.
-    pub others: Vec<Apart>,
+    pub peers: Vec<PeerRepairStatus>,
 }
 
 /// How a replica of a leaderless shard stands with another one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Apart {
+pub struct PeerRepairStatus {
     /// The other one.
     pub replica: ReplicaId,
     /// The node that holds it.
     pub node: NodeId,
     /// Whether it was found to cover everything that is here.
-    pub is_equal: bool,
+    pub is_in_sync: bool,
     /// Keys that are owed to it.
-    pub owed_keys: u64,
+    pub hinted_keys: u64,
     /// Whether everything is to be compared with it, or is being compared.
-    pub is_doubted: bool,
+    pub needs_full_repair: bool,
     /// Bytes of rows compared in the walk under way; `None` = none is.
     pub compared_bytes: Option<u64>,
     /// Bytes of messages that were to bring it up to date, in this life of the node.
@@ -182,21 +182,26 @@ pub trait Replicator: Send + Sync {
         &self,
         commands: Vec<WriteCommand>,
         context: RequestContext,
-    ) -> BoxFuture<'_, Vec<Result<Written, WriteError>>>;
+    ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>>;
 
     /// Decides one write.
-    fn write(&self, command: WriteCommand, context: RequestContext) -> BoxFuture<'_, Result<Written, WriteError>> {
-        let decided = self.write_many(vec![command], context);
-        Box::pin(async move { decided.await.pop().expect("there is one answer per command") })
+    fn write(&self, command: WriteCommand, context: RequestContext) -> BoxFuture<'_, Result<WriteResult, WriteError>> {
+        let results = self.write_many(vec![command], context);
+        Box::pin(async move { results.await.pop().expect("there is one answer per command") })
     }
 
     /// Reads one key at a level.
-    fn get(&self, key: Bytes, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, Result<Found, ReadError>>;
+    fn get(
+        &self,
+        key: Bytes,
+        level: ReadLevel,
+        context: RequestContext,
+    ) -> BoxFuture<'_, Result<ReadResult, ReadError>>;
 
     /// Reads several keys at a level, each as if by itself. The answers come when all are known, in the same order.
-    fn get_many(&self, keys: Vec<Bytes>, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, FoundMany> {
+    fn get_many(&self, keys: Vec<Bytes>, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, MultiGetResult> {
         let each = join_all(keys.into_iter().map(move |key| self.get(key, level, context.clone())));
-        Box::pin(async { FoundMany::Each(each.await) })
+        Box::pin(async { MultiGetResult::PerKey(each.await) })
     }
 
     /// Reads a range at a level.

@@ -9,10 +9,10 @@ use kvorum_storage::{
 };
 
 /// Gives the next rows, at most so many bytes and rows of them; none = the end.
-pub(crate) type Portions = Box<dyn FnMut(usize, usize) -> Result<Vec<Row>, StorageError> + Send>;
+pub(crate) type RowPages = Box<dyn FnMut(usize, usize) -> Result<Vec<Row>, StorageError> + Send>;
 
 /// The portions of a scan.
-pub(crate) fn portions(mut scan: Scan) -> Portions {
+pub(crate) fn row_pages(mut scan: Scan) -> RowPages {
     Box::new(move |bytes_max, rows_max| scan.next(bytes_max, rows_max))
 }
 
@@ -22,12 +22,12 @@ pub(crate) struct ShardRows {
     blocking: Blocking,
     receipt: Receipt,
     /// Away while a portion is read; gone after a failure.
-    portions: Option<Portions>,
+    pages: Option<RowPages>,
 }
 
 impl ShardRows {
-    pub(crate) fn new(portions: Portions, shard: ShardId, blocking: Blocking, receipt: Receipt) -> Self {
-        ShardRows { shard, blocking, receipt, portions: Some(portions) }
+    pub(crate) fn new(pages: RowPages, shard: ShardId, blocking: Blocking, receipt: Receipt) -> Self {
+        ShardRows { shard, blocking, receipt, pages: Some(pages) }
     }
 }
 
@@ -38,26 +38,26 @@ impl Rows for ShardRows {
 
     fn next(&mut self, bytes_max: usize, rows_max: usize) -> BoxFuture<'_, Result<Vec<Row>, ReadError>> {
         Box::pin(async move {
-            let Some(mut portions) = self.portions.take() else {
+            let Some(mut pages) = self.pages.take() else {
                 let why = "an earlier portion of this scan failed".to_owned();
                 return Err(ReadError::Storage { shard: self.shard, why });
             };
-            let (portions, rows) = self
+            let (pages, rows) = self
                 .blocking
                 .run(move || {
-                    let rows = portions(bytes_max, rows_max);
-                    (portions, rows)
+                    let rows = pages(bytes_max, rows_max);
+                    (pages, rows)
                 })
                 .await;
-            let rows = rows.map_err(|error| unreadable(self.shard, error))?;
-            self.portions = Some(portions);
+            let rows = rows.map_err(|error| to_read_error(self.shard, error))?;
+            self.pages = Some(pages);
             Ok(rows)
         })
     }
 }
 
 /// A failure to read, in the words of the caller.
-pub(crate) fn unreadable(shard: ShardId, error: StorageError) -> ReadError {
+pub(crate) fn to_read_error(shard: ShardId, error: StorageError) -> ReadError {
     match error {
         StorageError::Installing => ReadError::Installing { shard },
         StorageError::OutOfRange { epoch } => {

@@ -10,7 +10,7 @@
 //! that its error is found (rule T4), and so that a leap which all clocks make together is followed.
 //!
 //! **Invariant.** Away from the wall it runs as fast as the monotonic clock. It comes back to the wall when the wall is
-//! where it should be, or when [`Steady::follow`] says that others are there, too.
+//! where it should be, or when [`GuardedClock::accept_jump`] says that others are there, too.
 //!
 //! **Deliberately absent.** Who is right: that is judged in `suspect`, from what is heard after the leap.
 
@@ -21,9 +21,9 @@ use tokio::time::Instant;
 
 /// A clock that does not leap alone.
 #[derive(Debug)]
-pub struct Steady {
+pub struct GuardedClock {
     wall: Clock,
-    leap_ms_max: u64,
+    jump_ms_max: u64,
     state: Mutex<State>,
 }
 
@@ -34,22 +34,22 @@ struct State {
     /// When that was.
     at: Instant,
     /// Since when the wall has been elsewhere.
-    leapt: Option<Instant>,
+    jumped_at: Option<Instant>,
 }
 
-impl Steady {
-    /// Begins where the wall is; `leap_ms_max`: further it does not follow by itself, milliseconds.
+impl GuardedClock {
+    /// Begins where the wall is; `jump_ms_max`: further it does not follow by itself, milliseconds.
     #[must_use]
-    pub fn new(wall: Clock, leap_ms_max: u64) -> Arc<Self> {
-        let state = State { ms: wall.now_ms(), at: Instant::now(), leapt: None };
-        Arc::new(Steady { wall, leap_ms_max, state: Mutex::new(state) })
+    pub fn new(wall: Clock, jump_ms_max: u64) -> Arc<Self> {
+        let state = State { ms: wall.now_ms(), at: Instant::now(), jumped_at: None };
+        Arc::new(GuardedClock { wall, jump_ms_max, state: Mutex::new(state) })
     }
 
     /// It as a clock.
     #[must_use]
     pub fn as_clock(self: &Arc<Self>) -> Clock {
-        let steady = Arc::clone(self);
-        Clock::new(move || steady.now_ms())
+        let guarded = Arc::clone(self);
+        Clock::new(move || guarded.now_ms())
     }
 
     /// Unix milliseconds.
@@ -57,27 +57,27 @@ impl Steady {
         let mut state = self.state.lock();
         let (wall_ms, now) = (self.wall.now_ms(), Instant::now());
         let expected_ms = state.ms.saturating_add(now.duration_since(state.at).as_millis() as u64);
-        if wall_ms.abs_diff(expected_ms) > self.leap_ms_max {
-            if state.leapt.is_none() {
+        if wall_ms.abs_diff(expected_ms) > self.jump_ms_max {
+            if state.jumped_at.is_none() {
                 tracing::warn!(wall_ms, expected_ms, "the clock leapt: it is not followed until a majority agrees");
             }
-            state.leapt.get_or_insert(now);
+            state.jumped_at.get_or_insert(now);
             return expected_ms;
         }
-        *state = State { ms: wall_ms, at: now, leapt: None };
+        *state = State { ms: wall_ms, at: now, jumped_at: None };
         wall_ms
     }
 
     /// Since when the wall has been elsewhere, if it is.
-    pub fn leapt(&self) -> Option<Instant> {
+    pub fn jumped_at(&self) -> Option<Instant> {
         self.now_ms();
-        self.state.lock().leapt
+        self.state.lock().jumped_at
     }
 
     /// The wall is right: others, heard after the leap, are there, too.
-    pub fn follow(&self) {
+    pub fn accept_jump(&self) {
         let mut state = self.state.lock();
-        *state = State { ms: self.wall.now_ms(), at: Instant::now(), leapt: None };
+        *state = State { ms: self.wall.now_ms(), at: Instant::now(), jumped_at: None };
         tracing::warn!(now_ms = state.ms, "the clock leapt, and a majority agrees: it is followed");
     }
 }
@@ -92,52 +92,52 @@ mod tests {
     use tokio::time::advance;
 
     /// A wall that is off by what the first of the two says, and what follows it.
-    fn wall() -> (Arc<AtomicI64>, Arc<Steady>) {
+    fn wall() -> (Arc<AtomicI64>, Arc<GuardedClock>) {
         let (ahead_ms, began) = (Arc::new(AtomicI64::new(0)), Instant::now());
         let reader = Arc::clone(&ahead_ms);
         let truth = move || 1_000_000 + began.elapsed().as_millis() as u64;
         let clock = Clock::new(move || truth().saturating_add_signed(reader.load(Ordering::SeqCst)));
-        (ahead_ms, Steady::new(clock, 500))
+        (ahead_ms, GuardedClock::new(clock, 500))
     }
 
     /// Rule T5.
     #[tokio::test(start_paused = true)]
-    async fn a_leap_is_not_followed_and_forgotten_when_the_wall_is_back() {
-        let (ahead_ms, steady) = wall();
-        for leap_ms in [207_000, -207_000, 501, -501] {
-            let before_ms = steady.now_ms();
-            ahead_ms.store(leap_ms, Ordering::SeqCst);
+    async fn jump_is_ignored_and_cleared_when_wall_clock_returns() {
+        let (ahead_ms, guarded) = wall();
+        for jump_ms in [207_000, -207_000, 501, -501] {
+            let before_ms = guarded.now_ms();
+            ahead_ms.store(jump_ms, Ordering::SeqCst);
             advance(Duration::from_millis(70)).await;
-            assert_eq!(steady.now_ms(), before_ms + 70);
-            let leapt = steady.leapt().expect("it is seen");
+            assert_eq!(guarded.now_ms(), before_ms + 70);
+            let jumped_at = guarded.jumped_at().expect("it is seen");
             advance(Duration::from_millis(30)).await;
-            assert_eq!((steady.now_ms(), steady.leapt()), (before_ms + 100, Some(leapt)));
+            assert_eq!((guarded.now_ms(), guarded.jumped_at()), (before_ms + 100, Some(jumped_at)));
             ahead_ms.store(0, Ordering::SeqCst);
-            assert_eq!((steady.now_ms(), steady.leapt()), (before_ms + 100, None));
+            assert_eq!((guarded.now_ms(), guarded.jumped_at()), (before_ms + 100, None));
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn small_corrections_and_drift_are_followed() {
-        let (ahead_ms, steady) = wall();
-        let began_ms = steady.now_ms();
+        let (ahead_ms, guarded) = wall();
+        let began_ms = guarded.now_ms();
         for tenths in 1..=100 {
             ahead_ms.store(tenths * 10, Ordering::SeqCst);
             advance(Duration::from_millis(100)).await;
-            assert_eq!(steady.now_ms(), began_ms + 110 * tenths as u64);
+            assert_eq!(guarded.now_ms(), began_ms + 110 * tenths as u64);
         }
         ahead_ms.store(1_000 + 500, Ordering::SeqCst);
-        assert_eq!(steady.now_ms(), began_ms + 10_000 + 1_500);
-        assert_eq!(steady.leapt(), None);
+        assert_eq!(guarded.now_ms(), began_ms + 10_000 + 1_500);
+        assert_eq!(guarded.jumped_at(), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leap_that_others_make_is_followed() {
-        let (ahead_ms, steady) = wall();
-        let before_ms = steady.now_ms();
+    async fn confirmed_jump_is_followed() {
+        let (ahead_ms, guarded) = wall();
+        let before_ms = guarded.now_ms();
         ahead_ms.store(3_600_000, Ordering::SeqCst);
-        assert!(steady.leapt().is_some());
-        steady.follow();
-        assert_eq!((steady.now_ms(), steady.leapt()), (before_ms + 3_600_000, None));
+        assert!(guarded.jumped_at().is_some());
+        guarded.accept_jump();
+        assert_eq!((guarded.now_ms(), guarded.jumped_at()), (before_ms + 3_600_000, None));
     }
 }

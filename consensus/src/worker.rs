@@ -23,17 +23,17 @@ use tokio::{
 const LOG_INTERVAL_MIN: Duration = Duration::from_secs(30);
 
 /// What came of one step.
-pub type Step = Result<(), String>;
+pub type StepResult = Result<(), String>;
 
 /// The chores of one node.
 pub struct Workers {
     tasks: Mutex<JoinSet<()>>,
-    faces: Mutex<Vec<Arc<Mutex<Face>>>>,
+    states: Mutex<Vec<Arc<Mutex<WorkerState>>>>,
     is_stopping: watch::Sender<bool>,
 }
 
 /// How one chore is doing.
-struct Face {
+struct WorkerState {
     name: &'static str,
     is_running: bool,
     runs: u64,
@@ -49,35 +49,35 @@ impl Default for Workers {
     fn default() -> Self {
         Workers {
             tasks: Mutex::new(JoinSet::new()),
-            faces: Mutex::new(Vec::new()),
+            states: Mutex::new(Vec::new()),
             is_stopping: watch::Sender::new(false),
         }
     }
 }
 
 impl Workers {
-    /// Runs `step` every `pace`, and at once when `wake` is notified, until it gives `None` or the workers stop.
+    /// Runs `step` every `interval`, and at once when `wake` is notified, until it gives `None` or the workers stop.
     pub fn start(
         &self,
         name: &'static str,
-        pace: Duration,
+        interval: Duration,
         wake: Arc<Notify>,
-        mut step: impl FnMut() -> Option<BoxFuture<'static, Step>> + Send + 'static,
+        mut step: impl FnMut() -> Option<BoxFuture<'static, StepResult>> + Send + 'static,
     ) {
-        let face = Arc::new(Mutex::new(Face::new(name)));
-        self.faces.lock().push(Arc::clone(&face));
+        let worker = Arc::new(Mutex::new(WorkerState::new(name)));
+        self.states.lock().push(Arc::clone(&worker));
         let mut is_stopping = self.is_stopping.subscribe();
         let work = async move {
-            while let Some(under_way) = step() {
-                face.lock().is_running = true;
-                let outcome = under_way.await;
-                if let Some(why) = face.lock().note(outcome) {
+            while let Some(running) = step() {
+                worker.lock().is_running = true;
+                let outcome = running.await;
+                if let Some(why) = worker.lock().record(outcome) {
                     tracing::warn!(worker = name, why, "background chore failed");
                 }
                 tokio::select! {
                     biased;
                     () = wake.notified() => {}
-                    () = sleep(pace) => {}
+                    () = sleep(interval) => {}
                 }
             }
         };
@@ -93,7 +93,7 @@ impl Workers {
 
     /// How they are doing.
     pub fn status(&self) -> Vec<WorkerStatus> {
-        self.faces.lock().iter().map(|face| face.lock().status()).collect()
+        self.states.lock().iter().map(|worker| worker.lock().status()).collect()
     }
 
     /// Ends every chore and waits for it.
@@ -104,14 +104,14 @@ impl Workers {
     }
 }
 
-impl Face {
+impl WorkerState {
     fn new(name: &'static str) -> Self {
-        Face { name, is_running: false, runs: 0, is_failing: false, failure: None, logged: None }
+        WorkerState { name, is_running: false, runs: 0, is_failing: false, failure: None, logged: None }
     }
 
     /// Notes how a step ended. Returns the failure if it is to be logged: when it begins or its text changes, and at
     /// most once in [`LOG_INTERVAL_MIN`].
-    fn note(&mut self, outcome: Step) -> Option<String> {
+    fn record(&mut self, outcome: StepResult) -> Option<String> {
         self.runs += 1;
         self.is_running = false;
         self.is_failing = outcome.is_err();
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_chore_has_a_pace_and_its_failure_is_seen() {
+    async fn worker_runs_periodically_and_reports_failure() {
         let workers = Workers::default();
         let mut runs = 0;
         workers.start("expiry", Duration::from_secs(1), Arc::default(), move || {
@@ -167,8 +167,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn failure_is_logged_on_change_and_rate_limited() {
-        let mut face = Face::new("hello");
-        let mut is_logged = |outcome: Result<(), &str>| face.note(outcome.map_err(str::to_owned)).is_some();
+        let mut worker = WorkerState::new("hello");
+        let mut is_logged = |outcome: Result<(), &str>| worker.record(outcome.map_err(str::to_owned)).is_some();
         assert_eq!(
             [Ok(()), Err("a"), Err("b"), Ok(()), Err("a")].map(&mut is_logged),
             [false, true, false, false, false]
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_chore_that_failed_is_seen_while_it_tries_again() {
+    async fn failed_worker_shows_as_failed_while_retrying() {
         let workers = Workers::default();
         let mut runs = 0;
         workers.start("reconcile", Duration::ZERO, Arc::default(), move || {
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_chore_can_be_woken() {
+    async fn worker_can_be_woken() {
         let workers = Workers::default();
         let wake = Arc::new(Notify::new());
         workers.start("note", Duration::from_secs(3_600), Arc::clone(&wake), || Some(Box::pin(async { Ok(()) })));
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn stopping_ends_a_step_that_waits_for_ever() {
+    async fn stop_cancels_a_stuck_step() {
         let workers = Workers::default();
         workers.start("stuck", Duration::from_secs(1), Arc::default(), || Some(Box::pin(std::future::pending())));
         sleep(Duration::from_secs(5)).await;

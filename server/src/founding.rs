@@ -10,8 +10,8 @@ use crate::{
 use kvorum_api::NodeId;
 use kvorum_consensus::{
     NodeConfig,
-    metadata::{Founding, NodeRow, balance::Rules},
-    node::{Budget, Timing},
+    metadata::{BootstrapConfig, NodeRow, balance::BalanceConfig},
+    node::{SizeLimits, Timing},
 };
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,7 +20,7 @@ const ERASED_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// The first nodes: those listed, or this one by itself; each where it is by the configuration.
 #[must_use]
-pub fn founding(config: &Config, beginning: &Beginning) -> Founding {
+pub fn founding(config: &Config, beginning: &Beginning) -> BootstrapConfig {
     let me = beginning.identity.node;
     let (client, peer, zone) = (beginning.client.clone(), beginning.peer.clone(), config.node.zone.clone());
     let here = NodeRow::of_this_build(me, client, peer, zone, 0);
@@ -31,7 +31,7 @@ pub fn founding(config: &Config, beginning: &Beginning) -> Founding {
     let mut nodes: Vec<NodeRow> = others.chain([here]).collect();
     nodes.sort_by_key(|row| row.node);
     let keyspaces = config.keyspaces.iter().map(|keyspace| (keyspace.name.clone(), keyspace.wish.clone()));
-    Founding { nodes, keyspaces: keyspaces.collect() }
+    BootstrapConfig { nodes, keyspaces: keyspaces.collect() }
 }
 
 /// Everything a node is told.
@@ -50,7 +50,7 @@ pub fn node_config(config: &Config, beginning: &Beginning) -> Result<NodeConfig,
         node: identity.node,
         start: identity.start,
         boot_nonce: random_number()? as u64,
-        founding,
+        bootstrap: founding,
         map: beginning.map.clone(),
         nodes,
         shards: Vec::new(),
@@ -59,12 +59,12 @@ pub fn node_config(config: &Config, beginning: &Beginning) -> Result<NodeConfig,
             election_min: config.raft.election_min,
             election_max: config.raft.election_max,
             clock_offset_max: config.raft.clock_offset_max,
-            follower_rest_max: config.raft.follower_rest_max,
-            convoy_wait_max: config.raft.convoy_wait_max,
-            idle_close_after: config.raft.idle_close_after.unwrap_or_default(),
-            floor_trail: config.leaderless.forget_after,
+            lazy_follower_delay_max: config.raft.follower_rest_max,
+            cross_shard_batch_delay_max: config.raft.convoy_wait_max,
+            hibernate_after: config.raft.idle_close_after.unwrap_or_default(),
+            gc_grace: config.leaderless.forget_after,
         },
-        budget: Budget {
+        limits: SizeLimits {
             journal_bytes_max: config.storage.journal_bytes_max,
             follower_log_bytes_max: config.raft.follower_log_bytes_max,
             snapshot_chunk_bytes: config.raft.snapshot_chunk as usize,
@@ -74,12 +74,12 @@ pub fn node_config(config: &Config, beginning: &Beginning) -> Result<NodeConfig,
             move_bytes_per_second: config.balance.move_bytes_per_second,
             erased_wait_max: ERASED_WAIT_MAX,
             recover_after: config.balance.recover_after,
-            balance: Rules {
-                is_on: config.balance.enabled,
+            balance: BalanceConfig {
+                is_enabled: config.balance.enabled,
                 replace_after: config.balance.replace_after,
                 moves_max: config.balance.moves_per_node,
             },
-            ..Budget::default()
+            ..SizeLimits::default()
         },
     })
 }

@@ -33,7 +33,7 @@ use crate::{
 use kvorum_api::{AdminError, Effect};
 use kvorum_consensus::{
     Clock, Env, Node,
-    metadata::{Behaviour, ClusterMap, MetadataCommand, too_old_for},
+    metadata::{ClusterMap, ClusterVersion, MetadataCommand, build_too_old},
 };
 use kvorum_storage::{Blocking, shard::FEATURE_VERSION};
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -96,7 +96,7 @@ impl House {
             transport: Arc::new(transport),
             clock,
             blocking: Blocking::pool(config.storage.blocking_threads, BLOCKING_QUEUE_MAX),
-            processor: crate::processor::of_this_machine(),
+            idle_probe: crate::processor::of_this_machine(),
             seed: random_number()? as u64,
         };
         let node = Node::start(env.clone(), node_config(&config, &beginning)?).await.map_err(Fatal::of)?;
@@ -233,7 +233,7 @@ impl House {
 
 /// Why this build must not serve in a cluster of that map: it would not apply what the others do.
 fn too_old(map: &ClusterMap) -> Option<String> {
-    too_old_for(map, Behaviour(FEATURE_VERSION))
+    build_too_old(map, ClusterVersion(FEATURE_VERSION))
 }
 
 async fn say_serving(health: &HealthReporter, is_ready: bool) {
@@ -261,7 +261,7 @@ fn let_in(node: Arc<Node>) -> LetIn {
         Box::pin(async move {
             let Applicant { directory, client, peer, zone } = applicant;
             let command = MetadataCommand::Join { directory, client, peer, zone };
-            let reply = node.metadata(command, JOIN_PATIENCE).await?;
+            let reply = node.change_metadata(command, JOIN_PATIENCE).await?;
             let unknown = |why: &str| AdminError::Unavailable { why: why.to_owned(), effect: Effect::Unknown };
             let given = reply.node.ok_or_else(|| unknown("the metadata named no node"))?;
             let mut maps = node.watch_map();

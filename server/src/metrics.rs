@@ -267,10 +267,10 @@ fn replica(replica: &ReplicaStatus) {
         let is_it = f64::from(role(replica.role) == word);
         gauge!("kv_consensus_raft_role_state", "shard" => shard.clone(), "role" => word).set(is_it);
     }
-    if let Some(reconciling) = &replica.reconciling {
-        let others = &reconciling.others;
-        set("kv_consensus_owed_keys", others.iter().map(|other| other.owed_keys).sum());
-        set("kv_consensus_replicas_apart", others.iter().filter(|other| !other.is_equal).count() as u64);
+    if let Some(reconciling) = &replica.repair {
+        let others = &reconciling.peers;
+        set("kv_consensus_owed_keys", others.iter().map(|other| other.hinted_keys).sum());
+        set("kv_consensus_replicas_apart", others.iter().filter(|other| !other.is_in_sync).count() as u64);
         let total = |name: &'static str, value| counter!(name, "shard" => shard.clone()).absolute(value);
         total("kv_consensus_lost_updates_total", reconciling.lost_updates);
         total("kv_consensus_repair_bytes_total", others.iter().map(|other| other.sent_bytes).sum());
@@ -291,7 +291,7 @@ mod tests {
             role: Role::Leader,
             term: 1,
             leader: None,
-            held_up: None,
+            blocked_reason: None,
             differs: None,
             last_log_index: 9,
             committed_index: 8,
@@ -299,7 +299,7 @@ mod tests {
             purged_index: 6,
             staleness: None,
             state: ShardState::default(),
-            reconciling: None,
+            repair: None,
         }
     }
 

@@ -8,7 +8,7 @@
 //!
 //! **Deliberately absent.** Quotas of control groups: a node that is throttled beside idle processors finds a lull.
 
-use kvorum_consensus::Processor;
+use kvorum_consensus::IdleProbe;
 use std::time::Duration;
 use tokio::{task::spawn_blocking, time::Instant};
 
@@ -19,8 +19,8 @@ const DECLINED_WITHIN: Duration = Duration::from_micros(30);
 const DECLINED_MIN: u32 = 3;
 
 /// The processors of this machine.
-pub fn of_this_machine() -> Processor {
-    Processor::new(|patience| {
+pub fn of_this_machine() -> IdleProbe {
+    IdleProbe::new(|patience| {
         let until = Instant::now() + patience;
         // It ends by itself within the patience, and a node asks one question at a time.
         let offers = spawn_blocking(move || until_declined(until, std::thread::yield_now));

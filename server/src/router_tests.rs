@@ -7,9 +7,9 @@ use kvorum_api::{
     WriteError,
 };
 use kvorum_consensus::{
-    RequestContext, Written,
-    metadata::{NOBODY, NodeRow, ReplicaRow, ShardStage},
-    replicator::{Found, ReplicaStatus, Rows},
+    RequestContext, WriteResult,
+    metadata::{NO_NODE, NodeRow, ReplicaRow, ShardStage},
+    replicator::{ReadResult, ReplicaStatus, Rows},
 };
 use kvorum_storage::{WriteCommand, command::ChangeImages, shard::ScanRange};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,11 +20,15 @@ pub(crate) const HERE: NodeId = NodeId(1);
 struct Nobody;
 
 impl Replicator for Nobody {
-    fn write_many(&self, _: Vec<WriteCommand>, _: RequestContext) -> BoxFuture<'_, Vec<Result<Written, WriteError>>> {
+    fn write_many(
+        &self,
+        _: Vec<WriteCommand>,
+        _: RequestContext,
+    ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>> {
         unreachable!("the hall calls nobody")
     }
 
-    fn get(&self, _: Bytes, _: ReadLevel, _: RequestContext) -> BoxFuture<'_, Result<Found, ReadError>> {
+    fn get(&self, _: Bytes, _: ReadLevel, _: RequestContext) -> BoxFuture<'_, Result<ReadResult, ReadError>> {
         unreachable!("the hall calls nobody")
     }
 
@@ -81,9 +85,9 @@ pub(crate) fn add(map: &mut ClusterMap, name: &str, sharding: Sharding, shards: 
             range,
             epoch: 2,
             incarnation: 0,
-            leader_wish: founders[0].1,
+            preferred_leader: founders[0].1,
             replicas: ReplicaRow::members(&founders),
-            founders,
+            initial_members: founders,
             stage: ShardStage::Ready,
         };
         map.shards.insert(shard, row);
@@ -96,7 +100,7 @@ pub(crate) fn add_leaderless(map: &mut ClusterMap, name: &str, shards: Vec<(Plac
     let row = map.keyspaces.values_mut().last().expect("just added");
     (row.mode, row.read_level) = (Mode::Ap, ReadLevel::Session);
     let id = row.id;
-    map.shards.values_mut().filter(|row| row.keyspace == id).for_each(|row| row.leader_wish = NOBODY);
+    map.shards.values_mut().filter(|row| row.keyspace == id).for_each(|row| row.preferred_leader = NO_NODE);
 }
 
 fn hall(map: ClusterMap) -> Arc<Hall> {

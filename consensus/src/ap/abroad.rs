@@ -11,51 +11,51 @@
 //!
 //! **Invariant.** What is left out is on this replica alone and was not shown.
 
-use super::replica::LeaderlessReplica;
+use super::replica::ApReplica;
 use kvorum_api::{Actor, VersionVector};
 use kvorum_storage::Entry;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// More than so many are not left out: then this copy is alone for long, and whoever asks it depends on it.
-const ALONE_MAX: u64 = 256;
+const UNREPLICATED_DOTS_MAX: u64 = 256;
 
 /// Writes of this life that are elsewhere.
 #[derive(Debug, Default)]
-pub(super) struct Abroad {
+pub(super) struct ReplicatedDots {
     dots: Mutex<VersionVector>,
     /// All up to this number.
-    up_to: AtomicU64,
+    contiguous_max: AtomicU64,
 }
 
-impl Abroad {
+impl ReplicatedDots {
     /// Another replica has all of these.
-    pub(super) fn learn(&self, actor: Actor, theirs: &VersionVector) {
+    pub(super) fn merge_peer_vector(&self, actor: Actor, theirs: &VersionVector) {
         let mut dots = self.dots.lock();
         dots.join(theirs);
-        self.up_to.fetch_max(dots.contiguous_max(actor), Ordering::AcqRel);
+        self.contiguous_max.fetch_max(dots.contiguous_max(actor), Ordering::AcqRel);
     }
 
     /// Another replica has these: the first, and so many behind it.
     pub(super) fn add(&self, actor: Actor, first: u64, count: usize) {
         let mut dots = self.dots.lock();
         dots.add_run(actor, first, first + (count as u64) - 1);
-        self.up_to.fetch_max(dots.contiguous_max(actor), Ordering::AcqRel);
+        self.contiguous_max.fetch_max(dots.contiguous_max(actor), Ordering::AcqRel);
     }
 }
 
-impl LeaderlessReplica {
+impl ApReplica {
     /// What whoever is shown these entries has seen, when so much was there.
-    pub(super) fn shown<'a>(
+    pub(super) fn session_vector<'a>(
         &self,
-        there: &VersionVector,
+        local: &VersionVector,
         entries: impl IntoIterator<Item = &'a Entry>,
     ) -> VersionVector {
-        let (mut seen, own) = (there.clone(), self.shared.actor);
-        let up_to = self.abroad.up_to.load(Ordering::Acquire);
-        let alone = there.last_of(own).saturating_sub(up_to);
-        if (1..=ALONE_MAX).contains(&alone) && !self.others().is_empty() {
-            seen.cut(own, up_to);
+        let (mut seen, own) = (local.clone(), self.shared.actor);
+        let contiguous_max = self.replicated_dots.contiguous_max.load(Ordering::Acquire);
+        let unreplicated = local.last_of(own).saturating_sub(contiguous_max);
+        if (1..=UNREPLICATED_DOTS_MAX).contains(&unreplicated) && !self.others().is_empty() {
+            seen.cut(own, contiguous_max);
         }
         entries.into_iter().for_each(|entry| entry.add_dots_to(&mut seen));
         seen
@@ -68,16 +68,16 @@ mod tests {
     use kvorum_api::{NodeId, StartCount};
 
     #[test]
-    fn only_what_has_no_gap_counts() {
-        let (abroad, actor) = (Abroad::default(), Actor { node: NodeId(1), start: StartCount(2) });
-        let up_to = || abroad.up_to.load(Ordering::Acquire);
+    fn watermark_stops_at_first_gap() {
+        let (abroad, actor) = (ReplicatedDots::default(), Actor { node: NodeId(1), start: StartCount(2) });
+        let contiguous_max = || abroad.contiguous_max.load(Ordering::Acquire);
         abroad.add(actor, 4, 3);
-        assert_eq!(up_to(), 0);
+        assert_eq!(contiguous_max(), 0);
         abroad.add(actor, 1, 2);
-        assert_eq!(up_to(), 2);
+        assert_eq!(contiguous_max(), 2);
         let mut theirs = VersionVector::new();
         theirs.add_run(actor, 1, 3);
-        abroad.learn(actor, &theirs);
-        assert_eq!(up_to(), 6);
+        abroad.merge_peer_vector(actor, &theirs);
+        assert_eq!(contiguous_max(), 6);
     }
 }

@@ -7,7 +7,7 @@
 //!   one goes, and nobody comes ─▶ it coordinates no more ─▶ all others cover what it covers ─▶ done, says the map
 //! ```
 //!
-//! Whoever has turned asks those to be as well (see [`Sets`]), and who goes coordinates nothing from then on.
+//! Whoever has turned asks those to be as well (see [`JointQuorum`]), and who goes coordinates nothing from then on.
 //!
 //! **Invariant.** Before a replica goes, another one covers everything that it ever acknowledged (rule M1); unless its
 //! node was given up, and then what a quorum had acknowledged is there all the same.
@@ -15,14 +15,16 @@
 //! **Deliberately absent.** Who should come and go: the metadata. What is sent: `together`.
 
 use super::{
-    message::{Turn, decode_vector, encode_vector},
-    replica::LeaderlessReplica,
-    sets::Sets,
+    message::{EnterJoint, decode_vector, encode_vector},
+    replica::ApReplica,
+    sets::JointQuorum,
 };
 use crate::{
-    groups::report,
+    groups::report_operator_result,
     message::MessageKind,
-    metadata::{ClusterMap, Ending, NodeState, OperatorRow, OperatorState, Origin, Standing, Study, Task},
+    metadata::{
+        ClusterMap, MetadataService, NodeState, OperatorResult, OperatorRow, OperatorState, Origin, ReplicaState, Task,
+    },
     transport::Lane,
 };
 use bytes::Bytes;
@@ -41,186 +43,192 @@ use std::{
 use tokio::time::{Instant, sleep};
 
 /// How long a question may take, and how long a replica waits for the map that it is about.
-const PATIENCE: Duration = Duration::from_secs(3);
+const RPC_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long the last writes may take to come before a step is given up, to be tried again.
-const LAST_PATIENCE: Duration = Duration::from_secs(10);
-const LAST_PACE: Duration = Duration::from_millis(25);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Keys that a newcomer may still be owed when it is called ready: they come while the others turn.
-const OWED_MAX: u64 = 1_000;
+const PENDING_HINTS_MAX: u64 = 1_000;
 
 /// How long a newcomer listens to one who has fallen silent before it hears another.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const SOURCE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How far the change in which a replica takes part has come.
 #[derive(Default)]
-pub(super) struct Arrival {
+pub(super) struct ReconfigState {
     /// Whether a newcomer has everything that it is asked for.
     is_ready: AtomicBool,
     /// Held while a step is taken.
-    step: tokio::sync::Mutex<()>,
-    waits_for: Mutex<Option<String>>,
+    step_lock: tokio::sync::Mutex<()>,
+    blocked_reason: Mutex<Option<String>>,
     /// Who tells a newcomer what there is, and when it was heard last: what three told at once would come three times.
-    teller: Mutex<Option<(ReplicaId, Instant)>>,
+    source: Mutex<Option<(ReplicaId, Instant)>>,
 }
 
-impl Arrival {
+impl ReconfigState {
     /// Whether a newcomer hears that one now.
-    pub(super) fn listen_to(&self, replica: ReplicaId) -> Result<(), String> {
-        let (mut teller, now) = (self.teller.lock(), Instant::now());
-        match *teller {
-            Some((other, heard)) if other != replica && now.duration_since(heard) < SILENCE_MAX => {
+    pub(super) fn accept_source(&self, replica: ReplicaId) -> Result<(), String> {
+        let (mut source, now) = (self.source.lock(), Instant::now());
+        match *source {
+            Some((other, last_seen)) if other != replica && now.duration_since(last_seen) < SOURCE_IDLE_TIMEOUT => {
                 Err(format!("replica {other} is telling it what there is: later"))
             }
             _ => {
-                *teller = Some((replica, now));
+                *source = Some((replica, now));
                 Ok(())
             }
         }
     }
 
     /// Something came from that one. If it is the one that is listened to, it may go on, or has told everything.
-    pub(super) fn hears(&self, replica: ReplicaId, is_over: bool) {
-        let mut teller = self.teller.lock();
-        if teller.is_some_and(|(telling, _)| telling == replica) {
-            *teller = (!is_over).then(|| (replica, Instant::now()));
+    pub(super) fn record_source_activity(&self, replica: ReplicaId, is_done: bool) {
+        let mut source = self.source.lock();
+        if source.is_some_and(|(current, _)| current == replica) {
+            *source = (!is_done).then(|| (replica, Instant::now()));
         }
     }
 }
 
 /// What a replica does in a change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Part {
+enum ReconfigRole {
     /// Others do it.
     None,
     /// It comes.
-    Arrive,
+    Join,
     /// It goes, and nobody comes.
-    Depart,
+    Leave,
     /// It says that the change is over.
-    End(Ending),
+    Finish(OperatorResult),
 }
 
 /// What is known of a change.
 struct Change<'a> {
     operator: &'a OperatorRow,
     /// The first replica that is in, stays, and lives: it speaks for the others.
-    speaker: Option<ReplicaId>,
+    reporter: Option<ReplicaId>,
     /// Whether whoever goes is waited for no more.
-    is_given_up: bool,
+    is_abandoned: bool,
 }
 
 impl Change<'_> {
-    fn part_of(&self, me: ReplicaId) -> Part {
-        let end = |ending| if self.speaker == Some(me) { Part::End(ending) } else { Part::None };
+    fn role_of(&self, me: ReplicaId) -> ReconfigRole {
+        let end = |result| if self.reporter == Some(me) { ReconfigRole::Finish(result) } else { ReconfigRole::None };
         if self.operator.state == OperatorState::Cancelling {
-            return end(Ending::Cancelled);
+            return end(OperatorResult::Cancelled);
         }
         match self.operator.task {
-            Task::Lead(_) => end(Ending::Failed("replicas of an ap shard have no leader".to_owned())),
-            Task::Change { add: Some((comes, _)), .. } => {
-                if comes == me {
-                    Part::Arrive
+            Task::Lead(_) => end(OperatorResult::Failed("replicas of an ap shard have no leader".to_owned())),
+            Task::Change { add: Some((joining, _)), .. } => {
+                if joining == me {
+                    ReconfigRole::Join
                 } else {
-                    Part::None
+                    ReconfigRole::None
                 }
             }
-            Task::Change { add: None, remove: Some(_) } if self.is_given_up => end(Ending::Done),
-            Task::Change { add: None, remove: Some((goes, _)) } => {
-                if goes == me {
-                    Part::Depart
+            Task::Change { add: None, remove: Some(_) } if self.is_abandoned => end(OperatorResult::Done),
+            Task::Change { add: None, remove: Some((leaving, _)) } => {
+                if leaving == me {
+                    ReconfigRole::Leave
                 } else {
-                    Part::None
+                    ReconfigRole::None
                 }
             }
-            Task::Change { add: None, remove: None } => end(Ending::Done),
+            Task::Change { add: None, remove: None } => end(OperatorResult::Done),
         }
     }
 }
 
-impl LeaderlessReplica {
+impl ApReplica {
     /// What the change in which this copy has a part waits for.
     #[must_use]
-    pub fn waits_for(&self) -> Option<String> {
-        self.arrival.waits_for.lock().clone()
+    pub fn blocked_reason(&self) -> Option<String> {
+        self.reconfig.blocked_reason.lock().clone()
     }
 
     /// Whether this copy may answer for the shard: a newcomer once it has everything.
     pub fn is_ready(&self) -> bool {
-        self.standing() != Standing::Joining || self.arrival.is_ready.load(Ordering::Acquire)
+        self.replica_state() != ReplicaState::Joining || self.reconfig.is_ready.load(Ordering::Acquire)
     }
 
     /// Whether this copy coordinates no more, because it goes.
     pub(super) fn has_left(&self) -> bool {
-        self.standing() == Standing::Leaving && self.has_turned()
+        self.replica_state() == ReplicaState::Leaving && self.is_joint()
     }
 
     /// Takes the next step of the change of this shard, if it is this copy's.
-    pub(crate) async fn take_part(&self, study: &Study, map: &ClusterMap) {
-        self.give_up(map.operator_of(self.shard_id()).and_then(|operator| self.given_up(map, operator)));
-        let Ok(_one_at_a_time) = self.arrival.step.try_lock() else { return };
-        let taken = match map.operator_of(self.shard_id()) {
-            Some(operator) => self.take_step(study, map, operator).await,
+    pub(crate) async fn drive_reconfig(&self, metadata: &MetadataService, map: &ClusterMap) {
+        self.set_abandoned(map.operator_of(self.shard_id()).and_then(|operator| self.abandoned_replica(map, operator)));
+        let Ok(_one_at_a_time) = self.reconfig.step_lock.try_lock() else { return };
+        let step_result = match map.operator_of(self.shard_id()) {
+            Some(operator) => self.reconfig_step(metadata, map, operator).await,
             None => Ok(()),
         };
-        *self.arrival.waits_for.lock() = taken.err();
+        *self.reconfig.blocked_reason.lock() = step_result.err();
     }
 
-    async fn take_step(&self, study: &Study, map: &ClusterMap, operator: &OperatorRow) -> Result<(), String> {
+    async fn reconfig_step(
+        &self,
+        metadata: &MetadataService,
+        map: &ClusterMap,
+        operator: &OperatorRow,
+    ) -> Result<(), String> {
         let is_lost = |node: NodeId| self.shared.liveness.is_lost(node);
         let rows = map.replicas_of(self.shard_id());
-        let speaks = rows.iter().find(|row| row.standing == Standing::Member && !is_lost(row.node));
-        let goes = operator.task.removed();
-        let is_given_up = self.given_up(map, operator).is_some();
-        let speaker = speaks.or_else(|| rows.iter().find(|row| row.is_in())).map(|row| row.replica);
-        let ending = match (Change { operator, speaker, is_given_up }).part_of(self.id) {
-            Part::None => return Ok(()),
-            Part::Arrive => {
-                self.arrive(goes.map(|(replica, _)| replica).filter(|_| !is_given_up)).await?;
-                Ending::Done
+        let live_member = rows.iter().find(|row| row.state == ReplicaState::Member && !is_lost(row.node));
+        let leaving = operator.task.removed();
+        let is_abandoned = self.abandoned_replica(map, operator).is_some();
+        let reporter = live_member.or_else(|| rows.iter().find(|row| row.is_member())).map(|row| row.replica);
+        let result = match (Change { operator, reporter, is_abandoned }).role_of(self.id) {
+            ReconfigRole::None => return Ok(()),
+            ReconfigRole::Join => {
+                self.join_shard(leaving.map(|(replica, _)| replica).filter(|_| !is_abandoned)).await?;
+                OperatorResult::Done
             }
-            Part::Depart => {
-                self.depart().await?;
-                Ending::Done
+            ReconfigRole::Leave => {
+                self.leave_shard().await?;
+                OperatorResult::Done
             }
-            Part::End(ending) => ending,
+            ReconfigRole::Finish(result) => result,
         };
         // An old copy of the map must not carry out what was cancelled.
-        let fresh = study.fresh_map(PATIENCE).await?;
+        let fresh = metadata.fresh_map(RPC_TIMEOUT).await?;
         match fresh.operator_of(self.shard_id()) {
-            Some(newest) if newest == operator => report(study, operator, ending).await,
+            Some(newest) if newest == operator => report_operator_result(metadata, operator, result).await,
             _ => Ok(()),
         }
     }
 
     /// The replica that goes without having told what it has, because its node is lost for good.
-    fn given_up(&self, map: &ClusterMap, operator: &OperatorRow) -> Option<ReplicaId> {
+    fn abandoned_replica(&self, map: &ClusterMap, operator: &OperatorRow) -> Option<ReplicaId> {
         let (replica, node) = operator.task.removed()?;
-        let is_to_go = map.nodes.get(&node).is_none_or(|row| row.state == NodeState::Forgetting);
-        let is_given_up = self.shared.liveness.is_lost(node) && (is_to_go || operator.origin == Origin::Repair);
-        is_given_up.then_some(replica)
+        let is_being_removed = map.nodes.get(&node).is_none_or(|row| row.state == NodeState::Forgetting);
+        let is_abandoned =
+            self.shared.liveness.is_lost(node) && (is_being_removed || operator.origin == Origin::Repair);
+        is_abandoned.then_some(replica)
     }
 
     /// Has those who must turn, and waits until this copy covers what they covered then.
-    async fn arrive(&self, goes: Option<ReplicaId>) -> Result<(), String> {
-        let sets = Sets::of(&self.config(), self.id);
-        let would = self.turn(&sets, false).await;
-        let ready = can_go_on(&sets, goes, &would)?;
-        let turned = self.turn(&sets, true).await;
-        can_go_on(&sets, goes, &turned)?;
+    async fn join_shard(&self, leaving: Option<ReplicaId>) -> Result<(), String> {
+        let quorum = JointQuorum::of(&self.config(), self.id);
+        let prepared = self.request_enter_joint(&quorum, false).await;
+        let ready = check_ready_quorum(&quorum, leaving, &prepared)?;
+        let committed = self.request_enter_joint(&quorum, true).await;
+        check_ready_quorum(&quorum, leaving, &committed)?;
         let mut wanted = VersionVector::new();
-        turned.values().flatten().for_each(|covered| wanted.join(covered));
+        committed.values().flatten().for_each(|covered| wanted.join(covered));
         let (shard, replica) = (self.shard_id(), self.id);
-        tracing::info!(%shard, %replica, turned = ready.len(), "is ready: the others ask it");
-        self.cover(&wanted).await?;
-        self.arrival.is_ready.store(true, Ordering::Release);
+        tracing::info!(%shard, %replica, committed = ready.len(), "is ready: the others ask it");
+        self.wait_until_covered(&wanted).await?;
+        self.reconfig.is_ready.store(true, Ordering::Release);
         Ok(())
     }
 
     /// Waits until this copy covers that: the others send it.
-    async fn cover(&self, wanted: &VersionVector) -> Result<(), String> {
-        let deadline = Instant::now() + LAST_PATIENCE;
+    async fn wait_until_covered(&self, wanted: &VersionVector) -> Result<(), String> {
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while !self.shard.vector().covers(wanted) && !planted!("bug-newcomer-too-early") {
             if Instant::now() >= deadline {
                 return Err(format!(
@@ -228,32 +236,37 @@ impl LeaderlessReplica {
                     self.shard.vector()
                 ));
             }
-            sleep(LAST_PACE).await;
+            sleep(CATCH_UP_POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Asks everybody who is in whether they would turn, or to do so. Gives what each covers, or why not.
-    async fn turn(&self, sets: &Sets, is_meant: bool) -> BTreeMap<ReplicaId, Result<VersionVector, String>> {
-        let asked = Turn { epoch: sets.epoch, is_meant }.encode();
+    async fn request_enter_joint(
+        &self,
+        quorum: &JointQuorum,
+        commit: bool,
+    ) -> BTreeMap<ReplicaId, Result<VersionVector, String>> {
+        let request = EnterJoint { epoch: quorum.epoch, commit }.encode();
         let config = self.config();
-        let others = config.replicas.iter().filter(|row| row.is_in() && row.replica != self.id);
-        let answers = others.map(|row| {
-            let answer = self.send(MessageKind::Turn, Lane::Control, row.seat(), asked.clone(), PATIENCE);
+        let others = config.replicas.iter().filter(|row| row.is_member() && row.replica != self.id);
+        let responses = others.map(|row| {
+            let response =
+                self.send(MessageKind::EnterJoint, Lane::Control, row.address(), request.clone(), RPC_TIMEOUT);
             async move {
-                let answer = answer.await.map_err(|error| error.to_string());
-                (row.replica, answer.and_then(|answer| decode_vector(answer).map_err(|error| error.to_string())))
+                let response = response.await.map_err(|error| error.to_string());
+                (row.replica, response.and_then(|response| decode_vector(response).map_err(|error| error.to_string())))
             }
         });
-        join_all(answers).await.into_iter().collect()
+        join_all(responses).await.into_iter().collect()
     }
 
     /// Coordinates nothing any more, and waits until all others cover what this copy covers.
-    async fn depart(&self) -> Result<(), String> {
-        self.turn_here(self.config().settings.epoch).await?;
+    async fn leave_shard(&self) -> Result<(), String> {
+        self.enter_joint(self.config().settings.epoch).await?;
         let (own, others) = (self.shard.vector(), self.others());
         for (replica, node) in others {
-            let theirs = self.compare((replica, node), &own).await;
+            let theirs = self.fetch_vector((replica, node), &own).await;
             if !theirs.map_err(|why| format!("node {node} must have everything first: {why}"))?.covers(&own) {
                 return Err(format!("replica {replica} on node {node} is sent what it lacks"));
             }
@@ -262,64 +275,68 @@ impl LeaderlessReplica {
     }
 
     /// Answers a newcomer.
-    pub(super) async fn answer_turn(&self, from: ReplicaId, payload: Bytes) -> Result<Bytes, String> {
-        let Turn { epoch, is_meant } = Turn::decode(payload).map_err(|error| error.to_string())?;
-        self.hear_of(epoch, PATIENCE / 2).await;
+    pub(super) async fn handle_enter_joint(&self, from: ReplicaId, payload: Bytes) -> Result<Bytes, String> {
+        let EnterJoint { epoch, commit } = EnterJoint::decode(payload).map_err(|error| error.to_string())?;
+        self.wait_for_epoch(epoch, RPC_TIMEOUT / 2).await;
         let known = self.config().settings.epoch;
         if known != epoch {
             return Err(format!("replica {} is in epoch {known}, and this is about {epoch}", self.id));
         }
-        let debt = self.shard.state().hints.get(&from).copied().unwrap_or_default();
-        if debt.needs_full_repair || debt.keys > OWED_MAX {
+        let hints = self.shard.state().hints.get(&from).copied().unwrap_or_default();
+        if hints.needs_full_repair || hints.keys > PENDING_HINTS_MAX {
             return Err(format!("replica {} on node {} still sends what it has", self.id, self.shared.me()));
         }
-        if !self.is_whole() {
+        if !self.is_quorum_eligible() {
             return Err(format!("replica {} is told what it lost", self.id));
         }
-        if is_meant {
-            self.turn_here(epoch).await?;
+        if commit {
+            self.enter_joint(epoch).await?;
         }
         Ok(encode_vector(&self.shard.vector()))
     }
 
     /// From now on this copy says in each answer that those to be are asked, too. Durable, and merged.
-    async fn turn_here(&self, epoch: u64) -> Result<(), String> {
-        self.bind(DurableMarks { joint_epoch: epoch, ..DurableMarks::default() }).await
+    async fn enter_joint(&self, epoch: u64) -> Result<(), String> {
+        self.persist_marks(DurableMarks { joint_epoch: epoch, ..DurableMarks::default() }).await
     }
 
     /// Binds this copy to something. No write is on its way to the own log meanwhile: those that come afterwards know
     /// of it, and those that were before are covered once this returns.
-    pub(super) async fn bind(&self, marks: DurableMarks) -> Result<(), String> {
-        let mut joined = self.shard.marks();
-        joined.join(marks);
-        if joined == self.shard.marks() {
+    pub(super) async fn persist_marks(&self, marks: DurableMarks) -> Result<(), String> {
+        let mut merged = self.shard.marks();
+        merged.join(marks);
+        if merged == self.shard.marks() {
             // It may have been merged before it is durable.
             return self.log.sync().await.map_err(|error| error.to_string());
         }
-        let _quiet =
-            self.rounds.acquire_many(super::replica::ROUNDS_MAX as u32).await.map_err(|error| error.to_string())?;
-        let merge = ApRecord { marks, ..ApRecord::default() };
-        let bytes = merge.encode();
-        self.keep(merge, bytes).await.map_err(|error| error.to_string())?;
+        let _no_writes = self
+            .rounds
+            .acquire_many(super::replica::INFLIGHT_ROUNDS_MAX as u32)
+            .await
+            .map_err(|error| error.to_string())?;
+        let record = ApRecord { marks, ..ApRecord::default() };
+        let bytes = record.encode();
+        self.persist_record(record, bytes).await.map_err(|error| error.to_string())?;
         self.log.sync().await.map_err(|error| error.to_string())
     }
 }
 
 /// Whether enough are ready for a newcomer: a majority of those that are in, and who goes, unless it was given up.
-fn can_go_on(
-    sets: &Sets,
-    goes: Option<ReplicaId>,
-    answers: &BTreeMap<ReplicaId, Result<VersionVector, String>>,
+fn check_ready_quorum(
+    quorum: &JointQuorum,
+    leaving: Option<ReplicaId>,
+    responses: &BTreeMap<ReplicaId, Result<VersionVector, String>>,
 ) -> Result<BTreeSet<ReplicaId>, String> {
     let ready: BTreeSet<ReplicaId> =
-        answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(replica, _)| *replica).collect();
-    let why_not = |replica: &ReplicaId| answers.get(replica).and_then(|answer| answer.as_ref().err());
-    if let Some(goes) = goes.filter(|goes| !ready.contains(goes)) {
-        let why = why_not(&goes).map_or("no answer", String::as_str);
-        return Err(format!("replica {goes}, which goes, has not told everything: {why}"));
+        responses.iter().filter(|(_, response)| response.is_ok()).map(|(replica, _)| *replica).collect();
+    let why_not = |replica: &ReplicaId| responses.get(replica).and_then(|response| response.as_ref().err());
+    if let Some(leaving) = leaving.filter(|leaving| !ready.contains(leaving)) {
+        let why = why_not(&leaving).map_or("no answer", String::as_str);
+        return Err(format!("replica {leaving}, which goes, has not told everything: {why}"));
     }
-    if !sets.is_majority_before(&ready) {
-        let why: Vec<&str> = answers.values().filter_map(|answer| answer.as_ref().err()).map(String::as_str).collect();
+    if !quorum.is_old_majority(&ready) {
+        let why: Vec<&str> =
+            responses.values().filter_map(|response| response.as_ref().err()).map(String::as_str).collect();
         return Err(format!("a majority has not told it everything yet: {}", why.join("; ")));
     }
     Ok(ready)
@@ -327,12 +344,12 @@ fn can_go_on(
 
 #[cfg(test)]
 mod tests {
-    use super::{super::sets::tests::sets, *};
+    use super::{super::sets::tests::quorum_of, *};
     use kvorum_api::{OperatorId, ShardId};
 
     const ME: ReplicaId = ReplicaId(4);
 
-    fn part(task: Task, state: OperatorState, speaker: u64, is_given_up: bool) -> Part {
+    fn role(task: Task, state: OperatorState, reporter: u64, is_abandoned: bool) -> ReconfigRole {
         let operator = OperatorRow {
             id: OperatorId(1),
             shard: ShardId(1),
@@ -343,57 +360,65 @@ mod tests {
             created_ms: 0,
             ended_ms: 0,
         };
-        Change { operator: &operator, speaker: Some(ReplicaId(speaker)), is_given_up }.part_of(ME)
+        Change { operator: &operator, reporter: Some(ReplicaId(reporter)), is_abandoned }.role_of(ME)
     }
 
     #[test]
-    fn whoever_comes_or_goes_does_it_and_one_speaks_for_the_others() {
-        let seat = |replica: u64| Some((ReplicaId(replica), NodeId(replica)));
-        let (mine, other) = (seat(4), seat(1));
+    fn joining_or_leaving_replica_drives_change_and_one_member_reports() {
+        let address = |replica: u64| Some((ReplicaId(replica), NodeId(replica)));
+        let (mine, other) = (address(4), address(1));
         let running = || OperatorState::Running;
-        assert_eq!(part(Task::Change { add: mine, remove: other }, running(), 2, false), Part::Arrive);
-        assert_eq!(part(Task::Change { add: other, remove: mine }, running(), 4, false), Part::None);
-        assert_eq!(part(Task::Change { add: None, remove: mine }, running(), 2, false), Part::Depart);
-        assert_eq!(part(Task::Change { add: None, remove: other }, running(), 4, false), Part::None);
-        assert_eq!(part(Task::Change { add: None, remove: other }, running(), 4, true), Part::End(Ending::Done));
-        assert_eq!(part(Task::Change { add: None, remove: other }, running(), 2, true), Part::None);
-        let cancelling = || OperatorState::Cancelling;
-        assert_eq!(part(Task::Change { add: mine, remove: other }, cancelling(), 2, false), Part::None);
+        assert_eq!(role(Task::Change { add: mine, remove: other }, running(), 2, false), ReconfigRole::Join);
+        assert_eq!(role(Task::Change { add: other, remove: mine }, running(), 4, false), ReconfigRole::None);
+        assert_eq!(role(Task::Change { add: None, remove: mine }, running(), 2, false), ReconfigRole::Leave);
+        assert_eq!(role(Task::Change { add: None, remove: other }, running(), 4, false), ReconfigRole::None);
         assert_eq!(
-            part(Task::Change { add: other, remove: mine }, cancelling(), 4, false),
-            Part::End(Ending::Cancelled)
+            role(Task::Change { add: None, remove: other }, running(), 4, true),
+            ReconfigRole::Finish(OperatorResult::Done)
         );
-        assert!(matches!(part(Task::Lead(NodeId(1)), running(), 4, false), Part::End(Ending::Failed(_))));
+        assert_eq!(role(Task::Change { add: None, remove: other }, running(), 2, true), ReconfigRole::None);
+        let cancelling = || OperatorState::Cancelling;
+        assert_eq!(role(Task::Change { add: mine, remove: other }, cancelling(), 2, false), ReconfigRole::None);
+        assert_eq!(
+            role(Task::Change { add: other, remove: mine }, cancelling(), 4, false),
+            ReconfigRole::Finish(OperatorResult::Cancelled)
+        );
+        assert!(matches!(
+            role(Task::Lead(NodeId(1)), running(), 4, false),
+            ReconfigRole::Finish(OperatorResult::Failed(_))
+        ));
     }
 
     #[test]
-    fn a_newcomer_needs_a_majority_and_whoever_goes() {
-        let moving = sets(2, &[1, 2, 3], &[2, 3, 4]);
-        let answers = |ready: &[u64]| {
-            let answer =
+    fn join_needs_majority_and_leaving_replica() {
+        let moving = quorum_of(2, &[1, 2, 3], &[2, 3, 4]);
+        let responses = |ready: &[u64]| {
+            let response =
                 |replica| if ready.contains(&replica) { Ok(VersionVector::new()) } else { Err("silent".to_owned()) };
-            (1..=3).map(|replica| (ReplicaId(replica), answer(replica))).collect::<BTreeMap<_, _>>()
+            (1..=3).map(|replica| (ReplicaId(replica), response(replica))).collect::<BTreeMap<_, _>>()
         };
-        let can = |goes: Option<u64>, ready: &[u64]| can_go_on(&moving, goes.map(ReplicaId), &answers(ready)).is_ok();
+        let can = |leaving: Option<u64>, ready: &[u64]| {
+            check_ready_quorum(&moving, leaving.map(ReplicaId), &responses(ready)).is_ok()
+        };
         assert!(can(Some(1), &[1, 2]) && can(None, &[2, 3]));
         assert!(!can(Some(1), &[2, 3]), "what only it has would be lost");
         assert!(!can(Some(1), &[1]) && !can(None, &[2]));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_newcomer_listens_to_one_at_a_time() {
-        let arrival = Arrival::default();
-        assert!(arrival.listen_to(ReplicaId(1)).is_ok() && arrival.listen_to(ReplicaId(1)).is_ok());
-        assert!(arrival.listen_to(ReplicaId(2)).is_err());
-        arrival.hears(ReplicaId(2), true);
-        assert!(arrival.listen_to(ReplicaId(2)).is_err());
-        arrival.hears(ReplicaId(1), true);
-        assert!(arrival.listen_to(ReplicaId(2)).is_ok());
-        tokio::time::advance(SILENCE_MAX / 2).await;
-        arrival.hears(ReplicaId(2), false);
-        tokio::time::advance(SILENCE_MAX / 2).await;
-        assert!(arrival.listen_to(ReplicaId(1)).is_err());
-        tokio::time::advance(SILENCE_MAX).await;
-        assert!(arrival.listen_to(ReplicaId(1)).is_ok(), "whoever falls silent holds up nobody");
+    async fn joining_replica_accepts_one_source_at_a_time() {
+        let arrival = ReconfigState::default();
+        assert!(arrival.accept_source(ReplicaId(1)).is_ok() && arrival.accept_source(ReplicaId(1)).is_ok());
+        assert!(arrival.accept_source(ReplicaId(2)).is_err());
+        arrival.record_source_activity(ReplicaId(2), true);
+        assert!(arrival.accept_source(ReplicaId(2)).is_err());
+        arrival.record_source_activity(ReplicaId(1), true);
+        assert!(arrival.accept_source(ReplicaId(2)).is_ok());
+        tokio::time::advance(SOURCE_IDLE_TIMEOUT / 2).await;
+        arrival.record_source_activity(ReplicaId(2), false);
+        tokio::time::advance(SOURCE_IDLE_TIMEOUT / 2).await;
+        assert!(arrival.accept_source(ReplicaId(1)).is_err());
+        tokio::time::advance(SOURCE_IDLE_TIMEOUT).await;
+        assert!(arrival.accept_source(ReplicaId(1)).is_ok(), "whoever falls silent holds up nobody");
     }
 }

@@ -1,10 +1,10 @@
 //! The read barrier of an AP replica: waits until its own rows cover what enough replicas had when the call began.
 
 use super::{
-    message::{Answer, Ask},
-    read::not_offered,
-    replica::LeaderlessReplica,
-    sets::Sets,
+    message::{ReadRequest, ReadResponse},
+    read::unsupported_level,
+    replica::ApReplica,
+    sets::JointQuorum,
 };
 use crate::{hello::majority, message::MessageKind, replicator::RequestContext, transport::Lane};
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
@@ -18,61 +18,60 @@ const CATCH_UP_MAX: Duration = Duration::from_millis(500);
 const CATCH_UP_POLL: Duration = Duration::from_millis(1);
 
 pub(super) async fn read_barrier(
-    replica: &LeaderlessReplica,
+    replica: &ApReplica,
     level: ReadLevel,
     context: &RequestContext,
 ) -> Result<Receipt, ReadError> {
-    replica.may_read(level, context)?;
+    replica.check_may_read(level, context)?;
     let (began, deadline) = (Instant::now(), Instant::now() + context.timeout);
     let wanted = match level {
         ReadLevel::One => VersionVector::new(),
-        ReadLevel::Session => replica.seen_by(context.session.as_ref())?,
-        ReadLevel::Quorum => gather(replica, majority, deadline).await.map_err(|why| replica.refused(level, why))?,
-        ReadLevel::All | ReadLevel::Bounded(_) => {
-            gather(replica, |all| all, deadline).await.map_err(|why| replica.refused(level, why))?
+        ReadLevel::Session => replica.session_writes(context.session.as_ref())?,
+        ReadLevel::Quorum => {
+            gather(replica, majority, deadline).await.map_err(|why| replica.level_error(level, why))?
         }
-        ReadLevel::Linearizable | ReadLevel::Local => return Err(not_offered(level)),
+        ReadLevel::All | ReadLevel::Bounded(_) => {
+            gather(replica, |all| all, deadline).await.map_err(|why| replica.level_error(level, why))?
+        }
+        ReadLevel::Linearizable | ReadLevel::Local => return Err(unsupported_level(level)),
     };
     let deadline = deadline.min(Instant::now() + CATCH_UP_MAX);
     while !replica.shard.vector().covers(&wanted) && !planted!("bug-barrier-not-awaited") {
         if Instant::now() >= deadline {
-            return Err(replica.refused(level, "this replica lacks writes that others have".to_owned()));
+            return Err(replica.level_error(level, "this replica lacks writes that others have".to_owned()));
         }
         sleep(CATCH_UP_POLL).await;
     }
     let staleness = matches!(level, ReadLevel::All | ReadLevel::Bounded(_)).then(|| began.elapsed());
     if matches!((level, staleness), (ReadLevel::Bounded(bound), Some(staleness)) if staleness > bound) {
-        return Err(replica.refused(level, "confirming it with the other replicas took longer".to_owned()));
+        return Err(replica.level_error(level, "confirming it with the other replicas took longer".to_owned()));
     }
     Ok(Receipt { staleness, ..replica.read_receipt(level, None, VersionVector::clone(&replica.shard.vector())) })
 }
 
 /// The union of the version vectors of enough replicas, counted as for a read while the membership changes.
-async fn gather(
-    replica: &LeaderlessReplica,
-    needed: fn(usize) -> usize,
-    deadline: Instant,
-) -> Result<VersionVector, String> {
-    let (sets, mut has_turned) = (Sets::of(&replica.config(), replica.id), replica.has_turned());
+async fn gather(replica: &ApReplica, needed: fn(usize) -> usize, deadline: Instant) -> Result<VersionVector, String> {
+    let (sets, mut has_turned) = (JointQuorum::of(&replica.config(), replica.id), replica.is_joint());
     // Any key will do: the answer to a read carries the vector and says whether it counts.
-    let request = Ask { epoch: sets.epoch, has: None, key: replica.shard.spec().range.start.clone() }.encode();
+    let request =
+        ReadRequest { epoch: sets.epoch, known_digest: None, key: replica.shard.spec().range.start.clone() }.encode();
     let timeout = deadline.saturating_duration_since(Instant::now());
     let ask = |seat: (_, _)| {
-        replica.send(MessageKind::Ask, Lane::Data, seat, request.clone(), timeout).map(move |answer| (seat.0, answer))
+        replica.send(MessageKind::Read, Lane::Data, seat, request.clone(), timeout).map(move |answer| (seat.0, answer))
     };
     let mut answers: FuturesUnordered<_> = replica.others().into_iter().map(ask).collect();
     let (mut heard, mut union, mut problem) =
         (BTreeSet::from([replica.id]), VersionVector::new(), "timed out".to_owned());
-    while !sets.are_enough(&heard, needed, has_turned) {
+    while !sets.is_quorum(&heard, needed, has_turned) {
         let Ok(Some((from, answer))) = timeout_at(deadline, answers.next()).await else {
             return Err(format!("{} of {} replicas answered: {problem}", heard.len(), sets.len()));
         };
         let answer = answer.map_err(|error| error.to_string());
-        match answer.and_then(|answer| Answer::decode(answer).map_err(|error| error.to_string())) {
-            Ok(answer) if answer.word.epoch != sets.epoch => problem = format!("replica {from} is in another epoch"),
+        match answer.and_then(|answer| ReadResponse::decode(answer).map_err(|error| error.to_string())) {
+            Ok(answer) if answer.header.epoch != sets.epoch => problem = format!("replica {from} is in another epoch"),
             Ok(answer) if answer.covers.is_full(RUNS_MAX) => problem = format!("replica {from} is being repaired"),
             Ok(answer) => {
-                has_turned |= answer.word.has_turned;
+                has_turned |= answer.header.is_joint;
                 heard.insert(from);
                 union.join(&answer.covers);
             }

@@ -14,7 +14,7 @@
 //!
 //! **Deliberately absent.** All of this where writes are durable before they are answered.
 
-use super::replica::LeaderlessReplica;
+use super::replica::ApReplica;
 use crate::{message::MessageKind, transport::Lane};
 use bytes::{BufMut, Bytes};
 use kvorum_api::{NodeId, ReplicaId};
@@ -31,194 +31,197 @@ use std::{
 use tokio::time::{Instant, timeout};
 
 /// How long an answer is waited for.
-const PATIENCE: Duration = Duration::from_secs(5);
+const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whoever was told and has not compared everything after so long is told again: it may have begun anew itself.
-const TELL_AGAIN_AFTER: Duration = Duration::from_secs(10);
+const RENOTIFY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long the last records of a life that ends in order may take.
-const LAST_PATIENCE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a copy knows of its own losses.
 #[derive(Debug, Default)]
-pub(super) struct Anew {
+pub(super) struct UncleanRestart {
     /// Whether it may lack what its former life has confirmed.
-    is_doubtful: AtomicBool,
+    needs_repair: AtomicBool,
     /// Whether it answers for nothing any more, because its life ends.
-    has_rested: AtomicBool,
+    is_shut_down: AtomicBool,
     /// Who was told, and when.
-    told: Mutex<BTreeMap<ReplicaId, Instant>>,
+    notified: Mutex<BTreeMap<ReplicaId, Instant>>,
     /// Who has compared everything since this life began.
-    compared: Mutex<BTreeSet<ReplicaId>>,
+    repaired_by: Mutex<BTreeSet<ReplicaId>>,
     /// Whether the former life may have lost something.
-    has_lost: AtomicBool,
+    was_unclean: AtomicBool,
     /// Whose node is lost for good, and who is being replaced.
-    given_up: Mutex<Option<ReplicaId>>,
+    abandoned: Mutex<Option<ReplicaId>>,
 }
 
-impl Anew {
-    pub(super) fn given_up(&self) -> Option<ReplicaId> {
-        *self.given_up.lock()
+impl UncleanRestart {
+    pub(super) fn abandoned(&self) -> Option<ReplicaId> {
+        *self.abandoned.lock()
     }
 
-    fn has_lost(&self) -> bool {
-        self.has_lost.load(Ordering::Acquire)
+    fn was_unclean(&self) -> bool {
+        self.was_unclean.load(Ordering::Acquire)
     }
 }
 
-impl LeaderlessReplica {
+impl ApReplica {
     /// Whether writes are answered before they are durable.
-    pub(super) fn is_behind(&self) -> bool {
-        !self.config().merging.interval.is_zero()
+    pub(super) fn is_async_durable(&self) -> bool {
+        !self.config().ap.interval.is_zero()
     }
 
     /// Whether this copy has all that it was ever believed to have.
-    pub(super) fn is_whole(&self) -> bool {
-        !self.anew.is_doubtful.load(Ordering::Acquire)
+    pub(super) fn is_quorum_eligible(&self) -> bool {
+        !self.unclean_restart.needs_repair.load(Ordering::Acquire)
     }
 
     /// Whether it takes nothing any more.
-    pub(super) fn has_rested(&self) -> bool {
-        self.anew.has_rested.load(Ordering::Acquire)
+    pub(super) fn is_shut_down(&self) -> bool {
+        self.unclean_restart.is_shut_down.load(Ordering::Acquire)
     }
 
-    fn life(&self) -> u64 {
+    fn boot(&self) -> u64 {
         self.shared.actor.start.0
     }
 
     /// Notes that this life answers from memory, and whether the last one that did may have lost something.
-    pub(super) async fn begin_behind(&self) -> Result<(), StorageError> {
-        if !self.is_behind() {
+    pub(super) async fn mark_started(&self) -> Result<(), StorageError> {
+        if !self.is_async_durable() {
             return Ok(());
         }
         let before = self.shard.marks();
         let has_others = !self.others().is_empty();
-        let has_lost = before.last_start != before.last_clean_shutdown && has_others;
-        self.anew.has_lost.store(has_lost, Ordering::Release);
-        self.anew.is_doubtful.store(has_lost, Ordering::Release);
-        self.log_durably(DurableMarks { last_start: self.life(), ..DurableMarks::default() }).await
+        let was_unclean = before.last_start != before.last_clean_shutdown && has_others;
+        self.unclean_restart.was_unclean.store(was_unclean, Ordering::Release);
+        self.unclean_restart.needs_repair.store(was_unclean, Ordering::Release);
+        self.log_durably(DurableMarks { last_start: self.boot(), ..DurableMarks::default() }).await
     }
 
     /// The life ends in order: takes nothing any more, and notes that everything is durable, unless something may be
     /// missing.
-    pub(crate) async fn rest(&self) {
-        if !self.is_behind() || self.ended().is_some() {
+    pub(crate) async fn mark_clean_shutdown(&self) {
+        if !self.is_async_durable() || self.stop_reason().is_some() {
             return;
         }
-        self.anew.has_rested.store(true, Ordering::Release);
+        self.unclean_restart.is_shut_down.store(true, Ordering::Release);
         self.queue.close();
-        if !self.is_whole() {
+        if !self.is_quorum_eligible() {
             return;
         }
-        let rest = async {
+        let persist_marker = async {
             // No write is on its way to the own log after this.
-            let _quiet = self.rounds.acquire_many(super::replica::ROUNDS_MAX as u32).await;
-            self.log_durably(DurableMarks { last_clean_shutdown: self.life(), ..DurableMarks::default() }).await
+            let _no_writes = self.rounds.acquire_many(super::replica::INFLIGHT_ROUNDS_MAX as u32).await;
+            self.log_durably(DurableMarks { last_clean_shutdown: self.boot(), ..DurableMarks::default() }).await
         };
-        if !matches!(timeout(LAST_PATIENCE, rest).await, Ok(Ok(()))) {
+        if !matches!(timeout(SHUTDOWN_TIMEOUT, persist_marker).await, Ok(Ok(()))) {
             tracing::warn!(shard = %self.shard_id(), "this life's end is not known durable: the next one asks for all");
         }
     }
 
     async fn log_durably(&self, marks: DurableMarks) -> Result<(), StorageError> {
-        let merge = ApRecord { marks, ..ApRecord::default() };
-        let bytes = merge.encode();
-        self.keep(merge, bytes).await?;
+        let record = ApRecord { marks, ..ApRecord::default() };
+        let bytes = record.encode();
+        self.persist_record(record, bytes).await?;
         self.log.sync().await
     }
 
     /// Tells every other replica that lives that this copy has begun anew, until each has compared everything with it.
-    pub(super) fn tell_of_losses(&self) {
-        let given_up = self.anew.given_up();
+    pub(super) fn announce_unclean_restart(&self) {
+        let abandoned = self.unclean_restart.abandoned();
         let mut others = self.others().into_iter();
-        if others.any(|(replica, node)| Some(replica) == given_up && !self.shared.liveness.is_lost(node)) {
-            self.give_up(None);
+        if others.any(|(replica, node)| Some(replica) == abandoned && !self.shared.liveness.is_lost(node)) {
+            self.set_abandoned(None);
         }
-        self.weigh_losses();
-        let Some(me) = self.me.upgrade().filter(|me| !me.is_whole() && !me.has_rested()) else { return };
-        let (compared, now) = (self.anew.compared.lock().clone(), Instant::now());
-        let missing = self.others().into_iter().filter(|(replica, _)| !compared.contains(replica));
-        for seat in missing.filter(|(_, node)| !self.shared.liveness.is_lost(*node)) {
-            let mut told = self.anew.told.lock();
-            if told.get(&seat.0).is_none_or(|at| now.duration_since(*at) >= TELL_AGAIN_AFTER) {
-                told.insert(seat.0, now);
+        self.update_eligibility();
+        let Some(me) = self.me.upgrade().filter(|me| !me.is_quorum_eligible() && !me.is_shut_down()) else { return };
+        let (repaired_by, now) = (self.unclean_restart.repaired_by.lock().clone(), Instant::now());
+        let missing = self.others().into_iter().filter(|(replica, _)| !repaired_by.contains(replica));
+        for peer in missing.filter(|(_, node)| !self.shared.liveness.is_lost(*node)) {
+            let mut notified = self.unclean_restart.notified.lock();
+            if notified.get(&peer.0).is_none_or(|at| now.duration_since(*at) >= RENOTIFY_INTERVAL) {
+                notified.insert(peer.0, now);
                 let me = me.clone();
-                self.shared.tasks.spawn(async move { me.tell_one(seat).await });
+                self.shared.tasks.spawn(async move { me.notify_unclean_restart(peer).await });
             }
         }
     }
 
-    async fn tell_one(&self, seat: (ReplicaId, NodeId)) {
-        let mut said = crate::cp::codec::begin(8);
-        said.put_u64(self.life());
-        if let Err(error) = self.send(MessageKind::Anew, Lane::Control, seat, said.freeze(), PATIENCE).await {
-            tracing::debug!(shard = %self.shard_id(), node = %seat.1, %error, "does not know yet what was lost here");
-            self.anew.told.lock().remove(&seat.0);
+    async fn notify_unclean_restart(&self, peer: (ReplicaId, NodeId)) {
+        let mut request = crate::cp::codec::begin(8);
+        request.put_u64(self.boot());
+        if let Err(error) =
+            self.send(MessageKind::UncleanRestart, Lane::Control, peer, request.freeze(), RPC_TIMEOUT).await
+        {
+            tracing::debug!(shard = %self.shard_id(), node = %peer.1, %error, "does not know yet what was lost here");
+            self.unclean_restart.notified.lock().remove(&peer.0);
         }
     }
 
     /// Another copy may lack what it has confirmed: everything is compared with it.
-    pub(super) async fn answer_anew(&self, from: ReplicaId, payload: Bytes) -> Result<Bytes, String> {
+    pub(super) async fn handle_unclean_restart(&self, from: ReplicaId, payload: Bytes) -> Result<Bytes, String> {
         let mut reader =
             crate::cp::codec::Reader::open(payload, "a life that begins").map_err(|error| error.to_string())?;
-        let life = reader.u64().map_err(|error| error.to_string())?;
+        let boot = reader.u64().map_err(|error| error.to_string())?;
         reader.end().map_err(|error| error.to_string())?;
-        if self.life_of(from) != life {
+        if self.unclean_boot_of(from) != boot {
             let shard = self.shard.clone();
-            let doubted = self.shared.env.blocking.run(move || shard.request_full_repair(from)).await;
-            doubted.map_err(|error| error.to_string())?;
+            let requested = self.shared.env.blocking.run(move || shard.request_full_repair(from)).await;
+            requested.map_err(|error| error.to_string())?;
             // Afterwards: whoever speaks to this life knows that it is doubted. What was taken until now and is not
             // merged yet may have been sent to the former one: the comparing waits for it.
-            self.note_life(from, life, self.log.last());
+            self.record_unclean_boot(from, boot, self.log.last());
         }
         Ok(Bytes::new())
     }
 
     /// Whether dots may be taken that another one hands over, by the life that it has compared with.
-    pub(super) fn check_hand_over(&self, from: ReplicaId, life: u64) -> Result<(), String> {
-        let is_believed = self.is_whole() && !(self.anew.has_lost() && self.anew.given_up() == Some(from));
-        if is_believed || life == self.life() {
+    pub(super) fn check_vector_handover(&self, from: ReplicaId, boot: u64) -> Result<(), String> {
+        let is_trusted = self.is_quorum_eligible()
+            && !(self.unclean_restart.was_unclean() && self.unclean_restart.abandoned() == Some(from));
+        if is_trusted || boot == self.boot() {
             return Ok(());
         }
-        Err(format!("replica {} has begun anew, and may lack what life {life} of it had: compare everything", self.id))
+        Err(format!("replica {} has begun anew, and may lack what life {boot} of it had: compare everything", self.id))
     }
 
     /// Another one has compared everything with this life.
-    pub(super) fn was_compared(&self, from: ReplicaId, life: u64) {
-        if life != self.life() {
+    pub(super) fn record_full_repair(&self, from: ReplicaId, boot: u64) {
+        if boot != self.boot() {
             return;
         }
-        self.anew.compared.lock().insert(from);
-        self.weigh_losses();
+        self.unclean_restart.repaired_by.lock().insert(from);
+        self.update_eligibility();
     }
 
     /// A replica is given up, or is not any more: then it is waited for again.
-    pub(super) fn give_up(&self, replica: Option<ReplicaId>) {
+    pub(super) fn set_abandoned(&self, replica: Option<ReplicaId>) {
         if replica.is_none() {
             // First: it may hand over nothing before it has compared.
-            self.weigh_losses_without(None);
+            self.update_eligibility_ignoring(None);
         }
-        *self.anew.given_up.lock() = replica;
-        self.weigh_losses();
+        *self.unclean_restart.abandoned.lock() = replica;
+        self.update_eligibility();
     }
 
-    fn weigh_losses(&self) {
-        self.weigh_losses_without(self.anew.given_up());
+    fn update_eligibility(&self) {
+        self.update_eligibility_ignoring(self.unclean_restart.abandoned());
     }
 
     /// Whoever may have lost something counts once all have compared with it. Who is still to come has nothing of its
     /// own, and who is gone, or given up, is asked no more.
-    fn weigh_losses_without(&self, given_up: Option<ReplicaId>) {
-        if !self.anew.has_lost() {
+    fn update_eligibility_ignoring(&self, abandoned: Option<ReplicaId>) {
+        if !self.unclean_restart.was_unclean() {
             return;
         }
-        let (config, compared) = (self.config(), self.anew.compared.lock());
-        let others = config.replicas.iter().filter(|row| row.is_in() && row.replica != self.id);
-        let mut missing = others.filter(|row| !compared.contains(&row.replica) && Some(row.replica) != given_up);
-        let is_doubtful = missing.next().is_some();
-        if self.anew.is_doubtful.swap(is_doubtful, Ordering::AcqRel) != is_doubtful {
+        let (config, repaired_by) = (self.config(), self.unclean_restart.repaired_by.lock());
+        let others = config.replicas.iter().filter(|row| row.is_member() && row.replica != self.id);
+        let mut missing = others.filter(|row| !repaired_by.contains(&row.replica) && Some(row.replica) != abandoned);
+        let needs_repair = missing.next().is_some();
+        if self.unclean_restart.needs_repair.swap(needs_repair, Ordering::AcqRel) != needs_repair {
             let (shard, replica) = (self.shard_id(), self.id);
-            tracing::info!(%shard, %replica, is_doubtful, "lost something, or has all again");
+            tracing::info!(%shard, %replica, needs_repair, "lost something, or has all again");
         }
     }
 }

@@ -5,11 +5,11 @@
 //! **Deliberately absent.** When: that is for who counts (`coordinate`).
 
 use super::{
-    queue::Answers,
-    replica::LeaderlessReplica,
-    tally::{Standing, Tally},
+    queue::WriteResults,
+    replica::ApReplica,
+    tally::{AckStatus, AckTracker},
 };
-use crate::replicator::Written;
+use crate::replicator::WriteResult;
 use kvorum_api::{Dot, Version, VersionVector, WriteAck, WriteError};
 use kvorum_storage::{
     OperationResult, Outcome,
@@ -20,9 +20,9 @@ use tokio::sync::oneshot;
 
 /// What a round made of a command.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Planned {
+pub(super) struct PlannedWrite {
     /// Of its write in the record.
-    pub(super) place: u32,
+    pub(super) index: u32,
     pub(super) version: Version,
     /// The number of its dot.
     pub(super) dot: u64,
@@ -31,37 +31,41 @@ pub(super) struct Planned {
 }
 
 /// One caller of a round that has begun.
-pub(super) struct Caller {
+pub(super) struct Waiter {
     pub(super) ack: WriteAck,
-    pub(super) is_again: bool,
+    pub(super) is_rewrite: bool,
     /// Per command: what became of it, or why it is none of the round's.
-    pub(super) writes: Vec<Result<Planned, WriteError>>,
-    pub(super) answer: oneshot::Sender<Answers>,
+    pub(super) writes: Vec<Result<PlannedWrite, WriteError>>,
+    pub(super) responder: oneshot::Sender<WriteResults>,
 }
 
-impl Caller {
+impl Waiter {
     /// Whether it is to be told that a write is there which was beaten, and was promised more than one replica.
-    pub(super) fn is_beaten(&self, beaten: &BTreeSet<u32>) -> bool {
-        let has_lost = || self.writes.iter().flatten().any(|planned| beaten.contains(&planned.place));
-        self.ack != WriteAck::One && !self.is_again && !beaten.is_empty() && !self.answer.is_closed() && has_lost()
+    pub(super) fn needs_rewrite(&self, superseded: &BTreeSet<u32>) -> bool {
+        let is_superseded = || self.writes.iter().flatten().any(|planned| superseded.contains(&planned.index));
+        self.ack != WriteAck::One
+            && !self.is_rewrite
+            && !superseded.is_empty()
+            && !self.responder.is_closed()
+            && is_superseded()
     }
 
     /// Tells why what has a version is not acknowledged, and why the rest was refused.
     pub(super) fn fail(self, why: impl Fn(Version) -> WriteError) {
         let writes = self.writes.into_iter();
-        let answers = writes.map(|write| Err(write.map_or_else(|refused| refused, |planned| why(planned.version))));
-        let _ = self.answer.send(answers.collect());
+        let results = writes.map(|write| Err(write.map_or_else(|refused| refused, |planned| why(planned.version))));
+        let _ = self.responder.send(results.collect());
     }
 }
 
-impl LeaderlessReplica {
+impl ApReplica {
     /// Tells a caller what was counted.
-    pub(super) fn tell(&self, caller: Caller, tally: &Tally) {
-        let (ack, shard) = (caller.ack, self.shard_id());
-        if tally.standing(ack) == Standing::Failed {
-            let (durable, replicas) = tally.counted(ack);
-            let why = tally.why().to_owned();
-            return caller.fail(|version| WriteError::NotAcknowledged {
+    pub(super) fn respond(&self, waiter: Waiter, acks: &AckTracker) {
+        let (ack, shard) = (waiter.ack, self.shard_id());
+        if acks.status(ack) == AckStatus::Failed {
+            let (durable, replicas) = acks.acked_and_total(ack);
+            let why = acks.last_error().to_owned();
+            return waiter.fail(|version| WriteError::NotAcknowledged {
                 shard,
                 ack,
                 durable,
@@ -70,22 +74,28 @@ impl LeaderlessReplica {
                 why: why.clone(),
             });
         }
-        let seen = self.seen_by_writer(&caller.writes);
-        let writes = caller.writes.into_iter();
-        let answers = writes.map(|write| write.map(|planned| self.written(ack, planned, &seen, tally)));
-        let _ = caller.answer.send(answers.collect());
+        let seen = self.seen_by_writer(&waiter.writes);
+        let writes = waiter.writes.into_iter();
+        let results = writes.map(|write| write.map(|planned| self.write_result(ack, planned, &seen, acks)));
+        let _ = waiter.responder.send(results.collect());
     }
 
     /// What a caller of these writes has seen, once they were merged here.
-    pub(super) fn seen_by_writer(&self, writes: &[Result<Planned, WriteError>]) -> VersionVector {
-        let mut seen = self.shown(&self.shard.vector(), None);
+    pub(super) fn seen_by_writer(&self, writes: &[Result<PlannedWrite, WriteError>]) -> VersionVector {
+        let mut seen = self.session_vector(&self.shard.vector(), None);
         let own = writes.iter().flatten().map(|planned| Dot { actor: planned.version.actor, number: planned.dot });
         own.for_each(|dot| seen.add(dot));
         seen
     }
 
-    pub(super) fn written(&self, ack: WriteAck, planned: Planned, seen: &VersionVector, tally: &Tally) -> Written {
-        let Planned { version, number, .. } = planned;
+    pub(super) fn write_result(
+        &self,
+        ack: WriteAck,
+        planned: PlannedWrite,
+        seen: &VersionVector,
+        acks: &AckTracker,
+    ) -> WriteResult {
+        let PlannedWrite { version, number, .. } = planned;
         let result = OperationResult {
             status: OperationStatus::Applied,
             previous: Previous::NotRequested,
@@ -93,6 +103,6 @@ impl LeaderlessReplica {
             version: Some(version),
         };
         let outcome = Outcome::Written { applied: true, repeated: false, results: vec![result] };
-        Written { outcome, receipt: self.write_receipt(ack, version, seen.clone(), tally.durable()) }
+        WriteResult { outcome, receipt: self.write_receipt(ack, version, seen.clone(), acks.durable()) }
     }
 }

@@ -18,16 +18,16 @@
 //! never taken back: whoever has missed it is owed it, whatever the caller was told.
 
 use super::{
-    caller::{Caller, Planned},
-    log::{Appended, Merged},
-    message::{Stored, Word},
-    queue::{Answers, Asked, Joined, Wanted},
-    replica::LeaderlessReplica,
-    sets::Sets,
-    tally::{Standing, Tally},
+    caller::{PlannedWrite, Waiter},
+    log::{AppendedRecord, ApplyResult},
+    message::{ReplicateResponse, ReplyHeader},
+    queue::{QueueHandle, QueuedWrite, WriteRequest, WriteResults},
+    replica::ApReplica,
+    sets::JointQuorum,
+    tally::{AckStatus, AckTracker},
 };
 use crate::{
-    gather::Gather,
+    gather::BatchDelay,
     message::{CallError, MessageKind, Outgoing},
     peers::TRACE,
     replicator::RequestContext,
@@ -45,16 +45,16 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 
 /// A replica that has not answered within this is owed the write.
-const STORE_PATIENCE: Duration = Duration::from_secs(2);
+const REPLICATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What is heard of a round.
-enum Heard {
-    Own(Merged),
-    Other(ReplicaId, Result<Stored, String>),
+enum RoundEvent {
+    Local(ApplyResult),
+    Remote(ReplicaId, Result<ReplicateResponse, String>),
 }
 
 /// How often a round is counted while the replicas change.
-const COUNTS_MAX: usize = 3;
+const COUNT_ATTEMPTS_MAX: usize = 3;
 
 /// A round on its way.
 struct Round {
@@ -65,13 +65,13 @@ struct Round {
     /// The record.
     bytes: Bytes,
     writes: Arc<Vec<(Bytes, Version)>>,
-    callers: Vec<Caller>,
+    waiters: Vec<Waiter>,
 }
 
-impl LeaderlessReplica {
+impl ApReplica {
     /// Decides writes for one caller.
-    pub(super) async fn coordinate(&self, commands: Vec<WriteCommand>, context: RequestContext) -> Answers {
-        if let Err(error) = self.may_coordinate(&context) {
+    pub(super) async fn coordinate(&self, commands: Vec<WriteCommand>, context: RequestContext) -> WriteResults {
+        if let Err(error) = self.check_may_coordinate(&context) {
             return vec![Err(error); commands.len()];
         }
         // What is stamped from now on is above it (rule T1); if it cannot be, the write would lose to what its caller
@@ -81,24 +81,24 @@ impl LeaderlessReplica {
             return vec![Err(Refused::StampAhead { ahead_ms, max_ms }.into()); commands.len()];
         }
         // Also while the clock may not go on, because how far it is has not been noted yet.
-        self.issued.observe(context.stamp);
-        let wanted = Wanted { commands, ack: context.ack, trace: context.trace.into(), is_again: false };
-        self.in_turn(wanted, context.timeout).await
+        self.allocator.observe(context.stamp);
+        let request = WriteRequest { commands, ack: context.ack, trace: context.trace.into(), is_rewrite: false };
+        self.enqueue_and_wait(request, context.timeout).await
     }
 
-    async fn in_turn(&self, wanted: Wanted, deadline: Duration) -> Answers {
-        let (count, shard) = (wanted.commands.len(), self.shard_id());
-        let refuse = |error: WriteError| vec![Err(error); count];
-        let Joined { ticket, answered, is_first } = match self.queue.join(wanted) {
+    async fn enqueue_and_wait(&self, request: WriteRequest, deadline: Duration) -> WriteResults {
+        let (command_count, shard) = (request.commands.len(), self.shard_id());
+        let refuse = |error: WriteError| vec![Err(error); command_count];
+        let QueueHandle { ticket, response_rx, is_first } = match self.queue.push(request) {
             Ok(joined) => joined,
             Err(refused) => return refuse(refused.into()),
         };
         if is_first && let Some(me) = self.me.upgrade() {
-            self.shared.tasks.spawn(me.serve());
+            self.shared.tasks.spawn(me.run_rounds());
         }
-        match timeout(deadline, answered).await {
-            Ok(Ok(answers)) => answers,
-            Ok(Err(_)) => refuse(self.after_the_end(Effect::Unknown)),
+        match timeout(deadline, response_rx).await {
+            Ok(Ok(results)) => results,
+            Ok(Err(_)) => refuse(self.stopped_error(Effect::Unknown)),
             Err(_) => {
                 let effect = if self.queue.withdraw(ticket) { Effect::None } else { Effect::Unknown };
                 refuse(WriteError::DeadlineExceeded { shard, deadline, effect })
@@ -106,26 +106,26 @@ impl LeaderlessReplica {
         }
     }
 
-    fn after_the_end(&self, effect: Effect) -> WriteError {
+    fn stopped_error(&self, effect: Effect) -> WriteError {
         match self.shared.health.causes().poisoned {
             Some(why) => WriteError::Poisoned { why, effect },
             None => {
-                let why = self.ended().unwrap_or("the node is stopping").to_owned();
+                let why = self.stop_reason().unwrap_or("the node is stopping").to_owned();
                 WriteError::Stopped { shard: self.shard_id(), why, effect }
             }
         }
     }
 
     /// This copy comes or goes, and others coordinate.
-    fn elsewhere(&self) -> WriteError {
+    fn moving_error(&self) -> WriteError {
         let why = "its replica on this node is being moved: ask another node".to_owned();
         WriteError::Stopped { shard: self.shard_id(), why, effect: Effect::None }
     }
 
     /// What can be known before anything is written.
-    fn may_coordinate(&self, context: &RequestContext) -> Result<(), WriteError> {
-        if self.ended().is_some() {
-            return Err(self.after_the_end(Effect::None));
+    fn check_may_coordinate(&self, context: &RequestContext) -> Result<(), WriteError> {
+        if self.stop_reason().is_some() {
+            return Err(self.stopped_error(Effect::None));
         }
         if !self.shared.health.is_clear() {
             let causes = self.shared.health.causes();
@@ -138,7 +138,7 @@ impl LeaderlessReplica {
             }
         }
         let (shard, config) = (self.shard_id(), self.config());
-        if let Some(why) = self.shared.peers.doubt() {
+        if let Some(why) = self.shared.peers.identity_doubt() {
             let why = format!("a peer doubts who this node is, ask another node: {why}");
             return Err(WriteError::Stopped { shard, why, effect: Effect::None });
         }
@@ -146,87 +146,87 @@ impl LeaderlessReplica {
             let why = format!("the asker knows epoch {known}");
             return Err(WriteError::StaleEpoch { shard, epoch: config.settings.epoch, why });
         }
-        if self.has_left() || self.standing() == crate::metadata::Standing::Joining {
-            return Err(self.elsewhere());
+        if self.has_left() || self.replica_state() == crate::metadata::ReplicaState::Joining {
+            return Err(self.moving_error());
         }
-        if !self.is_whole() {
+        if !self.is_quorum_eligible() {
             let why = "its replica on this node has begun anew and is told what it lost: ask another node".to_owned();
             return Err(WriteError::Stopped { shard, why, effect: Effect::None });
         }
         let others = self.others();
-        let living =
-            others.iter().filter(|(_, node)| !self.shared.liveness.is_lost(*node)).map(|(replica, _)| *replica);
-        let living: BTreeSet<ReplicaId> = living.chain([self.id]).collect();
-        let (ack, sets) = (context.ack, Sets::of(&config, self.id));
-        let sets = sets.asked_for(ack);
-        if !sets.are_enough(&living, |replicas| ack.needs(replicas), false) {
-            let living = sets.count(&living);
-            return Err(WriteError::TooFewReplicas { shard, ack, living, replicas: sets.len() });
+        let live = others.iter().filter(|(_, node)| !self.shared.liveness.is_lost(*node)).map(|(replica, _)| *replica);
+        let live: BTreeSet<ReplicaId> = live.chain([self.id]).collect();
+        let (ack, quorum) = (context.ack, JointQuorum::of(&config, self.id));
+        let quorum = quorum.for_ack(ack);
+        if !quorum.is_quorum(&live, |replicas| ack.needs(replicas), false) {
+            let live = quorum.count(&live);
+            return Err(WriteError::TooFewReplicas { shard, ack, living: live, replicas: quorum.len() });
         }
         Ok(())
     }
 
     /// Begins one round after the other until nobody waits. One task at a time does.
-    async fn serve(self: Arc<Self>) {
-        let mut gather = Gather::default();
+    async fn run_rounds(self: Arc<Self>) {
+        let mut batch_delay = BatchDelay::default();
         loop {
-            while gather.waits(self.queue.length()) {
+            while batch_delay.should_yield(self.queue.length()) {
                 tokio::task::yield_now().await;
             }
-            let Ok(turn) = self.rounds.clone().acquire_owned().await else { return };
-            let budget = self.shared.budget;
-            let asked = self.queue.take(budget.proposal_commands_max, budget.proposal_bytes_max);
-            if asked.is_empty() {
+            let Ok(permit) = self.rounds.clone().acquire_owned().await else { return };
+            let budget = self.shared.size_limits;
+            let queued = self.queue.take(budget.proposal_commands_max, budget.proposal_bytes_max);
+            if queued.is_empty() {
                 return;
             }
-            gather.went(asked.len());
-            self.begin_round(asked, turn).await;
+            batch_delay.record_batch(queued.len());
+            self.begin_round(queued, permit).await;
         }
     }
 
     /// Gives versions and dots, and has the own log take them: from here on the writes have happened.
-    async fn begin_round(self: &Arc<Self>, asked: Vec<Asked>, turn: OwnedSemaphorePermit) {
+    async fn begin_round(self: &Arc<Self>, queued: Vec<QueuedWrite>, permit: OwnedSemaphorePermit) {
         if self.has_left() {
-            let refused =
-                |asked: Asked| drop(asked.answer.send(vec![Err(self.elsewhere()); asked.wanted.commands.len()]));
-            return asked.into_iter().for_each(refused);
+            let refused = |queued: QueuedWrite| {
+                drop(queued.responder.send(vec![Err(self.moving_error()); queued.request.commands.len()]))
+            };
+            return queued.into_iter().for_each(refused);
         }
-        let traces = asked.iter().map(|asked| asked.wanted.trace.clone());
+        let traces = queued.iter().map(|queued| queued.request.trace.clone());
         let trace = traces.into_iter().find(|trace| !trace.is_empty()).unwrap_or_default();
-        let (rule, epoch) = (self.config().merging.rule, self.config().settings.epoch);
-        let (merge, callers) = match rule {
-            MergeRule::Lww => self.plan(asked),
-            rule => self.plan_joined(rule, asked).await,
+        let (rule, epoch) = (self.config().ap.rule, self.config().settings.epoch);
+        let (ap_record, waiters) = match rule {
+            MergeRule::Lww => self.plan(queued),
+            rule => self.plan_crdt(rule, queued).await,
         };
-        let merge = ApRecord { epoch, ..merge };
-        let Some(last) = merge.writes.last().map(|write| write.entry.version.stamp) else {
-            return callers.into_iter().for_each(|caller| caller.fail(|_| unreachable!("nothing was planned")));
+        let ap_record = ApRecord { epoch, ..ap_record };
+        let Some(last) = ap_record.writes.last().map(|write| write.entry.version.stamp) else {
+            return waiters.into_iter().for_each(|waiter| waiter.fail(|_| unreachable!("nothing was planned")));
         };
-        let writes: Vec<_> = merge.writes.iter().map(|write| (write.key.clone(), write.entry.version)).collect();
-        let bytes = merge.encode();
-        let first = merge.first.map_or(0, |first| first.number);
-        let is_joined = merge.writes.iter().any(|write| write.entry.rule != MergeRule::Lww);
-        let ahead = is_joined.then(|| merge.writes.clone());
-        match self.log.append(merge, bytes.clone()).await {
+        let writes: Vec<_> = ap_record.writes.iter().map(|write| (write.key.clone(), write.entry.version)).collect();
+        let bytes = ap_record.encode();
+        let first = ap_record.first.map_or(0, |first| first.number);
+        let is_crdt = ap_record.writes.iter().any(|write| write.entry.rule != MergeRule::Lww);
+        let pending = is_crdt.then(|| ap_record.writes.clone());
+        match self.log.append(ap_record, bytes.clone()).await {
             Ok(appended) => {
                 self.observe(last);
-                ahead.into_iter().for_each(|writes| self.ahead.add(appended.index, writes));
-                self.issued.give(writes.len());
-                let round = Round { index: appended.index, first, bytes, writes: Arc::new(writes), callers };
-                self.shared.tasks.spawn(TRACE.scope(trace, self.clone().converse(round, (appended, turn))));
+                pending.into_iter().for_each(|writes| self.pending_entries.add(appended.index, writes));
+                self.allocator.advance(writes.len());
+                let round = Round { index: appended.index, first, bytes, writes: Arc::new(writes), waiters };
+                self.shared.tasks.spawn(TRACE.scope(trace, self.clone().replicate_round(round, (appended, permit))));
             }
             // Neither the versions nor the dots were seen by anybody: the next round has them.
             Err(error) => {
-                let error = self.not_taken(error);
-                callers.into_iter().for_each(|caller| caller.fail(|_| error.clone()));
+                let error = self.append_error(error);
+                waiters.into_iter().for_each(|waiter| waiter.fail(|_| error.clone()));
             }
         }
     }
 
-    pub(super) fn not_taken(&self, error: StorageError) -> WriteError {
+    pub(super) fn append_error(&self, error: StorageError) -> WriteError {
         match error {
             StorageError::DiskFull(why) => WriteError::DiskFull { why },
-            StorageError::Stopped => self.after_the_end(Effect::None),
+            StorageError::Stopped => self.stopped_error(Effect::None),
             error => WriteError::Poisoned { why: error.to_string(), effect: Effect::None },
         }
     }
@@ -235,27 +235,27 @@ impl LeaderlessReplica {
     pub(super) fn next_dot(&self) -> Dot {
         let own = self.shared.actor;
         let start = if planted!("bug-dot-issued-twice") { StartCount(1) } else { own.start };
-        Dot { actor: Actor { start, ..own }, number: self.issued.next_dot() }
+        Dot { actor: Actor { start, ..own }, number: self.allocator.next_dot() }
     }
 
     /// The record of a round, and who waits for which write of it.
-    fn plan(&self, asked: Vec<Asked>) -> (ApRecord, Vec<Caller>) {
+    fn plan(&self, queued: Vec<QueuedWrite>) -> (ApRecord, Vec<Waiter>) {
         let (first, now_ms) = (self.next_dot(), self.shared.hlc.physical_ms());
         let (actor, is_full) = (first.actor, self.shared.health.causes().disk_full);
         let (mut stamp, mut writes) = (self.next_stamp(), Vec::<ApWrite>::new());
-        let callers = asked.into_iter().map(|Asked { wanted, answer, .. }| {
-            let planned = wanted.commands.into_iter().map(|command| {
+        let waiters = queued.into_iter().map(|QueuedWrite { request, responder: answer, .. }| {
+            let planned = request.commands.into_iter().map(|command| {
                 let ApWrite { key, entry } = self.write_of(command, now_ms, is_full.as_ref())?;
-                let (place, version) = (writes.len() as u32, Version { stamp, actor });
+                let (write_index, version) = (writes.len() as u32, Version { stamp, actor });
                 stamp = stamp.next();
-                let number = first.number + u64::from(place);
+                let number = first.number + u64::from(write_index);
                 writes.push(ApWrite { key, entry: Entry { version, number, ..entry } });
-                Ok(Planned { place, version, dot: number, number: None })
+                Ok(PlannedWrite { index: write_index, version, dot: number, number: None })
             });
-            Caller { ack: wanted.ack, is_again: wanted.is_again, writes: planned.collect(), answer }
+            Waiter { ack: request.ack, is_rewrite: request.is_rewrite, writes: planned.collect(), responder: answer }
         });
-        let callers = callers.collect();
-        (ApRecord { first: Some(first), writes, ..ApRecord::default() }, callers)
+        let waiters = waiters.collect();
+        (ApRecord { first: Some(first), writes, ..ApRecord::default() }, waiters)
     }
 
     /// The entry that a command asks for, without its version. What a leaderless shard cannot do, the door refuses; it
@@ -292,161 +292,173 @@ impl LeaderlessReplica {
     }
 
     /// Sends a round to everybody, tells callers as soon as enough have it, and owes it to whoever does not answer.
-    async fn converse(self: Arc<Self>, mut round: Round, own: (Appended, OwnedSemaphorePermit)) {
+    async fn replicate_round(self: Arc<Self>, mut round: Round, own: (AppendedRecord, OwnedSemaphorePermit)) {
         let (mut own, mut resolved) = (Some(own), BTreeSet::new());
-        for counted in 1.. {
-            let (tally, newest) = self.count(&mut round, own.take(), &mut resolved).await;
-            let may_change = counted < COUNTS_MAX && newest > tally.epoch();
-            if round.callers.is_empty() || !may_change || !self.hear_of(newest, STORE_PATIENCE).await {
-                round.callers.drain(..).for_each(|caller| self.tell(caller, &tally));
+        for attempt in 1.. {
+            let (acks, newest) = self.count_acks(&mut round, own.take(), &mut resolved).await;
+            let may_change = attempt < COUNT_ATTEMPTS_MAX && newest > acks.epoch();
+            if round.waiters.is_empty() || !may_change || !self.wait_for_epoch(newest, REPLICATE_TIMEOUT).await {
+                round.waiters.drain(..).for_each(|waiter| self.respond(waiter, &acks));
                 break;
             }
             // With the newer epoch in it, so that whoever is behind it waits.
-            if let Ok(merge) = ApRecord::decode(round.bytes.clone()) {
-                round.bytes = ApRecord { epoch: self.config().settings.epoch, ..merge }.encode();
+            if let Ok(ap_record) = ApRecord::decode(round.bytes.clone()) {
+                round.bytes = ApRecord { epoch: self.config().settings.epoch, ..ap_record }.encode();
             }
         }
         // Whoever came meanwhile was not sent it, and a walk may have passed it.
         for (replica, _) in self.others() {
             if !resolved.contains(&replica) {
-                self.owe(replica, round.index, round.writes.clone()).await;
+                self.add_hints(replica, round.index, round.writes.clone()).await;
             }
         }
     }
 
     /// Counts once who has a round. Callers that cannot be told yet, because somebody knows a newer map, stay; who has
     /// it, or is owed it, is resolved. Gives what was counted, and the newest epoch that was heard of.
-    async fn count(
+    async fn count_acks(
         self: &Arc<Self>,
         round: &mut Round,
-        own: Option<(Appended, OwnedSemaphorePermit)>,
+        own: Option<(AppendedRecord, OwnedSemaphorePermit)>,
         resolved: &mut BTreeSet<ReplicaId>,
-    ) -> (Tally, u64) {
+    ) -> (AckTracker, u64) {
         let (config, others) = (self.config(), self.others());
-        let mut tally = Tally::new(Sets::of(&config, self.id), self.id);
-        let (index, epoch) = (round.index, tally.epoch());
+        let mut acks = AckTracker::new(JointQuorum::of(&config, self.id), self.id);
+        let (index, epoch) = (round.index, acks.epoch());
         let mut newest = epoch;
         // What is owed must be in the rows: a walk covers nothing else.
-        let (mut missed, mut beaten, mut unseen) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
-        let mut heard: FuturesUnordered<BoxFuture<'_, Heard>> = FuturesUnordered::new();
-        let (appended, mut turn) = own.unzip();
+        let (mut missed, mut superseded, mut unseen) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+        let mut events: FuturesUnordered<BoxFuture<'_, RoundEvent>> = FuturesUnordered::new();
+        let (appended, mut permit) = own.unzip();
         match appended {
             Some(appended) if !planted!("bug-own-copy-not-awaited") => {
-                heard.push(appended.merged().map(Heard::Own).boxed());
+                events.push(appended.applied().map(RoundEvent::Local).boxed());
             }
-            Some(_) | None => tally.own(self.has_turned()),
+            Some(_) | None => acks.ack_local(self.is_joint()),
         }
-        heard.extend(others.into_iter().map(|seat| self.store_there(seat, round.bytes.clone()).boxed()));
-        while let Some(news) = heard.next().await {
-            match news {
-                Heard::Own(Ok(_)) => {
-                    self.ahead.merged(index);
-                    drop(turn.take());
-                    tally.own(self.has_turned());
+        events.extend(others.into_iter().map(|peer| self.replicate_to(peer, round.bytes.clone()).boxed()));
+        while let Some(event) = events.next().await {
+            match event {
+                RoundEvent::Local(Ok(_)) => {
+                    self.pending_entries.remove_applied(index);
+                    drop(permit.take());
+                    acks.ack_local(self.is_joint());
                 }
-                Heard::Own(Err(error)) => {
+                RoundEvent::Local(Err(error)) => {
                     // What was sent may live on elsewhere; this node promises nothing any more.
                     let why = error.to_string();
                     let lost = |_| WriteError::Poisoned { why: why.clone(), effect: Effect::Unknown };
-                    round.callers.drain(..).for_each(|caller| caller.fail(lost));
-                    drop(turn.take());
+                    round.waiters.drain(..).for_each(|waiter| waiter.fail(lost));
+                    drop(permit.take());
                 }
-                Heard::Other(replica, Ok(Stored { word, beaten: newer })) => {
+                RoundEvent::Remote(replica, Ok(ReplicateResponse { header, superseded: newer })) => {
                     newer.iter().for_each(|newer| self.observe(newer.by));
                     unseen.extend(newer.iter().filter(|newer| newer.is_concurrent).map(|newer| newer.position));
-                    self.abroad.add(self.shared.actor, round.first, round.writes.len());
-                    beaten.extend(newer.into_iter().map(|newer| newer.position));
-                    self.settle(replica, index);
+                    self.replicated_dots.add(self.shared.actor, round.first, round.writes.len());
+                    superseded.extend(newer.into_iter().map(|newer| newer.position));
+                    self.ack_for_peer(replica, index);
                     resolved.insert(replica);
-                    newest = newest.max(word.epoch);
-                    self.weigh(&mut tally, replica, word);
+                    newest = newest.max(header.epoch);
+                    self.count_ack(&mut acks, replica, header);
                 }
-                Heard::Other(replica, Err(why)) => {
-                    tally.missed(replica, why);
+                RoundEvent::Remote(replica, Err(why)) => {
+                    acks.fail(replica, why);
                     missed.push(replica);
                 }
             }
-            let decided = round.callers.extract_if(.., |caller| match tally.standing(caller.ack) {
-                Standing::Reached => true,
-                Standing::Failed => newest <= epoch,
-                Standing::Open => false,
+            let decided = round.waiters.extract_if(.., |waiter| match acks.status(waiter.ack) {
+                AckStatus::Reached => true,
+                AckStatus::Failed => newest <= epoch,
+                AckStatus::Pending => false,
             });
-            for caller in decided.collect::<Vec<_>>() {
-                if tally.standing(caller.ack) == Standing::Reached && caller.is_beaten(&beaten) {
+            for waiter in decided.collect::<Vec<_>>() {
+                if acks.status(waiter.ack) == AckStatus::Reached && waiter.needs_rewrite(&superseded) {
                     // Made once more, it wins.
-                    let own: BTreeSet<u32> = caller.writes.iter().flatten().map(|planned| planned.place).collect();
-                    unseen.retain(|place| !own.contains(place));
-                    let again = self.clone().write_again(caller, tally.clone(), beaten.clone(), round.bytes.clone());
+                    let own: BTreeSet<u32> = waiter.writes.iter().flatten().map(|planned| planned.index).collect();
+                    unseen.retain(|write_index| !own.contains(write_index));
+                    let again =
+                        self.clone().rewrite_superseded(waiter, acks.clone(), superseded.clone(), round.bytes.clone());
                     self.shared.tasks.spawn(again);
                 } else {
-                    self.tell(caller, &tally);
+                    self.respond(waiter, &acks);
                 }
             }
             // Nobody waits for the noting of a debt: until then the log has it.
-            if tally.has_own() && round.callers.is_empty() {
-                self.owe_all(&mut missed, round, resolved).await;
+            if acks.has_local_ack() && round.waiters.is_empty() {
+                self.add_hints_for_missed(&mut missed, round, resolved).await;
             }
         }
-        if tally.has_own() {
-            self.owe_all(&mut missed, round, resolved).await;
+        if acks.has_local_ack() {
+            self.add_hints_for_missed(&mut missed, round, resolved).await;
         }
-        self.lose(unseen.into_iter().filter_map(|place| Some(round.writes.get(place as usize)?.1)));
-        (tally, newest)
+        self.count_lost_updates(
+            unseen.into_iter().filter_map(|write_index| Some(round.writes.get(write_index as usize)?.1)),
+        );
+        (acks, newest)
     }
 
     /// Owes a round to those who have missed it.
-    async fn owe_all(&self, missed: &mut Vec<ReplicaId>, round: &Round, resolved: &mut BTreeSet<ReplicaId>) {
+    async fn add_hints_for_missed(
+        &self,
+        missed: &mut Vec<ReplicaId>,
+        round: &Round,
+        resolved: &mut BTreeSet<ReplicaId>,
+    ) {
         for replica in missed.drain(..) {
             if resolved.insert(replica) {
-                self.owe(replica, round.index, round.writes.clone()).await;
+                self.add_hints(replica, round.index, round.writes.clone()).await;
             }
         }
     }
 
     /// Sends a record to another replica.
-    async fn store_there(&self, seat: (ReplicaId, NodeId), record: Bytes) -> Heard {
-        let answer = self.send(MessageKind::Store, Lane::Data, seat, record, STORE_PATIENCE).await;
-        let stored = answer.map_err(|error| error.to_string());
-        Heard::Other(seat.0, stored.and_then(|answer| Stored::decode(answer).map_err(|error| error.to_string())))
+    async fn replicate_to(&self, peer: (ReplicaId, NodeId), record: Bytes) -> RoundEvent {
+        let response = self.send(MessageKind::Replicate, Lane::Data, peer, record, REPLICATE_TIMEOUT).await;
+        let stored = response.map_err(|error| error.to_string());
+        RoundEvent::Remote(
+            peer.0,
+            stored.and_then(|response| ReplicateResponse::decode(response).map_err(|error| error.to_string())),
+        )
     }
 
     /// Whoever has a write counts in its own epoch alone.
-    fn weigh(&self, tally: &mut Tally, replica: ReplicaId, word: Word) {
-        if word.epoch == tally.epoch() || planted!("bug-epochs-mixed") {
-            tally.confirmed(replica, word.has_turned);
+    fn count_ack(&self, acks: &mut AckTracker, replica: ReplicaId, header: ReplyHeader) {
+        if header.epoch == acks.epoch() || planted!("bug-epochs-mixed") {
+            acks.ack_from(replica, header.is_joint);
         } else {
-            let why = format!("replica {replica} has it, and knows the replicas of epoch {}", word.epoch);
-            tally.missed(replica, why);
+            let why = format!("replica {replica} has it, and knows the replicas of epoch {}", header.epoch);
+            acks.fail(replica, why);
         }
     }
 
     /// Makes the writes of a caller that were beaten once more, above what beat them, and then answers. Boxed,
     /// because it begins a round as the one that called it.
-    fn write_again(
+    fn rewrite_superseded(
         self: Arc<Self>,
-        caller: Caller,
-        tally: Tally,
-        beaten: BTreeSet<u32>,
+        waiter: Waiter,
+        acks: AckTracker,
+        superseded: BTreeSet<u32>,
         record: Bytes,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let Ok(record) = ApRecord::decode(record) else { return self.tell(caller, &tally) };
+            let Ok(record) = ApRecord::decode(record) else { return self.respond(waiter, &acks) };
             let now_ms = self.shared.hlc.physical_ms();
-            let own = caller.writes.iter().flatten().map(|planned| planned.place);
-            let again =
-                own.filter(|place| beaten.contains(place)).filter_map(|place| record.writes.get(place as usize));
+            let own = waiter.writes.iter().flatten().map(|planned| planned.index);
+            let again = own
+                .filter(|write_index| superseded.contains(write_index))
+                .filter_map(|write_index| record.writes.get(write_index as usize));
             let commands = again.map(|write| command_of(write, now_ms)).collect();
-            let wanted = Wanted { commands, ack: caller.ack, trace: Bytes::new(), is_again: true };
-            let mut again = self.in_turn(wanted, 2 * STORE_PATIENCE).await.into_iter();
-            let seen = self.seen_by_writer(&caller.writes);
-            let answers = caller.writes.into_iter().map(|write| match write {
-                Ok(planned) if beaten.contains(&planned.place) => {
+            let request = WriteRequest { commands, ack: waiter.ack, trace: Bytes::new(), is_rewrite: true };
+            let mut again = self.enqueue_and_wait(request, 2 * REPLICATE_TIMEOUT).await.into_iter();
+            let seen = self.seen_by_writer(&waiter.writes);
+            let results = waiter.writes.into_iter().map(|write| match write {
+                Ok(planned) if superseded.contains(&planned.index) => {
                     again.next().expect("each that was beaten is answered again")
                 }
-                Ok(planned) => Ok(self.written(caller.ack, planned, &seen, &tally)),
+                Ok(planned) => Ok(self.write_result(waiter.ack, planned, &seen, &acks)),
                 Err(refused) => Err(refused),
             });
-            let _ = caller.answer.send(answers.collect());
+            let _ = waiter.responder.send(results.collect());
         })
     }
 
@@ -457,13 +469,13 @@ impl LeaderlessReplica {
         lane: Lane,
         (to_replica, to): (ReplicaId, NodeId),
         payload: Bytes,
-        patience: Duration,
+        rpc_timeout: Duration,
     ) -> Result<Bytes, CallError> {
         if self.shared.liveness.is_lost(to) {
             return Err(CallError::Unreachable(format!("node {to} is lost")));
         }
         let (group, from_replica) = (self.group_id(), self.id);
-        let message = Outgoing { to, lane, group, from_replica, to_replica, kind, payload, timeout: patience };
+        let message = Outgoing { to, lane, group, from_replica, to_replica, kind, payload, timeout: rpc_timeout };
         self.shared.peers.call(message).await
     }
 }

@@ -15,21 +15,21 @@ use std::{
 
 /// What was given out in one shard.
 #[derive(Debug, Default)]
-pub(crate) struct Issued {
+pub(crate) struct DotAllocator {
     /// By whoever serves the queue, and there is one at a time.
     dots: AtomicU64,
     /// The highest stamp given out or seen.
     highest: AtomicU64,
 }
 
-impl Issued {
+impl DotAllocator {
     /// The number of the next dot.
     pub(super) fn next_dot(&self) -> u64 {
         self.dots.load(Ordering::Acquire) + 1
     }
 
     /// So many more were given.
-    pub(super) fn give(&self, dots: usize) {
+    pub(super) fn advance(&self, dots: usize) {
         self.dots.fetch_add(dots as u64, Ordering::AcqRel);
     }
 
@@ -44,10 +44,10 @@ impl Issued {
 
 /// Of every shard that this node has held in this life.
 #[derive(Debug, Default)]
-pub(crate) struct IssuedHere(Mutex<BTreeMap<ShardId, Arc<Issued>>>);
+pub(crate) struct DotAllocators(Mutex<BTreeMap<ShardId, Arc<DotAllocator>>>);
 
-impl IssuedHere {
-    pub(super) fn of(&self, shard: ShardId) -> Arc<Issued> {
+impl DotAllocators {
+    pub(super) fn of(&self, shard: ShardId) -> Arc<DotAllocator> {
         self.0.lock().entry(shard).or_default().clone()
     }
 }

@@ -12,9 +12,9 @@
 //! **Deliberately absent.** Being beaten: what is joined cannot lose.
 
 use super::{
-    caller::{Caller, Planned},
-    queue::Asked,
-    replica::LeaderlessReplica,
+    caller::{PlannedWrite, Waiter},
+    queue::QueuedWrite,
+    replica::ApReplica,
 };
 use bytes::Bytes;
 use kvorum_api::{Dot, MergeRule, Refused, Version, WriteError, limits::SIBLINGS_MAX};
@@ -31,16 +31,16 @@ const RECORD_BYTES_MAX: usize = 16 << 20;
 
 /// Entries that the log has taken and the rows may not have yet: those of the rounds under way.
 #[derive(Default)]
-pub(super) struct Ahead(Mutex<BTreeMap<Bytes, (u64, Entry)>>);
+pub(super) struct PendingEntries(Mutex<BTreeMap<Bytes, (u64, Entry)>>);
 
-impl Ahead {
+impl PendingEntries {
     /// The log has taken these as that record.
     pub(super) fn add(&self, index: u64, writes: Vec<ApWrite>) {
         self.0.lock().extend(writes.into_iter().map(|write| (write.key, (index, write.entry))));
     }
 
     /// The rows have everything up to that record.
-    pub(super) fn merged(&self, index: u64) {
+    pub(super) fn remove_applied(&self, index: u64) {
         self.0.lock().retain(|_, (at, _)| *at > index);
     }
 
@@ -50,96 +50,96 @@ impl Ahead {
 }
 
 /// What a round makes of one key.
-struct Draft {
+struct KeyDraft {
     key: Bytes,
     version: Version,
     state: CrdtState,
 }
 
 /// A record under way.
-struct Drafts {
+struct RecordDraft {
     rule: MergeRule,
     first: Dot,
-    drafts: Vec<Draft>,
-    places: BTreeMap<Bytes, usize>,
+    drafts: Vec<KeyDraft>,
+    positions: BTreeMap<Bytes, usize>,
     bytes: usize,
 }
 
-impl LeaderlessReplica {
+impl ApReplica {
     /// The record of a round, and who waits for which write of it. Callers for whom it has no room go back to the head
     /// of the queue.
-    pub(super) async fn plan_joined(&self, rule: MergeRule, asked: Vec<Asked>) -> (ApRecord, Vec<Caller>) {
+    pub(super) async fn plan_crdt(&self, rule: MergeRule, queued: Vec<QueuedWrite>) -> (ApRecord, Vec<Waiter>) {
         let first = self.next_dot();
-        let mut drafts = Drafts { rule, first, drafts: Vec::new(), places: BTreeMap::new(), bytes: 0 };
-        let (mut callers, mut asked) = (Vec::new(), asked.into_iter());
-        while drafts.bytes < self.shared.budget.proposal_bytes_max
-            && let Some(Asked { wanted, answer, .. }) = asked.next()
+        let mut drafts = RecordDraft { rule, first, drafts: Vec::new(), positions: BTreeMap::new(), bytes: 0 };
+        let (mut waiters, mut queued) = (Vec::new(), queued.into_iter());
+        while drafts.bytes < self.shared.size_limits.proposal_bytes_max
+            && let Some(QueuedWrite { request, responder: answer, .. }) = queued.next()
         {
-            let mut writes = Vec::with_capacity(wanted.commands.len());
-            for command in wanted.commands {
+            let mut writes = Vec::with_capacity(request.commands.len());
+            for command in request.commands {
                 writes.push(self.plan_one(&mut drafts, command).await);
             }
-            callers.push(Caller { ack: wanted.ack, is_again: wanted.is_again, writes, answer });
+            waiters.push(Waiter { ack: request.ack, is_rewrite: request.is_rewrite, writes, responder: answer });
         }
-        self.queue.put_back(asked);
-        (drafts.into_merge(), callers)
+        self.queue.put_back(queued);
+        (drafts.into_record(), waiters)
     }
 
-    async fn plan_one(&self, drafts: &mut Drafts, command: WriteCommand) -> Result<Planned, WriteError> {
+    async fn plan_one(&self, drafts: &mut RecordDraft, command: WriteCommand) -> Result<PlannedWrite, WriteError> {
         let (key, change) = change_of(drafts.rule, command)?;
         self.check_key(&key)?;
         let adds = matches!(change, CrdtOp::Add(_) | CrdtOp::Increment(_) | CrdtOp::Replace { value: Some(_), .. });
         if let Some(why) = self.shared.health.causes().disk_full.filter(|_| adds) {
             return Err(WriteError::DiskFull { why });
         }
-        let known = drafts.places.get(&key).copied();
-        let place = known.unwrap_or(drafts.drafts.len());
+        let known = drafts.positions.get(&key).copied();
+        let position = known.unwrap_or(drafts.drafts.len());
         if known.is_none() && drafts.bytes > RECORD_BYTES_MAX {
             return Err(Refused::Overloaded { limit: "record_bytes_max", max: RECORD_BYTES_MAX as u64 }.into());
         }
         let held = match known {
-            Some(place) => drafts.drafts[place].state.clone(),
-            None => self.joined_under(&key).await?,
+            Some(position) => drafts.drafts[position].state.clone(),
+            None => self.current_crdt_state(&key).await?,
         };
         let (mut state, before) = (held.clone(), held.bytes());
-        let dot = Dot { number: drafts.first.number + place as u64, ..drafts.first };
+        let dot = Dot { number: drafts.first.number + position as u64, ..drafts.first };
         let number = state.change(dot, change).map_err(|overflow| {
             let problem = format!("is refused: {overflow}, and the counter stays as it is");
             Refused::Malformed { field: "increment", problem }
         })?;
         self.check_size(drafts.rule, &held, &state)?;
         let version = match known {
-            Some(place) => drafts.drafts[place].version,
+            Some(position) => drafts.drafts[position].version,
             None => {
                 // Those of one record follow each other.
                 let after = drafts.drafts.last().map(|draft| draft.version.stamp.next());
                 let version = Version { stamp: after.unwrap_or_else(|| self.next_stamp()), actor: dot.actor };
-                drafts.places.insert(key.clone(), place);
-                drafts.drafts.push(Draft { key, version, state: CrdtState::default() });
+                drafts.positions.insert(key.clone(), position);
+                drafts.drafts.push(KeyDraft { key, version, state: CrdtState::default() });
                 drafts.bytes += before;
                 version
             }
         };
         drafts.bytes = (drafts.bytes + state.bytes()).saturating_sub(before);
-        drafts.drafts[place].state = state;
-        Ok(Planned { place: place as u32, version, dot: dot.number, number })
+        drafts.drafts[position].state = state;
+        Ok(PlannedWrite { index: position as u32, version, dot: dot.number, number })
     }
 
     /// What is there now, with everything that was coordinated here before.
-    async fn joined_under(&self, key: &Bytes) -> Result<CrdtState, WriteError> {
+    async fn current_crdt_state(&self, key: &Bytes) -> Result<CrdtState, WriteError> {
         // Looked at first: what is not ahead any more is in the rows.
-        let ahead = self.ahead.get(key);
-        let row = self.look_up(key.clone()).await.map_err(|error| self.not_taken(error))?;
-        let entry = match (ahead, row) {
-            (Some(ahead), Some(row)) => Some(ahead.merge(row)),
-            (ahead, row) => ahead.or(row),
+        let pending = self.pending_entries.get(key);
+        let row = self.get_entry(key.clone()).await.map_err(|error| self.append_error(error))?;
+        let entry = match (pending, row) {
+            (Some(pending), Some(row)) => Some(pending.merge(row)),
+            (pending, row) => pending.or(row),
         };
         Ok(entry.and_then(|entry| entry.crdt()).unwrap_or_default())
     }
 
     /// Limits hold for whoever adds: what came together without knowing of each other is kept, and may only shrink.
     fn check_size(&self, rule: MergeRule, before: &CrdtState, after: &CrdtState) -> Result<(), Refused> {
-        let bytes_max = self.config().merging.value_bytes_max;
+        let bytes_max = self.config().ap.value_bytes_max;
         if rule == MergeRule::Siblings && after.items() > SIBLINGS_MAX && after.items() > before.items() {
             return Err(Refused::OverLimit {
                 field: "siblings",
@@ -163,10 +163,10 @@ impl LeaderlessReplica {
     }
 }
 
-impl Drafts {
-    fn into_merge(self) -> ApRecord {
-        let Drafts { rule, first, drafts, .. } = self;
-        let writes = (first.number..).zip(drafts).map(|(number, Draft { key, version, state })| ApWrite {
+impl RecordDraft {
+    fn into_record(self) -> ApRecord {
+        let RecordDraft { rule, first, drafts, .. } = self;
+        let writes = (first.number..).zip(drafts).map(|(number, KeyDraft { key, version, state })| ApWrite {
             key,
             entry: Entry::from_crdt(rule, version, number, &state),
         });

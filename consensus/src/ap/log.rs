@@ -15,7 +15,7 @@
 
 use crate::{
     durable::{poison_if_fatal, wait_durable},
-    groups::Shared,
+    groups::NodeContext,
 };
 use bytes::Bytes;
 use kvorum_api::GroupId;
@@ -38,35 +38,35 @@ use tokio::{
 };
 
 /// Records merged as one batch.
-const RUN_RECORDS_MAX: usize = 256;
+const BATCH_RECORDS_MAX: usize = 256;
 
 /// Bytes merged as one batch (one larger record is merged alone).
-const RUN_BYTES_MAX: usize = 4 << 20;
+const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// Fewer records than this are not worth looking whether the engine has flushed them, unless the journal is full.
-const FORGET_RECORDS_MIN: u64 = 256;
+const PURGE_RECORDS_MIN: u64 = 256;
 
 /// What became of a record: those of its writes that changed nothing, because a newer entry was there.
-pub(super) type Merged = Result<Vec<Superseded>, StorageError>;
+pub(super) type ApplyResult = Result<Vec<Superseded>, StorageError>;
 
 /// A record that was accepted.
-pub(super) struct Appended {
+pub(super) struct AppendedRecord {
     /// Its place in the log.
     pub(super) index: u64,
     /// Told once it is durable and merged.
-    pub(super) merged: oneshot::Receiver<Merged>,
+    pub(super) applied: oneshot::Receiver<ApplyResult>,
 }
 
-impl Appended {
+impl AppendedRecord {
     /// Waits until it is durable and merged.
-    pub(super) async fn merged(self) -> Merged {
-        self.merged.await.unwrap_or(Err(StorageError::Stopped))
+    pub(super) async fn applied(self) -> ApplyResult {
+        self.applied.await.unwrap_or(Err(StorageError::Stopped))
     }
 }
 
 /// The log of one replica.
-pub(super) struct Log {
-    shared: Arc<Shared>,
+pub(super) struct ApLog {
+    shared: Arc<NodeContext>,
     shard: Arc<ApShard>,
     /// Held while the journal takes a record, which may wait for room: whoever comes meanwhile blocks no thread.
     state: Mutex<State>,
@@ -74,34 +74,34 @@ pub(super) struct Log {
     /// For how long a record may be merged and not durable; zero = never.
     interval: Duration,
     /// Those that may not be durable, and when they came.
-    behind: parking_lot::Mutex<VecDeque<(u64, Instant)>>,
+    unsynced: parking_lot::Mutex<VecDeque<(u64, Instant)>>,
     /// Why nothing is taken any more.
     ended: OnceLock<StorageError>,
 }
 
 #[derive(Default)]
 struct State {
-    waiting: VecDeque<Waiting>,
-    is_merging: bool,
+    waiting: VecDeque<PendingRecord>,
+    is_applying: bool,
 }
 
-struct Waiting {
+struct PendingRecord {
     index: u64,
-    merge: ApRecord,
+    ap_record: ApRecord,
     bytes: usize,
-    done: oneshot::Sender<Merged>,
+    done: oneshot::Sender<ApplyResult>,
 }
 
-impl Log {
+impl ApLog {
     /// A log that goes on behind record `last`; everything up to it is merged.
-    pub(super) fn new(shared: Arc<Shared>, shard: Arc<ApShard>, last: u64, interval: Duration) -> Arc<Self> {
-        Arc::new(Log {
+    pub(super) fn new(shared: Arc<NodeContext>, shard: Arc<ApShard>, last: u64, interval: Duration) -> Arc<Self> {
+        Arc::new(ApLog {
             shared,
             shard,
             state: Mutex::default(),
             last: AtomicU64::new(last),
             interval,
-            behind: parking_lot::Mutex::default(),
+            unsynced: parking_lot::Mutex::default(),
             ended: OnceLock::new(),
         })
     }
@@ -114,8 +114,12 @@ impl Log {
     ///
     /// # Errors
     /// The journal's: then nothing was taken and never will be.
-    pub(super) async fn append(self: &Arc<Self>, merge: ApRecord, bytes: Bytes) -> Result<Appended, StorageError> {
-        let (done, merged) = oneshot::channel();
+    pub(super) async fn append(
+        self: &Arc<Self>,
+        ap_record: ApRecord,
+        bytes: Bytes,
+    ) -> Result<AppendedRecord, StorageError> {
+        let (done, applied) = oneshot::channel();
         let mut state = self.state.lock().await;
         if let Some(ended) = self.ended.get() {
             return Err(ended.clone());
@@ -126,25 +130,25 @@ impl Log {
         let queued = journal.append(self.group(), vec![record], Completion::None);
         queued.inspect_err(|error| poison_if_fatal(&self.shared.health, error))?;
         self.last.store(index, Ordering::Release);
-        self.sync_behind(index);
-        state.waiting.push_back(Waiting { index, merge, bytes: weight, done });
-        if !std::mem::replace(&mut state.is_merging, true) {
-            self.shared.tasks.spawn(self.clone().merge_all());
+        self.schedule_sync(index);
+        state.waiting.push_back(PendingRecord { index, ap_record, bytes: weight, done });
+        if !std::mem::replace(&mut state.is_applying, true) {
+            self.shared.tasks.spawn(self.clone().apply_loop());
         }
-        Ok(Appended { index, merged })
+        Ok(AppendedRecord { index, applied })
     }
 
     /// A record that is answered from memory is synced soon, with those that come meanwhile.
-    fn sync_behind(self: &Arc<Self>, index: u64) {
+    fn schedule_sync(self: &Arc<Self>, index: u64) {
         if self.interval.is_zero() {
             return;
         }
-        let mut behind = self.behind.lock();
-        behind.push_back((index, Instant::now()));
-        if behind.len() == 1 {
+        let mut unsynced = self.unsynced.lock();
+        unsynced.push_back((index, Instant::now()));
+        if unsynced.len() == 1 {
             let me = self.clone();
             self.shared.tasks.spawn(async move {
-                while !me.behind.lock().is_empty() {
+                while !me.unsynced.lock().is_empty() {
                     sleep(me.interval / 2).await;
                     if let Err(error) = me.sync().await {
                         return poison_if_fatal(&me.shared.health, &error);
@@ -164,21 +168,21 @@ impl Log {
 
     async fn wait_for(&self, index: u64) -> Result<(), StorageError> {
         wait_durable(&*self.shared.env.journal, self.group(), index).await?;
-        let mut behind = self.behind.lock();
-        while behind.front().is_some_and(|(synced, _)| *synced <= index) {
-            behind.pop_front();
+        let mut unsynced = self.unsynced.lock();
+        while unsynced.front().is_some_and(|(synced, _)| *synced <= index) {
+            unsynced.pop_front();
         }
         Ok(())
     }
 
     /// Waits until records up to `last` may be merged.
-    async fn may_merge(&self, last: u64) -> Result<(), StorageError> {
+    async fn wait_until_applicable(&self, last: u64) -> Result<(), StorageError> {
         if self.interval.is_zero() {
             return self.wait_for(last).await;
         }
         let now = Instant::now();
-        let is_old = |(_, came): &&(u64, Instant)| now.duration_since(*came) >= self.interval;
-        let oldest = self.behind.lock().iter().take_while(is_old).last().map(|(index, _)| *index);
+        let is_old = |(_, appended_at): &&(u64, Instant)| now.duration_since(*appended_at) >= self.interval;
+        let oldest = self.unsynced.lock().iter().take_while(is_old).last().map(|(index, _)| *index);
         match oldest {
             Some(index) => self.wait_for(index).await,
             None => Ok(()),
@@ -195,9 +199,9 @@ impl Log {
         let _ = self.ended.set(StorageError::Stopped);
     }
 
-    async fn merge_all(self: Arc<Self>) {
-        while let Some(run) = self.take_run().await {
-            if let Err(error) = self.merge_run(run).await {
+    async fn apply_loop(self: Arc<Self>) {
+        while let Some(batch) = self.take_batch().await {
+            if let Err(error) = self.apply_batch(batch).await {
                 // Whatever comes behind could not be merged in order.
                 poison_if_fatal(&self.shared.health, &error);
                 let _ = self.ended.set(error.clone());
@@ -208,38 +212,38 @@ impl Log {
     }
 
     /// What is merged next; `None` = nothing waits, and the task ends.
-    async fn take_run(&self) -> Option<Vec<Waiting>> {
+    async fn take_batch(&self) -> Option<Vec<PendingRecord>> {
         let mut state = self.state.lock().await;
-        let (mut run, mut bytes) = (Vec::new(), 0);
+        let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(next) = state.waiting.front() {
             bytes += next.bytes;
-            if !run.is_empty() && (run.len() >= RUN_RECORDS_MAX || bytes > RUN_BYTES_MAX) {
+            if !batch.is_empty() && (batch.len() >= BATCH_RECORDS_MAX || bytes > BATCH_BYTES_MAX) {
                 break;
             }
-            run.extend(state.waiting.pop_front());
+            batch.extend(state.waiting.pop_front());
         }
-        state.is_merging = !run.is_empty();
-        state.is_merging.then_some(run)
+        state.is_applying = !batch.is_empty();
+        state.is_applying.then_some(batch)
     }
 
-    async fn merge_run(&self, run: Vec<Waiting>) -> Result<(), StorageError> {
-        let last = run.last().map_or(0, |waiting| waiting.index);
-        let (records, told): (Vec<_>, Vec<_>) =
-            run.into_iter().map(|waiting| ((waiting.index, waiting.merge), waiting.done)).unzip();
-        let merged = match self.may_merge(last).await {
+    async fn apply_batch(&self, batch: Vec<PendingRecord>) -> Result<(), StorageError> {
+        let last = batch.last().map_or(0, |waiting| waiting.index);
+        let (records, senders): (Vec<_>, Vec<_>) =
+            batch.into_iter().map(|waiting| ((waiting.index, waiting.ap_record), waiting.done)).unzip();
+        let applied = match self.wait_until_applicable(last).await {
             Ok(()) => {
                 let shard = self.shard.clone();
                 self.shared.env.blocking.run(move || shard.merge(&records)).await
             }
             Err(error) => Err(error),
         };
-        match merged {
-            Ok(beaten) => {
-                told.into_iter().zip(beaten).for_each(|(done, beaten)| drop(done.send(Ok(beaten))));
+        match applied {
+            Ok(superseded) => {
+                senders.into_iter().zip(superseded).for_each(|(done, superseded)| drop(done.send(Ok(superseded))));
                 Ok(())
             }
             Err(error) => {
-                told.into_iter().for_each(|done| drop(done.send(Err(error.clone()))));
+                senders.into_iter().for_each(|done| drop(done.send(Err(error.clone()))));
                 Err(error)
             }
         }
@@ -250,11 +254,11 @@ impl Log {
     ///
     /// # Errors
     /// The engine's or the journal's.
-    pub(super) async fn forget_flushed(&self, is_over: bool) -> Result<(), StorageError> {
+    pub(super) async fn purge_flushed(&self, is_over: bool) -> Result<(), StorageError> {
         let journal = &self.shared.env.journal;
         let known = journal.group(self.group()).purged.map_or(0, |(index, _)| index);
-        let behind = self.shard.merged() - known.min(self.shard.merged());
-        if behind == 0 || (behind < FORGET_RECORDS_MIN && !is_over) {
+        let purgeable = self.shard.merged() - known.min(self.shard.merged());
+        if purgeable == 0 || (purgeable < PURGE_RECORDS_MIN && !is_over) {
             return Ok(());
         }
         let shard = self.shard.clone();
@@ -268,7 +272,7 @@ impl Log {
         });
         let flushed = flushed.await?;
         if is_over && flushed < self.shard.merged() {
-            self.shared.flushing.want();
+            self.shared.flush_requests.request();
         }
         if flushed <= known {
             return Ok(());

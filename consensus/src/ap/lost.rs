@@ -9,7 +9,7 @@
 //! **Invariant.** The count is a lower bound: a write is counted once, and only with that proof. What one coordinator
 //! was told to write over, or what a crash took out of the count, is not in it.
 
-use super::replica::LeaderlessReplica;
+use super::replica::ApReplica;
 use kvorum_api::Version;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -19,9 +19,9 @@ const REMEMBERED_MAX: usize = 10_000;
 
 /// The last writes that were counted.
 #[derive(Debug, Default)]
-pub(super) struct Lost(Mutex<BTreeSet<Version>>);
+pub(super) struct LostUpdates(Mutex<BTreeSet<Version>>);
 
-impl Lost {
+impl LostUpdates {
     /// How many of these were not counted yet.
     fn count(&self, lost: impl IntoIterator<Item = Version>) -> u64 {
         let mut known = self.0.lock();
@@ -36,11 +36,11 @@ impl Lost {
     }
 }
 
-impl LeaderlessReplica {
+impl ApReplica {
     /// Those of these writes that were coordinated on this node are lost.
-    pub(super) fn lose(&self, versions: impl Iterator<Item = Version>) {
+    pub(super) fn count_lost_updates(&self, versions: impl Iterator<Item = Version>) {
         let own = versions.filter(|version| version.actor.node == self.shared.me());
-        let lost = self.lost.count(own);
+        let lost = self.lost_updates.count(own);
         if lost > 0 {
             self.shard.add_lost_updates(lost);
         }
@@ -53,9 +53,9 @@ mod tests {
     use kvorum_api::Stamp;
 
     #[test]
-    fn a_write_is_counted_once_however_many_tell_of_it() {
+    fn lost_update_is_counted_once() {
         let version = |stamp| Version { stamp: Stamp(stamp), ..Version::default() };
-        let lost = Lost::default();
+        let lost = LostUpdates::default();
         assert_eq!(lost.count([version(1), version(2), version(1)]), 2);
         assert_eq!(lost.count([version(2), version(3)]), 1);
         assert_eq!(lost.count((10..=REMEMBERED_MAX as u64 + 20).map(version)), REMEMBERED_MAX as u64 + 11);

@@ -13,7 +13,7 @@
 //! ```
 //!
 //! A word is what an answer counts for: the epoch of who gives it (8), and whether it has turned there (1). An answer
-//! to `store` names the writes that were beaten by newer entries. An answer to `ask` has an entry unless the asker can
+//! to `store` names the writes that were beaten by newer entries. An answer to `request` has an entry unless the asker can
 //! do without it. Places are those of the request's list.
 //!
 //! **Invariant.** Decoding never panics and never allocates more than the input announces with bytes of its own.
@@ -26,36 +26,36 @@ use std::sync::Arc;
 
 /// What an answer counts for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Word {
+pub(super) struct ReplyHeader {
     /// The epoch of who answers: it counts in no other.
     pub(super) epoch: u64,
     /// Whether it knows that a newcomer is ready: then those to be are asked, too.
-    pub(super) has_turned: bool,
+    pub(super) is_joint: bool,
 }
 
 /// What became of writes that were sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Stored {
-    pub(super) word: Word,
+pub(super) struct ReplicateResponse {
+    pub(super) header: ReplyHeader,
     /// Those that changed nothing, because a newer entry was there.
-    pub(super) beaten: Vec<Superseded>,
+    pub(super) superseded: Vec<Superseded>,
 }
 
 /// What have you got under this key?
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Ask {
+pub(super) struct ReadRequest {
     /// The asker's epoch: who is behind it waits for its map before it answers.
     pub(super) epoch: u64,
     /// Which entry the asker has.
-    pub(super) has: Option<EntryDigest>,
+    pub(super) known_digest: Option<EntryDigest>,
     /// The placement key.
     pub(super) key: Bytes,
 }
 
 /// What a replica has under a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Answer {
-    pub(super) word: Word,
+pub(super) struct ReadResponse {
+    pub(super) header: ReplyHeader,
     /// Its entry, if that says anything that the asker's does not.
     pub(super) newer: Option<Entry>,
     /// Whether it has exactly what the asker has.
@@ -68,25 +68,25 @@ pub(super) struct Answer {
 
 /// A portion of the key space, as one replica sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct RangeDigest {
     pub(super) range: PlacementRange,
     pub(super) rows: u32,
     pub(super) digest: u64,
 }
 
 /// The format of what is said since replicas of leaderless shards can change.
-const SINCE_MOVES: u8 = 2;
+const FORMAT_V2: u8 = 2;
 
-impl Word {
+impl ReplyHeader {
     pub(super) const BYTES: usize = 9;
 
     pub(super) fn put_into(self, out: &mut BytesMut) {
         out.put_u64(self.epoch);
-        out.put_u8(u8::from(self.has_turned));
+        out.put_u8(u8::from(self.is_joint));
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Word { epoch: reader.u64()?, has_turned: reader.bool()? })
+        Ok(ReplyHeader { epoch: reader.u64()?, is_joint: reader.bool()? })
     }
 }
 
@@ -99,14 +99,14 @@ fn version(reader: &mut Reader) -> Result<Version, DecodeError> {
     Ok(Version { stamp, actor: Actor { node, start } })
 }
 
-fn put_imprint(out: &mut BytesMut, imprint: Option<&EntryDigest>) {
-    let mark = imprint.map(|imprint| imprint.context_hash).filter(|mark| *mark != 0);
-    out.put_u8(u8::from(imprint.is_some()) + u8::from(mark.is_some()));
-    imprint.iter().for_each(|imprint| put_version(out, &imprint.version));
+fn put_entry_digest(out: &mut BytesMut, entry_digest: Option<&EntryDigest>) {
+    let mark = entry_digest.map(|entry_digest| entry_digest.context_hash).filter(|mark| *mark != 0);
+    out.put_u8(u8::from(entry_digest.is_some()) + u8::from(mark.is_some()));
+    entry_digest.iter().for_each(|entry_digest| put_version(out, &entry_digest.version));
     mark.iter().for_each(|mark| out.put_u64(*mark));
 }
 
-fn imprint(reader: &mut Reader) -> Result<Option<EntryDigest>, DecodeError> {
+fn entry_digest(reader: &mut Reader) -> Result<Option<EntryDigest>, DecodeError> {
     match reader.u8()? {
         0 => Ok(None),
         1 => Ok(Some(EntryDigest { version: version(reader)?, context_hash: 0 })),
@@ -123,30 +123,30 @@ fn vector(reader: Reader, what: &'static str) -> Result<VersionVector, DecodeErr
     if rest.is_empty() { Ok(vector) } else { Err(DecodeError::Trailing { what, bytes: rest.len() }) }
 }
 
-impl Ask {
+impl ReadRequest {
     pub(super) fn encode(&self) -> Bytes {
-        let mut out = begin_as(SINCE_MOVES, 8 + 1 + Version::BYTES + 8 + self.key.len());
+        let mut out = begin_as(FORMAT_V2, 8 + 1 + Version::BYTES + 8 + self.key.len());
         out.put_u64(self.epoch);
-        put_imprint(&mut out, self.has.as_ref());
+        put_entry_digest(&mut out, self.known_digest.as_ref());
         out.put_slice(&self.key);
         out.freeze()
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open_as(SINCE_MOVES, bytes, "a question for an entry")?;
-        Ok(Ask { epoch: reader.u64()?, has: imprint(&mut reader)?, key: reader.rest() })
+        let mut reader = Reader::open_as(FORMAT_V2, bytes, "a question for an entry")?;
+        Ok(ReadRequest { epoch: reader.u64()?, known_digest: entry_digest(&mut reader)?, key: reader.rest() })
     }
 }
 
-impl Answer {
+impl ReadResponse {
     const WHAT: &'static str = "an answer with an entry";
 
     pub(super) fn encode(&self) -> Bytes {
         let entry = self.newer.as_ref().map(Entry::encode);
         let more = Some(&self.shows).filter(|shows| **shows != self.covers);
         let vectors = self.covers.encoded_bytes() + more.map_or(0, |more| 4 + more.encoded_bytes());
-        let mut out = begin_as(SINCE_MOVES, Word::BYTES + 3 + 4 + entry.as_ref().map_or(0, Bytes::len) + vectors);
-        self.word.put_into(&mut out);
+        let mut out = begin_as(FORMAT_V2, ReplyHeader::BYTES + 3 + 4 + entry.as_ref().map_or(0, Bytes::len) + vectors);
+        self.header.put_into(&mut out);
         out.put_u8(u8::from(self.is_same));
         put_option(&mut out, entry.as_ref(), |out, entry| put_bytes(out, entry));
         put_option(&mut out, more, |out, more| put_bytes(out, &encode_vector(more)));
@@ -155,14 +155,14 @@ impl Answer {
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open_as(SINCE_MOVES, bytes, Self::WHAT)?;
-        let word = Word::read(&mut reader)?;
+        let mut reader = Reader::open_as(FORMAT_V2, bytes, Self::WHAT)?;
+        let header = ReplyHeader::read(&mut reader)?;
         let is_same = reader.bool()?;
         let entry = reader.option(Reader::bytes)?;
         let newer = entry.map(Entry::decode).transpose().map_err(|error| reader.invalid(error))?;
         let more = reader.option(Reader::bytes)?.map(decode_vector).transpose()?;
         let covers = Arc::new(vector(reader, Self::WHAT)?);
-        Ok(Answer { word, newer, is_same, shows: more.map_or_else(|| covers.clone(), Arc::new), covers })
+        Ok(ReadResponse { header, newer, is_same, shows: more.map_or_else(|| covers.clone(), Arc::new), covers })
     }
 }
 
@@ -177,10 +177,10 @@ pub(super) fn decode_vector(bytes: Bytes) -> Result<VersionVector, DecodeError> 
     vector(Reader::open(bytes, WHAT)?, WHAT)
 }
 
-pub(super) fn encode_seen(portions: &[Seen]) -> Bytes {
-    let mut out = begin(4 + portions.len() * 64);
-    out.put_u32(count(portions.len()));
-    for Seen { range, rows, digest } in portions {
+pub(super) fn encode_range_digests(ranges: &[RangeDigest]) -> Bytes {
+    let mut out = begin(4 + ranges.len() * 64);
+    out.put_u32(count(ranges.len()));
+    for RangeDigest { range, rows, digest } in ranges {
         put_bytes(&mut out, &range.start);
         put_option(&mut out, range.end.as_ref(), |out, end| put_bytes(out, end));
         out.put_u32(*rows);
@@ -189,26 +189,26 @@ pub(super) fn encode_seen(portions: &[Seen]) -> Bytes {
     out.freeze()
 }
 
-pub(super) fn decode_seen(bytes: Bytes) -> Result<Vec<Seen>, DecodeError> {
+pub(super) fn decode_range_digests(bytes: Bytes) -> Result<Vec<RangeDigest>, DecodeError> {
     let mut reader = Reader::open(bytes, "portions of the key space")?;
-    let portions = (0..reader.count(4 + 1 + 4 + 8)?).map(|_| {
+    let ranges = (0..reader.count(4 + 1 + 4 + 8)?).map(|_| {
         let range = PlacementRange { start: reader.bytes()?, end: reader.option(Reader::bytes)? };
-        Ok(Seen { range, rows: reader.u32()?, digest: reader.u64()? })
+        Ok(RangeDigest { range, rows: reader.u32()?, digest: reader.u64()? })
     });
-    let portions = portions.collect::<Result<_, _>>()?;
+    let ranges = ranges.collect::<Result<_, _>>()?;
     reader.end()?;
-    Ok(portions)
+    Ok(ranges)
 }
 
 pub(super) fn encode_versions(versions: &[(Bytes, EntryDigest)]) -> Bytes {
     let mut out = begin(4 + versions.iter().map(|(key, _)| 4 + key.len() + Version::BYTES + 8).sum::<usize>());
     out.put_u32(count(versions.len()));
-    for (key, imprint) in versions {
+    for (key, entry_digest) in versions {
         put_bytes(&mut out, key);
-        put_version(&mut out, &imprint.version);
+        put_version(&mut out, &entry_digest.version);
     }
-    if versions.iter().any(|(_, imprint)| imprint.context_hash != 0) {
-        versions.iter().for_each(|(_, imprint)| out.put_u64(imprint.context_hash));
+    if versions.iter().any(|(_, entry_digest)| entry_digest.context_hash != 0) {
+        versions.iter().for_each(|(_, entry_digest)| out.put_u64(entry_digest.context_hash));
     }
     out.freeze()
 }
@@ -221,19 +221,21 @@ pub(super) fn decode_versions(bytes: Bytes) -> Result<Vec<(Bytes, EntryDigest)>,
     });
     let mut versions: Vec<(Bytes, EntryDigest)> = versions.collect::<Result<_, _>>()?;
     if !reader.is_at_end() {
-        versions.iter_mut().try_for_each(|(_, imprint)| reader.u64().map(|mark| imprint.context_hash = mark))?;
+        versions
+            .iter_mut()
+            .try_for_each(|(_, entry_digest)| reader.u64().map(|mark| entry_digest.context_hash = mark))?;
     }
     reader.end()?;
     Ok(versions)
 }
 
-impl Stored {
+impl ReplicateResponse {
     pub(super) fn encode(&self) -> Bytes {
-        let mut out = begin_as(SINCE_MOVES, Word::BYTES + 4 + self.beaten.len() * 13);
-        self.word.put_into(&mut out);
-        out.put_u32(count(self.beaten.len()));
-        for Superseded { position: place, by, is_concurrent: is_unseen } in &self.beaten {
-            out.put_u32(*place);
+        let mut out = begin_as(FORMAT_V2, ReplyHeader::BYTES + 4 + self.superseded.len() * 13);
+        self.header.put_into(&mut out);
+        out.put_u32(count(self.superseded.len()));
+        for Superseded { position: index, by, is_concurrent: is_unseen } in &self.superseded {
+            out.put_u32(*index);
             out.put_u64(by.0);
             out.put_u8(u8::from(*is_unseen));
         }
@@ -241,48 +243,48 @@ impl Stored {
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open_as(SINCE_MOVES, bytes, "what became of writes")?;
-        let word = Word::read(&mut reader)?;
-        let beaten = (0..reader.count(13)?).map(|_| {
+        let mut reader = Reader::open_as(FORMAT_V2, bytes, "what became of writes")?;
+        let header = ReplyHeader::read(&mut reader)?;
+        let superseded = (0..reader.count(13)?).map(|_| {
             Ok(Superseded { position: reader.u32()?, by: Stamp(reader.u64()?), is_concurrent: reader.bool()? })
         });
-        let beaten = beaten.collect::<Result<_, _>>()?;
+        let superseded = superseded.collect::<Result<_, _>>()?;
         reader.end()?;
-        Ok(Stored { word, beaten })
+        Ok(ReplicateResponse { header, superseded })
     }
 }
 
-/// Will you ask those to be as well from now on, in this epoch? With `is_meant` it does, else it says whether it would.
+/// Will you ask those to be as well from now on, in this epoch? With `commit` it does, else it says whether it would.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Turn {
+pub(super) struct EnterJoint {
     pub(super) epoch: u64,
-    pub(super) is_meant: bool,
+    pub(super) commit: bool,
 }
 
-impl Turn {
+impl EnterJoint {
     pub(super) fn encode(self) -> Bytes {
         let mut out = begin(9);
         out.put_u64(self.epoch);
-        out.put_u8(u8::from(self.is_meant));
+        out.put_u8(u8::from(self.commit));
         out.freeze()
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::open(bytes, "a newcomer's word")?;
-        let turn = Turn { epoch: reader.u64()?, is_meant: reader.bool()? };
+        let enter_joint = EnterJoint { epoch: reader.u64()?, commit: reader.bool()? };
         reader.end()?;
-        Ok(turn)
+        Ok(enter_joint)
     }
 }
 
 /// Will you take nothing at or below this stamp any more from who coordinates, in this epoch?
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Promise {
+pub(super) struct GcFenceRequest {
     pub(super) epoch: u64,
     pub(super) stamp: Stamp,
 }
 
-impl Promise {
+impl GcFenceRequest {
     pub(super) fn encode(self) -> Bytes {
         let mut out = begin(16);
         out.put_u64(self.epoch);
@@ -292,53 +294,53 @@ impl Promise {
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::open(bytes, "a floor")?;
-        let promise = Promise { epoch: reader.u64()?, stamp: Stamp(reader.u64()?) };
+        let fence = GcFenceRequest { epoch: reader.u64()?, stamp: Stamp(reader.u64()?) };
         reader.end()?;
-        Ok(promise)
+        Ok(fence)
     }
 }
 
 /// What was promised, and what there is below.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Promised {
+pub(super) struct GcFenceResponse {
     /// What is covered since the promise.
     pub(super) covers: Arc<VersionVector>,
     /// All that the node has written in lives before this one is at or below the stamp; 0 = perhaps not.
-    pub(super) life: StartCount,
+    pub(super) boot: StartCount,
 }
 
-impl Promised {
+impl GcFenceResponse {
     pub(super) fn encode(&self) -> Bytes {
         let mut out = begin(8 + self.covers.encoded_bytes());
-        out.put_u64(self.life.0);
+        out.put_u64(self.boot.0);
         self.covers.encode_into(&mut out);
         out.freeze()
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::open(bytes, "a promise")?;
-        let life = StartCount(reader.u64()?);
-        Ok(Promised { covers: Arc::new(vector(reader, "what is covered")?), life })
+        let boot = StartCount(reader.u64()?);
+        Ok(GcFenceResponse { covers: Arc::new(vector(reader, "what is covered")?), boot })
     }
 }
 
-pub(super) fn encode_places(places: &[usize]) -> Bytes {
-    let mut out = begin(4 + places.len() * 4);
-    out.put_u32(count(places.len()));
-    places.iter().for_each(|place| out.put_u32(count(*place)));
+pub(super) fn encode_indexes(indexes: &[usize]) -> Bytes {
+    let mut out = begin(4 + indexes.len() * 4);
+    out.put_u32(count(indexes.len()));
+    indexes.iter().for_each(|index| out.put_u32(count(*index)));
     out.freeze()
 }
 
 /// Places in a list of `length` things.
-pub(super) fn decode_places(bytes: Bytes, length: usize) -> Result<Vec<usize>, DecodeError> {
+pub(super) fn decode_indexes(bytes: Bytes, length: usize) -> Result<Vec<usize>, DecodeError> {
     let mut reader = Reader::open(bytes, "places in a list")?;
-    let places = (0..reader.count(4)?).map(|_| match reader.u32()? as usize {
-        place if place < length => Ok(place),
-        place => Err(reader.invalid(format!("place {place} in a list of {length}"))),
+    let indexes = (0..reader.count(4)?).map(|_| match reader.u32()? as usize {
+        index if index < length => Ok(index),
+        index => Err(reader.invalid(format!("place {index} in a list of {length}"))),
     });
-    let places = places.collect::<Result<_, _>>()?;
+    let indexes = indexes.collect::<Result<_, _>>()?;
     reader.end()?;
-    Ok(places)
+    Ok(indexes)
 }
 
 fn count(count: usize) -> u32 {
@@ -355,7 +357,7 @@ mod tests {
         Version { stamp: Stamp(stamp), actor: Actor { node: NodeId(2), start: StartCount(3) } }
     }
 
-    fn an_imprint(stamp: u64, mark: u64) -> EntryDigest {
+    fn a_digest(stamp: u64, mark: u64) -> EntryDigest {
         EntryDigest { version: a_version(stamp), context_hash: mark }
     }
 
@@ -371,116 +373,132 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_said_is_heard(
+        fn messages_round_trip(
             (key, value) in (short(), proptest::option::of(short())),
-            has in proptest::option::of(any::<u64>()),
+            known_digest in proptest::option::of(any::<u64>()),
             (is_same, last) in (any::<bool>(), 0u64..5),
-            portions in proptest::collection::vec((short(), proptest::option::of(short()), any::<(u32, u64)>()), 0..4),
+            ranges in proptest::collection::vec((short(), proptest::option::of(short()), any::<(u32, u64)>()), 0..4),
             versions in proptest::collection::vec((short(), any::<u64>(), any::<u64>()), 0..4),
             mark in prop_oneof![Just(0), any::<u64>()],
-            places in proptest::collection::vec(0usize..9, 0..4),
+            indexes in proptest::collection::vec(0usize..9, 0..4),
         ) {
-            let word = Word { epoch: last, has_turned: is_same };
-            let ask = Ask { epoch: last, has: has.map(|stamp| EntryDigest { version: a_version(stamp), context_hash: mark }), key };
-            prop_assert_eq!(Ask::decode(ask.encode()), Ok(ask));
+            let header = ReplyHeader { epoch: last, is_joint: is_same };
+            let request = ReadRequest { epoch: last, known_digest: known_digest.map(|stamp| EntryDigest { version: a_version(stamp), context_hash: mark }), key };
+            prop_assert_eq!(ReadRequest::decode(request.encode()), Ok(request));
             let (expires_ms, number, rule) = (None, 0, MergeRule::Lww);
-            let newer = has.map(|stamp| Entry { version: a_version(stamp), value, expires_ms, number, rule });
+            let newer = known_digest.map(|stamp| Entry { version: a_version(stamp), value, expires_ms, number, rule });
             let covers = Arc::new(a_vector(last));
-            let answer = Answer { word, newer, is_same, shows: covers.clone(), covers };
-            prop_assert_eq!(Answer::decode(answer.encode()), Ok(answer.clone()));
-            let answer = Answer { shows: Arc::new(a_vector(last + 1)), ..answer };
-            prop_assert_eq!(Answer::decode(answer.encode()), Ok(answer));
+            let response = ReadResponse { header, newer, is_same, shows: covers.clone(), covers };
+            prop_assert_eq!(ReadResponse::decode(response.encode()), Ok(response.clone()));
+            let response = ReadResponse { shows: Arc::new(a_vector(last + 1)), ..response };
+            prop_assert_eq!(ReadResponse::decode(response.encode()), Ok(response));
             prop_assert_eq!(decode_vector(encode_vector(&a_vector(last))), Ok(a_vector(last)));
-            let seen = portions.into_iter().map(|(start, end, (rows, digest))| {
-                Seen { range: PlacementRange { start, end }, rows, digest }
+            let range_digests = ranges.into_iter().map(|(start, end, (rows, digest))| {
+                RangeDigest { range: PlacementRange { start, end }, rows, digest }
             });
-            let seen: Vec<Seen> = seen.collect();
-            prop_assert_eq!(decode_seen(encode_seen(&seen)), Ok(seen));
+            let range_digests: Vec<RangeDigest> = range_digests.collect();
+            prop_assert_eq!(decode_range_digests(encode_range_digests(&range_digests)), Ok(range_digests));
             let versions = versions.into_iter().map(|(key, stamp, own)| {
                 (key, EntryDigest { version: a_version(stamp), context_hash: mark & own })
             });
             let versions: Vec<(Bytes, EntryDigest)> = versions.collect();
             prop_assert_eq!(decode_versions(encode_versions(&versions)), Ok(versions));
-            let beaten = |place: &usize| Superseded { position: *place as u32, by: Stamp(last), is_concurrent: is_same };
-            let beaten: Vec<Superseded> = places.iter().map(beaten).collect();
-            let stored = Stored { word, beaten };
-            prop_assert_eq!(Stored::decode(stored.encode()), Ok(stored));
-            let turn = Turn { epoch: last, is_meant: is_same };
-            prop_assert_eq!(Turn::decode(turn.encode()), Ok(turn));
-            let promise = Promise { epoch: last, stamp: Stamp(last + 1) };
-            prop_assert_eq!(Promise::decode(promise.encode()), Ok(promise));
-            let promised = Promised { covers: Arc::new(a_vector(last.max(1))), life: StartCount(last) };
-            prop_assert_eq!(Promised::decode(promised.encode()), Ok(promised));
-            prop_assert_eq!(decode_places(encode_places(&places), 9), Ok(places));
+            let superseded = |index: &usize| Superseded { position: *index as u32, by: Stamp(last), is_concurrent: is_same };
+            let superseded: Vec<Superseded> = indexes.iter().map(superseded).collect();
+            let replicated = ReplicateResponse { header, superseded };
+            prop_assert_eq!(ReplicateResponse::decode(replicated.encode()), Ok(replicated));
+            let enter_joint = EnterJoint { epoch: last, commit: is_same };
+            prop_assert_eq!(EnterJoint::decode(enter_joint.encode()), Ok(enter_joint));
+            let fence = GcFenceRequest { epoch: last, stamp: Stamp(last + 1) };
+            prop_assert_eq!(GcFenceRequest::decode(fence.encode()), Ok(fence));
+            let fence_response = GcFenceResponse { covers: Arc::new(a_vector(last.max(1))), boot: StartCount(last) };
+            prop_assert_eq!(GcFenceResponse::decode(fence_response.encode()), Ok(fence_response));
+            prop_assert_eq!(decode_indexes(encode_indexes(&indexes), 9), Ok(indexes));
         }
     }
 
     #[test]
-    fn a_place_beyond_the_list_is_refused() {
-        assert!(decode_places(encode_places(&[1, 2]), 2).is_err());
+    fn out_of_range_index_is_rejected() {
+        assert!(decode_indexes(encode_indexes(&[1, 2]), 2).is_err());
     }
 
     #[test]
-    fn the_bytes_are_what_they_were() {
-        let ask = Ask { epoch: 5, has: Some(an_imprint(1, 0)), key: Bytes::from_static(b"k") };
+    fn golden_bytes() {
+        let request = ReadRequest { epoch: 5, known_digest: Some(a_digest(1, 0)), key: Bytes::from_static(b"k") };
         #[rustfmt::skip]
         let fixture: &[u8] = &[
             2,  0, 0, 0, 0, 0, 0, 0, 5,  1,
             0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 2,  0, 0, 0, 0, 0, 0, 0, 3,  b'k',
         ];
-        assert_eq!(ask.encode(), fixture);
-        let ask = Ask { has: Some(an_imprint(1, 4)), ..ask };
+        assert_eq!(request.encode(), fixture);
+        let request = ReadRequest { known_digest: Some(a_digest(1, 4)), ..request };
         #[rustfmt::skip]
         let fixture: &[u8] = &[
             2,  0, 0, 0, 0, 0, 0, 0, 5,  2,
             0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 2,  0, 0, 0, 0, 0, 0, 0, 3,
             0, 0, 0, 0, 0, 0, 0, 4,  b'k',
         ];
-        assert_eq!(ask.encode(), fixture);
+        assert_eq!(request.encode(), fixture);
         let range = PlacementRange { start: Bytes::from_static(b"a"), end: Some(Bytes::from_static(b"b")) };
-        let seen = encode_seen(&[Seen { range, rows: 2, digest: 3 }]);
+        let range_digests = encode_range_digests(&[RangeDigest { range, rows: 2, digest: 3 }]);
         #[rustfmt::skip]
         let fixture: &[u8] = &[
             1,  0, 0, 0, 1,  0, 0, 0, 1, b'a',  1, 0, 0, 0, 1, b'b',  0, 0, 0, 2,  0, 0, 0, 0, 0, 0, 0, 3,
         ];
-        assert_eq!(seen, fixture);
-        let versions = |mark| encode_versions(&[(Bytes::from_static(b"k"), an_imprint(1, mark))]);
+        assert_eq!(range_digests, fixture);
+        let versions = |mark| encode_versions(&[(Bytes::from_static(b"k"), a_digest(1, mark))]);
         assert_eq!((versions(0).len(), versions(1).len()), (1 + 4 + 5 + 24, 1 + 4 + 5 + 24 + 8));
-        let word = Word { epoch: 5, has_turned: true };
-        let stored = Stored { word, beaten: vec![Superseded { position: 7, by: Stamp(8), is_concurrent: true }] };
+        let header = ReplyHeader { epoch: 5, is_joint: true };
+        let replicated = ReplicateResponse {
+            header,
+            superseded: vec![Superseded { position: 7, by: Stamp(8), is_concurrent: true }],
+        };
         #[rustfmt::skip]
         let fixture: &[u8] = &[
             2,  0, 0, 0, 0, 0, 0, 0, 5, 1,  0, 0, 0, 1,  0, 0, 0, 7,  0, 0, 0, 0, 0, 0, 0, 8,  1,
         ];
-        assert_eq!(stored.encode(), fixture);
-        assert_eq!(encode_places(&[7]), &[1, 0, 0, 0, 1, 0, 0, 0, 7][..]);
+        assert_eq!(replicated.encode(), fixture);
+        assert_eq!(encode_indexes(&[7]), &[1, 0, 0, 0, 1, 0, 0, 0, 7][..]);
         assert_eq!(encode_vector(&VersionVector::new()), &[1, 0, 0][..]);
-        let answer = Answer { word, newer: None, is_same: true, covers: Arc::default(), shows: Arc::default() };
-        assert_eq!(answer.encode(), &[2, 0, 0, 0, 0, 0, 0, 0, 5, 1, 1, 0, 0, 0, 0][..]);
-        assert_eq!(Turn { epoch: 5, is_meant: true }.encode(), &[1, 0, 0, 0, 0, 0, 0, 0, 5, 1][..]);
-        let promise = Promise { epoch: 5, stamp: Stamp(6) };
-        assert_eq!(promise.encode(), &[1, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6][..]);
-        let promised = Promised { covers: Arc::default(), life: StartCount(7) };
-        assert_eq!(promised.encode(), &[1, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0][..]);
+        let response =
+            ReadResponse { header, newer: None, is_same: true, covers: Arc::default(), shows: Arc::default() };
+        assert_eq!(response.encode(), &[2, 0, 0, 0, 0, 0, 0, 0, 5, 1, 1, 0, 0, 0, 0][..]);
+        assert_eq!(EnterJoint { epoch: 5, commit: true }.encode(), &[1, 0, 0, 0, 0, 0, 0, 0, 5, 1][..]);
+        let fence = GcFenceRequest { epoch: 5, stamp: Stamp(6) };
+        assert_eq!(fence.encode(), &[1, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6][..]);
+        let fence_response = GcFenceResponse { covers: Arc::default(), boot: StartCount(7) };
+        assert_eq!(fence_response.encode(), &[1, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0][..]);
     }
 
     #[test]
-    fn fuzz_no_bytes_make_decoding_panic() {
+    fn fuzz_decode_never_panics() {
         let (covers, shows) = (Arc::new(a_vector(4)), Arc::new(a_vector(5)));
-        let sound = [
-            Answer { word: Word::default(), newer: None, is_same: true, covers, shows }.encode(),
-            encode_versions(&[(Bytes::from_static(b"k"), an_imprint(1, 1))]),
+        let valid = [
+            ReadResponse { header: ReplyHeader::default(), newer: None, is_same: true, covers, shows }.encode(),
+            encode_versions(&[(Bytes::from_static(b"k"), a_digest(1, 1))]),
         ];
         bolero::check!().with_iterations(2_000).with_max_len(90).for_each(|input: &[u8]| {
-            let spoiled = sound.iter().map(|sound| {
-                let kept = input.first().map_or(0, |at| usize::from(*at) % (sound.len() + 1));
-                Bytes::from([&sound[..kept], input.get(1..).unwrap_or_default()].concat())
+            let corrupted = valid.iter().map(|valid| {
+                let kept = input.first().map_or(0, |at| usize::from(*at) % (valid.len() + 1));
+                Bytes::from([&valid[..kept], input.get(1..).unwrap_or_default()].concat())
             });
-            for bytes in spoiled.chain([Bytes::copy_from_slice(input)]) {
-                let _ = (Ask::decode(bytes.clone()), Answer::decode(bytes.clone()), decode_vector(bytes.clone()));
-                let _ = (decode_seen(bytes.clone()), decode_versions(bytes.clone()), decode_places(bytes.clone(), 9));
-                let _ = (Stored::decode(bytes.clone()), Turn::decode(bytes.clone()), Promise::decode(bytes.clone()));
-                let _ = Promised::decode(bytes);
+            for bytes in corrupted.chain([Bytes::copy_from_slice(input)]) {
+                let _ = (
+                    ReadRequest::decode(bytes.clone()),
+                    ReadResponse::decode(bytes.clone()),
+                    decode_vector(bytes.clone()),
+                );
+                let _ = (
+                    decode_range_digests(bytes.clone()),
+                    decode_versions(bytes.clone()),
+                    decode_indexes(bytes.clone(), 9),
+                );
+                let _ = (
+                    ReplicateResponse::decode(bytes.clone()),
+                    EnterJoint::decode(bytes.clone()),
+                    GcFenceRequest::decode(bytes.clone()),
+                );
+                let _ = GcFenceResponse::decode(bytes);
             }
         });
     }

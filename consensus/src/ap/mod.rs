@@ -11,7 +11,7 @@
 //!   behind   answers from memory, where a keyspace asks for that
 //! ```
 //!
-//! [`replica`](LeaderlessReplica) puts the parts together; `start` is what a new life takes up. Why it is so:
+//! [`replica`](ApReplica) puts the parts together; `start` is what a new life takes up. Why it is so:
 //! `docs/adr/004-leaderless.md` (the protocol, and the model that explores it) and `docs/adr/006-leaderless-replica.md`
 //! (how it lies in the log and the rows).
 //!
@@ -49,5 +49,5 @@ mod stretch;
 mod tally;
 mod together;
 
-pub(crate) use issued::IssuedHere;
-pub use replica::LeaderlessReplica;
+pub(crate) use issued::DotAllocators;
+pub use replica::ApReplica;

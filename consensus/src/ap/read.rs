@@ -10,22 +10,22 @@
 //! size.
 //!
 //! While the replicas change, an answer counts in its own epoch alone, and those to be are asked once one of those who
-//! answer has turned ([`Sets`]). Who hears of a newer map asks once more with it.
+//! answer has turned ([`JointQuorum`]). Who hears of a newer map asks once more with it.
 //!
 //! **Invariant.** An answer at `quorum` or `all` is held by so many replicas when it is given: a later read at that
 //! level finds it or a newer one. A level that cannot be had is refused, never weakened.
 
 use super::{
-    message::{Answer, Ask},
-    newest::Newest,
-    replica::LeaderlessReplica,
-    sets::Sets,
+    message::{ReadRequest, ReadResponse},
+    newest::ReadResolver,
+    replica::ApReplica,
+    sets::JointQuorum,
 };
 use crate::{
     hello::majority,
     message::MessageKind,
-    replicator::{Found, RequestContext},
-    rows::unreadable,
+    replicator::{ReadResult, RequestContext},
+    rows::to_read_error,
     transport::Lane,
 };
 use bytes::Bytes;
@@ -41,7 +41,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// How many must answer, and hold what is answered.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Enough {
+pub(super) enum ReadRequirement {
     /// So many of that many replicas, the asker included.
     Replicas(fn(usize) -> usize),
     /// As many as it takes to cover what the session saw.
@@ -49,55 +49,60 @@ pub(super) enum Enough {
 }
 
 /// Why a key was not read.
-enum Unread {
+enum AttemptError {
     /// Enough may answer once the map of that epoch is here.
-    Changing(u64, ReadError),
+    EpochChanged(u64, ReadError),
     /// It stays so.
     Failed(ReadError),
 }
 
 /// Who has answered in one epoch.
-struct Heard {
-    sets: Sets,
+struct ResponseState {
+    quorum: JointQuorum,
     /// Whether one of them has turned.
-    has_turned: bool,
+    is_joint: bool,
     /// The newest epoch that anybody knows.
-    newest: u64,
+    newest_epoch: u64,
     /// Why others have not answered.
-    silent: Vec<String>,
+    failures: Vec<String>,
 }
 
-impl LeaderlessReplica {
-    pub(super) async fn read(&self, key: Bytes, level: ReadLevel, context: RequestContext) -> Result<Found, ReadError> {
-        self.may_read(level, &context)?;
+impl ApReplica {
+    pub(super) async fn read(
+        &self,
+        key: Bytes,
+        level: ReadLevel,
+        context: RequestContext,
+    ) -> Result<ReadResult, ReadError> {
+        self.check_may_read(level, &context)?;
         let deadline = Instant::now() + context.timeout;
-        let enough = match level {
-            ReadLevel::One => return self.read_here(key, level).await,
+        let requirement = match level {
+            ReadLevel::One => return self.read_local(key, level).await,
             ReadLevel::Session => {
-                let seen = self.seen_by(context.session.as_ref())?;
+                let seen = self.session_writes(context.session.as_ref())?;
                 if self.shard.vector().covers(&seen) || planted!("bug-token-ignored") {
-                    return self.read_here(key, level).await;
+                    return self.read_local(key, level).await;
                 }
-                return self.read_together(key, level, Enough::Coverage, &seen, deadline).await;
+                return self.read_from_replicas(key, level, ReadRequirement::Coverage, &seen, deadline).await;
             }
-            ReadLevel::Quorum => Enough::Replicas(majority),
+            ReadLevel::Quorum => ReadRequirement::Replicas(majority),
             // Everybody's newest is no older than this moment.
-            ReadLevel::All | ReadLevel::Bounded(_) => Enough::Replicas(|replicas| replicas),
-            ReadLevel::Linearizable | ReadLevel::Local => return Err(not_offered(level)),
+            ReadLevel::All | ReadLevel::Bounded(_) => ReadRequirement::Replicas(|replicas| replicas),
+            ReadLevel::Linearizable | ReadLevel::Local => return Err(unsupported_level(level)),
         };
-        self.read_together(key, level, enough, &VersionVector::new(), deadline).await
+        self.read_from_replicas(key, level, requirement, &VersionVector::new(), deadline).await
     }
 
-    pub(super) fn may_read(&self, level: ReadLevel, context: &RequestContext) -> Result<(), ReadError> {
+    pub(super) fn check_may_read(&self, level: ReadLevel, context: &RequestContext) -> Result<(), ReadError> {
         let shard = self.shard_id();
-        if let Some(why) = self.ended() {
+        if let Some(why) = self.stop_reason() {
             return Err(ReadError::Stopped { shard, why: why.to_owned() });
         }
         if !self.is_ready() {
             let why = "its replica on this node is still being made: ask another node".to_owned();
             return Err(ReadError::Stopped { shard, why });
         }
-        if !self.is_whole() && !matches!(level, ReadLevel::One | ReadLevel::Session) {
+        if !self.is_quorum_eligible() && !matches!(level, ReadLevel::One | ReadLevel::Session) {
             let why = "its replica on this node has begun anew and is told what it lost: ask another node".to_owned();
             return Err(ReadError::Stopped { shard, why });
         }
@@ -109,7 +114,7 @@ impl LeaderlessReplica {
     }
 
     /// What a session has seen of this shard.
-    pub(super) fn seen_by(&self, session: Option<&SessionToken>) -> Result<VersionVector, ReadError> {
+    pub(super) fn session_writes(&self, session: Option<&SessionToken>) -> Result<VersionVector, ReadError> {
         let (shard, incarnation) = (self.shard_id(), self.config().incarnation);
         match session.and_then(|token| token.vectors.get(&shard)) {
             None => Ok(VersionVector::new()),
@@ -124,22 +129,22 @@ impl LeaderlessReplica {
         }
     }
 
-    pub(super) async fn read_here(&self, key: Bytes, level: ReadLevel) -> Result<Found, ReadError> {
-        let entry = self.look_up(key).await.map_err(|error| self.unreadable(error))?;
+    pub(super) async fn read_local(&self, key: Bytes, level: ReadLevel) -> Result<ReadResult, ReadError> {
+        let entry = self.get_entry(key).await.map_err(|error| self.read_error(error))?;
         // Looked at afterwards: it covers the entry, and perhaps more.
-        let seen = self.shown(&self.shard.seen(), entry.as_ref());
-        Ok(self.found(entry, level, seen))
+        let seen = self.session_vector(&self.shard.seen(), entry.as_ref());
+        Ok(self.result(entry, level, seen))
     }
 
-    pub(super) fn found(&self, entry: Option<Entry>, level: ReadLevel, seen: VersionVector) -> Found {
+    pub(super) fn result(&self, entry: Option<Entry>, level: ReadLevel, seen: VersionVector) -> ReadResult {
         let version = entry.as_ref().map(|entry| entry.version);
         let now_ms = self.shared.hlc.physical_ms();
         let entry = entry.filter(|entry| entry.value.is_some() && !entry.is_expired_at(now_ms));
-        Found { receipt: self.read_receipt(level, version.filter(|_| entry.is_some()), seen), entry }
+        ReadResult { receipt: self.read_receipt(level, version.filter(|_| entry.is_some()), seen), entry }
     }
 
     /// The entry as stored here, tombstones and expired ones included.
-    pub(super) async fn look_up(&self, key: Bytes) -> Result<Option<Entry>, StorageError> {
+    pub(super) async fn get_entry(&self, key: Bytes) -> Result<Option<Entry>, StorageError> {
         match self.shard.entry_cached(&key)? {
             ApLookup::Known(entry) => Ok(entry),
             ApLookup::WouldBlock => {
@@ -149,24 +154,24 @@ impl LeaderlessReplica {
         }
     }
 
-    pub(super) fn unreadable(&self, error: StorageError) -> ReadError {
-        unreadable(self.shard_id(), error)
+    pub(super) fn read_error(&self, error: StorageError) -> ReadError {
+        to_read_error(self.shard_id(), error)
     }
 
-    pub(super) async fn read_together(
+    pub(super) async fn read_from_replicas(
         &self,
         key: Bytes,
         level: ReadLevel,
-        enough: Enough,
+        requirement: ReadRequirement,
         seen: &VersionVector,
         deadline: Instant,
-    ) -> Result<Found, ReadError> {
+    ) -> Result<ReadResult, ReadError> {
         loop {
-            match self.read_once(&key, level, enough, seen, deadline).await {
-                Ok(found) => return Ok(found),
-                Err(Unread::Failed(error)) => return Err(error),
-                Err(Unread::Changing(epoch, error)) => {
-                    if !self.hear_of(epoch, deadline.saturating_duration_since(Instant::now())).await {
+            match self.read_once(&key, level, requirement, seen, deadline).await {
+                Ok(result) => return Ok(result),
+                Err(AttemptError::Failed(error)) => return Err(error),
+                Err(AttemptError::EpochChanged(epoch, error)) => {
+                    if !self.wait_for_epoch(epoch, deadline.saturating_duration_since(Instant::now())).await {
                         return Err(error);
                     }
                 }
@@ -178,78 +183,93 @@ impl LeaderlessReplica {
         &self,
         key: &Bytes,
         level: ReadLevel,
-        enough: Enough,
+        requirement: ReadRequirement,
         seen: &VersionVector,
         deadline: Instant,
-    ) -> Result<Found, Unread> {
-        let (began, sets) = (Instant::now(), Sets::of(&self.config(), self.id));
-        let mut heard = Heard { has_turned: self.has_turned(), newest: sets.epoch, sets, silent: Vec::new() };
+    ) -> Result<ReadResult, AttemptError> {
+        let (began, quorum) = (Instant::now(), JointQuorum::of(&self.config(), self.id));
+        let mut state =
+            ResponseState { is_joint: self.is_joint(), newest_epoch: quorum.epoch, quorum, failures: Vec::new() };
         let covers = self.shard.vector();
-        let entry = self.look_up(key.clone()).await.map_err(|error| Unread::Failed(self.unreadable(error)))?;
-        let shows = self.shown(&self.shard.seen(), entry.as_ref());
-        let mut newest = Newest::here(entry, VersionVector::clone(&covers), shows);
-        let has = newest.entry.as_ref().map(Entry::digest);
-        let asked = Ask { epoch: heard.sets.epoch, has, key: key.clone() }.encode();
-        let patience = deadline.saturating_duration_since(Instant::now());
-        let mut answers: FuturesUnordered<BoxFuture<'_, _>> = FuturesUnordered::new();
+        let entry = self.get_entry(key.clone()).await.map_err(|error| AttemptError::Failed(self.read_error(error)))?;
+        let shows = self.session_vector(&self.shard.seen(), entry.as_ref());
+        let mut resolver = ReadResolver::from_local(entry, VersionVector::clone(&covers), shows);
+        let known_digest = resolver.entry.as_ref().map(Entry::digest);
+        let request = ReadRequest { epoch: state.quorum.epoch, known_digest, key: key.clone() }.encode();
+        let rpc_timeout = deadline.saturating_duration_since(Instant::now());
+        let mut responses: FuturesUnordered<BoxFuture<'_, _>> = FuturesUnordered::new();
         for (replica, node) in self.others() {
-            let answer = self.send(MessageKind::Ask, Lane::Data, (replica, node), asked.clone(), patience);
-            answers.push(answer.map(move |answer| (replica, answer)).boxed());
+            let response = self.send(MessageKind::Read, Lane::Data, (replica, node), request.clone(), rpc_timeout);
+            responses.push(response.map(move |response| (replica, response)).boxed());
         }
-        let is_enough = |newest: &Newest, heard: &Heard| match enough {
-            Enough::Replicas(needed) => heard.sets.are_enough(&newest.heard_from(self.id), needed, heard.has_turned),
-            Enough::Coverage => newest.covers.covers(seen),
+        let is_enough = |resolver: &ReadResolver, state: &ResponseState| match requirement {
+            ReadRequirement::Replicas(needed) => {
+                state.quorum.is_quorum(&resolver.responders(self.id), needed, state.is_joint)
+            }
+            ReadRequirement::Coverage => resolver.covers.covers(seen),
         };
-        while !is_enough(&newest, &heard) {
-            let Ok(Some((replica, answer))) = timeout_at(deadline, answers.next()).await else {
-                let error = self.not_enough(level, &newest, &heard.silent.join("; "));
-                let is_changing = heard.newest > heard.sets.epoch;
-                return Err(if is_changing { Unread::Changing(heard.newest, error) } else { Unread::Failed(error) });
+        while !is_enough(&resolver, &state) {
+            let Ok(Some((replica, response))) = timeout_at(deadline, responses.next()).await else {
+                let error = self.quorum_error(level, &resolver, &state.failures.join("; "));
+                let is_changing = state.newest_epoch > state.quorum.epoch;
+                return Err(if is_changing {
+                    AttemptError::EpochChanged(state.newest_epoch, error)
+                } else {
+                    AttemptError::Failed(error)
+                });
             };
-            let answer = answer.map_err(|error| error.to_string());
-            match answer.and_then(|answer| Answer::decode(answer).map_err(|error| error.to_string())) {
-                Ok(answer) => self.hear(&mut heard, &mut newest, replica, answer, enough),
-                Err(why) => heard.silent.push(why),
+            let response = response.map_err(|error| error.to_string());
+            match response.and_then(|response| ReadResponse::decode(response).map_err(|error| error.to_string())) {
+                Ok(response) => self.count_response(&mut state, &mut resolver, replica, response, requirement),
+                Err(why) => state.failures.push(why),
             }
         }
-        drop(answers);
-        if let Enough::Replicas(needed) = enough
+        drop(responses);
+        if let ReadRequirement::Replicas(needed) = requirement
             && !planted!("bug-read-leaves-behind")
         {
-            let are_enough = |held: &BTreeSet<ReplicaId>| heard.sets.are_enough(held, needed, heard.has_turned);
-            let brought = self.bring_up(key, &mut newest, are_enough, deadline).await;
-            brought.map_err(|why| Unread::Failed(self.not_enough(level, &newest, &why)))?;
+            let are_enough = |held: &BTreeSet<ReplicaId>| state.quorum.is_quorum(held, needed, state.is_joint);
+            let repairs = self.read_repair(key, &mut resolver, are_enough, deadline).await;
+            repairs.map_err(|why| AttemptError::Failed(self.quorum_error(level, &resolver, &why)))?;
         }
-        let found = self.found(newest.entry, level, newest.shows);
+        let result = self.result(resolver.entry, level, resolver.shows);
         // Everybody has said what it has since this read began.
-        let is_whole = matches!(level, ReadLevel::All | ReadLevel::Bounded(_));
-        let staleness = is_whole.then(|| began.elapsed());
-        Ok(Found { receipt: Receipt { staleness, ..found.receipt }, ..found })
+        let asks_all = matches!(level, ReadLevel::All | ReadLevel::Bounded(_));
+        let staleness = asks_all.then(|| began.elapsed());
+        Ok(ReadResult { receipt: Receipt { staleness, ..result.receipt }, ..result })
     }
 
     /// Takes an answer in, if it counts: whoever is asked for what it covers counts always.
-    fn hear(&self, heard: &mut Heard, newest: &mut Newest, from: ReplicaId, answer: Answer, enough: Enough) {
-        let word = answer.word;
-        let counts =
-            word.epoch == heard.sets.epoch || matches!(enough, Enough::Coverage) || planted!("bug-epochs-mixed");
-        heard.newest = heard.newest.max(word.epoch);
+    fn count_response(
+        &self,
+        state: &mut ResponseState,
+        resolver: &mut ReadResolver,
+        from: ReplicaId,
+        response: ReadResponse,
+        requirement: ReadRequirement,
+    ) {
+        let header = response.header;
+        let counts = header.epoch == state.quorum.epoch
+            || matches!(requirement, ReadRequirement::Coverage)
+            || planted!("bug-epochs-mixed");
+        state.newest_epoch = state.newest_epoch.max(header.epoch);
         if counts {
-            heard.has_turned |= word.has_turned;
-            newest.hear(from, answer);
+            state.is_joint |= header.is_joint;
+            resolver.add_response(from, response);
         } else {
-            heard.silent.push(format!("replica {from} knows the replicas of epoch {}", word.epoch));
+            state.failures.push(format!("replica {from} knows the replicas of epoch {}", header.epoch));
         }
     }
 
-    fn not_enough(&self, level: ReadLevel, newest: &Newest, silent: &str) -> ReadError {
-        let replicas = Sets::of(&self.config(), self.id).len();
-        let silent = if silent.is_empty() { "no answer in time" } else { silent };
-        let why = format!("{} of {replicas} replicas answered: {silent}", newest.heard());
-        self.refused(level, why)
+    fn quorum_error(&self, level: ReadLevel, resolver: &ReadResolver, failures: &str) -> ReadError {
+        let replicas = JointQuorum::of(&self.config(), self.id).len();
+        let failures = if failures.is_empty() { "no answer in time" } else { failures };
+        let why = format!("{} of {replicas} replicas answered: {failures}", resolver.responder_count());
+        self.level_error(level, why)
     }
 
     /// Why a level cannot be had, in its words.
-    pub(super) fn refused(&self, level: ReadLevel, why: String) -> ReadError {
+    pub(super) fn level_error(&self, level: ReadLevel, why: String) -> ReadError {
         let shard = self.shard_id();
         match level {
             ReadLevel::Bounded(bound) => ReadError::TooStale { shard, bound, why, leader: None },
@@ -264,35 +284,35 @@ impl LeaderlessReplica {
     }
 
     /// Gives the newest entry to those who answered and are behind, until enough hold it.
-    async fn bring_up(
+    async fn read_repair(
         &self,
         key: &Bytes,
-        newest: &mut Newest,
+        resolver: &mut ReadResolver,
         are_enough: impl Fn(&BTreeSet<ReplicaId>) -> bool,
         deadline: Instant,
     ) -> Result<(), String> {
-        let is_held = |newest: &Newest| are_enough(&newest.held_by(self.id));
-        let Some(entry) = newest.entry.clone().filter(|_| !is_held(newest)) else { return Ok(()) };
-        let merge = ApRecord { writes: vec![ApWrite { key: key.clone(), entry }], ..ApRecord::default() };
-        let bytes = merge.encode();
-        let patience = deadline.saturating_duration_since(Instant::now());
-        let mut brought: FuturesUnordered<BoxFuture<'_, Result<Option<ReplicaId>, String>>> = FuturesUnordered::new();
-        if !newest.is_here {
-            let kept = self.keep(merge, bytes.clone());
-            brought.push(async move { kept.await.map(|_| None).map_err(|error| error.to_string()) }.boxed());
+        let is_held = |resolver: &ReadResolver| are_enough(&resolver.held_by(self.id));
+        let Some(entry) = resolver.entry.clone().filter(|_| !is_held(resolver)) else { return Ok(()) };
+        let record = ApRecord { writes: vec![ApWrite { key: key.clone(), entry }], ..ApRecord::default() };
+        let bytes = record.encode();
+        let rpc_timeout = deadline.saturating_duration_since(Instant::now());
+        let mut repairs: FuturesUnordered<BoxFuture<'_, Result<Option<ReplicaId>, String>>> = FuturesUnordered::new();
+        if !resolver.is_held_locally {
+            let kept = self.persist_record(record, bytes.clone());
+            repairs.push(async move { kept.await.map(|_| None).map_err(|error| error.to_string()) }.boxed());
         }
         for (replica, node) in self.others() {
-            if newest.behind.contains(&replica) {
-                let stored = self.send(MessageKind::Store, Lane::Data, (replica, node), bytes.clone(), patience);
+            if resolver.stale.contains(&replica) {
+                let stored = self.send(MessageKind::Replicate, Lane::Data, (replica, node), bytes.clone(), rpc_timeout);
                 let stored = stored.map(move |stored| stored.map(|_| Some(replica)).map_err(|error| error.to_string()));
-                brought.push(stored.boxed());
+                repairs.push(stored.boxed());
             }
         }
         let mut why = "no answer in time".to_owned();
-        while !is_held(newest) {
-            match timeout_at(deadline, brought.next()).await {
-                Ok(Some(Ok(Some(replica)))) => newest.holders.push(replica),
-                Ok(Some(Ok(None))) => newest.is_here = true,
+        while !is_held(resolver) {
+            match timeout_at(deadline, repairs.next()).await {
+                Ok(Some(Ok(Some(replica)))) => resolver.holders.push(replica),
+                Ok(Some(Ok(None))) => resolver.is_held_locally = true,
                 Ok(Some(Err(failed))) => why = failed,
                 Ok(None) | Err(_) => return Err(format!("who is behind could not be brought up to date: {why}")),
             }
@@ -301,6 +321,6 @@ impl LeaderlessReplica {
     }
 }
 
-pub(super) fn not_offered(level: ReadLevel) -> ReadError {
+pub(super) fn unsupported_level(level: ReadLevel) -> ReadError {
     Refused::LevelNotOffered { level, mode: Mode::Ap, offered: Mode::Ap.levels() }.into()
 }

@@ -14,11 +14,11 @@
 //! **Deliberately absent.** One moment for all rows of such a scan: each stretch is as new as when it was asked for.
 
 use super::{
-    message::Seen,
-    read::{Enough, not_offered},
-    replica::LeaderlessReplica,
-    sets::Sets,
-    stretch::{AskStretch, Stretched},
+    message::RangeDigest,
+    read::{ReadRequirement, unsupported_level},
+    replica::ApReplica,
+    sets::JointQuorum,
+    stretch::{ScanDigestRequest, ScanDigestResponse},
 };
 use crate::{
     hello::majority,
@@ -47,25 +47,25 @@ use std::{
 use tokio::time::{Instant, timeout_at};
 
 /// Rows that are agreed on at once.
-const STRETCH_ROWS: usize = 512;
+const PAGE_ROWS: usize = 512;
 
 /// Keys that differ and are read at once.
-const READS_MAX: usize = 32;
+const CONCURRENT_READS_MAX: usize = 32;
 
 /// What a scan of several replicas goes by.
 #[derive(Clone, Copy, Debug)]
-struct Terms {
+struct ScanOptions {
     level: ReadLevel,
     /// How many of that many replicas must agree.
     needed: fn(usize) -> usize,
     /// For each stretch.
-    patience: Duration,
+    page_timeout: Duration,
     reverse: bool,
     keys_only: bool,
 }
 
 /// Rows on which enough replicas agree.
-struct Agreed {
+struct ConfirmedPage {
     /// All of them that are in here.
     range: PlacementRange,
     rows: Vec<Row>,
@@ -74,61 +74,62 @@ struct Agreed {
 }
 
 /// Why a stretch was not agreed on.
-enum Disagreed {
+enum PageError {
     /// It may be, once the map of that epoch is here.
-    Changing(u64, ReadError),
+    EpochChanged(u64, ReadError),
     Failed(ReadError),
 }
 
-impl LeaderlessReplica {
-    pub(super) async fn scan_here(
+impl ApReplica {
+    pub(super) async fn scan_range(
         &self,
         range: ScanRange,
         level: ReadLevel,
         context: RequestContext,
     ) -> Result<Box<dyn Rows>, ReadError> {
-        self.may_read(level, &context)?;
+        self.check_may_read(level, &context)?;
         let needed: fn(usize) -> usize = match level {
-            ReadLevel::One => return self.scan_alone(range, level).await,
+            ReadLevel::One => return self.scan_local(range, level).await,
             ReadLevel::Session => {
-                let (seen, covers) = (self.seen_by(context.session.as_ref())?, self.shard.vector());
+                let (seen, covers) = (self.session_writes(context.session.as_ref())?, self.shard.vector());
                 if covers.covers(&seen) {
-                    return self.scan_alone(range, level).await;
+                    return self.scan_local(range, level).await;
                 }
                 let why = format!("this replica covers {covers}, the session has seen {seen}: ask another one");
                 return Err(ReadError::SessionNotCovered { shard: self.shard_id(), why });
             }
             ReadLevel::Quorum => majority,
             ReadLevel::All | ReadLevel::Bounded(_) => |replicas| replicas,
-            ReadLevel::Linearizable | ReadLevel::Local => return Err(not_offered(level)),
+            ReadLevel::Linearizable | ReadLevel::Local => return Err(unsupported_level(level)),
         };
         // What is confirmed by everybody within the bound is no older than that.
-        let patience = if let ReadLevel::Bounded(bound) = level { bound.min(context.timeout) } else { context.timeout };
+        let page_timeout =
+            if let ReadLevel::Bounded(bound) = level { bound.min(context.timeout) } else { context.timeout };
         let ScanRange { start, end, reverse, keys_only } = range;
-        let terms = Terms { level, needed, patience, reverse, keys_only };
+        let options = ScanOptions { level, needed, page_timeout, reverse, keys_only };
         let rest = self.shard.spec().range.intersection(&PlacementRange { start, end });
-        let me = self.me.upgrade().ok_or_else(|| self.refused(level, "the node is stopping".to_owned()))?;
-        Ok(Box::new(RowsTogether::begin(me, terms, rest).await?))
+        let me = self.me.upgrade().ok_or_else(|| self.level_error(level, "the node is stopping".to_owned()))?;
+        Ok(Box::new(QuorumRows::begin(me, options, rest).await?))
     }
 
-    async fn scan_alone(&self, range: ScanRange, level: ReadLevel) -> Result<Box<dyn Rows>, ReadError> {
+    async fn scan_local(&self, range: ScanRange, level: ReadLevel) -> Result<Box<dyn Rows>, ReadError> {
         let (rows, now_ms) = (self.shard.clone(), self.shared.hlc.physical_ms());
         let scan = self.shared.env.blocking.run(move || rows.scan(range, now_ms)).await;
-        let mut scan = scan.map_err(|error| self.unreadable(error))?;
+        let mut scan = scan.map_err(|error| self.read_error(error))?;
         let receipt = self.read_receipt(level, None, VersionVector::clone(scan.vector()));
-        let portions = Box::new(move |bytes_max, rows_max| scan.next(bytes_max, rows_max));
-        Ok(Box::new(ShardRows::new(portions, self.shard_id(), self.shared.env.blocking.clone(), receipt)))
+        let pages = Box::new(move |bytes_max, rows_max| scan.next(bytes_max, rows_max));
+        Ok(Box::new(ShardRows::new(pages, self.shard_id(), self.shared.env.blocking.clone(), receipt)))
     }
 
     /// The next rows of a range, as enough replicas have them.
-    async fn agree(&self, terms: &Terms, rest: &PlacementRange) -> Result<Agreed, ReadError> {
-        let deadline = Instant::now() + terms.patience;
+    async fn confirm_page(&self, options: &ScanOptions, rest: &PlacementRange) -> Result<ConfirmedPage, ReadError> {
+        let deadline = Instant::now() + options.page_timeout;
         loop {
-            match self.agree_once(terms, rest, deadline).await {
-                Ok(agreed) => return Ok(agreed),
-                Err(Disagreed::Failed(error)) => return Err(error),
-                Err(Disagreed::Changing(epoch, error)) => {
-                    if !self.hear_of(epoch, deadline.saturating_duration_since(Instant::now())).await {
+            match self.try_confirm_page(options, rest, deadline).await {
+                Ok(page) => return Ok(page),
+                Err(PageError::Failed(error)) => return Err(error),
+                Err(PageError::EpochChanged(epoch, error)) => {
+                    if !self.wait_for_epoch(epoch, deadline.saturating_duration_since(Instant::now())).await {
                         return Err(error);
                     }
                 }
@@ -136,78 +137,96 @@ impl LeaderlessReplica {
         }
     }
 
-    async fn agree_once(&self, terms: &Terms, rest: &PlacementRange, deadline: Instant) -> Result<Agreed, Disagreed> {
-        let (shard, asked, reverse) = (self.shard.clone(), rest.clone(), terms.reverse);
-        let own = self.shared.env.blocking.run(move || shard.scan_page(&asked, reverse, STRETCH_ROWS)).await;
-        let own = own.map_err(|error| Disagreed::Failed(self.unreadable(error)))?;
+    async fn try_confirm_page(
+        &self,
+        options: &ScanOptions,
+        rest: &PlacementRange,
+        deadline: Instant,
+    ) -> Result<ConfirmedPage, PageError> {
+        let (shard, request, reverse) = (self.shard.clone(), rest.clone(), options.reverse);
+        let own = self.shared.env.blocking.run(move || shard.scan_page(&request, reverse, PAGE_ROWS)).await;
+        let own = own.map_err(|error| PageError::Failed(self.read_error(error)))?;
         let mut shows = VersionVector::clone(&self.shard.seen());
-        let compared = self.compare_stretch(terms, &own, deadline).await?;
-        let read = stream::iter(compared.differing.into_iter().map(|key| async move {
-            let enough = Enough::Replicas(terms.needed);
-            let found = self.read_together(key.clone(), terms.level, enough, &VersionVector::new(), deadline).await?;
+        let diff = self.compare_page(options, &own, deadline).await?;
+        let read = stream::iter(diff.differing.into_iter().map(|key| async move {
+            let requirement = ReadRequirement::Replicas(options.needed);
+            let found = self
+                .read_from_replicas(key.clone(), options.level, requirement, &VersionVector::new(), deadline)
+                .await?;
             Ok::<_, ReadError>((key, found))
         }));
-        let mut read = read.buffered(READS_MAX);
+        let mut read = read.buffered(CONCURRENT_READS_MAX);
         let mut entries: BTreeMap<Bytes, Option<Entry>> =
             own.rows.into_iter().map(|(key, entry)| (key, Some(entry))).collect();
         while let Some(found) = read.next().await {
-            let (key, found) = found.map_err(Disagreed::Failed)?;
+            let (key, found) = found.map_err(PageError::Failed)?;
             shows.join(&found.receipt.seen);
             entries.insert(key, found.entry);
         }
-        let (range, now_ms) = (compared.range, self.shared.hlc.physical_ms());
+        let (range, now_ms) = (diff.range, self.shared.hlc.physical_ms());
         let within = entries.into_iter().filter(|(key, _)| range.contains(key));
-        let living = within.filter_map(|(key, entry)| Some(Row { key, entry: entry? }));
-        let rows = living.filter(|row| !row.entry.is_deleted() && !row.entry.is_expired_at(now_ms)).collect();
-        Ok(Agreed { range, rows, shows })
+        let present = within.filter_map(|(key, entry)| Some(Row { key, entry: entry? }));
+        let rows = present.filter(|row| !row.entry.is_deleted() && !row.entry.is_expired_at(now_ms)).collect();
+        Ok(ConfirmedPage { range, rows, shows })
     }
 
     /// Asks the others whether they have the same, until enough have said.
-    async fn compare_stretch(&self, terms: &Terms, own: &ScanPage, deadline: Instant) -> Result<Compared, Disagreed> {
-        let sets = Sets::of(&self.config(), self.id);
-        let seen = Seen { range: own.range.clone(), rows: own.rows.len() as u32, digest: own.digest };
-        let asked = AskStretch { epoch: sets.epoch, reverse: terms.reverse, seen }.encode();
-        let patience = deadline.saturating_duration_since(Instant::now());
-        let mut answers: FuturesUnordered<BoxFuture<'_, _>> = FuturesUnordered::new();
+    async fn compare_page(
+        &self,
+        options: &ScanOptions,
+        own: &ScanPage,
+        deadline: Instant,
+    ) -> Result<PageDiff, PageError> {
+        let quorum = JointQuorum::of(&self.config(), self.id);
+        let seen = RangeDigest { range: own.range.clone(), rows: own.rows.len() as u32, digest: own.digest };
+        let request = ScanDigestRequest { epoch: quorum.epoch, reverse: options.reverse, range_digest: seen }.encode();
+        let page_timeout = deadline.saturating_duration_since(Instant::now());
+        let mut responses: FuturesUnordered<BoxFuture<'_, _>> = FuturesUnordered::new();
         for (replica, node) in self.others() {
-            let answer = self.send(MessageKind::Stretch, Lane::Data, (replica, node), asked.clone(), patience);
-            answers.push(answer.map(move |answer| (replica, answer)).boxed());
+            let response =
+                self.send(MessageKind::ScanDigest, Lane::Data, (replica, node), request.clone(), page_timeout);
+            responses.push(response.map(move |response| (replica, response)).boxed());
         }
-        let mut has_turned = self.has_turned();
-        let (mut alike, mut heard) = (BTreeSet::from([self.id]), BTreeSet::from([self.id]));
-        let mut compared = Compared { range: own.range.clone(), differing: BTreeSet::new() };
-        let (mut newest, mut silent) = (sets.epoch, Vec::new());
+        let mut is_joint = self.is_joint();
+        let (mut matching, mut responders) = (BTreeSet::from([self.id]), BTreeSet::from([self.id]));
+        let mut diff = PageDiff { range: own.range.clone(), differing: BTreeSet::new() };
+        let (mut newest, mut failures) = (quorum.epoch, Vec::new());
         loop {
-            let are_enough = |these: &BTreeSet<ReplicaId>| sets.are_enough(these, terms.needed, has_turned);
-            if are_enough(&alike) {
-                return Ok(Compared { range: own.range.clone(), differing: BTreeSet::new() });
+            let are_enough = |these: &BTreeSet<ReplicaId>| quorum.is_quorum(these, options.needed, is_joint);
+            if are_enough(&matching) {
+                return Ok(PageDiff { range: own.range.clone(), differing: BTreeSet::new() });
             }
-            if are_enough(&heard) {
-                return Ok(compared);
+            if are_enough(&responders) {
+                return Ok(diff);
             }
-            let Ok(Some((replica, answer))) = timeout_at(deadline, answers.next()).await else {
-                let silent = if silent.is_empty() { "no answer in time".to_owned() } else { silent.join("; ") };
-                let why = format!("{} of {} replicas answered: {silent}", heard.len(), sets.len());
-                let error = self.refused(terms.level, why);
-                let is_changing = newest > sets.epoch;
-                return Err(if is_changing { Disagreed::Changing(newest, error) } else { Disagreed::Failed(error) });
+            let Ok(Some((replica, response))) = timeout_at(deadline, responses.next()).await else {
+                let failures = if failures.is_empty() { "no answer in time".to_owned() } else { failures.join("; ") };
+                let why = format!("{} of {} replicas answered: {failures}", responders.len(), quorum.len());
+                let error = self.level_error(options.level, why);
+                let is_changing = newest > quorum.epoch;
+                return Err(if is_changing {
+                    PageError::EpochChanged(newest, error)
+                } else {
+                    PageError::Failed(error)
+                });
             };
-            let answer = answer.map_err(|error| error.to_string());
-            let told = answer.and_then(|answer| Stretched::decode(answer).map_err(|error| error.to_string()));
-            match told {
-                Ok(Stretched { word, .. }) if word.epoch != sets.epoch => {
-                    newest = newest.max(word.epoch);
-                    silent.push(format!("replica {replica} knows the replicas of epoch {}", word.epoch));
+            let response = response.map_err(|error| error.to_string());
+            let decoded =
+                response.and_then(|response| ScanDigestResponse::decode(response).map_err(|error| error.to_string()));
+            match decoded {
+                Ok(ScanDigestResponse { header, .. }) if header.epoch != quorum.epoch => {
+                    newest = newest.max(header.epoch);
+                    failures.push(format!("replica {replica} knows the replicas of epoch {}", header.epoch));
                 }
-                Ok(Stretched { word, differs }) => {
-                    has_turned |= word.has_turned;
-                    heard.insert(replica);
+                Ok(ScanDigestResponse { header, differs }) => {
+                    is_joint |= header.is_joint;
+                    responders.insert(replica);
                     match differs {
-                        None => drop(alike.insert(replica)),
-                        Some((range, versions)) => compared.add(own, range, versions),
+                        None => drop(matching.insert(replica)),
+                        Some((range, versions)) => diff.add(own, range, versions),
                     }
                 }
-                Err(why) => silent.push(why),
+                Err(why) => failures.push(why),
             }
         }
     }
@@ -215,14 +234,14 @@ impl LeaderlessReplica {
 
 /// How the rows of others differ from the own.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Compared {
+struct PageDiff {
     /// As far as everybody who differs has said everything.
     range: PlacementRange,
     /// Keys under which somebody has something else, or nothing.
     differing: BTreeSet<Bytes>,
 }
 
-impl Compared {
+impl PageDiff {
     /// Another replica has these rows in that range.
     fn add(&mut self, own: &ScanPage, range: PlacementRange, versions: Vec<(Bytes, EntryDigest)>) {
         self.range = self.range.intersection(&range);
@@ -238,68 +257,68 @@ impl Compared {
 }
 
 /// Rows on which enough replicas agree, a stretch at a time.
-struct RowsTogether {
-    replica: Arc<LeaderlessReplica>,
-    terms: Terms,
+struct QuorumRows {
+    replica: Arc<ApReplica>,
+    options: ScanOptions,
     receipt: Receipt,
     /// What was not looked at yet; `None` = nothing is left.
     rest: Option<PlacementRange>,
-    ahead: VecDeque<Row>,
+    buffered: VecDeque<Row>,
 }
 
-impl RowsTogether {
+impl QuorumRows {
     /// Agrees on the first stretch: who cannot have the level is told so before any row.
-    async fn begin(replica: Arc<LeaderlessReplica>, terms: Terms, rest: PlacementRange) -> Result<Self, ReadError> {
-        let agreed = replica.agree(&terms, &rest).await?;
-        let staleness = if let ReadLevel::Bounded(bound) = terms.level { Some(bound) } else { None };
-        let receipt = Receipt { staleness, ..replica.read_receipt(terms.level, None, agreed.shows.clone()) };
-        let mut rows = RowsTogether { replica, terms, receipt, rest: Some(rest), ahead: VecDeque::new() };
-        rows.take(agreed);
+    async fn begin(replica: Arc<ApReplica>, options: ScanOptions, rest: PlacementRange) -> Result<Self, ReadError> {
+        let page = replica.confirm_page(&options, &rest).await?;
+        let staleness = if let ReadLevel::Bounded(bound) = options.level { Some(bound) } else { None };
+        let receipt = Receipt { staleness, ..replica.read_receipt(options.level, None, page.shows.clone()) };
+        let mut rows = QuorumRows { replica, options, receipt, rest: Some(rest), buffered: VecDeque::new() };
+        rows.push_page(page);
         Ok(rows)
     }
 
-    fn take(&mut self, agreed: Agreed) {
+    fn push_page(&mut self, page: ConfirmedPage) {
         let Some(rest) = self.rest.take() else { return };
-        let PlacementRange { start, end } = agreed.range;
-        self.rest = match self.terms.reverse {
+        let PlacementRange { start, end } = page.range;
+        self.rest = match self.options.reverse {
             false if end == rest.end => None,
             false => end.map(|end| PlacementRange { start: end, ..rest }),
             true if start == rest.start => None,
             true => Some(PlacementRange { end: Some(start), ..rest }),
         };
-        let mut rows = agreed.rows;
-        if self.terms.reverse {
+        let mut rows = page.rows;
+        if self.options.reverse {
             rows.reverse();
         }
-        if self.terms.keys_only {
+        if self.options.keys_only {
             for row in &mut rows {
                 (row.entry.value, row.entry.rule) = (Some(Bytes::new()), MergeRule::Lww);
             }
         }
-        self.ahead.extend(rows);
+        self.buffered.extend(rows);
     }
 }
 
-impl Rows for RowsTogether {
+impl Rows for QuorumRows {
     fn receipt(&self) -> &Receipt {
         &self.receipt
     }
 
     fn next(&mut self, bytes_max: usize, rows_max: usize) -> BoxFuture<'_, Result<Vec<Row>, ReadError>> {
         Box::pin(async move {
-            while self.ahead.is_empty()
+            while self.buffered.is_empty()
                 && let Some(rest) = self.rest.clone()
             {
-                let agreed = self.replica.agree(&self.terms, &rest).await?;
-                self.take(agreed);
+                let page = self.replica.confirm_page(&self.options, &rest).await?;
+                self.push_page(page);
             }
             let (mut rows, mut bytes) = (Vec::new(), 0);
-            while let Some(row) = self.ahead.front() {
+            while let Some(row) = self.buffered.front() {
                 bytes += row.bytes();
                 if !rows.is_empty() && (rows.len() >= rows_max || bytes > bytes_max) {
                     break;
                 }
-                rows.extend(self.ahead.pop_front());
+                rows.extend(self.buffered.pop_front());
             }
             Ok(rows)
         })

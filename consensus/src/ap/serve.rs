@@ -1,15 +1,15 @@
 //! What the router sees of a leaderless replica.
 
-use super::{barrier, changelog, replica::LeaderlessReplica};
+use super::{barrier, changelog, replica::ApReplica};
 use crate::feed::{Subscription, check_majority};
-use crate::replicator::{Found, FoundMany, ReplicaStatus, Replicator, RequestContext, Rows, Written};
+use crate::replicator::{MultiGetResult, ReadResult, ReplicaStatus, Replicator, RequestContext, Rows, WriteResult};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{Mode, ReadError, ReadLevel, Receipt, WriteError};
 use kvorum_storage::{WriteCommand, shard::ScanRange};
 use tracing::Instrument as _;
 
-impl LeaderlessReplica {
+impl ApReplica {
     /// Ids and words, never keys or values.
     fn span(&self, operation: &'static str, context: &RequestContext) -> tracing::Span {
         let (shard, replica) = (self.shard_id(), self.id());
@@ -17,22 +17,27 @@ impl LeaderlessReplica {
     }
 }
 
-impl Replicator for LeaderlessReplica {
+impl Replicator for ApReplica {
     fn write_many(
         &self,
         commands: Vec<WriteCommand>,
         context: RequestContext,
-    ) -> BoxFuture<'_, Vec<Result<Written, WriteError>>> {
+    ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>> {
         let span = self.span("write", &context);
         Box::pin(self.coordinate(commands, context).instrument(span))
     }
 
-    fn get(&self, key: Bytes, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, Result<Found, ReadError>> {
+    fn get(
+        &self,
+        key: Bytes,
+        level: ReadLevel,
+        context: RequestContext,
+    ) -> BoxFuture<'_, Result<ReadResult, ReadError>> {
         let span = self.span(level.as_str(), &context);
         Box::pin(self.read(key, level, context).instrument(span))
     }
 
-    fn get_many(&self, keys: Vec<Bytes>, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, FoundMany> {
+    fn get_many(&self, keys: Vec<Bytes>, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, MultiGetResult> {
         let span = self.span(level.as_str(), &context);
         Box::pin(self.read_many(keys, level, context).instrument(span))
     }
@@ -44,7 +49,7 @@ impl Replicator for LeaderlessReplica {
         context: RequestContext,
     ) -> BoxFuture<'_, Result<Box<dyn Rows>, ReadError>> {
         let span = self.span("scan", &context);
-        Box::pin(self.scan_here(range, level, context).instrument(span))
+        Box::pin(self.scan_range(range, level, context).instrument(span))
     }
 
     fn read_barrier(&self, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, Result<Receipt, ReadError>> {
@@ -53,14 +58,14 @@ impl Replicator for LeaderlessReplica {
 
     fn subscribe(&self) -> BoxFuture<'_, Result<Subscription, ReadError>> {
         Box::pin(async {
-            self.may_read(ReadLevel::One, &RequestContext::default())?;
-            changelog::configure(self).await.map_err(|error| self.unreadable(error))?;
+            self.check_may_read(ReadLevel::One, &RequestContext::default())?;
+            changelog::configure(self).await.map_err(|error| self.read_error(error))?;
             Subscription::open(self.shard.clone(), self.shared.clone(), self.shard_id(), Mode::Ap).await
         })
     }
 
     fn check_feed(&self) -> Result<(), ReadError> {
-        self.may_read(ReadLevel::One, &RequestContext::default())?;
+        self.check_may_read(ReadLevel::One, &RequestContext::default())?;
         if let Some(why) = self.shared.health.causes().poisoned {
             return Err(ReadError::Stopped { shard: self.shard_id(), why });
         }

@@ -14,41 +14,43 @@
 //! **Invariant.** Any two sets that are enough for a quorum, in one epoch or in two that follow each other, share a
 //! replica, or one of them knows that it must ask again.
 
-use crate::{config::ShardConfig, metadata::Standing};
+use crate::{config::ShardConfig, metadata::ReplicaState};
 use kvorum_api::{ReplicaId, WriteAck};
 use std::{borrow::Cow, collections::BTreeSet};
 
 /// The replicas of a shard, as one epoch has them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Sets {
+pub(super) struct JointQuorum {
     pub(super) epoch: u64,
     before: BTreeSet<ReplicaId>,
     after: BTreeSet<ReplicaId>,
     /// Those in the zone of who asks, itself among them.
-    near: BTreeSet<ReplicaId>,
+    same_zone: BTreeSet<ReplicaId>,
 }
 
-impl Sets {
+impl JointQuorum {
     /// As the map has them, and as replica `me` sees them.
     pub(super) fn of(config: &ShardConfig, me: ReplicaId) -> Self {
-        let without = |standing: Standing| {
-            let rows = config.replicas.iter().filter(move |row| row.standing != standing);
+        let without = |excluded: ReplicaState| {
+            let rows = config.replicas.iter().filter(move |row| row.state != excluded);
             rows.map(|row| row.replica).collect()
         };
-        let (before, after) = (without(Standing::Joining), without(Standing::Leaving));
-        let zones = &config.merging.zones;
-        let near = config.replicas.iter().map(|row| row.replica);
-        let near = near.filter(|replica| zones.get(replica) == zones.get(&me)).collect();
-        Sets { epoch: config.settings.epoch, before, after, near }
+        let (before, after) = (without(ReplicaState::Joining), without(ReplicaState::Leaving));
+        let zones = &config.ap.zones;
+        let same_zone = config.replicas.iter().map(|row| row.replica);
+        let same_zone = same_zone.filter(|replica| zones.get(replica) == zones.get(&me)).collect();
+        JointQuorum { epoch: config.settings.epoch, before, after, same_zone }
     }
 
     /// Those whom an acknowledgement is about.
-    pub(super) fn asked_for(&self, ack: WriteAck) -> Cow<'_, Self> {
-        let near = |set: &BTreeSet<ReplicaId>| set.intersection(&self.near).copied().collect();
+    pub(super) fn for_ack(&self, ack: WriteAck) -> Cow<'_, Self> {
+        let same_zone = |set: &BTreeSet<ReplicaId>| set.intersection(&self.same_zone).copied().collect();
         match ack {
-            WriteAck::LocalQuorum => {
-                Cow::Owned(Sets { before: near(&self.before), after: near(&self.after), ..self.clone() })
-            }
+            WriteAck::LocalQuorum => Cow::Owned(JointQuorum {
+                before: same_zone(&self.before),
+                after: same_zone(&self.after),
+                ..self.clone()
+            }),
             WriteAck::One | WriteAck::Quorum | WriteAck::All => Cow::Borrowed(self),
         }
     }
@@ -59,8 +61,8 @@ impl Sets {
     }
 
     /// How many of these are replicas of the shard, without who is still to come.
-    pub(super) fn count(&self, these: &BTreeSet<ReplicaId>) -> usize {
-        self.before.intersection(these).count()
+    pub(super) fn count(&self, replica_ids: &BTreeSet<ReplicaId>) -> usize {
+        self.before.intersection(replica_ids).count()
     }
 
     /// Everybody, be it one that comes or one that goes.
@@ -69,21 +71,21 @@ impl Sets {
     }
 
     /// Whether a majority of those before are among these.
-    pub(super) fn is_majority_before(&self, these: &BTreeSet<ReplicaId>) -> bool {
-        self.count(these) > self.before.len() / 2
+    pub(super) fn is_old_majority(&self, replica_ids: &BTreeSet<ReplicaId>) -> bool {
+        self.count(replica_ids) > self.before.len() / 2
     }
 
     /// Whether these are enough, when so many of that many replicas are needed.
-    pub(super) fn are_enough(
+    pub(super) fn is_quorum(
         &self,
-        these: &BTreeSet<ReplicaId>,
+        replica_ids: &BTreeSet<ReplicaId>,
         needs: impl Fn(usize) -> usize,
-        has_turned: bool,
+        is_joint: bool,
     ) -> bool {
         // A zone from which the last replica goes has none afterwards.
-        let are_enough =
-            |set: &BTreeSet<ReplicaId>| set.is_empty() || set.intersection(these).count() >= needs(set.len());
-        are_enough(&self.before) && (!has_turned || are_enough(&self.after))
+        let is_quorum =
+            |set: &BTreeSet<ReplicaId>| set.is_empty() || set.intersection(replica_ids).count() >= needs(set.len());
+        is_quorum(&self.before) && (!is_joint || is_quorum(&self.after))
     }
 }
 
@@ -94,15 +96,15 @@ pub(super) mod tests {
     use proptest::prelude::*;
 
     /// The sets of an epoch: who is there before, and who afterwards.
-    pub(in crate::ap) fn sets(epoch: u64, before: &[u64], after: &[u64]) -> Sets {
+    pub(in crate::ap) fn quorum_of(epoch: u64, before: &[u64], after: &[u64]) -> JointQuorum {
         let set = |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect::<BTreeSet<_>>();
         let (before, after) = (set(before), set(after));
-        Sets { epoch, near: &before | &after, before, after }
+        JointQuorum { epoch, same_zone: &before | &after, before, after }
     }
 
     /// The same, seen from a zone in which only these are.
-    pub(in crate::ap) fn seen_from(sets: Sets, near: &[u64]) -> Sets {
-        Sets { near: near.iter().copied().map(ReplicaId).collect(), ..sets }
+    pub(in crate::ap) fn in_zone(quorum: JointQuorum, same_zone: &[u64]) -> JointQuorum {
+        JointQuorum { same_zone: same_zone.iter().copied().map(ReplicaId).collect(), ..quorum }
     }
 
     fn some_of(count: u64) -> impl Strategy<Value = BTreeSet<ReplicaId>> {
@@ -112,7 +114,7 @@ pub(super) mod tests {
     proptest! {
         /// A move, a replica more and one less: what was enough before the change, while it lasts and after it.
         #[test]
-        fn what_is_enough_is_seen_by_whoever_asks_enough(
+        fn quorums_intersect_across_membership_changes(
             count in 1u64..6,
             kind in 0usize..3,
             (one, other) in (some_of(7), some_of(7)),
@@ -123,8 +125,8 @@ pub(super) mod tests {
                 1 => (&all[..count as usize], &all[..]),
                 _ => (&all[..], &all[1..]),
             };
-            let (old, moving, new) = (sets(1, before, before), sets(2, before, after), sets(3, after, after));
-            let is_enough = |sets: &Sets, who, has_turned| sets.are_enough(who, majority, has_turned);
+            let (old, moving, new) = (quorum_of(1, before, before), quorum_of(2, before, after), quorum_of(3, after, after));
+            let is_enough = |quorum: &JointQuorum, responders, is_joint| quorum.is_quorum(responders, majority, is_joint);
             let is_shared = !one.is_disjoint(&other);
             // Nobody has turned: the newcomer is not needed, and the old ones are.
             prop_assert!(!(is_enough(&old, &one, false) && is_enough(&moving, &other, false)) || is_shared);
@@ -134,21 +136,21 @@ pub(super) mod tests {
             // Who only goes need not be turned away from.
             prop_assert!(kind < 2 || !(is_enough(&moving, &one, false) && is_enough(&new, &other, false)) || is_shared);
             // A majority that has turned is met by whoever asks those before.
-            if moving.is_majority_before(&one) && is_enough(&moving, &other, false) {
+            if moving.is_old_majority(&one) && is_enough(&moving, &other, false) {
                 prop_assert!(is_shared);
             }
         }
     }
 
     #[test]
-    fn a_newcomer_is_not_needed_until_it_is_ready() {
-        let moving = sets(2, &[1, 2, 3], &[2, 3, 4]);
-        let these = |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect::<BTreeSet<_>>();
-        assert!(moving.are_enough(&these(&[1, 2]), majority, false));
-        assert!(!moving.are_enough(&these(&[1, 2]), majority, true));
-        assert!(moving.are_enough(&these(&[1, 2, 4]), majority, true));
-        assert!(!moving.are_enough(&these(&[2, 4]), majority, true));
-        assert!(!moving.are_enough(&these(&[1, 2, 3]), |replicas| replicas, true));
+    fn joining_replica_is_not_required_until_joint_state() {
+        let moving = quorum_of(2, &[1, 2, 3], &[2, 3, 4]);
+        let replica_ids = |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect::<BTreeSet<_>>();
+        assert!(moving.is_quorum(&replica_ids(&[1, 2]), majority, false));
+        assert!(!moving.is_quorum(&replica_ids(&[1, 2]), majority, true));
+        assert!(moving.is_quorum(&replica_ids(&[1, 2, 4]), majority, true));
+        assert!(!moving.is_quorum(&replica_ids(&[2, 4]), majority, true));
+        assert!(!moving.is_quorum(&replica_ids(&[1, 2, 3]), |replicas| replicas, true));
         assert_eq!((moving.len(), moving.all().count()), (3, 4));
     }
 }

@@ -6,15 +6,15 @@ use std::collections::BTreeSet;
 
 /// Which records of a log are settled with one other replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Settled {
+pub(super) struct AckWatermark {
     up_to: u64,
     beyond: BTreeSet<u64>,
 }
 
-impl Settled {
+impl AckWatermark {
     /// Everything up to this record is settled.
     pub(super) fn from(up_to: u64) -> Self {
-        Settled { up_to, beyond: BTreeSet::new() }
+        AckWatermark { up_to, beyond: BTreeSet::new() }
     }
 
     /// The last record before the first that is not settled.
@@ -23,7 +23,7 @@ impl Settled {
     }
 
     /// This one is, too. True if the number has grown.
-    pub(super) fn settle(&mut self, index: u64) -> bool {
+    pub(super) fn ack(&mut self, index: u64) -> bool {
         if index <= self.up_to {
             return false;
         }
@@ -44,18 +44,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_number_is_the_end_of_what_is_settled_without_a_gap(
-            begun in 0u64..3,
-            settled in proptest::collection::vec(1u64..12, 0..24),
+        fn watermark_is_end_of_contiguous_acked_prefix(
+            start in 0u64..3,
+            acked in proptest::collection::vec(1u64..12, 0..24),
         ) {
-            let mut told = Settled::from(begun);
-            let mut all: BTreeSet<u64> = (1..=begun).collect();
-            for index in settled {
+            let mut watermark = AckWatermark::from(start);
+            let mut all: BTreeSet<u64> = (1..=start).collect();
+            for index in acked {
                 all.insert(index);
                 let expected = (0..).find(|up_to| !all.contains(&(up_to + 1))).unwrap();
-                let before = told.up_to();
-                prop_assert_eq!(told.settle(index), expected > before);
-                prop_assert_eq!(told.up_to(), expected);
+                let before = watermark.up_to();
+                prop_assert_eq!(watermark.ack(index), expected > before);
+                prop_assert_eq!(watermark.up_to(), expected);
             }
         }
     }

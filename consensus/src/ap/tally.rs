@@ -9,97 +9,104 @@
 //! **Invariant.** Nothing is acknowledged before the coordinator itself has it: who writes through a node reads its
 //! write there. Only replicas that are of the coordinator's epoch count.
 
-use super::sets::Sets;
+use super::sets::JointQuorum;
 use kvorum_api::{ReplicaId, WriteAck};
 use std::collections::BTreeSet;
 
 /// Who has one write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Tally {
-    sets: Sets,
+pub(super) struct AckTracker {
+    quorum: JointQuorum,
     /// The coordinator.
     me: ReplicaId,
     /// Who has it, and counts.
-    has: BTreeSet<ReplicaId>,
+    acked: BTreeSet<ReplicaId>,
     missed: BTreeSet<ReplicaId>,
     /// Whether one of them has said that a newcomer is ready.
-    has_turned: bool,
+    is_joint: bool,
     /// Why the last one that missed it did.
-    why: String,
+    last_error: String,
 }
 
 /// What a tally says of an acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum AckStatus {
     /// Enough have it.
     Reached,
     /// Not yet enough.
-    Open,
+    Pending,
     /// Too few are left that could say so.
     Failed,
 }
 
-impl Tally {
+impl AckTracker {
     /// Nobody has said anything yet.
-    pub(super) fn new(sets: Sets, me: ReplicaId) -> Self {
-        Tally { sets, me, has: BTreeSet::new(), missed: BTreeSet::new(), has_turned: false, why: String::new() }
+    pub(super) fn new(quorum: JointQuorum, me: ReplicaId) -> Self {
+        AckTracker {
+            quorum,
+            me,
+            acked: BTreeSet::new(),
+            missed: BTreeSet::new(),
+            is_joint: false,
+            last_error: String::new(),
+        }
     }
 
     /// The epoch in which it counts.
     pub(super) fn epoch(&self) -> u64 {
-        self.sets.epoch
+        self.quorum.epoch
     }
 
     /// The coordinator has it, and has turned or not.
-    pub(super) fn own(&mut self, has_turned: bool) {
-        self.confirmed(self.me, has_turned);
+    pub(super) fn ack_local(&mut self, is_joint: bool) {
+        self.ack_from(self.me, is_joint);
     }
 
     /// Whether the coordinator has it.
-    pub(super) fn has_own(&self) -> bool {
-        self.has.contains(&self.me)
+    pub(super) fn has_local_ack(&self) -> bool {
+        self.acked.contains(&self.me)
     }
 
     /// That one has it, and has turned or not.
-    pub(super) fn confirmed(&mut self, replica: ReplicaId, has_turned: bool) {
-        self.has.insert(replica);
-        self.has_turned |= has_turned;
+    pub(super) fn ack_from(&mut self, replica: ReplicaId, is_joint: bool) {
+        self.acked.insert(replica);
+        self.is_joint |= is_joint;
     }
 
     /// That one has not said that it has it, or does not count, and is not asked any more.
-    pub(super) fn missed(&mut self, replica: ReplicaId, why: String) {
+    pub(super) fn fail(&mut self, replica: ReplicaId, last_error: String) {
         self.missed.insert(replica);
-        self.why = why;
+        self.last_error = last_error;
     }
 
     /// How many are known to have it.
     pub(super) fn durable(&self) -> usize {
-        self.has.len()
+        self.acked.len()
     }
 
     /// How many of those whom an acknowledgement is about are known to have it, and how many there are.
-    pub(super) fn counted(&self, ack: WriteAck) -> (usize, usize) {
-        let sets = self.sets.asked_for(ack);
-        (sets.count(&self.has), sets.len())
+    pub(super) fn acked_and_total(&self, ack: WriteAck) -> (usize, usize) {
+        let quorum = self.quorum.for_ack(ack);
+        (quorum.count(&self.acked), quorum.len())
     }
 
     /// What those said who have missed it.
-    pub(super) fn why(&self) -> &str {
-        &self.why
+    pub(super) fn last_error(&self) -> &str {
+        &self.last_error
     }
 
     /// Whether an acknowledgement can be given.
-    pub(super) fn standing(&self, ack: WriteAck) -> Standing {
-        let sets = self.sets.asked_for(ack);
-        let possible = sets.all().filter(|replica| !self.missed.contains(replica)).collect();
-        let are_enough = |these| sets.are_enough(these, |replicas| ack.needs(replicas), self.has_turned);
+    pub(super) fn status(&self, ack: WriteAck) -> AckStatus {
+        let quorum = self.quorum.for_ack(ack);
+        let possible = quorum.all().filter(|replica| !self.missed.contains(replica)).collect();
+        let are_enough = |these| quorum.is_quorum(these, |replicas| ack.needs(replicas), self.is_joint);
         if !are_enough(&possible) {
             // Nobody is told how many have it before the coordinator itself does.
-            if self.has_own() { Standing::Failed } else { Standing::Open }
-        } else if self.has_own() && are_enough(&self.has) {
-            Standing::Reached
+            if self.has_local_ack() { AckStatus::Failed } else { AckStatus::Pending }
+        } else if self.has_local_ack() && are_enough(&self.acked) {
+            AckStatus::Reached
         } else {
-            Standing::Open
+            AckStatus::Pending
         }
     }
 }
@@ -107,7 +114,7 @@ impl Tally {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::sets::tests::{seen_from, sets},
+        super::sets::tests::{in_zone, quorum_of},
         *,
     };
 
@@ -117,89 +124,89 @@ mod tests {
     const NEW: ReplicaId = ReplicaId(4);
 
     /// At `one`, `quorum` and `all`.
-    fn standings(tally: &Tally) -> [Standing; 3] {
-        [WriteAck::One, WriteAck::Quorum, WriteAck::All].map(|ack| tally.standing(ack))
+    fn statuses(acks: &AckTracker) -> [AckStatus; 3] {
+        [WriteAck::One, WriteAck::Quorum, WriteAck::All].map(|ack| acks.status(ack))
     }
 
-    fn of_three() -> Tally {
-        Tally::new(sets(1, &[1, 2, 3], &[1, 2, 3]), ME)
+    fn of_three() -> AckTracker {
+        AckTracker::new(quorum_of(1, &[1, 2, 3], &[1, 2, 3]), ME)
     }
 
     #[test]
-    fn an_acknowledgement_needs_the_own_copy_and_so_many_others() {
-        use Standing::{Failed, Open, Reached};
-        let mut tally = of_three();
-        tally.confirmed(TWO, false);
-        tally.confirmed(THREE, false);
-        assert_eq!(standings(&tally), [Open, Open, Open], "two have it, and the coordinator may still lose it");
-        tally.own(false);
-        assert_eq!(standings(&tally), [Reached, Reached, Reached]);
-        let mut tally = of_three();
-        tally.own(false);
-        assert_eq!(standings(&tally), [Reached, Open, Open]);
-        tally.missed(TWO, "silent".into());
-        assert_eq!(standings(&tally), [Reached, Open, Failed]);
-        tally.missed(THREE, "silent too".into());
-        assert_eq!((standings(&tally), tally.durable(), tally.why()), ([Reached, Failed, Failed], 1, "silent too"));
+    fn ack_needs_local_write_and_enough_peers() {
+        use AckStatus::{Failed, Pending, Reached};
+        let mut acks = of_three();
+        acks.ack_from(TWO, false);
+        acks.ack_from(THREE, false);
+        assert_eq!(statuses(&acks), [Pending, Pending, Pending], "two have it, and the coordinator may still lose it");
+        acks.ack_local(false);
+        assert_eq!(statuses(&acks), [Reached, Reached, Reached]);
+        let mut acks = of_three();
+        acks.ack_local(false);
+        assert_eq!(statuses(&acks), [Reached, Pending, Pending]);
+        acks.fail(TWO, "silent".into());
+        assert_eq!(statuses(&acks), [Reached, Pending, Failed]);
+        acks.fail(THREE, "silent too".into());
+        assert_eq!((statuses(&acks), acks.durable(), acks.last_error()), ([Reached, Failed, Failed], 1, "silent too"));
     }
 
     /// A caller that is given up is told how many have its write: the coordinator's own copy is one of them.
     #[test]
-    fn nobody_is_given_up_before_the_own_copy_is_there() {
-        let mut tally = of_three();
-        tally.missed(TWO, "lost".into());
-        tally.missed(THREE, "lost".into());
-        assert_eq!(standings(&tally), [Standing::Open; 3]);
-        tally.own(false);
-        assert_eq!((standings(&tally), tally.durable()), ([Standing::Reached, Standing::Failed, Standing::Failed], 1));
+    fn failure_is_not_reported_before_local_write() {
+        let mut acks = of_three();
+        acks.fail(TWO, "lost".into());
+        acks.fail(THREE, "lost".into());
+        assert_eq!(statuses(&acks), [AckStatus::Pending; 3]);
+        acks.ack_local(false);
+        assert_eq!((statuses(&acks), acks.durable()), ([AckStatus::Reached, AckStatus::Failed, AckStatus::Failed], 1));
     }
 
     /// Replicas 1 and 2 stand in one zone, 3 in another one.
     #[test]
-    fn a_local_quorum_is_one_of_the_zone() {
-        use Standing::{Failed, Open, Reached};
-        let mut tally = Tally::new(seen_from(sets(1, &[1, 2, 3], &[1, 2, 3]), &[1, 2]), ME);
-        let local = |tally: &Tally| tally.standing(WriteAck::LocalQuorum);
-        tally.own(false);
-        tally.confirmed(THREE, false);
+    fn local_quorum_counts_only_own_zone() {
+        use AckStatus::{Failed, Pending, Reached};
+        let mut acks = AckTracker::new(in_zone(quorum_of(1, &[1, 2, 3], &[1, 2, 3]), &[1, 2]), ME);
+        let local = |acks: &AckTracker| acks.status(WriteAck::LocalQuorum);
+        acks.ack_local(false);
+        acks.ack_from(THREE, false);
         assert_eq!(
-            (local(&tally), tally.counted(WriteAck::LocalQuorum)),
-            (Open, (1, 2)),
+            (local(&acks), acks.acked_and_total(WriteAck::LocalQuorum)),
+            (Pending, (1, 2)),
             "what is far counts elsewhere"
         );
-        assert_eq!((tally.standing(WriteAck::Quorum), tally.counted(WriteAck::Quorum)), (Reached, (2, 3)));
-        let mut silent = tally.clone();
-        silent.missed(TWO, "silent".into());
-        assert_eq!((local(&silent), silent.standing(WriteAck::Quorum)), (Failed, Reached));
-        tally.confirmed(TWO, false);
-        assert_eq!(local(&tally), Reached);
+        assert_eq!((acks.status(WriteAck::Quorum), acks.acked_and_total(WriteAck::Quorum)), (Reached, (2, 3)));
+        let mut silent = acks.clone();
+        silent.fail(TWO, "silent".into());
+        assert_eq!((local(&silent), silent.status(WriteAck::Quorum)), (Failed, Reached));
+        acks.ack_from(TWO, false);
+        assert_eq!(local(&acks), Reached);
         // The zone is given up: nobody there is asked afterwards.
-        let mut last = Tally::new(seen_from(sets(2, &[1, 2, 3], &[2, 3]), &[1]), ME);
-        last.own(true);
+        let mut last = AckTracker::new(in_zone(quorum_of(2, &[1, 2, 3], &[2, 3]), &[1]), ME);
+        last.ack_local(true);
         assert_eq!(local(&last), Reached);
     }
 
     #[test]
     fn a_single_replica_is_its_own_quorum() {
-        let mut tally = Tally::new(sets(1, &[1], &[1]), ME);
-        assert_eq!(standings(&tally), [Standing::Open; 3]);
-        tally.own(false);
-        assert_eq!(standings(&tally), [Standing::Reached; 3]);
+        let mut acks = AckTracker::new(quorum_of(1, &[1], &[1]), ME);
+        assert_eq!(statuses(&acks), [AckStatus::Pending; 3]);
+        acks.ack_local(false);
+        assert_eq!(statuses(&acks), [AckStatus::Reached; 3]);
     }
 
     /// While replica 3 goes and replica 4 comes.
     #[test]
-    fn once_somebody_has_turned_both_sets_are_asked() {
-        use Standing::{Failed, Open, Reached};
-        let mut tally = Tally::new(sets(2, &[1, 2, 3], &[1, 2, 4]), ME);
-        tally.own(false);
-        tally.confirmed(THREE, false);
-        assert_eq!(standings(&tally), [Reached, Reached, Open], "nobody needs the newcomer");
-        tally.confirmed(THREE, true);
-        assert_eq!(standings(&tally), [Reached, Open, Open]);
-        tally.missed(TWO, "silent".into());
-        assert_eq!(standings(&tally), [Reached, Open, Failed]);
-        tally.confirmed(NEW, true);
-        assert_eq!(standings(&tally), [Reached, Reached, Failed]);
+    fn joint_state_requires_quorum_of_both_sets() {
+        use AckStatus::{Failed, Pending, Reached};
+        let mut acks = AckTracker::new(quorum_of(2, &[1, 2, 3], &[1, 2, 4]), ME);
+        acks.ack_local(false);
+        acks.ack_from(THREE, false);
+        assert_eq!(statuses(&acks), [Reached, Reached, Pending], "nobody needs the newcomer");
+        acks.ack_from(THREE, true);
+        assert_eq!(statuses(&acks), [Reached, Pending, Pending]);
+        acks.fail(TWO, "silent".into());
+        assert_eq!(statuses(&acks), [Reached, Pending, Failed]);
+        acks.ack_from(NEW, true);
+        assert_eq!(statuses(&acks), [Reached, Reached, Failed]);
     }
 }

@@ -17,13 +17,13 @@ use tokio::time::Instant;
 
 /// By replica: the newest term in which it answered, and when the newest of what it answered there was sent.
 #[derive(Debug, Default)]
-pub(crate) struct Answered(Mutex<BTreeMap<u64, (u64, Instant)>>);
+pub(crate) struct AckTimes(Mutex<BTreeMap<u64, (u64, Instant)>>);
 
-impl Answered {
+impl AckTimes {
     /// `replica` follows the leader of `term`: it answered what was sent at that moment.
-    pub(crate) fn note(&self, replica: u64, term: u64, sent: Instant) {
-        let mut known = self.0.lock();
-        let newest = known.entry(replica).or_insert((term, sent));
+    pub(crate) fn record(&self, replica: u64, term: u64, sent: Instant) {
+        let mut times = self.0.lock();
+        let newest = times.entry(replica).or_insert((term, sent));
         *newest = (*newest).max((term, sent));
     }
 
@@ -40,18 +40,18 @@ mod tests {
 
     /// Rule G5.
     #[test]
-    fn a_replica_follows_since_the_newest_of_what_it_answered_was_sent() {
-        let (answered, first) = (Answered::default(), Instant::now());
+    fn keeps_latest_acknowledged_send_time_per_term() {
+        let (ack_times, first) = (AckTimes::default(), Instant::now());
         let later = first + Duration::from_millis(10);
-        assert_eq!(answered.in_term(3, 2), None);
-        answered.note(2, 3, later);
-        answered.note(2, 3, first);
-        assert_eq!(answered.in_term(3, 2), Some(later), "an answer that was overtaken takes nothing back");
-        assert_eq!(answered.in_term(4, 2), None);
-        assert_eq!(answered.in_term(3, 1), None);
-        answered.note(2, 4, first);
-        assert_eq!((answered.in_term(3, 2), answered.in_term(4, 2)), (None, Some(first)), "a term of its own");
-        answered.note(2, 3, later);
-        assert_eq!(answered.in_term(4, 2), Some(first), "what is over does not come back");
+        assert_eq!(ack_times.in_term(3, 2), None);
+        ack_times.record(2, 3, later);
+        ack_times.record(2, 3, first);
+        assert_eq!(ack_times.in_term(3, 2), Some(later), "an answer that was overtaken takes nothing back");
+        assert_eq!(ack_times.in_term(4, 2), None);
+        assert_eq!(ack_times.in_term(3, 1), None);
+        ack_times.record(2, 4, first);
+        assert_eq!((ack_times.in_term(3, 2), ack_times.in_term(4, 2)), (None, Some(first)), "a term of its own");
+        ack_times.record(2, 3, later);
+        assert_eq!(ack_times.in_term(4, 2), Some(first), "what is over does not come back");
     }
 }

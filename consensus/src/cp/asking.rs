@@ -18,44 +18,44 @@ use tokio::{runtime::Handle, task::JoinSet};
 
 /// What openraft was asked on behalf of somebody who has gone away. It ends with this.
 #[derive(Default)]
-pub(super) struct Abandoned(Mutex<JoinSet<()>>);
+pub(super) struct DetachedTasks(Mutex<JoinSet<()>>);
 
 /// A question under way.
-pub(super) struct Asking<'a, T: Send + 'static> {
-    answer: Option<BoxFuture<'static, T>>,
-    has_begun: bool,
-    abandoned: &'a Abandoned,
+pub(super) struct DetachedCall<'a, T: Send + 'static> {
+    future: Option<BoxFuture<'static, T>>,
+    was_polled: bool,
+    detached: &'a DetachedTasks,
 }
 
-impl Abandoned {
+impl DetachedTasks {
     /// Waits for an answer, and goes on waiting if whoever asked goes away.
-    pub(super) fn ask<T: Send>(&self, answer: impl Future<Output = T> + Send + 'static) -> Asking<'_, T> {
-        Asking { answer: Some(Box::pin(answer)), has_begun: false, abandoned: self }
+    pub(super) fn call<T: Send>(&self, future: impl Future<Output = T> + Send + 'static) -> DetachedCall<'_, T> {
+        DetachedCall { future: Some(Box::pin(future)), was_polled: false, detached: self }
     }
 }
 
-impl<T: Send> Future for Asking<'_, T> {
+impl<T: Send> Future for DetachedCall<'_, T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        self.has_begun = true;
-        let Some(answer) = &mut self.answer else { return Poll::Pending };
-        let polled = answer.as_mut().poll(context);
+        self.was_polled = true;
+        let Some(future) = &mut self.future else { return Poll::Pending };
+        let polled = future.as_mut().poll(context);
         if polled.is_ready() {
-            self.answer = None;
+            self.future = None;
         }
         polled
     }
 }
 
-impl<T: Send + 'static> Drop for Asking<'_, T> {
+impl<T: Send + 'static> Drop for DetachedCall<'_, T> {
     fn drop(&mut self) {
-        let Some(answer) = self.answer.take().filter(|_| self.has_begun) else { return };
+        let Some(future) = self.future.take().filter(|_| self.was_polled) else { return };
         // Without a runtime openraft's task is gone as well.
         if Handle::try_current().is_ok() {
-            let mut abandoned = self.abandoned.0.lock();
-            while abandoned.try_join_next().is_some() {}
-            abandoned.spawn(async move { drop(answer.await) });
+            let mut detached = self.detached.0.lock();
+            while detached.try_join_next().is_some() {}
+            detached.spawn(async move { drop(future.await) });
         }
     }
 }
@@ -66,24 +66,25 @@ mod tests {
     use tokio::{sync::oneshot, task::yield_now};
 
     #[tokio::test]
-    async fn an_answer_goes_on_without_its_asker() {
-        let (abandoned, (tell, told), (end, ended)) = (Abandoned::default(), oneshot::channel(), oneshot::channel());
-        let question = async move {
-            let said: u32 = told.await.expect("it is told below");
-            end.send(said).expect("it is waited for below");
+    async fn call_continues_after_caller_is_dropped() {
+        let (detached, (sender, receiver), (end, ended)) =
+            (DetachedTasks::default(), oneshot::channel(), oneshot::channel());
+        let work = async move {
+            let value: u32 = receiver.await.expect("it is told below");
+            end.send(value).expect("it is waited for below");
         };
-        let mut asking = abandoned.ask(question);
-        assert!(futures::poll!(&mut asking).is_pending());
-        drop(asking);
+        let mut pending = detached.call(work);
+        assert!(futures::poll!(&mut pending).is_pending());
+        drop(pending);
         yield_now().await;
-        tell.send(7).unwrap();
+        sender.send(7).unwrap();
         assert_eq!(ended.await, Ok(7));
     }
 
     #[tokio::test]
-    async fn an_answer_that_came_leaves_nothing_behind() {
-        let abandoned = Abandoned::default();
-        assert_eq!(abandoned.ask(async { 7 }).await, 7);
-        assert!(abandoned.0.lock().is_empty());
+    async fn completed_call_spawns_no_task() {
+        let detached = DetachedTasks::default();
+        assert_eq!(detached.call(async { 7 }).await, 7);
+        assert!(detached.0.lock().is_empty());
     }
 }

@@ -12,13 +12,13 @@
 
 use super::{
     codec::{DecodeError, Reader, begin, put_bytes, raft::decode_vote},
-    core::Office,
+    core::RaftRole,
     figures,
     group::Group,
     types::LogId,
 };
 use crate::{
-    groups::decide::{Figures, Voter},
+    groups::decide::{HibernateInputs, Voter},
     peers::{MessageKind, Outgoing},
     transport::Lane,
 };
@@ -32,12 +32,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// What a leader proposes to close at: its own term and the last index of its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Offer {
+pub(crate) struct HibernateRequest {
     pub(crate) term: u64,
     pub(crate) index: u64,
 }
 
-impl Offer {
+impl HibernateRequest {
     /// Its bytes.
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = begin(16);
@@ -49,23 +49,23 @@ impl Offer {
     /// The reverse.
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::open(bytes, "offer to close")?;
-        let offer = Offer { term: reader.u64()?, index: reader.u64()? };
+        let request = HibernateRequest { term: reader.u64()?, index: reader.u64()? };
         reader.end()?;
-        Ok(offer)
+        Ok(request)
     }
 }
 
 /// What a follower answers: agreed, or why not.
-pub(crate) fn encode_verdict(verdict: &Result<(), String>) -> Bytes {
-    let why = verdict.as_ref().err().map_or("", String::as_str);
+pub(crate) fn encode_hibernate_response(response: &Result<(), String>) -> Bytes {
+    let why = response.as_ref().err().map_or("", String::as_str);
     let mut out = begin(5 + why.len());
-    out.put_u8(u8::from(verdict.is_ok()));
+    out.put_u8(u8::from(response.is_ok()));
     put_bytes(&mut out, why.as_bytes());
     out.freeze()
 }
 
-/// The reverse of [`encode_verdict`].
-pub(crate) fn decode_verdict(bytes: Bytes) -> Result<Result<(), String>, DecodeError> {
+/// The reverse of [`encode_hibernate_response`].
+pub(crate) fn decode_hibernate_response(bytes: Bytes) -> Result<Result<(), String>, DecodeError> {
     let mut reader = Reader::open(bytes, "answer to an offer to close")?;
     let is_agreed = reader.bool()?;
     let why = reader.bytes()?;
@@ -84,12 +84,12 @@ pub(crate) fn last_leader(journal: &dyn Journal, group: GroupId) -> (u64, Option
 
 impl Group {
     /// What a decision to close is made from. `is_lost` says which nodes do not count.
-    pub(crate) fn closing_figures(&self, is_lost: impl Fn(NodeId) -> bool) -> Figures {
+    pub(crate) fn hibernate_inputs(&self, is_lost: impl Fn(NodeId) -> bool) -> HibernateInputs {
         let state = self.shard().state();
         let own = self.core.replica.0;
         let (last, voters, committed_term) = self
             .core
-            .look(|metrics| {
+            .with_metrics(|metrics| {
                 let matched = metrics.replication.as_ref();
                 let members = metrics.membership_config.membership();
                 let voters = metrics.membership_config.voter_ids().map(|voter| {
@@ -108,70 +108,72 @@ impl Group {
                 )
             })
             .unwrap_or_default();
-        let leads_in = match self.core.office() {
-            Office::Leads { term } => Some(term),
-            Office::Follows { .. } | Office::Stopped { .. } => None,
+        let leader_term = match self.core.role() {
+            RaftRole::Leader { term } => Some(term),
+            RaftRole::Follower { .. } | RaftRole::Stopped { .. } => None,
         };
-        Figures {
-            leads_in: leads_in.filter(|term| committed_term == Some(*term)),
-            is_founded: state.settings.is_some(),
-            is_busy: !self.queue.is_idle() || self.receiving.is_busy() || self.core.transferring_since().is_some(),
+        HibernateInputs {
+            leader_term: leader_term.filter(|term| committed_term == Some(*term)),
+            is_initialized: state.settings.is_some(),
+            is_busy: !self.queue.is_idle()
+                || self.snapshot_receiver.is_busy()
+                || self.core.transferring_since().is_some(),
             last,
             applied: state.applied.position.map(|position| position.index),
-            flushed: self.core.store.flushed_seen(),
+            flushed: self.core.store.cached_flushed_index(),
             voters,
         }
     }
 
     /// Asks the engine again how far it is flushed.
-    pub(crate) async fn look_at_flushed(&self) {
+    pub(crate) async fn refresh_flushed(&self) {
         if let Err(error) = self.core.store.flushed().await {
             self.core.store.poison_if_fatal(&error);
         }
     }
 
-    /// Sends no heartbeats and stands for no election, until [`Group::speak`].
-    pub(crate) fn hush(&self) {
+    /// Sends no heartbeats and stands for no election, until [`Group::resume_raft`].
+    pub(crate) fn pause_raft(&self) {
         // Followers that close forget what they promised.
-        self.core.give_up_lease();
-        self.core.voice.hush();
+        self.core.suspend_lease();
+        self.core.heartbeats.pause();
         let runtime = self.raft.runtime_config();
         runtime.heartbeat(false);
         runtime.elect(false);
     }
 
     /// Takes [`Group::hush`] back. A leader speaks at once: that opens again who had closed.
-    pub(crate) async fn speak(&self) {
-        self.core.lease.take_back();
-        self.core.voice.raise();
+    pub(crate) async fn resume_raft(&self) {
+        self.core.lease.resume();
+        self.core.heartbeats.resume();
         self.raft.runtime_config().heartbeat(true);
-        self.allow_standing();
-        let _ = self.ask(|raft| async move { raft.trigger().heartbeat().await }).await;
+        self.refresh_campaigning();
+        let _ = self.call_raft(|raft| async move { raft.trigger().heartbeat().await }).await;
     }
 
     /// Lets the replica stand for election if it is fit and may.
-    pub(crate) fn allow_standing(&self) {
-        self.core.allow_standing(&self.raft);
+    pub(crate) fn refresh_campaigning(&self) {
+        self.core.refresh_campaigning(&self.raft);
     }
 
     /// A leader has spoken: from now on this replica may stand when it falls silent (rule G3).
-    pub(crate) fn leader_spoke(&self) {
-        if !self.core.may_stand.swap(true, Ordering::Relaxed) {
-            self.allow_standing();
+    pub(crate) fn on_leader_contact(&self) {
+        if !self.core.may_campaign.swap(true, Ordering::Relaxed) {
+            self.refresh_campaigning();
         }
     }
 
     /// Offers every voter of `voters` to close, and gives the first refusal.
-    pub(crate) async fn offer_close(
+    pub(crate) async fn request_hibernate(
         &self,
-        offer: Offer,
+        request: HibernateRequest,
         voters: &[ReplicaId],
-        patience: Duration,
+        wait_timeout: Duration,
     ) -> Result<(), String> {
         // Whoever still takes a heartbeat in is busy, and would refuse.
-        sleep(self.core.voice.echoes_for(self.core.context.timing.heartbeat)).await;
+        sleep(self.core.heartbeats.processing_time_left(self.core.context.timing.heartbeat)).await;
         let others = voters.iter().filter(|voter| **voter != self.core.replica);
-        let asked = others.map(|voter| async move {
+        let calls = others.map(|voter| async move {
             let Some(to) = self.core.node_of(voter.0) else { return Err(format!("replica {voter} is nowhere")) };
             let call = self.core.context.peers.call(Outgoing {
                 to,
@@ -179,42 +181,42 @@ impl Group {
                 group: self.core.group,
                 from_replica: self.core.replica,
                 to_replica: *voter,
-                kind: MessageKind::Close,
-                payload: offer.encode(),
-                timeout: patience,
+                kind: MessageKind::Hibernate,
+                payload: request.encode(),
+                timeout: wait_timeout,
             });
-            let answer = call.await.map_err(|error| format!("replica {voter}: {error}"))?;
-            let verdict = decode_verdict(answer).map_err(|error| format!("replica {voter}: {error}"))?;
-            verdict.map_err(|why| format!("replica {voter}: {why}"))
+            let reply = call.await.map_err(|error| format!("replica {voter}: {error}"))?;
+            let response = decode_hibernate_response(reply).map_err(|error| format!("replica {voter}: {error}"))?;
+            response.map_err(|why| format!("replica {voter}: {why}"))
         });
-        join_all(asked).await.into_iter().collect()
+        join_all(calls).await.into_iter().collect()
     }
 
     /// Whether this follower agrees to close as its leader `from` offers.
-    pub(crate) fn weigh_offer(&self, from: ReplicaId, offer: Offer) -> Result<(), String> {
-        let known = self.core.look(|metrics| {
+    pub(crate) fn check_hibernate_request(&self, from: ReplicaId, request: HibernateRequest) -> Result<(), String> {
+        let known = self.core.with_metrics(|metrics| {
             (metrics.vote.committed, metrics.vote.leader_id.voted_for, metrics.current_term, metrics.last_log_index)
         });
         let Some((is_committed, leader, term, last)) = known else { return Err("it is being made".to_owned()) };
-        if !is_committed || leader != from.0 || term != offer.term {
+        if !is_committed || leader != from.0 || term != request.term {
             return Err(format!("it follows replica {leader} in term {term}"));
         }
         let applied = self.position().map(|position| position.index);
-        if last != Some(offer.index) || applied != last {
+        if last != Some(request.index) || applied != last {
             return Err(format!("its log ends at {last:?}, applied up to {applied:?}"));
         }
-        if self.receiving.is_busy() || !self.queue.is_idle() {
+        if self.snapshot_receiver.is_busy() || !self.queue.is_idle() {
             return Err("it is busy".to_owned());
         }
-        if self.core.store.flushed_seen() < offer.index {
-            return Err(format!("it is flushed up to {} only", self.core.store.flushed_seen()));
+        if self.core.store.cached_flushed_index() < request.index {
+            return Err(format!("it is flushed up to {} only", self.core.store.cached_flushed_index()));
         }
         Ok(())
     }
 
     /// Whether the engine is not flushed up to `index`.
     pub(crate) fn lacks_flush(&self, index: u64) -> bool {
-        self.core.store.flushed_seen() < index
+        self.core.store.cached_flushed_index() < index
     }
 
     /// Where its shard stands.
@@ -224,64 +226,70 @@ impl Group {
 
     /// The term and the leader it knows.
     pub(crate) fn known_leader(&self) -> (u64, Option<ReplicaId>) {
-        let known = self.core.look(|metrics| (metrics.current_term, metrics.current_leader.map(ReplicaId)));
+        let known = self.core.with_metrics(|metrics| (metrics.current_term, metrics.current_leader.map(ReplicaId)));
         known.unwrap_or_default()
     }
 
     /// Whether it leads now.
     pub(crate) fn is_leading(&self) -> bool {
-        matches!(self.core.office(), Office::Leads { .. })
+        matches!(self.core.role(), RaftRole::Leader { .. })
     }
 
-    /// Waits until somebody leads who did not when the group was closed, for at most `patience`.
-    pub(crate) async fn until_led(&self, former: (u64, Option<ReplicaId>), patience: Duration) {
+    /// Waits until somebody leads who did not when the group was closed, for at most `wait_timeout`.
+    pub(crate) async fn wait_for_leader(&self, previous: (u64, Option<ReplicaId>), wait_timeout: Duration) {
         let Some(mut metrics) = self.core.metrics() else { return };
-        let led = async {
+        let elected = async {
             loop {
-                match self.core.office() {
-                    Office::Leads { .. } | Office::Stopped { .. } => return,
-                    Office::Follows { leader: Some(_) } if self.known_leader() != former => return,
-                    Office::Follows { .. } => {}
+                match self.core.role() {
+                    RaftRole::Leader { .. } | RaftRole::Stopped { .. } => return,
+                    RaftRole::Follower { leader: Some(_) } if self.known_leader() != previous => return,
+                    RaftRole::Follower { .. } => {}
                 }
                 if metrics.changed().await.is_err() {
                     return;
                 }
             }
         };
-        let _ = timeout(patience, led).await;
+        let _ = timeout(wait_timeout, elected).await;
     }
 
     /// Stands for election now, if a majority would have it: no term is wasted on asking.
-    pub(crate) async fn stand(&self) {
-        let is_fit = self.core.is_electable.load(Ordering::Relaxed);
+    pub(crate) async fn campaign(&self) {
+        let is_electable = self.core.is_electable.load(Ordering::Relaxed);
         // openraft would stand although it is told not to (rule G5): its own vote is promised like any other.
-        if is_fit && self.core.lease.refuses_vote(false).is_ok() {
-            let _ = self.ask(|raft| async move { raft.trigger().elect(true).await }).await;
+        if is_electable && self.core.lease.check_vote_allowed(false).is_ok() {
+            let _ = self.call_raft(|raft| async move { raft.trigger().elect(true).await }).await;
         }
     }
 
     /// Hands leadership to one replica, if it leads and that one is up to date, alive and willing.
-    pub(crate) async fn hand_over_to(&self, heir: ReplicaId) -> bool {
-        let is_ready = self.core.look(|metrics| super::duties::is_heir(&self.core, metrics, heir.0)) == Some(true);
+    pub(crate) async fn transfer_leader_to(&self, transferee: ReplicaId) -> bool {
+        let is_ready =
+            self.core.with_metrics(|metrics| super::duties::is_transferee(&self.core, metrics, transferee.0))
+                == Some(true);
         if !self.is_leading() || !is_ready {
             return false;
         }
-        tracing::info!(shard = %self.core.shard_id(), %heir, "handing leadership to whom the map names");
-        figures::handed_over();
-        self.core.begin_transfer();
-        matches!(self.ask(move |raft| async move { raft.trigger().transfer_leader(heir.0).await }).await, Ok(()))
+        tracing::info!(shard = %self.core.shard_id(), %transferee, "handing leadership to whom the map names");
+        figures::leader_transferred();
+        self.core.start_transfer();
+        matches!(
+            self.call_raft(move |raft| async move { raft.trigger().transfer_leader(transferee.0).await }).await,
+            Ok(())
+        )
     }
 
     /// Whether a transfer that it began came to nothing: it leads still, and openraft lets it neither propose nor send
     /// heartbeats for as long as it does.
-    pub(crate) fn is_deaf(&self) -> bool {
-        let patience = self.core.context.timing.election_max;
-        self.core.transferring_since().is_some_and(|since| since.elapsed() > patience) && !self.receiving.is_busy()
+    pub(crate) fn is_stuck_in_transfer(&self) -> bool {
+        let wait_timeout = self.core.context.timing.election_max;
+        self.core.transferring_since().is_some_and(|since| since.elapsed() > wait_timeout)
+            && !self.snapshot_receiver.is_busy()
     }
 
     /// Whether it has begun a transfer in a term: then it must not go on leading in that term (rule G5).
-    pub(crate) fn has_begun_transfer(&self, term: u64) -> bool {
-        self.core.transfer_begun_in(term).is_some()
+    pub(crate) fn has_started_transfer(&self, term: u64) -> bool {
+        self.core.transfer_started_in(term).is_some()
     }
 
     /// When it last promised a leader to vote for nobody else.
@@ -297,35 +305,35 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn version_1_is_what_it_was() {
-        let offer = Offer { term: 3, index: 9 };
+    fn version_1_golden_bytes() {
+        let request = HibernateRequest { term: 3, index: 9 };
         let bytes = [1, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 9];
-        assert_eq!(offer.encode(), bytes.as_slice());
-        assert_eq!(Offer::decode(Bytes::copy_from_slice(&bytes)), Ok(offer));
-        assert_eq!(encode_verdict(&Ok(())), [1_u8, 1, 0, 0, 0, 0].as_slice());
-        assert_eq!(encode_verdict(&Err("no".to_owned())), [1_u8, 0, 0, 0, 0, 2, b'n', b'o'].as_slice());
+        assert_eq!(request.encode(), bytes.as_slice());
+        assert_eq!(HibernateRequest::decode(Bytes::copy_from_slice(&bytes)), Ok(request));
+        assert_eq!(encode_hibernate_response(&Ok(())), [1_u8, 1, 0, 0, 0, 0].as_slice());
+        assert_eq!(encode_hibernate_response(&Err("no".to_owned())), [1_u8, 0, 0, 0, 0, 2, b'n', b'o'].as_slice());
     }
 
     proptest! {
         #[test]
-        fn any_offer_and_verdict_round_trip(term: u64, index: u64, why: Option<String>) {
-            let offer = Offer { term, index };
-            prop_assert_eq!(Offer::decode(offer.encode()), Ok(offer));
-            let verdict = why.map_or(Ok(()), Err);
-            prop_assert_eq!(decode_verdict(encode_verdict(&verdict)), Ok(verdict));
+        fn request_and_response_round_trip(term: u64, index: u64, why: Option<String>) {
+            let request = HibernateRequest { term, index };
+            prop_assert_eq!(HibernateRequest::decode(request.encode()), Ok(request));
+            let response = why.map_or(Ok(()), Err);
+            prop_assert_eq!(decode_hibernate_response(encode_hibernate_response(&response)), Ok(response));
         }
     }
 
     #[test]
-    fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
-        let sound = [Offer { term: 3, index: 9 }.encode(), encode_verdict(&Err("no".to_owned()))];
+    fn fuzz_decode_rejects_or_round_trips() {
+        let valid = [HibernateRequest { term: 3, index: 9 }.encode(), encode_hibernate_response(&Err("no".to_owned()))];
         bolero::check!().with_iterations(1_000).with_max_len(40).for_each(|input: &[u8]| {
-            for bytes in sound.iter().flat_map(|sound| raw_and_mutated(sound, input)) {
-                if let Ok(offer) = Offer::decode(bytes.clone()) {
-                    assert_eq!(offer.encode(), bytes);
+            for bytes in valid.iter().flat_map(|valid| raw_and_mutated(valid, input)) {
+                if let Ok(request) = HibernateRequest::decode(bytes.clone()) {
+                    assert_eq!(request.encode(), bytes);
                 }
-                if let Ok(verdict) = decode_verdict(bytes) {
-                    assert_eq!(decode_verdict(encode_verdict(&verdict)), Ok(verdict));
+                if let Ok(response) = decode_hibernate_response(bytes) {
+                    assert_eq!(decode_hibernate_response(encode_hibernate_response(&response)), Ok(response));
                 }
             }
         });

@@ -9,112 +9,113 @@ const MS: Duration = Duration::from_millis(1);
 /// A lull that never comes.
 const NEVER: Duration = Duration::from_secs(60);
 
-/// Convoys of a node with a crowd of busy shards, whose processor takes `lull` to come to one.
-fn crowded(lull: Duration, timing: Timing) -> (Arc<Convoys>, Vec<Busy>) {
-    let scarce = Processor::new(move |_| Box::pin(sleep(lull)));
-    let convoys = Convoys::new(if lull.is_zero() { Processor::idle() } else { scarce }, &timing);
-    let busy = (0..CROWD).map(|_| convoys.busy()).collect();
-    (convoys, busy)
+/// Convoys of a node with a crowd of busy shards, whose processor takes `idle_after` to come to one.
+fn busy_batcher(idle_after: Duration, timing: Timing) -> (Arc<CrossShardBatcher>, Vec<BusyShardGuard>) {
+    let slow_probe = IdleProbe::new(move |_| Box::pin(sleep(idle_after)));
+    let batcher = CrossShardBatcher::new(if idle_after.is_zero() { IdleProbe::idle() } else { slow_probe }, &timing);
+    let busy = (0..BUSY_SHARDS_MIN).map(|_| batcher.mark_busy()).collect();
+    (batcher, busy)
 }
 
 /// The same after many convoys, each answered after 5 ms.
-async fn running(lull: Duration) -> (Arc<Convoys>, Vec<Busy>) {
-    let (convoys, busy) = crowded(lull, Timing::default());
+async fn warmed_up_batcher(idle_after: Duration) -> (Arc<CrossShardBatcher>, Vec<BusyShardGuard>) {
+    let (batcher, busy) = busy_batcher(idle_after, Timing::default());
     for _ in 0..60 {
-        travel(&convoys, 100, 5 * MS).await;
+        run_entry(&batcher, 100, 5 * MS).await;
     }
-    (convoys, busy)
+    (batcher, busy)
 }
 
-/// One entry from boarding to its answer, `takes` after it has left; gives how long it waited.
-async fn travel(convoys: &Arc<Convoys>, commands: usize, takes: Duration) -> Duration {
-    let (place, waited) = board(convoys, 0).await;
-    place.carries(commands);
-    sleep(takes).await;
+/// One entry from boarding to its answer, `latency` after it has left; gives how long it waited.
+async fn run_entry(batcher: &Arc<CrossShardBatcher>, commands: usize, latency: Duration) -> Duration {
+    let (slot, waited) = join_batch(batcher, 0).await;
+    slot.add_commands(commands);
+    sleep(latency).await;
     waited
 }
 
 /// Boards after so many milliseconds; gives the place, and when it left, counted from now.
-async fn board(convoys: &Arc<Convoys>, after_ms: u32) -> (Place, Duration) {
-    let began = Instant::now();
+async fn join_batch(batcher: &Arc<CrossShardBatcher>, after_ms: u32) -> (BatchSlot, Duration) {
+    let start = Instant::now();
     sleep(after_ms * MS).await;
-    (convoys.board().await, began.elapsed())
+    (batcher.wait_for_batch().await, start.elapsed())
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_comes_before_the_lull_leaves_together() {
-    let (convoys, _busy) = running(3 * MS).await;
-    let left = join_all([0, 1, 2].map(|after_ms| board(&convoys, after_ms))).await;
-    assert!(left.iter().all(|(place, at)| place.number == 61 && *at == 3 * MS));
-    left[0].0.carries(100);
-    let answered = async {
+async fn entries_arriving_before_cpu_idle_share_a_batch() {
+    let (batcher, _busy) = warmed_up_batcher(3 * MS).await;
+    let released = join_all([0, 1, 2].map(|after_ms| join_batch(&batcher, after_ms))).await;
+    assert!(released.iter().all(|(slot, at)| slot.number == 61 && *at == 3 * MS));
+    released[0].0.add_commands(100);
+    let completion = async {
         sleep(5 * MS).await;
-        drop(left);
+        drop(released);
     };
-    let ((), (next, at)) = tokio::join!(answered, board(&convoys, 0));
+    let ((), (next, at)) = tokio::join!(completion, join_batch(&batcher, 0));
     assert_eq!((next.number, at), (62, 8 * MS), "after the answers, and a lull");
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_waits_without_a_crowd_or_with_time_to_spare() {
-    let (convoys, mut busy) = crowded(3 * MS, Timing::default());
-    assert!(convoys.are_wanted());
+async fn no_wait_with_few_shards_or_idle_cpu() {
+    let (batcher, mut busy) = busy_batcher(3 * MS, Timing::default());
+    assert!(batcher.should_batch());
     busy.pop();
-    assert!(!convoys.are_wanted());
-    let (convoys, _busy) = crowded(3 * MS, Timing { convoy_wait_max: Duration::ZERO, ..Timing::default() });
-    assert!(!convoys.are_wanted());
+    assert!(!batcher.should_batch());
+    let (batcher, _busy) =
+        busy_batcher(3 * MS, Timing { cross_shard_batch_delay_max: Duration::ZERO, ..Timing::default() });
+    assert!(!batcher.should_batch());
 
-    let (convoys, _busy) = crowded(Duration::ZERO, Timing::default());
-    let (_unanswered, at) = board(&convoys, 0).await;
-    assert_eq!((at, convoys.are_wanted(), convoys.leg()), (Duration::ZERO, false, None));
-    sleep(CALM_FOR).await;
-    assert!(convoys.are_wanted(), "it is asked again");
-    assert_eq!(board(&convoys, 0).await.1, Duration::ZERO);
+    let (batcher, _busy) = busy_batcher(Duration::ZERO, Timing::default());
+    let (_pending, at) = join_batch(&batcher, 0).await;
+    assert_eq!((at, batcher.should_batch(), batcher.generation()), (Duration::ZERO, false, None));
+    sleep(PROBE_BACKOFF).await;
+    assert!(batcher.should_batch(), "it is asked again");
+    assert_eq!(join_batch(&batcher, 0).await.1, Duration::ZERO);
 }
 
 #[tokio::test(start_paused = true)]
-async fn convoys_end_when_the_crowd_has_gone() {
-    let (convoys, busy) = running(2 * MS).await;
+async fn batching_stops_when_shards_go_idle() {
+    let (batcher, busy) = warmed_up_batcher(2 * MS).await;
     drop(busy);
-    for _ in 0..THIN_MAX {
-        assert!(convoys.are_wanted());
-        travel(&convoys, 100, 5 * MS).await;
+    for _ in 0..SPARSE_BATCHES_MAX {
+        assert!(batcher.should_batch());
+        run_entry(&batcher, 100, 5 * MS).await;
     }
-    assert!(!convoys.are_wanted());
+    assert!(!batcher.should_batch());
 }
 
 /// Rule G23.
 #[tokio::test(start_paused = true)]
-async fn an_entry_without_an_answer_or_a_processor_without_a_lull_holds_nobody_for_long() {
-    let (convoys, _busy) = running(2 * MS).await;
-    let (never_answered, _) = board(&convoys, 0).await;
-    never_answered.carries(100);
-    assert_eq!(travel(&convoys, 100, 5 * MS).await, (LULLS_FOR_ANSWERS + 1) * 2 * MS);
-    assert_eq!(travel(&convoys, 100, 5 * MS).await, 2 * MS, "it is waited for once");
+async fn wait_is_bounded_with_stuck_entry_or_saturated_cpu() {
+    let (batcher, _busy) = warmed_up_batcher(2 * MS).await;
+    let (stuck, _) = join_batch(&batcher, 0).await;
+    stuck.add_commands(100);
+    assert_eq!(run_entry(&batcher, 100, 5 * MS).await, (COMPLETION_WAIT_FACTOR + 1) * 2 * MS);
+    assert_eq!(run_entry(&batcher, 100, 5 * MS).await, 2 * MS, "it is waited for once");
 
-    let (convoys, _busy) = crowded(NEVER, Timing::default());
-    assert_eq!(travel(&convoys, 100, 5 * MS).await, MS, "one look, as short as a timer can be");
-    assert_eq!(travel(&convoys, 100, 40 * MS).await, 5 * MS, "as long as the last one took");
-    assert_eq!(travel(&convoys, 7, 40 * MS).await, Timing::default().convoy_wait_max);
-    assert_eq!(travel(&convoys, 7, 40 * MS).await, 7 * WAIT_PER_COMMAND, "few commands wait little");
+    let (batcher, _busy) = busy_batcher(NEVER, Timing::default());
+    assert_eq!(run_entry(&batcher, 100, 5 * MS).await, MS, "one look, as short as a timer can be");
+    assert_eq!(run_entry(&batcher, 100, 40 * MS).await, 5 * MS, "as long as the last one took");
+    assert_eq!(run_entry(&batcher, 7, 40 * MS).await, Timing::default().cross_shard_batch_delay_max);
+    assert_eq!(run_entry(&batcher, 7, 40 * MS).await, 7 * WAIT_PER_COMMAND, "few commands wait little");
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_sees_the_convoy_off_when_the_first_goes_away() {
-    let (convoys, _busy) = running(3 * MS).await;
-    let (gone, (place, at)) = tokio::join!(timeout(2 * MS, convoys.board()), board(&convoys, 1));
-    assert!(gone.is_err());
-    assert_eq!((place.number, at), (61, 5 * MS));
+async fn batch_is_released_when_first_waiter_is_cancelled() {
+    let (batcher, _busy) = warmed_up_batcher(3 * MS).await;
+    let (cancelled, (slot, at)) = tokio::join!(timeout(2 * MS, batcher.wait_for_batch()), join_batch(&batcher, 1));
+    assert!(cancelled.is_err());
+    assert_eq!((slot.number, at), (61, 5 * MS));
 }
 
 #[tokio::test(start_paused = true)]
-async fn legs_are_several_convoys_long_and_end_with_them() {
-    let (convoys, _busy) = running(2 * MS).await;
-    let first = convoys.leg().unwrap();
+async fn generations_span_several_batches_and_end_with_batching() {
+    let (batcher, _busy) = warmed_up_batcher(2 * MS).await;
+    let first = batcher.generation().unwrap();
     for _ in 0..12 {
-        travel(&convoys, 100, 5 * MS).await;
+        run_entry(&batcher, 100, 5 * MS).await;
     }
-    assert_eq!(convoys.leg(), Some(first + 3), "four convoys of 7 ms are two thirds of a rest");
-    sleep(2 * Timing::default().convoy_wait_max).await;
-    assert_eq!(convoys.leg(), None);
+    assert_eq!(batcher.generation(), Some(first + 3), "four convoys of 7 ms are two thirds of a rest");
+    sleep(2 * Timing::default().cross_shard_batch_delay_max).await;
+    assert_eq!(batcher.generation(), None);
 }

@@ -3,7 +3,7 @@
 //! openraft's shutdown does not wait for its state machine's worker, so a group that was closed and opened again may
 //! have two of them for a moment. Each opening has a number; a former one is refused (rule G3).
 //!
-//! **Invariant.** Once [`Door::open`] has returned, nothing of a former opening is applied any more.
+//! **Invariant.** Once [`ApplyFence::new_token`] has returned, nothing of a former opening is applied any more.
 
 use kvorum_storage::planted;
 use parking_lot::{Mutex, MutexGuard};
@@ -11,32 +11,32 @@ use std::sync::Arc;
 
 /// The door of one shard on this node.
 #[derive(Debug, Default)]
-pub struct Door {
+pub struct ApplyFence {
     newest: Mutex<u64>,
 }
 
 /// The right of one opening to change the shard, until the next one.
 #[derive(Clone, Debug)]
-pub struct Pass {
-    door: Arc<Door>,
+pub struct FenceToken {
+    fence: Arc<ApplyFence>,
     number: u64,
 }
 
-impl Door {
+impl ApplyFence {
     /// A new opening: waits for whoever is inside, and refuses all former ones from now on.
     #[must_use]
-    pub fn open(self: &Arc<Self>) -> Pass {
+    pub fn new_token(self: &Arc<Self>) -> FenceToken {
         let mut newest = self.newest.lock();
         *newest += 1;
-        Pass { door: self.clone(), number: *newest }
+        FenceToken { fence: self.clone(), number: *newest }
     }
 }
 
-impl Pass {
+impl FenceToken {
     /// Held while the shard is changed; `None` = there is a newer opening.
     #[must_use]
     pub fn enter(&self) -> Option<MutexGuard<'_, u64>> {
-        Some(self.door.newest.lock()).filter(|newest| **newest == self.number || planted!("bug-former-instance"))
+        Some(self.fence.newest.lock()).filter(|newest| **newest == self.number || planted!("bug-former-instance"))
     }
 
     /// Which opening of this process it is, from 1.
@@ -52,11 +52,11 @@ mod tests {
 
     /// Rule G3.
     #[test]
-    fn a_former_opening_is_refused() {
-        let door = Arc::new(Door::default());
-        let first = door.open();
+    fn stale_token_is_rejected() {
+        let fence = Arc::new(ApplyFence::default());
+        let first = fence.new_token();
         assert!(first.enter().is_some());
-        let second = door.open();
+        let second = fence.new_token();
         assert!(first.enter().is_none(), "its worker may have outlived it");
         assert!(second.enter().is_some());
         assert_eq!((first.number(), second.number()), (1, 2));

@@ -3,7 +3,7 @@
 //! Called by the node's chores. Decisions are pure functions over figures; the code around them only carries them out.
 
 use super::{
-    core::{Core, Office},
+    core::{GroupState, RaftRole},
     group::Group,
     types::{LogId, Metrics},
 };
@@ -21,10 +21,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 const EXPIRES_MAX: u32 = 16;
 
 /// How long one of them may take.
-const EXPIRE_PATIENCE: Duration = Duration::from_secs(5);
+const EXPIRE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// After so long a round trims the diary no further: the log waits to be purged.
-const TRIM_PATIENCE: Duration = Duration::from_secs(1);
+const TRIM_TIME_LIMIT: Duration = Duration::from_secs(1);
 
 /// A follower that was not heard for longer is not waited for: it gets a snapshot when it comes back.
 const FOLLOWER_SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -37,70 +37,72 @@ const PURGE_BYTES: u64 = 32 << 20;
 const FLUSH_SHARE: u64 = 16;
 
 /// How long a snapshot promise is waited for before the purge is left to the next round.
-const PROMISE_PATIENCE: Duration = Duration::from_secs(1);
+const SNAPSHOT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Entries a follower may be behind and still be asked to lead: it catches up while nothing new is accepted.
-const HAND_OVER_LAG_MAX: u64 = 1_024;
+const TRANSFER_LAG_MAX: u64 = 1_024;
 
 impl Group {
     /// Turns standing for election on or off (a suspect clock, a full disk), and hands leadership on when off.
     pub async fn set_electable(&self, is_electable: bool) {
         let was_electable = self.core.is_electable.swap(is_electable, Ordering::Relaxed);
         if was_electable != is_electable {
-            self.allow_standing();
+            self.refresh_campaigning();
         }
-        if !is_electable && self.leads() {
-            self.hand_over(2 * self.core.context.timing.election_max).await;
+        if !is_electable && self.is_leader() {
+            self.transfer_leadership(2 * self.core.context.timing.election_max).await;
         }
     }
 
     /// Hands leadership to the best follower, if this replica leads and one is up to date and alive. openraft's leader
     /// stops serving at once and does not take it back, so nobody is asked who may not answer.
-    pub async fn hand_over(&self, patience: Duration) -> bool {
-        let deadline = Instant::now() + patience;
+    pub async fn transfer_leadership(&self, time_limit: Duration) -> bool {
+        let deadline = Instant::now() + time_limit;
         loop {
-            if !self.leads() {
+            if !self.is_leader() {
                 return true;
             }
-            let Some(heir) = self.core.look(|metrics| best_heir(&self.core, metrics)).flatten() else {
+            let Some(transferee) = self.core.with_metrics(|metrics| best_transferee(&self.core, metrics)).flatten()
+            else {
                 if Instant::now() >= deadline {
                     return false;
                 }
-                tokio::time::sleep(self.core.context.timing.heartbeat.min(patience)).await;
+                tokio::time::sleep(self.core.context.timing.heartbeat.min(time_limit)).await;
                 continue;
             };
-            tracing::info!(shard = %self.core.shard_id(), heir, "handing leadership over");
-            self.core.begin_transfer();
-            let asked = self.ask(move |raft| async move { raft.trigger().transfer_leader(heir).await }).await;
-            if !matches!(asked, Ok(())) {
+            tracing::info!(shard = %self.core.shard_id(), transferee, "handing leadership over");
+            self.core.start_transfer();
+            let result =
+                self.call_raft(move |raft| async move { raft.trigger().transfer_leader(transferee).await }).await;
+            if !matches!(result, Ok(())) {
                 return true;
             }
             // The heir's own election ends the attempt; if it fails, another one comes after the lease.
             let attempt = deadline.min(Instant::now() + self.core.context.timing.election_max);
-            let _ = timeout_at(attempt, self.until_not_leading()).await;
+            let _ = timeout_at(attempt, self.wait_for_step_down()).await;
             if Instant::now() >= deadline {
-                return !self.leads();
+                return !self.is_leader();
             }
         }
     }
 
     /// One round of the expiry chore: a leader logs `expire` when something is due (rule T3). Called every 250 ms.
     pub async fn expire_due(&self) {
-        self.guard().await;
-        if !self.leads() || !self.core.is_electable.load(Ordering::Relaxed) {
+        self.check_health().await;
+        if !self.is_leader() || !self.core.is_electable.load(Ordering::Relaxed) {
             return;
         }
         if self.shard().state().settings.is_none() {
-            self.queue.nudge();
+            self.queue.wake();
             return;
         }
-        let Ok(_turn) = self.expiring.try_lock() else { return };
+        let Ok(_guard) = self.expiring.try_lock() else { return };
         for _ in 0..EXPIRES_MAX {
             let now_ms = self.core.context.hlc.physical_ms();
             if self.shard().state().next_expiry_ms.is_none_or(|due_ms| due_ms > now_ms) {
                 return;
             }
-            match self.propose(Command::Expire { up_to_ms: now_ms }, EXPIRE_PATIENCE, Bytes::new()).await {
+            match self.propose(Command::Expire { up_to_ms: now_ms }, EXPIRE_TIMEOUT, Bytes::new()).await {
                 Ok(decided) if matches!(decided.outcome, Outcome::Expired { more: true, .. }) => {}
                 Ok(_) => return,
                 Err(error) => {
@@ -115,34 +117,34 @@ impl Group {
     ///
     /// # Errors
     /// As a write.
-    pub(crate) async fn configure(&self, wish: Settings) -> Result<(), WriteError> {
+    pub(crate) async fn configure(&self, settings: Settings) -> Result<(), WriteError> {
         if self.shard().state().settings.is_none() {
             return Ok(());
         }
-        self.propose(Command::Configure(wish), EXPIRE_PATIENCE, Bytes::new()).await.map(|_| ())
+        self.propose(Command::Configure(settings), EXPIRE_TIMEOUT, Bytes::new()).await.map(|_| ())
     }
 
     /// One round of the retention chore: flushes, snapshots and purges when the journal is over its limit, trims the
     /// diary. Then the followers are compared with this replica. Called every second.
-    pub async fn retain(&self) {
-        self.receiving.sweep().await;
-        let retained = match self.trim_diary().await {
-            Ok(()) => self.try_retain().await,
+    pub async fn run_retention(&self) {
+        self.snapshot_receiver.sweep().await;
+        let retained = match self.trim_changelog().await {
+            Ok(()) => self.compact_log().await,
             failed => failed,
         };
         if let Err(error) = retained {
             self.core.store.poison_if_fatal(&error);
             tracing::warn!(shard = %self.core.shard_id(), %error, "retention failed");
         }
-        self.compare().await;
+        self.check_consistency().await;
     }
 
     /// In bounded steps, between which other shards take theirs; what is left comes with the next round.
-    async fn trim_diary(&self) -> Result<(), StorageError> {
-        let budget = self.core.context.budget;
+    async fn trim_changelog(&self) -> Result<(), StorageError> {
+        let budget = self.core.context.size_limits;
         let age_ms_max = budget.change_age_max.as_millis() as u64;
         let bytes_max = self.core.context.health.changelog_bytes_max(budget.change_bytes_max);
-        let until = Instant::now() + TRIM_PATIENCE;
+        let until = Instant::now() + TRIM_TIME_LIMIT;
         loop {
             let shard = self.shard().clone();
             let step = move || shard.trim_changelog(age_ms_max, bytes_max);
@@ -154,35 +156,35 @@ impl Group {
         }
     }
 
-    async fn try_retain(&self) -> Result<(), StorageError> {
+    async fn compact_log(&self) -> Result<(), StorageError> {
         let store = &self.core.store;
-        let budget = self.core.context.budget;
-        let is_over = store.journal.status().bytes > budget.journal_bytes_max;
+        let budget = self.core.context.size_limits;
+        let is_over_limit = store.journal.status().bytes > budget.journal_bytes_max;
         let applied = self.shard().watch_applied().borrow().as_ref().copied();
         let mut flushed = store.flushed().await?;
         let index = flushed.map(|position| position.index);
         let unflushed = store.with_bounds(|bounds| bounds.bytes.after(index));
-        if is_over && flushed < applied && unflushed >= budget.journal_bytes_max / FLUSH_SHARE {
+        if is_over_limit && flushed < applied && unflushed >= budget.journal_bytes_max / FLUSH_SHARE {
             // One flush serves every shard: whoever comes next finds its own position flushed.
             let (engine, shard) = (store.engine.clone(), self.shard().clone());
             let flush = move || if shard.flushed()?.position > flushed { Ok(()) } else { engine.flush() };
             store.blocking.maintenance().run(flush).await?;
             flushed = store.flushed().await?;
         }
-        store.forget(flushed)?;
+        store.persist_purge(flushed)?;
         let keep_from = self.keep_from();
         let Some(flushed) = flushed else { return Ok(()) };
         let upto = match keep_from.checked_sub(1) {
             Some(last) => flushed.index.min(last),
             // No leader has said who still needs what: only want of room is a reason.
-            None if is_over => flushed.index,
+            None if is_over_limit => flushed.index,
             None => return Ok(()),
         };
         let (purged, purgeable) = store.with_bounds(|bounds| {
             let purged = bounds.purged.map(|log_id| log_id.index);
             (purged, bounds.bytes.after(purged).saturating_sub(bounds.bytes.after(Some(upto))))
         });
-        let is_worth_it = purgeable > PURGE_BYTES || (is_over && purgeable > 0);
+        let is_worth_it = purgeable > PURGE_BYTES || (is_over_limit && purgeable > 0);
         if is_worth_it && purged.is_none_or(|purged| purged < upto) {
             self.purge(upto).await;
         }
@@ -195,21 +197,21 @@ impl Group {
     ///
     /// # Errors
     /// The engine's or the journal's.
-    pub(crate) async fn forget_youth(&self, is_lost: impl Fn(NodeId) -> bool) -> Result<(), StorageError> {
+    pub(crate) async fn purge_log_for_new_replica(&self, is_lost: impl Fn(NodeId) -> bool) -> Result<(), StorageError> {
         let store = &self.core.store;
         let (purged, bytes) = store.with_bounds(|bounds| (bounds.purged, bounds.bytes.after(None)));
-        if purged.is_some() || bytes <= self.core.context.budget.newcomer_log_bytes_max {
+        if purged.is_some() || bytes <= self.core.context.size_limits.joining_log_bytes_max {
             return Ok(());
         }
         let me = self.core.replica.0;
-        let is_awaited = self.core.look(|metrics| {
-            let is_heard = |replica: &u64| {
-                metrics.heartbeat.as_ref().is_some_and(|heard| heard.get(replica).is_some_and(Option::is_some))
+        let has_silent_member = self.core.with_metrics(|metrics| {
+            let has_responded = |replica: &u64| {
+                metrics.heartbeat.as_ref().is_some_and(|acks| acks.get(replica).is_some_and(Option::is_some))
             };
             let mut members = metrics.membership_config.nodes();
-            members.any(|(replica, member)| *replica != me && !is_lost(member.node) && !is_heard(replica))
+            members.any(|(replica, member)| *replica != me && !is_lost(member.node) && !has_responded(replica))
         });
-        if is_awaited != Some(false) {
+        if has_silent_member != Some(false) {
             return Ok(());
         }
         let mut flushed = store.flushed().await?;
@@ -228,31 +230,32 @@ impl Group {
 
     /// Has openraft forget the log up to an index that is flushed.
     async fn purge(&self, upto: u64) {
-        if !matches!(self.ask(|raft| async move { raft.trigger().snapshot().await }).await, Ok(())) {
+        if !matches!(self.call_raft(|raft| async move { raft.trigger().snapshot().await }).await, Ok(())) {
             return;
         }
         // openraft purges only what it knows to be in a snapshot, and hears of that a moment later.
         if let Some(mut metrics) = self.core.metrics() {
-            let promised = async {
-                while self.core.look(|metrics| metrics.snapshot.is_none_or(|log_id| log_id.index < upto)) == Some(true)
+            let snapshot_built = async {
+                while self.core.with_metrics(|metrics| metrics.snapshot.is_none_or(|log_id| log_id.index < upto))
+                    == Some(true)
                 {
                     if metrics.changed().await.is_err() {
                         return;
                     }
                 }
             };
-            let _ = timeout(PROMISE_PATIENCE, promised).await;
+            let _ = timeout(SNAPSHOT_WAIT_TIMEOUT, snapshot_built).await;
         }
         tracing::debug!(shard = %self.core.shard_id(), upto, "purging the log");
-        let _ = self.ask(move |raft| async move { raft.trigger().purge_log(upto).await }).await;
+        let _ = self.call_raft(move |raft| async move { raft.trigger().purge_log(upto).await }).await;
     }
 
     /// Entries from here on are wanted by a follower: decided by the leader, said with its appends, followed by all.
     /// 0 = nobody has said so yet.
     fn keep_from(&self) -> u64 {
-        let followers = self.core.look(|metrics| {
+        let followers = self.core.with_metrics(|metrics| {
             let is_leading = metrics.state == openraft::ServerState::Leader;
-            is_leading.then(|| wanted_from(&self.core, metrics))
+            is_leading.then(|| first_needed_index(&self.core, metrics))
         });
         if let Some(Some(keep_from)) = followers {
             self.core.keep_from.store(keep_from, Ordering::Relaxed);
@@ -261,30 +264,30 @@ impl Group {
     }
 
     /// Ends the replica of a poisoned node, and hands over when this node's own sync is overdue (rule J6).
-    async fn guard(&self) {
+    async fn check_health(&self) {
         if let Some(why) = self.core.context.health.causes().poisoned {
             if self.core.stopped.get().is_none() {
-                if self.leads() {
-                    self.hand_over(self.core.context.timing.heartbeat).await;
+                if self.is_leader() {
+                    self.transfer_leadership(self.core.context.timing.heartbeat).await;
                 }
-                self.end(&format!("poisoned: {why}")).await;
+                self.shut_down(&format!("poisoned: {why}")).await;
             }
             return;
         }
         let overdue = Duration::from_micros(self.core.store.journal.status().sync_pending_us);
-        if overdue > self.core.context.timing.election_max && self.leads() {
+        if overdue > self.core.context.timing.election_max && self.is_leader() {
             tracing::warn!(shard = %self.core.shard_id(), ?overdue, "own sync is overdue");
-            self.hand_over(self.core.context.timing.heartbeat).await;
+            self.transfer_leadership(self.core.context.timing.heartbeat).await;
         }
     }
 
-    fn leads(&self) -> bool {
-        matches!(self.core.office(), Office::Leads { .. })
+    fn is_leader(&self) -> bool {
+        matches!(self.core.role(), RaftRole::Leader { .. })
     }
 
-    async fn until_not_leading(&self) {
+    async fn wait_for_step_down(&self) {
         let Some(mut metrics) = self.core.metrics() else { return };
-        while self.leads() {
+        while self.is_leader() {
             if metrics.changed().await.is_err() {
                 return;
             }
@@ -293,9 +296,9 @@ impl Group {
 }
 
 /// The follower that would lose least by leading: alive, willing, and almost there.
-fn best_heir(core: &Core, metrics: &Metrics) -> Option<u64> {
+fn best_transferee(core: &GroupState, metrics: &Metrics) -> Option<u64> {
     let matched = metrics.replication.as_ref()?;
-    let candidates = metrics.membership_config.voter_ids().filter(|voter| is_heir(core, metrics, *voter));
+    let candidates = metrics.membership_config.voter_ids().filter(|voter| is_transferee(core, metrics, *voter));
     candidates
         .filter_map(|voter| matched.get(&voter).copied().flatten().map(|log_id: LogId| (log_id.index, voter)))
         .max_by_key(|(index, voter)| (*index, std::cmp::Reverse(*voter)))
@@ -303,30 +306,30 @@ fn best_heir(core: &Core, metrics: &Metrics) -> Option<u64> {
 }
 
 /// Whether a voter may be asked to lead: another one, alive, willing, and almost there.
-pub(super) fn is_heir(core: &Core, metrics: &Metrics, voter: u64) -> bool {
+pub(super) fn is_transferee(core: &GroupState, metrics: &Metrics, voter: u64) -> bool {
     let is_voter = voter != core.replica.0 && metrics.membership_config.voter_ids().any(|known| known == voter);
-    let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(&voter).copied().flatten());
-    let is_alive = heard.is_some_and(|moment| moment.elapsed() < core.context.timing.election_min);
+    let last_ack = metrics.heartbeat.as_ref().and_then(|last_ack| last_ack.get(&voter).copied().flatten());
+    let is_alive = last_ack.is_some_and(|moment| moment.elapsed() < core.context.timing.election_min);
     let matched = metrics.replication.as_ref().and_then(|matched| matched.get(&voter).copied().flatten());
     let last = metrics.last_log_index.unwrap_or(0);
-    let is_near = matched.is_some_and(|log_id: LogId| log_id.index + HAND_OVER_LAG_MAX >= last);
-    is_voter && is_alive && is_near && core.would_stand(voter)
+    let is_caught_up = matched.is_some_and(|log_id: LogId| log_id.index + TRANSFER_LAG_MAX >= last);
+    is_voter && is_alive && is_caught_up && core.is_follower_electable(voter)
 }
 
 /// The first entry a follower worth waiting for still needs.
-fn wanted_from(core: &Core, metrics: &Metrics) -> u64 {
+fn first_needed_index(core: &GroupState, metrics: &Metrics) -> u64 {
     let end = metrics.last_log_index.map_or(0, |last| last + 1);
     let Some(matched) = &metrics.replication else { return end };
     let members = metrics.membership_config.nodes().map(|(replica, _)| *replica);
     let needs = members.filter(|replica| *replica != core.replica.0).filter_map(|replica| {
-        let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(&replica).copied().flatten());
-        let is_recent = heard.is_some_and(|moment| moment.elapsed() < FOLLOWER_SILENCE_MAX);
-        let has = matched.get(&replica).copied().flatten().map(|log_id| log_id.index);
+        let last_ack = metrics.heartbeat.as_ref().and_then(|last_ack| last_ack.get(&replica).copied().flatten());
+        let is_recent = last_ack.is_some_and(|moment| moment.elapsed() < FOLLOWER_SILENCE_MAX);
+        let matched_index = matched.get(&replica).copied().flatten().map(|log_id| log_id.index);
         // Whoever gets a snapshot goes on behind it: were that gone from the log by then, another one would be sent.
-        let has = has.max(core.snapshot_to(replica));
-        let behind = core.store.with_bounds(|bounds| bounds.bytes.after(has));
-        let is_affordable = behind <= core.context.budget.follower_log_bytes_max;
-        (is_recent && is_affordable).then(|| has.map_or(0, |has| has + 1))
+        let matched_index = matched_index.max(core.snapshot_index_for(replica));
+        let lag_bytes = core.store.with_bounds(|bounds| bounds.bytes.after(matched_index));
+        let is_affordable = lag_bytes <= core.context.size_limits.follower_log_bytes_max;
+        (is_recent && is_affordable).then(|| matched_index.map_or(0, |matched_index| matched_index + 1))
     });
     // 0 would say "unknown"; entry 0 is the founding membership, which a snapshot carries as well.
     needs.min().unwrap_or(end).min(end).max(1)

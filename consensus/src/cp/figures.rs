@@ -11,7 +11,7 @@ pub(super) fn proposed(commands: usize) {
 }
 
 /// Entries of several shards have left together.
-pub(super) fn convoy_left() {
+pub(super) fn batch_released() {
     counter!("kv_consensus_convoys_total").increment(1);
 }
 
@@ -43,11 +43,11 @@ pub(super) fn difference_found() {
 }
 
 /// Leadership was handed to whom the map names.
-pub(super) fn handed_over() {
+pub(super) fn leader_transferred() {
     counter!("kv_consensus_leaders_moved_total").increment(1);
 }
 
 /// Leadership was taken up here.
-pub(super) fn took_office() {
+pub(super) fn election_won() {
     counter!("kv_consensus_elections_won_total").increment(1);
 }

@@ -10,7 +10,7 @@
 
 use super::{
     codec::raft::encode_log_id,
-    door::Pass,
+    door::FenceToken,
     store::ReplicaStore,
     types::{LogId, log_id},
 };
@@ -30,25 +30,25 @@ impl ReplicaStore {
     /// # Errors
     /// The journal's or the engine's; the shard then refuses reads and applies until a restart has repeated it.
     /// `Stopped` if the opening is over.
-    pub(crate) async fn install(&self, staged: StagedSnapshot, pass: &Pass) -> Result<(), StorageError> {
+    pub(crate) async fn install(&self, staged: StagedSnapshot, token: &FenceToken) -> Result<(), StorageError> {
         if !planted!("bug-install-not-atomic") {
-            self.mark_durably(MetaRecord::InstallBegin(staged.encode()), Some(pass)).await?;
+            self.mark_durably(MetaRecord::InstallBegin(staged.encode()), Some(token)).await?;
         }
         tracing::info!(group = %self.group, position = ?staged.applied.position, "installing a snapshot");
-        let redone = redo(&self.blocking, self.shard.clone(), staged.clone(), Some(pass.clone())).await;
+        let redone = redo(&self.blocking, self.shard.clone(), staged.clone(), Some(token.clone())).await;
         let upto = redone.inspect_err(|error| self.poison_if_fatal(error))?;
         if let Some(upto) = upto {
             let purged = || MetaRecord::Purged { index: upto.index, log_id: encode_log_id(&upto) };
-            while let Err(error) = self.mark_inside(purged(), Completion::None, Some(pass)) {
+            while let Err(error) = self.mark_fenced(purged(), Completion::None, Some(token)) {
                 let StorageError::DiskFull(why) = error else { return Err(error) };
-                self.wait_for_room(&why).await?;
+                self.wait_for_disk_space(&why).await?;
             }
         }
-        self.likeness.begin_anew(self.shard.applied_hash());
-        self.mark_durably(MetaRecord::InstallDone, Some(pass)).await?;
+        self.hash_history.reset(self.shard.applied_hash());
+        self.mark_durably(MetaRecord::InstallDone, Some(token)).await?;
         tracing::info!(group = %self.group, "the snapshot is installed");
         if let Some(upto) = upto {
-            self.end_moved(upto);
+            self.advance_past_purge(upto);
         }
         let (engine, stage) = (self.engine.clone(), staged.manifest.id);
         self.blocking.run(move || engine.discard_stage(stage)).await
@@ -60,11 +60,11 @@ async fn redo(
     blocking: &Blocking,
     shard: Arc<CpShard>,
     staged: StagedSnapshot,
-    pass: Option<Pass>,
+    token: Option<FenceToken>,
 ) -> Result<Option<LogId>, StorageError> {
     let upto = staged.applied.position.map(log_id);
     let install = move || {
-        let _inside = pass.as_ref().map(|pass| pass.enter().ok_or(StorageError::Stopped)).transpose()?;
+        let _guard = token.as_ref().map(|token| token.enter().ok_or(StorageError::Stopped)).transpose()?;
         shard.install(&staged)
     };
     blocking.background().run(install).await?;
@@ -83,21 +83,21 @@ pub async fn finish_interrupted(
     shard: &Arc<CpShard>,
 ) -> Result<(), StorageError> {
     let group = GroupId::from(shard.spec().shard);
-    if let Some(begun) = journal.group(group).installing {
+    if let Some(record) = journal.group(group).installing {
         shard.begin_installing();
-        let staged = StagedSnapshot::decode(&begun)?;
+        let staged = StagedSnapshot::decode(&record)?;
         tracing::info!(%group, position = ?staged.applied.position, "finishing an interrupted installation");
         let upto = redo(blocking, shard.clone(), staged, None).await?;
         if let Some(upto) = upto {
             let purged = MetaRecord::Purged { index: upto.index, log_id: encode_log_id(&upto) };
             journal.append_meta(group, purged, Completion::None)?;
         }
-        let (done, told) = oneshot::channel();
+        let (done, result_rx) = oneshot::channel();
         let signal = Completion::Signal(Box::new(move |result| {
             let _ = done.send(result);
         }));
         journal.append_meta(group, MetaRecord::InstallDone, signal)?;
-        told.await.unwrap_or(Err(StorageError::Stopped))?;
+        result_rx.await.unwrap_or(Err(StorageError::Stopped))?;
         tracing::info!(%group, "the interrupted installation is finished");
     }
     let engine = engine.clone();
@@ -114,7 +114,7 @@ pub async fn finish_interrupted(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{cp::door::Door, health::Health};
+    use crate::{cp::door::ApplyFence, health::Health};
     use futures::FutureExt as _;
     use kvorum_api::{KeyspaceId, LogPosition, ShardId};
     use kvorum_storage::{
@@ -128,8 +128,8 @@ mod tests {
     /// Rule G3: a worker that outlived its Raft instance installs nothing, be the shard gone meanwhile or opened anew;
     /// that it is late is no failure of the disk.
     #[tokio::test]
-    async fn a_former_opening_installs_nothing_and_poisons_nobody() {
-        for is_begun in [false, true] {
+    async fn stale_instance_neither_installs_nor_poisons() {
+        for has_started in [false, true] {
             let engine = MemEngine::fresh();
             let shard = CpShard::open(engine.clone(), SPEC).unwrap();
             let journal = MemJournal::open_stepped(MemDisk::new(), JournalOptions::small()).unwrap();
@@ -137,21 +137,21 @@ mod tests {
             let parts = (journal.clone() as Arc<dyn Journal>, engine as Arc<dyn Engine>, Blocking::inline());
             let store = ReplicaStore::open(parts, shard.clone(), health.clone(), 1 << 20).unwrap();
             let staged = staged(&shard);
-            let door = Arc::new(Door::default());
-            let pass = door.open();
-            if !is_begun {
-                drop(door.open());
+            let fence = Arc::new(ApplyFence::default());
+            let token = fence.new_token();
+            if !has_started {
+                drop(fence.new_token());
             }
-            let mut installing = Box::pin(store.install(staged, &pass));
-            if is_begun {
+            let mut installing = Box::pin(store.install(staged, &token));
+            if has_started {
                 assert!((&mut installing).now_or_never().is_none(), "it waits for the journal");
-                drop(door.open());
+                drop(fence.new_token());
                 journal.run();
             }
-            let ended = installing.now_or_never().expect("nothing is waited for");
-            assert!(matches!(ended, Err(StorageError::Stopped)), "{ended:?}");
+            let result = installing.now_or_never().expect("nothing is waited for");
+            assert!(matches!(result, Err(StorageError::Stopped)), "{result:?}");
             assert_eq!(shard.state().applied.position, None);
-            assert_eq!(journal.group(GroupId(1)).installing.is_some(), is_begun);
+            assert_eq!(journal.group(GroupId(1)).installing.is_some(), has_started);
             assert!(!health.is_poisoned());
         }
     }

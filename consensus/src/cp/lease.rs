@@ -31,9 +31,9 @@
 //! **Invariant.** While a leader trusts its lease, nobody has been elected in a later term.
 
 use super::{
-    answered::Answered,
+    answered::AckTimes,
     codec::raft::{decode_entry, decode_proposal},
-    core::{Core, Office, moment},
+    core::{GroupState, RaftRole, to_tokio_instant},
     state_machine::StateMachine,
     store::ReplicaStore,
     types::{Metrics, Payload, Types},
@@ -55,32 +55,32 @@ use std::{
 use tokio::time::Instant;
 
 /// Bytes of log looked through at a time.
-const LOOK_BYTES: usize = 1 << 20;
+const SCAN_BYTES: usize = 1 << 20;
 
 /// Both sides of the lease of one replica.
 pub(crate) struct Lease {
     /// For how long a leader trusts an acknowledgement after it sent what was acknowledged.
-    trusted_for: Duration,
+    lease_duration: Duration,
     /// For how long a follower votes for nobody else after it heard its leader.
-    promised_for: Duration,
+    promise_duration: Duration,
     /// In an earlier life or opening it may have promised something until then.
     guarded_until: Option<Instant>,
     /// When a leader was last heard.
     promised_at: Mutex<Option<Instant>>,
-    trust: Mutex<Trust>,
+    leader_state: Mutex<LeaderState>,
     /// Held while it is decided whether the replica stands for election.
-    standing: Mutex<()>,
+    campaign_lock: Mutex<()>,
 }
 
 #[derive(Default)]
-struct Trust {
+struct LeaderState {
     /// The term whose lease was given up to close.
-    given_up_in: Option<u64>,
+    suspended_in: Option<u64>,
     /// Only what was sent from then on is trusted.
-    from: Option<Instant>,
+    valid_from: Option<Instant>,
     /// Where this replica stood when it first saw that the group has leases: whoever reaches that far has the settings
     /// too.
-    known_at: Option<u64>,
+    enabled_at: Option<u64>,
 }
 
 impl Lease {
@@ -88,21 +88,26 @@ impl Lease {
     /// relies on.
     pub(crate) fn new(timing: &Timing, promised_before: Option<Instant>) -> Self {
         Lease {
-            trusted_for: if planted!("bug-lease-too-long") { 6 * timing.election_max } else { timing.election_min / 2 },
-            promised_for: timing.election_max,
+            lease_duration: if planted!("bug-lease-too-long") {
+                6 * timing.election_max
+            } else {
+                timing.election_min / 2
+            },
+            promise_duration: timing.election_max,
             guarded_until: promised_before.map(|before| before + timing.election_max),
             promised_at: Mutex::default(),
-            trust: Mutex::default(),
-            standing: Mutex::default(),
+            leader_state: Mutex::default(),
+            campaign_lock: Mutex::default(),
         }
     }
 
     /// Whether a replica with this store, of a group with these settings in its founding list, may have promised
     /// something in an earlier life.
-    pub(crate) fn may_have_promised(store: &ReplicaStore, wish: &Settings) -> bool {
+    pub(crate) fn may_have_promised(store: &ReplicaStore, desired: &Settings) -> bool {
         let state = store.journal.group(store.group);
-        let took_part = state.vote.is_some() || state.entries.is_some() || store.shard.state().settings.is_some();
-        took_part && (wish.has_leases || store.knows_leases)
+        let has_participated =
+            state.vote.is_some() || state.entries.is_some() || store.shard.state().settings.is_some();
+        has_participated && (desired.has_leases || store.leases_enabled_at_open)
     }
 
     /// Until when it answers no votes and does not stand for election, if it is guarded still.
@@ -120,131 +125,141 @@ impl Lease {
         *self.promised_at.lock()
     }
 
-    /// Why a vote is not even looked at. `is_authorised`: the leader itself asked for the election.
-    pub(crate) fn refuses_vote(&self, is_authorised: bool) -> Result<(), String> {
+    /// Why a vote is not even looked at. `is_leader_transfer`: the leader itself asked for the election.
+    pub(crate) fn check_vote_allowed(&self, is_leader_transfer: bool) -> Result<(), String> {
         if self.guarded_until().is_some() {
             return Err("this replica may have promised a leader earlier to vote for nobody else".to_owned());
         }
-        let is_promised = self.promised_at().is_some_and(|at| at.elapsed() < self.promised_for);
-        if is_promised && !is_authorised {
+        let is_promised = self.promised_at().is_some_and(|at| at.elapsed() < self.promise_duration);
+        if is_promised && !is_leader_transfer {
             return Err("this replica has heard its leader lately".to_owned());
         }
         Ok(())
     }
 
-    /// The leader trusts its lease no more in this term, until [`Lease::take_back`]: said before closing.
-    pub(crate) fn give_up(&self, term: u64) {
-        self.trust.lock().given_up_in = Some(term);
+    /// The leader trusts its lease no more in this term, until [`Lease::resume`]: said before closing.
+    pub(crate) fn suspend(&self, term: u64) {
+        self.leader_state.lock().suspended_in = Some(term);
     }
 
     /// The leader goes on after all: what is sent from now on may be trusted.
-    pub(crate) fn take_back(&self) {
-        let mut trust = self.trust.lock();
-        trust.given_up_in = None;
-        trust.from = Some(Instant::now());
+    pub(crate) fn resume(&self) {
+        let mut leader_state = self.leader_state.lock();
+        leader_state.suspended_in = None;
+        leader_state.valid_from = Some(Instant::now());
     }
 
     /// Whether the leader of `term` may answer alone now.
-    pub(crate) fn holds(&self, core: &Core, term: u64) -> bool {
+    pub(crate) fn is_valid(&self, core: &GroupState, term: u64) -> bool {
         let state = core.store.shard.state();
         let Some(applied) = state.applied.position else { return false };
-        let mut trust = self.trust.lock();
+        let mut leader_state = self.leader_state.lock();
         if !state.settings.is_some_and(|settings| settings.has_leases) {
-            trust.known_at = None;
+            leader_state.enabled_at = None;
             return false;
         }
-        let known_at = *trust.known_at.get_or_insert(applied.index);
-        let is_given_up = trust.given_up_in == Some(term) || core.transfer_begun_in(term).is_some();
-        if applied.term != term || is_given_up {
+        let enabled_at = *leader_state.enabled_at.get_or_insert(applied.index);
+        let is_suspended = leader_state.suspended_in == Some(term) || core.transfer_started_in(term).is_some();
+        if applied.term != term || is_suspended {
             return false;
         }
-        let own = (core.replica.0, &core.answered);
-        let acknowledged = core.look(|metrics| acknowledged(own, metrics, term, known_at)).flatten();
-        acknowledged.is_some_and(|moment| Some(moment) >= trust.from && moment.elapsed() < self.trusted_for)
+        let own = (core.replica.0, &core.ack_times);
+        let sent_at = core.with_metrics(|metrics| quorum_send_time(own, metrics, term, enabled_at)).flatten();
+        sent_at.is_some_and(|sent| Some(sent) >= leader_state.valid_from && sent.elapsed() < self.lease_duration)
     }
 }
 
-impl Core {
+impl GroupState {
     /// Tells openraft whether to stand for election: if the replica is fit, may, and is not guarded. Several may tell
     /// it at once; what is told last is true.
-    pub(super) fn allow_standing(&self, raft: &Raft<Types, StateMachine>) {
-        let _turn = self.lease.standing.lock();
-        let is_fit = self.is_electable.load(Ordering::Relaxed) && self.may_stand.load(Ordering::Relaxed);
-        raft.runtime_config().elect(is_fit && self.lease.guarded_until().is_none());
+    pub(super) fn refresh_campaigning(&self, raft: &Raft<Types, StateMachine>) {
+        let _guard = self.lease.campaign_lock.lock();
+        let may_run = self.is_electable.load(Ordering::Relaxed) && self.may_campaign.load(Ordering::Relaxed);
+        raft.runtime_config().elect(may_run && self.lease.guarded_until().is_none());
     }
 
     /// The term whose lease is trusted now, if this replica leads.
-    pub(super) fn trusted_term(&self) -> Option<u64> {
-        let Office::Leads { term } = self.office() else { return None };
-        self.lease.holds(self, term).then_some(term)
+    pub(super) fn lease_term(&self) -> Option<u64> {
+        let RaftRole::Leader { term } = self.role() else { return None };
+        self.lease.is_valid(self, term).then_some(term)
     }
 
     /// Gives up the lease of the term in which this replica leads, if it does.
-    pub(crate) fn give_up_lease(&self) {
-        if let Office::Leads { term } = self.office() {
-            self.lease.give_up(term);
+    pub(crate) fn suspend_lease(&self) {
+        if let RaftRole::Leader { term } = self.role() {
+            self.lease.suspend(term);
         }
     }
 }
 
 /// Keeps a guarded replica from standing for election until the guard ends.
-pub(super) async fn stand_after_guard(core: Arc<Core>, raft: Raft<Types, StateMachine>) {
+pub(super) async fn campaign_after_guard(core: Arc<GroupState>, raft: Raft<Types, StateMachine>) {
     let Some(until) = core.lease.guarded_until() else { return };
     tokio::time::sleep_until(until).await;
-    core.allow_standing(&raft);
+    core.refresh_campaigning(&raft);
 }
 
-/// When what a majority acknowledged last was sent, counting only voters whose log reaches to `known_at`; `None` also
+/// When what a majority acknowledged last was sent, counting only voters whose log reaches to `enabled_at`; `None` also
 /// if this replica does not lead in `term`, or has not committed an entry of it, or has no vote: openraft has one who
 /// was voted out hand over by itself, past all promises.
-fn acknowledged((own, answered): (u64, &Answered), metrics: &Metrics, term: u64, known_at: u64) -> Option<Instant> {
-    let is_settled = metrics.state == ServerState::Leader
+fn quorum_send_time(
+    (own, ack_times): (u64, &AckTimes),
+    metrics: &Metrics,
+    term: u64,
+    enabled_at: u64,
+) -> Option<Instant> {
+    let has_committed_in_term = metrics.state == ServerState::Leader
         && metrics.current_term == term
         && metrics.membership_config.voter_ids().any(|voter| voter == own)
         && metrics.cluster_committed.is_some_and(|log_id| log_id.leader_id.term == term);
-    if !is_settled {
+    if !has_committed_in_term {
         return None;
     }
-    let (matched, heard) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
+    let (matched, last_ack) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
     let sent = |voter: u64| {
-        let knows = matched.get(&voter).copied().flatten().is_some_and(|log_id| log_id.index >= known_at);
-        let heard = heard.get(&voter).copied().flatten().and_then(|heard| moment(*heard));
-        // Openraft's moment may be later than what was answered: see `answered`.
-        heard.filter(|_| knows).min(answered.in_term(term, voter))
+        let knows_lease_setting =
+            matched.get(&voter).copied().flatten().is_some_and(|log_id| log_id.index >= enabled_at);
+        let last_ack = last_ack.get(&voter).copied().flatten().and_then(|last_ack| to_tokio_instant(*last_ack));
+        // Openraft's moment may be later than what was answered: see `ack_times`.
+        last_ack.filter(|_| knows_lease_setting).min(ack_times.in_term(term, voter))
     };
     let membership = metrics.membership_config.membership();
-    let instead = || membership.learner_ids().filter_map(sent).max().filter(|_| planted!("bug-learner-counted"));
-    majority_of_each(membership.get_joint_config(), own, |voter| sent(voter).max(instead()))
+    let learner_time = || membership.learner_ids().filter_map(sent).max().filter(|_| planted!("bug-learner-counted"));
+    joint_majority_time(membership.get_joint_config(), own, |voter| sent(voter).max(learner_time()))
 }
 
 /// The newest moment that a majority of each of these sets of voters has reached: a joint configuration has two.
-pub(super) fn majority_of_each(
+pub(super) fn joint_majority_time(
     configs: &[BTreeSet<u64>],
     own: u64,
     reached: impl Fn(u64) -> Option<Instant>,
 ) -> Option<Instant> {
-    configs.iter().map(|voters| majority_moment(voters, own, Instant::now(), &reached)).min().flatten()
+    configs.iter().map(|voters| majority_time(voters, own, Instant::now(), &reached)).min().flatten()
 }
 
 /// The newest moment that a majority of `voters` has reached; `own` is always at `now`.
-fn majority_moment(
+fn majority_time(
     voters: &BTreeSet<u64>,
     own: u64,
     now: Instant,
     reached: impl Fn(u64) -> Option<Instant>,
 ) -> Option<Instant> {
-    let mut moments: Vec<Option<Instant>> =
+    let mut times: Vec<Option<Instant>> =
         voters.iter().map(|voter| if *voter == own { Some(now) } else { reached(*voter) }).collect();
-    moments.sort_by(|left, right| right.cmp(left));
-    moments.get(voters.len() / 2).copied().flatten()
+    times.sort_by(|left, right| right.cmp(left));
+    times.get(voters.len() / 2).copied().flatten()
 }
 
 /// Whether the log behind `after` says somewhere that the group has leases. It may not be decided yet.
-pub(super) fn logs_leases(journal: &dyn Journal, group: GroupId, after: Option<u64>) -> Result<bool, StorageError> {
+pub(super) fn log_enables_leases(
+    journal: &dyn Journal,
+    group: GroupId,
+    after: Option<u64>,
+) -> Result<bool, StorageError> {
     let Some((first, last)) = journal.group(group).entries else { return Ok(false) };
     let mut next = first.max(after.map_or(0, |index| index + 1));
     while next <= last {
-        let records = journal.entries(group, next..last + 1, LOOK_BYTES)?;
+        let records = journal.entries(group, next..last + 1, SCAN_BYTES)?;
         let Some(end) = records.last().map(|record| record.index) else { return Ok(false) };
         for record in records {
             let entry = decode_entry(record).map_err(super::store::unknown_format)?;
@@ -270,55 +285,55 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_replica_that_may_have_promised_votes_for_nobody_for_one_election() {
-        let began = Instant::now();
-        let lease = Lease::new(&timing(), Some(began));
-        assert!(lease.refuses_vote(false).is_err() && lease.refuses_vote(true).is_err());
+    async fn restarted_replica_rejects_votes_for_one_election_timeout() {
+        let start = Instant::now();
+        let lease = Lease::new(&timing(), Some(start));
+        assert!(lease.check_vote_allowed(false).is_err() && lease.check_vote_allowed(true).is_err());
         tokio::time::advance(timing().election_max).await;
-        assert_eq!(lease.refuses_vote(false), Ok(()));
-        let opened_later = Lease::new(&timing(), Some(began));
-        assert_eq!(opened_later.refuses_vote(false), Ok(()), "what was promised before is over");
+        assert_eq!(lease.check_vote_allowed(false), Ok(()));
+        let opened_later = Lease::new(&timing(), Some(start));
+        assert_eq!(opened_later.check_vote_allowed(false), Ok(()), "what was promised before is over");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_promise_holds_against_all_but_the_leader_itself() {
+    async fn promise_rejects_votes_except_for_leader_transfer() {
         let lease = Lease::new(&timing(), None);
-        assert_eq!(lease.refuses_vote(false), Ok(()));
+        assert_eq!(lease.check_vote_allowed(false), Ok(()));
         lease.promise();
         tokio::time::advance(timing().election_max - Duration::from_millis(1)).await;
-        assert!(lease.refuses_vote(false).is_err());
-        assert_eq!(lease.refuses_vote(true), Ok(()));
+        assert!(lease.check_vote_allowed(false).is_err());
+        assert_eq!(lease.check_vote_allowed(true), Ok(()));
         tokio::time::advance(Duration::from_millis(1)).await;
-        assert_eq!(lease.refuses_vote(false), Ok(()));
+        assert_eq!(lease.check_vote_allowed(false), Ok(()));
     }
 
     /// Rule G15: whoever was voted out may be succeeded past all promises.
     #[tokio::test(start_paused = true)]
-    async fn a_leader_without_a_vote_trusts_no_lease() {
+    async fn non_voting_leader_holds_no_lease() {
         let sent = Instant::now();
-        let answered = Answered::default();
+        let ack_times = AckTimes::default();
         let log_id = LogId::new_term_index(3, 7);
         let mut metrics = Metrics::new_initial(1);
         (metrics.state, metrics.current_term) = (ServerState::Leader, 3);
         (metrics.last_log_index, metrics.cluster_committed) = (Some(7), Some(log_id));
         for voter in [2, 3, 4] {
-            answered.note(voter, 3, sent);
+            ack_times.record(voter, 3, sent);
         }
         metrics.replication = Some([2, 3, 4].map(|voter| (voter, Some(log_id))).into());
         metrics.heartbeat = Some([2, 3, 4].map(|voter| (voter, Some(InstantOf::<Types>::now().into()))).into());
-        let mut trusts = |configs: &[&[u64]]| {
+        let mut lease_start = |configs: &[&[u64]]| {
             let configs = configs.iter().map(|voters| voters.iter().copied().collect()).collect();
             let membership = Membership::new_with_defaults(configs, [1, 2, 3, 4]);
             metrics.membership_config = Arc::new(StoredMembership::new(Some(log_id), membership));
-            acknowledged((1, &answered), &metrics, 3, 7)
+            quorum_send_time((1, &ack_times), &metrics, 3, 7)
         };
-        assert_eq!(trusts(&[&[1, 2, 3]]), Some(sent));
-        assert_eq!(trusts(&[&[1, 2, 3], &[2, 3, 4]]), Some(sent), "it votes until the new voters are alone");
-        assert_eq!(trusts(&[&[2, 3, 4]]), None);
+        assert_eq!(lease_start(&[&[1, 2, 3]]), Some(sent));
+        assert_eq!(lease_start(&[&[1, 2, 3], &[2, 3, 4]]), Some(sent), "it votes until the new voters are alone");
+        assert_eq!(lease_start(&[&[2, 3, 4]]), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_majority_is_as_old_as_its_oldest_member() {
+    async fn majority_time_is_that_of_its_oldest_member() {
         tokio::time::advance(Duration::from_secs(1)).await;
         let now = Instant::now();
         let ago = |ms: u64| now.checked_sub(Duration::from_millis(ms));
@@ -328,11 +343,11 @@ mod tests {
             3 => ago(100),
             _ => None,
         };
-        assert_eq!(majority_moment(&three, 1, now, reached), ago(100));
-        assert_eq!(majority_moment(&BTreeSet::from([1, 2]), 1, now, reached), ago(300));
-        assert_eq!(majority_moment(&BTreeSet::from([1, 2, 3, 4, 5]), 1, now, reached), ago(300));
-        assert_eq!(majority_moment(&three, 1, now, |voter| ago(9).filter(|_| voter == 9)), None);
-        assert_eq!(majority_moment(&BTreeSet::from([1]), 1, now, |_| None), Some(now));
-        assert_eq!(majority_moment(&BTreeSet::from([2, 3]), 1, now, reached), ago(300), "a leader that has no vote");
+        assert_eq!(majority_time(&three, 1, now, reached), ago(100));
+        assert_eq!(majority_time(&BTreeSet::from([1, 2]), 1, now, reached), ago(300));
+        assert_eq!(majority_time(&BTreeSet::from([1, 2, 3, 4, 5]), 1, now, reached), ago(300));
+        assert_eq!(majority_time(&three, 1, now, |voter| ago(9).filter(|_| voter == 9)), None);
+        assert_eq!(majority_time(&BTreeSet::from([1]), 1, now, |_| None), Some(now));
+        assert_eq!(majority_time(&BTreeSet::from([2, 3]), 1, now, reached), ago(300), "a leader that has no vote");
     }
 }

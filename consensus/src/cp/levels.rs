@@ -14,10 +14,10 @@
 //! **Invariant.** A level this replica cannot prove is refused, never weakened. A staleness is never below the truth.
 
 use super::{
-    codec::mark::{decode_mark_request, encode_mark_reply},
-    core::Office,
+    codec::mark::{decode_read_index_request, encode_read_index_reply},
+    core::RaftRole,
     group::Group,
-    read_index::Confirmed,
+    read_index::ReadIndexResult,
 };
 use crate::replicator::RequestContext;
 use bytes::Bytes;
@@ -40,13 +40,13 @@ const ATTEMPTS_MAX: u32 = 2;
 pub(super) struct Proof {
     /// Everything acknowledged before is in the answer; `None` = unknown.
     since: Option<Instant>,
-    needs: Needs,
+    recheck: Recheck,
 }
 
 /// What must still hold after it.
 #[derive(Clone, Copy, Debug)]
-enum Needs {
-    Nothing,
+enum Recheck {
+    NotNeeded,
     /// The lease of a term.
     Lease {
         term: u64,
@@ -65,7 +65,7 @@ impl Group {
         look_up: impl Fn() -> F,
     ) -> Result<(T, Option<Duration>), ReadError> {
         let _ = self.core.context.hlc.observe(context.stamp);
-        if let Some((epoch, why)) = self.refuse_older_epoch(context) {
+        if let Some((epoch, why)) = self.reject_stale_epoch(context) {
             return Err(ReadError::StaleEpoch { shard: self.core.shard_id(), epoch, why });
         }
         let deadline = Instant::now() + context.timeout;
@@ -73,7 +73,7 @@ impl Group {
             let proof = self.prove(level, context, deadline, attempt).await?;
             let found = look_up().await?;
             if self.still_holds(&proof) {
-                return Ok((found, proof.since.map(|moment| moment.elapsed())));
+                return Ok((found, proof.since.map(|instant| instant.elapsed())));
             }
         }
         match level {
@@ -88,20 +88,20 @@ impl Group {
         level: ReadLevel,
         context: &RequestContext,
     ) -> Result<Option<Duration>, ReadError> {
-        if level != ReadLevel::Linearizable || !matches!(self.core.office(), Office::Follows { .. }) {
+        if level != ReadLevel::Linearizable || !matches!(self.core.role(), RaftRole::Follower { .. }) {
             return Ok(self.read(level, context, || async { Ok(()) }).await?.1);
         }
         let shard = self.core.shard_id();
-        if let Some((epoch, why)) = self.refuse_older_epoch(context) {
+        if let Some((epoch, why)) = self.reject_stale_epoch(context) {
             return Err(ReadError::StaleEpoch { shard, epoch, why });
         }
         let caught_up = async {
-            let Confirmed { index, since } = self.read_index.mark(&self.core).await?;
-            self.until_applied(index).await?;
+            let ReadIndexResult { index, since } = self.read_index.request_from_leader(&self.core).await?;
+            self.wait_for_applied(index).await?;
             Ok(Some(since.elapsed()))
         };
-        let late = ReadError::DeadlineExceeded { shard, deadline: context.timeout };
-        timeout_at(Instant::now() + context.timeout, caught_up).await.unwrap_or(Err(late))
+        let timeout_error = ReadError::DeadlineExceeded { shard, deadline: context.timeout };
+        timeout_at(Instant::now() + context.timeout, caught_up).await.unwrap_or(Err(timeout_error))
     }
 
     async fn prove(
@@ -113,17 +113,17 @@ impl Group {
     ) -> Result<Proof, ReadError> {
         match level {
             ReadLevel::Local => {
-                self.refuse_if_empty()?;
-                Ok(self.as_it_is())
+                self.reject_if_uninitialized()?;
+                Ok(self.local_proof())
             }
             ReadLevel::Session => {
                 self.prove_session(context, deadline).await?;
-                self.refuse_if_empty()?;
-                Ok(self.as_it_is())
+                self.reject_if_uninitialized()?;
+                Ok(self.local_proof())
             }
             ReadLevel::Bounded(bound) => {
                 let since = self.prove_bounded(bound, deadline, attempt).await?;
-                Ok(Proof { since: Some(since), needs: Needs::Within(bound) })
+                Ok(Proof { since: Some(since), recheck: Recheck::Within(bound) })
             }
             ReadLevel::Linearizable => {
                 let proven = timeout_at(deadline, self.prove_linearizable(deadline, attempt)).await;
@@ -137,22 +137,22 @@ impl Group {
     }
 
     /// A newcomer that has got nothing yet, not even the founding settings, finds nothing of what may well be there.
-    fn refuse_if_empty(&self) -> Result<(), ReadError> {
+    fn reject_if_uninitialized(&self) -> Result<(), ReadError> {
         match self.shard().state().settings {
             Some(_) => Ok(()),
             None => Err(ReadError::NotLeader { shard: self.core.shard_id(), leader: self.leader_hint() }),
         }
     }
 
-    fn as_it_is(&self) -> Proof {
-        Proof { since: self.core.proven_until(), needs: Needs::Nothing }
+    fn local_proof(&self) -> Proof {
+        Proof { since: self.core.fresh_as_of(), recheck: Recheck::NotNeeded }
     }
 
     fn still_holds(&self, proof: &Proof) -> bool {
-        match proof.needs {
-            Needs::Nothing => true,
-            Needs::Lease { term } => self.core.lease.holds(&self.core, term),
-            Needs::Within(bound) => proof.since.is_some_and(|moment| moment.elapsed() <= bound),
+        match proof.recheck {
+            Recheck::NotNeeded => true,
+            Recheck::Lease { term } => self.core.lease.is_valid(&self.core, term),
+            Recheck::Within(bound) => proof.since.is_some_and(|instant| instant.elapsed() <= bound),
         }
     }
 
@@ -179,8 +179,8 @@ impl Group {
         if planted!("bug-session-not-awaited") {
             return Ok(());
         }
-        let patience = deadline.min(Instant::now() + SESSION_WAIT_MAX);
-        match timeout_at(patience, self.until_caught_up(seen.position.index)).await {
+        let wait_limit = deadline.min(Instant::now() + SESSION_WAIT_MAX);
+        match timeout_at(wait_limit, self.wait_for_catch_up(seen.position.index)).await {
             Ok(applied) => applied,
             Err(_) => Err(ReadError::SessionNotMet {
                 shard: config.shard,
@@ -193,35 +193,37 @@ impl Group {
 
     /// Waits until `index` is applied. A follower that is behind may be resting (rule G22): a question for a
     /// mark tells its leader that somebody waits here.
-    async fn until_caught_up(&self, index: u64) -> Result<(), ReadError> {
-        let complain = async {
-            if matches!(self.core.office(), Office::Follows { .. }) && self.core.thrift.complains() {
-                let _ = self.read_index.mark(&self.core).await;
+    async fn wait_for_catch_up(&self, index: u64) -> Result<(), ReadError> {
+        let request_catch_up = async {
+            if matches!(self.core.role(), RaftRole::Follower { .. })
+                && self.core.lazy_followers.should_request_catch_up()
+            {
+                let _ = self.read_index.request_from_leader(&self.core).await;
             }
             std::future::pending().await
         };
         tokio::select! {
             // Who need not wait has nothing to complain of.
             biased;
-            applied = self.until_applied(index) => applied,
-            never = complain => never,
+            applied = self.wait_for_applied(index) => applied,
+            never = request_catch_up => never,
         }
     }
 
     /// Rule R1: a moment at most `bound` ago, from what is known here already or from a round that began after the
     /// request arrived. A second attempt trusts only a round.
     async fn prove_bounded(&self, bound: Duration, deadline: Instant, attempt: u32) -> Result<Instant, ReadError> {
-        let at_hand = self.core.proven_until().filter(|moment| attempt == 0 && moment.elapsed() <= bound);
-        if let Some(moment) = at_hand {
-            return Ok(moment);
+        let recent_proof = self.core.fresh_as_of().filter(|instant| attempt == 0 && instant.elapsed() <= bound);
+        if let Some(instant) = recent_proof {
+            return Ok(instant);
         }
         let fresh = async {
-            if matches!(self.core.office(), Office::Leads { .. }) {
+            if matches!(self.core.role(), RaftRole::Leader { .. }) {
                 let proof = self.prove_linearizable(deadline, attempt).await?;
                 return Ok(proof.since);
             }
-            let Confirmed { index, since } = self.read_index.mark(&self.core).await?;
-            self.until_applied(index).await?;
+            let ReadIndexResult { index, since } = self.read_index.request_from_leader(&self.core).await?;
+            self.wait_for_applied(index).await?;
             Ok(Some(since))
         };
         match timeout_at(deadline, fresh).await {
@@ -240,32 +242,32 @@ impl Group {
 
     /// Everything acknowledged before a moment after the call is applied here. A second attempt trusts no lease.
     async fn prove_linearizable(&self, deadline: Instant, attempt: u32) -> Result<Proof, ReadError> {
-        self.refuse_unfit()?;
+        self.reject_if_degraded()?;
         let shard = self.core.shard_id();
-        let term = match self.core.office() {
-            Office::Leads { term } => term,
-            Office::Follows { leader } => {
-                return Err(ReadError::NotLeader { shard, leader: self.core.hint(leader) });
+        let term = match self.core.role() {
+            RaftRole::Leader { term } => term,
+            RaftRole::Follower { leader } => {
+                return Err(ReadError::NotLeader { shard, leader: self.core.leader_hint(leader) });
             }
-            Office::Stopped { why } => return Err(ReadError::Stopped { shard, why }),
+            RaftRole::Stopped { why } => return Err(ReadError::Stopped { shard, why }),
         };
         let now = Instant::now();
         let proof = if planted!("bug-reads-unconfirmed") {
-            Proof { since: Some(now), needs: Needs::Nothing }
-        } else if attempt == 0 && self.core.lease.holds(&self.core, term) {
+            Proof { since: Some(now), recheck: Recheck::NotNeeded }
+        } else if attempt == 0 && self.core.lease.is_valid(&self.core, term) {
             // A leader has applied whatever it acknowledged; what openraft knows decided besides is waited for.
-            self.until_applied(self.core.committed_index()).await?;
-            Proof { since: Some(now), needs: Needs::Lease { term } }
+            self.wait_for_applied(self.core.committed_index()).await?;
+            Proof { since: Some(now), recheck: Recheck::Lease { term } }
         } else {
-            let Confirmed { index, since } = self.read_index.confirm(&self.core).await?;
-            self.until_applied(index).await?;
-            Proof { since: Some(since), needs: Needs::Nothing }
+            let ReadIndexResult { index, since } = self.read_index.confirm(&self.core).await?;
+            self.wait_for_applied(index).await?;
+            Proof { since: Some(since), recheck: Recheck::NotNeeded }
         };
-        self.bring_time_up_to_date(deadline).await?;
+        self.advance_logged_time(deadline).await?;
         Ok(proof)
     }
 
-    fn refuse_unfit(&self) -> Result<(), ReadError> {
+    fn reject_if_degraded(&self) -> Result<(), ReadError> {
         if self.core.context.health.is_clear() {
             return Ok(());
         }
@@ -282,7 +284,7 @@ impl Group {
         Ok(())
     }
 
-    async fn until_applied(&self, index: u64) -> Result<(), ReadError> {
+    async fn wait_for_applied(&self, index: u64) -> Result<(), ReadError> {
         let mut applied = self.shard().watch_applied();
         let reached = applied.wait_for(|applied| applied.is_some_and(|applied| applied.index >= index)).await;
         let closed = |_| ReadError::Stopped { shard: self.core.shard_id(), why: "the shard was closed".to_owned() };
@@ -290,19 +292,19 @@ impl Group {
     }
 
     /// Rule T3: what is due by the leader's clock must be gone before the leader's first read, also after a silence.
-    async fn bring_time_up_to_date(&self, deadline: Instant) -> Result<(), ReadError> {
+    async fn advance_logged_time(&self, deadline: Instant) -> Result<(), ReadError> {
         use kvorum_api::WriteError;
         if !self.is_time_overdue() {
             return Ok(());
         }
-        let _turn = self.expiring.lock().await;
+        let _guard = self.expiring.lock().await;
         if !self.is_time_overdue() {
             return Ok(());
         }
         let up_to_ms = self.core.context.hlc.physical_ms();
         let shard = self.core.shard_id();
-        let patience = deadline.saturating_duration_since(Instant::now());
-        match self.propose(Command::Expire { up_to_ms }, patience, Bytes::new()).await {
+        let wait_limit = deadline.saturating_duration_since(Instant::now());
+        match self.propose(Command::Expire { up_to_ms }, wait_limit, Bytes::new()).await {
             Ok(_) => Ok(()),
             Err(WriteError::NotLeader { leader, .. }) => Err(ReadError::NotLeader { shard, leader }),
             Err(error) => Err(ReadError::NoQuorum { shard, why: format!("logged time is old: {error}") }),
@@ -317,16 +319,16 @@ impl Group {
     }
 
     /// Answers a follower's question for a mark: the leader proves itself current, then says how far it has applied.
-    pub(super) async fn answer_mark(&self, from: u64, payload: Bytes) -> Result<Bytes, String> {
-        decode_mark_request(payload).map_err(|error| error.to_string())?;
-        self.core.thrift.wanted(from);
+    pub(super) async fn handle_read_index(&self, from: u64, payload: Bytes) -> Result<Bytes, String> {
+        decode_read_index_request(payload).map_err(|error| error.to_string())?;
+        self.core.lazy_followers.on_catch_up_request(from);
         let deadline = Instant::now() + self.core.context.timing.election_min;
         let proven = timeout_at(deadline, self.prove_linearizable(deadline, 0)).await;
         let proof =
             proven.map_err(|_| "no majority answered in time".to_owned())?.map_err(|error| error.to_string())?;
         let index = self.applied().index;
         // A pause in between may have outlived the lease; the follower asks again.
-        if self.still_holds(&proof) { Ok(encode_mark_reply(index)) } else { Err("the lease ran out".to_owned()) }
+        if self.still_holds(&proof) { Ok(encode_read_index_reply(index)) } else { Err("the lease ran out".to_owned()) }
     }
 
     fn too_stale(&self, bound: Duration, why: String) -> ReadError {
@@ -334,10 +336,10 @@ impl Group {
     }
 
     fn leader_hint(&self) -> Option<LeaderHint> {
-        match self.core.office() {
-            Office::Leads { .. } => self.core.hint(Some(self.core.replica.0)),
-            Office::Follows { leader } => self.core.hint(leader),
-            Office::Stopped { .. } => None,
+        match self.core.role() {
+            RaftRole::Leader { .. } => self.core.leader_hint(Some(self.core.replica.0)),
+            RaftRole::Follower { leader } => self.core.leader_hint(leader),
+            RaftRole::Stopped { .. } => None,
         }
     }
 
@@ -348,8 +350,8 @@ impl Group {
 
     /// The shard's epoch and what does not fit, if the asker believes in an older one (rule C3). Whoever believes in a
     /// newer one is answered by this replica's own range: what the log has not decided here yet, it cannot know.
-    pub(super) fn refuse_older_epoch(&self, context: &RequestContext) -> Option<(u64, String)> {
-        let (believed, epoch) = (context.epoch?, self.epoch());
-        (believed < epoch).then(|| (epoch, format!("the asker believes in epoch {believed}")))
+    pub(super) fn reject_stale_epoch(&self, context: &RequestContext) -> Option<(u64, String)> {
+        let (request_epoch, epoch) = (context.epoch?, self.epoch());
+        (request_epoch < epoch).then(|| (epoch, format!("the asker believes in epoch {request_epoch}")))
     }
 }

@@ -14,8 +14,11 @@
 //! **Deliberately absent.** A judgement: who of them is right, a person has to find out.
 
 use super::{
-    codec::likeness::{Behind, Verdict, decode_question, decode_verdict, encode_question, encode_verdict},
-    core::Office,
+    codec::likeness::{
+        AppliedHash, HashCheckResult, decode_hash_check_request, decode_hash_check_result, encode_hash_check_request,
+        encode_hash_check_result,
+    },
+    core::RaftRole,
     figures,
     group::Group,
 };
@@ -31,148 +34,158 @@ use std::{collections::VecDeque, time::Duration};
 use tokio::time::Instant;
 
 /// How often a leader asks, as long as it applies something.
-const PACE: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Entries behind which the hash is remembered. Replicas apply several at a time, and not the same ones.
-const BEHIND_MAX: usize = 16;
+const HASHES_MAX: usize = 16;
 
 /// What a replica remembers of its own hashes, and whether another one's differed.
-pub(crate) struct Likeness {
-    known: Mutex<Known>,
+pub(crate) struct HashHistory {
+    state: Mutex<HistoryState>,
 }
 
-struct Known {
+struct HistoryState {
     /// Oldest first.
-    behind: VecDeque<Behind>,
+    recent: VecDeque<AppliedHash>,
     /// Behind this entry everybody was alike.
-    alike: Option<u64>,
-    asked: Instant,
+    matched_at: Option<u64>,
+    last_check: Instant,
     /// The other replica, and what differs.
     difference: Option<(u64, String)>,
 }
 
-impl Likeness {
+impl HashHistory {
     /// Of a replica that stands here.
-    pub(crate) fn new(stands: Option<Behind>) -> Self {
-        let behind = stands.into_iter().collect();
-        Likeness { known: Mutex::new(Known { behind, alike: None, asked: Instant::now(), difference: None }) }
+    pub(crate) fn new(applied: Option<AppliedHash>) -> Self {
+        let recent = applied.into_iter().collect();
+        HashHistory {
+            state: Mutex::new(HistoryState { recent, matched_at: None, last_check: Instant::now(), difference: None }),
+        }
     }
 
     /// Something was applied, up to here.
-    pub(crate) fn note(&self, stands: Option<Behind>) {
-        let mut known = self.known.lock();
-        if known.behind.len() == BEHIND_MAX {
-            known.behind.pop_front();
+    pub(crate) fn record(&self, applied: Option<AppliedHash>) {
+        let mut state = self.state.lock();
+        if state.recent.len() == HASHES_MAX {
+            state.recent.pop_front();
         }
-        known.behind.extend(stands);
+        state.recent.extend(applied);
     }
 
     /// Everything was replaced, by what another replica has here.
-    pub(crate) fn begin_anew(&self, stands: Option<Behind>) {
-        *self.known.lock() = Likeness::new(stands).known.into_inner();
+    pub(crate) fn reset(&self, applied: Option<AppliedHash>) {
+        *self.state.lock() = HashHistory::new(applied).state.into_inner();
     }
 
     /// What differs, for people.
     pub(crate) fn difference(&self) -> Option<String> {
-        self.known.lock().difference.as_ref().map(|(_, what)| what.clone())
+        self.state.lock().difference.as_ref().map(|(_, what)| what.clone())
     }
 
     /// What to ask about, if it is time and there is something new.
-    fn question(&self) -> Option<Vec<Behind>> {
-        let mut known = self.known.lock();
-        let newest = known.behind.back()?.0;
-        if known.asked.elapsed() < PACE || known.alike >= Some(newest) {
+    fn next_request(&self) -> Option<Vec<AppliedHash>> {
+        let mut state = self.state.lock();
+        let newest = state.recent.back()?.0;
+        if state.last_check.elapsed() < CHECK_INTERVAL || state.matched_at >= Some(newest) {
             return None;
         }
-        known.asked = Instant::now();
-        Some(known.behind.iter().copied().collect())
+        state.last_check = Instant::now();
+        Some(state.recent.iter().copied().collect())
     }
 
     /// Compares what another replica has with what is here.
-    fn compare(&self, others: &[Behind]) -> Verdict {
-        let known = self.known.lock();
-        let own = |index: u64| known.behind.iter().find(|(known, _)| *known == index).map(|(_, hash)| *hash);
-        let both = others.iter().filter_map(|(index, hash)| Some((*index, own(*index)? == *hash)));
-        both.fold(Verdict::Unknown, |verdict, (index, is_alike)| match (verdict, is_alike) {
-            (Verdict::Differs(first), _) => Verdict::Differs(first),
-            (_, true) => Verdict::Alike,
-            (_, false) => Verdict::Differs(index),
+    fn compare(&self, others: &[AppliedHash]) -> HashCheckResult {
+        let state = self.state.lock();
+        let own = |index: u64| state.recent.iter().find(|(state, _)| *state == index).map(|(_, hash)| *hash);
+        let common = others.iter().filter_map(|(index, hash)| Some((*index, own(*index)? == *hash)));
+        common.fold(HashCheckResult::Unknown, |result, (index, is_match)| match (result, is_match) {
+            (HashCheckResult::Differs(first), _) => HashCheckResult::Differs(first),
+            (_, true) => HashCheckResult::Match,
+            (_, false) => HashCheckResult::Differs(index),
         })
     }
 
     /// Remembers a difference from another replica; says whether it is the first.
-    fn remember(&self, other: u64, what: String) -> bool {
-        self.known.lock().difference.replace((other, what)).is_none()
+    fn record_difference(&self, other: u64, what: String) -> bool {
+        self.state.lock().difference.replace((other, what)).is_none()
     }
 
     /// Forgets a difference from a replica that is alike by now, or gone.
-    fn forgive(&self, is_well: impl FnOnce(u64) -> bool) {
-        self.known.lock().difference.take_if(|(other, _)| is_well(*other));
+    fn clear_difference(&self, is_resolved: impl FnOnce(u64) -> bool) {
+        self.state.lock().difference.take_if(|(other, _)| is_resolved(*other));
     }
 }
 
 impl Group {
     /// Asks the followers whether they have become the same, if this replica leads and has applied something since.
-    pub async fn compare(&self) {
-        if !matches!(self.core.office(), Office::Leads { .. }) {
+    pub async fn check_consistency(&self) {
+        if !matches!(self.core.role(), RaftRole::Leader { .. }) {
             return;
         }
-        let Some(question) = self.core.store.likeness.question() else { return };
+        let Some(request) = self.core.store.hash_history.next_request() else { return };
         let me = self.core.replica.0;
-        let others = self.core.look(|metrics| {
+        let others = self.core.with_metrics(|metrics| {
             let members = metrics.membership_config.nodes().map(|(replica, _)| *replica);
             members.filter(|replica| *replica != me).collect::<Vec<_>>()
         });
-        let payload = encode_question(&question);
-        let asked = others.unwrap_or_default().into_iter().map(|other| {
+        let payload = encode_hash_check_request(&request);
+        let peer = others.unwrap_or_default().into_iter().map(|other| {
             let payload = payload.clone();
-            async move { (other, self.ask_whether_alike(other, payload).await) }
+            async move { (other, self.send_hash_check(other, payload).await) }
         });
-        let verdicts = join_all(asked).await;
-        let likeness = &self.core.store.likeness;
-        if verdicts.iter().all(|(_, verdict)| *verdict == Verdict::Alike) {
-            likeness.known.lock().alike = question.last().map(|(index, _)| *index);
+        let results = join_all(peer).await;
+        let history = &self.core.store.hash_history;
+        if results.iter().all(|(_, result)| *result == HashCheckResult::Match) {
+            history.state.lock().matched_at = request.last().map(|(index, _)| *index);
         }
-        likeness.forgive(|other| verdicts.iter().all(|(asked, found)| *asked != other || *found == Verdict::Alike));
-        for (other, verdict) in verdicts {
-            if let Verdict::Differs(index) = verdict {
-                self.say(other, format!("replica {other} differs from it, its leader, behind entry {index}"));
+        history.clear_difference(|other| {
+            results.iter().all(|(peer, found)| *peer != other || *found == HashCheckResult::Match)
+        });
+        for (other, result) in results {
+            if let HashCheckResult::Differs(index) = result {
+                self.report_difference(
+                    other,
+                    format!("replica {other} differs from it, its leader, behind entry {index}"),
+                );
             }
         }
     }
 
     /// Nobody's answer says nothing.
-    async fn ask_whether_alike(&self, other: u64, payload: Bytes) -> Verdict {
-        let Some(to) = self.core.node_of(other) else { return Verdict::Unknown };
+    async fn send_hash_check(&self, other: u64, payload: Bytes) -> HashCheckResult {
+        let Some(to) = self.core.node_of(other) else { return HashCheckResult::Unknown };
         let call = self.core.context.peers.call(Outgoing {
             to,
             lane: Lane::Control,
             group: self.core.group,
             from_replica: self.core.replica,
             to_replica: ReplicaId(other),
-            kind: MessageKind::Likeness,
+            kind: MessageKind::HashCheck,
             payload,
             timeout: self.core.context.timing.election_min,
         });
-        call.await.ok().and_then(|answer| decode_verdict(answer).ok()).unwrap_or(Verdict::Unknown)
+        call.await.ok().and_then(|response| decode_hash_check_result(response).ok()).unwrap_or(HashCheckResult::Unknown)
     }
 
     /// Answers a leader that asks.
-    pub(super) fn answer_likeness(&self, from: u64, payload: Bytes) -> Result<Bytes, String> {
-        let question = decode_question(payload).map_err(|error| error.to_string())?;
-        let verdict = self.core.store.likeness.compare(&question);
-        match verdict {
-            Verdict::Differs(index) => {
-                self.say(from, format!("it differs from its leader, replica {from}, behind entry {index}"));
+    pub(super) fn handle_hash_check(&self, from: u64, payload: Bytes) -> Result<Bytes, String> {
+        let request = decode_hash_check_request(payload).map_err(|error| error.to_string())?;
+        let result = self.core.store.hash_history.compare(&request);
+        match result {
+            HashCheckResult::Differs(index) => {
+                self.report_difference(
+                    from,
+                    format!("it differs from its leader, replica {from}, behind entry {index}"),
+                );
             }
-            Verdict::Alike => self.core.store.likeness.forgive(|_| true),
-            Verdict::Unknown => {}
+            HashCheckResult::Match => self.core.store.hash_history.clear_difference(|_| true),
+            HashCheckResult::Unknown => {}
         }
-        Ok(encode_verdict(verdict))
+        Ok(encode_hash_check_result(result))
     }
 
-    fn say(&self, other: u64, why: String) {
-        if self.core.store.likeness.remember(other, why.clone()) {
+    fn report_difference(&self, other: u64, why: String) {
+        if self.core.store.hash_history.record_difference(other, why.clone()) {
             figures::difference_found();
             tracing::error!(shard = %self.core.shard_id(), replica = %self.core.replica, why, "replicas differ");
         }
@@ -183,44 +196,47 @@ impl Group {
 mod tests {
     use super::*;
 
-    fn after(hashes: impl IntoIterator<Item = Behind>) -> Likeness {
-        let likeness = Likeness::new(None);
-        hashes.into_iter().for_each(|behind| likeness.note(Some(behind)));
-        likeness
+    fn history_of(hashes: impl IntoIterator<Item = AppliedHash>) -> HashHistory {
+        let history = HashHistory::new(None);
+        hashes.into_iter().for_each(|hash| history.record(Some(hash)));
+        history
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_what_lies_behind_the_same_entry_is_compared() {
-        let likeness = after([(1, 10), (3, 30), (4, 40)]);
-        assert_eq!(likeness.compare(&[(2, 0), (5, 0)]), Verdict::Unknown);
-        assert_eq!(likeness.compare(&[(2, 0), (3, 30)]), Verdict::Alike);
-        assert_eq!(likeness.compare(&[(1, 10), (3, 31), (4, 41)]), Verdict::Differs(3));
-        likeness.begin_anew(Some((9, 90)));
-        assert_eq!(likeness.compare(&[(3, 31)]), Verdict::Unknown, "what was before the snapshot is no more");
+    async fn hashes_are_compared_only_at_the_same_index() {
+        let history = history_of([(1, 10), (3, 30), (4, 40)]);
+        assert_eq!(history.compare(&[(2, 0), (5, 0)]), HashCheckResult::Unknown);
+        assert_eq!(history.compare(&[(2, 0), (3, 30)]), HashCheckResult::Match);
+        assert_eq!(history.compare(&[(1, 10), (3, 31), (4, 41)]), HashCheckResult::Differs(3));
+        history.reset(Some((9, 90)));
+        assert_eq!(history.compare(&[(3, 31)]), HashCheckResult::Unknown, "what was before the snapshot is no more");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_difference_is_forgiven_once_its_replica_is_well() {
-        let likeness = after([(1, 10)]);
-        assert!(likeness.remember(5, "it differs".to_owned()) && !likeness.remember(5, "it differs".to_owned()));
-        likeness.forgive(|other| other != 5);
-        assert!(likeness.difference().is_some(), "another one is well");
-        likeness.forgive(|other| other == 5);
-        assert_eq!(likeness.difference(), None);
+    async fn difference_is_cleared_when_that_replica_matches() {
+        let history = history_of([(1, 10)]);
+        assert!(
+            history.record_difference(5, "it differs".to_owned())
+                && !history.record_difference(5, "it differs".to_owned())
+        );
+        history.clear_difference(|other| other != 5);
+        assert!(history.difference().is_some(), "another one is well");
+        history.clear_difference(|other| other == 5);
+        assert_eq!(history.difference(), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_asks_at_its_pace_and_only_about_something_new() {
-        let likeness = after((1..=40).map(|index| (index, 0)));
-        assert_eq!(likeness.question(), None, "not yet");
-        tokio::time::advance(PACE).await;
-        let question = likeness.question().unwrap();
-        assert_eq!((question.len(), question[0].0, question[15].0), (BEHIND_MAX, 25, 40));
-        assert_eq!(likeness.question(), None);
-        tokio::time::advance(PACE).await;
-        assert!(likeness.question().is_some(), "nobody has said that it is alike");
-        likeness.known.lock().alike = Some(40);
-        tokio::time::advance(PACE).await;
-        assert_eq!(likeness.question(), None);
+    async fn check_runs_at_its_interval_and_only_after_new_entries() {
+        let history = history_of((1..=40).map(|index| (index, 0)));
+        assert_eq!(history.next_request(), None, "not yet");
+        tokio::time::advance(CHECK_INTERVAL).await;
+        let request = history.next_request().unwrap();
+        assert_eq!((request.len(), request[0].0, request[15].0), (HASHES_MAX, 25, 40));
+        assert_eq!(history.next_request(), None);
+        tokio::time::advance(CHECK_INTERVAL).await;
+        assert!(history.next_request().is_some(), "nobody has said that it is alike");
+        history.state.lock().matched_at = Some(40);
+        tokio::time::advance(CHECK_INTERVAL).await;
+        assert_eq!(history.next_request(), None);
     }
 }

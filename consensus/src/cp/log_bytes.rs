@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_lies_behind_an_index_is_weighed() {
+    fn estimates_bytes_after_an_index() {
         let mut log = LogBytes::new(0, None);
         for index in 1..=10 {
             log.append(index, 100);
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_found_at_start_is_counted() {
+    fn entries_found_at_startup_get_the_average_size() {
         let mut log = LogBytes::new(100, Some(LogId::new_term_index(1, 100)));
         assert_eq!(log.after(Some(90)), 10 * GUESS_BYTES);
         log.append(101, 40);

@@ -50,7 +50,7 @@ impl LogStore {
     /// An entry as the journal takes it.
     fn encode(&self, entry: &Entry) -> LogRecord {
         if let EntryPayload::Normal(encoded) = &entry.payload {
-            self.store.traces.note(entry.log_id.index, &encoded.trace);
+            self.store.traces.record(entry.log_id.index, &encoded.trace);
         }
         encode_entry(entry)
     }
@@ -96,19 +96,19 @@ impl LogStore {
         let is_signal = matches!(flushed, IOFlushed::Signal(_));
         let flushed = Arc::new(Mutex::new(Some(flushed)));
         loop {
-            let (store, untold) = (self.store.clone(), flushed.clone());
-            let tell = Box::new(move |result: Result<(), StorageError>| {
+            let (store, callback_slot) = (self.store.clone(), flushed.clone());
+            let on_complete = Box::new(move |result: Result<(), StorageError>| {
                 if let Err(error) = &result {
                     store.poison_if_fatal(error);
                 }
-                if let Some(flushed) = untold.lock().take() {
+                if let Some(flushed) = callback_slot.lock().take() {
                     flushed.io_completed(result.map_err(to_io));
                 }
             });
-            let done = if is_signal { Completion::Signal(tell) } else { Completion::Watermark(tell) };
+            let done = if is_signal { Completion::Signal(on_complete) } else { Completion::Watermark(on_complete) };
             match self.store.journal.append(self.store.group, records.clone(), done) {
                 Err(StorageError::DiskFull(why)) => {
-                    self.store.wait_for_room(&why).await?;
+                    self.store.wait_for_disk_space(&why).await?;
                 }
                 result => {
                     if planted!("bug-ack-before-durable")
@@ -215,14 +215,14 @@ impl RaftLogStorage<Types> for LogStore {
         self.store.wait_for_end(first.index).await.map_err(to_io)?;
         let appended = self.append_records(records, callback).await;
         appended.inspect_err(|error| self.store.poison_if_fatal(error)).map_err(to_io)?;
-        self.store.appended(last, bytes);
+        self.store.record_append(last, bytes);
         Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         loop {
             match self.store.truncate(last) {
-                Err(StorageError::DiskFull(why)) => self.store.wait_for_room(&why).await.map_err(to_io)?,
+                Err(StorageError::DiskFull(why)) => self.store.wait_for_disk_space(&why).await.map_err(to_io)?,
                 result => return result.map_err(to_io),
             }
         }
@@ -250,20 +250,20 @@ mod tests {
 
     const SPEC: ShardSpec = ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(1) };
 
-    struct Place {
+    struct Fixture {
         engine: Arc<MemEngine>,
         journal: Arc<MemJournal>,
         store: Arc<ReplicaStore>,
         log: LogStore,
     }
 
-    fn open(engine: &EngineDisk, journal: &MemDisk) -> Place {
+    fn open(engine: &EngineDisk, journal: &MemDisk) -> Fixture {
         let engine = engine.open();
         let journal = MemJournal::open(journal.clone(), JournalOptions::small()).unwrap();
         let shard = CpShard::open(engine.clone(), SPEC).unwrap();
         let parts = (journal.clone() as Arc<dyn Journal>, engine.clone() as Arc<dyn Engine>, Blocking::inline());
         let store = ReplicaStore::open(parts, shard, Arc::new(Health::default()), 1 << 20).unwrap();
-        Place { engine, journal, log: LogStore::new(store.clone()), store }
+        Fixture { engine, journal, log: LogStore::new(store.clone()), store }
     }
 
     fn blank(index: u64) -> Entry {
@@ -271,173 +271,173 @@ mod tests {
     }
 
     async fn append(log: &mut LogStore, indexes: Range<u64>) {
-        let (done, told) = Types::oneshot();
+        let (done, durable) = Types::oneshot();
         log.append(indexes.map(blank), IOFlushed::signal(done)).await.unwrap();
-        told.await.unwrap().unwrap();
+        durable.await.unwrap().unwrap();
     }
 
     /// Rule S2: openraft sees the purge at once, the journal forgets only what is flushed, the rest after the next
     /// flush.
     #[tokio::test]
-    async fn purging_never_passes_what_is_flushed() {
+    async fn purge_never_passes_the_flushed_position() {
         let (engine, journal) = (EngineDisk::new(), MemDisk::new());
-        let mut place = open(&engine, &journal);
-        append(&mut place.log, 0..10).await;
-        let mut machine = StateMachine::new(place.store.clone());
+        let mut fixture = open(&engine, &journal);
+        append(&mut fixture.log, 0..10).await;
+        let mut machine = StateMachine::new(fixture.store.clone());
         machine.apply(stream::iter((0..6).map(|index| Ok((blank(index), None))))).await.unwrap();
-        place.log.purge(LogId::new_term_index(1, 5)).await.unwrap();
-        assert_eq!(place.log.get_log_state().await.unwrap().last_purged_log_id.unwrap().index, 5);
-        assert!(place.log.try_get_log_entries(0..6).await.unwrap().is_empty());
-        assert_eq!(place.journal.group(GroupId(1)).purged, None, "nothing is flushed");
+        fixture.log.purge(LogId::new_term_index(1, 5)).await.unwrap();
+        assert_eq!(fixture.log.get_log_state().await.unwrap().last_purged_log_id.unwrap().index, 5);
+        assert!(fixture.log.try_get_log_entries(0..6).await.unwrap().is_empty());
+        assert_eq!(fixture.journal.group(GroupId(1)).purged, None, "nothing is flushed");
 
         // A crash now: the log is whole again, and what was applied is applied again.
         engine.lose_power();
         journal.lose_power(|_| false);
-        let mut place = open(&engine, &journal);
-        assert_eq!(place.log.get_log_state().await.unwrap().last_purged_log_id, None);
-        assert_eq!(place.log.try_get_log_entries(0..10).await.unwrap().len(), 10);
+        let mut fixture = open(&engine, &journal);
+        assert_eq!(fixture.log.get_log_state().await.unwrap().last_purged_log_id, None);
+        assert_eq!(fixture.log.try_get_log_entries(0..10).await.unwrap().len(), 10);
 
-        let mut machine = StateMachine::new(place.store.clone());
+        let mut machine = StateMachine::new(fixture.store.clone());
         machine.apply(stream::iter((0..4).map(|index| Ok((blank(index), None))))).await.unwrap();
-        place.engine.flush().unwrap();
+        fixture.engine.flush().unwrap();
         machine.apply(stream::iter((4..6).map(|index| Ok((blank(index), None))))).await.unwrap();
-        place.log.purge(LogId::new_term_index(1, 5)).await.unwrap();
-        assert_eq!(place.journal.group(GroupId(1)).purged.unwrap().0, 3, "as far as it is flushed");
-        place.engine.flush().unwrap();
-        let flushed = place.store.flushed().await.unwrap();
-        place.store.forget(flushed).unwrap();
-        assert_eq!(place.journal.group(GroupId(1)).purged.unwrap().0, 5, "the rest after the next flush");
+        fixture.log.purge(LogId::new_term_index(1, 5)).await.unwrap();
+        assert_eq!(fixture.journal.group(GroupId(1)).purged.unwrap().0, 3, "as far as it is flushed");
+        fixture.engine.flush().unwrap();
+        let flushed = fixture.store.flushed().await.unwrap();
+        fixture.store.persist_purge(flushed).unwrap();
+        assert_eq!(fixture.journal.group(GroupId(1)).purged.unwrap().0, 5, "the rest after the next flush");
     }
 
     /// Rule J2: what the disk has not synced is not applied.
     #[tokio::test(start_paused = true)]
-    async fn the_shard_never_gets_ahead_of_the_journal() {
+    async fn unsynced_entries_are_not_applied() {
         let (engine, disk) = (EngineDisk::new(), MemDisk::new());
-        let mut place = open(&engine, &disk);
+        let mut fixture = open(&engine, &disk);
         disk.stall(true);
-        let (done, _told) = Types::oneshot();
-        place.log.append((0..3).map(blank), IOFlushed::signal(done)).await.unwrap();
-        assert_eq!(place.log.try_get_log_entries(0..3).await.unwrap().len(), 3, "readable at once");
-        let mut machine = StateMachine::new(place.store.clone());
-        let shard = place.store.shard.clone();
+        let (done, _durable) = Types::oneshot();
+        fixture.log.append((0..3).map(blank), IOFlushed::signal(done)).await.unwrap();
+        assert_eq!(fixture.log.try_get_log_entries(0..3).await.unwrap().len(), 3, "readable at once");
+        let mut machine = StateMachine::new(fixture.store.clone());
+        let shard = fixture.store.shard.clone();
         let mut applying = Box::pin(machine.apply(stream::iter((0..3).map(|index| Ok((blank(index), None))))));
         assert!(tokio::time::timeout(Duration::from_secs(1), &mut applying).await.is_err());
         assert_eq!(shard.state().applied.position, None);
         disk.stall(false);
-        place.journal.run();
+        fixture.journal.run();
         applying.await.unwrap();
         assert_eq!(shard.state().applied.position.unwrap().index, 2);
     }
 
     /// Rule J2: stall the sync, flush the engine, lose power, start. What the engine kept, the journal has.
     #[tokio::test(start_paused = true)]
-    async fn an_engine_flushed_during_a_stalled_sync_is_not_ahead_after_the_loss_of_power() {
+    async fn engine_is_not_ahead_of_journal_after_power_loss() {
         let (engine, disk) = (EngineDisk::new(), MemDisk::new());
-        let mut place = open(&engine, &disk);
-        place.log.append([blank(0)], IOFlushed::noop()).await.unwrap();
-        let mut machine = StateMachine::new(place.store.clone());
+        let mut fixture = open(&engine, &disk);
+        fixture.log.append([blank(0)], IOFlushed::noop()).await.unwrap();
+        let mut machine = StateMachine::new(fixture.store.clone());
         machine.apply(stream::iter([Ok((blank(0), None))])).await.unwrap();
         disk.stall(true);
-        place.log.append((1..3).map(blank), IOFlushed::noop()).await.unwrap();
+        fixture.log.append((1..3).map(blank), IOFlushed::noop()).await.unwrap();
         {
             let mut applying = Box::pin(machine.apply(stream::iter((1..3).map(|index| Ok((blank(index), None))))));
             assert!(tokio::time::timeout(Duration::from_secs(1), &mut applying).await.is_err());
-            place.engine.flush().unwrap();
+            fixture.engine.flush().unwrap();
         }
         engine.lose_power();
         disk.lose_power(|_| false);
-        let place = open(&engine, &disk);
-        assert_eq!(place.store.shard.state().applied.position.unwrap().index, 0);
-        assert_eq!(place.journal.group(GroupId(1)).entries, Some((0, 0)));
+        let fixture = open(&engine, &disk);
+        assert_eq!(fixture.store.shard.state().applied.position.unwrap().index, 0);
+        assert_eq!(fixture.journal.group(GroupId(1)).entries, Some((0, 0)));
     }
 
     #[tokio::test]
-    async fn a_vote_is_durable_when_it_is_given() {
+    async fn vote_is_durable_when_save_vote_returns() {
         let (engine, disk) = (EngineDisk::new(), MemDisk::new());
-        let mut place = open(&engine, &disk);
+        let mut fixture = open(&engine, &disk);
         let vote = Vote::new(7, 20);
-        place.log.save_vote(&vote).await.unwrap();
+        fixture.log.save_vote(&vote).await.unwrap();
         engine.lose_power();
         disk.lose_power(|_| false);
-        let mut place = open(&engine, &disk);
-        assert_eq!(place.log.read_vote().await.unwrap(), Some(vote));
+        let mut fixture = open(&engine, &disk);
+        assert_eq!(fixture.log.read_vote().await.unwrap(), Some(vote));
     }
 
     /// Rule S5: openraft would take a refusal as the end of the replica.
     #[tokio::test(start_paused = true)]
-    async fn votes_truncations_and_installations_wait_for_room() {
+    async fn vote_truncate_and_install_wait_for_disk_space() {
         let (engine, disk) = (EngineDisk::new(), MemDisk::new());
-        let mut place = open(&engine, &disk);
-        append(&mut place.log, 0..3).await;
-        fill(&place, &disk);
-        let (mut voter, mut cutter, store) = (place.log.clone(), place.log.clone(), place.store.clone());
+        let mut fixture = open(&engine, &disk);
+        append(&mut fixture.log, 0..3).await;
+        fill(&fixture, &disk);
+        let (mut voter, mut truncator, store) = (fixture.log.clone(), fixture.log.clone(), fixture.store.clone());
         let vote = Vote::new(7, 20);
         let work = async {
             tokio::join!(
                 voter.save_vote(&vote),
-                cutter.truncate_after(Some(LogId::new_term_index(1, 1))),
+                truncator.truncate_after(Some(LogId::new_term_index(1, 1))),
                 store.mark_durably(MetaRecord::InstallBegin(vec![1].into()), None),
             )
         };
         let mut work = Box::pin(work);
         assert!(tokio::time::timeout(Duration::from_secs(1), &mut work).await.is_err(), "there is no room");
-        assert_eq!(place.journal.group(GroupId(1)).entries, Some((0, 2)));
-        assert!(!place.store.health.is_poisoned());
+        assert_eq!(fixture.journal.group(GroupId(1)).entries, Some((0, 2)));
+        assert!(!fixture.store.health.is_poisoned());
         disk.set_capacity_bytes(None);
-        let (voted, cut, begun) = work.await;
+        let (voted, cut, install_record) = work.await;
         voted.unwrap();
         cut.unwrap();
-        begun.unwrap();
-        let state = place.journal.group(GroupId(1));
+        install_record.unwrap();
+        let state = fixture.journal.group(GroupId(1));
         assert_eq!((state.entries, state.vote), (Some((0, 1)), Some(encode_vote(&vote))));
         assert!(state.installing.is_some());
     }
 
     /// Rule S5: what is purged is said later; what cannot be said at all does not keep the replica from its end.
     #[tokio::test(start_paused = true)]
-    async fn a_full_disk_ends_no_replica_and_keeps_none_from_its_end() {
+    async fn full_disk_neither_stops_replica_nor_blocks_shutdown() {
         let (engine, disk) = (EngineDisk::new(), MemDisk::new());
-        let mut place = open(&engine, &disk);
-        append(&mut place.log, 0..6).await;
-        let mut machine = StateMachine::new(place.store.clone());
+        let mut fixture = open(&engine, &disk);
+        append(&mut fixture.log, 0..6).await;
+        let mut machine = StateMachine::new(fixture.store.clone());
         machine.apply(stream::iter((0..6).map(|index| Ok((blank(index), None))))).await.unwrap();
-        place.engine.flush().unwrap();
-        fill(&place, &disk);
-        place.log.purge(LogId::new_term_index(1, 3)).await.expect("it is only put off");
-        assert_eq!(place.journal.group(GroupId(1)).purged, None);
-        let mut log = place.log.clone();
-        let (done, _told) = Types::oneshot();
+        fixture.engine.flush().unwrap();
+        fill(&fixture, &disk);
+        fixture.log.purge(LogId::new_term_index(1, 3)).await.expect("it is only put off");
+        assert_eq!(fixture.journal.group(GroupId(1)).purged, None);
+        let mut log = fixture.log.clone();
+        let (done, _durable) = Types::oneshot();
         let mut appending = Box::pin(log.append([blank(6)], IOFlushed::signal(done)));
         assert!(tokio::time::timeout(Duration::from_secs(1), &mut appending).await.is_err(), "there is no room");
-        place.store.end();
+        fixture.store.begin_shutdown();
         let ended = tokio::time::timeout(Duration::from_secs(1), &mut appending).await.expect("it is not waited for");
         assert!(ended.is_err());
         drop(appending);
-        assert!(!place.store.health.is_poisoned());
+        assert!(!fixture.store.health.is_poisoned());
         disk.set_capacity_bytes(None);
-        place.store.forget(place.store.flushed().await.unwrap()).unwrap();
-        assert_eq!(place.journal.group(GroupId(1)).purged.unwrap().0, 3, "the next retention says it");
+        fixture.store.persist_purge(fixture.store.flushed().await.unwrap()).unwrap();
+        assert_eq!(fixture.journal.group(GroupId(1)).purged.unwrap().0, 3, "the next retention says it");
     }
 
-    fn fill(place: &Place, disk: &MemDisk) {
+    fn fill(fixture: &Fixture, disk: &MemDisk) {
         disk.set_capacity_bytes(Some(disk.used_bytes()));
         for bytes in [4_096, 64, 1] {
             let filler = || MetaRecord::Vote(vec![0; bytes].into());
-            while place.journal.append_meta(GroupId(9), filler(), Completion::None).is_ok() {}
+            while fixture.journal.append_meta(GroupId(9), filler(), Completion::None).is_ok() {}
         }
     }
 
     /// Rule J6: a leader must notice that it cannot sync also when the writer has not come to its record yet.
     #[tokio::test(start_paused = true)]
-    async fn the_clock_of_an_overdue_sync_runs_from_the_queueing() {
+    async fn pending_sync_time_is_measured_from_enqueue() {
         let journal = MemJournal::open_stepped(MemDisk::new(), JournalOptions::small()).unwrap();
         let pending = || Duration::from_micros(journal.status().sync_pending_us);
         tokio::time::advance(Duration::from_secs(5)).await;
         assert_eq!(pending(), Duration::ZERO, "nobody waits");
-        let wanted = || Completion::Signal(Box::new(|_| {}));
-        journal.append_meta(GroupId(1), MetaRecord::Vote(encode_vote(&Vote::new(1, 1))), wanted()).unwrap();
+        let signal = || Completion::Signal(Box::new(|_| {}));
+        journal.append_meta(GroupId(1), MetaRecord::Vote(encode_vote(&Vote::new(1, 1))), signal()).unwrap();
         tokio::time::advance(Duration::from_secs(1)).await;
-        journal.append_meta(GroupId(1), MetaRecord::Vote(encode_vote(&Vote::new(2, 1))), wanted()).unwrap();
+        journal.append_meta(GroupId(1), MetaRecord::Vote(encode_vote(&Vote::new(2, 1))), signal()).unwrap();
         tokio::time::advance(Duration::from_secs(1)).await;
         assert!(pending() >= Duration::from_secs(2), "{:?}", pending());
         journal.run();

@@ -9,7 +9,7 @@ use super::{
     group::Group,
     types::{LogId, Member, Types},
 };
-use crate::groups::steps::Facts;
+use crate::groups::steps::MembershipView;
 use kvorum_api::{NodeId, ReplicaId};
 use kvorum_storage::CpShard;
 use openraft::{ChangeMembers, ServerState, async_runtime::Instant as _, raft::Precondition};
@@ -21,14 +21,14 @@ use tokio::time::timeout;
 
 /// On what a change of the membership is decided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Grounds {
+pub(crate) struct ChangePrecondition {
     /// The term in which the leader leads who decides.
     pub(crate) term: u64,
     /// The entry that says who takes part until then.
     membership: Option<LogId>,
 }
 
-impl Grounds {
+impl ChangePrecondition {
     fn preconditions(self) -> [Precondition<Types>; 2] {
         [
             Precondition::CommittedLeaderId { committed_leader_id: LogId::new_term_index(self.term, 0).leader_id },
@@ -40,10 +40,10 @@ impl Grounds {
 impl Group {
     /// What this leader sees of the membership, and how far `learner` is behind; `None` = it does not lead. It may have
     /// been deposed without having heard of it.
-    pub(crate) fn membership_facts(&self, learner: Option<ReplicaId>) -> Option<(Facts, Grounds)> {
+    pub(crate) fn membership_view(&self, learner: Option<ReplicaId>) -> Option<(MembershipView, ChangePrecondition)> {
         let me = self.core.replica;
-        let is_fresh = self.core.context.timing.election_min;
-        let seen = self.core.look(|metrics| {
+        let response_age_max = self.core.context.timing.election_min;
+        let view = self.core.with_metrics(|metrics| {
             if metrics.state != ServerState::Leader || metrics.running_state.is_err() {
                 return None;
             }
@@ -55,12 +55,12 @@ impl Group {
                 let matched = metrics.replication.as_ref()?.get(&replica.0).copied().flatten()?;
                 Some(last.saturating_sub(LogId::index(&matched)))
             };
-            let answers = metrics
+            let responsive = metrics
                 .heartbeat
                 .iter()
                 .flatten()
-                .filter(|(_, heard)| heard.is_some_and(|heard| heard.elapsed() < is_fresh));
-            let facts = Facts {
+                .filter(|(_, last_ack)| last_ack.is_some_and(|last_ack| last_ack.elapsed() < response_age_max));
+            let facts = MembershipView {
                 me,
                 voters: membership.get_joint_config().iter().map(set).collect(),
                 learners: membership.learner_ids().map(ReplicaId).collect(),
@@ -69,11 +69,11 @@ impl Group {
                     .as_ref()
                     .is_some_and(|changed| Some(*changed) <= metrics.cluster_committed),
                 lag: learner.and_then(matched),
-                heard: answers.map(|(replica, _)| ReplicaId(*replica)).chain([me]).collect(),
+                responsive: responsive.map(|(replica, _)| ReplicaId(*replica)).chain([me]).collect(),
             };
-            Some((facts, Grounds { term: metrics.current_term, membership: *stored.log_id() }))
+            Some((facts, ChangePrecondition { term: metrics.current_term, membership: *stored.log_id() }))
         });
-        seen.flatten()
+        view.flatten()
     }
 
     /// The same, once a majority has said that it follows this leader, and an entry of its own term is committed: what
@@ -81,40 +81,40 @@ impl Group {
     ///
     /// # Errors
     /// Why it is not certain.
-    pub(crate) async fn confirmed_facts(
+    pub(crate) async fn confirmed_membership_view(
         &self,
         learner: Option<ReplicaId>,
-        patience: Duration,
-    ) -> Result<(Facts, Grounds), String> {
-        let confirmed = timeout(patience, self.read_index.confirm(&self.core)).await;
+        time_limit: Duration,
+    ) -> Result<(MembershipView, ChangePrecondition), String> {
+        let confirmed = timeout(time_limit, self.read_index.confirm(&self.core)).await;
         confirmed
             .map_err(|_| "no majority has confirmed its leader in time".to_owned())?
             .map_err(|error| format!("no majority has confirmed its leader: {error}"))?;
-        let is_settled = self.core.look(|metrics| {
+        let has_committed_in_term = self.core.with_metrics(|metrics| {
             metrics.cluster_committed.is_some_and(|committed| committed.leader_id.term == metrics.current_term)
         });
-        if is_settled != Some(true) {
+        if has_committed_in_term != Some(true) {
             return Err("its leader has not committed anything of its term yet".to_owned());
         }
-        self.membership_facts(learner).ok_or_else(|| "its leader was deposed meanwhile".to_owned())
+        self.membership_view(learner).ok_or_else(|| "its leader was deposed meanwhile".to_owned())
     }
 
     /// Whether anybody comes or goes now, by Raft's own account; somebody does, as far as one knows who does not lead.
     pub(crate) fn is_changing(&self) -> bool {
-        self.membership_facts(None).is_none_or(|(facts, _)| facts.is_changing())
+        self.membership_view(None).is_none_or(|(facts, _)| facts.is_changing())
     }
 
     /// Whether it leads while somebody comes or goes: whoever began that may be gone.
-    pub(crate) fn leads_a_change(&self) -> bool {
-        self.membership_facts(None).is_some_and(|(facts, _)| facts.is_changing())
+    pub(crate) fn is_leading_membership_change(&self) -> bool {
+        self.membership_view(None).is_some_and(|(facts, _)| facts.is_changing())
     }
 
     /// Whether Raft's newest membership names that replica on that node.
     pub(crate) fn has_member(&self, (replica, node): (ReplicaId, NodeId)) -> bool {
-        let named = self.core.look(|metrics| {
+        let is_member = self.core.with_metrics(|metrics| {
             metrics.membership_config.membership().get_node(&replica.0).is_some_and(|member| member.node == node)
         });
-        named == Some(true)
+        is_member == Some(true)
     }
 
     /// Has a replica get the log, without a vote.
@@ -124,11 +124,11 @@ impl Group {
     pub(crate) async fn add_learner(
         &self,
         (replica, node): (ReplicaId, NodeId),
-        grounds: Grounds,
-        patience: Duration,
+        precondition: ChangePrecondition,
+        time_limit: Duration,
     ) -> Result<(), String> {
-        let comes = ChangeMembers::AddNodes(BTreeMap::from([(replica.0, Member { node })]));
-        self.change((comes, true), grounds, patience).await
+        let add = ChangeMembers::AddNodes(BTreeMap::from([(replica.0, Member { node })]));
+        self.change((add, true), precondition, time_limit).await
     }
 
     /// Has these vote, and nobody else: a joint configuration first, then theirs alone.
@@ -138,11 +138,11 @@ impl Group {
     pub(crate) async fn change_voters(
         &self,
         voters: &BTreeSet<ReplicaId>,
-        grounds: Grounds,
-        patience: Duration,
+        precondition: ChangePrecondition,
+        time_limit: Duration,
     ) -> Result<(), String> {
         let voters: BTreeSet<u64> = voters.iter().map(|voter| voter.0).collect();
-        self.change((ChangeMembers::ReplaceAllVoters(voters), false), grounds, patience).await
+        self.change((ChangeMembers::ReplaceAllVoters(voters), false), precondition, time_limit).await
     }
 
     /// Has a learner get the log no more.
@@ -152,30 +152,30 @@ impl Group {
     pub(crate) async fn remove_learner(
         &self,
         learner: ReplicaId,
-        grounds: Grounds,
-        patience: Duration,
+        precondition: ChangePrecondition,
+        time_limit: Duration,
     ) -> Result<(), String> {
-        let goes = ChangeMembers::RemoveNodes(BTreeSet::from([learner.0]));
-        self.change((goes, false), grounds, patience).await
+        let remove = ChangeMembers::RemoveNodes(BTreeSet::from([learner.0]));
+        self.change((remove, false), precondition, time_limit).await
     }
 
     async fn change(
         &self,
         (change, retain): (ChangeMembers<u64, Member>, bool),
-        grounds: Grounds,
-        patience: Duration,
+        precondition: ChangePrecondition,
+        time_limit: Duration,
     ) -> Result<(), String> {
-        let changed = self.ask(move |raft| async move {
-            let changed = raft.change_membership_if(change, retain, grounds.preconditions()).await;
+        let changed = self.call_raft(move |raft| async move {
+            let changed = raft.change_membership_if(change, retain, precondition.preconditions()).await;
             changed.map(drop).map_err(|error| error.to_string())
         });
         // What was asked may be done later all the same.
-        timeout(patience, changed).await.unwrap_or_else(|_| Err("it was not agreed on in time".to_owned()))
+        timeout(time_limit, changed).await.unwrap_or_else(|_| Err("it was not agreed on in time".to_owned()))
     }
 }
 
 /// Whether the newest membership that is applied names that replica on that node: what a closed group knows.
-pub(crate) fn applied_names(shard: &CpShard, (replica, node): (ReplicaId, NodeId)) -> bool {
+pub(crate) fn is_applied_member(shard: &CpShard, (replica, node): (ReplicaId, NodeId)) -> bool {
     let membership = shard.state().applied.membership.clone();
     let Ok(stored) = decode_stored_membership(membership) else { return false };
     stored.membership().get_node(&replica.0).is_some_and(|member| member.node == node)

@@ -59,7 +59,7 @@ mod ticket;
 mod traces;
 pub mod types;
 
-pub use convoy::Convoys;
+pub use convoy::CrossShardBatcher;
 pub use group::{Addresses, Group, GroupContext};
 pub use members::Members;
-pub use pace::Pace;
+pub use pace::RateLimiter;

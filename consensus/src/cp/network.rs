@@ -11,11 +11,11 @@ use super::{
     codec::{
         DecodeError,
         message::{
-            AppendNotes, decode_append_reply, decode_transfer_reply, decode_vote_reply, encode_append, encode_transfer,
-            encode_vote_request,
+            AppendExtras, decode_append_reply, decode_transfer_reply, decode_vote_reply, encode_append,
+            encode_transfer, encode_vote_request,
         },
     },
-    core::Core,
+    core::GroupState,
     pipeline::Pipeline,
     snapshot_send::SnapshotSender,
     state_machine::SnapshotBytes,
@@ -42,20 +42,20 @@ use tokio::time::Instant;
 
 /// Makes links to the other replicas.
 pub struct Network {
-    core: Arc<Core>,
+    core: Arc<GroupState>,
 }
 
 /// The way to one other replica.
 pub struct Link {
     route: Route,
     /// Whether the last append was answered.
-    is_answering: bool,
+    is_responsive: bool,
 }
 
 /// Where a link leads. Cheap to clone, so that every call under way has one.
 #[derive(Clone)]
 pub(crate) struct Route {
-    core: Arc<Core>,
+    core: Arc<GroupState>,
     target: u64,
     node: NodeId,
     /// Where appends travel; heartbeats have a link of their own, and travel merged with those of other groups.
@@ -63,13 +63,13 @@ pub(crate) struct Route {
 }
 
 impl Network {
-    pub(crate) fn new(core: Arc<Core>) -> Self {
+    pub(crate) fn new(core: Arc<GroupState>) -> Self {
         Network { core }
     }
 
     fn link(&self, target: u64, member: &Member, append_lane: Lane) -> Link {
         let route = Route { core: self.core.clone(), target, node: member.node, append_lane };
-        Link { route, is_answering: false }
+        Link { route, is_responsive: false }
     }
 }
 
@@ -94,13 +94,13 @@ impl Link {
         self.route.message(lane, kind, payload, timeout)
     }
 
-    pub(crate) fn core(&self) -> &Arc<Core> {
+    pub(crate) fn core(&self) -> &Arc<GroupState> {
         &self.route.core
     }
 
     async fn call(&self, message: Outgoing, what: RPCTypes) -> Result<Bytes, RPCError<Types>> {
-        let answer = self.core().context.peers.call(message).await;
-        self.route.judge(answer, what)
+        let response = self.core().context.peers.call(message).await;
+        self.route.map_call_error(response, what)
     }
 }
 
@@ -119,16 +119,16 @@ impl Route {
     }
 
     /// What goes along with an append.
-    fn notes(&self, request: &AppendEntriesRequest<Types>) -> AppendNotes {
-        let notes = self.core.append_notes(self.target);
+    fn extras(&self, request: &AppendEntriesRequest<Types>) -> AppendExtras {
+        let extras = self.core.append_extras(self.target);
         // Looked up after the notes: whatever was acknowledged before them is applied by now.
         let applied = self.core.store.shard.watch_applied().borrow().map(|position| position.index);
-        let is_whole = covers_everything(request, applied);
-        AppendNotes { quorum_age: notes.quorum_age.filter(|_| is_whole), ..notes }
+        let has_current_commit = carries_current_commit(request, applied);
+        AppendExtras { quorum_age: extras.quorum_age.filter(|_| has_current_commit), ..extras }
     }
 
-    fn judge(&self, answer: Result<Bytes, CallError>, what: RPCTypes) -> Result<Bytes, RPCError<Types>> {
-        answer.map_err(|error| match error {
+    fn map_call_error(&self, response: Result<Bytes, CallError>, what: RPCTypes) -> Result<Bytes, RPCError<Types>> {
+        response.map_err(|error| match error {
             // The wait itself was the pause.
             CallError::Timeout(timeout) => {
                 RPCError::Timeout(Timeout { action: what, id: self.core.replica.0, target: self.target, timeout })
@@ -151,12 +151,12 @@ impl Route {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        let payload = encode_append(&request, &self.notes(&request));
+        let payload = encode_append(&request, &self.extras(&request));
         let timeout = self.append_timeout(&request, &option);
         let message = self.message(self.append_lane, MessageKind::Append, payload, timeout);
         let peers = &self.core.context.peers;
         let sent = Instant::now();
-        let answer = match (request.entries.first(), request.entries.last()) {
+        let response = match (request.entries.first(), request.entries.last()) {
             (Some(first), Some(last)) => {
                 let trace = self.core.store.traces.first_of(first.log_id.index..=last.log_id.index);
                 TRACE.scope(trace, peers.call(message)).await
@@ -165,15 +165,15 @@ impl Route {
             _ if self.append_lane == Lane::Data => peers.call(message).await,
             _ => peers.heartbeat(message).await,
         };
-        let answer = self.judge(answer, RPCTypes::AppendEntries)?;
-        let (reply, notes) = decode_append_reply(answer).map_err(unreadable)?;
-        self.core.heard(self.target, notes);
+        let response = self.map_call_error(response, RPCTypes::AppendEntries)?;
+        let (reply, extras) = decode_append_reply(response).map_err(decode_error)?;
+        self.core.record_reply(self.target, extras);
         // Whoever finds a conflict follows, too; whoever knows of a later vote does not.
         if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
-            self.core.answered.note(self.target, request.vote.leader_id.term, sent);
+            self.core.ack_times.record(self.target, request.vote.leader_id.term, sent);
         }
         if let (AppendEntriesResponse::Success, Some(last)) = (&reply, request.entries.last()) {
-            self.core.confirmed(self.target, last.log_id.index);
+            self.core.record_ack(self.target, last.log_id.index);
         }
         Ok(reply)
     }
@@ -182,14 +182,14 @@ impl Route {
 /// Whether an append tells its follower of everything that a leader which has applied up to `applied` may have
 /// acknowledged. Openraft looks up the commit index when it makes the request, and keeps a request for a while: one
 /// that lies behind proves nothing about staleness (rule R2).
-fn covers_everything(request: &AppendEntriesRequest<Types>, applied: Option<u64>) -> bool {
+fn carries_current_commit(request: &AppendEntriesRequest<Types>, applied: Option<u64>) -> bool {
     request
         .leader_commit
         .is_some_and(|commit| commit.leader_id.term == request.vote.leader_id.term && Some(commit.index) >= applied)
 }
 
 /// A peer that answers nonsense is as good as none.
-fn unreadable(error: DecodeError) -> RPCError<Types> {
+fn decode_error(error: DecodeError) -> RPCError<Types> {
     RPCError::Unreachable(Unreachable::new(&error))
 }
 
@@ -213,11 +213,13 @@ impl RaftNetworkV2<Types> for Link {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         let route = self.route.clone();
-        let (rest_max, convoys) = (route.core.context.timing.follower_rest_max, route.core.context.convoys.clone());
-        let shift = (route.append_lane == Lane::Data).then(|| route.core.thrift.shift(route.target, rest_max, convoys));
+        let (delay_max, batcher) =
+            (route.core.context.timing.lazy_follower_delay_max, route.core.context.batcher.clone());
+        let lazy_stream = (route.append_lane == Lane::Data)
+            .then(|| route.core.lazy_followers.stream(route.target, delay_max, batcher));
         let send = move |request| -> BoxFuture<'static, _> { Box::pin(route.clone().append(request, option.clone())) };
         let results: BoxStream<'s, _> =
-            Box::pin(Pipeline::new(input, &mut self.is_answering, send).during(shift).results());
+            Box::pin(Pipeline::new(input, &mut self.is_responsive, send).with_lazy_stream(lazy_stream).results());
         Box::pin(async move { Ok(results) })
     }
 
@@ -228,7 +230,7 @@ impl RaftNetworkV2<Types> for Link {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let payload = encode_vote_request(&request);
         let message = self.message(Lane::Control, MessageKind::Vote, payload, option.hard_ttl());
-        decode_vote_reply(self.call(message, RPCTypes::Vote).await?).map_err(unreadable)
+        decode_vote_reply(self.call(message, RPCTypes::Vote).await?).map_err(decode_error)
     }
 
     async fn pre_vote(
@@ -238,7 +240,7 @@ impl RaftNetworkV2<Types> for Link {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let payload = encode_vote_request(&request);
         let message = self.message(Lane::Control, MessageKind::PreVote, payload, option.hard_ttl());
-        decode_vote_reply(self.call(message, RPCTypes::Vote).await?).map_err(unreadable)
+        decode_vote_reply(self.call(message, RPCTypes::Vote).await?).map_err(decode_error)
     }
 
     async fn full_snapshot(
@@ -265,7 +267,7 @@ impl RaftNetworkV2<Types> for Link {
         let payload = encode_transfer(&request);
         let timeout = option.hard_ttl().max(self.core().context.timing.election_min);
         let message = self.message(Lane::Control, MessageKind::TransferLeader, payload, timeout);
-        decode_transfer_reply(self.call(message, RPCTypes::TransferLeader).await?).map_err(unreadable)
+        decode_transfer_reply(self.call(message, RPCTypes::TransferLeader).await?).map_err(decode_error)
     }
 
     fn backoff(&self) -> Option<Backoff> {
@@ -289,16 +291,16 @@ mod tests {
 
     /// Rule R2: the leader has acknowledged what the follower is not told of.
     #[test]
-    fn an_append_whose_commit_index_lies_behind_proves_no_staleness() {
-        assert!(covers_everything(&append(3, Some((3, 7))), Some(7)));
-        assert!(covers_everything(&append(3, Some((3, 8))), Some(7)), "committed and not applied here yet");
-        assert!(!covers_everything(&append(3, Some((3, 6))), Some(7)));
-        assert!(!covers_everything(&append(3, None), None));
+    fn outdated_commit_index_gives_no_staleness_bound() {
+        assert!(carries_current_commit(&append(3, Some((3, 7))), Some(7)));
+        assert!(carries_current_commit(&append(3, Some((3, 8))), Some(7)), "committed and not applied here yet");
+        assert!(!carries_current_commit(&append(3, Some((3, 6))), Some(7)));
+        assert!(!carries_current_commit(&append(3, None), None));
     }
 
     /// Rule R2: until an entry of its own term is committed, a leader does not know what was acknowledged before it.
     #[test]
-    fn an_append_before_the_first_commit_of_its_term_proves_no_staleness() {
-        assert!(!covers_everything(&append(3, Some((2, 9))), Some(7)));
+    fn commit_of_earlier_term_gives_no_staleness_bound() {
+        assert!(!carries_current_commit(&append(3, Some((2, 9))), Some(7)));
     }
 }

@@ -22,7 +22,7 @@
 //! call.
 
 use super::{
-    thrift::Shift,
+    thrift::LazyStream,
     types::{LogId, Payload, Types},
 };
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
@@ -42,57 +42,57 @@ pub(crate) const APPENDS_MAX: usize = 8;
 const COMMIT_HELD_MAX: Duration = Duration::from_millis(20);
 
 /// Entries that a spare follower lets gather, about: more would save little more.
-const REST_ENTRIES: u32 = 12;
+const LAZY_ENTRIES: u32 = 12;
 
 /// Bytes of an append from which on it is worth its message, and no rest follows.
-const REST_BYTES_MAX: usize = 64 << 10;
+const LAZY_BYTES_MAX: usize = 64 << 10;
 
 /// What became of one append.
-type Answer = Result<AppendEntriesResponse<Types>, RPCError<Types>>;
+type AppendResult = Result<AppendEntriesResponse<Types>, RPCError<Types>>;
 
 /// One append under way, and what it carries.
-struct Sent {
+struct CompletedAppend {
     prev: Option<LogId>,
     last: Option<LogId>,
-    answer: Answer,
+    result: AppendResult,
 }
 
 /// The answer speaks of a moment before the answers to earlier requests.
 #[derive(Debug, Error)]
 #[error("an append was overtaken by the ones after it")]
-struct Overtaken;
+struct StaleResponse;
 
 /// The answer cannot be one to this request.
 #[derive(Debug, Error)]
 #[error("the peer finds a conflict before the first entry")]
-struct Impossible;
+struct InvalidResponse;
 
 /// A stream of appends to one follower.
 pub(crate) struct Pipeline<'s, S, F> {
     input: Option<S>,
     send: F,
-    under_way: FuturesOrdered<BoxFuture<'static, Sent>>,
+    in_flight: FuturesOrdered<BoxFuture<'static, CompletedAppend>>,
     /// Whether the peer answered last: kept by the link from one stream to the next.
-    is_answering: &'s mut bool,
+    is_responsive: &'s mut bool,
     /// What this stream knows to match.
     matching: Option<LogId>,
     /// Up to where this stream has sent entries; `None` = nothing was sent yet.
     sent: Option<Option<LogId>>,
     /// How closely entries follow each other.
-    pace: Pace,
+    rate: EntryRate,
     /// The newest commit that the follower was not told of, and until when it is held back.
     held: Option<(AppendEntriesRequest<Types>, Instant)>,
     /// `None` = it never rests.
-    shift: Option<Shift>,
-    rests_until: Option<Instant>,
+    lazy_stream: Option<LazyStream>,
+    delayed_until: Option<Instant>,
     /// `None` = the last entries left outside of convoys.
-    told: Option<Told>,
+    announced: Option<AnnouncedCommit>,
 }
 
 /// What the first entries of a leg told the follower.
 #[derive(Clone, Copy)]
-struct Told {
-    leg: u64,
+struct AnnouncedCommit {
+    generation: u64,
     commit: Option<LogId>,
     /// From then on nothing is kept from it, whether or not the leg is over.
     until: Instant,
@@ -101,27 +101,27 @@ struct Told {
 impl<'s, S, F> Pipeline<'s, S, F>
 where
     S: futures::Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 's,
-    F: Fn(AppendEntriesRequest<Types>) -> BoxFuture<'static, Answer> + Send + 's,
+    F: Fn(AppendEntriesRequest<Types>) -> BoxFuture<'static, AppendResult> + Send + 's,
 {
-    pub(crate) fn new(input: S, is_answering: &'s mut bool, send: F) -> Self {
+    pub(crate) fn new(input: S, is_responsive: &'s mut bool, send: F) -> Self {
         Pipeline {
             input: Some(input),
             send,
-            under_way: FuturesOrdered::new(),
-            is_answering,
+            in_flight: FuturesOrdered::new(),
+            is_responsive,
             matching: None,
             sent: None,
-            pace: Pace::default(),
+            rate: EntryRate::default(),
             held: None,
-            shift: None,
-            rests_until: None,
-            told: None,
+            lazy_stream: None,
+            delayed_until: None,
+            announced: None,
         }
     }
 
-    /// Lets it rest whenever `shift` says that its follower is spare.
-    pub(crate) fn during(self, shift: Option<Shift>) -> Self {
-        Pipeline { shift, ..self }
+    /// Lets it rest whenever `lazy_stream` says that its follower is spare.
+    pub(crate) fn with_lazy_stream(self, lazy_stream: Option<LazyStream>) -> Self {
+        Pipeline { lazy_stream, ..self }
     }
 
     /// Its results, as openraft wants them.
@@ -136,15 +136,16 @@ where
 
     async fn next(&mut self) -> Option<Result<StreamAppendResult<Types>, RPCError<Types>>> {
         loop {
-            let room = if *self.is_answering { APPENDS_MAX } else { 1 };
-            let has_room = self.under_way.len() < room && self.rests_until.is_none();
-            let (shift, leg) = (self.shift.as_ref(), self.told.map(|told| told.leg));
-            let in_convoys = shift.filter(|_| leg.is_some());
+            let room = if *self.is_responsive { APPENDS_MAX } else { 1 };
+            let has_room = self.in_flight.len() < room && self.delayed_until.is_none();
+            let (lazy_stream, generation) =
+                (self.lazy_stream.as_ref(), self.announced.map(|announced| announced.generation));
+            let batched_stream = lazy_stream.filter(|_| generation.is_some());
             tokio::select! {
                 // Answers first: looking for them is what starts the requests taken so far, in their order.
                 biased;
-                Some(sent) = self.under_way.next() => return Some(self.judge(sent)),
-                Some(()) = rest(shift, self.rests_until, leg) => self.rests_until = None,
+                Some(sent) = self.in_flight.next() => return Some(self.handle_response(sent)),
+                Some(()) = wait_for_delay(lazy_stream, self.delayed_until, generation) => self.delayed_until = None,
                 request = next_of(&mut self.input), if has_room && self.input.is_some() => match request {
                     Some(request) => self.start_or_hold(request),
                     None => {
@@ -152,7 +153,7 @@ where
                         self.release();
                     }
                 },
-                () = until(self.held.as_ref(), in_convoys), if has_room && self.held.is_some() => self.release(),
+                () = wait_for_hold(self.held.as_ref(), batched_stream), if has_room && self.held.is_some() => self.release(),
                 else => return None,
             }
         }
@@ -161,10 +162,10 @@ where
     /// Holds back what brings nothing but a commit index to a follower that was sent everything before, if entries can
     /// be expected soon. What takes its place tells the same, and its answer is all that openraft waits for.
     fn start_or_hold(&mut self, request: AppendEntriesRequest<Types>) {
-        let tells_only_of_a_commit = request.entries.is_empty() && self.sent == Some(request.prev_log_id);
+        let is_commit_only = request.entries.is_empty() && self.sent == Some(request.prev_log_id);
         let held_until = self.held.as_ref().map(|(_, until)| *until);
-        let soon = || self.pace.patience().map(|patience| held_until.unwrap_or_else(|| Instant::now() + patience));
-        match self.told.map(|told| told.until).or_else(soon).filter(|_| tells_only_of_a_commit) {
+        let soon = || self.rate.hold_time().map(|hold_time| held_until.unwrap_or_else(|| Instant::now() + hold_time));
+        match self.announced.map(|announced| announced.until).or_else(soon).filter(|_| is_commit_only) {
             Some(until) => self.held = Some((request, until)),
             None => self.start(request),
         }
@@ -180,59 +181,65 @@ where
         // A later request knows of every commit an earlier one knew of, or is followed by one that does.
         self.held = None;
         if !request.entries.is_empty() {
-            self.pace.entries_leave(request.entries.len());
-            self.shift.iter().for_each(Shift::entries_leave);
-            request.leader_commit = self.commit_told_by(&request);
-            self.rests_until = self.rest_after(&request);
+            self.rate.record_send(request.entries.len());
+            self.lazy_stream.iter().for_each(LazyStream::on_send);
+            request.leader_commit = self.commit_to_announce(&request);
+            self.delayed_until = self.delay_after(&request);
         }
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
         self.sent = Some(last);
-        let answer = (self.send)(request);
-        self.under_way.push_back(Box::pin(async move { Sent { prev, last, answer: answer.await } }));
+        let result = (self.send)(request);
+        self.in_flight.push_back(Box::pin(async move { CompletedAppend { prev, last, result: result.await } }));
     }
 
     /// Within a leg, what its first entries told. Only entries that are not committed yet keep a commit back: the news
     /// of their own follows in any case.
-    fn commit_told_by(&mut self, request: &AppendEntriesRequest<Types>) -> Option<LogId> {
+    fn commit_to_announce(&mut self, request: &AppendEntriesRequest<Types>) -> Option<LogId> {
         let (now, commit) = (Instant::now(), request.leader_commit);
-        let fresh = |shift: &Shift| Some(Told { leg: shift.leg()?, commit, until: now + shift.rest_max });
-        let is_open = request.entries.last().map(|entry| entry.log_id) > commit;
-        self.told = match (self.told, self.shift.as_ref().and_then(fresh)) {
-            (Some(told), Some(fresh)) if is_open && told.leg == fresh.leg && now < told.until => Some(told),
+        let fresh = |lazy_stream: &LazyStream| {
+            Some(AnnouncedCommit { generation: lazy_stream.generation()?, commit, until: now + lazy_stream.delay_max })
+        };
+        let has_uncommitted = request.entries.last().map(|entry| entry.log_id) > commit;
+        self.announced = match (self.announced, self.lazy_stream.as_ref().and_then(fresh)) {
+            (Some(announced), Some(fresh))
+                if has_uncommitted && announced.generation == fresh.generation && now < announced.until =>
+            {
+                Some(announced)
+            }
             (_, fresh) => fresh,
         };
-        self.told.map_or(commit, |told| told.commit)
+        self.announced.map_or(commit, |announced| announced.commit)
     }
 
     /// Until when nothing follows `request`. Only a spare follower that has caught up rests, and only if small entries
     /// can be expected meanwhile.
-    fn rest_after(&self, request: &AppendEntriesRequest<Types>) -> Option<Instant> {
-        let rest_max = self.shift.as_ref().filter(|shift| shift.is_spare())?.rest_max;
-        let gap = self.pace.gap.filter(|gap| *gap < rest_max.min(COMMIT_HELD_MAX));
-        let by_pace = || gap.map(|gap| Instant::now() + (REST_ENTRIES * gap).min(rest_max));
-        let until = self.told.map(|told| told.until).or_else(by_pace)?;
+    fn delay_after(&self, request: &AppendEntriesRequest<Types>) -> Option<Instant> {
+        let delay_max = self.lazy_stream.as_ref().filter(|lazy_stream| lazy_stream.is_lazy())?.delay_max;
+        let gap = self.rate.gap.filter(|gap| *gap < delay_max.min(COMMIT_HELD_MAX));
+        let by_rate = || gap.map(|gap| Instant::now() + (LAZY_ENTRIES * gap).min(delay_max));
+        let until = self.announced.map(|announced| announced.until).or_else(by_rate)?;
         let has_caught_up = request.entries.last().map(|entry| entry.log_id) >= request.leader_commit;
         let bytes = request.entries.iter().map(|entry| match &entry.payload {
             Payload::Normal(encoded) => encoded.bytes.len(),
             Payload::Blank | Payload::Membership(_) => 0,
         });
-        let is_small = bytes.sum::<usize>() < REST_BYTES_MAX;
+        let is_small = bytes.sum::<usize>() < LAZY_BYTES_MAX;
         (has_caught_up && is_small).then_some(until)
     }
 
-    fn judge(&mut self, sent: Sent) -> Result<StreamAppendResult<Types>, RPCError<Types>> {
-        let answer = match sent.answer {
+    fn handle_response(&mut self, sent: CompletedAppend) -> Result<StreamAppendResult<Types>, RPCError<Types>> {
+        let result = match sent.result {
             Ok(AppendEntriesResponse::Conflict) if sent.prev.is_none() => {
-                Err(RPCError::Unreachable(Unreachable::new(&Impossible)))
+                Err(RPCError::Unreachable(Unreachable::new(&InvalidResponse)))
             }
             Ok(AppendEntriesResponse::Conflict) if sent.prev <= self.matching => {
-                Err(RPCError::Network(NetworkError::new(&Overtaken)))
+                Err(RPCError::Network(NetworkError::new(&StaleResponse)))
             }
-            answer => answer,
+            result => result,
         };
-        *self.is_answering = answer.is_ok();
-        match answer {
+        *self.is_responsive = result.is_ok();
+        match result {
             Ok(AppendEntriesResponse::Success) => self.matching = self.matching.max(sent.last),
             Ok(AppendEntriesResponse::PartialSuccess(log_id)) if log_id == sent.last => {
                 self.matching = self.matching.max(log_id);
@@ -241,14 +248,14 @@ where
             Ok(AppendEntriesResponse::PartialSuccess(_)) => self.end(),
             Ok(AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_)) | Err(_) => self.end(),
         }
-        answer.map(|response| response.into_stream_result(sent.prev, sent.last))
+        result.map(|response| response.into_stream_result(sent.prev, sent.last))
     }
 
     fn end(&mut self) {
         self.input = None;
         self.held = None;
-        (self.shift, self.rests_until) = (None, None);
-        self.under_way.clear();
+        (self.lazy_stream, self.delayed_until) = (None, None);
+        self.in_flight.clear();
     }
 }
 
@@ -261,20 +268,24 @@ async fn next_of<S: futures::Stream + Unpin>(input: &mut Option<S>) -> Option<S:
 }
 
 /// Until a rest is over; `None` if there is none.
-async fn rest(shift: Option<&Shift>, until: Option<Instant>, leg: Option<u64>) -> Option<()> {
-    shift?.rest(until?, leg).await;
+async fn wait_for_delay(
+    lazy_stream: Option<&LazyStream>,
+    until: Option<Instant>,
+    generation: Option<u64>,
+) -> Option<()> {
+    lazy_stream?.delay(until?, generation).await;
     Some(())
 }
 
 /// How closely entries follow each other on one stream, smoothed.
 #[derive(Default)]
-struct Pace {
+struct EntryRate {
     last: Option<Instant>,
     gap: Option<Duration>,
 }
 
-impl Pace {
-    fn entries_leave(&mut self, count: usize) {
+impl EntryRate {
+    fn record_send(&mut self, count: usize) {
         let now = Instant::now();
         if let Some(last) = self.last.replace(now) {
             // One long rest is forgotten after a few quick entries.
@@ -284,15 +295,15 @@ impl Pace {
     }
 
     /// How long to wait for the next entries; `None` = they are not expected soon.
-    fn patience(&self) -> Option<Duration> {
+    fn hold_time(&self) -> Option<Duration> {
         self.gap.filter(|gap| *gap <= COMMIT_HELD_MAX).map(|gap| (2 * gap).min(COMMIT_HELD_MAX))
     }
 }
 
 /// Until a held request has waited long enough; for ever if there is none.
-async fn until(held: Option<&(AppendEntriesRequest<Types>, Instant)>, in_convoys: Option<&Shift>) {
-    match (held, in_convoys) {
-        (Some((_, until)), Some(shift)) => shift.hold(*until).await,
+async fn wait_for_hold(held: Option<&(AppendEntriesRequest<Types>, Instant)>, batched_stream: Option<&LazyStream>) {
+    match (held, batched_stream) {
+        (Some((_, until)), Some(lazy_stream)) => lazy_stream.hold(*until).await,
         (Some((_, until)), None) => sleep_until(*until).await,
         (None, _) => std::future::pending().await,
     }

@@ -2,11 +2,11 @@
 
 use super::*;
 use crate::{
-    Processor,
+    IdleProbe,
     config::Timing,
     cp::{
-        convoy::Convoys,
-        thrift::Thrift,
+        convoy::CrossShardBatcher,
+        thrift::LazyFollowers,
         types::{Entry, Vote},
     },
 };
@@ -35,8 +35,8 @@ fn request(index: u64) -> AppendEntriesRequest<Types> {
     }
 }
 
-fn lost() -> RPCError<Types> {
-    RPCError::Unreachable(Unreachable::new(&Impossible))
+fn unreachable_error() -> RPCError<Types> {
+    RPCError::Unreachable(Unreachable::new(&InvalidResponse))
 }
 
 /// Requests 1 to `count`, and how many of them were taken.
@@ -53,70 +53,70 @@ fn input(count: u64) -> (impl futures::Stream<Item = AppendEntriesRequest<Types>
 /// Runs a stream to its end against a peer that answers each request after a round trip.
 async fn run(
     count: u64,
-    is_answering: &mut bool,
-    answer: impl Fn(u64) -> Answer + Send + Sync + 'static,
+    is_responsive: &mut bool,
+    respond: impl Fn(u64) -> AppendResult + Send + Sync + 'static,
 ) -> (Vec<Result<StreamAppendResult<Types>, RPCError<Types>>>, usize, usize) {
     let (input, taken) = input(count);
-    let (under_way, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-    let (highest, answer) = (Arc::clone(&most), Arc::new(answer));
+    let (in_flight, max_in_flight) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let (highest, respond) = (Arc::clone(&max_in_flight), Arc::new(respond));
     let send = move |request: AppendEntriesRequest<Types>| {
-        let (under_way, highest, answer) = (Arc::clone(&under_way), Arc::clone(&highest), Arc::clone(&answer));
+        let (in_flight, highest, respond) = (Arc::clone(&in_flight), Arc::clone(&highest), Arc::clone(&respond));
         async move {
-            highest.fetch_max(1 + under_way.fetch_add(1, Ordering::SeqCst), Ordering::SeqCst);
+            highest.fetch_max(1 + in_flight.fetch_add(1, Ordering::SeqCst), Ordering::SeqCst);
             let index = request.prev_log_id.map_or(0, |log_id| log_id.index);
             // Later ones are answered first.
             sleep(ROUND_TRIP - Duration::from_millis(index % 8)).await;
-            under_way.fetch_sub(1, Ordering::SeqCst);
-            answer(index)
+            in_flight.fetch_sub(1, Ordering::SeqCst);
+            respond(index)
         }
         .boxed()
     };
-    let results: Vec<_> = Pipeline::new(input, is_answering, send).results().collect().await;
-    (results, taken.load(Ordering::SeqCst), most.load(Ordering::SeqCst))
+    let results: Vec<_> = Pipeline::new(input, is_responsive, send).results().collect().await;
+    (results, taken.load(Ordering::SeqCst), max_in_flight.load(Ordering::SeqCst))
 }
 
 #[tokio::test(start_paused = true)]
-async fn several_are_under_way_and_their_results_keep_the_order() {
-    let began = tokio::time::Instant::now();
-    let (results, taken, most) = run(80, &mut true, |_| Ok(AppendEntriesResponse::Success)).await;
+async fn appends_are_pipelined_and_results_stay_ordered() {
+    let start = tokio::time::Instant::now();
+    let (results, taken, max_in_flight) = run(80, &mut true, |_| Ok(AppendEntriesResponse::Success)).await;
     let confirmed: Vec<_> = results.into_iter().map(|result| result.unwrap().unwrap().unwrap().index).collect();
     assert_eq!(confirmed, (1..=80).collect::<Vec<_>>());
-    assert_eq!((taken, most), (80, APPENDS_MAX));
-    assert!(began.elapsed() <= ROUND_TRIP * 11, "80 took {:?}", began.elapsed());
+    assert_eq!((taken, max_in_flight), (80, APPENDS_MAX));
+    assert!(start.elapsed() <= ROUND_TRIP * 11, "80 took {:?}", start.elapsed());
 }
 
 /// Rule G7.
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_cannot_be_reached_costs_one_request() {
-    let mut is_answering = false;
+async fn unreachable_peer_consumes_one_request() {
+    let mut is_responsive = false;
     for _ in 0..3 {
-        let (results, taken, _) = run(80, &mut is_answering, |_| Err(lost())).await;
+        let (results, taken, _) = run(80, &mut is_responsive, |_| Err(unreachable_error())).await;
         assert!(matches!(results[..], [Err(RPCError::Unreachable(_))]));
         assert_eq!(taken, 1);
     }
-    let (_, _, most) = run(80, &mut is_answering, |_| Ok(AppendEntriesResponse::Success)).await;
-    assert_eq!(most, APPENDS_MAX, "it is back");
+    let (_, _, max_in_flight) = run(80, &mut is_responsive, |_| Ok(AppendEntriesResponse::Success)).await;
+    assert_eq!(max_in_flight, APPENDS_MAX, "it is back");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failure_ends_the_stream_and_what_was_sent_after_it_is_forgotten() {
-    let asked = Arc::new(Mutex::new(Vec::new()));
-    let (answer, heard) = (Arc::clone(&asked), Arc::clone(&asked));
-    let mut is_answering = true;
-    let (results, _, _) = run(80, &mut is_answering, move |index| {
-        answer.lock().push(index);
-        if index == 5 { Err(lost()) } else { Ok(AppendEntriesResponse::Success) }
+async fn failure_ends_stream_and_discards_later_appends() {
+    let requested = Arc::new(Mutex::new(Vec::new()));
+    let (recorder, received) = (Arc::clone(&requested), Arc::clone(&requested));
+    let mut is_responsive = true;
+    let (results, _, _) = run(80, &mut is_responsive, move |index| {
+        recorder.lock().push(index);
+        if index == 5 { Err(unreachable_error()) } else { Ok(AppendEntriesResponse::Success) }
     })
     .await;
     assert_eq!(results.len(), 5);
     assert!(results[..4].iter().all(Result::is_ok) && results[4].is_err());
-    assert!(!is_answering);
-    assert!(heard.lock().len() < 20, "the rest is not sent");
+    assert!(!is_responsive);
+    assert!(received.lock().len() < 20, "the rest is not sent");
 }
 
 /// Openraft takes a conflict about what is confirmed for a log that was lost.
 #[tokio::test(start_paused = true)]
-async fn an_overtaken_append_is_a_failed_call_and_no_conflict() {
+async fn reordered_append_is_a_failed_call_not_a_conflict() {
     let overtaken = Arc::new(AtomicUsize::new(0));
     let (results, _, _) = run(8, &mut true, move |_| {
         // Everything is asked about what the first one has confirmed.
@@ -131,115 +131,127 @@ async fn an_overtaken_append_is_a_failed_call_and_no_conflict() {
     assert!(matches!(last, Ok(Err(StreamAppendError::Conflict(found))) if found.index == 7), "{results:?}");
 
     let (input, _) = input(0);
-    let send = |_| -> BoxFuture<'static, Answer> { std::future::pending().boxed() };
-    let mut is_answering = true;
-    let mut pipeline = Pipeline::new(input, &mut is_answering, send);
-    let sent = |index, answer| Sent { prev: Some(log_id(index)), last: Some(log_id(index)), answer: Ok(answer) };
-    assert!(pipeline.judge(sent(7, AppendEntriesResponse::Success)).is_ok());
-    let judged = pipeline.judge(sent(7, AppendEntriesResponse::Conflict));
-    assert!(matches!(judged, Err(RPCError::Network(_))), "{judged:?}");
+    let send = |_| -> BoxFuture<'static, AppendResult> { std::future::pending().boxed() };
+    let mut is_responsive = true;
+    let mut pipeline = Pipeline::new(input, &mut is_responsive, send);
+    let sent = |index, response| CompletedAppend {
+        prev: Some(log_id(index)),
+        last: Some(log_id(index)),
+        result: Ok(response),
+    };
+    assert!(pipeline.handle_response(sent(7, AppendEntriesResponse::Success)).is_ok());
+    let handled = pipeline.handle_response(sent(7, AppendEntriesResponse::Conflict));
+    assert!(matches!(handled, Err(RPCError::Network(_))), "{handled:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_real_conflict_is_reported_and_ends_the_stream() {
+async fn real_conflict_is_reported_and_ends_the_stream() {
     let (results, _, _) = run(80, &mut true, |_| Ok(AppendEntriesResponse::Conflict)).await;
     assert!(matches!(&results[..], [Ok(Err(StreamAppendError::Conflict(found)))] if found.index == 1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_conflict_before_the_first_entry_is_nonsense() {
+async fn conflict_before_first_entry_is_invalid() {
     let (input, _) = input(0);
-    let send = |_| -> BoxFuture<'static, Answer> { std::future::pending().boxed() };
-    let mut is_answering = true;
-    let mut pipeline = Pipeline::new(input, &mut is_answering, send);
-    let sent = Sent { prev: None, last: None, answer: Ok(AppendEntriesResponse::Conflict) };
-    assert!(matches!(pipeline.judge(sent), Err(RPCError::Unreachable(_))));
+    let send = |_| -> BoxFuture<'static, AppendResult> { std::future::pending().boxed() };
+    let mut is_responsive = true;
+    let mut pipeline = Pipeline::new(input, &mut is_responsive, send);
+    let sent = CompletedAppend { prev: None, last: None, result: Ok(AppendEntriesResponse::Conflict) };
+    assert!(matches!(pipeline.handle_response(sent), Err(RPCError::Unreachable(_))));
 }
 
 /// One entry at `index`, with a commit index.
 fn entry(index: u64, commit: u64) -> AppendEntriesRequest<Types> {
     let entries = vec![Entry { log_id: log_id(index), payload: openraft::EntryPayload::Blank }];
-    AppendEntriesRequest { entries, ..news(index - 1, commit) }
+    AppendEntriesRequest { entries, ..commit_only(index - 1, commit) }
 }
 
 /// Nothing but a commit index, after entries up to `index`.
-fn news(index: u64, commit: u64) -> AppendEntriesRequest<Types> {
+fn commit_only(index: u64, commit: u64) -> AppendEntriesRequest<Types> {
     AppendEntriesRequest { leader_commit: Some(log_id(commit)), ..request(index) }
 }
 
 /// What is sent, and when, if requests come after these pauses in milliseconds.
 async fn sent(requests: Vec<(u64, AppendEntriesRequest<Types>)>) -> Vec<(u64, usize, u64)> {
-    sent_during(None, requests).await
+    sent_with(None, requests).await
 }
 
-async fn sent_during(
-    shift: Option<Shift>,
+async fn sent_with(
+    lazy_stream: Option<LazyStream>,
     requests: Vec<(u64, AppendEntriesRequest<Types>)>,
 ) -> Vec<(u64, usize, u64)> {
-    let began = Instant::now();
+    let start = Instant::now();
     let input = futures::stream::iter(requests).then(|(pause, request)| async move {
         sleep(Duration::from_millis(pause)).await;
         request
     });
-    let told = Arc::new(Mutex::new(Vec::new()));
-    let log = Arc::clone(&told);
+    let appends = Arc::new(Mutex::new(Vec::new()));
+    let log = Arc::clone(&appends);
     let send = move |request: AppendEntriesRequest<Types>| {
         let commit = request.leader_commit.map_or(0, |commit| commit.index);
-        log.lock().push((began.elapsed().as_millis() as u64, request.entries.len(), commit));
+        log.lock().push((start.elapsed().as_millis() as u64, request.entries.len(), commit));
         async { Ok(AppendEntriesResponse::Success) }.boxed()
     };
-    let mut is_answering = true;
-    let results = Pipeline::new(Box::pin(input), &mut is_answering, send).during(shift).results();
+    let mut is_responsive = true;
+    let results = Pipeline::new(Box::pin(input), &mut is_responsive, send).with_lazy_stream(lazy_stream).results();
     assert!(results.collect::<Vec<_>>().await.iter().all(Result::is_ok));
-    std::mem::take(&mut *told.lock())
+    std::mem::take(&mut *appends.lock())
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_news_of_a_commit_rides_with_entries_that_follow_closely() {
-    let told = sent(vec![(0, entry(1, 0)), (4, entry(2, 0)), (1, news(2, 1)), (3, entry(3, 1)), (1, news(3, 2))]).await;
-    assert_eq!(told, [(0, 1, 0), (4, 1, 0), (8, 1, 1), (9, 0, 2)], "the last one goes when nothing can follow");
+async fn commit_piggybacks_on_closely_following_entries() {
+    let appends = sent(vec![
+        (0, entry(1, 0)),
+        (4, entry(2, 0)),
+        (1, commit_only(2, 1)),
+        (3, entry(3, 1)),
+        (1, commit_only(3, 2)),
+    ])
+    .await;
+    assert_eq!(appends, [(0, 1, 0), (4, 1, 0), (8, 1, 1), (9, 0, 2)], "the last one goes when nothing can follow");
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_news_of_a_commit_waits_only_a_moment() {
-    let news = vec![(0, entry(1, 0)), (4, entry(2, 0)), (1, news(2, 1)), (6, news(2, 2)), (90, entry(3, 2))];
-    assert_eq!(sent(news).await, [(0, 1, 0), (4, 1, 0), (13, 0, 2), (101, 1, 2)], "counted from the first");
+async fn commit_notification_is_held_only_briefly() {
+    let commit_only =
+        vec![(0, entry(1, 0)), (4, entry(2, 0)), (1, commit_only(2, 1)), (6, commit_only(2, 2)), (90, entry(3, 2))];
+    assert_eq!(sent(commit_only).await, [(0, 1, 0), (4, 1, 0), (13, 0, 2), (101, 1, 2)], "counted from the first");
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_news_of_a_commit_of_a_quiet_shard_is_told_at_once() {
-    let mut requests = vec![(0, entry(1, 0)), (1, news(1, 1)), (500, entry(2, 1)), (1, news(2, 2))];
-    let told = sent(requests.clone()).await;
-    assert_eq!(told, [(0, 1, 0), (1, 0, 1), (501, 1, 1), (502, 0, 2)]);
+async fn commit_of_quiet_shard_is_sent_at_once() {
+    let mut requests = vec![(0, entry(1, 0)), (1, commit_only(1, 1)), (500, entry(2, 1)), (1, commit_only(2, 2))];
+    let appends = sent(requests.clone()).await;
+    assert_eq!(appends, [(0, 1, 0), (1, 0, 1), (501, 1, 1), (502, 0, 2)]);
     // It is busy again after a few entries.
     requests.extend((3..=6).map(|index| (2, entry(index, 2))));
-    requests.extend([(1, news(6, 6)), (2, entry(7, 6))]);
+    requests.extend([(1, commit_only(6, 6)), (2, entry(7, 6))]);
     assert_eq!(sent(requests).await[8..], [(513, 1, 6)]);
 }
 
 /// A follower whose log is not known yet is asked at once.
 #[tokio::test(start_paused = true)]
-async fn a_question_is_not_held_back() {
-    let told = sent(vec![(0, news(5, 3)), (50, news(4, 3))]).await;
-    assert_eq!(told, [(0, 0, 3), (50, 0, 3)]);
+async fn probe_is_not_held_back() {
+    let appends = sent(vec![(0, commit_only(5, 3)), (50, commit_only(4, 3))]).await;
+    assert_eq!(appends, [(0, 0, 3), (50, 0, 3)]);
 }
 
 /// For a follower that the majority needs, while convoys run in a leg that does not end.
-async fn in_one_leg() -> Shift {
-    let timing = Timing { convoy_wait_max: Duration::from_secs(1), ..Timing::default() };
-    let convoys = Convoys::new(Processor::new(|patience| Box::pin(sleep(patience))), &timing);
-    let _busy = convoys.busy();
-    convoys.board().await;
-    let thrift = Arc::new(Thrift::default());
-    thrift.confirmed(2, 0, (1, &[[1, 2, 3].into()]));
-    thrift.shift(2, Duration::from_millis(40), convoys)
+async fn batched_stream() -> LazyStream {
+    let timing = Timing { cross_shard_batch_delay_max: Duration::from_secs(1), ..Timing::default() };
+    let batcher = CrossShardBatcher::new(IdleProbe::new(|wait| Box::pin(sleep(wait))), &timing);
+    let _busy = batcher.mark_busy();
+    batcher.wait_for_batch().await;
+    let lazy_followers = Arc::new(LazyFollowers::default());
+    lazy_followers.record_ack(2, 0, (1, &[[1, 2, 3].into()]));
+    lazy_followers.stream(2, Duration::from_millis(40), batcher)
 }
 
 /// Rule G23: counted from the first entries of the leg, whatever follows them.
 #[tokio::test(start_paused = true)]
-async fn under_convoys_a_commit_is_kept_back_for_one_rest_at_most() {
-    let alone = vec![(0, entry(1, 0)), (30, entry(2, 1)), (1, news(2, 2)), (100, entry(3, 2))];
-    assert_eq!(sent_during(Some(in_one_leg().await), alone).await, [(0, 1, 0), (30, 1, 0), (40, 0, 2), (131, 1, 2)]);
-    let riding = vec![(0, entry(1, 0)), (30, entry(2, 1)), (15, entry(3, 2))];
-    assert_eq!(sent_during(Some(in_one_leg().await), riding).await, [(0, 1, 0), (30, 1, 0), (45, 1, 2)]);
+async fn batching_holds_commit_for_at_most_one_delay() {
+    let alone = vec![(0, entry(1, 0)), (30, entry(2, 1)), (1, commit_only(2, 2)), (100, entry(3, 2))];
+    assert_eq!(sent_with(Some(batched_stream().await), alone).await, [(0, 1, 0), (30, 1, 0), (40, 0, 2), (131, 1, 2)]);
+    let piggybacked = vec![(0, entry(1, 0)), (30, entry(2, 1)), (15, entry(3, 2))];
+    assert_eq!(sent_with(Some(batched_stream().await), piggybacked).await, [(0, 1, 0), (30, 1, 0), (45, 1, 2)]);
 }

@@ -16,14 +16,14 @@
 
 use super::{
     codec::raft::encode_proposal,
-    convoy::Place,
-    core::{Core, Office},
+    convoy::BatchSlot,
+    core::{GroupState, RaftRole},
     figures,
-    queue::{Decided, Pending, Queue, Verdict},
+    queue::{AppliedCommand, ProposalQueue, ProposalResult, QueuedCommand},
     state_machine::StateMachine,
-    types::{Answer, Encoded, LogId, Types, position},
+    types::{ApplyResult, EncodedProposal, LogId, Types, position},
 };
-use crate::gather::Gather;
+use crate::gather::BatchDelay;
 use crate::metadata::METADATA_SHARD;
 use bytes::Bytes;
 use futures::{
@@ -47,109 +47,109 @@ use tokio::time::{Instant, sleep_until};
 /// Proposes what a group's clients want.
 #[derive(Clone)]
 pub(crate) struct Proposer {
-    core: Arc<Core>,
+    core: Arc<GroupState>,
     raft: Raft<Types, StateMachine>,
-    queue: Arc<Queue>,
+    queue: Arc<ProposalQueue>,
 }
 
 /// How one attempt at an entry ended.
 enum Attempt {
-    Applied(LogId, Answer),
+    Applied(LogId, ApplyResult),
     /// Openraft had no fresh word of a majority and appended nothing.
     LeaseExpired,
     Failed(WriteError),
 }
 
 impl Proposer {
-    pub(crate) fn new(core: Arc<Core>, raft: Raft<Types, StateMachine>, queue: Arc<Queue>) -> Self {
+    pub(crate) fn new(core: Arc<GroupState>, raft: Raft<Types, StateMachine>, queue: Arc<ProposalQueue>) -> Self {
         Proposer { core, raft, queue }
     }
 
     /// Works until it is aborted; whoever waits then learns that the replica stopped.
     pub(crate) async fn run(self) {
         let mut in_flight: FuturesUnordered<BoxFuture<'static, usize>> = FuturesUnordered::new();
-        let (mut commands_in_flight, mut gather) = (0, Gather::default());
-        let (mut moved, patience) = (Instant::now(), self.core.context.timing.election_min);
-        let (budget, convoys) = (self.core.context.budget, &self.core.context.convoys);
-        let (mut is_founded, mut busy) = (false, None);
-        let mut boarding: Option<BoxFuture<'_, Place>> = None;
+        let (mut commands_in_flight, mut batch_delay) = (0, BatchDelay::default());
+        let (mut last_progress, time_limit) = (Instant::now(), self.core.context.timing.election_min);
+        let (limits, batcher) = (self.core.context.size_limits, &self.core.context.batcher);
+        let (mut is_initialized, mut busy) = (false, None);
+        let mut batch_wait: Option<BoxFuture<'_, BatchSlot>> = None;
         loop {
-            let has_room = in_flight.len() < budget.proposals_in_flight_max.max(1) && boarding.is_none();
-            let is_stuck = moved.elapsed() >= patience;
+            let has_room = in_flight.len() < limits.proposals_in_flight_max.max(1) && batch_wait.is_none();
+            let is_stuck = last_progress.elapsed() >= time_limit;
             let commands_min =
-                if is_stuck { 1 } else { commands_in_flight.clamp(1, budget.proposal_commands_max.max(1)) };
-            let place = tokio::select! {
+                if is_stuck { 1 } else { commands_in_flight.clamp(1, limits.proposal_commands_max.max(1)) };
+            let slot = tokio::select! {
                 // Answers first: they free the room that new proposals need, and a convoy waits for them.
                 biased;
                 Some(commands) = in_flight.next() => {
                     commands_in_flight -= commands;
-                    moved = Instant::now();
+                    last_progress = Instant::now();
                     busy.take_if(|_| in_flight.is_empty());
-                    self.queue.set_in_work(in_flight.len());
+                    self.queue.set_in_flight(in_flight.len());
                     continue;
                 }
-                Some(place) = OptionFuture::from(boarding.as_mut()) => Some(place),
-                () = sleep_until(moved + patience), if has_room && commands_min > 1 => continue,
+                Some(slot) = OptionFuture::from(batch_wait.as_mut()) => Some(slot),
+                () = sleep_until(last_progress + time_limit), if has_room && commands_min > 1 => continue,
                 () = self.queue.wait(commands_min), if has_room => None,
             };
             // Waiting makes a whole proposal no larger.
-            let may_grow = || !self.queue.fills(budget.proposal_bytes_max, budget.proposal_commands_max);
-            if boarding.take().is_none() && is_founded && convoys.are_wanted() && may_grow() {
-                boarding = Some(Box::pin(convoys.board()));
+            let may_grow = || !self.queue.has_full_proposal(limits.proposal_bytes_max, limits.proposal_commands_max);
+            if batch_wait.take().is_none() && is_initialized && batcher.should_batch() && may_grow() {
+                batch_wait = Some(Box::pin(batcher.wait_for_batch()));
                 continue;
             }
-            self.queue.set_in_work(in_flight.len() + 1);
-            if !is_founded {
-                is_founded = self.found().await.is_ok();
+            self.queue.set_in_flight(in_flight.len() + 1);
+            if !is_initialized {
+                is_initialized = self.propose_initial_settings().await.is_ok();
             }
-            if place.is_none() {
-                self.queue.gather(&mut gather).await;
+            if slot.is_none() {
+                self.queue.yield_for_batch(&mut batch_delay).await;
             }
-            let batch = self.queue.take(budget.proposal_bytes_max, budget.proposal_commands_max);
-            gather.went(batch.len());
-            let batch = self.admit(batch, is_founded);
+            let batch = self.queue.take(limits.proposal_bytes_max, limits.proposal_commands_max);
+            batch_delay.record_batch(batch.len());
+            let batch = self.admit(batch, is_initialized);
             if !batch.is_empty() {
                 commands_in_flight += batch.len();
-                moved = Instant::now();
-                busy.get_or_insert_with(|| convoys.busy());
-                in_flight.push(Box::pin(self.clone().decide(batch, place)));
+                last_progress = Instant::now();
+                busy.get_or_insert_with(|| batcher.mark_busy());
+                in_flight.push(Box::pin(self.clone().propose_batch(batch, slot)));
             }
-            self.queue.set_in_work(in_flight.len());
+            self.queue.set_in_flight(in_flight.len());
         }
     }
 
     /// Makes the founding settings the group's first command (rule C1). Called with nothing else in flight: nothing is
     /// admitted before it has succeeded.
-    async fn found(&self) -> Result<(), WriteError> {
+    async fn propose_initial_settings(&self) -> Result<(), WriteError> {
         let shard = &self.core.store.shard;
         if shard.state().settings.is_some() {
             return Ok(());
         }
-        let Office::Leads { term } = self.core.office() else { return Err(self.not_leader(None)) };
+        let RaftRole::Leader { term } = self.core.role() else { return Err(self.not_leader(None)) };
         // Once this term's first entry is applied, whatever an earlier leader decided is applied too.
         let mut applied = shard.watch_applied();
         let is_current = applied.wait_for(|applied| applied.is_some_and(|applied| applied.term >= term));
-        let patience = self.core.context.timing.election_max;
-        if tokio::time::timeout(patience, is_current).await.is_err() {
+        let time_limit = self.core.context.timing.election_max;
+        if tokio::time::timeout(time_limit, is_current).await.is_err() {
             return Err(self.no_quorum("the first entry of this term is not committed"));
         }
         if shard.state().settings.is_some() {
             return Ok(());
         }
         tracing::info!(shard = %self.core.shard_id(), "proposing the founding settings");
-        let founding = Command::Configure(self.core.context.config.settings.clone());
-        self.settle(vec![founding], Bytes::new()).await.map(|_| ())
+        let initial_settings = Command::Configure(self.core.context.config.settings.clone());
+        self.propose_commands(vec![initial_settings], Bytes::new()).await.map(|_| ())
     }
 
     /// Refuses what must not be proposed; gives back the rest.
-    fn admit(&self, batch: Vec<Pending>, is_founded: bool) -> Vec<Pending> {
+    fn admit(&self, batch: Vec<QueuedCommand>, is_initialized: bool) -> Vec<QueuedCommand> {
         let mut admitted = Vec::with_capacity(batch.len());
         for pending in batch {
-            let refusal = self
-                .refusal(&pending.command)
-                .or_else(|| (!is_founded).then(|| self.no_quorum("the founding settings are not decided yet")));
-            match refusal {
-                Some(error) => pending.seat.tell(Err(error)),
+            let rejection = self
+                .rejection(&pending.command)
+                .or_else(|| (!is_initialized).then(|| self.no_quorum("the founding settings are not decided yet")));
+            match rejection {
+                Some(error) => pending.responder.respond(Err(error)),
                 None => admitted.push(pending),
             }
         }
@@ -157,7 +157,7 @@ impl Proposer {
     }
 
     /// Why a command must not be proposed here and now.
-    fn refusal(&self, command: &Command) -> Option<WriteError> {
+    fn rejection(&self, command: &Command) -> Option<WriteError> {
         let shard = self.core.shard_id();
         if !self.core.context.health.is_clear() {
             let causes = self.core.context.health.causes();
@@ -168,9 +168,9 @@ impl Proposer {
                 return Some(WriteError::ClockSuspect { why });
             }
             if shard != METADATA_SHARD
-                && takes_room(command)
-                && matches!(self.core.office(), Office::Leads { .. })
-                && let Some(why) = causes.disk_full.or_else(|| self.core.majority_without_room())
+                && needs_disk_space(command)
+                && matches!(self.core.role(), RaftRole::Leader { .. })
+                && let Some(why) = causes.disk_full.or_else(|| self.core.no_space_reason())
             {
                 return Some(WriteError::DiskFull { why });
             }
@@ -178,46 +178,46 @@ impl Proposer {
                 return Some(Refused::Draining.into());
             }
         }
-        match self.core.office() {
-            Office::Leads { .. } => None,
-            Office::Follows { leader } => Some(self.not_leader(leader)),
-            Office::Stopped { why } => Some(WriteError::Stopped { shard, why, effect: Effect::None }),
+        match self.core.role() {
+            RaftRole::Leader { .. } => None,
+            RaftRole::Follower { leader } => Some(self.not_leader(leader)),
+            RaftRole::Stopped { why } => Some(WriteError::Stopped { shard, why, effect: Effect::None }),
         }
     }
 
     /// Proposes a batch and tells everybody how it ended. Gives the number of its commands.
-    async fn decide(self, batch: Vec<Pending>, place: Option<Place>) -> usize {
+    async fn propose_batch(self, batch: Vec<QueuedCommand>, slot: Option<BatchSlot>) -> usize {
         let count = batch.len();
-        place.iter().for_each(|place| place.carries(count));
+        slot.iter().for_each(|slot| slot.add_commands(count));
         let trace = batch.iter().map(|pending| &pending.trace).find(|trace| !trace.is_empty()).cloned();
-        let (commands, seats): (Vec<_>, Vec<_>) =
-            batch.into_iter().map(|pending| (pending.command, pending.seat)).unzip();
-        let verdicts: Vec<Verdict> = match self.settle(commands, trace.unwrap_or_default()).await {
+        let (commands, responders): (Vec<_>, Vec<_>) =
+            batch.into_iter().map(|pending| (pending.command, pending.responder)).unzip();
+        let results: Vec<ProposalResult> = match self.propose_commands(commands, trace.unwrap_or_default()).await {
             Ok(decided) => decided.into_iter().map(Ok).collect(),
-            Err(error) => vec![Err(error); seats.len()],
+            Err(error) => vec![Err(error); responders.len()],
         };
-        assert_eq!(verdicts.len(), seats.len(), "a shard answers every command it applies");
-        for (seat, verdict) in seats.into_iter().zip(verdicts) {
-            seat.tell(verdict);
+        assert_eq!(results.len(), responders.len(), "a shard answers every command it applies");
+        for (responder, result) in responders.into_iter().zip(results) {
+            responder.respond(result);
         }
         count
     }
 
     /// Proposes commands as one entry, a second time if openraft first wanted to hear from a majority (rule G6).
-    async fn settle(&self, commands: Vec<Command>, trace: Bytes) -> Result<Vec<Decided>, WriteError> {
+    async fn propose_commands(&self, commands: Vec<Command>, trace: Bytes) -> Result<Vec<AppliedCommand>, WriteError> {
         figures::proposed(commands.len());
         let hlc = &self.core.context.hlc;
         let proposal =
             Proposal { time_ms: hlc.physical_ms(), stamp: hlc.now(), actor: self.core.context.actor, commands };
-        let encoded = Encoded { trace, ..encode_proposal(&proposal) };
+        let encoded = EncodedProposal { trace, ..encode_proposal(&proposal) };
         drop(proposal);
-        let (log_id, answer) = match self.attempt(encoded.clone()).await {
-            Attempt::Applied(log_id, answer) => (log_id, answer),
+        let (log_id, applied_result) = match self.attempt(encoded.clone()).await {
+            Attempt::Applied(log_id, applied_result) => (log_id, applied_result),
             Attempt::Failed(error) => return Err(error),
             Attempt::LeaseExpired => {
-                self.confirm().await?;
+                self.confirm_leadership().await?;
                 match self.attempt(encoded).await {
-                    Attempt::Applied(log_id, answer) => (log_id, answer),
+                    Attempt::Applied(log_id, applied_result) => (log_id, applied_result),
                     Attempt::Failed(error) => return Err(error),
                     Attempt::LeaseExpired => return Err(self.no_quorum("no majority has answered lately")),
                 }
@@ -228,15 +228,15 @@ impl Proposer {
             return Err(WriteError::Poisoned { why, effect: Effect::Unknown });
         }
         let position = position(&log_id);
-        Ok(answer.outcomes.into_iter().map(|outcome| Decided { outcome, position }).collect())
+        Ok(applied_result.outcomes.into_iter().map(|outcome| AppliedCommand { outcome, position }).collect())
     }
 
-    async fn attempt(&self, encoded: Encoded) -> Attempt {
+    async fn attempt(&self, encoded: EncodedProposal) -> Attempt {
         let shard = self.core.shard_id();
-        let term = match self.core.office() {
-            Office::Leads { term } => term,
-            Office::Follows { leader } => return Attempt::Failed(self.not_leader(leader)),
-            Office::Stopped { why } => {
+        let term = match self.core.role() {
+            RaftRole::Leader { term } => term,
+            RaftRole::Follower { leader } => return Attempt::Failed(self.not_leader(leader)),
+            RaftRole::Stopped { why } => {
                 return Attempt::Failed(WriteError::Stopped { shard, why, effect: Effect::None });
             }
         };
@@ -249,15 +249,15 @@ impl Proposer {
             Ok(Err(ClientWriteError::ForwardToLeader(forward))) => match forward.reason {
                 ForwardReason::LeaseExpired => Attempt::LeaseExpired,
                 ForwardReason::LeadershipTransfer => Attempt::Failed(self.not_leader(forward.leader_id)),
-                ForwardReason::NotLeader => Attempt::Failed(self.lost(forward.to_string())),
+                ForwardReason::NotLeader => Attempt::Failed(self.leadership_lost(forward.to_string())),
             },
-            Ok(Err(error)) => Attempt::Failed(self.lost(error.to_string())),
+            Ok(Err(error)) => Attempt::Failed(self.leadership_lost(error.to_string())),
             Err(_) => Attempt::Failed(self.stopped("the replica stopped".to_owned())),
         }
     }
 
     /// Hears from a majority. Nothing has been appended yet, so a failure has no effect.
-    async fn confirm(&self) -> Result<(), WriteError> {
+    async fn confirm_leadership(&self) -> Result<(), WriteError> {
         match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
             Ok(_) => Ok(()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
@@ -278,14 +278,14 @@ impl Proposer {
     }
 
     fn not_leader(&self, leader: Option<u64>) -> WriteError {
-        WriteError::NotLeader { shard: self.core.shard_id(), leader: self.core.hint(leader) }
+        WriteError::NotLeader { shard: self.core.shard_id(), leader: self.core.leader_hint(leader) }
     }
 
     fn no_quorum(&self, why: &str) -> WriteError {
         WriteError::NoQuorum { shard: self.core.shard_id(), why: why.to_owned() }
     }
 
-    fn lost(&self, why: String) -> WriteError {
+    fn leadership_lost(&self, why: String) -> WriteError {
         WriteError::LeadershipLost { shard: self.core.shard_id(), why }
     }
 
@@ -299,7 +299,7 @@ impl Proposer {
 }
 
 /// Whether a command may need more space than it frees (rule S5).
-fn takes_room(command: &Command) -> bool {
+fn needs_disk_space(command: &Command) -> bool {
     match command {
         Command::Write(write) => {
             write.operations.iter().any(|operation| !matches!(operation, Operation::Delete { .. }))

@@ -13,7 +13,7 @@
 //! one no later than with a clock that never rests.
 
 use super::{
-    core::{Core, Office},
+    core::{GroupState, RaftRole},
     state_machine::StateMachine,
     types::{Metrics, Types},
 };
@@ -26,81 +26,85 @@ use tokio::time::{Instant, sleep};
 
 /// Moments at which leaders of a node speak, within one heartbeat: together enough to share envelopes, and few enough
 /// at a time that callers do not wait for them.
-const MOMENTS: u64 = 5;
+const SLOTS: u64 = 5;
 
 /// A share of a heartbeat within which followers have taken in what their leader said.
-const ECHO: u32 = 8;
+const PROCESSING_DIVISOR: u32 = 8;
 
 /// Whether a leader speaks unasked: not while it offers its followers to close.
 #[derive(Default)]
-pub(crate) struct Voice(Mutex<Spoken>);
+pub(crate) struct HeartbeatSwitch(Mutex<SwitchState>);
 
 #[derive(Default)]
-struct Spoken {
-    is_hushed: bool,
+struct SwitchState {
+    is_paused: bool,
     last: Option<Instant>,
 }
 
-impl Voice {
+impl HeartbeatSwitch {
     /// Says nothing from now on.
-    pub(super) fn hush(&self) {
-        self.0.lock().is_hushed = true;
+    pub(super) fn pause(&self) {
+        self.0.lock().is_paused = true;
     }
 
     /// Speaks again.
-    pub(super) fn raise(&self) {
-        self.0.lock().is_hushed = false;
+    pub(super) fn resume(&self) {
+        self.0.lock().is_paused = false;
     }
 
     /// Whether to speak now; if so, it is noted.
-    fn speaks(&self) -> bool {
-        let mut spoken = self.0.lock();
-        if !spoken.is_hushed {
-            spoken.last = Some(Instant::now());
+    fn try_send(&self) -> bool {
+        let mut state = self.0.lock();
+        if !state.is_paused {
+            state.last = Some(Instant::now());
         }
-        !spoken.is_hushed
+        !state.is_paused
     }
 
     /// How much longer followers may have to do with what was said last.
-    pub(super) fn echoes_for(&self, heartbeat: Duration) -> Duration {
+    pub(super) fn processing_time_left(&self, heartbeat: Duration) -> Duration {
         let last = self.0.lock().last;
-        last.map_or(Duration::ZERO, |last| (heartbeat / ECHO).saturating_sub(last.elapsed()))
+        last.map_or(Duration::ZERO, |last| (heartbeat / PROCESSING_DIVISOR).saturating_sub(last.elapsed()))
     }
 }
 
 /// Beats until the replica ends.
-pub(super) async fn beat(core: Arc<Core>, raft: Raft<Types, StateMachine>) {
+pub(super) async fn run_ticker(core: Arc<GroupState>, raft: Raft<Types, StateMachine>) {
     let timing = core.context.timing;
     loop {
         sleep(until_next(core.context.env.clock.now_ms(), core.group, timing.heartbeat)).await;
-        match core.office() {
-            Office::Leads { term } => {
+        match core.role() {
+            RaftRole::Leader { term } => {
                 raft.runtime_config().tick(false);
-                if !is_heard_anyway(&core, term) && core.voice.speaks() && raft.trigger().heartbeat().await.is_err() {
+                if !is_heartbeat_redundant(&core, term)
+                    && core.heartbeats.try_send()
+                    && raft.trigger().heartbeat().await.is_err()
+                {
                     return;
                 }
             }
-            Office::Follows { leader } => {
-                let heard = core.lease.promised_at().map(|at| at.elapsed());
-                let is_led = leader.is_some() && heard.is_some_and(|silence| silence < silence_max(&timing));
-                raft.runtime_config().tick(!is_led);
+            RaftRole::Follower { leader } => {
+                let since_contact = core.lease.promised_at().map(|at| at.elapsed());
+                let has_active_leader =
+                    leader.is_some() && since_contact.is_some_and(|silence| silence < silence_max(&timing));
+                raft.runtime_config().tick(!has_active_leader);
             }
-            Office::Stopped { .. } => return,
+            RaftRole::Stopped { .. } => return,
         }
     }
 }
 
 /// Whether convoys run and everybody has just answered one: a heartbeat would tell them nothing.
-fn is_heard_anyway(core: &Core, term: u64) -> bool {
+fn is_heartbeat_redundant(core: &GroupState, term: u64) -> bool {
     let Timing { heartbeat, election_min, .. } = core.context.timing;
-    let lately = heartbeat / 2;
+    let recent = heartbeat / 2;
     // A lease must outlast the longer silence.
-    let is_affordable = heartbeat + lately < election_min / 2;
-    let has_answered = |replica| core.answered.in_term(term, replica).is_some_and(|sent| sent.elapsed() < lately);
+    let is_affordable = heartbeat + recent < election_min / 2;
+    let has_acked = |replica| core.ack_times.in_term(term, replica).is_some_and(|sent| sent.elapsed() < recent);
     let all = |metrics: &Metrics| {
-        metrics.membership_config.nodes().all(|(replica, _)| *replica == core.replica.0 || has_answered(*replica))
+        metrics.membership_config.nodes().all(|(replica, _)| *replica == core.replica.0 || has_acked(*replica))
     };
-    is_affordable && core.context.convoys.leg().is_some() && core.look(all) == Some(true)
+    is_affordable && core.context.batcher.generation().is_some() && core.with_metrics(all) == Some(true)
 }
 
 /// How long a leader may be silent before the clock of its followers ticks: that is looked at once a heartbeat, and one
@@ -113,7 +117,7 @@ fn silence_max(timing: &Timing) -> Duration {
 /// beat at other moments, and never more than a heartbeat apart.
 fn until_next(now_ms: u64, group: GroupId, heartbeat: Duration) -> Duration {
     let heartbeat_ms = (heartbeat.as_millis() as u64).max(1);
-    let own_ms = group.0 % MOMENTS * heartbeat_ms / MOMENTS;
+    let own_ms = group.0 % SLOTS * heartbeat_ms / SLOTS;
     Duration::from_millis(heartbeat_ms - (now_ms + heartbeat_ms - own_ms) % heartbeat_ms)
 }
 
@@ -125,7 +129,7 @@ mod tests {
     const HEARTBEAT: Duration = Duration::from_millis(250);
 
     #[test]
-    fn groups_share_their_moments_whenever_they_began() {
+    fn groups_share_slots_regardless_of_start_time() {
         let next = |now_ms: u64, group| now_ms + until_next(now_ms, GroupId(group), HEARTBEAT).as_millis() as u64;
         assert_eq!((next(1_000, 5), next(1_249, 10), next(1_250, 5)), (1_250, 1_250, 1_500));
         assert_eq!((next(1_000, 1), next(1_050, 1)), (1_050, 1_300));
@@ -133,17 +137,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_beat_is_more_than_a_heartbeat_away(now_ms in 0..u64::MAX / 2, group: u64, ms in 1..10_000_u64) {
+        fn next_slot_is_at_most_one_interval_away(now_ms in 0..u64::MAX / 2, group: u64, ms in 1..10_000_u64) {
             let next = until_next(now_ms, GroupId(group), Duration::from_millis(ms));
             prop_assert!(!next.is_zero() && next <= Duration::from_millis(ms));
         }
     }
 
     #[test]
-    fn there_is_time_to_tick_before_anybody_may_stand() {
+    fn ticks_resume_before_the_election_timeout() {
         let timing = Timing::default();
         assert!(silence_max(&timing) + 2 * timing.heartbeat <= timing.election_min);
-        let hasty = Timing { heartbeat: timing.election_min, ..timing };
-        assert_eq!(silence_max(&hasty), Duration::ZERO, "its clock never rests");
+        let short_timeout = Timing { heartbeat: timing.election_min, ..timing };
+        assert_eq!(silence_max(&short_timeout), Duration::ZERO, "its clock never rests");
     }
 }

@@ -3,8 +3,8 @@
 //! **Invariant.** Commands are taken in the order in which they came. What a caller hands over in one call is queued as
 //! one run, and once one command of it is refused, so are those behind it.
 
-use super::ticket::{Seat, Ticket, ticket};
-use crate::gather::Gather;
+use super::ticket::{ReplyHandle, Responder, reply_channel};
+use crate::gather::BatchDelay;
 use bytes::Bytes;
 use kvorum_api::{LogPosition, Refused, WriteError};
 use kvorum_storage::{Outcome, codec::encoded_command_bytes, command::Command};
@@ -20,35 +20,35 @@ const COMMAND_BYTES: usize = 64;
 
 /// A command that was decided.
 #[derive(Clone, Debug)]
-pub(crate) struct Decided {
+pub(crate) struct AppliedCommand {
     pub(crate) outcome: Outcome,
     pub(crate) position: LogPosition,
 }
 
 /// How a command ends.
-pub(crate) type Verdict = Result<Decided, WriteError>;
+pub(crate) type ProposalResult = Result<AppliedCommand, WriteError>;
 
 /// A command in the queue.
-pub(crate) struct Pending {
+pub(crate) struct QueuedCommand {
     pub(crate) command: Command,
-    pub(crate) seat: Seat,
+    pub(crate) responder: Responder,
     /// On whose behalf; empty = nobody's.
     pub(crate) trace: Bytes,
     weight: usize,
 }
 
 #[derive(Default)]
-struct Waiting {
-    commands: VecDeque<Pending>,
+struct QueueState {
+    commands: VecDeque<QueuedCommand>,
     bytes: usize,
     is_closed: bool,
 }
 
-impl Waiting {
+impl QueueState {
     fn has_room(&mut self, weight: usize, bytes_max: usize) -> bool {
         if self.bytes + weight > bytes_max {
             // Whoever gave up must not keep others out.
-            self.commands.retain(|pending| pending.seat.is_queued());
+            self.commands.retain(|pending| pending.responder.is_queued());
             self.bytes = self.commands.iter().map(|pending| pending.weight).sum();
         }
         // One command larger than the whole queue still fits into an empty one.
@@ -57,108 +57,109 @@ impl Waiting {
 }
 
 /// Commands waiting to be proposed.
-pub(crate) struct Queue {
-    waiting: Mutex<Waiting>,
+pub(crate) struct ProposalQueue {
+    state: Mutex<QueueState>,
     arrived: Notify,
-    is_nudged: AtomicBool,
+    is_woken: AtomicBool,
     bytes_max: usize,
     /// Proposals that the owner works on.
-    in_work: AtomicUsize,
+    in_flight: AtomicUsize,
 }
 
-impl Queue {
+impl ProposalQueue {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Queue {
-            waiting: Mutex::default(),
+        ProposalQueue {
+            state: Mutex::default(),
             arrived: Notify::new(),
-            is_nudged: AtomicBool::new(false),
+            is_woken: AtomicBool::new(false),
             bytes_max,
-            in_work: AtomicUsize::new(0),
+            in_flight: AtomicUsize::new(0),
         }
     }
 
     /// Queues commands on behalf of `trace`, under one lock and behind one reply handle. Those that do not fit are
     /// refused through the handle.
-    pub(crate) fn submit(&self, commands: Vec<Command>, trace: &Bytes) -> Ticket {
-        let (ticket, seats) = ticket(commands.len());
+    pub(crate) fn submit(&self, commands: Vec<Command>, trace: &Bytes) -> ReplyHandle {
+        let (handle, responders) = reply_channel(commands.len());
         let weighed = commands.into_iter().map(|command| (COMMAND_BYTES + encoded_command_bytes(&command), command));
         let weighed: Vec<_> = weighed.collect();
         let mut is_full = false;
-        let mut waiting = self.waiting.lock();
-        for ((weight, command), seat) in weighed.into_iter().zip(seats) {
-            if waiting.is_closed {
+        let mut state = self.state.lock();
+        for ((weight, command), responder) in weighed.into_iter().zip(responders) {
+            if state.is_closed {
                 // Nobody tells, so nothing is waited for.
                 continue;
             }
-            is_full = is_full || !waiting.has_room(weight, self.bytes_max);
+            is_full = is_full || !state.has_room(weight, self.bytes_max);
             if is_full {
-                seat.tell(Err(Refused::Overloaded { limit: "queue_bytes_max", max: self.bytes_max as u64 }.into()));
+                responder
+                    .respond(Err(Refused::Overloaded { limit: "queue_bytes_max", max: self.bytes_max as u64 }.into()));
                 continue;
             }
-            waiting.bytes += weight;
-            waiting.commands.push_back(Pending { command, seat, trace: trace.clone(), weight });
+            state.bytes += weight;
+            state.commands.push_back(QueuedCommand { command, responder, trace: trace.clone(), weight });
         }
-        drop(waiting);
+        drop(state);
         self.arrived.notify_one();
-        ticket
+        handle
     }
 
     /// The owner has ended: nobody waits for it any more, and what it has not taken never happens.
     pub(crate) fn close(&self) {
-        let mut waiting = self.waiting.lock();
-        waiting.is_closed = true;
-        (waiting.commands, waiting.bytes) = (VecDeque::new(), 0);
+        let mut state = self.state.lock();
+        state.is_closed = true;
+        (state.commands, state.bytes) = (VecDeque::new(), 0);
     }
 
     /// Has the owner look at its duties although nothing is queued.
-    pub(crate) fn nudge(&self) {
-        self.is_nudged.store(true, Ordering::Release);
+    pub(crate) fn wake(&self) {
+        self.is_woken.store(true, Ordering::Release);
         self.arrived.notify_one();
     }
 
     /// Says how many proposals the owner works on. Said before it takes commands, so that none is ever nowhere.
-    pub(crate) fn set_in_work(&self, proposals: usize) {
-        self.in_work.store(proposals, Ordering::SeqCst);
+    pub(crate) fn set_in_flight(&self, proposals: usize) {
+        self.in_flight.store(proposals, Ordering::SeqCst);
     }
 
     /// Whether nothing waits and nothing is worked on.
     pub(crate) fn is_idle(&self) -> bool {
-        let waiting = self.waiting.lock();
-        waiting.commands.is_empty() && self.in_work.load(Ordering::SeqCst) == 0
+        let state = self.state.lock();
+        state.commands.is_empty() && self.in_flight.load(Ordering::SeqCst) == 0
     }
 
     /// Whether a whole proposal waits.
-    pub(crate) fn fills(&self, bytes_max: usize, commands_max: usize) -> bool {
-        let waiting = self.waiting.lock();
-        waiting.bytes >= bytes_max || waiting.commands.len() >= commands_max
+    pub(crate) fn has_full_proposal(&self, bytes_max: usize, commands_max: usize) -> bool {
+        let state = self.state.lock();
+        state.bytes >= bytes_max || state.commands.len() >= commands_max
     }
 
     /// Waits until so many commands wait, or the owner is nudged.
     pub(crate) async fn wait(&self, commands_min: usize) {
-        while self.waiting.lock().commands.len() < commands_min && !self.is_nudged.swap(false, Ordering::AcqRel) {
+        while self.state.lock().commands.len() < commands_min && !self.is_woken.swap(false, Ordering::AcqRel) {
             self.arrived.notified().await;
         }
     }
 
     /// Lets everything that is ready to run do so first: callers that were answered together come back together, and
     /// share an entry.
-    pub(crate) async fn gather(&self, gather: &mut Gather) {
-        while gather.waits(self.waiting.lock().commands.len()) {
+    pub(crate) async fn yield_for_batch(&self, batch_delay: &mut BatchDelay) {
+        while batch_delay.should_yield(self.state.lock().commands.len()) {
             tokio::task::yield_now().await;
         }
     }
 
     /// Takes what fits into one proposal: at least one command, if there is one.
-    pub(crate) fn take(&self, bytes_max: usize, commands_max: usize) -> Vec<Pending> {
-        let mut waiting = self.waiting.lock();
+    pub(crate) fn take(&self, bytes_max: usize, commands_max: usize) -> Vec<QueuedCommand> {
+        let mut state = self.state.lock();
         let (mut taken, mut bytes) = (Vec::new(), 0);
-        while let Some(next) = waiting.commands.front() {
+        while let Some(next) = state.commands.front() {
             if taken.len() >= commands_max.max(1) || (!taken.is_empty() && bytes + next.weight > bytes_max) {
                 break;
             }
-            let pending = waiting.commands.pop_front().expect("the front was just seen");
-            waiting.bytes -= pending.weight;
-            if pending.seat.take() {
+            let pending = state.commands.pop_front().expect("the front was just seen");
+            state.bytes -= pending.weight;
+            if pending.responder.take() {
                 bytes += pending.weight;
                 taken.push(pending);
             }
@@ -170,7 +171,7 @@ impl Queue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cp::ticket::Fate;
+    use crate::cp::ticket::ProposalOutcome;
     use kvorum_storage::{Operation, WriteCommand, command::Condition};
 
     fn put(bytes: usize) -> Command {
@@ -186,73 +187,87 @@ mod tests {
         })
     }
 
-    fn put_one(queue: &Queue, bytes: usize) -> Ticket {
+    fn put_one(queue: &ProposalQueue, bytes: usize) -> ReplyHandle {
         queue.submit(vec![put(bytes)], &Bytes::new())
     }
 
     #[test]
-    fn a_command_is_taken_or_withdrawn() {
-        let queue = Queue::new(1 << 20);
+    fn command_is_either_taken_or_withdrawn() {
+        let queue = ProposalQueue::new(1 << 20);
         let (first, second) = (put_one(&queue, 1), put_one(&queue, 1));
-        assert!(matches!(first.close()[..], [Fate::Withdrawn]));
+        assert!(matches!(first.close()[..], [ProposalOutcome::Withdrawn]));
         let taken = queue.take(usize::MAX, 10);
         assert_eq!(taken.len(), 1);
-        assert!(matches!(second.close()[..], [Fate::Unknown]), "too late");
+        assert!(matches!(second.close()[..], [ProposalOutcome::Unknown]), "too late");
     }
 
     #[test]
-    fn a_proposal_is_bounded_and_takes_one_larger_command() {
-        let queue = Queue::new(1 << 20);
-        let _ticket = queue.submit([5_000, 10, 10, 10].map(put).into(), &Bytes::new());
+    fn proposal_is_bounded_but_accepts_one_oversized_command() {
+        let queue = ProposalQueue::new(1 << 20);
+        let _handle = queue.submit([5_000, 10, 10, 10].map(put).into(), &Bytes::new());
         assert_eq!(queue.take(1_000, 10).len(), 1, "one larger command travels alone");
         assert_eq!(queue.take(1_000, 2).len(), 2);
         assert_eq!(queue.take(1_000, 2).len(), 1);
     }
 
     #[test]
-    fn the_queue_is_bounded_in_bytes_and_forgets_whoever_gave_up() {
-        let queue = Queue::new(1_000);
+    fn queue_is_bounded_in_bytes_and_drops_withdrawn_commands() {
+        let queue = ProposalQueue::new(1_000);
         let first = put_one(&queue, 600);
         let refused = || WriteError::from(Refused::Overloaded { limit: "queue_bytes_max", max: 1_000 });
-        let fates = put_one(&queue, 600).close();
-        assert!(matches!(&fates[..], [Fate::Told(Err(error))] if *error == refused()), "{fates:?}");
+        let outcomes = put_one(&queue, 600).close();
+        assert!(
+            matches!(&outcomes[..], [ProposalOutcome::Completed(Err(error))] if *error == refused()),
+            "{outcomes:?}"
+        );
         drop(first);
-        let fates = queue.submit([600, 600, 1].map(put).into(), &Bytes::new()).close();
-        let [Fate::Withdrawn, Fate::Told(Err(second)), Fate::Told(Err(third))] = &fates[..] else {
-            panic!("{fates:?}")
+        let outcomes = queue.submit([600, 600, 1].map(put).into(), &Bytes::new()).close();
+        let [
+            ProposalOutcome::Withdrawn,
+            ProposalOutcome::Completed(Err(second)),
+            ProposalOutcome::Completed(Err(third)),
+        ] = &outcomes[..]
+        else {
+            panic!("{outcomes:?}")
         };
         assert_eq!((second, third), (&refused(), &refused()), "none overtakes one that was refused");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_waits_for_an_owner_that_has_ended() {
-        let queue = Queue::new(1_000);
+    async fn closing_the_queue_releases_all_callers() {
+        let queue = ProposalQueue::new(1_000);
         let (taken, before) = (put_one(&queue, 1), put_one(&queue, 1));
-        let in_work = queue.take(usize::MAX, 1);
+        let in_flight = queue.take(usize::MAX, 1);
         queue.close();
         let after = put_one(&queue, 1);
-        let told = async { tokio::join!(before.wait(), after.wait()) };
-        assert!(tokio::time::timeout(std::time::Duration::from_secs(1), told).await.is_ok());
-        drop(in_work);
-        let fates = [taken, before, after].map(|ticket| ticket.close().pop());
-        assert!(matches!(fates, [Some(Fate::Unknown), Some(Fate::Withdrawn), Some(Fate::Withdrawn)]), "{fates:?}");
+        let both_done = async { tokio::join!(before.wait(), after.wait()) };
+        assert!(tokio::time::timeout(std::time::Duration::from_secs(1), both_done).await.is_ok());
+        drop(in_flight);
+        let outcomes = [taken, before, after].map(|handle| handle.close().pop());
+        assert!(
+            matches!(
+                outcomes,
+                [Some(ProposalOutcome::Unknown), Some(ProposalOutcome::Withdrawn), Some(ProposalOutcome::Withdrawn)]
+            ),
+            "{outcomes:?}"
+        );
         assert!(queue.is_idle());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_owner_can_wait_for_several() {
-        let queue = Queue::new(1_000);
+    async fn wait_returns_once_enough_commands_are_queued() {
+        let queue = ProposalQueue::new(1_000);
         let _first = put_one(&queue, 1);
-        let patience = std::time::Duration::from_secs(1);
-        assert!(tokio::time::timeout(patience, queue.wait(2)).await.is_err());
+        let wait_timeout = std::time::Duration::from_secs(1);
+        assert!(tokio::time::timeout(wait_timeout, queue.wait(2)).await.is_err());
         let _second = put_one(&queue, 1);
-        assert!(tokio::time::timeout(patience, queue.wait(2)).await.is_ok());
+        assert!(tokio::time::timeout(wait_timeout, queue.wait(2)).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_nudge_wakes_the_owner_once() {
-        let queue = Queue::new(1_000);
-        queue.nudge();
+    async fn wake_ends_one_wait() {
+        let queue = ProposalQueue::new(1_000);
+        queue.wake();
         queue.wait(1).await;
         let again = tokio::time::timeout(std::time::Duration::from_secs(1), queue.wait(1)).await;
         assert!(again.is_err());

@@ -12,8 +12,8 @@
 //! everything acknowledged before it covered.
 
 use super::{
-    codec::mark::{decode_mark_reply, encode_mark_request},
-    core::{Core, Office},
+    codec::mark::{decode_read_index_reply, encode_read_index_request},
+    core::{GroupState, RaftRole},
     figures,
     state_machine::StateMachine,
     types::Types,
@@ -41,64 +41,64 @@ const WAITING_MAX: usize = 16_384;
 
 /// What a round found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Confirmed {
+pub(crate) struct ReadIndexResult {
     /// Once this is applied ...
     pub(crate) index: u64,
     /// ... everything acknowledged before then is.
     pub(crate) since: Instant,
 }
 
-type Waiter = oneshot::Sender<Result<Confirmed, ReadError>>;
+type Waiter = oneshot::Sender<Result<ReadIndexResult, ReadError>>;
 
 /// Where readers queue.
 pub(crate) struct ReadIndex {
-    majority: Desk,
-    leader: Desk,
+    majority: ReadIndexBatcher,
+    leader: ReadIndexBatcher,
 }
 
 /// Runs the rounds.
-pub(crate) struct Rounds {
-    majority: Queue,
-    leader: Queue,
-    asking: Asking,
+pub(crate) struct ReadIndexWorker {
+    majority: RoundQueue,
+    leader: RoundQueue,
+    runner: RoundRunner,
 }
 
-struct Desk {
+struct ReadIndexBatcher {
     waiters: mpsc::Sender<Waiter>,
     rounds: Arc<AtomicU64>,
 }
 
-struct Queue {
+struct RoundQueue {
     waiters: mpsc::Receiver<Waiter>,
     rounds: Arc<AtomicU64>,
 }
 
-struct Asking {
-    core: Arc<Core>,
+struct RoundRunner {
+    core: Arc<GroupState>,
     raft: Raft<Types, StateMachine>,
 }
 
 /// The two ends of it.
-pub(crate) fn read_index(core: Arc<Core>, raft: Raft<Types, StateMachine>) -> (ReadIndex, Rounds) {
-    let ((majority, majority_queue), (leader, leader_queue)) = (desk(), desk());
-    let rounds = Rounds { majority: majority_queue, leader: leader_queue, asking: Asking { core, raft } };
+pub(crate) fn read_index(core: Arc<GroupState>, raft: Raft<Types, StateMachine>) -> (ReadIndex, ReadIndexWorker) {
+    let ((majority, majority_queue), (leader, leader_queue)) = (new_batcher(), new_batcher());
+    let rounds = ReadIndexWorker { majority: majority_queue, leader: leader_queue, runner: RoundRunner { core, raft } };
     (ReadIndex { majority, leader }, rounds)
 }
 
-fn desk() -> (Desk, Queue) {
+fn new_batcher() -> (ReadIndexBatcher, RoundQueue) {
     let (sender, receiver) = mpsc::channel(WAITING_MAX);
     let rounds = Arc::new(AtomicU64::new(0));
-    (Desk { waiters: sender, rounds: rounds.clone() }, Queue { waiters: receiver, rounds })
+    (ReadIndexBatcher { waiters: sender, rounds: rounds.clone() }, RoundQueue { waiters: receiver, rounds })
 }
 
 impl ReadIndex {
     /// What must be applied on this leader before a read that arrives now is linearizable.
-    pub(crate) async fn confirm(&self, core: &Core) -> Result<Confirmed, ReadError> {
+    pub(crate) async fn confirm(&self, core: &GroupState) -> Result<ReadIndexResult, ReadError> {
         self.majority.join(core).await
     }
 
     /// What must be applied on this follower to be as fresh as its leader is now.
-    pub(crate) async fn mark(&self, core: &Core) -> Result<Confirmed, ReadError> {
+    pub(crate) async fn request_from_leader(&self, core: &GroupState) -> Result<ReadIndexResult, ReadError> {
         self.leader.join(core).await
     }
 
@@ -108,17 +108,17 @@ impl ReadIndex {
     }
 
     /// Marks asked for so far.
-    pub(crate) fn marks(&self) -> u64 {
+    pub(crate) fn follower_rounds(&self) -> u64 {
         self.leader.rounds.load(Ordering::Relaxed)
     }
 }
 
-impl Desk {
-    async fn join(&self, core: &Core) -> Result<Confirmed, ReadError> {
-        let (answer, told) = oneshot::channel();
+impl ReadIndexBatcher {
+    async fn join(&self, core: &GroupState) -> Result<ReadIndexResult, ReadError> {
+        let (result_tx, result_rx) = oneshot::channel();
         let stopped = || ReadError::Stopped { shard: core.shard_id(), why: "the replica stopped".to_owned() };
-        match self.waiters.try_send(answer) {
-            Ok(()) => told.await.unwrap_or_else(|_| Err(stopped())),
+        match self.waiters.try_send(result_tx) {
+            Ok(()) => result_rx.await.unwrap_or_else(|_| Err(stopped())),
             Err(mpsc::error::TrySendError::Full(_)) => {
                 Err(Refused::Overloaded { limit: "reads_waiting_max", max: WAITING_MAX as u64 }.into())
             }
@@ -127,16 +127,16 @@ impl Desk {
     }
 }
 
-impl Rounds {
+impl ReadIndexWorker {
     /// Works until it is aborted.
     pub(crate) async fn run(self) {
-        let Rounds { majority, leader, asking } = self;
-        tokio::join!(majority.run(|| asking.majority()), leader.run(|| asking.leader()));
+        let ReadIndexWorker { majority, leader, runner } = self;
+        tokio::join!(majority.run(|| runner.majority()), leader.run(|| runner.leader()));
     }
 }
 
-impl Queue {
-    async fn run<F: Future<Output = Result<u64, ReadError>>>(mut self, ask: impl Fn() -> F) {
+impl RoundQueue {
+    async fn run<F: Future<Output = Result<u64, ReadError>>>(mut self, run_round: impl Fn() -> F) {
         let mut joined = Vec::new();
         while self.waiters.recv_many(&mut joined, WAITING_MAX).await > 0 {
             // Nobody left to tell, nothing to ask.
@@ -147,21 +147,21 @@ impl Queue {
             self.rounds.fetch_add(1, Ordering::Relaxed);
             figures::read_round(joined.len());
             let since = Instant::now();
-            let answer = ask().await.map(|index| Confirmed { index, since });
+            let result = run_round().await.map(|index| ReadIndexResult { index, since });
             for waiter in joined.drain(..) {
-                let _ = waiter.send(answer.clone());
+                let _ = waiter.send(result.clone());
             }
         }
     }
 }
 
-impl Asking {
+impl RoundRunner {
     async fn majority(&self) -> Result<u64, ReadError> {
         let shard = self.core.shard_id();
         match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
             Ok(linearizer) => Ok(linearizer.read_log_id().index()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
-                Err(ReadError::NotLeader { shard, leader: self.core.hint(forward.leader_id) })
+                Err(ReadError::NotLeader { shard, leader: self.core.leader_hint(forward.leader_id) })
             }
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(missing))) => {
                 Err(ReadError::NoQuorum { shard, why: missing.to_string() })
@@ -173,10 +173,10 @@ impl Asking {
     async fn leader(&self) -> Result<u64, ReadError> {
         let shard = self.core.shard_id();
         let no_quorum = |why: String| ReadError::NoQuorum { shard, why };
-        let leader = match self.core.office() {
-            Office::Leads { .. } => return self.majority().await,
-            Office::Follows { leader } => leader,
-            Office::Stopped { why } => return Err(ReadError::Stopped { shard, why }),
+        let leader = match self.core.role() {
+            RaftRole::Leader { .. } => return self.majority().await,
+            RaftRole::Follower { leader } => leader,
+            RaftRole::Stopped { why } => return Err(ReadError::Stopped { shard, why }),
         };
         let Some((leader, to)) = leader.and_then(|leader| Some((leader, self.core.node_of(leader)?))) else {
             return Err(no_quorum("this replica knows no leader to ask".to_owned()));
@@ -187,12 +187,12 @@ impl Asking {
             group: self.core.group,
             from_replica: self.core.replica,
             to_replica: ReplicaId(leader),
-            kind: MessageKind::Mark,
-            payload: encode_mark_request(),
+            kind: MessageKind::ReadIndex,
+            payload: encode_read_index_request(),
             // Nobody else's mark can be asked for meanwhile, so a silent leader is not waited for longer.
             timeout: self.core.context.timing.election_min,
         });
-        let answer = call.await.map_err(|error| no_quorum(format!("its leader gave no mark: {error}")))?;
-        decode_mark_reply(answer).map_err(|error| no_quorum(error.to_string()))
+        let response = call.await.map_err(|error| no_quorum(format!("its leader gave no mark: {error}")))?;
+        decode_read_index_reply(response).map_err(|error| no_quorum(error.to_string()))
     }
 }

@@ -30,7 +30,7 @@ use std::{
 };
 
 /// Bytes of log read at a time.
-const PORTION_BYTES: usize = 1 << 20;
+const READ_BYTES: usize = 1 << 20;
 
 /// Where a replica's log ends, and who takes part by its newest word.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub(crate) fn log_end(journal: &dyn Journal, shard: &CpShard) -> Result<LogEnd, 
     let Some((first, last)) = state.entries else { return Ok(end) };
     let mut next = applied.position.map_or(first, |position| (position.index + 1).max(first));
     while next <= last {
-        let records = journal.entries(group, next..last + 1, PORTION_BYTES)?;
+        let records = journal.entries(group, next..last + 1, READ_BYTES)?;
         if records.is_empty() {
             break;
         }
@@ -76,8 +76,9 @@ pub(crate) fn log_end(journal: &dyn Journal, shard: &CpShard) -> Result<LogEnd, 
 }
 
 fn voters(membership: &Membership) -> Vec<Vec<(ReplicaId, NodeId)>> {
-    let seat = |voter: &u64| (ReplicaId(*voter), membership.get_node(voter).map_or(NodeId(0), |member| member.node));
-    membership.get_joint_config().iter().map(|set| set.iter().map(seat).collect()).collect()
+    let with_node =
+        |voter: &u64| (ReplicaId(*voter), membership.get_node(voter).map_or(NodeId(0), |member| member.node));
+    membership.get_joint_config().iter().map(|set| set.iter().map(with_node).collect()).collect()
 }
 
 /// Gives the log and the rows that a former replica of this node has left to its heir, who is alone in a new group. The
@@ -85,34 +86,35 @@ fn voters(membership: &Membership) -> Vec<Vec<(ReplicaId, NodeId)>> {
 ///
 /// # Errors
 /// The journal's or the engine's: then the former replica's log is still its own, and this is to be repeated.
-pub(crate) async fn refound(
+pub(crate) async fn force_new_group(
     env: &Env,
     health: &Arc<Health>,
     config: &ShardConfig,
-    (heir, node): (ReplicaId, NodeId),
+    (successor, node): (ReplicaId, NodeId),
 ) -> Result<(), StartError> {
     // An installation that was interrupted is finished first: the log goes on behind it.
     let shard = open_shard(env, config).await?;
     let parts = (env.journal.clone(), env.engine.clone(), env.blocking.clone());
     let health = health.clone();
-    let store = env.blocking.run(move || ReplicaStore::open(parts, shard, health, PORTION_BYTES)).await?;
+    let store = env.blocking.run(move || ReplicaStore::open(parts, shard, health, READ_BYTES)).await?;
     let mut log = LogStore::new(store.clone());
     let write = async {
         let last = log.get_log_state().await?.last_log_id;
         let voted = log.read_vote().await?.map_or(0, |vote: Vote| vote.leader_id.term);
         let term = voted.max(last.map_or(0, |last| last.leader_id.term)) + 1;
-        log.save_vote(&Vote::new_committed(term, heir.0)).await?;
-        let alone = Membership::new(vec![BTreeSet::from([heir.0])], BTreeMap::from([(heir.0, Member { node })]));
-        let alone = alone.map_err(std::io::Error::other)?;
+        log.save_vote(&Vote::new_committed(term, successor.0)).await?;
+        let membership =
+            Membership::new(vec![BTreeSet::from([successor.0])], BTreeMap::from([(successor.0, Member { node })]));
+        let membership = membership.map_err(std::io::Error::other)?;
         let log_id = LogId::new_term_index(term, last.map_or(0, |last| last.index + 1));
-        let entry = Entry { log_id, payload: EntryPayload::Membership(alone) };
+        let entry = Entry { log_id, payload: EntryPayload::Membership(membership) };
         log.append([entry], IOFlushed::noop()).await?;
         // Durable with it is everything before it.
-        store.mark_durably(MetaRecord::Replica(heir.0), None).await.map_err(to_io)
+        store.mark_durably(MetaRecord::Replica(successor.0), None).await.map_err(to_io)
     };
     let written: Result<(), std::io::Error> = write.await;
     written.map_err(|error| StartError::Group { shard: config.shard, why: error.to_string() })?;
-    tracing::info!(shard = %config.shard, replica = %heir, "founded a new group on the log of a former one");
+    tracing::info!(shard = %config.shard, replica = %successor, "founded a new group on the log of a former one");
     Ok(())
 }
 
@@ -124,12 +126,12 @@ pub(crate) async fn write_first_entry(
     env: &Env,
     health: &Arc<Health>,
     shard: Arc<CpShard>,
-    (me, founders): (ReplicaId, &[(ReplicaId, NodeId)]),
+    (me, initial_members): (ReplicaId, &[(ReplicaId, NodeId)]),
 ) -> std::io::Result<()> {
     let (parts, health) = ((env.journal.clone(), env.engine.clone(), env.blocking.clone()), health.clone());
-    let store =
-        env.blocking.run(move || ReplicaStore::open(parts, shard, health, PORTION_BYTES)).await.map_err(to_io)?;
-    let members: BTreeMap<_, _> = founders.iter().map(|(replica, node)| (replica.0, Member { node: *node })).collect();
+    let store = env.blocking.run(move || ReplicaStore::open(parts, shard, health, READ_BYTES)).await.map_err(to_io)?;
+    let members: BTreeMap<_, _> =
+        initial_members.iter().map(|(replica, node)| (replica.0, Member { node: *node })).collect();
     let members = Membership::new(vec![members.keys().copied().collect()], members).map_err(std::io::Error::other)?;
     let entry = Entry { log_id: LogId::new_term_index(0, 0), payload: EntryPayload::Membership(members) };
     LogStore::new(store.clone()).append([entry], IOFlushed::noop()).await?;

@@ -23,15 +23,15 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// Of whom the journal says that a group's data are once they are being erased: no replica has that id.
-pub(crate) const NOBODY: ReplicaId = ReplicaId(0);
+pub(crate) const NO_OWNER: ReplicaId = ReplicaId(0);
 
 /// Says durably that what there is of a group is nobody's.
 pub(crate) async fn disown(env: &Env, group: GroupId) -> Result<(), StorageError> {
     // Its log stays as long as its rows may come back: they would be ahead of it.
-    if env.journal.group(group).replica == Some(NOBODY.0) {
+    if env.journal.group(group).replica == Some(NO_OWNER.0) {
         return Ok(());
     }
-    mark(env, group, MetaRecord::Replica(NOBODY.0)).await
+    write_durably(env, group, MetaRecord::Replica(NO_OWNER.0)).await
 }
 
 /// Removes everything of a shard from the engine. Not durable before the engine is flushed.
@@ -41,12 +41,13 @@ pub(crate) async fn disown(env: &Env, group: GroupId) -> Result<(), StorageError
 pub(crate) async fn erase(env: &Env, shard: Arc<CpShard>) -> Result<(), StorageError> {
     let group = GroupId::from(shard.spec().shard);
     disown(env, group).await?;
-    let begun = env.journal.group(group).installing.map(|begun| StagedSnapshot::decode(&begun)).transpose()?;
+    let installing =
+        env.journal.group(group).installing.map(|installing| StagedSnapshot::decode(&installing)).transpose()?;
     let engine = env.engine.clone();
     let erased = env.blocking.run(move || {
         let stages = engine.stages()?;
         let own = ReplicaStore::own_stages(group, &stages).map(|counter| ReplicaStore::stage_id(group, counter));
-        shard.remove(begun.as_ref(), &own.collect::<Vec<_>>())
+        shard.remove(installing.as_ref(), &own.collect::<Vec<_>>())
     });
     erased.await
 }
@@ -56,20 +57,20 @@ pub(crate) async fn erase(env: &Env, shard: Arc<CpShard>) -> Result<(), StorageE
 ///
 /// # Errors
 /// The engine's.
-pub(crate) async fn erase_former(env: &Env, spec: ShardSpec) -> Result<(), StorageError> {
+pub(crate) async fn erase_former_replica(env: &Env, spec: ShardSpec) -> Result<(), StorageError> {
     let (engine, id) = (env.engine.clone(), spec.shard);
     // What it was is said by its rows: the map may be of a time when it was founded anew.
-    if let Some(leaderless) = env.blocking.run(move || ApShardSpec::stored(&*engine, id)).await? {
+    if let Some(ap_spec) = env.blocking.run(move || ApShardSpec::stored(&*engine, id)).await? {
         disown(env, id.into()).await?;
         let engine = env.engine.clone();
-        return env.blocking.run(move || ApShard::open(engine, leaderless)?.remove()).await;
+        return env.blocking.run(move || ApShard::open(engine, ap_spec)?.remove()).await;
     }
     let engine = env.engine.clone();
     let shard = env.blocking.run(move || CpShard::open(engine, spec)).await?;
     erase(env, shard).await
 }
 
-/// Removes what is left in the engine of groups that nobody holds, and the rows of every keyspace of which `is_no_more`
+/// Removes what is left in the engine of groups that nobody holds, and the rows of every keyspace of which `is_dropped`
 /// says so. Not durable before the engine is flushed.
 ///
 /// # Errors
@@ -77,7 +78,7 @@ pub(crate) async fn erase_former(env: &Env, spec: ShardSpec) -> Result<(), Stora
 pub(crate) async fn erase_orphans(
     env: &Env,
     groups: Vec<GroupId>,
-    is_no_more: impl Fn(KeyspaceId) -> bool + Send + 'static,
+    is_dropped: impl Fn(KeyspaceId) -> bool + Send + 'static,
 ) -> Result<(), StorageError> {
     try_join_all(groups.iter().map(|group| disown(env, *group))).await?;
     let engine = env.engine.clone();
@@ -87,7 +88,7 @@ pub(crate) async fn erase_orphans(
             ReplicaStore::own_stages(*group, &stages).map(|counter| ReplicaStore::stage_id(*group, counter))
         });
         let stages = own.collect();
-        Orphans { shards: groups.into_iter().map(ShardId::from).collect(), stages }.erase(&*engine, is_no_more)
+        Orphans { shards: groups.into_iter().map(ShardId::from).collect(), stages }.erase(&*engine, is_dropped)
     });
     erased.await
 }
@@ -96,16 +97,16 @@ pub(crate) async fn erase_orphans(
 ///
 /// # Errors
 /// The journal's.
-pub(crate) async fn forget(env: &Env, group: GroupId) -> Result<(), StorageError> {
-    mark(env, group, MetaRecord::ReplicaRemoved).await
+pub(crate) async fn mark_removed(env: &Env, group: GroupId) -> Result<(), StorageError> {
+    write_durably(env, group, MetaRecord::ReplicaRemoved).await
 }
 
 /// Writes a mark and waits until it is durable.
-async fn mark(env: &Env, group: GroupId, mark: MetaRecord) -> Result<(), StorageError> {
-    let (done, told) = oneshot::channel();
+async fn write_durably(env: &Env, group: GroupId, record: MetaRecord) -> Result<(), StorageError> {
+    let (done, result_rx) = oneshot::channel();
     let signal = Completion::Signal(Box::new(move |result| {
         let _ = done.send(result);
     }));
-    env.journal.append_meta(group, mark, signal)?;
-    told.await.unwrap_or(Err(StorageError::Stopped))
+    env.journal.append_meta(group, record, signal)?;
+    result_rx.await.unwrap_or(Err(StorageError::Stopped))
 }

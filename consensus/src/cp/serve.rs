@@ -3,15 +3,15 @@
 //! **Invariant.** Every reply says what it delivered; a level this replica cannot prove is refused, never weakened.
 
 use super::{
-    core::{Core, Office},
+    core::{GroupState, RaftRole},
     group::Group,
-    queue::{Decided, Verdict},
-    ticket::Fate,
+    queue::{AppliedCommand, ProposalResult},
+    ticket::ProposalOutcome,
     types::Metrics,
 };
 use crate::{
-    replicator::{Found, ReplicaStatus, Replicator, RequestContext, Role, Rows, Written},
-    rows::{ShardRows, portions, unreadable},
+    replicator::{ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows, WriteResult},
+    rows::{ShardRows, row_pages, to_read_error},
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -27,25 +27,29 @@ use tokio::time::timeout;
 use tracing::Instrument as _;
 
 /// Nothing is decided before the founding settings are.
-const EPOCH_UNFOUNDED: u64 = 0;
+const EPOCH_UNINITIALIZED: u64 = 0;
 
 impl Group {
-    async fn decide(&self, commands: Vec<WriteCommand>, context: RequestContext) -> Vec<Result<Written, WriteError>> {
+    async fn write_batch(
+        &self,
+        commands: Vec<WriteCommand>,
+        context: RequestContext,
+    ) -> Vec<Result<WriteResult, WriteError>> {
         // The door has checked it: what is stamped from now on is above it (rule T1).
         let _ = self.core.context.hlc.observe(context.stamp);
         let commands: Vec<_> = commands.into_iter().map(Command::Write).collect();
-        let verdicts = match self.refuse_older_epoch(&context) {
+        let results = match self.reject_stale_epoch(&context) {
             Some((epoch, why)) => {
                 let shard = self.core.shard_id();
                 vec![Err(WriteError::StaleEpoch { shard, epoch, why }); commands.len()]
             }
             None => self.propose_many(commands, context.timeout, &context.trace.into()).await,
         };
-        verdicts.into_iter().map(|verdict| verdict.and_then(|decided| self.written(decided))).collect()
+        results.into_iter().map(|result| result.and_then(|applied| self.to_write_result(applied))).collect()
     }
 
-    fn written(&self, decided: Decided) -> Result<Written, WriteError> {
-        let Decided { outcome, position } = decided;
+    fn to_write_result(&self, applied: AppliedCommand) -> Result<WriteResult, WriteError> {
+        let AppliedCommand { outcome, position } = applied;
         match &outcome {
             Outcome::RequestIdExpired { why } => {
                 let why = match why {
@@ -64,7 +68,7 @@ impl Group {
                     at_risk: None,
                     ..self.receipt(position, version, None)
                 };
-                Ok(Written { outcome, receipt })
+                Ok(WriteResult { outcome, receipt })
             }
             Outcome::OutOfRange { epoch } => {
                 let why = "a key of the write is not this shard's".to_owned();
@@ -76,43 +80,43 @@ impl Group {
         }
     }
 
-    /// Has a command decided, for at most `patience`, on behalf of `trace`.
+    /// Has a command decided, for at most `time_limit`, on behalf of `trace`.
     pub(super) async fn propose(
         &self,
         command: Command,
-        patience: Duration,
+        time_limit: Duration,
         trace: Bytes,
-    ) -> Result<Decided, WriteError> {
-        let mut verdicts = self.propose_many(vec![command], patience, &trace).await;
-        verdicts.pop().expect("there is one verdict per command")
+    ) -> Result<AppliedCommand, WriteError> {
+        let mut results = self.propose_many(vec![command], time_limit, &trace).await;
+        results.pop().expect("there is one verdict per command")
     }
 
-    async fn propose_many(&self, commands: Vec<Command>, patience: Duration, trace: &Bytes) -> Vec<Verdict> {
+    async fn propose_many(&self, commands: Vec<Command>, time_limit: Duration, trace: &Bytes) -> Vec<ProposalResult> {
         let shard = self.core.shard_id();
-        if let Office::Stopped { why } = self.core.office() {
-            return vec![Err(self.after_the_end(why, Effect::None)); commands.len()];
+        if let RaftRole::Stopped { why } = self.core.role() {
+            return vec![Err(self.stopped_error(why, Effect::None)); commands.len()];
         }
-        let ticket = self.queue.submit(commands, trace);
-        let is_late = timeout(patience, ticket.wait()).await.is_err();
-        let untold = |effect| match is_late {
-            true => WriteError::DeadlineExceeded { shard, deadline: patience, effect },
+        let handle = self.queue.submit(commands, trace);
+        let timed_out = timeout(time_limit, handle.wait()).await.is_err();
+        let no_result_error = |effect| match timed_out {
+            true => WriteError::DeadlineExceeded { shard, deadline: time_limit, effect },
             // The proposer ended: what it had not taken will never happen.
-            false => self.after_the_end("the replica stopped".to_owned(), effect),
+            false => self.stopped_error("the replica stopped".to_owned(), effect),
         };
-        let fates = ticket.close().into_iter().map(|fate| match fate {
-            Fate::Told(verdict) => verdict,
-            Fate::Withdrawn => Err(untold(Effect::None)),
-            Fate::Unknown => Err(untold(Effect::Unknown)),
+        let outcomes = handle.close().into_iter().map(|outcome| match outcome {
+            ProposalOutcome::Completed(result) => result,
+            ProposalOutcome::Withdrawn => Err(no_result_error(Effect::None)),
+            ProposalOutcome::Unknown => Err(no_result_error(Effect::Unknown)),
         });
-        fates.collect()
+        outcomes.collect()
     }
 
     /// The epoch that is in force here.
     pub(super) fn epoch(&self) -> u64 {
-        self.shard().state().settings.map_or(EPOCH_UNFOUNDED, |settings| settings.epoch)
+        self.shard().state().settings.map_or(EPOCH_UNINITIALIZED, |settings| settings.epoch)
     }
 
-    fn after_the_end(&self, why: String, effect: Effect) -> WriteError {
+    fn stopped_error(&self, why: String, effect: Effect) -> WriteError {
         match self.core.context.health.causes().poisoned {
             Some(why) => WriteError::Poisoned { why, effect },
             None => WriteError::Stopped { shard: self.core.shard_id(), why, effect },
@@ -122,7 +126,7 @@ impl Group {
     /// One key, from memory if it is there, else where reading may wait for the disk.
     async fn look_up(&self, key: Bytes) -> Result<GetResult, StorageError> {
         match self.shard().get_cached(&key)? {
-            Lookup::Known(answer) => Ok(answer),
+            Lookup::Known(result) => Ok(result),
             Lookup::WouldBlock => {
                 let shard = self.shard().clone();
                 self.core.context.env.blocking.run(move || shard.get(&key)).await
@@ -137,7 +141,7 @@ impl Group {
     }
 
     fn receipt(&self, position: LogPosition, version: Option<Version>, staleness: Option<Duration>) -> Receipt {
-        let Core { context, .. } = &*self.core;
+        let GroupState { context, .. } = &*self.core;
         Receipt {
             mode: Mode::Cp,
             level: None,
@@ -150,7 +154,7 @@ impl Group {
             staleness,
             durable_replicas: 0,
             at_risk: None,
-            stamp: context.hlc.now_told(),
+            stamp: context.hlc.now_advertised(),
             ack: None,
             seen: VersionVector::new(),
         }
@@ -162,23 +166,28 @@ impl Replicator for Group {
         &self,
         commands: Vec<WriteCommand>,
         context: RequestContext,
-    ) -> BoxFuture<'_, Vec<Result<Written, WriteError>>> {
+    ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>> {
         let span = self.span("write", &context);
-        Box::pin(self.decide(commands, context).instrument(span))
+        Box::pin(self.write_batch(commands, context).instrument(span))
     }
 
-    fn get(&self, key: Bytes, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, Result<Found, ReadError>> {
+    fn get(
+        &self,
+        key: Bytes,
+        level: ReadLevel,
+        context: RequestContext,
+    ) -> BoxFuture<'_, Result<ReadResult, ReadError>> {
         let span = self.span(level.as_str(), &context);
         let found = async move {
             let look_up = || async {
-                let answer = self.look_up(key.clone()).await;
-                answer.map_err(|error| unreadable(self.core.shard_id(), error))
+                let result = self.look_up(key.clone()).await;
+                result.map_err(|error| to_read_error(self.core.shard_id(), error))
             };
             let (GetResult { entry, position }, staleness) = self.read(level, &context, look_up).await?;
             let version = entry.as_ref().map(|entry| entry.version);
             let receipt =
                 Receipt { level: Some(level), ..self.receipt(position.unwrap_or_default(), version, staleness) };
-            Ok(Found { entry, receipt })
+            Ok(ReadResult { entry, receipt })
         };
         Box::pin(found.instrument(span))
     }
@@ -194,13 +203,13 @@ impl Replicator for Group {
             let look_up = || async {
                 let (shard, range) = (self.shard().clone(), range.clone());
                 let scan = self.core.context.env.blocking.run(move || shard.scan(range)).await;
-                scan.map_err(|error| unreadable(self.core.shard_id(), error))
+                scan.map_err(|error| to_read_error(self.core.shard_id(), error))
             };
             let (scan, staleness) = self.read(level, &context, look_up).await?;
             let blocking = self.core.context.env.blocking.clone();
             let position = scan.position().unwrap_or_default();
             let receipt = Receipt { level: Some(level), ..self.receipt(position, None, staleness) };
-            Ok(Box::new(ShardRows::new(portions(scan), self.core.shard_id(), blocking, receipt)) as Box<dyn Rows>)
+            Ok(Box::new(ShardRows::new(row_pages(scan), self.core.shard_id(), blocking, receipt)) as Box<dyn Rows>)
         };
         Box::pin(rows.instrument(span))
     }
@@ -214,35 +223,35 @@ impl Replicator for Group {
 
     fn status(&self) -> ReplicaStatus {
         let journal = self.core.store.journal.group(self.core.group);
-        let figures = self.core.look(Metrics::clone);
+        let metrics = self.core.with_metrics(Metrics::clone);
         let index = |log_id: Option<super::types::LogId>| log_id.map_or(0, |log_id| log_id.index);
-        let role = match (self.core.office(), figures.as_ref().map(|figures| figures.state)) {
-            (Office::Stopped { .. }, _) | (_, None | Some(ServerState::Shutdown)) => Role::Stopped,
+        let role = match (self.core.role(), metrics.as_ref().map(|metrics| metrics.state)) {
+            (RaftRole::Stopped { .. }, _) | (_, None | Some(ServerState::Shutdown)) => Role::Stopped,
             (_, Some(ServerState::Leader)) => Role::Leader,
             (_, Some(ServerState::Follower)) => Role::Follower,
             (_, Some(ServerState::Candidate)) => Role::Candidate,
             (_, Some(ServerState::Learner)) => Role::Learner,
         };
-        let leader = match self.core.office() {
-            Office::Leads { .. } => Some(self.core.context.actor.node),
-            Office::Follows { leader } => leader.and_then(|leader| self.core.node_of(leader)),
-            Office::Stopped { .. } => None,
+        let leader = match self.core.role() {
+            RaftRole::Leader { .. } => Some(self.core.context.actor.node),
+            RaftRole::Follower { leader } => leader.and_then(|leader| self.core.node_of(leader)),
+            RaftRole::Stopped { .. } => None,
         };
         ReplicaStatus {
             shard: self.core.shard_id(),
             replica: self.core.replica,
             role,
-            term: figures.as_ref().map_or(0, |figures| figures.current_term),
+            term: metrics.as_ref().map_or(0, |metrics| metrics.current_term),
             leader,
-            held_up: None,
-            differs: self.core.store.likeness.difference(),
-            last_log_index: figures.as_ref().and_then(|figures| figures.last_log_index).unwrap_or(0),
-            committed_index: figures.as_ref().map_or(0, |figures| index(figures.local_committed)),
-            flushed_index: self.core.store.flushed_seen(),
+            blocked_reason: None,
+            differs: self.core.store.hash_history.difference(),
+            last_log_index: metrics.as_ref().and_then(|metrics| metrics.last_log_index).unwrap_or(0),
+            committed_index: metrics.as_ref().map_or(0, |metrics| index(metrics.local_committed)),
+            flushed_index: self.core.store.cached_flushed_index(),
             purged_index: journal.purged.map_or(0, |(index, _)| index),
             staleness: self.core.local_staleness(),
             state: self.shard().state(),
-            reconciling: None,
+            repair: None,
         }
     }
 }

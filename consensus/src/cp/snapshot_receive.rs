@@ -13,7 +13,7 @@
 use super::{
     codec::raft::decode_stored_membership,
     codec::transfer::{SnapshotBegin, SnapshotChunk, SnapshotFinish, SnapshotProgress},
-    core::Core,
+    core::GroupState,
     state_machine::{SnapshotBytes, StateMachine},
     types::{LogId, SnapshotMeta, Types, Vote, log_id},
 };
@@ -30,14 +30,14 @@ use tokio::{sync::watch, task::JoinSet, time::Instant};
 /// How long an unfinished snapshot is kept without news of its sender.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(120);
 
-type Answer = Result<SnapshotProgress, String>;
+type StepResult = Result<SnapshotProgress, String>;
 
 /// One snapshot on its way in.
-struct Arriving {
+struct IncomingSnapshot {
     begin: SnapshotBegin,
     from: u64,
     next: u64,
-    touched: Instant,
+    last_contact: Instant,
     stage: u64,
     /// Away while a chunk is being put.
     receiver: Option<SnapshotReceiver>,
@@ -48,149 +48,155 @@ struct Arriving {
 struct Step {
     from: u64,
     session: u64,
-    what: What,
+    kind: StepKind,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum What {
+enum StepKind {
     Begin,
     Chunk(u64),
     Finish,
 }
 
 /// The newest step a task has taken, and its answer once it is there.
-struct Work {
-    of: Step,
-    told: watch::Receiver<Option<Answer>>,
+struct RunningStep {
+    key: Step,
+    result_rx: watch::Receiver<Option<StepResult>>,
 }
 
-impl Work {
+impl RunningStep {
     fn is_running(&self) -> bool {
-        self.told.borrow().is_none() && self.told.has_changed().is_ok()
+        self.result_rx.borrow().is_none() && self.result_rx.has_changed().is_ok()
     }
 }
 
 /// What becomes of a message.
 enum Plan {
-    Answered(Answer),
-    Begun(BoxFuture<'static, Answer>),
+    Reply(StepResult),
+    Run(BoxFuture<'static, StepResult>),
 }
 
 #[derive(Default)]
 struct State {
-    arriving: Option<Arriving>,
-    work: Option<Work>,
+    incoming: Option<IncomingSnapshot>,
+    work: Option<RunningStep>,
     /// The sender and the session of the newest snapshot that was installed, or not needed any more: its sender asks
     /// again if the reply got lost.
     finished: Option<(u64, u64)>,
 }
 
 /// What the steps work on.
-struct Stages {
-    core: Arc<Core>,
+struct Stager {
+    core: Arc<GroupState>,
     state: Mutex<State>,
 }
 
 /// What this replica is receiving: at most one snapshot at a time, the newest attempt wins until it is being installed.
-pub(super) struct Receiving {
-    stages: Arc<Stages>,
+pub(super) struct SnapshotInbox {
+    stager: Arc<Stager>,
     /// The step under way: it ends with the group, not with the call that began it.
     tasks: Mutex<JoinSet<()>>,
 }
 
-impl Receiving {
-    pub(super) fn new(core: Arc<Core>) -> Self {
-        let stages = Arc::new(Stages { core, state: Mutex::default() });
-        Receiving { stages, tasks: Mutex::new(JoinSet::new()) }
+impl SnapshotInbox {
+    pub(super) fn new(core: Arc<GroupState>) -> Self {
+        let stager = Arc::new(Stager { core, state: Mutex::default() });
+        SnapshotInbox { stager, tasks: Mutex::new(JoinSet::new()) }
     }
 
     /// Begins to receive. A sender with an older vote is told so at once.
-    pub(super) async fn begin(&self, from: u64, begin: SnapshotBegin) -> Answer {
-        let vote = self.stages.vote();
+    pub(super) async fn begin(&self, from: u64, begin: SnapshotBegin) -> StepResult {
+        let vote = self.stager.vote();
         if vote.partial_cmp(&begin.vote) == Some(Ordering::Greater) {
             return Ok(SnapshotProgress { vote, next: 0 });
         }
-        let of = Step { from, session: begin.session, what: What::Begin };
+        let key = Step { from, session: begin.session, kind: StepKind::Begin };
         self.touch(from, begin.session);
         let plan = |state: &mut State| {
-            let known = state.arriving.as_ref().filter(|known| known.begin == begin && known.from == from);
-            if let Some(known) = known {
-                return Plan::Answered(Ok(SnapshotProgress { vote, next: known.next }));
+            let current = state.incoming.as_ref().filter(|current| current.begin == begin && current.from == from);
+            if let Some(current) = current {
+                return Plan::Reply(Ok(SnapshotProgress { vote, next: current.next }));
             }
-            Plan::Begun(Box::pin(self.stages.clone().begin(state.arriving.take(), from, begin)))
+            Plan::Run(Box::pin(self.stager.clone().begin(state.incoming.take(), from, begin)))
         };
-        self.step(of, plan).await
+        self.step(key, plan).await
     }
 
     /// Puts one chunk. A repeated one is acknowledged and not put again.
-    pub(super) async fn chunk(&self, from: u64, chunk: SnapshotChunk) -> Answer {
-        let of = Step { from, session: chunk.session, what: What::Chunk(chunk.number) };
+    pub(super) async fn chunk(&self, from: u64, chunk: SnapshotChunk) -> StepResult {
+        let key = Step { from, session: chunk.session, kind: StepKind::Chunk(chunk.number) };
         self.touch(from, chunk.session);
         let plan = |state: &mut State| {
-            let is_of = |known: &&mut Arriving| known.begin.session == chunk.session && known.from == from;
-            let Some(known) = state.arriving.as_mut().filter(is_of) else {
-                return Plan::Answered(Err("this snapshot is not being received: begin again".to_owned()));
+            let is_same_session =
+                |current: &&mut IncomingSnapshot| current.begin.session == chunk.session && current.from == from;
+            let Some(current) = state.incoming.as_mut().filter(is_same_session) else {
+                return Plan::Reply(Err("this snapshot is not being received: begin again".to_owned()));
             };
-            if chunk.number.checked_add(1) == Some(known.next) {
-                return Plan::Answered(Ok(SnapshotProgress { vote: self.stages.vote(), next: known.next }));
+            if chunk.number.checked_add(1) == Some(current.next) {
+                return Plan::Reply(Ok(SnapshotProgress { vote: self.stager.vote(), next: current.next }));
             }
-            if chunk.number != known.next {
-                let why = format!("chunk {} arrived instead of chunk {}", chunk.number, known.next);
-                return Plan::Answered(Err(why));
+            if chunk.number != current.next {
+                let why = format!("chunk {} arrived instead of chunk {}", chunk.number, current.next);
+                return Plan::Reply(Err(why));
             }
-            match known.receiver.take() {
-                Some(receiver) => Plan::Begun(Box::pin(self.stages.clone().put(receiver, chunk))),
-                None => Plan::Answered(Err("an earlier chunk of this snapshot failed: begin again".to_owned())),
+            match current.receiver.take() {
+                Some(receiver) => Plan::Run(Box::pin(self.stager.clone().put(receiver, chunk))),
+                None => Plan::Reply(Err("an earlier chunk of this snapshot failed: begin again".to_owned())),
             }
         };
-        self.step(of, plan).await
+        self.step(key, plan).await
     }
 
     /// Verifies the whole and has it installed, which may take far longer than a call does.
-    pub(super) async fn finish(&self, from: u64, finish: SnapshotFinish, raft: &Raft<Types, StateMachine>) -> Answer {
-        let of = Step { from, session: finish.session, what: What::Finish };
+    pub(super) async fn finish(
+        &self,
+        from: u64,
+        finish: SnapshotFinish,
+        raft: &Raft<Types, StateMachine>,
+    ) -> StepResult {
+        let key = Step { from, session: finish.session, kind: StepKind::Finish };
         let plan = |state: &mut State| {
             if state.finished == Some((from, finish.session)) {
-                return Plan::Answered(Ok(SnapshotProgress { vote: self.stages.vote(), next: finish.chunks }));
+                return Plan::Reply(Ok(SnapshotProgress { vote: self.stager.vote(), next: finish.chunks }));
             }
-            let is_this = |known: &mut Arriving| {
-                known.begin.session == finish.session && known.from == from && known.next == finish.chunks
+            let is_this = |current: &mut IncomingSnapshot| {
+                current.begin.session == finish.session && current.from == from && current.next == finish.chunks
             };
-            match state.arriving.take_if(is_this) {
-                Some(arriving) => Plan::Begun(Box::pin(self.stages.clone().finish(arriving, raft.clone()))),
-                None => Plan::Answered(Err("this snapshot is not complete here: begin again".to_owned())),
+            match state.incoming.take_if(is_this) {
+                Some(incoming) => Plan::Run(Box::pin(self.stager.clone().finish(incoming, raft.clone()))),
+                None => Plan::Reply(Err("this snapshot is not complete here: begin again".to_owned())),
             }
         };
-        self.step(of, plan).await
+        self.step(key, plan).await
     }
 
     /// Its sender lives: one that waits for its turn says so by repeating what is here already.
     fn touch(&self, from: u64, session: u64) {
-        let mut state = self.stages.state.lock();
-        if let Some(known) =
-            state.arriving.as_mut().filter(|known| known.from == from && known.begin.session == session)
+        let mut state = self.stager.state.lock();
+        if let Some(current) =
+            state.incoming.as_mut().filter(|current| current.from == from && current.begin.session == session)
         {
-            known.touched = Instant::now();
+            current.last_contact = Instant::now();
         }
     }
 
     /// Joins the step if it is under way or done; else waits for its turn and takes it as planned.
-    async fn step(&self, of: Step, plan: impl FnOnce(&mut State) -> Plan) -> Answer {
-        let mut told = loop {
+    async fn step(&self, key: Step, plan: impl FnOnce(&mut State) -> Plan) -> StepResult {
+        let mut result_rx = loop {
             let mut other = {
-                let mut state = self.stages.state.lock();
+                let mut state = self.stager.state.lock();
                 match &state.work {
-                    Some(work) if work.of == of => break work.told.clone(),
-                    Some(work) if work.is_running() && work.of.what == What::Finish => {
+                    Some(work) if work.key == key => break work.result_rx.clone(),
+                    Some(work) if work.is_running() && work.key.kind == StepKind::Finish => {
                         return Err("a snapshot is being installed: ask later".to_owned());
                     }
-                    Some(work) if work.is_running() => work.told.clone(),
+                    Some(work) if work.is_running() => work.result_rx.clone(),
                     Some(_) | None => match plan(&mut state) {
-                        Plan::Answered(answer) => return answer,
-                        Plan::Begun(work) => {
-                            let told = self.spawn(work);
-                            state.work = Some(Work { of, told: told.clone() });
-                            break told;
+                        Plan::Reply(result) => return result,
+                        Plan::Run(work) => {
+                            let result_rx = self.spawn(work);
+                            state.work = Some(RunningStep { key, result_rx: result_rx.clone() });
+                            break result_rx;
                         }
                     },
                 }
@@ -198,42 +204,42 @@ impl Receiving {
             // Whatever it came to: it is over.
             let _ = other.wait_for(Option::is_some).await;
         };
-        let answer = told.wait_for(Option::is_some).await.ok().and_then(|answer| answer.clone());
-        answer.unwrap_or_else(|| Err("receiving a snapshot was broken off: begin again".to_owned()))
+        let result = result_rx.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
+        result.unwrap_or_else(|| Err("receiving a snapshot was broken off: begin again".to_owned()))
     }
 
-    fn spawn(&self, work: BoxFuture<'static, Answer>) -> watch::Receiver<Option<Answer>> {
-        let (tell, told) = watch::channel(None);
+    fn spawn(&self, work: BoxFuture<'static, StepResult>) -> watch::Receiver<Option<StepResult>> {
+        let (result_tx, result_rx) = watch::channel(None);
         let mut tasks = self.tasks.lock();
         while let Some(ended) = tasks.try_join_next() {
             if let Err(error) = ended {
-                tracing::error!(group = %self.stages.core.group, %error, "receiving a snapshot ended badly");
+                tracing::error!(group = %self.stager.core.group, %error, "receiving a snapshot ended badly");
             }
         }
         tasks.spawn(async move {
-            let answer = work.await;
-            tell.send_replace(Some(answer));
+            let result = work.await;
+            result_tx.send_replace(Some(result));
         });
-        told
+        result_rx
     }
 
     /// Whether a snapshot is being received or installed.
     pub(super) fn is_busy(&self) -> bool {
-        let state = self.stages.state.lock();
-        state.arriving.is_some() || state.work.as_ref().is_some_and(Work::is_running)
+        let state = self.stager.state.lock();
+        state.incoming.is_some() || state.work.as_ref().is_some_and(RunningStep::is_running)
     }
 
     /// Gives up a snapshot nobody has sent a chunk of for a while.
     pub(super) async fn sweep(&self) {
         let idle = {
-            let mut state = self.stages.state.lock();
-            if state.work.as_ref().is_some_and(Work::is_running) {
+            let mut state = self.stager.state.lock();
+            if state.work.as_ref().is_some_and(RunningStep::is_running) {
                 return;
             }
-            state.arriving.take_if(|known| known.touched.elapsed() > IDLE_MAX)
+            state.incoming.take_if(|current| current.last_contact.elapsed() > IDLE_MAX)
         };
-        if let Some(Arriving { stage, receiver, .. }) = idle {
-            self.stages.discard(stage, receiver).await;
+        if let Some(IncomingSnapshot { stage, receiver, .. }) = idle {
+            self.stager.discard(stage, receiver).await;
         }
     }
 
@@ -244,52 +250,52 @@ impl Receiving {
     }
 }
 
-impl Stages {
+impl Stager {
     fn vote(&self) -> Vote {
-        self.core.look(|metrics| metrics.vote).unwrap_or_else(|| Vote::new(0, self.core.replica.0))
+        self.core.with_metrics(|metrics| metrics.vote).unwrap_or_else(|| Vote::new(0, self.core.replica.0))
     }
 
-    async fn begin(self: Arc<Self>, former: Option<Arriving>, from: u64, begin: SnapshotBegin) -> Answer {
-        if let Some(Arriving { stage, receiver, .. }) = former {
+    async fn begin(self: Arc<Self>, previous: Option<IncomingSnapshot>, from: u64, begin: SnapshotBegin) -> StepResult {
+        if let Some(IncomingSnapshot { stage, receiver, .. }) = previous {
             self.discard(stage, receiver).await;
         }
         let (shard, stage) = (self.core.store.shard.clone(), self.core.store.next_stage());
         let receiver = self.core.store.blocking.run(move || shard.receive_snapshot(stage)).await;
         let receiver = Some(receiver.map_err(|error| self.failed(&error))?);
         tracing::info!(group = %self.core.group, from, last = ?begin.meta.last_log_id, "receiving a snapshot");
-        let arriving = Arriving { begin, from, next: 0, touched: Instant::now(), stage, receiver };
-        self.state.lock().arriving = Some(arriving);
+        let incoming = IncomingSnapshot { begin, from, next: 0, last_contact: Instant::now(), stage, receiver };
+        self.state.lock().incoming = Some(incoming);
         Ok(SnapshotProgress { vote: self.vote(), next: 0 })
     }
 
-    async fn put(self: Arc<Self>, mut receiver: SnapshotReceiver, chunk: SnapshotChunk) -> Answer {
+    async fn put(self: Arc<Self>, mut receiver: SnapshotReceiver, chunk: SnapshotChunk) -> StepResult {
         let work = move || {
             let put = receiver.put_chunk(&chunk.bytes);
             (receiver, put)
         };
         let (receiver, put) = self.core.store.blocking.background().run(work).await;
         if let Err(error) = put {
-            let failed = self.state.lock().arriving.take();
-            if let Some(Arriving { stage, .. }) = failed {
+            let failed = self.state.lock().incoming.take();
+            if let Some(IncomingSnapshot { stage, .. }) = failed {
                 self.discard(stage, Some(receiver)).await;
             }
             return Err(self.failed(&error));
         }
         let mut state = self.state.lock();
-        let known = state.arriving.as_mut().expect("nobody else changes it while a step is under way");
-        known.receiver = Some(receiver);
-        known.next += 1;
-        known.touched = Instant::now();
-        Ok(SnapshotProgress { vote: self.vote(), next: known.next })
+        let current = state.incoming.as_mut().expect("nobody else changes it while a step is under way");
+        current.receiver = Some(receiver);
+        current.next += 1;
+        current.last_contact = Instant::now();
+        Ok(SnapshotProgress { vote: self.vote(), next: current.next })
     }
 
-    async fn finish(self: Arc<Self>, arriving: Arriving, raft: Raft<Types, StateMachine>) -> Answer {
-        let Arriving { begin, from, next, stage, receiver, .. } = arriving;
+    async fn finish(self: Arc<Self>, incoming: IncomingSnapshot, raft: Raft<Types, StateMachine>) -> StepResult {
+        let IncomingSnapshot { begin, from, next, stage, receiver, .. } = incoming;
         let Some(receiver) = receiver else {
             return Err("an earlier chunk of this snapshot failed: begin again".to_owned());
         };
         let staged = self.core.store.blocking.background().run(move || receiver.finish()).await;
-        let committed = self.core.look(|metrics| metrics.local_committed).flatten();
+        let committed = self.core.with_metrics(|metrics| metrics.local_committed).flatten();
         let staged = staged.map_err(|error| self.failed(&error));
         let staged = match staged.and_then(|staged| check(&begin, &staged, committed).map(|()| staged)) {
             Ok(staged) => staged,

@@ -9,7 +9,7 @@
 
 use super::{
     codec::transfer::{SnapshotBegin, SnapshotChunk, SnapshotFinish, SnapshotProgress},
-    core::Core,
+    core::GroupState,
     figures,
     network::Link,
     snapshot_receive::IDLE_MAX,
@@ -37,20 +37,20 @@ const ATTEMPTS_MAX: u32 = 5;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a receiver hears nothing from a sender that waits for its turn.
-const REMIND_EVERY: Duration = Duration::from_secs(IDLE_MAX.as_secs() / 4);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(IDLE_MAX.as_secs() / 4);
 
 /// One snapshot on its way.
 pub(super) struct SnapshotSender<'link> {
     link: &'link Link,
     session: u64,
     /// How long a step may take.
-    patience: Duration,
+    step_timeout: Duration,
 }
 
 /// A snapshot that has not arrived, when it is given up in whatever way.
-struct Unfinished(Option<(Arc<Core>, u64)>);
+struct FailureGuard(Option<(Arc<GroupState>, u64)>);
 
-impl Drop for Unfinished {
+impl Drop for FailureGuard {
     fn drop(&mut self) {
         if let Some((core, target)) = self.0.take() {
             core.snapshot_failed(target);
@@ -59,7 +59,7 @@ impl Drop for Unfinished {
 }
 
 /// How a step of it ended.
-enum Step {
+enum StepResult {
     /// The receiver wants this chunk next.
     Next(u64),
     /// The receiver has voted for somebody else.
@@ -67,9 +67,9 @@ enum Step {
 }
 
 impl<'link> SnapshotSender<'link> {
-    pub(super) fn new(link: &'link Link, patience: Duration) -> Self {
+    pub(super) fn new(link: &'link Link, step_timeout: Duration) -> Self {
         let session = link.core().context.hlc.now().0;
-        SnapshotSender { link, session, patience }
+        SnapshotSender { link, session, step_timeout }
     }
 
     /// Sends it all and waits until it is installed.
@@ -82,80 +82,85 @@ impl<'link> SnapshotSender<'link> {
             return Err(StreamingError::Network(NetworkError::from_string("a snapshot without bytes cannot be sent")));
         };
         let (core, target) = (self.link.core().clone(), self.target());
-        core.sends_snapshot(target, snapshot.meta.last_log_id.map_or(0, |last| last.index));
+        core.snapshot_started(target, snapshot.meta.last_log_id.map_or(0, |last| last.index));
         let begin = SnapshotBegin { session: self.session, vote, meta: snapshot.meta };
-        let mut unfinished = Unfinished(Some((core, target)));
+        let mut guard = FailureGuard(Some((core, target)));
         let sent = self.stream(begin, view).await?;
         if sent == vote {
-            unfinished.0 = None;
+            guard.0 = None;
         }
         Ok(SnapshotResponse::new(sent))
     }
 
     fn target(&self) -> u64 {
-        self.link.message(Lane::Bulk, MessageKind::SnapshotBegin, Bytes::new(), self.patience).to_replica.0
+        self.link.message(Lane::Bulk, MessageKind::SnapshotBegin, Bytes::new(), self.step_timeout).to_replica.0
     }
 
     async fn stream(&self, begin: SnapshotBegin, view: Box<ShardSnapshot>) -> Result<Vote, StreamingError<Types>> {
         let ours = begin.vote;
-        let begun = self.step(MessageKind::SnapshotBegin, begin.encode(), CHUNK_TIMEOUT, ours);
-        if let Step::Outvoted(vote) = self.in_time(begun).await? {
+        let started = self.step(MessageKind::SnapshotBegin, begin.encode(), CHUNK_TIMEOUT, ours);
+        if let StepResult::Outvoted(vote) = self.with_step_timeout(started).await? {
             return Ok(vote);
         }
         let mut view = Some(view);
         let mut number = 0;
-        while let Some(bytes) = self.in_time(self.next_chunk(&mut view)).await? {
-            if let Step::Outvoted(vote) = self.turn(bytes.len(), number, &begin).await? {
+        while let Some(bytes) = self.with_step_timeout(self.next_chunk(&mut view)).await? {
+            if let StepResult::Outvoted(vote) = self.wait_for_rate_limit(bytes.len(), number, &begin).await? {
                 return Ok(vote);
             }
             let chunk = SnapshotChunk { session: self.session, number, bytes }.encode();
-            match self.in_time(self.step(MessageKind::SnapshotChunk, chunk, CHUNK_TIMEOUT, ours)).await? {
-                Step::Next(next) if next == number + 1 => number = next,
-                Step::Next(next) => return Err(wants_another(next, number + 1)),
-                Step::Outvoted(vote) => return Ok(vote),
+            match self.with_step_timeout(self.step(MessageKind::SnapshotChunk, chunk, CHUNK_TIMEOUT, ours)).await? {
+                StepResult::Next(next) if next == number + 1 => number = next,
+                StepResult::Next(next) => return Err(unexpected_chunk(next, number + 1)),
+                StepResult::Outvoted(vote) => return Ok(vote),
             }
         }
         let finish = SnapshotFinish { session: self.session, chunks: number }.encode();
-        match self.in_time(self.step(MessageKind::SnapshotFinish, finish, CHUNK_TIMEOUT, ours)).await? {
-            Step::Next(_) => {
+        match self.with_step_timeout(self.step(MessageKind::SnapshotFinish, finish, CHUNK_TIMEOUT, ours)).await? {
+            StepResult::Next(_) => {
                 figures::snapshot_sent();
                 Ok(ours)
             }
-            Step::Outvoted(vote) => Ok(vote),
+            StepResult::Outvoted(vote) => Ok(vote),
         }
     }
 
     /// Waits until chunk `number` of so many bytes may be sent, and repeats meanwhile what the receiver has already.
-    async fn turn(&self, bytes: usize, number: u64, begin: &SnapshotBegin) -> Result<Step, StreamingError<Types>> {
-        let mut turn = pin!(self.link.core().context.pace.take(bytes));
-        while timeout(REMIND_EVERY, turn.as_mut()).await.is_err() {
-            let (kind, known) = match number.checked_sub(1) {
+    async fn wait_for_rate_limit(
+        &self,
+        bytes: usize,
+        number: u64,
+        begin: &SnapshotBegin,
+    ) -> Result<StepResult, StreamingError<Types>> {
+        let mut permit = pin!(self.link.core().context.rate_limiter.take(bytes));
+        while timeout(KEEPALIVE_INTERVAL, permit.as_mut()).await.is_err() {
+            let (kind, keepalive) = match number.checked_sub(1) {
                 None => (MessageKind::SnapshotBegin, begin.encode()),
                 Some(number) => {
-                    let known = SnapshotChunk { session: self.session, number, bytes: Bytes::new() };
-                    (MessageKind::SnapshotChunk, known.encode())
+                    let keepalive = SnapshotChunk { session: self.session, number, bytes: Bytes::new() };
+                    (MessageKind::SnapshotChunk, keepalive.encode())
                 }
             };
-            match self.in_time(self.step(kind, known, CHUNK_TIMEOUT, begin.vote)).await? {
-                Step::Next(next) if next == number => {}
-                Step::Next(next) => return Err(wants_another(next, number)),
-                outvoted @ Step::Outvoted(_) => return Ok(outvoted),
+            match self.with_step_timeout(self.step(kind, keepalive, CHUNK_TIMEOUT, begin.vote)).await? {
+                StepResult::Next(next) if next == number => {}
+                StepResult::Next(next) => return Err(unexpected_chunk(next, number)),
+                outvoted @ StepResult::Outvoted(_) => return Ok(outvoted),
             }
         }
-        Ok(Step::Next(number))
+        Ok(StepResult::Next(number))
     }
 
     /// One step, given up when it takes too long.
-    async fn in_time<T>(
+    async fn with_step_timeout<T>(
         &self,
         step: impl Future<Output = Result<T, StreamingError<Types>>>,
     ) -> Result<T, StreamingError<Types>> {
-        timeout(self.patience, step).await.unwrap_or_else(|_| {
+        timeout(self.step_timeout, step).await.unwrap_or_else(|_| {
             Err(StreamingError::Timeout(Timeout {
                 action: RPCTypes::InstallSnapshot,
                 id: self.link.core().replica.0,
                 target: self.target(),
-                timeout: self.patience,
+                timeout: self.step_timeout,
             }))
         })
     }
@@ -163,7 +168,7 @@ impl<'link> SnapshotSender<'link> {
     /// The next chunk, read where reading may wait for the disk.
     async fn next_chunk(&self, view: &mut Option<Box<ShardSnapshot>>) -> Result<Option<Bytes>, StreamingError<Types>> {
         let context = &self.link.core().context;
-        let bytes_max = context.budget.snapshot_chunk_bytes;
+        let bytes_max = context.size_limits.snapshot_chunk_bytes;
         let mut taken = view.take().expect("a view is put back after every chunk");
         let (taken, chunk) = context
             .env
@@ -188,7 +193,7 @@ impl<'link> SnapshotSender<'link> {
         payload: Bytes,
         timeout: Duration,
         ours: Vote,
-    ) -> Result<Step, StreamingError<Types>> {
+    ) -> Result<StepResult, StreamingError<Types>> {
         let mut attempt = 1;
         let reply = loop {
             let message = self.link.message(Lane::Bulk, kind, payload.clone(), timeout);
@@ -210,11 +215,11 @@ impl<'link> SnapshotSender<'link> {
         let progress =
             SnapshotProgress::decode(reply).map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))?;
         let is_higher = progress.vote.partial_cmp(&ours) == Some(std::cmp::Ordering::Greater);
-        Ok(if is_higher { Step::Outvoted(progress.vote) } else { Step::Next(progress.next) })
+        Ok(if is_higher { StepResult::Outvoted(progress.vote) } else { StepResult::Next(progress.next) })
     }
 }
 
-fn wants_another(next: u64, expected: u64) -> StreamingError<Types> {
+fn unexpected_chunk(next: u64, expected: u64) -> StreamingError<Types> {
     let why = format!("the receiver wants chunk {next} where chunk {expected} comes next");
     StreamingError::Network(NetworkError::from_string(why))
 }

@@ -11,7 +11,7 @@
 //!
 //! **Invariant.** Nothing is known after a start, and nothing is ever assumed to be fresh.
 
-use super::codec::message::{AppendNotes, Moment};
+use super::codec::message::{AppendExtras, LocalTime};
 use parking_lot::Mutex;
 use std::{collections::VecDeque, time::Duration};
 use tokio::time::Instant;
@@ -21,37 +21,37 @@ const PENDING_MAX: usize = 64;
 
 /// What a follower can prove about its own staleness.
 pub(crate) struct Staleness {
-    life: u64,
-    born: Instant,
+    run_id: u64,
+    started_at: Instant,
     proofs: Mutex<Proofs>,
 }
 
 #[derive(Default)]
 struct Proofs {
     /// Everything acknowledged before this is applied here.
-    holds_until: Option<Instant>,
+    fresh_as_of: Option<Instant>,
     /// Will hold until the moment once the index is applied.
     pending: VecDeque<(u64, Instant)>,
 }
 
 impl Staleness {
-    /// Knows nothing. `life` tells this replica's moments from those of its earlier lives.
-    pub(crate) fn new(life: u64) -> Self {
-        Staleness { life, born: Instant::now(), proofs: Mutex::default() }
+    /// Knows nothing. `run_id` tells this replica's moments from those of its earlier lives.
+    pub(crate) fn new(run_id: u64) -> Self {
+        Staleness { run_id, started_at: Instant::now(), proofs: Mutex::default() }
     }
 
     /// This replica's clock, for its leader to echo.
-    pub(crate) fn moment(&self) -> Moment {
-        Moment { life: self.life, at_us: self.born.elapsed().as_micros() as u64 }
+    pub(crate) fn local_time(&self) -> LocalTime {
+        LocalTime { run_id: self.run_id, at_us: self.started_at.elapsed().as_micros() as u64 }
     }
 
     /// Takes in what an accepted append proves; `commit` is the index it says is committed.
-    pub(crate) fn note(&self, notes: &AppendNotes, commit: Option<u64>) {
-        let (Some(age), Some(echo), Some(commit)) = (notes.quorum_age, notes.echo, commit) else { return };
-        if echo.life != self.life {
+    pub(crate) fn record(&self, extras: &AppendExtras, commit: Option<u64>) {
+        let (Some(age), Some(echo), Some(commit)) = (extras.quorum_age, extras.echo, commit) else { return };
+        if echo.run_id != self.run_id {
             return;
         }
-        let sent_after = self.born + Duration::from_micros(echo.at_us);
+        let sent_after = self.started_at + Duration::from_micros(echo.at_us);
         if sent_after > Instant::now() {
             return;
         }
@@ -66,17 +66,17 @@ impl Staleness {
 
     /// The moment before which everything acknowledged is in the shard, now that it has applied `applied`; `None` =
     /// unknown. How stale an answer may be is what has passed since, whenever it is handed out.
-    pub(crate) fn holds_until(&self, applied: Option<u64>) -> Option<Instant> {
+    pub(crate) fn fresh_as_of(&self, applied: Option<u64>) -> Option<Instant> {
         let mut proofs = self.proofs.lock();
-        let Proofs { holds_until, pending } = &mut *proofs;
-        pending.retain(|(commit, moment)| {
+        let Proofs { fresh_as_of, pending } = &mut *proofs;
+        pending.retain(|(commit, instant)| {
             let is_proven = applied.is_some_and(|applied| applied >= *commit);
             if is_proven {
-                *holds_until = (*holds_until).max(Some(*moment));
+                *fresh_as_of = (*fresh_as_of).max(Some(*instant));
             }
             !is_proven
         });
-        *holds_until
+        *fresh_as_of
     }
 }
 
@@ -86,12 +86,12 @@ mod tests {
 
     impl Staleness {
         fn bound(&self, applied: Option<u64>) -> Option<Duration> {
-            self.holds_until(applied).map(|moment| moment.elapsed())
+            self.fresh_as_of(applied).map(|instant| instant.elapsed())
         }
     }
 
-    fn notes(age_ms: u64, echo: Moment) -> AppendNotes {
-        AppendNotes { quorum_age: Some(Duration::from_millis(age_ms)), echo: Some(echo), keep_from: 0 }
+    fn extras(age_ms: u64, echo: LocalTime) -> AppendExtras {
+        AppendExtras { quorum_age: Some(Duration::from_millis(age_ms)), echo: Some(echo), keep_from: 0 }
     }
 
     /// Rule R2.
@@ -102,23 +102,23 @@ mod tests {
 
     /// Rules R2, R3: time on the way counts, although nobody measured it.
     #[tokio::test(start_paused = true)]
-    async fn an_append_that_was_long_on_its_way_proves_little() {
+    async fn transit_delay_counts_as_staleness() {
         let staleness = Staleness::new(1);
         tokio::time::advance(Duration::from_millis(500)).await;
-        let echo = staleness.moment();
+        let echo = staleness.local_time();
         tokio::time::advance(Duration::from_millis(3_000)).await;
-        staleness.note(&notes(100, echo), Some(7));
+        staleness.record(&extras(100, echo), Some(7));
         assert_eq!(staleness.bound(Some(6)), None, "what it speaks of is not applied");
         assert_eq!(staleness.bound(Some(7)), Some(Duration::from_millis(3_100)));
     }
 
     /// Rule R2: under a stream of appends the older proofs come true.
     #[tokio::test(start_paused = true)]
-    async fn a_follower_that_is_always_a_little_behind_still_knows() {
+    async fn constantly_lagging_follower_has_a_bound() {
         let staleness = Staleness::new(1);
         tokio::time::advance(Duration::from_millis(50)).await;
         for index in 0..1_000 {
-            staleness.note(&notes(1, staleness.moment()), Some(index));
+            staleness.record(&extras(1, staleness.local_time()), Some(index));
             tokio::time::advance(Duration::from_millis(1)).await;
             let bound = staleness.bound(index.checked_sub(10));
             assert_eq!(bound.is_some(), index >= 10);
@@ -127,11 +127,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_moment_of_another_life_proves_nothing() {
+    async fn timestamp_from_another_run_or_the_future_is_ignored() {
         let staleness = Staleness::new(2);
         tokio::time::advance(Duration::from_millis(50)).await;
-        staleness.note(&notes(1, Moment { life: 1, at_us: 10 }), Some(1));
-        staleness.note(&notes(1, Moment { life: 2, at_us: u64::MAX / 2_000 }), Some(1));
+        staleness.record(&extras(1, LocalTime { run_id: 1, at_us: 10 }), Some(1));
+        staleness.record(&extras(1, LocalTime { run_id: 2, at_us: u64::MAX / 2_000 }), Some(1));
         assert_eq!(staleness.bound(Some(1)), None);
     }
 }

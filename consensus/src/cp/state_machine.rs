@@ -9,10 +9,10 @@
 
 use super::{
     codec::raft::{decode_proposal, decode_stored_membership, encode_stored_membership},
-    door::{Door, Pass},
+    door::{ApplyFence, FenceToken},
     figures,
     store::{ReplicaStore, to_io},
-    types::{Answer, Entry, Membership, SnapshotMeta, StoredMembership, Types, log_id, position},
+    types::{ApplyResult, Entry, Membership, SnapshotMeta, StoredMembership, Types, log_id, position},
 };
 use futures::{FutureExt, Stream, StreamExt};
 use kvorum_storage::{
@@ -31,13 +31,13 @@ use std::{
 };
 
 /// Entries applied as one batch.
-const RUN_ENTRIES_MAX: usize = 256;
+const BATCH_ENTRIES_MAX: usize = 256;
 
 /// Bytes applied as one batch (one larger entry is applied alone).
-const RUN_BYTES_MAX: usize = 4 << 20;
+const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// Bytes of entries up to which it is worth asking whether they can be applied at once.
-const AT_HAND_BYTES: usize = 32 << 10;
+const INLINE_APPLY_BYTES_MAX: usize = 32 << 10;
 
 /// Chunks of a snapshot that is copied inside one process.
 const LOCAL_CHUNK_BYTES: usize = 512 << 10;
@@ -48,7 +48,7 @@ type RaftSnapshot = openraft::alias::SnapshotOf<Types, SnapshotBytes>;
 /// The bytes of a snapshot, or the promise of them.
 pub enum SnapshotBytes {
     /// None: openraft only asks where the snapshot stands.
-    Promised,
+    MetaOnly,
     /// A pinned view of this replica.
     Pinned(Box<ShardSnapshot>),
     /// Another replica's, verified and synced in this node's stage.
@@ -58,7 +58,7 @@ pub enum SnapshotBytes {
 /// One replica's state machine.
 pub struct StateMachine {
     store: Arc<ReplicaStore>,
-    pass: Pass,
+    token: FenceToken,
 }
 
 /// Tells openraft up to where the log may be purged. It keeps nothing else of what is built.
@@ -68,13 +68,13 @@ pub struct SnapshotBuilder {
 
 /// What is applied next: entries and whoever waits for their answers.
 #[derive(Default)]
-struct Run {
+struct ApplyBatch {
     entries: Vec<Entry>,
     responders: Vec<Option<ApplyResponder<Types>>>,
     bytes: usize,
 }
 
-impl Run {
+impl ApplyBatch {
     fn push(&mut self, (entry, responder): EntryResponder<Types>) {
         if let EntryPayload::Normal(encoded) = &entry.payload {
             self.bytes += encoded.bytes.len();
@@ -84,7 +84,7 @@ impl Run {
     }
 
     fn is_full(&self) -> bool {
-        self.entries.len() >= RUN_ENTRIES_MAX || self.bytes >= RUN_BYTES_MAX
+        self.entries.len() >= BATCH_ENTRIES_MAX || self.bytes >= BATCH_BYTES_MAX
     }
 }
 
@@ -92,17 +92,17 @@ impl StateMachine {
     /// The state machine of a replica that is opened once.
     #[must_use]
     pub fn new(store: Arc<ReplicaStore>) -> Self {
-        Self::through(store, Arc::new(Door::default()).open())
+        Self::with_token(store, Arc::new(ApplyFence::default()).new_token())
     }
 
     /// The state machine of one opening of a replica.
     #[must_use]
-    pub fn through(store: Arc<ReplicaStore>, pass: Pass) -> Self {
-        StateMachine { store, pass }
+    pub fn with_token(store: Arc<ReplicaStore>, token: FenceToken) -> Self {
+        StateMachine { store, token }
     }
 
-    async fn apply_run(&mut self, run: Run) -> io::Result<()> {
-        let Some(last) = run.entries.last() else { return Ok(()) };
+    async fn apply_batch(&mut self, ready: ApplyBatch) -> io::Result<()> {
+        let Some(last) = ready.entries.last() else { return Ok(()) };
         // What openraft hands over was read from the log, so it is never beyond its end.
         let index = self.store.with_bounds(|bounds| bounds.last.map(|end| end.index.min(last.log_id.index)));
         let batch = match index {
@@ -110,15 +110,15 @@ impl StateMachine {
             Some(index) => self.store.wait_durable(index).await.map_err(to_io)?,
             None => BatchNumber::default(),
         };
-        let Run { entries, responders, bytes } = run;
-        let outcomes = self.apply_entries(entries, batch, bytes <= AT_HAND_BYTES).await;
+        let ApplyBatch { entries, responders, bytes } = ready;
+        let outcomes = self.apply_entries(entries, batch, bytes <= INLINE_APPLY_BYTES_MAX).await;
         let outcomes = outcomes.inspect_err(|error| self.store.poison_if_fatal(error)).map_err(to_io)?;
         figures::applied(outcomes.len());
-        self.store.likeness.note(self.store.shard.applied_hash());
+        self.store.hash_history.record(self.store.shard.applied_hash());
         assert_eq!(outcomes.len(), responders.len(), "a shard answers every entry it applies");
         for (responder, outcomes) in responders.into_iter().zip(outcomes) {
             if let Some(responder) = responder {
-                responder.send(Answer { outcomes });
+                responder.send(ApplyResult { outcomes });
             }
         }
         Ok(())
@@ -132,10 +132,11 @@ impl StateMachine {
         batch: BatchNumber,
         is_small: bool,
     ) -> Result<Vec<Vec<Outcome>>, StorageError> {
-        let read = move || entries.into_iter().map(|entry| logged(entry, batch)).collect::<Result<Vec<_>, _>>();
-        let (shard, pass) = (self.store.shard.clone(), self.pass.clone());
-        let apply = move |entries: &[LoggedEntry]| match pass.enter() {
-            Some(_inside) => shard.apply(entries),
+        let read =
+            move || entries.into_iter().map(|entry| to_logged_entry(entry, batch)).collect::<Result<Vec<_>, _>>();
+        let (shard, token) = (self.store.shard.clone(), self.token.clone());
+        let apply = move |entries: &[LoggedEntry]| match token.enter() {
+            Some(_guard) => shard.apply(entries),
             None => Err(StorageError::Stopped),
         };
         if !is_small {
@@ -172,7 +173,7 @@ impl StateMachine {
 }
 
 /// An entry as the shard applies it.
-fn logged(entry: Entry, batch: BatchNumber) -> Result<LoggedEntry, StorageError> {
+fn to_logged_entry(entry: Entry, batch: BatchNumber) -> Result<LoggedEntry, StorageError> {
     let step = match &entry.payload {
         EntryPayload::Blank => LogPayload::Blank,
         EntryPayload::Normal(encoded) => LogPayload::Commands(decode_proposal(encoded)?),
@@ -200,7 +201,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     /// Answers at once with the applied position: purging is what waits for the flush (rule S2).
     async fn build_snapshot(&mut self) -> Result<RaftSnapshot, io::Error> {
         let meta = meta_of(&self.applied).map_err(to_io)?.unwrap_or_default();
-        Ok(Snapshot { meta, snapshot: SnapshotBytes::Promised })
+        Ok(Snapshot { meta, snapshot: SnapshotBytes::MetaOnly })
     }
 }
 
@@ -218,14 +219,14 @@ impl RaftStateMachine<Types> for StateMachine {
         S: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
     {
         while let Some(first) = entries.next().await {
-            let mut run = Run::default();
-            run.push(first?);
+            let mut ready = ApplyBatch::default();
+            ready.push(first?);
             // What is ready rides along; nobody waits for more.
-            while !run.is_full() {
+            while !ready.is_full() {
                 let Some(Some(item)) = entries.next().now_or_never() else { break };
-                run.push(item?);
+                ready.push(item?);
             }
-            self.apply_run(run).await?;
+            self.apply_batch(ready).await?;
         }
         Ok(())
     }
@@ -238,12 +239,12 @@ impl RaftStateMachine<Types> for StateMachine {
         let staged = match snapshot {
             SnapshotBytes::Staged(staged) => staged,
             SnapshotBytes::Pinned(view) => self.stage(view).await.map_err(to_io)?,
-            SnapshotBytes::Promised => return Err(io::Error::other("a promised snapshot has no bytes to install")),
+            SnapshotBytes::MetaOnly => return Err(io::Error::other("a promised snapshot has no bytes to install")),
         };
         if meta_of(&staged.applied).map_err(to_io)?.as_ref() != Some(meta) {
             return Err(io::Error::other("a staged snapshot is not the one that was announced"));
         }
-        self.store.install(staged, &self.pass).await.map_err(to_io)?;
+        self.store.install(staged, &self.token).await.map_err(to_io)?;
         figures::snapshot_installed();
         Ok(())
     }
@@ -255,6 +256,6 @@ impl RaftStateMachine<Types> for StateMachine {
         let shard = self.store.shard.clone();
         let flushed = self.store.blocking.run(move || shard.flushed()).await.map_err(to_io)?;
         let meta = meta_of(&flushed).map_err(to_io)?;
-        Ok(meta.map(|meta| Snapshot { meta, snapshot: SnapshotBytes::Promised }))
+        Ok(meta.map(|meta| Snapshot { meta, snapshot: SnapshotBytes::MetaOnly }))
     }
 }

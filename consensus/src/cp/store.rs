@@ -10,11 +10,11 @@
 
 use super::{
     codec::raft::{decode_log_id, decode_vote, encode_log_id},
-    door::Pass,
-    lease::logs_leases,
-    likeness::Likeness,
+    door::FenceToken,
+    lease::log_enables_leases,
+    likeness::HashHistory,
     log_bytes::LogBytes,
-    traces::Traces,
+    traces::TraceContexts,
     types::{LogId, Vote, log_id},
 };
 use crate::{
@@ -55,22 +55,22 @@ pub struct ReplicaStore {
     pub(crate) read_bytes_max: usize,
     /// While the Raft instance is being made, snapshots are answered without bytes (rule S1).
     pub(crate) is_starting: AtomicBool,
-    pub(crate) traces: Traces,
-    pub(crate) likeness: Likeness,
+    pub(crate) traces: TraceContexts,
+    pub(crate) hash_history: HashHistory,
     /// Whether what is applied or logged here at the start says that the group has leases (rule G5).
-    pub(crate) knows_leases: bool,
+    pub(crate) leases_enabled_at_open: bool,
     /// Whether its Raft instance is being ended: nothing is waited for any more.
-    is_ended: AtomicBool,
-    bounds: Mutex<Bounds>,
+    is_stopping: AtomicBool,
+    bounds: Mutex<LogBounds>,
     /// Grows whenever the journal's end moved for another reason than an append.
-    moved: watch::Sender<u64>,
+    end_moves: watch::Sender<u64>,
     stage_counter: AtomicU64,
     /// The flushed index when somebody last asked the engine.
-    flushed_seen: AtomicU64,
+    cached_flushed_index: AtomicU64,
 }
 
 /// Where the log begins and ends, as openraft sees it.
-pub(crate) struct Bounds {
+pub(crate) struct LogBounds {
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
     /// The last entry openraft has forgotten; the journal may still hold it.
@@ -103,7 +103,7 @@ impl ReplicaStore {
             None => None,
         };
         let last = last.max(purged);
-        let bounds = Bounds {
+        let bounds = LogBounds {
             vote: state.vote.map(decode_vote).transpose().map_err(unknown_format)?,
             // The mark is not waited for, but it is ordered behind the entries it speaks of.
             committed: state.committed.map(decode_log_id).transpose().map_err(unknown_format)?.min(last),
@@ -114,9 +114,9 @@ impl ReplicaStore {
         };
         let shard_state = shard.state();
         let applied = shard_state.applied.position.map(|position| position.index);
-        let knows_leases =
-            shard_state.settings.is_some_and(|settings| settings.has_leases) || logs_leases(&*journal, group, applied)?;
-        let (flushed, stands) = (shard.flushed()?.position, shard.applied_hash());
+        let leases_enabled_at_open = shard_state.settings.is_some_and(|settings| settings.has_leases)
+            || log_enables_leases(&*journal, group, applied)?;
+        let (flushed, applied_hash) = (shard.flushed()?.position, shard.applied_hash());
         let stage_first = Self::own_stages(group, &engine.stages()?).max().map_or(0, |stage| stage + 1);
         Ok(Arc::new(ReplicaStore {
             group,
@@ -127,14 +127,14 @@ impl ReplicaStore {
             health,
             read_bytes_max,
             is_starting: AtomicBool::new(true),
-            traces: Traces::default(),
-            likeness: Likeness::new(stands),
-            knows_leases,
-            is_ended: AtomicBool::new(false),
+            traces: TraceContexts::default(),
+            hash_history: HashHistory::new(applied_hash),
+            leases_enabled_at_open,
+            is_stopping: AtomicBool::new(false),
             bounds: Mutex::new(bounds),
-            moved: watch::Sender::new(0),
+            end_moves: watch::Sender::new(0),
             stage_counter: AtomicU64::new(stage_first),
-            flushed_seen: AtomicU64::new(flushed.map_or(0, |position| position.index)),
+            cached_flushed_index: AtomicU64::new(flushed.map_or(0, |position| position.index)),
         }))
     }
 
@@ -155,23 +155,23 @@ impl ReplicaStore {
         Self::stage_id(self.group, self.stage_counter.fetch_add(1, Ordering::Relaxed))
     }
 
-    pub(crate) fn with_bounds<T>(&self, look: impl FnOnce(&mut Bounds) -> T) -> T {
-        look(&mut self.bounds.lock())
+    pub(crate) fn with_bounds<T>(&self, read: impl FnOnce(&mut LogBounds) -> T) -> T {
+        read(&mut self.bounds.lock())
     }
 
     /// Queues a mark and waits until it is durable. With a pass, only while that is the newest.
-    pub(crate) async fn mark_durably(&self, mark: MetaRecord, pass: Option<&Pass>) -> Result<(), StorageError> {
+    pub(crate) async fn mark_durably(&self, mark: MetaRecord, token: Option<&FenceToken>) -> Result<(), StorageError> {
         loop {
-            let (done, told) = oneshot::channel();
+            let (done, result_rx) = oneshot::channel();
             let done = Completion::Signal(Box::new(move |result| {
                 let _ = done.send(result);
             }));
-            match self.mark_inside(mark.clone(), done, pass) {
+            match self.mark_fenced(mark.clone(), done, token) {
                 Ok(()) => {
-                    let result = told.await.unwrap_or(Err(StorageError::Stopped));
+                    let result = result_rx.await.unwrap_or(Err(StorageError::Stopped));
                     return result.inspect_err(|error| self.poison_if_fatal(error));
                 }
-                Err(StorageError::DiskFull(why)) => self.wait_for_room(&why).await?,
+                Err(StorageError::DiskFull(why)) => self.wait_for_disk_space(&why).await?,
                 Err(error) => {
                     self.poison_if_fatal(&error);
                     return Err(error);
@@ -182,13 +182,13 @@ impl ReplicaStore {
 
     /// Queues a mark inside the door: what is queued while nobody is refused there is queued before whatever follows
     /// the next opening, or the end of the replica.
-    pub(super) fn mark_inside(
+    pub(super) fn mark_fenced(
         &self,
         mark: MetaRecord,
         done: Completion,
-        pass: Option<&Pass>,
+        token: Option<&FenceToken>,
     ) -> Result<(), StorageError> {
-        let _inside = pass.map(|pass| pass.enter().ok_or(StorageError::Stopped)).transpose()?;
+        let _guard = token.map(|token| token.enter().ok_or(StorageError::Stopped)).transpose()?;
         self.journal.append_meta(self.group, mark, done)
     }
 
@@ -197,20 +197,20 @@ impl ReplicaStore {
     ///
     /// # Errors
     /// The Raft instance is being ended.
-    pub(crate) async fn wait_for_room(&self, why: &str) -> Result<(), StorageError> {
+    pub(crate) async fn wait_for_disk_space(&self, why: &str) -> Result<(), StorageError> {
         tracing::warn!(group = %self.group, why, "no room in the journal, trying again");
         tokio::time::sleep(DISK_FULL_PAUSE).await;
-        self.refuse_if_ended()
+        self.check_not_stopping()
     }
 
     /// Ends every wait for room: openraft's own end waits for them.
-    pub(crate) fn end(&self) {
-        self.is_ended.store(true, Ordering::Release);
-        self.moved.send_modify(|moves| *moves += 1);
+    pub(crate) fn begin_shutdown(&self) {
+        self.is_stopping.store(true, Ordering::Release);
+        self.end_moves.send_modify(|moves| *moves += 1);
     }
 
-    fn refuse_if_ended(&self) -> Result<(), StorageError> {
-        if self.is_ended.load(Ordering::Acquire) { Err(StorageError::Stopped) } else { Ok(()) }
+    fn check_not_stopping(&self) -> Result<(), StorageError> {
+        if self.is_stopping.load(Ordering::Acquire) { Err(StorageError::Stopped) } else { Ok(()) }
     }
 
     /// Waits until everything up to `index` is durable on this node (rule J2).
@@ -221,16 +221,16 @@ impl ReplicaStore {
     /// Waits until the journal takes `first` as its next index. Only a snapshot that is still being installed moves its
     /// end without an append.
     pub(crate) async fn wait_for_end(&self, first: u64) -> Result<(), StorageError> {
-        let mut moved = self.moved.subscribe();
+        let mut end_moves = self.end_moves.subscribe();
         while self.with_bounds(|bounds| bounds.journal_next.is_some_and(|next| next < first)) {
-            moved.changed().await.map_err(|_| StorageError::Stopped)?;
-            self.refuse_if_ended()?;
+            end_moves.changed().await.map_err(|_| StorageError::Stopped)?;
+            self.check_not_stopping()?;
         }
         Ok(())
     }
 
     /// Notes what was appended.
-    pub(crate) fn appended(&self, last: LogId, bytes: u64) {
+    pub(crate) fn record_append(&self, last: LogId, bytes: u64) {
         self.with_bounds(|bounds| {
             bounds.last = Some(last);
             bounds.journal_next = Some(last.index + 1);
@@ -264,7 +264,7 @@ impl ReplicaStore {
             bounds.bytes.purge(upto.index);
         });
         let flushed = self.flushed().await?;
-        self.forget(flushed)
+        self.persist_purge(flushed)
     }
 
     /// Durably forgets what openraft has purged and the engine has flushed. A full disk leaves it to the next time
@@ -272,17 +272,17 @@ impl ReplicaStore {
     ///
     /// # Errors
     /// The journal's.
-    pub(crate) fn forget(&self, flushed: Option<LogPosition>) -> Result<(), StorageError> {
+    pub(crate) fn persist_purge(&self, flushed: Option<LogPosition>) -> Result<(), StorageError> {
         let Some(wanted) = self.with_bounds(|bounds| bounds.purged) else { return Ok(()) };
         let Some(flushed) = flushed.map(log_id) else { return Ok(()) };
         let upto = if flushed.index >= wanted.index { wanted } else { flushed };
-        let known = self.journal.group(self.group).purged.map(|(index, _)| index);
-        if known.is_some_and(|index| index >= upto.index) {
+        let durable_index = self.journal.group(self.group).purged.map(|(index, _)| index);
+        if durable_index.is_some_and(|index| index >= upto.index) {
             return Ok(());
         }
         let mark = MetaRecord::Purged { index: upto.index, log_id: encode_log_id(&upto) };
         match self.journal.append_meta(self.group, mark, Completion::None) {
-            Ok(()) => self.end_moved(upto),
+            Ok(()) => self.advance_past_purge(upto),
             Err(StorageError::DiskFull(why)) => {
                 tracing::warn!(group = %self.group, why, "no room in the journal to say what is purged");
             }
@@ -292,7 +292,7 @@ impl ReplicaStore {
     }
 
     /// After a purge mark at or beyond the last entry the log goes on behind it.
-    pub(super) fn end_moved(&self, purged: LogId) {
+    pub(super) fn advance_past_purge(&self, purged: LogId) {
         self.with_bounds(|bounds| {
             bounds.purged = bounds.purged.max(Some(purged));
             bounds.last = bounds.last.max(bounds.purged);
@@ -300,7 +300,7 @@ impl ReplicaStore {
                 bounds.journal_next = Some(purged.index + 1);
             }
         });
-        self.moved.send_modify(|moves| *moves += 1);
+        self.end_moves.send_modify(|moves| *moves += 1);
     }
 
     /// What a crash now would leave of the shard.
@@ -314,13 +314,13 @@ impl ReplicaStore {
             false => shard.flushed(),
         });
         let flushed = flushed.await?.position;
-        self.flushed_seen.store(flushed.map_or(0, |position| position.index), Ordering::Relaxed);
+        self.cached_flushed_index.store(flushed.map_or(0, |position| position.index), Ordering::Relaxed);
         Ok(flushed)
     }
 
     /// The flushed index when the engine was last asked: never waits.
-    pub(crate) fn flushed_seen(&self) -> u64 {
-        self.flushed_seen.load(Ordering::Relaxed)
+    pub(crate) fn cached_flushed_index(&self) -> u64 {
+        self.cached_flushed_index.load(Ordering::Relaxed)
     }
 
     /// See [`poison_if_fatal`].

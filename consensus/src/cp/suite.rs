@@ -16,18 +16,18 @@ use openraft::{
 use std::sync::{Arc, atomic::Ordering};
 
 /// A journal and an engine that nobody has used, and what keeps their files alive.
-pub type Fresh = (Arc<dyn Journal>, Arc<dyn Engine>, Box<dyn std::any::Any + Send + Sync>);
+pub type FreshStorage = (Arc<dyn Journal>, Arc<dyn Engine>, Box<dyn std::any::Any + Send + Sync>);
 
 struct Builder<F>(F);
 
 impl<F> StoreBuilder<Types, LogStore, StateMachine, Box<dyn std::any::Any + Send + Sync>> for Builder<F>
 where
-    F: Fn() -> Fresh + Send + Sync,
+    F: Fn() -> FreshStorage + Send + Sync,
 {
     async fn build(
         &self,
     ) -> Result<(Box<dyn std::any::Any + Send + Sync>, LogStore, StateMachine), StorageError<Types>> {
-        let (journal, engine, keep) = (self.0)();
+        let (journal, engine, guard) = (self.0)();
         let spec = ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(1) };
         let store = CpShard::open(engine.clone(), spec).and_then(|shard| {
             ReplicaStore::open((journal, engine, Blocking::inline()), shard, Arc::new(Health::default()), 1 << 20)
@@ -36,7 +36,7 @@ where
             StorageError::from_io_error(openraft::ErrorSubject::Store, openraft::ErrorVerb::Read, to_io(error))
         })?;
         store.is_starting.store(false, Ordering::Release);
-        Ok((keep, LogStore::new(store.clone()), StateMachine::new(store)))
+        Ok((guard, LogStore::new(store.clone()), StateMachine::new(store)))
     }
 }
 
@@ -44,7 +44,7 @@ where
 ///
 /// # Panics
 /// When a rule is broken.
-pub async fn openraft_storage_suite(fresh: impl Fn() -> Fresh + Send + Sync) {
+pub async fn openraft_storage_suite(fresh: impl Fn() -> FreshStorage + Send + Sync) {
     Suite::test_all(Builder(fresh)).await.expect("openraft's storage suite");
 }
 
@@ -57,7 +57,7 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn the_store_in_memory_passes_openrafts_suite() {
+    async fn in_memory_store_passes_openraft_suite() {
         openraft_storage_suite(|| {
             let journal = MemJournal::open(MemDisk::new(), JournalOptions::small()).unwrap();
             (journal, MemEngine::fresh(), Box::new(()))
@@ -67,7 +67,7 @@ mod tests {
 
     /// `server` runs the other half: files and RocksDB.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn the_store_over_a_file_journal_passes_openrafts_suite() {
+    async fn file_journal_store_passes_openraft_suite() {
         let options = JournalOptions { segment_bytes: 1 << 20, ..JournalOptions::small() };
         openraft_storage_suite(|| {
             let directory = tempfile::tempdir().unwrap();

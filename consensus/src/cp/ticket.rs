@@ -10,7 +10,7 @@
 //! **Invariant.** A command is taken or withdrawn, never both. The caller is woken once, when nothing of its frame is
 //! open any more.
 
-use super::queue::Verdict;
+use super::queue::ProposalResult;
 use parking_lot::Mutex;
 use std::{
     mem,
@@ -26,22 +26,22 @@ const PROPOSED: u8 = 1;
 const WITHDRAWN: u8 = 2;
 
 /// What the caller and the queue share.
-struct Frame {
+struct BatchState {
     states: Box<[AtomicU8]>,
-    answers: Mutex<Answers>,
-    told: Notify,
+    results: Mutex<Results>,
+    completed: Notify,
 }
 
-struct Answers {
-    slots: Vec<Option<Verdict>>,
-    open: usize,
+struct Results {
+    slots: Vec<Option<ProposalResult>>,
+    pending: usize,
 }
 
 /// How one command of a frame ended, as far as its caller can know.
 #[derive(Debug)]
-pub(crate) enum Fate {
+pub(crate) enum ProposalOutcome {
     /// It was decided or refused.
-    Told(Verdict),
+    Completed(ProposalResult),
     /// It was taken back before anybody took it: it never happens.
     Withdrawn,
     /// It was taken, and nobody has told how it ended.
@@ -49,99 +49,102 @@ pub(crate) enum Fate {
 }
 
 /// The places of a frame's commands in the queue. Dropping it withdraws those that were not taken yet.
-pub(crate) struct Ticket {
-    frame: Arc<Frame>,
+pub(crate) struct ReplyHandle {
+    batch: Arc<BatchState>,
 }
 
 /// The queue's end of one command. Dropping it says that nobody will tell.
-pub(crate) struct Seat {
-    frame: Arc<Frame>,
-    place: usize,
-    is_told: bool,
+pub(crate) struct Responder {
+    batch: Arc<BatchState>,
+    index: usize,
+    is_completed: bool,
 }
 
 /// A handle for `count` commands, and the seat of each.
-pub(crate) fn ticket(count: usize) -> (Ticket, impl Iterator<Item = Seat>) {
-    let frame = Arc::new(Frame {
+pub(crate) fn reply_channel(count: usize) -> (ReplyHandle, impl Iterator<Item = Responder>) {
+    let batch = Arc::new(BatchState {
         states: (0..count).map(|_| AtomicU8::new(QUEUED)).collect(),
-        answers: Mutex::new(Answers { slots: (0..count).map(|_| None).collect(), open: count }),
-        told: Notify::new(),
+        results: Mutex::new(Results { slots: (0..count).map(|_| None).collect(), pending: count }),
+        completed: Notify::new(),
     });
-    let seats = frame.clone();
-    (Ticket { frame }, (0..count).map(move |place| Seat { frame: seats.clone(), place, is_told: false }))
+    let shared = batch.clone();
+    (
+        ReplyHandle { batch },
+        (0..count).map(move |index| Responder { batch: shared.clone(), index, is_completed: false }),
+    )
 }
 
-impl Ticket {
+impl ReplyHandle {
     /// Waits until nothing is open any more.
     pub(crate) async fn wait(&self) {
-        while self.frame.answers.lock().open > 0 {
-            self.frame.told.notified().await;
+        while self.batch.results.lock().pending > 0 {
+            self.batch.completed.notified().await;
         }
     }
 
     /// Takes back what was not taken yet and says how every command ended, in their order.
-    pub(crate) fn close(self) -> Vec<Fate> {
+    pub(crate) fn close(self) -> Vec<ProposalOutcome> {
         self.withdraw();
         // Looked at after the withdrawal: what was decided in between is told.
-        let slots = mem::take(&mut self.frame.answers.lock().slots);
-        let fates = slots.into_iter().zip(&self.frame.states).map(|(slot, state)| match slot {
-            Some(verdict) => Fate::Told(verdict),
-            None if state.load(Ordering::Acquire) == WITHDRAWN => Fate::Withdrawn,
-            None => Fate::Unknown,
+        let slots = mem::take(&mut self.batch.results.lock().slots);
+        let outcomes = slots.into_iter().zip(&self.batch.states).map(|(slot, state)| match slot {
+            Some(result) => ProposalOutcome::Completed(result),
+            None if state.load(Ordering::Acquire) == WITHDRAWN => ProposalOutcome::Withdrawn,
+            None => ProposalOutcome::Unknown,
         });
-        fates.collect()
+        outcomes.collect()
     }
 
     fn withdraw(&self) {
-        for state in &self.frame.states {
+        for state in &self.batch.states {
             let _ = state.compare_exchange(QUEUED, WITHDRAWN, Ordering::AcqRel, Ordering::Acquire);
         }
     }
 }
 
-impl Drop for Ticket {
+impl Drop for ReplyHandle {
     fn drop(&mut self) {
         self.withdraw();
     }
 }
 
-impl Seat {
+impl Responder {
     /// Takes the command for proposing; `false` = it was withdrawn.
     pub(crate) fn take(&self) -> bool {
-        let state = &self.frame.states[self.place];
+        let state = &self.batch.states[self.index];
         state.compare_exchange(QUEUED, PROPOSED, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
     /// Whether somebody still wants it decided.
     pub(crate) fn is_queued(&self) -> bool {
-        self.frame.states[self.place].load(Ordering::Acquire) == QUEUED
+        self.batch.states[self.index].load(Ordering::Acquire) == QUEUED
     }
 
     /// Tells how the command ended.
-    pub(crate) fn tell(mut self, verdict: Verdict) {
-        self.settle(Some(verdict));
+    pub(crate) fn respond(mut self, result: ProposalResult) {
+        self.complete(Some(result));
     }
 
-    fn settle(&mut self, verdict: Option<Verdict>) {
-        self.is_told = true;
-        let mut answers = self.frame.answers.lock();
+    fn complete(&mut self, result: Option<ProposalResult>) {
+        self.is_completed = true;
+        let mut results = self.batch.results.lock();
         // Whoever stopped waiting has taken the slots away, and was told what could be known.
-        if let Some(slot) = answers.slots.get_mut(self.place) {
-            *slot = verdict;
+        if let Some(slot) = results.slots.get_mut(self.index) {
+            *slot = result;
         }
-        answers.open -= 1;
-        let is_last = answers.open == 0;
-        drop(answers);
+        results.pending -= 1;
+        let is_last = results.pending == 0;
+        drop(results);
         if is_last {
-            self.frame.told.notify_one();
+            self.batch.completed.notify_one();
         }
     }
 }
 
-impl Drop for Seat {
+impl Drop for Responder {
     fn drop(&mut self) {
-        if !self.is_told {
-            self.settle(None);
+        if !self.is_completed {
+            self.complete(None);
         }
     }
 }
@@ -151,50 +154,59 @@ mod tests {
     use super::*;
     use kvorum_api::{Effect, Refused, WriteError};
 
-    fn refused() -> Verdict {
+    fn refused() -> ProposalResult {
         Err(Refused::Draining.into())
     }
 
     #[tokio::test]
-    async fn the_caller_is_woken_when_nothing_is_open_any_more() {
-        let (ticket, seats) = ticket(3);
-        let mut seats: Vec<_> = seats.collect();
-        let last = seats.pop().unwrap();
-        for seat in seats {
-            assert!(seat.take());
-            seat.tell(refused());
+    async fn caller_is_woken_when_all_commands_complete() {
+        let (handle, responders) = reply_channel(3);
+        let mut responders: Vec<_> = responders.collect();
+        let last = responders.pop().unwrap();
+        for responder in responders {
+            assert!(responder.take());
+            responder.respond(refused());
         }
-        let early = tokio::time::timeout(std::time::Duration::from_millis(1), ticket.wait()).await;
+        let early = tokio::time::timeout(std::time::Duration::from_millis(1), handle.wait()).await;
         assert!(early.is_err(), "one is open");
         drop(last);
-        ticket.wait().await;
-        let fates = ticket.close();
-        assert!(matches!(fates[..], [Fate::Told(Err(_)), Fate::Told(Err(_)), Fate::Withdrawn]), "{fates:?}");
+        handle.wait().await;
+        let outcomes = handle.close();
+        assert!(
+            matches!(
+                outcomes[..],
+                [ProposalOutcome::Completed(Err(_)), ProposalOutcome::Completed(Err(_)), ProposalOutcome::Withdrawn]
+            ),
+            "{outcomes:?}"
+        );
     }
 
     #[test]
-    fn giving_up_tells_the_taken_from_the_withdrawn() {
-        let (ticket, seats) = ticket(3);
-        let seats: Vec<_> = seats.collect();
-        assert!(seats[1].take());
-        let fates = ticket.close();
-        assert!(matches!(fates[..], [Fate::Withdrawn, Fate::Unknown, Fate::Withdrawn]), "{fates:?}");
-        assert!(!seats[0].take(), "withdrawn stays withdrawn");
-        for seat in seats {
-            seat.tell(refused());
+    fn close_distinguishes_taken_from_withdrawn() {
+        let (handle, responders) = reply_channel(3);
+        let responders: Vec<_> = responders.collect();
+        assert!(responders[1].take());
+        let outcomes = handle.close();
+        assert!(
+            matches!(outcomes[..], [ProposalOutcome::Withdrawn, ProposalOutcome::Unknown, ProposalOutcome::Withdrawn]),
+            "{outcomes:?}"
+        );
+        assert!(!responders[0].take(), "withdrawn stays withdrawn");
+        for responder in responders {
+            responder.respond(refused());
         }
     }
 
     #[test]
-    fn what_was_decided_just_before_giving_up_is_told() {
-        let (ticket, seats) = ticket(1);
-        for seat in seats {
-            assert!(seat.take());
+    fn result_delivered_before_close_is_returned() {
+        let (handle, responders) = reply_channel(1);
+        for responder in responders {
+            assert!(responder.take());
             let lost = WriteError::LeadershipLost { shard: kvorum_api::ShardId(1), why: "x".to_owned() };
-            seat.tell(Err(lost));
+            responder.respond(Err(lost));
         }
-        let fates = ticket.close();
-        let [Fate::Told(Err(error))] = &fates[..] else { panic!("{fates:?}") };
+        let outcomes = handle.close();
+        let [ProposalOutcome::Completed(Err(error))] = &outcomes[..] else { panic!("{outcomes:?}") };
         assert_eq!(error.effect(), Effect::Unknown);
     }
 }

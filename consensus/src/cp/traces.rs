@@ -14,13 +14,13 @@ const ENTRIES_MAX: usize = 1_024;
 
 /// The trace contexts of the newest entries, by index.
 #[derive(Default)]
-pub(crate) struct Traces {
+pub(crate) struct TraceContexts {
     by_index: Mutex<BTreeMap<u64, Bytes>>,
 }
 
-impl Traces {
+impl TraceContexts {
     /// Remembers on whose behalf an entry was proposed.
-    pub(crate) fn note(&self, index: u64, trace: &Bytes) {
+    pub(crate) fn record(&self, index: u64, trace: &Bytes) {
         if trace.is_empty() {
             return;
         }
@@ -45,10 +45,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_entries_are_remembered_and_no_more() {
-        let traces = Traces::default();
+    fn keeps_only_the_newest_entries() {
+        let traces = TraceContexts::default();
         for index in 0..2 * ENTRIES_MAX as u64 {
-            traces.note(index, &Bytes::from(index.to_string()));
+            traces.record(index, &Bytes::from(index.to_string()));
         }
         assert_eq!(traces.first_of(0..=10), Bytes::new());
         assert_eq!(traces.first_of(0..=u64::MAX), Bytes::from(ENTRIES_MAX.to_string()));
@@ -56,9 +56,9 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_named_who_did_not_ask() {
-        let traces = Traces::default();
-        traces.note(1, &Bytes::new());
+    fn empty_context_is_not_recorded() {
+        let traces = TraceContexts::default();
+        traces.record(1, &Bytes::new());
         assert_eq!(traces.first_of(0..=5), Bytes::new());
     }
 }

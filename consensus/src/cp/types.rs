@@ -24,19 +24,19 @@ pub struct Member {
 ///
 /// The bytes are the whole payload of the log record, so that nothing is copied to put it there.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Encoded {
+pub struct EncodedProposal {
     pub(crate) bytes: Bytes,
     /// On whose behalf it is proposed (W3C trace context, empty = nobody's). No part of the log.
     pub(crate) trace: Bytes,
 }
 
-impl fmt::Debug for Encoded {
+impl fmt::Debug for EncodedProposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.bytes.len())
     }
 }
 
-impl fmt::Display for Encoded {
+impl fmt::Display for EncodedProposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
@@ -44,7 +44,7 @@ impl fmt::Display for Encoded {
 
 /// What applying one entry answered: one outcome per command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Answer {
+pub struct ApplyResult {
     /// In the order of the commands.
     pub outcomes: Vec<Outcome>,
 }
@@ -52,8 +52,8 @@ pub struct Answer {
 openraft::declare_raft_types!(
     /// Kvorum's choice of openraft's types.
     pub Types:
-        D = Encoded,
-        R = Answer,
+        D = EncodedProposal,
+        R = ApplyResult,
         NodeId = u64,
         Node = Member,
         Term = u64,

@@ -15,7 +15,7 @@ mod watch;
 pub use kvorum_storage::changelog::{Change, ChangeBatch, ChangeKind, Changes, Point};
 pub use watch::{ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate};
 
-use crate::{groups::shared::Shared, rows::unreadable};
+use crate::{groups::shared::NodeContext, rows::to_read_error};
 use kvorum_api::{Mode, ReadError, ShardId};
 use kvorum_storage::{
     StorageError,
@@ -43,7 +43,7 @@ pub enum FeedError {
 pub struct Subscription {
     source: Arc<dyn ChangeSource>,
     reader: RingReader,
-    context: Arc<Shared>,
+    context: Arc<NodeContext>,
     shard: ShardId,
     mode: Mode,
 }
@@ -52,7 +52,7 @@ impl Subscription {
     /// Starts at the replica's newest change.
     pub(crate) async fn open(
         source: Arc<dyn ChangeSource>,
-        context: Arc<Shared>,
+        context: Arc<NodeContext>,
         shard: ShardId,
         mode: Mode,
     ) -> Result<Self, ReadError> {
@@ -61,7 +61,7 @@ impl Subscription {
             None => {
                 let (source, budget) = (source.clone(), context.ring_budget.clone());
                 let attached = context.env.blocking.run(move || source.attach(&budget)).await;
-                attached.map_err(|error| unreadable(shard, error))?
+                attached.map_err(|error| to_read_error(shard, error))?
             }
         };
         Ok(Subscription { source, reader, context, shard, mode })
@@ -145,7 +145,7 @@ impl Subscription {
     }
 
     fn unreadable(&self, error: StorageError) -> FeedError {
-        unreadable(self.shard, error).into()
+        to_read_error(self.shard, error).into()
     }
 
     fn removed(&self) -> FeedError {
@@ -154,7 +154,7 @@ impl Subscription {
 }
 
 /// Fails if this node reaches no majority of the shard's replicas: it may then miss changes without noticing.
-pub(crate) fn check_majority(context: &Shared, config: &crate::config::ShardConfig) -> Result<(), ReadError> {
+pub(crate) fn check_majority(context: &NodeContext, config: &crate::config::ShardConfig) -> Result<(), ReadError> {
     let lost = config.holders().filter(|node| context.liveness.is_lost(*node)).count();
     match config.holders().count() {
         all if lost > 0 && 2 * lost >= all => {

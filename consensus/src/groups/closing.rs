@@ -9,13 +9,13 @@
 //! instance while a snapshot is being installed.
 
 use super::{
-    decide::{Figures, How, OnVote, Opener, Voter, Why, grant_vote_when_closed, may_close},
-    replica::Replica,
+    decide::{HibernateInputs, StayAwakeReason, VoteAction, Voter, WakeMode, Waker, may_hibernate, vote_action},
+    replica::CpReplica,
 };
 use crate::{
     cp::{
         Group,
-        close::{Offer, encode_verdict},
+        close::{HibernateRequest, encode_hibernate_response},
     },
     peers::{Incoming, MessageKind},
 };
@@ -26,189 +26,190 @@ use tokio::sync::oneshot;
 
 /// Why a message is not answered.
 #[derive(Debug)]
-pub(crate) enum Unanswered {
+pub(crate) enum HandleError {
     /// Not now: as if the replica were not there.
-    NotNow(String),
+    Unavailable(String),
     /// The replica refuses it.
     Refused(String),
 }
 
-impl Replica {
+impl CpReplica {
     /// Closes the group if nobody needs it and every living replica agrees.
     ///
     /// # Errors
     /// What is in the way.
-    pub(crate) async fn try_close(&self) -> Result<(), String> {
-        let Some(_shut) = self.gate.try_shut() else { return Err(Why::Busy.to_string()) };
+    pub(crate) async fn try_hibernate(&self) -> Result<(), String> {
+        let Some(_guard) = self.gate.try_shut() else { return Err(StayAwakeReason::Busy.to_string()) };
         let Some(group) = self.group() else { return Ok(()) };
-        if group.is_changing() || self.place().is_operated {
-            return Err(Why::Busy.to_string());
+        if group.is_changing() || self.assignment().has_operator {
+            return Err(StayAwakeReason::Busy.to_string());
         }
-        let figures = self.figures(&group).await;
-        if let Err(why) = may_close(&figures) {
-            if why == Why::NotFlushed {
-                self.shared.flushing.want();
+        let inputs = self.hibernate_inputs(&group).await;
+        if let Err(why) = may_hibernate(&inputs) {
+            if why == StayAwakeReason::NotFlushed {
+                self.context.flush_requests.request();
             }
             return Err(why.to_string());
         }
-        let (Some(term), Some(index)) = (figures.leads_in, figures.last) else {
-            return Err(Why::NotLeading.to_string());
+        let (Some(term), Some(index)) = (inputs.leader_term, inputs.last) else {
+            return Err(StayAwakeReason::NotLeading.to_string());
         };
-        let (skipped, asked): (Vec<Voter>, Vec<Voter>) = figures.voters.iter().partition(|voter| voter.is_lost);
-        let asked: Vec<ReplicaId> = asked.into_iter().map(|voter| voter.replica).collect();
+        let (skipped, live): (Vec<Voter>, Vec<Voter>) = inputs.voters.iter().partition(|voter| voter.is_lost);
+        let live: Vec<ReplicaId> = live.into_iter().map(|voter| voter.replica).collect();
         let skipped = skipped.into_iter().map(|voter| voter.replica).collect();
-        group.hush();
-        let patience = self.shared.timing.election_min;
+        group.pause_raft();
+        let rpc_timeout = self.context.timing.election_min;
         let agreed = tokio::select! {
             biased;
-            agreed = group.offer_close(Offer { term, index }, &asked, patience) => agreed,
+            agreed = group.request_hibernate(HibernateRequest { term, index }, &live, rpc_timeout) => agreed,
             // Whoever arrives is not made to wait for those who do not answer.
-            () = self.gate.until_wanted() => Err(Why::Wanted.to_string()),
+            () = self.gate.wait_for_waiter() => Err(StayAwakeReason::RequestArrived.to_string()),
         };
-        match agreed.and_then(|()| self.is_still_so(&group, &figures)) {
+        match agreed.and_then(|()| self.recheck(&group, &inputs)) {
             Ok(()) => {
-                self.close_down(&group, skipped).await;
-                self.open_if_skipped_returned();
+                self.hibernate(&group, skipped).await;
+                self.wake_if_skipped_returned();
                 Ok(())
             }
             Err(why) => {
-                self.note_refused_offer();
-                group.speak().await;
+                self.record_hibernate_rejection();
+                group.resume_raft().await;
                 Err(why)
             }
         }
     }
 
-    async fn figures(&self, group: &Group) -> Figures {
-        let look = || group.closing_figures(|node| self.shared.liveness.is_lost(node));
-        let figures = look();
-        if may_close(&figures) != Err(Why::NotFlushed) {
-            return figures;
+    async fn hibernate_inputs(&self, group: &Group) -> HibernateInputs {
+        let collect = || group.hibernate_inputs(|node| self.context.liveness.is_lost(node));
+        let inputs = collect();
+        if may_hibernate(&inputs) != Err(StayAwakeReason::NotFlushed) {
+            return inputs;
         }
-        group.look_at_flushed().await;
-        look()
+        group.refresh_flushed().await;
+        collect()
     }
 
     /// What was offered must still hold once everybody has agreed to it.
-    fn is_still_so(&self, group: &Group, offered: &Figures) -> Result<(), String> {
-        if self.gate.is_wanted() {
-            return Err(Why::Wanted.to_string());
+    fn recheck(&self, group: &Group, before: &HibernateInputs) -> Result<(), String> {
+        if self.gate.has_waiters() {
+            return Err(StayAwakeReason::RequestArrived.to_string());
         }
-        let now = group.closing_figures(|node| self.shared.liveness.is_lost(node));
-        if now.leads_in != offered.leads_in {
-            return Err(Why::NotLeading.to_string());
+        let now = group.hibernate_inputs(|node| self.context.liveness.is_lost(node));
+        if now.leader_term != before.leader_term {
+            return Err(StayAwakeReason::NotLeading.to_string());
         }
-        if now.last != offered.last || now.is_busy { Err(Why::Busy.to_string()) } else { Ok(()) }
+        if now.last != before.last || now.is_busy { Err(StayAwakeReason::Busy.to_string()) } else { Ok(()) }
     }
 
     /// Answers one message of another replica of this group, opening it if the message calls for that.
-    pub(crate) async fn handle(self: &Arc<Self>, message: Incoming) -> Result<Bytes, Unanswered> {
-        if let Some(why) = self.ended() {
-            return Err(Unanswered::Refused(why));
+    pub(crate) async fn handle(self: &Arc<Self>, message: Incoming) -> Result<Bytes, HandleError> {
+        if let Some(why) = self.stop_reason() {
+            return Err(HandleError::Refused(why));
         }
-        if message.kind == MessageKind::Close {
-            return self.answer_close(message).await;
+        if message.kind == MessageKind::Hibernate {
+            return self.handle_hibernate(message).await;
         }
-        let _inside = self.gate.enter().await;
+        let _permit = self.gate.enter().await;
         let group = match self.group() {
             Some(group) => group,
-            None => self.open_by(&message).await?,
+            None => self.wake_for_message(&message).await?,
         };
-        if message.kind == MessageKind::Open {
+        if message.kind == MessageKind::Wake {
             return Ok(Bytes::new());
         }
-        group.handle(message).await.map_err(Unanswered::Refused)
+        group.handle(message).await.map_err(HandleError::Refused)
     }
 
-    async fn open_by(&self, message: &Incoming) -> Result<Arc<Group>, Unanswered> {
-        let how = match message.kind {
-            MessageKind::Vote | MessageKind::PreVote => self.weigh_candidate(message.from_replica)?,
+    async fn wake_for_message(&self, message: &Incoming) -> Result<Arc<Group>, HandleError> {
+        let mode = match message.kind {
+            MessageKind::Vote | MessageKind::PreVote => self.wake_mode_for_vote(message.from_replica)?,
             // They need a leader, and take this replica for it.
-            MessageKind::Open | MessageKind::Mark => match self.opener() {
-                Opener::Here(how) => how,
-                Opener::Elsewhere(node) => return Err(Unanswered::Refused(format!("node {node} led it last"))),
+            MessageKind::Wake | MessageKind::ReadIndex => match self.waker() {
+                Waker::Here(mode) => mode,
+                Waker::Elsewhere(node) => return Err(HandleError::Refused(format!("node {node} led it last"))),
             },
-            MessageKind::Likeness => return Err(Unanswered::Refused("its group is closed".to_owned())),
+            MessageKind::HashCheck => return Err(HandleError::Refused("its group is closed".to_owned())),
             // The leader has spoken. A heartbeat is an append too.
             MessageKind::Append
             | MessageKind::TransferLeader
             | MessageKind::SnapshotBegin
             | MessageKind::SnapshotChunk
             | MessageKind::SnapshotFinish
-            | MessageKind::Heartbeats => How::Follow,
-            MessageKind::Hello
-            | MessageKind::MetadataFollow
+            | MessageKind::Heartbeats => WakeMode::Follow,
+            MessageKind::Handshake
+            | MessageKind::MetadataSync
             | MessageKind::MetadataCommand
-            | MessageKind::Close
-            | MessageKind::Store
-            | MessageKind::Ask
-            | MessageKind::Compare
+            | MessageKind::Hibernate
+            | MessageKind::Replicate
+            | MessageKind::Read
+            | MessageKind::GetVector
             | MessageKind::Digest
             | MessageKind::Versions
-            | MessageKind::Stretch
-            | MessageKind::Alike
-            | MessageKind::Anew
-            | MessageKind::Turn
-            | MessageKind::Promise
+            | MessageKind::ScanDigest
+            | MessageKind::DigestRead
+            | MessageKind::UncleanRestart
+            | MessageKind::EnterJoint
+            | MessageKind::GcFence
             | MessageKind::Recover => {
-                return Err(Unanswered::Refused(format!("{:?} is not for a replica", message.kind)));
+                return Err(HandleError::Refused(format!("{:?} is not for a replica", message.kind)));
             }
         };
-        self.opened(how).await.map_err(Unanswered::Refused)
+        self.wake(mode).await.map_err(HandleError::Refused)
     }
 
-    fn weigh_candidate(&self, candidate: ReplicaId) -> Result<How, Unanswered> {
-        match grant_vote_when_closed(&self.record(), self.recorded_leader(), candidate, self.shared.me()) {
-            OnVote::Open => Ok(How::Follow),
+    fn wake_mode_for_vote(&self, candidate: ReplicaId) -> Result<WakeMode, HandleError> {
+        match vote_action(&self.hibernated_state(), self.last_known_leader(), candidate, self.context.me()) {
+            VoteAction::WakeAndVote => Ok(WakeMode::Follow),
             // Whoever leads would have opened it by now: the node lives, and its replica does not.
-            OnVote::Refuse if self.sends_away_in_vain() => Ok(How::Follow),
-            OnVote::Refuse => Err(Unanswered::NotNow("the group is closed, and its leader lives".to_owned())),
-            OnVote::Wake => {
-                if let Opener::Here(how) = self.opener() {
-                    self.open_soon(how);
+            VoteAction::Reject if self.record_redirect_and_check_overdue() => Ok(WakeMode::Follow),
+            VoteAction::Reject => Err(HandleError::Unavailable("the group is closed, and its leader lives".to_owned())),
+            VoteAction::RejectAndWake => {
+                if let Waker::Here(mode) = self.waker() {
+                    self.spawn_wake(mode);
                 }
-                Err(Unanswered::NotNow("this replica led last, and opens the group".to_owned()))
+                Err(HandleError::Unavailable("this replica led last, and opens the group".to_owned()))
             }
         }
     }
 
     /// Answers the leader's offer to close, and closes behind the answer if this replica agrees.
-    async fn answer_close(self: &Arc<Self>, message: Incoming) -> Result<Bytes, Unanswered> {
-        let offer = Offer::decode(message.payload).map_err(|error| Unanswered::Refused(error.to_string()))?;
+    async fn handle_hibernate(self: &Arc<Self>, message: Incoming) -> Result<Bytes, HandleError> {
+        let request =
+            HibernateRequest::decode(message.payload).map_err(|error| HandleError::Refused(error.to_string()))?;
         let (from, me) = (message.from_replica, self.clone());
-        let (tell, told) = oneshot::channel();
+        let (result_tx, result_rx) = oneshot::channel();
         // Not the caller's to give up: what was agreed to is done.
-        self.shared.tasks.spawn(async move {
-            let Some(_shut) = me.gate.try_shut() else {
-                let _ = tell.send(Err("requests are under way".to_owned()));
+        self.context.tasks.spawn(async move {
+            let Some(_guard) = me.gate.try_shut() else {
+                let _ = result_tx.send(Err("requests are under way".to_owned()));
                 return;
             };
             let Some(group) = me.group() else {
-                let _ = tell.send(me.is_closed_at(from, offer));
+                let _ = result_tx.send(me.check_hibernated_at(from, request));
                 return;
             };
-            group.look_at_flushed().await;
-            let verdict = group.weigh_offer(from, offer);
-            if group.lacks_flush(offer.index) {
-                me.shared.flushing.want();
+            group.refresh_flushed().await;
+            let result = group.check_hibernate_request(from, request);
+            if group.lacks_flush(request.index) {
+                me.context.flush_requests.request();
             }
-            let is_agreed = verdict.is_ok();
-            let _ = tell.send(verdict);
+            let is_agreed = result.is_ok();
+            let _ = result_tx.send(result);
             if is_agreed {
-                me.close_down(&group, Vec::new()).await;
+                me.hibernate(&group, Vec::new()).await;
             }
         });
-        let verdict = told.await.map_err(|_| Unanswered::NotNow("the node is stopping".to_owned()))?;
-        Ok(encode_verdict(&verdict))
+        let result = result_rx.await.map_err(|_| HandleError::Unavailable("the node is stopping".to_owned()))?;
+        Ok(encode_hibernate_response(&result))
     }
 
     /// An answer may have been lost: the leader asks again, and this replica has closed already.
-    fn is_closed_at(&self, from: ReplicaId, offer: Offer) -> Result<(), String> {
-        let record = self.record();
-        let is_same = record.was_closed_in_order
-            && record.leader == Some(from)
-            && record.term == offer.term
-            && record.position.map(|position| position.index) == Some(offer.index);
-        if is_same { Ok(()) } else { Err(format!("it is closed, at {:?} in term {}", record.position, record.term)) }
+    fn check_hibernated_at(&self, from: ReplicaId, request: HibernateRequest) -> Result<(), String> {
+        let state = self.hibernated_state();
+        let is_same = state.is_clean
+            && state.leader == Some(from)
+            && state.term == request.term
+            && state.position.map(|position| position.index) == Some(request.index);
+        if is_same { Ok(()) } else { Err(format!("it is closed, at {:?} in term {}", state.position, state.term)) }
     }
 }

@@ -1,10 +1,10 @@
 //! What a replica writes down of its group as it closes it.
 
 use crate::{
-    Clock, Env, Lane, Node, NodeConfig, Processor, Transport, TransportError,
-    config::{Budget, Merging, ShardConfig, Timing},
+    Clock, Env, IdleProbe, Lane, Node, NodeConfig, Transport, TransportError,
+    config::{ApConfig, ShardConfig, SizeLimits, Timing},
     cp::{codec::raft::encode_vote, types::Vote},
-    metadata::{Founding, ReplicaRow},
+    metadata::{BootstrapConfig, ReplicaRow},
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -22,9 +22,9 @@ use tokio::time::sleep;
 const SHARD: ShardId = ShardId(1);
 
 /// Nobody else is there.
-struct Alone;
+struct NoPeers;
 
-impl Transport for Alone {
+impl Transport for NoPeers {
     fn call(&self, to: NodeId, _: Lane, _: Bytes, _: Duration) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         Box::pin(async move { Err(TransportError::Unreachable { node: to, why: "nobody is there".to_owned() }) })
     }
@@ -46,22 +46,22 @@ fn config() -> NodeConfig {
         shard: SHARD,
         keyspace: KeyspaceId(1),
         incarnation: 0,
-        founders: vec![(ReplicaId(7), NodeId(1))],
+        initial_members: vec![(ReplicaId(7), NodeId(1))],
         replicas: ReplicaRow::members(&[(ReplicaId(7), NodeId(1))]),
         settings,
-        merging: Merging::default(),
+        ap: ApConfig::default(),
     };
     NodeConfig {
         cluster: ClusterId(*b"a node by itself"),
         node: NodeId(1),
         start: StartCount(1),
         boot_nonce: 1,
-        founding: Founding::default(),
+        bootstrap: BootstrapConfig::default(),
         map: None,
         nodes: BTreeMap::from([(NodeId(1), "node-1:1".to_owned())]),
         shards: vec![shard],
         timing: Timing::default(),
-        budget: Budget::default(),
+        limits: SizeLimits::default(),
     }
 }
 
@@ -71,10 +71,10 @@ async fn started() -> (Arc<Node>, Arc<MemJournal>) {
     let env = Env {
         engine: MemEngine::fresh(),
         journal: journal.clone(),
-        transport: Arc::new(Alone),
+        transport: Arc::new(NoPeers),
         clock: Clock::new(|| 1_700_000_000_000),
         blocking: Blocking::inline(),
-        processor: Processor::idle(),
+        idle_probe: IdleProbe::idle(),
         seed: 1,
     };
     (Node::start(env, config()).await.unwrap(), journal)
@@ -84,8 +84,8 @@ async fn started() -> (Arc<Node>, Arc<MemJournal>) {
 /// figures it agreed by show that. Its record says so: one that named the former leader could send callers to somebody
 /// who has heard of this replica and sends them back.
 #[tokio::test(start_paused = true)]
-async fn a_closed_replica_names_whom_its_journal_names() {
-    for (leader, is_heard) in [(7, true), (8, true), (8, false)] {
+async fn hibernated_state_takes_leader_from_journal_vote() {
+    for (leader, is_committed) in [(7, true), (8, true), (8, false)] {
         let (node, journal) = started().await;
         let replica = node.replica(SHARD).unwrap();
         let group = replica.group().unwrap();
@@ -93,22 +93,22 @@ async fn a_closed_replica_names_whom_its_journal_names() {
             sleep(Duration::from_millis(10)).await;
         }
         let (term, _) = group.known_leader();
-        let vote = match is_heard {
+        let vote = match is_committed {
             true => Vote::new_committed(term + 1, leader),
             false => Vote::new(term + 1, leader),
         };
         journal.append_meta(GroupId::from(SHARD), MetaRecord::Vote(encode_vote(&vote)), Completion::None).unwrap();
-        replica.close_down(&group, Vec::new()).await;
-        let record = replica.record();
-        assert_eq!((record.term, record.leader), (term + 1, is_heard.then_some(ReplicaId(leader))));
-        assert!(!record.was_closed_in_order, "nobody has agreed to that: {record:?}");
+        replica.hibernate(&group, Vec::new()).await;
+        let state = replica.hibernated_state();
+        assert_eq!((state.term, state.leader), (term + 1, is_committed.then_some(ReplicaId(leader))));
+        assert!(!state.is_clean, "nobody has agreed to that: {state:?}");
         node.stop().await;
     }
 }
 
 /// Rule G1: with nothing in between, the leader goes on in its term.
 #[tokio::test(start_paused = true)]
-async fn what_was_agreed_is_closed_in_order() {
+async fn agreed_hibernation_is_clean() {
     let (node, _) = started().await;
     let replica = node.replica(SHARD).unwrap();
     let group = replica.group().unwrap();
@@ -116,9 +116,9 @@ async fn what_was_agreed_is_closed_in_order() {
         sleep(Duration::from_millis(10)).await;
     }
     let agreed = group.known_leader();
-    replica.close_down(&group, Vec::new()).await;
-    let record = replica.record();
-    assert_eq!((record.term, record.leader), agreed);
-    assert!(record.was_closed_in_order);
+    replica.hibernate(&group, Vec::new()).await;
+    let state = replica.hibernated_state();
+    assert_eq!((state.term, state.leader), agreed);
+    assert!(state.is_clean);
     node.stop().await;
 }

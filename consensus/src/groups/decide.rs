@@ -3,14 +3,14 @@
 //! **Invariant.** Nothing here reads a clock or waits. None of it is needed for safety, which is Raft's alone: a wrong
 //! guess costs an election, never a write.
 
-use super::liveness::Life;
+use super::liveness::NodeLiveness;
 use crate::hello::majority;
 use kvorum_api::{LogPosition, NodeId, ReplicaId};
 use std::fmt;
 
 /// What a replica knows of its group while it is closed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Record {
+pub struct HibernatedState {
     /// The newest term it has seen.
     pub term: u64,
     /// Who led in it; `None` = nobody, or it was never heard.
@@ -20,31 +20,31 @@ pub struct Record {
     /// When the next entry is due, by logged time (rule T3).
     pub next_expiry_ms: Option<u64>,
     /// Whether this process closed it in agreement: only then does its leader go on in its term (rule G1).
-    pub was_closed_in_order: bool,
+    pub is_clean: bool,
     /// Voters that were lost when it was closed: they may lag.
     pub skipped: Vec<ReplicaId>,
 }
 
 /// How a replica is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum How {
+pub enum WakeMode {
     /// It goes on leading in its term.
-    Lead,
+    ResumeLeading,
     /// It stands for election at once.
-    Stand,
+    Campaign,
     /// It waits for its leader to speak (rule G3).
     Follow,
     /// As any replica that starts: nobody has led yet.
-    Begin,
+    Start,
     /// It writes the group's first entry if its log is empty, and stands for election (rule G8).
     Initialize,
 }
 
 /// Who should open a group that somebody needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Opener {
+pub enum Waker {
     /// This replica, like this.
-    Here(How),
+    Here(WakeMode),
     /// The node of the leader that the record names.
     Elsewhere(NodeId),
 }
@@ -52,41 +52,41 @@ pub enum Opener {
 /// Who opens a closed group that needs its leader: the leader the record names, if its node lives, else whoever is
 /// asked.
 #[must_use]
-pub fn who_opens(record: &Record, leader: Option<(NodeId, Life)>, me: NodeId) -> Opener {
+pub fn choose_waker(state: &HibernatedState, leader: Option<(NodeId, NodeLiveness)>, me: NodeId) -> Waker {
     match leader {
-        Some((node, _)) if node == me && record.was_closed_in_order => Opener::Here(How::Lead),
-        Some((node, _)) if node == me => Opener::Here(How::Stand),
-        Some((node, Life::Alive { .. } | Life::Unknown)) => Opener::Elsewhere(node),
-        Some((_, Life::Lost)) | None => Opener::Here(How::Stand),
+        Some((node, _)) if node == me && state.is_clean => Waker::Here(WakeMode::ResumeLeading),
+        Some((node, _)) if node == me => Waker::Here(WakeMode::Campaign),
+        Some((node, NodeLiveness::Alive { .. } | NodeLiveness::Unknown)) => Waker::Elsewhere(node),
+        Some((_, NodeLiveness::Lost)) | None => Waker::Here(WakeMode::Campaign),
     }
 }
 
 /// What a request for a vote does to a closed replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OnVote {
+pub enum VoteAction {
     /// It opens, and Raft decides.
-    Open,
+    WakeAndVote,
     /// It is refused: the leader lives.
-    Refuse,
+    Reject,
     /// It is refused, and this replica, the leader, opens: somebody has missed it.
-    Wake,
+    RejectAndWake,
 }
 
 /// Whether a closed replica opens for a candidate. One that has a leader that lives does not: its lease ended with the
 /// closing, so Raft itself would grant the vote, and every waking group would change its leader.
 #[must_use]
-pub fn grant_vote_when_closed(
-    record: &Record,
-    leader: Option<(NodeId, Life)>,
+pub fn vote_action(
+    state: &HibernatedState,
+    leader: Option<(NodeId, NodeLiveness)>,
     candidate: ReplicaId,
     me: NodeId,
-) -> OnVote {
+) -> VoteAction {
     match leader {
-        None => OnVote::Open,
-        Some(_) if record.leader == Some(candidate) => OnVote::Open,
-        Some((node, _)) if node == me => OnVote::Wake,
-        Some((_, Life::Lost)) => OnVote::Open,
-        Some((_, Life::Alive { .. } | Life::Unknown)) => OnVote::Refuse,
+        None => VoteAction::WakeAndVote,
+        Some(_) if state.leader == Some(candidate) => VoteAction::WakeAndVote,
+        Some((node, _)) if node == me => VoteAction::RejectAndWake,
+        Some((_, NodeLiveness::Lost)) => VoteAction::WakeAndVote,
+        Some((_, NodeLiveness::Alive { .. } | NodeLiveness::Unknown)) => VoteAction::Reject,
     }
 }
 
@@ -103,11 +103,11 @@ pub struct Voter {
 
 /// What a leader looks at before it closes its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Figures {
+pub struct HibernateInputs {
     /// The term it leads in and has committed an entry in; `None` = it does not.
-    pub leads_in: Option<u64>,
+    pub leader_term: Option<u64>,
     /// Whether the founding settings are applied.
-    pub is_founded: bool,
+    pub is_initialized: bool,
     /// Whether anything waits, is proposed, or is being installed.
     pub is_busy: bool,
     /// The last index of its log.
@@ -122,15 +122,15 @@ pub struct Figures {
 
 /// Why a group is not closed now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
+pub enum StayAwakeReason {
     /// This replica does not lead it.
     NotLeading,
     /// Its founding settings are not in force.
-    NotFounded,
+    NotInitialized,
     /// Something is under way.
     Busy,
     /// A request arrived.
-    Wanted,
+    RequestArrived,
     /// Entries are not applied yet.
     NotApplied,
     /// Entries are applied and not flushed.
@@ -141,17 +141,17 @@ pub enum Why {
     NoMajority,
 }
 
-impl fmt::Display for Why {
+impl fmt::Display for StayAwakeReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Why::NotLeading => write!(f, "it is not led here"),
-            Why::NotFounded => write!(f, "it is not founded"),
-            Why::Busy => write!(f, "something is under way"),
-            Why::Wanted => write!(f, "a request arrived"),
-            Why::NotApplied => write!(f, "not everything is applied"),
-            Why::NotFlushed => write!(f, "not everything is flushed"),
-            Why::Lags(replica) => write!(f, "replica {replica} lags"),
-            Why::NoMajority => write!(f, "no majority lives"),
+            StayAwakeReason::NotLeading => write!(f, "it is not led here"),
+            StayAwakeReason::NotInitialized => write!(f, "it is not founded"),
+            StayAwakeReason::Busy => write!(f, "something is under way"),
+            StayAwakeReason::RequestArrived => write!(f, "a request arrived"),
+            StayAwakeReason::NotApplied => write!(f, "not everything is applied"),
+            StayAwakeReason::NotFlushed => write!(f, "not everything is flushed"),
+            StayAwakeReason::Lags(replica) => write!(f, "replica {replica} lags"),
+            StayAwakeReason::NoMajority => write!(f, "no majority lives"),
         }
     }
 }
@@ -160,28 +160,28 @@ impl fmt::Display for Why {
 ///
 /// # Errors
 /// What is in the way.
-pub fn may_close(figures: &Figures) -> Result<(), Why> {
-    if figures.leads_in.is_none() {
-        return Err(Why::NotLeading);
+pub fn may_hibernate(inputs: &HibernateInputs) -> Result<(), StayAwakeReason> {
+    if inputs.leader_term.is_none() {
+        return Err(StayAwakeReason::NotLeading);
     }
-    if !figures.is_founded {
-        return Err(Why::NotFounded);
+    if !inputs.is_initialized {
+        return Err(StayAwakeReason::NotInitialized);
     }
-    if figures.is_busy {
-        return Err(Why::Busy);
+    if inputs.is_busy {
+        return Err(StayAwakeReason::Busy);
     }
-    if figures.last.is_none() || figures.applied != figures.last {
-        return Err(Why::NotApplied);
+    if inputs.last.is_none() || inputs.applied != inputs.last {
+        return Err(StayAwakeReason::NotApplied);
     }
-    if let Some(voter) = figures.voters.iter().find(|voter| !voter.is_lost && voter.matched != figures.last) {
-        return Err(Why::Lags(voter.replica));
+    if let Some(voter) = inputs.voters.iter().find(|voter| !voter.is_lost && voter.matched != inputs.last) {
+        return Err(StayAwakeReason::Lags(voter.replica));
     }
-    let alive = figures.voters.iter().filter(|voter| !voter.is_lost).count();
-    if alive < figures.voters.len() / 2 + 1 {
-        return Err(Why::NoMajority);
+    let alive = inputs.voters.iter().filter(|voter| !voter.is_lost).count();
+    if alive < inputs.voters.len() / 2 + 1 {
+        return Err(StayAwakeReason::NoMajority);
     }
-    if figures.last.is_some_and(|last| figures.flushed < last) {
-        return Err(Why::NotFlushed);
+    if inputs.last.is_some_and(|last| inputs.flushed < last) {
+        return Err(StayAwakeReason::NotFlushed);
     }
     Ok(())
 }
@@ -189,22 +189,30 @@ pub fn may_close(figures: &Figures) -> Result<(), Why> {
 /// Whether this node opens a closed group in which something is due: the node of the leader that the record names; if
 /// it is lost, the first founder that lives (rule T3).
 #[must_use]
-pub fn opens_for_expiry(leader: Option<(NodeId, Life)>, founders: &[(NodeId, Life)], me: NodeId) -> bool {
+pub fn wakes_for_expiry(
+    leader: Option<(NodeId, NodeLiveness)>,
+    members: &[(NodeId, NodeLiveness)],
+    me: NodeId,
+) -> bool {
     match leader {
         Some((node, _)) if node == me => true,
-        Some((_, Life::Alive { .. } | Life::Unknown)) => false,
-        Some((_, Life::Lost)) | None => {
-            let first = founders.iter().find(|(node, life)| *node == me || matches!(life, Life::Alive { .. }));
+        Some((_, NodeLiveness::Alive { .. } | NodeLiveness::Unknown)) => false,
+        Some((_, NodeLiveness::Lost)) | None => {
+            let first =
+                members.iter().find(|(node, liveness)| *node == me || matches!(liveness, NodeLiveness::Alive { .. }));
             first.is_some_and(|(node, _)| *node == me)
         }
     }
 }
 
 /// Why nobody can lead a group now, if too few of its nodes live. A node of which nothing is known yet may live.
-pub fn why_held_up(founders: &[(NodeId, Life)]) -> Option<String> {
-    let lost: Vec<String> =
-        founders.iter().filter(|(_, life)| *life == Life::Lost).map(|(node, _)| node.to_string()).collect();
-    let has_majority = founders.len() - lost.len() >= majority(founders.len());
+pub fn blocked_reason(members: &[(NodeId, NodeLiveness)]) -> Option<String> {
+    let lost: Vec<String> = members
+        .iter()
+        .filter(|(_, liveness)| *liveness == NodeLiveness::Lost)
+        .map(|(node, _)| node.to_string())
+        .collect();
+    let has_majority = members.len() - lost.len() >= majority(members.len());
     (!has_majority).then(|| format!("no majority of its nodes lives: lost {}", lost.join(", ")))
 }
 
@@ -216,50 +224,50 @@ mod tests {
     const ME: NodeId = NodeId(1);
     const OTHER: NodeId = NodeId(2);
 
-    fn alive() -> Life {
-        Life::Alive { since: Instant::now() }
+    fn alive() -> NodeLiveness {
+        NodeLiveness::Alive { since: Instant::now() }
     }
 
-    fn record(leader: u64, was_closed_in_order: bool) -> Record {
-        Record { term: 3, leader: Some(ReplicaId(leader)), was_closed_in_order, ..Record::default() }
+    fn state(leader: u64, is_clean: bool) -> HibernatedState {
+        HibernatedState { term: 3, leader: Some(ReplicaId(leader)), is_clean, ..HibernatedState::default() }
     }
 
     /// Rule G1: only what this process closed in order is resumed; everything else is elected.
     #[tokio::test]
-    async fn only_a_group_closed_in_order_is_led_on_without_an_election() {
-        let open = |in_order| who_opens(&record(1, in_order), Some((ME, alive())), ME);
-        assert_eq!(open(true), Opener::Here(How::Lead));
-        assert_eq!(open(false), Opener::Here(How::Stand));
+    async fn leader_resumes_without_election_only_after_clean_hibernation() {
+        let open = |clean| choose_waker(&state(1, clean), Some((ME, alive())), ME);
+        assert_eq!(open(true), Waker::Here(WakeMode::ResumeLeading));
+        assert_eq!(open(false), Waker::Here(WakeMode::Campaign));
     }
 
     /// Rule G3.
     #[tokio::test]
-    async fn a_group_whose_leader_lives_is_opened_there() {
-        let of = |life| who_opens(&record(2, true), Some((OTHER, life)), ME);
-        assert_eq!(of(alive()), Opener::Elsewhere(OTHER));
-        assert_eq!(of(Life::Unknown), Opener::Elsewhere(OTHER));
-        assert_eq!(of(Life::Lost), Opener::Here(How::Stand));
-        assert_eq!(who_opens(&Record::default(), None, ME), Opener::Here(How::Stand));
+    async fn live_leader_wakes_its_own_group() {
+        let of = |liveness| choose_waker(&state(2, true), Some((OTHER, liveness)), ME);
+        assert_eq!(of(alive()), Waker::Elsewhere(OTHER));
+        assert_eq!(of(NodeLiveness::Unknown), Waker::Elsewhere(OTHER));
+        assert_eq!(of(NodeLiveness::Lost), Waker::Here(WakeMode::Campaign));
+        assert_eq!(choose_waker(&HibernatedState::default(), None, ME), Waker::Here(WakeMode::Campaign));
     }
 
     /// Rule G3.
     #[tokio::test]
-    async fn a_closed_replica_votes_only_when_its_leader_is_lost_or_asks_itself() {
-        let on = |leader, life| grant_vote_when_closed(&record(2, true), Some((leader, life)), ReplicaId(3), ME);
-        assert_eq!(on(OTHER, alive()), OnVote::Refuse);
-        assert_eq!(on(OTHER, Life::Unknown), OnVote::Refuse);
-        assert_eq!(on(OTHER, Life::Lost), OnVote::Open);
-        assert_eq!(on(ME, alive()), OnVote::Wake);
-        let itself = grant_vote_when_closed(&record(3, true), Some((OTHER, alive())), ReplicaId(3), ME);
-        assert_eq!(itself, OnVote::Open);
-        assert_eq!(grant_vote_when_closed(&Record::default(), None, ReplicaId(3), ME), OnVote::Open);
+    async fn hibernated_replica_votes_only_if_leader_is_lost_or_the_candidate() {
+        let on = |leader, liveness| vote_action(&state(2, true), Some((leader, liveness)), ReplicaId(3), ME);
+        assert_eq!(on(OTHER, alive()), VoteAction::Reject);
+        assert_eq!(on(OTHER, NodeLiveness::Unknown), VoteAction::Reject);
+        assert_eq!(on(OTHER, NodeLiveness::Lost), VoteAction::WakeAndVote);
+        assert_eq!(on(ME, alive()), VoteAction::RejectAndWake);
+        let itself = vote_action(&state(3, true), Some((OTHER, alive())), ReplicaId(3), ME);
+        assert_eq!(itself, VoteAction::WakeAndVote);
+        assert_eq!(vote_action(&HibernatedState::default(), None, ReplicaId(3), ME), VoteAction::WakeAndVote);
     }
 
-    fn figures() -> Figures {
+    fn inputs() -> HibernateInputs {
         let voter = |replica| Voter { replica: ReplicaId(replica), matched: Some(9), is_lost: false };
-        Figures {
-            leads_in: Some(2),
-            is_founded: true,
+        HibernateInputs {
+            leader_term: Some(2),
+            is_initialized: true,
             is_busy: false,
             last: Some(9),
             applied: Some(9),
@@ -270,56 +278,56 @@ mod tests {
 
     /// Rule G2.
     #[test]
-    fn a_group_closes_only_when_nothing_is_left_to_do() {
-        assert_eq!(may_close(&figures()), Ok(()));
-        let refused = |edit: fn(&mut Figures)| {
-            let mut figures = figures();
-            edit(&mut figures);
-            may_close(&figures).unwrap_err()
+    fn group_hibernates_only_when_no_work_is_left() {
+        assert_eq!(may_hibernate(&inputs()), Ok(()));
+        let refused = |edit: fn(&mut HibernateInputs)| {
+            let mut inputs = inputs();
+            edit(&mut inputs);
+            may_hibernate(&inputs).unwrap_err()
         };
-        assert_eq!(refused(|figures| figures.leads_in = None), Why::NotLeading);
-        assert_eq!(refused(|figures| figures.is_founded = false), Why::NotFounded);
-        assert_eq!(refused(|figures| figures.is_busy = true), Why::Busy);
-        assert_eq!(refused(|figures| figures.applied = Some(8)), Why::NotApplied);
-        assert_eq!(refused(|figures| figures.last = None), Why::NotApplied);
-        assert_eq!(refused(|figures| figures.flushed = 8), Why::NotFlushed);
-        assert_eq!(refused(|figures| figures.voters[1].matched = Some(8)), Why::Lags(ReplicaId(2)));
-        assert_eq!(refused(|figures| figures.voters[2].matched = None), Why::Lags(ReplicaId(3)));
-        let lost = |figures: &mut Figures, count: usize| {
-            figures
+        assert_eq!(refused(|inputs| inputs.leader_term = None), StayAwakeReason::NotLeading);
+        assert_eq!(refused(|inputs| inputs.is_initialized = false), StayAwakeReason::NotInitialized);
+        assert_eq!(refused(|inputs| inputs.is_busy = true), StayAwakeReason::Busy);
+        assert_eq!(refused(|inputs| inputs.applied = Some(8)), StayAwakeReason::NotApplied);
+        assert_eq!(refused(|inputs| inputs.last = None), StayAwakeReason::NotApplied);
+        assert_eq!(refused(|inputs| inputs.flushed = 8), StayAwakeReason::NotFlushed);
+        assert_eq!(refused(|inputs| inputs.voters[1].matched = Some(8)), StayAwakeReason::Lags(ReplicaId(2)));
+        assert_eq!(refused(|inputs| inputs.voters[2].matched = None), StayAwakeReason::Lags(ReplicaId(3)));
+        let lost = |inputs: &mut HibernateInputs, count: usize| {
+            inputs
                 .voters
                 .iter_mut()
                 .skip(1)
                 .take(count)
                 .for_each(|voter| (voter.is_lost, voter.matched) = (true, None));
         };
-        let mut one_lost = figures();
+        let mut one_lost = inputs();
         lost(&mut one_lost, 1);
-        assert_eq!(may_close(&one_lost), Ok(()), "the lost are skipped");
-        let mut two_lost = figures();
+        assert_eq!(may_hibernate(&one_lost), Ok(()), "the lost are skipped");
+        let mut two_lost = inputs();
         lost(&mut two_lost, 2);
-        assert_eq!(may_close(&two_lost), Err(Why::NoMajority));
+        assert_eq!(may_hibernate(&two_lost), Err(StayAwakeReason::NoMajority));
     }
 
     /// Whoever waits for a node to be ready must not wait for others that are dead.
     #[tokio::test]
-    async fn a_group_is_held_up_by_those_who_are_lost_and_by_nobody_else() {
-        let nodes = |lives: [Life; 3]| [ME, OTHER, NodeId(3)].into_iter().zip(lives).collect::<Vec<_>>();
-        let (lost, unknown) = (Life::Lost, Life::Unknown);
-        assert_eq!(why_held_up(&nodes([alive(), alive(), lost])), None);
-        assert_eq!(why_held_up(&nodes([alive(), unknown, lost])), None, "it may live");
-        let held_up = why_held_up(&nodes([alive(), lost, lost]));
-        assert_eq!(held_up.as_deref(), Some("no majority of its nodes lives: lost 2, 3"));
+    async fn group_is_blocked_only_by_lost_nodes() {
+        let nodes = |states: [NodeLiveness; 3]| [ME, OTHER, NodeId(3)].into_iter().zip(states).collect::<Vec<_>>();
+        let (lost, unknown) = (NodeLiveness::Lost, NodeLiveness::Unknown);
+        assert_eq!(blocked_reason(&nodes([alive(), alive(), lost])), None);
+        assert_eq!(blocked_reason(&nodes([alive(), unknown, lost])), None, "it may live");
+        let reason = blocked_reason(&nodes([alive(), lost, lost]));
+        assert_eq!(reason.as_deref(), Some("no majority of its nodes lives: lost 2, 3"));
     }
 
     /// Rule T3.
     #[tokio::test]
-    async fn what_is_due_is_seen_to_by_the_leader_or_the_first_founder_that_lives() {
-        let founders = [(OTHER, Life::Lost), (ME, alive()), (NodeId(3), alive())];
-        assert!(opens_for_expiry(Some((ME, alive())), &founders, ME));
-        assert!(!opens_for_expiry(Some((NodeId(3), alive())), &founders, ME));
-        assert!(opens_for_expiry(Some((OTHER, Life::Lost)), &founders, ME));
-        assert!(!opens_for_expiry(Some((OTHER, Life::Lost)), &founders, NodeId(3)));
-        assert!(opens_for_expiry(None, &founders, ME));
+    async fn leader_or_first_live_member_wakes_for_expiry() {
+        let members = [(OTHER, NodeLiveness::Lost), (ME, alive()), (NodeId(3), alive())];
+        assert!(wakes_for_expiry(Some((ME, alive())), &members, ME));
+        assert!(!wakes_for_expiry(Some((NodeId(3), alive())), &members, ME));
+        assert!(wakes_for_expiry(Some((OTHER, NodeLiveness::Lost)), &members, ME));
+        assert!(!wakes_for_expiry(Some((OTHER, NodeLiveness::Lost)), &members, NodeId(3)));
+        assert!(wakes_for_expiry(None, &members, ME));
     }
 }

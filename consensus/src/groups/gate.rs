@@ -15,98 +15,98 @@ const SHUT: usize = 1 << (usize::BITS - 1);
 
 /// The gate of one replica.
 #[derive(Debug, Default)]
-pub(crate) struct Gate {
-    inside: AtomicUsize,
+pub(crate) struct RequestGate {
+    in_flight: AtomicUsize,
     waiting: AtomicUsize,
-    verdict: Notify,
+    reopened: Notify,
     /// Somebody has begun to wait for the verdict.
-    wanted: Notify,
+    waiter_arrived: Notify,
 }
 
 /// One who is inside; leaves when it is dropped.
 #[derive(Debug)]
-pub(crate) struct Inside<'a>(&'a Gate);
+pub(crate) struct GatePermit<'a>(&'a RequestGate);
 
 /// Whoever has shut the gate; it opens when this is dropped.
 #[derive(Debug)]
-pub(crate) struct Shut<'a>(&'a Gate);
+pub(crate) struct ShutGuard<'a>(&'a RequestGate);
 
-impl Gate {
+impl RequestGate {
     /// Goes in, after the verdict if the gate is shut.
-    pub(crate) async fn enter(&self) -> Inside<'_> {
+    pub(crate) async fn enter(&self) -> GatePermit<'_> {
         loop {
             // Registered before it looks: a verdict in between is not missed.
-            let verdict = self.verdict.notified();
-            tokio::pin!(verdict);
-            verdict.as_mut().enable();
-            if let Some(inside) = self.try_enter() {
-                return inside;
+            let reopened = self.reopened.notified();
+            tokio::pin!(reopened);
+            reopened.as_mut().enable();
+            if let Some(permit) = self.try_enter() {
+                return permit;
             }
-            let _waiting = Waiting::new(&self.waiting);
-            self.wanted.notify_waiters();
-            verdict.await;
+            let _waiting = WaiterGuard::new(&self.waiting);
+            self.waiter_arrived.notify_waiters();
+            reopened.await;
         }
     }
 
     /// Goes in, unless the gate is shut.
-    pub(crate) fn try_enter(&self) -> Option<Inside<'_>> {
-        let entered = self
-            .inside
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |inside| (inside & SHUT == 0).then(|| inside + 1));
-        entered.is_ok().then(|| Inside(self))
+    pub(crate) fn try_enter(&self) -> Option<GatePermit<'_>> {
+        let entered = self.in_flight.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |in_flight| {
+            (in_flight & SHUT == 0).then(|| in_flight + 1)
+        });
+        entered.is_ok().then(|| GatePermit(self))
     }
 
     /// Shuts the gate if nobody is inside.
-    pub(crate) fn try_shut(&self) -> Option<Shut<'_>> {
-        let shut = self.inside.compare_exchange(0, SHUT, Ordering::SeqCst, Ordering::SeqCst);
-        shut.is_ok().then(|| Shut(self))
+    pub(crate) fn try_shut(&self) -> Option<ShutGuard<'_>> {
+        let shut = self.in_flight.compare_exchange(0, SHUT, Ordering::SeqCst, Ordering::SeqCst);
+        shut.is_ok().then(|| ShutGuard(self))
     }
 
     /// Waits until somebody waits for the verdict.
-    pub(crate) async fn until_wanted(&self) {
+    pub(crate) async fn wait_for_waiter(&self) {
         loop {
-            let wanted = self.wanted.notified();
-            tokio::pin!(wanted);
-            wanted.as_mut().enable();
-            if self.is_wanted() {
+            let waiter_arrived = self.waiter_arrived.notified();
+            tokio::pin!(waiter_arrived);
+            waiter_arrived.as_mut().enable();
+            if self.has_waiters() {
                 return;
             }
-            wanted.await;
+            waiter_arrived.await;
         }
     }
 
     /// Whether somebody waits for the verdict.
-    pub(crate) fn is_wanted(&self) -> bool {
+    pub(crate) fn has_waiters(&self) -> bool {
         self.waiting.load(Ordering::SeqCst) > 0
     }
 }
 
 /// Counts one who waits, also if it gives up.
-struct Waiting<'a>(&'a AtomicUsize);
+struct WaiterGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Waiting<'a> {
+impl<'a> WaiterGuard<'a> {
     fn new(count: &'a AtomicUsize) -> Self {
         count.fetch_add(1, Ordering::SeqCst);
-        Waiting(count)
+        WaiterGuard(count)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-impl Drop for Inside<'_> {
+impl Drop for GatePermit<'_> {
     fn drop(&mut self) {
-        self.0.inside.fetch_sub(1, Ordering::SeqCst);
+        self.0.in_flight.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-impl Drop for Shut<'_> {
+impl Drop for ShutGuard<'_> {
     fn drop(&mut self) {
-        self.0.inside.store(0, Ordering::SeqCst);
-        self.0.verdict.notify_waiters();
+        self.0.in_flight.store(0, Ordering::SeqCst);
+        self.0.reopened.notify_waiters();
     }
 }
 
@@ -118,23 +118,24 @@ mod tests {
 
     /// Rule G2.
     #[tokio::test(start_paused = true)]
-    async fn who_arrives_while_it_is_shut_waits_for_the_verdict() {
-        let gate = Gate::default();
-        let inside = gate.enter().await;
+    async fn request_waits_while_the_gate_is_shut() {
+        let gate = RequestGate::default();
+        let permit = gate.enter().await;
         assert!(gate.try_shut().is_none(), "somebody is inside");
-        drop(inside);
+        drop(permit);
         let shut = gate.try_shut().unwrap();
         assert!(gate.try_enter().is_none());
         assert!(gate.try_shut().is_none(), "one verdict at a time");
         {
-            assert!(timeout(Duration::from_secs(1), gate.until_wanted()).await.is_err());
+            assert!(timeout(Duration::from_secs(1), gate.wait_for_waiter()).await.is_err());
             let mut waits = Box::pin(gate.enter());
-            let wanted = async { tokio::join!(timeout(Duration::from_secs(1), &mut waits), gate.until_wanted()) };
-            assert!(wanted.await.0.is_err());
-            assert!(gate.is_wanted());
-            gate.until_wanted().await;
+            let waiter_arrived =
+                async { tokio::join!(timeout(Duration::from_secs(1), &mut waits), gate.wait_for_waiter()) };
+            assert!(waiter_arrived.await.0.is_err());
+            assert!(gate.has_waiters());
+            gate.wait_for_waiter().await;
         }
-        assert!(!gate.is_wanted(), "it gave up");
+        assert!(!gate.has_waiters(), "it gave up");
         let (entered, ()) = tokio::join!(gate.enter(), async { drop(shut) });
         assert!(gate.try_shut().is_none());
         drop(entered);

@@ -8,23 +8,23 @@
 //!
 //! **Invariant.** A source is never erased while the map names its heir. The heir is held only once the log is its own.
 
-use super::Groups;
-use crate::{config::ShardConfig, cp::refound::refound, metadata::ClusterMap, node::StartError};
+use super::ReplicaRegistry;
+use crate::{config::ShardConfig, cp::refound::force_new_group, metadata::ClusterMap, node::StartError};
 use kvorum_api::{GroupId, ReplicaId};
 
-impl Groups {
+impl ReplicaRegistry {
     /// Has the heirs that the map places here take over what their sources left here.
     ///
     /// # Errors
     /// The first that could not: it is tried again with the next round. The others have.
     pub(super) async fn take_over(&self, map: &ClusterMap) -> Result<(), StartError> {
         let mut first_failure = Ok(());
-        for (shard, source, heir) in map.heirs_on(self.shared.me()) {
+        for (shard, source, successor) in map.successors_on(self.context.me()) {
             let Some(row) = map.shards.get(&shard) else { continue };
             let held = self.get(GroupId::from(shard)).map(|replica| replica.id());
-            let known = held.or_else(|| self.recorded(GroupId::from(shard), &row.founders));
-            let Some(place) = super::place_of(map, row).filter(|_| known == Some(source)) else { continue };
-            first_failure = first_failure.and(self.hand_down(&place.config, source, heir).await);
+            let owner = held.or_else(|| self.recorded_owner(GroupId::from(shard), &row.initial_members));
+            let Some(assignment) = super::assignment_of(map, row).filter(|_| owner == Some(source)) else { continue };
+            first_failure = first_failure.and(self.transfer_to_successor(&assignment.config, source, successor).await);
         }
         first_failure
     }
@@ -33,11 +33,11 @@ impl Groups {
     ///
     /// # Errors
     /// The journal's or the engine's: then all of it is still the source's.
-    pub(crate) async fn hand_down(
+    pub(crate) async fn transfer_to_successor(
         &self,
         config: &ShardConfig,
         source: ReplicaId,
-        heir: ReplicaId,
+        successor: ReplicaId,
     ) -> Result<(), StartError> {
         let group = GroupId::from(config.shard);
         let held = self.get(group).filter(|replica| replica.id() == source);
@@ -46,6 +46,6 @@ impl Groups {
             self.held.write().remove(&group);
             self.creating.lock().remove(&group);
         }
-        refound(&self.shared.env, &self.shared.health, config, (heir, self.shared.me())).await
+        force_new_group(&self.context.env, &self.context.health, config, (successor, self.context.me())).await
     }
 }

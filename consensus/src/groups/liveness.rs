@@ -12,7 +12,7 @@
 //!
 //! **Deliberately absent.** Sending the hellos: that is a chore.
 
-use crate::peers::Seen;
+use crate::peers::PeerState;
 use kvorum_api::{NodeId, StartCount};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
@@ -23,7 +23,7 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// How a node looks from here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Life {
+pub enum NodeLiveness {
     /// It answers.
     Alive {
         /// Since when, without a break.
@@ -37,7 +37,7 @@ pub enum Life {
 
 /// What changed since somebody looked last.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Changes {
+pub struct LivenessChanges {
     /// Nodes that were lost. One that began a new life was lost once.
     pub lost: Vec<NodeId>,
     /// Nodes that answer, and did not when somebody looked last.
@@ -47,147 +47,148 @@ pub struct Changes {
 /// Every other node.
 pub struct Liveness {
     me: NodeId,
-    born: Instant,
-    known: Mutex<BTreeMap<NodeId, Known>>,
+    started_at: Instant,
+    known: Mutex<BTreeMap<NodeId, NodeEntry>>,
 }
 
 #[derive(Clone, Copy)]
-struct Known {
+struct NodeEntry {
     start: Option<StartCount>,
-    life: Life,
+    liveness: NodeLiveness,
 }
 
 impl Liveness {
     /// Knows nobody yet.
     #[must_use]
     pub fn new(me: NodeId) -> Self {
-        Liveness { me, born: Instant::now(), known: Mutex::default() }
+        Liveness { me, started_at: Instant::now(), known: Mutex::default() }
     }
 
     /// How long this process has listened.
     #[must_use]
     pub fn age(&self) -> Duration {
-        self.born.elapsed()
+        self.started_at.elapsed()
     }
 
     /// How a node looks. This one is always alive.
     #[must_use]
-    pub fn of(&self, node: NodeId) -> Life {
+    pub fn of(&self, node: NodeId) -> NodeLiveness {
         if node == self.me {
-            return Life::Alive { since: self.born };
+            return NodeLiveness::Alive { since: self.started_at };
         }
-        let known = self.known.lock().get(&node).map(|known| known.life);
-        known.unwrap_or_else(|| self.life_of_the_unheard())
+        let known = self.known.lock().get(&node).map(|known| known.liveness);
+        known.unwrap_or_else(|| self.silent_node_liveness())
     }
 
     /// Whether a node answers.
     #[must_use]
     pub fn is_alive(&self, node: NodeId) -> bool {
-        matches!(self.of(node), Life::Alive { .. })
+        matches!(self.of(node), NodeLiveness::Alive { .. })
     }
 
     /// Whether a node is lost.
     #[must_use]
     pub fn is_lost(&self, node: NodeId) -> bool {
-        self.of(node) == Life::Lost
+        self.of(node) == NodeLiveness::Lost
     }
 
     /// Takes in what has been heard.
-    pub fn observe(&self, seen: &BTreeMap<NodeId, Seen>) -> Changes {
-        let heard = seen.iter().map(|(node, seen)| {
-            let answered = seen.hello.as_ref().filter(|(hello, _)| !hello.is_poisoned).map(|(_, answered)| *answered);
+    pub fn observe(&self, seen: &BTreeMap<NodeId, PeerState>) -> LivenessChanges {
+        let observations = seen.iter().map(|(node, seen)| {
+            let responded_at =
+                seen.hello.as_ref().filter(|(hello, _)| !hello.is_poisoned).map(|(_, responded_at)| *responded_at);
             let is_poisoned = seen.hello.as_ref().is_some_and(|(hello, _)| hello.is_poisoned);
-            (*node, seen.life.map(|life| life.start), answered, is_poisoned)
+            (*node, seen.boot.map(|boot| boot.start), responded_at, is_poisoned)
         });
-        let mut changes = Changes::default();
+        let mut changes = LivenessChanges::default();
         let mut known = self.known.lock();
         known.retain(|node, _| seen.contains_key(node));
-        for (node, start, answered, is_poisoned) in heard {
-            let before = known.get(&node).copied().unwrap_or(Known { start, life: Life::Unknown });
-            let is_new_life = before.start.is_some() && before.start != start;
-            let is_answering = answered.is_some_and(|answered| answered.elapsed() <= SILENCE_MAX);
-            let life = match (is_answering, before.life) {
-                (true, Life::Alive { since }) if !is_new_life => Life::Alive { since },
-                (true, _) => Life::Alive { since: Instant::now() },
-                (false, Life::Unknown) if !is_poisoned => self.life_of_the_unheard(),
-                (false, _) => Life::Lost,
+        for (node, start, responded_at, is_poisoned) in observations {
+            let before = known.get(&node).copied().unwrap_or(NodeEntry { start, liveness: NodeLiveness::Unknown });
+            let has_restarted = before.start.is_some() && before.start != start;
+            let is_responsive = responded_at.is_some_and(|responded_at| responded_at.elapsed() <= SILENCE_MAX);
+            let boot = match (is_responsive, before.liveness) {
+                (true, NodeLiveness::Alive { since }) if !has_restarted => NodeLiveness::Alive { since },
+                (true, _) => NodeLiveness::Alive { since: Instant::now() },
+                (false, NodeLiveness::Unknown) if !is_poisoned => self.silent_node_liveness(),
+                (false, _) => NodeLiveness::Lost,
             };
-            if is_new_life || (life == Life::Lost && before.life != Life::Lost) {
+            if has_restarted || (boot == NodeLiveness::Lost && before.liveness != NodeLiveness::Lost) {
                 changes.lost.push(node);
             }
-            if is_answering && (is_new_life || !matches!(before.life, Life::Alive { .. })) {
+            if is_responsive && (has_restarted || !matches!(before.liveness, NodeLiveness::Alive { .. })) {
                 changes.returned.push(node);
             }
-            known.insert(node, Known { start, life });
+            known.insert(node, NodeEntry { start, liveness: boot });
         }
         changes
     }
 
-    fn life_of_the_unheard(&self) -> Life {
-        if self.born.elapsed() > SILENCE_MAX { Life::Lost } else { Life::Unknown }
+    fn silent_node_liveness(&self) -> NodeLiveness {
+        if self.started_at.elapsed() > SILENCE_MAX { NodeLiveness::Lost } else { NodeLiveness::Unknown }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{hello::Hello, identity::Life as DirectoryLife};
+    use crate::{hello::Handshake, identity::BootId as DirectoryLife};
     use kvorum_storage::journal::BatchNumber;
 
     const NODE: NodeId = NodeId(2);
 
-    fn seen(start: u64, answered: Option<Instant>) -> BTreeMap<NodeId, Seen> {
-        let life = DirectoryLife { start: StartCount(start), boot_nonce: start, last_synced: BatchNumber(0) };
-        let hello = answered.map(|at| (Hello::default(), at));
-        let mut seen = Seen::default();
-        (seen.life, seen.hello) = (Some(life), hello);
+    fn seen(start: u64, responded_at: Option<Instant>) -> BTreeMap<NodeId, PeerState> {
+        let boot = DirectoryLife { start: StartCount(start), boot_nonce: start, last_synced: BatchNumber(0) };
+        let hello = responded_at.map(|at| (Handshake::default(), at));
+        let mut seen = PeerState::default();
+        (seen.boot, seen.hello) = (Some(boot), hello);
         BTreeMap::from([(NODE, seen)])
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_is_lost_when_it_has_been_silent_too_long() {
+    async fn silent_node_is_lost() {
         let liveness = Liveness::new(NodeId(1));
-        assert_eq!(liveness.of(NODE), Life::Unknown);
-        let answered = Instant::now();
-        let returned = Changes { returned: vec![NODE], ..Changes::default() };
-        assert_eq!(liveness.observe(&seen(1, Some(answered))), returned);
-        assert_eq!(liveness.of(NODE), Life::Alive { since: answered });
+        assert_eq!(liveness.of(NODE), NodeLiveness::Unknown);
+        let responded_at = Instant::now();
+        let returned = LivenessChanges { returned: vec![NODE], ..LivenessChanges::default() };
+        assert_eq!(liveness.observe(&seen(1, Some(responded_at))), returned);
+        assert_eq!(liveness.of(NODE), NodeLiveness::Alive { since: responded_at });
         tokio::time::advance(SILENCE_MAX).await;
-        assert_eq!(liveness.observe(&seen(1, Some(answered))), Changes::default());
+        assert_eq!(liveness.observe(&seen(1, Some(responded_at))), LivenessChanges::default());
         tokio::time::advance(Duration::from_millis(1)).await;
-        let lost = Changes { lost: vec![NODE], ..Changes::default() };
-        assert_eq!(liveness.observe(&seen(1, Some(answered))), lost);
-        assert_eq!(liveness.observe(&seen(1, Some(answered))), Changes::default(), "said once");
+        let lost = LivenessChanges { lost: vec![NODE], ..LivenessChanges::default() };
+        assert_eq!(liveness.observe(&seen(1, Some(responded_at))), lost);
+        assert_eq!(liveness.observe(&seen(1, Some(responded_at))), LivenessChanges::default(), "said once");
         assert!(liveness.is_lost(NODE));
         assert_eq!(liveness.observe(&seen(1, Some(Instant::now()))), returned);
     }
 
     /// A node that was restarted between two looks was lost: its replicas lead nothing any more.
     #[tokio::test(start_paused = true)]
-    async fn a_new_life_counts_as_one_loss() {
+    async fn restart_counts_as_one_loss() {
         let liveness = Liveness::new(NodeId(1));
         liveness.observe(&seen(1, Some(Instant::now())));
         tokio::time::advance(Duration::from_millis(100)).await;
-        let both = Changes { lost: vec![NODE], returned: vec![NODE] };
+        let both = LivenessChanges { lost: vec![NODE], returned: vec![NODE] };
         assert_eq!(liveness.observe(&seen(2, Some(Instant::now()))), both);
-        assert_eq!(liveness.of(NODE), Life::Alive { since: Instant::now() });
-        assert_eq!(liveness.observe(&seen(2, Some(Instant::now()))), Changes::default());
+        assert_eq!(liveness.of(NODE), NodeLiveness::Alive { since: Instant::now() });
+        assert_eq!(liveness.observe(&seen(2, Some(Instant::now()))), LivenessChanges::default());
     }
 
     /// It says so itself: nobody waits for it to fall silent, and nobody waits for it as long as it lives.
     #[tokio::test(start_paused = true)]
-    async fn a_poisoned_node_is_lost_although_it_answers() {
+    async fn poisoned_node_is_lost_although_it_responds() {
         let poisoned = || {
             let mut seen = seen(1, Some(Instant::now()));
-            let hello = Hello { is_poisoned: true, ..Hello::default() };
+            let hello = Handshake { is_poisoned: true, ..Handshake::default() };
             seen.get_mut(&NODE).unwrap().hello = Some((hello, Instant::now()));
             seen
         };
         let liveness = Liveness::new(NodeId(1));
         liveness.observe(&seen(1, Some(Instant::now())));
-        let lost = Changes { lost: vec![NODE], ..Changes::default() };
+        let lost = LivenessChanges { lost: vec![NODE], ..LivenessChanges::default() };
         assert_eq!(liveness.observe(&poisoned()), lost);
-        assert_eq!(liveness.observe(&poisoned()), Changes::default(), "said once");
+        assert_eq!(liveness.observe(&poisoned()), LivenessChanges::default(), "said once");
         assert!(liveness.is_lost(NODE));
         let returned = liveness.observe(&seen(2, Some(Instant::now()))).returned;
         assert_eq!(returned, [NODE], "its next life");
@@ -196,9 +197,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_was_never_heard_is_lost_after_a_while() {
+    async fn node_that_never_responded_is_lost_after_timeout() {
         let liveness = Liveness::new(NodeId(1));
-        assert_eq!(liveness.observe(&seen(1, None)), Changes::default());
+        assert_eq!(liveness.observe(&seen(1, None)), LivenessChanges::default());
         tokio::time::advance(SILENCE_MAX + Duration::from_millis(1)).await;
         assert_eq!(liveness.observe(&seen(1, None)).lost, [NODE]);
         assert!(liveness.is_alive(NodeId(1)), "itself it never loses");

@@ -37,24 +37,24 @@ pub mod steps;
 mod transfer;
 mod wish;
 
-pub(crate) use closing::Unanswered;
-pub use decide::Record;
-pub use liveness::{Life, Liveness};
-pub(crate) use moves::report;
-pub(crate) use replica::Place;
-pub use replica::Replica;
+pub(crate) use closing::HandleError;
+pub use decide::HibernatedState;
+pub use liveness::{Liveness, NodeLiveness};
+pub(crate) use moves::report_operator_result;
+pub(crate) use replica::Assignment;
+pub use replica::CpReplica;
 pub use rounds::ReadyReport;
-pub(crate) use shared::{Flushing, Shared, Tasks};
-pub use transfer::NotMoved;
+pub(crate) use shared::{FlushRequests, NodeContext, NodeTasks};
+pub use transfer::TransferError;
 pub use wish::settings_of;
 
 use crate::{
-    ap::LeaderlessReplica,
-    config::{Merging, ShardConfig},
+    ap::ApReplica,
+    config::{ApConfig, ShardConfig},
     metadata::{ClusterMap, KeyspaceRow, ShardRow, ShardStage},
     node::StartError,
 };
-use decide::How;
+use decide::WakeMode;
 use futures::future::join_all;
 use kvorum_api::{GroupId, Mode, NodeId, ReplicaId};
 use kvorum_storage::{
@@ -73,15 +73,15 @@ use std::{
 use tokio::time::Instant;
 
 /// The replicas a node holds.
-pub struct Groups {
-    pub(crate) shared: Arc<Shared>,
-    held: RwLock<BTreeMap<GroupId, Arc<Replica>>>,
+pub struct ReplicaRegistry {
+    pub(crate) context: Arc<NodeContext>,
+    held: RwLock<BTreeMap<GroupId, Arc<CpReplica>>>,
     /// Those whose shard is being created: what a hello speaks of.
-    creating: Mutex<BTreeMap<GroupId, Arc<Replica>>>,
+    creating: Mutex<BTreeMap<GroupId, Arc<CpReplica>>>,
     /// Those of ap shards.
-    leaderless: RwLock<BTreeMap<GroupId, Arc<LeaderlessReplica>>>,
+    ap: RwLock<BTreeMap<GroupId, Arc<ApReplica>>>,
     /// Those that a map has dropped, until they are erased.
-    leaving: Mutex<BTreeMap<GroupId, Arc<Replica>>>,
+    leaving: Mutex<BTreeMap<GroupId, Arc<CpReplica>>>,
     /// Those that are erased, and since when, until the engine is flushed and the journal has forgotten them.
     erased: Mutex<BTreeMap<GroupId, Instant>>,
     /// The revision of the newest map taken in; held while one is.
@@ -92,14 +92,14 @@ pub struct Groups {
     report: Mutex<Option<ReadyReport>>,
 }
 
-impl Groups {
+impl ReplicaRegistry {
     /// Holds nothing yet.
-    pub(crate) fn new(shared: Arc<Shared>, erased_serial: u64) -> Self {
-        Groups {
-            shared,
+    pub(crate) fn new(context: Arc<NodeContext>, erased_serial: u64) -> Self {
+        ReplicaRegistry {
+            context,
             held: RwLock::default(),
             creating: Mutex::default(),
-            leaderless: RwLock::default(),
+            ap: RwLock::default(),
             leaving: Mutex::default(),
             erased: Mutex::default(),
             revision: tokio::sync::Mutex::new(0),
@@ -109,29 +109,29 @@ impl Groups {
     }
 
     /// The replica of a group here.
-    pub fn get(&self, group: GroupId) -> Option<Arc<Replica>> {
+    pub fn get(&self, group: GroupId) -> Option<Arc<CpReplica>> {
         self.held.read().get(&group).cloned()
     }
 
     /// Every replica here.
-    pub fn all(&self) -> Vec<Arc<Replica>> {
+    pub fn all(&self) -> Vec<Arc<CpReplica>> {
         self.held.read().values().cloned().collect()
     }
 
     /// Those whose shard is being created.
-    pub fn creating(&self) -> Vec<Arc<Replica>> {
+    pub fn creating(&self) -> Vec<Arc<CpReplica>> {
         self.creating.lock().values().cloned().collect()
     }
 
     /// Those that are open.
-    pub fn open(&self) -> Vec<Arc<Replica>> {
-        self.shared.open.lock().values().cloned().collect()
+    pub fn active(&self) -> Vec<Arc<CpReplica>> {
+        self.context.active.lock().values().cloned().collect()
     }
 
     /// Holds a shard that is never closed: the metadata, or what a configuration places.
-    pub(crate) async fn keep(&self, config: ShardConfig, stage: ShardStage) -> Result<(), StartError> {
-        let place = Place { config, stage, leader_wish: None, is_kept: true, is_operated: false };
-        self.hold(place).await
+    pub(crate) async fn open_pinned(&self, config: ShardConfig, stage: ShardStage) -> Result<(), StartError> {
+        let assignment = Assignment { config, stage, preferred_leader: None, is_pinned: true, has_operator: false };
+        self.open_replica(assignment).await
     }
 
     /// Brings the replicas here in line with a map that is not older than the last. Shards that are gone are ended,
@@ -146,87 +146,88 @@ impl Groups {
             return Ok(());
         }
         // First what is handed down, then what goes: a replica that comes may need the place of a former one.
-        let taken = self.take_over(map).await;
-        let dropped = self.drop_leaderless(map).await.and(self.drop_gone(map).await);
-        let dropped = dropped.and(self.forget_erased(map).await);
-        let placed = self.hold_all(self.placed(map, Mode::Cp), map).await.and(self.hold_leaderless(map).await);
+        let took_over = self.take_over(map).await;
+        let dropped = self.collect_dropped_ap(map).await.and(self.collect_dropped(map).await);
+        let dropped = dropped.and(self.remove_erased_if_due(map).await);
+        let placed = self.open_all(self.assignments(map, Mode::Cp), map).await.and(self.open_ap_replicas(map).await);
         *revision = map.revision;
-        taken.and(placed).and(dropped)
+        took_over.and(placed).and(dropped)
     }
 
     /// Has the journal forget what was erased a while ago.
     ///
     /// # Errors
     /// The engine's or the journal's: to be repeated.
-    pub(crate) async fn forget_in_time(&self, map: &ClusterMap) -> Result<(), StartError> {
-        let _turn = self.revision.lock().await;
-        self.forget_erased(map).await
+    pub(crate) async fn remove_erased_in_time(&self, map: &ClusterMap) -> Result<(), StartError> {
+        let _guard = self.revision.lock().await;
+        self.remove_erased_if_due(map).await
     }
 
     /// Whether taking that map in erases something here: then its serial is noted durably before.
-    pub(crate) fn erases_by(&self, map: &ClusterMap) -> bool {
-        self.has_gone(map)
-            || self.has_gone_leaderless(map)
+    pub(crate) fn would_erase(&self, map: &ClusterMap) -> bool {
+        self.has_dropped_cp(map)
+            || self.has_dropped_ap(map)
             || !self.leaving.lock().is_empty()
             || !self.orphans(map).is_empty()
     }
 
     /// From now on only maps of at least that serial place replicas here that have nothing here yet.
-    pub(crate) fn note_erased(&self, serial: u64) {
+    pub(crate) fn record_erased_serial(&self, serial: u64) {
         self.erased_serial.fetch_max(serial, Ordering::AcqRel);
     }
 
     /// Holds what a map places here, and nothing more: what it has dropped since is a chore's to erase, and may fail
     /// without keeping the node from its start.
-    pub(crate) async fn begin_with(&self, map: &ClusterMap) -> Result<(), StartError> {
-        let _turn = self.revision.lock().await;
+    pub(crate) async fn open_initial(&self, map: &ClusterMap) -> Result<(), StartError> {
+        let _guard = self.revision.lock().await;
         if let Err(error) = self.take_over(map).await {
             tracing::warn!(%error, "an heir could not take over yet");
         }
-        let placed = self.placed(map, Mode::Cp);
+        let placed = self.assignments(map, Mode::Cp);
         // Whose former replica is not erased yet, or who may have been erased since that map, is the chore's as well.
-        let ready = placed.into_iter().filter(|place| self.may_hold(place, map.counters.serial).is_ok());
-        self.hold_all(ready.collect(), map).await?;
+        let ready =
+            placed.into_iter().filter(|assignment| self.check_can_open(assignment, map.counters.serial).is_ok());
+        self.open_all(ready.collect(), map).await?;
         // What cannot be held yet, the chore will.
-        if let Err(error) = self.hold_leaderless(map).await {
+        if let Err(error) = self.open_ap_replicas(map).await {
             tracing::info!(%error, "a replica is not held yet");
         }
         Ok(())
     }
 
-    async fn hold_all(&self, places: Vec<Place>, map: &ClusterMap) -> Result<(), StartError> {
+    async fn open_all(&self, assignments: Vec<Assignment>, map: &ClusterMap) -> Result<(), StartError> {
         let mut first_failure = Ok(());
-        for place in places {
-            first_failure = first_failure.and(self.hold_or_place(place, map.counters.serial).await);
+        for assignment in assignments {
+            first_failure = first_failure.and(self.open_or_update(assignment, map.counters.serial).await);
         }
         first_failure
     }
 
     /// Holds a replica that the map of that serial places here, or tells the one that is held what the map says now.
-    pub(crate) async fn hold_or_place(&self, place: Place, serial: u64) -> Result<(), StartError> {
-        self.may_hold(&place, serial)?;
-        match self.get(GroupId::from(place.config.shard)) {
+    pub(crate) async fn open_or_update(&self, assignment: Assignment, serial: u64) -> Result<(), StartError> {
+        self.check_can_open(&assignment, serial)?;
+        match self.get(GroupId::from(assignment.config.shard)) {
             Some(replica) => {
-                replica.set_place(place);
-                self.sort(&replica);
+                replica.set_assignment(assignment);
+                self.track_creating(&replica);
                 Ok(())
             }
-            None => self.hold(place).await,
+            None => self.open_replica(assignment).await,
         }
     }
 
     /// Whether a replica may be held: nothing of a former one of the shard is here any more, and it was not itself
     /// erased by a newer map than the one that places it.
-    pub(crate) fn may_hold(&self, place: &Place, serial: u64) -> Result<(), StartError> {
-        let (shard, group) = (place.config.shard, GroupId::from(place.config.shard));
-        let wanted = place.config.replica_on(self.shared.me());
+    pub(crate) fn check_can_open(&self, assignment: &Assignment, serial: u64) -> Result<(), StartError> {
+        let (shard, group) = (assignment.config.shard, GroupId::from(assignment.config.shard));
+        let wanted = assignment.config.replica_on(self.context.me());
         let held = self.get(group).map(|replica| replica.id());
-        let held = held.or_else(|| self.leaderless(shard).map(|replica| replica.id()));
-        let known = held.or_else(|| self.recorded(group, &place.config.founders));
+        let held = held.or_else(|| self.ap_replica(shard).map(|replica| replica.id()));
+        let owner = held.or_else(|| self.recorded_owner(group, &assignment.config.initial_members));
         let is_leaving = self.leaving.lock().contains_key(&group);
         let erased = self.erased_serial.load(Ordering::Acquire);
-        let why = match known {
-            Some(_) if known == wanted && !is_leaving => return Ok(()),
+        let why = match owner {
+            Some(_) if owner == wanted && !is_leaving => return Ok(()),
             None if serial >= erased && !is_leaving => return Ok(()),
             None if !is_leaving => format!(
                 "this copy of the map is of change {serial}, and something was erased here by change {erased}: waits for a \
@@ -238,21 +239,22 @@ impl Groups {
     }
 
     /// Whose data the journal has of a group: as it says itself, or else the founder's; `None` = it has none.
-    pub(crate) fn recorded(&self, group: GroupId, founders: &[(ReplicaId, NodeId)]) -> Option<ReplicaId> {
-        let state = self.shared.env.journal.group(group);
-        let founder = || founders.iter().find(|(_, node)| *node == self.shared.me()).map(|(replica, _)| *replica);
+    pub(crate) fn recorded_owner(&self, group: GroupId, initial_members: &[(ReplicaId, NodeId)]) -> Option<ReplicaId> {
+        let state = self.context.env.journal.group(group);
+        let initial_member =
+            || initial_members.iter().find(|(_, node)| *node == self.context.me()).map(|(replica, _)| *replica);
         let is_unknown = state == kvorum_storage::journal::GroupState::default();
-        if is_unknown { None } else { state.replica.map(ReplicaId).or_else(founder) }
+        if is_unknown { None } else { state.replica.map(ReplicaId).or_else(initial_member) }
     }
 
-    async fn hold(&self, place: Place) -> Result<(), StartError> {
-        let is_begun = place.is_kept || place.stage == ShardStage::Creating;
-        let replica = Replica::new(self.shared.clone(), place).await?;
-        self.record(replica.group_id(), replica.id(), &replica.place().config.founders)?;
+    async fn open_replica(&self, assignment: Assignment) -> Result<(), StartError> {
+        let starts_active = assignment.is_pinned || assignment.stage == ShardStage::Creating;
+        let replica = CpReplica::new(self.context.clone(), assignment).await?;
+        self.record_owner(replica.group_id(), replica.id(), &replica.assignment().config.initial_members)?;
         self.held.write().insert(replica.group_id(), replica.clone());
-        self.sort(&replica);
-        if is_begun {
-            let opened = replica.opened(How::Begin).await;
+        self.track_creating(&replica);
+        if starts_active {
+            let opened = replica.wake(WakeMode::Start).await;
             opened.map_err(|why| StartError::Group { shard: replica.shard_id(), why })?;
         }
         Ok(())
@@ -260,20 +262,29 @@ impl Groups {
 
     /// Says in the journal whose data the group's are, before there are any. It is not waited for: whatever follows in
     /// the group is behind it. A full disk can wait for what a founder need not say.
-    fn record(&self, group: GroupId, id: ReplicaId, founders: &[(ReplicaId, NodeId)]) -> Result<(), StartError> {
-        let journal = &self.shared.env.journal;
+    fn record_owner(
+        &self,
+        group: GroupId,
+        id: ReplicaId,
+        initial_members: &[(ReplicaId, NodeId)],
+    ) -> Result<(), StartError> {
+        let journal = &self.context.env.journal;
         if journal.group(group).replica == Some(id.0) {
             return Ok(());
         }
         match journal.append_meta(group, MetaRecord::Replica(id.0), Completion::None) {
-            Err(StorageError::DiskFull(_)) if founders.iter().any(|(founder, _)| *founder == id) => Ok(()),
+            Err(StorageError::DiskFull(_))
+                if initial_members.iter().any(|(initial_member, _)| *initial_member == id) =>
+            {
+                Ok(())
+            }
             marked => Ok(marked?),
         }
     }
 
-    fn sort(&self, replica: &Arc<Replica>) {
+    fn track_creating(&self, replica: &Arc<CpReplica>) {
         let mut creating = self.creating.lock();
-        match replica.place().stage {
+        match replica.assignment().stage {
             ShardStage::Creating => drop(creating.insert(replica.group_id(), replica.clone())),
             ShardStage::Ready => drop(creating.remove(&replica.group_id())),
         }
@@ -281,46 +292,52 @@ impl Groups {
 
     /// Turns standing for election on or off for every replica, those opened later included.
     pub(crate) async fn set_electable(&self, is_electable: bool) {
-        self.shared.is_electable.store(is_electable, Ordering::Release);
-        let open = self.open();
-        let groups = open.iter().filter_map(|replica| replica.group());
+        self.context.is_electable.store(is_electable, Ordering::Release);
+        let active = self.active();
+        let groups = active.iter().filter_map(|replica| replica.group());
         join_all(groups.map(|group| async move { group.set_electable(is_electable).await })).await;
     }
 
     /// Ends every replica.
     pub(crate) async fn stop(&self) {
-        join_all(self.all_leaderless().iter().map(|replica| replica.rest())).await;
-        self.shared.tasks.end().await;
-        let leaving: Vec<Arc<Replica>> = self.leaving.lock().values().cloned().collect();
+        join_all(self.ap_replicas().iter().map(|replica| replica.mark_clean_shutdown())).await;
+        self.context.tasks.shut_down().await;
+        let leaving: Vec<Arc<CpReplica>> = self.leaving.lock().values().cloned().collect();
         join_all(self.all().iter().chain(&leaving).map(|replica| replica.stop())).await;
-        self.all_leaderless().iter().for_each(|replica| replica.end("the node is stopping"));
+        self.ap_replicas().iter().for_each(|replica| replica.stop("the node is stopping"));
     }
 }
 
 /// What becomes of writes that did not know of each other; nothing can in a shard that agrees first.
-fn merging_of(map: &ClusterMap, keyspace: &KeyspaceRow, row: &ShardRow) -> Merging {
+fn ap_config_of(map: &ClusterMap, keyspace: &KeyspaceRow, row: &ShardRow) -> ApConfig {
     if keyspace.mode == Mode::Cp {
-        return Merging::default();
+        return ApConfig::default();
     }
     let zone = |node: NodeId| map.nodes.get(&node).map(|node| node.zone.clone()).unwrap_or_default();
     let zones = row.replicas.iter().map(|row| (row.replica, zone(row.node))).collect();
     let interval = Duration::from_millis(keyspace.interval_ms.into());
     let changes = keyspace.options.ap_changelog.then_some(keyspace.images);
-    Merging { rule: keyspace.merge, value_bytes_max: keyspace.limits.value_bytes_max, interval, zones, changes }
+    ApConfig { rule: keyspace.merge, value_bytes_max: keyspace.limits.value_bytes_max, interval, zones, changes }
 }
 
 /// What a map says of one shard; `None` = it names no keyspace of it.
-fn place_of(map: &ClusterMap, row: &ShardRow) -> Option<Place> {
+fn assignment_of(map: &ClusterMap, row: &ShardRow) -> Option<Assignment> {
     let keyspace = map.keyspaces.get(&row.keyspace)?;
     let config = ShardConfig {
         shard: row.shard,
         keyspace: row.keyspace,
         incarnation: row.incarnation,
-        founders: row.founders.clone(),
+        initial_members: row.initial_members.clone(),
         replicas: row.replicas.clone(),
-        settings: settings_of(keyspace, row, map.behaviour),
-        merging: merging_of(map, keyspace, row),
+        settings: settings_of(keyspace, row, map.feature_version),
+        ap: ap_config_of(map, keyspace, row),
     };
-    let is_operated = map.operator_of(row.shard).is_some();
-    Some(Place { config, stage: row.stage, leader_wish: Some(row.leader_wish), is_kept: false, is_operated })
+    let has_operator = map.operator_of(row.shard).is_some();
+    Some(Assignment {
+        config,
+        stage: row.stage,
+        preferred_leader: Some(row.preferred_leader),
+        is_pinned: false,
+        has_operator,
+    })
 }

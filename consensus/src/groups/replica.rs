@@ -13,10 +13,10 @@
 //! might go away in between. A former one changes nothing (rule G3).
 
 use super::{
-    decide::{How, Opener, Record, who_opens},
-    gate::Gate,
-    liveness::Life,
-    shared::Shared,
+    decide::{HibernatedState, WakeMode, Waker, choose_waker},
+    gate::RequestGate,
+    liveness::NodeLiveness,
+    shared::NodeContext,
 };
 use crate::cp::refound::write_first_entry;
 use crate::{
@@ -24,9 +24,9 @@ use crate::{
     cp::{
         Group,
         close::last_leader,
-        door::Door,
-        group::{Opening, open_shard},
-        membership::applied_names,
+        door::ApplyFence,
+        group::{OpenOptions, open_shard},
+        membership::is_applied_member,
         removal::erase,
     },
     metadata::ShardStage,
@@ -46,105 +46,105 @@ use std::{
 use tokio::{sync::oneshot, time::Instant};
 
 /// Between two offers to close, after one that somebody refused or did not answer: each opens again whoever has closed.
-const OFFER_PACE: Duration = Duration::from_secs(5);
+const HIBERNATE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Who comes after a longer break says nothing about who came before it.
-const SENT_AWAY_MEMORY: Duration = Duration::from_secs(10);
+const REDIRECT_WINDOW: Duration = Duration::from_secs(10);
 
 /// Between two attempts to be elected, of a replica whose leader is lost.
-const STAND_PACE: Duration = Duration::from_millis(100);
+const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What the map says of a replica.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Place {
+pub(crate) struct Assignment {
     /// The shard, its replicas, and the settings that are wished for.
     pub(crate) config: ShardConfig,
     /// How far the making of the shard has come.
     pub(crate) stage: ShardStage,
     /// The node that should lead.
-    pub(crate) leader_wish: Option<NodeId>,
+    pub(crate) preferred_leader: Option<NodeId>,
     /// Never closed: the metadata.
-    pub(crate) is_kept: bool,
+    pub(crate) is_pinned: bool,
     /// Its replicas or its leader are being changed: it is not closed meanwhile.
-    pub(crate) is_operated: bool,
+    pub(crate) has_operator: bool,
 }
 
 /// One copy of one shard on this node.
-pub struct Replica {
-    pub(super) shared: Arc<Shared>,
+pub struct CpReplica {
+    pub(super) context: Arc<NodeContext>,
     pub(super) id: ReplicaId,
     pub(super) shard: Arc<CpShard>,
-    pub(super) gate: Gate,
-    pub(super) record: Mutex<Record>,
-    me: Weak<Replica>,
-    door: Arc<Door>,
+    pub(super) gate: RequestGate,
+    pub(super) hibernated_state: Mutex<HibernatedState>,
+    me: Weak<CpReplica>,
+    fence: Arc<ApplyFence>,
     /// Held while the Raft instance is made or ended.
-    turn: tokio::sync::Mutex<()>,
-    place: ArcSwap<Place>,
+    lifecycle_lock: tokio::sync::Mutex<()>,
+    assignment: ArcSwap<Assignment>,
     /// Whether the wish may not be in force: looked at again only after the place has changed.
     may_differ: AtomicBool,
-    open: ArcSwapOption<Group>,
+    active: ArcSwapOption<Group>,
     /// When a client last needed it.
-    used: Mutex<Instant>,
+    last_used: Mutex<Instant>,
     /// Whether it was opened to be led from here, and nobody is known to lead yet.
     pub(super) is_awaiting_leader: AtomicBool,
     /// Since when it has sent those who need the leader elsewhere, or refused them a vote, without having been opened;
     /// and when it did so last.
-    sent_away: Mutex<Option<(Instant, Instant)>>,
+    redirects: Mutex<Option<(Instant, Instant)>>,
     /// When an offer to close was last refused.
-    refused_offer: Mutex<Option<Instant>>,
+    hibernate_rejected_at: Mutex<Option<Instant>>,
     /// What its ended Raft instances, or earlier lives of the node, have promised a leader, they promised before then.
     promised_before: Mutex<Instant>,
     /// Whether somebody is opening it unasked.
-    is_opening: AtomicBool,
+    is_waking: AtomicBool,
     /// Whether it may take part for the rest of this life: it is not pristine any more.
-    is_settled: AtomicBool,
+    is_admitted: AtomicBool,
     /// Why it is gone.
-    ended: OnceLock<String>,
+    stop_reason: OnceLock<String>,
     /// One step of a change at a time; what the last one waits for.
-    pub(super) step: tokio::sync::Mutex<()>,
-    pub(super) waits_for: Mutex<Option<String>>,
+    pub(super) step_lock: tokio::sync::Mutex<()>,
+    pub(super) wait_reason: Mutex<Option<String>>,
 }
 
-impl Replica {
+impl CpReplica {
     /// A replica that is closed. Its record is what the journal and the shard say.
-    pub(crate) async fn new(shared: Arc<Shared>, place: Place) -> Result<Arc<Self>, StartError> {
-        let (shard_id, me) = (place.config.shard, shared.me());
-        let Some(id) = place.config.replica_on(me) else {
+    pub(crate) async fn new(context: Arc<NodeContext>, assignment: Assignment) -> Result<Arc<Self>, StartError> {
+        let (shard_id, me) = (assignment.config.shard, context.me());
+        let Some(id) = assignment.config.replica_on(me) else {
             return Err(StartError::Group { shard: shard_id, why: format!("node {me} holds none of its replicas") });
         };
-        let shard = open_shard(&shared.env, &place.config).await?;
+        let shard = open_shard(&context.env, &assignment.config).await?;
         let state = shard.state();
-        let (term, leader) = last_leader(&*shared.env.journal, GroupId::from(shard_id));
-        let record = Record {
+        let (term, leader) = last_leader(&*context.env.journal, GroupId::from(shard_id));
+        let hibernated_state = HibernatedState {
             term,
             leader,
             position: state.applied.position,
             next_expiry_ms: state.next_expiry_ms,
-            ..Record::default()
+            ..HibernatedState::default()
         };
-        Ok(Arc::new_cyclic(|me| Replica {
-            shared,
+        Ok(Arc::new_cyclic(|me| CpReplica {
+            context,
             id,
             shard,
-            gate: Gate::default(),
-            record: Mutex::new(record),
+            gate: RequestGate::default(),
+            hibernated_state: Mutex::new(hibernated_state),
             me: me.clone(),
-            door: Arc::default(),
-            turn: tokio::sync::Mutex::new(()),
-            place: ArcSwap::from_pointee(place),
+            fence: Arc::default(),
+            lifecycle_lock: tokio::sync::Mutex::new(()),
+            assignment: ArcSwap::from_pointee(assignment),
             may_differ: AtomicBool::new(true),
-            open: ArcSwapOption::empty(),
-            used: Mutex::new(Instant::now()),
+            active: ArcSwapOption::empty(),
+            last_used: Mutex::new(Instant::now()),
             is_awaiting_leader: AtomicBool::new(false),
-            sent_away: Mutex::default(),
-            refused_offer: Mutex::default(),
+            redirects: Mutex::default(),
+            hibernate_rejected_at: Mutex::default(),
             promised_before: Mutex::new(Instant::now()),
-            is_opening: AtomicBool::new(false),
-            is_settled: AtomicBool::new(false),
-            ended: OnceLock::new(),
-            step: tokio::sync::Mutex::new(()),
-            waits_for: Mutex::default(),
+            is_waking: AtomicBool::new(false),
+            is_admitted: AtomicBool::new(false),
+            stop_reason: OnceLock::new(),
+            step_lock: tokio::sync::Mutex::new(()),
+            wait_reason: Mutex::default(),
         }))
     }
 
@@ -165,36 +165,36 @@ impl Replica {
 
     /// The group, while it is open.
     pub fn group(&self) -> Option<Arc<Group>> {
-        self.open.load_full()
+        self.active.load_full()
     }
 
     pub(crate) fn group_id(&self) -> GroupId {
         GroupId::from(self.shard_id())
     }
 
-    pub(crate) fn place(&self) -> Arc<Place> {
-        self.place.load_full()
+    pub(crate) fn assignment(&self) -> Arc<Assignment> {
+        self.assignment.load_full()
     }
 
     /// Takes in what the map says now.
-    pub(crate) fn set_place(&self, place: Place) {
-        if **self.place.load() != place {
-            self.place.store(Arc::new(place));
+    pub(crate) fn set_assignment(&self, assignment: Assignment) {
+        if **self.assignment.load() != assignment {
+            self.assignment.store(Arc::new(assignment));
             self.may_differ.store(true, Ordering::Release);
         }
     }
 
     /// Whether the settings may differ from what the map wishes: the cheap question.
-    pub(super) fn may_differ_from_wish(&self) -> bool {
+    pub(super) fn may_differ_from_spec(&self) -> bool {
         self.may_differ.load(Ordering::Acquire)
     }
 
-    /// Remembers what a comparison with the wish of `place` has found.
-    pub(super) fn note_wish(&self, place: &Arc<Place>, differs: bool) {
+    /// Remembers what a comparison with the wish of `assignment` has found.
+    pub(super) fn record_spec_check(&self, assignment: &Arc<Assignment>, differs: bool) {
         if !differs && self.shard.state().settings.is_some() {
             self.may_differ.store(false, Ordering::Release);
             // The map may have changed meanwhile.
-            if !Arc::ptr_eq(place, &self.place()) {
+            if !Arc::ptr_eq(assignment, &self.assignment()) {
                 self.may_differ.store(true, Ordering::Release);
             }
         }
@@ -202,23 +202,23 @@ impl Replica {
 
     /// The term whose lease this replica trusts now, if it leads and does: for observers.
     #[must_use]
-    pub fn trusted_term(&self) -> Option<u64> {
-        self.group()?.trusted_term()
+    pub fn lease_term(&self) -> Option<u64> {
+        self.group()?.lease_term()
     }
 
     /// What it knows of its group while it is closed.
-    pub(crate) fn record(&self) -> Record {
-        self.record.lock().clone()
+    pub(crate) fn hibernated_state(&self) -> HibernatedState {
+        self.hibernated_state.lock().clone()
     }
 
     /// Whether this replica has ever voted, logged or applied anything.
     pub(crate) fn is_pristine(&self) -> bool {
-        self.shared.env.journal.group(self.group_id()).vote.is_none() && !self.has_log()
+        self.context.env.journal.group(self.group_id()).vote.is_none() && !self.has_log()
     }
 
     /// Whether this replica has ever logged or applied anything.
     pub(crate) fn has_log(&self) -> bool {
-        let state = self.shared.env.journal.group(self.group_id());
+        let state = self.context.env.journal.group(self.group_id());
         let is_logged = state.purged.is_some() || state.entries.is_some() || state.installing.is_some();
         is_logged || self.shard.state().applied.position.is_some()
     }
@@ -226,222 +226,230 @@ impl Replica {
     /// Initializes the group although this replica has voted: the candidate was lost before it sent the first entry.
     /// openraft refuses that, so the entry is written while its instance is stopped.
     pub(crate) fn initialize_after_vote(&self) {
-        let Some(me) = self.me.upgrade().filter(|me| me.shared.health.causes().disk_full.is_none()) else { return };
-        if me.is_opening.swap(true, Ordering::AcqRel) {
+        let Some(me) = self.me.upgrade().filter(|me| me.context.health.causes().disk_full.is_none()) else { return };
+        if me.is_waking.swap(true, Ordering::AcqRel) {
             return;
         }
-        self.shared.tasks.spawn(async move {
-            let _shut = me.gate.try_shut();
+        self.context.tasks.spawn(async move {
+            let _gate_guard = me.gate.try_shut();
             if let Some(group) = me.group() {
-                me.end_instance(&group, "its first entry is written", Vec::new()).await;
+                me.stop_instance(&group, "its first entry is written", Vec::new()).await;
             }
-            if let Err(why) = me.clone().open_in_turn(How::Initialize).await {
+            if let Err(why) = me.clone().start_instance(WakeMode::Initialize).await {
                 tracing::warn!(shard = %me.shard_id(), why, "could not initialize the group");
             }
-            me.is_opening.store(false, Ordering::Release);
+            me.is_waking.store(false, Ordering::Release);
         });
     }
 
     /// Whether it was found to be no newcomer: then it takes part for the rest of this life.
-    pub(crate) fn is_settled(&self) -> bool {
-        self.is_settled.load(Ordering::Acquire)
+    pub(crate) fn is_admitted(&self) -> bool {
+        self.is_admitted.load(Ordering::Acquire)
     }
 
-    pub(crate) fn settle(&self) {
-        self.is_settled.store(true, Ordering::Release);
+    pub(crate) fn admit(&self) {
+        self.is_admitted.store(true, Ordering::Release);
     }
 
     /// The node of the leader that the record names, and how it looks; `None` also if that replica has gone since: its
     /// node lives, perhaps, and can open nothing.
-    pub(crate) fn recorded_leader(&self) -> Option<(NodeId, Life)> {
-        let leader = self.record.lock().leader?;
-        let node = self.place.load().config.holder_of(leader)?;
-        Some((node, self.shared.liveness.of(node)))
+    pub(crate) fn last_known_leader(&self) -> Option<(NodeId, NodeLiveness)> {
+        let leader = self.hibernated_state.lock().leader?;
+        let node = self.assignment.load().config.holder_of(leader)?;
+        Some((node, self.context.liveness.of(node)))
     }
 
     pub(crate) fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
-        self.place.load().config.node_of(replica)
+        self.assignment.load().config.node_of(replica)
     }
 
     /// Whether that replica, on that node, is one of the group's: by the map, or by Raft's own membership, of which
     /// either may be behind.
-    pub(crate) fn knows(&self, sender: (ReplicaId, NodeId)) -> bool {
-        let is_placed = self.place.load().config.replicas.iter().any(|row| row.seat() == sender);
-        is_placed || self.group().is_some_and(|group| group.has_member(sender)) || applied_names(&self.shard, sender)
+    pub(crate) fn is_group_member(&self, sender: (ReplicaId, NodeId)) -> bool {
+        let is_placed = self.assignment.load().config.replicas.iter().any(|row| row.address() == sender);
+        is_placed
+            || self.group().is_some_and(|group| group.has_member(sender))
+            || is_applied_member(&self.shard, sender)
     }
 
     /// Who should open it now.
-    pub(crate) fn opener(&self) -> Opener {
-        who_opens(&self.record(), self.recorded_leader(), self.shared.me())
+    pub(crate) fn waker(&self) -> Waker {
+        choose_waker(&self.hibernated_state(), self.last_known_leader(), self.context.me())
     }
 
     /// Whether those who need the leader have been sent elsewhere for longer than it takes to hear of a leader. A
     /// leader that opens the group speaks to this replica, which opens it: so the node that the record names does not
     /// lead, and may even name this one.
-    pub(super) fn sends_away_in_vain(&self) -> bool {
+    pub(super) fn record_redirect_and_check_overdue(&self) -> bool {
         let now = Instant::now();
-        let mut sent_away = self.sent_away.lock();
-        let since = sent_away.filter(|(_, last)| last.elapsed() < SENT_AWAY_MEMORY).map_or(now, |(since, _)| since);
-        *sent_away = Some((since, now));
-        since.elapsed() > self.shared.timing.election_max
+        let mut redirects = self.redirects.lock();
+        let since = redirects.filter(|(_, last)| last.elapsed() < REDIRECT_WINDOW).map_or(now, |(since, _)| since);
+        *redirects = Some((since, now));
+        since.elapsed() > self.context.timing.election_max
     }
 
-    pub(super) fn note_refused_offer(&self) {
-        *self.refused_offer.lock() = Some(Instant::now());
+    pub(super) fn record_hibernate_rejection(&self) {
+        *self.hibernate_rejected_at.lock() = Some(Instant::now());
     }
 
     /// Whether the others have not refused to close a moment ago.
-    pub(super) fn may_offer(&self) -> bool {
-        self.refused_offer.lock().is_none_or(|refused| refused.elapsed() >= OFFER_PACE)
+    pub(super) fn may_request_hibernate(&self) -> bool {
+        self.hibernate_rejected_at.lock().is_none_or(|refused| refused.elapsed() >= HIBERNATE_RETRY_INTERVAL)
     }
 
     /// A client needs it.
     pub(crate) fn touch(&self) {
-        *self.used.lock() = Instant::now();
+        *self.last_used.lock() = Instant::now();
     }
 
     /// How long no client has needed it.
     pub(crate) fn idle_for(&self) -> Duration {
-        self.used.lock().elapsed()
+        self.last_used.lock().elapsed()
     }
 
     /// Why it is gone, if it is.
-    pub(crate) fn ended(&self) -> Option<String> {
-        self.ended.get().cloned()
+    pub(crate) fn stop_reason(&self) -> Option<String> {
+        self.stop_reason.get().cloned()
     }
 
     /// Its group, opened like this if it is closed.
     ///
     /// # Errors
     /// Why it cannot be opened.
-    pub(crate) async fn opened(&self, how: How) -> Result<Arc<Group>, String> {
+    pub(crate) async fn wake(&self, mode: WakeMode) -> Result<Arc<Group>, String> {
         if let Some(group) = self.group() {
             return Ok(group);
         }
         let Some(me) = self.me.upgrade() else { return Err("the replica is gone".to_owned()) };
-        let (tell, told) = oneshot::channel();
+        let (result_tx, result_rx) = oneshot::channel();
         // Not the caller's to give up: a Raft instance half made would be nobody's.
-        self.shared.tasks.spawn(async move {
-            let opened = me.clone().open_in_turn(how).await;
-            let _ = tell.send(opened);
+        self.context.tasks.spawn(async move {
+            let result = me.clone().start_instance(mode).await;
+            let _ = result_tx.send(result);
         });
-        told.await.unwrap_or_else(|_| Err("the node is stopping".to_owned()))
+        result_rx.await.unwrap_or_else(|_| Err("the node is stopping".to_owned()))
     }
 
     /// Opens it unasked, unless somebody does already: on a disk that stalls, rounds must not pile up.
-    pub(crate) fn open_soon(&self, how: How) {
+    pub(crate) fn spawn_wake(&self, mode: WakeMode) {
         let Some(me) = self.me.upgrade().filter(|me| me.group().is_none()) else { return };
-        if me.is_opening.swap(true, Ordering::AcqRel) {
+        if me.is_waking.swap(true, Ordering::AcqRel) {
             return;
         }
-        self.shared.tasks.spawn(async move {
-            if let Err(why) = me.clone().open_in_turn(how).await {
+        self.context.tasks.spawn(async move {
+            if let Err(why) = me.clone().start_instance(mode).await {
                 tracing::warn!(shard = %me.shard_id(), why, "could not open the group");
             }
-            me.is_opening.store(false, Ordering::Release);
+            me.is_waking.store(false, Ordering::Release);
         });
     }
 
     /// Opens it again if a node without which it was closed is there: it came back while the group was closing.
-    pub(super) fn open_if_skipped_returned(&self) {
-        let skipped = self.record().skipped;
+    pub(super) fn wake_if_skipped_returned(&self) {
+        let skipped = self.hibernated_state().skipped;
         let has_returned = skipped
             .iter()
-            .any(|skipped| self.node_of(*skipped).is_some_and(|node| self.shared.liveness.is_alive(node)));
-        if has_returned && let Opener::Here(how) = self.opener() {
-            self.open_soon(how);
+            .any(|skipped| self.node_of(*skipped).is_some_and(|node| self.context.liveness.is_alive(node)));
+        if has_returned && let Waker::Here(mode) = self.waker() {
+            self.spawn_wake(mode);
         }
     }
 
     /// Ends a Raft instance that is deaf after a transfer of leadership that came to nothing, and stands for election
     /// with another one. Whoever waits for the old one learns that it ended; whoever arrives meanwhile waits.
-    pub(super) fn renew_soon(&self) {
+    pub(super) fn spawn_restart(&self) {
         let Some(me) = self.me.upgrade() else { return };
-        if me.is_opening.swap(true, Ordering::AcqRel) {
+        if me.is_waking.swap(true, Ordering::AcqRel) {
             return;
         }
-        self.shared.tasks.spawn(async move {
-            let _shut = me.gate.try_shut();
-            if let Some(group) = me.group().filter(|group| group.is_deaf()) {
+        self.context.tasks.spawn(async move {
+            let _gate_guard = me.gate.try_shut();
+            if let Some(group) = me.group().filter(|group| group.is_stuck_in_transfer()) {
                 let why = "a transfer of leadership came to nothing";
                 tracing::warn!(shard = %me.shard_id(), why, "stands for election");
-                me.end_instance(&group, why, Vec::new()).await;
-                if let Err(why) = me.clone().open_in_turn(How::Stand).await {
+                me.stop_instance(&group, why, Vec::new()).await;
+                if let Err(why) = me.clone().start_instance(WakeMode::Campaign).await {
                     tracing::warn!(shard = %me.shard_id(), why, "could not open the group");
                 }
             }
-            me.is_opening.store(false, Ordering::Release);
+            me.is_waking.store(false, Ordering::Release);
         });
     }
 
-    async fn open_in_turn(self: Arc<Self>, how: How) -> Result<Arc<Group>, String> {
-        let _turn = self.turn.lock().await;
+    async fn start_instance(self: Arc<Self>, mode: WakeMode) -> Result<Arc<Group>, String> {
+        let _guard = self.lifecycle_lock.lock().await;
         if let Some(group) = self.group() {
             return Ok(group);
         }
-        if let Some(why) = self.ended() {
+        if let Some(why) = self.stop_reason() {
             return Err(why);
         }
-        let shared = &self.shared;
-        let _opening = shared.openings.acquire().await.map_err(|error| error.to_string())?;
-        let was_closed_in_order = std::mem::take(&mut self.record.lock().was_closed_in_order);
-        let how = if how == How::Lead && !was_closed_in_order { How::Stand } else { how };
-        if how == How::Initialize && !self.has_log() {
-            let founders = (self.id(), &self.place().config.founders[..]);
-            let written = write_first_entry(&shared.env, &shared.health, self.shard.clone(), founders).await;
+        let context = &self.context;
+        let _permit = context.wake_permits.acquire().await.map_err(|error| error.to_string())?;
+        let is_clean = std::mem::take(&mut self.hibernated_state.lock().is_clean);
+        let mode = if mode == WakeMode::ResumeLeading && !is_clean { WakeMode::Campaign } else { mode };
+        if mode == WakeMode::Initialize && !self.has_log() {
+            let initial_members = (self.id(), &self.assignment().config.initial_members[..]);
+            let written = write_first_entry(&context.env, &context.health, self.shard.clone(), initial_members).await;
             written.map_err(|error| error.to_string())?;
         }
-        let how = if how == How::Initialize { How::Stand } else { how };
-        let may_restore = how == How::Lead || planted!("bug-open-restores-always");
+        let mode = if mode == WakeMode::Initialize { WakeMode::Campaign } else { mode };
+        let may_restore = mode == WakeMode::ResumeLeading || planted!("bug-open-restores-always");
         let promised_before = *self.promised_before.lock();
-        let opening = Opening { pass: self.door.open(), may_restore, may_stand: how != How::Follow, promised_before };
-        let context = shared.context(self.place().config.clone());
-        let group = Group::open_on(context, self.shard.clone(), opening).await.map_err(|error| error.to_string())?;
-        tracing::debug!(shard = %self.shard_id(), ?how, "opened");
+        let options = OpenOptions {
+            token: self.fence.new_token(),
+            may_restore,
+            may_campaign: mode != WakeMode::Follow,
+            promised_before,
+        };
+        let group_context = context.group_context(self.assignment().config.clone());
+        let group =
+            Group::open_on(group_context, self.shard.clone(), options).await.map_err(|error| error.to_string())?;
+        tracing::debug!(shard = %self.shard_id(), ?mode, "opened");
         self.touch();
-        *self.sent_away.lock() = None;
-        self.is_awaiting_leader.store(matches!(how, How::Lead | How::Stand), Ordering::Release);
-        self.open.store(Some(group.clone()));
-        shared.open.lock().insert(self.group_id(), self.clone());
-        if !shared.is_electable.load(Ordering::Acquire) {
-            group.begin_unfit();
+        *self.redirects.lock() = None;
+        self.is_awaiting_leader.store(matches!(mode, WakeMode::ResumeLeading | WakeMode::Campaign), Ordering::Release);
+        self.active.store(Some(group.clone()));
+        context.active.lock().insert(self.group_id(), self.clone());
+        if !context.is_electable.load(Ordering::Acquire) {
+            group.mark_ineligible();
         }
-        if how == How::Stand {
-            let standing = group.clone();
-            let patience = 2 * shared.timing.election_max;
-            shared.tasks.spawn(async move { stand(&standing, patience).await });
+        if mode == WakeMode::Campaign {
+            let candidate = group.clone();
+            let time_limit = 2 * context.timing.election_max;
+            context.tasks.spawn(async move { campaign_until_elected(&candidate, time_limit).await });
         }
         Ok(group)
     }
 
     /// Closes it, as was agreed. The gate is shut.
-    pub(super) async fn close_down(&self, group: &Arc<Group>, skipped: Vec<ReplicaId>) {
-        self.end_instance(group, "closed", skipped).await;
+    pub(super) async fn hibernate(&self, group: &Arc<Group>, skipped: Vec<ReplicaId>) {
+        self.stop_instance(group, "closed", skipped).await;
         self.shard.release_caches();
     }
 
     /// Ends the Raft instance and notes what is known.
-    async fn end_instance(&self, group: &Arc<Group>, why: &str, skipped: Vec<ReplicaId>) {
-        let _turn = self.turn.lock().await;
+    async fn stop_instance(&self, group: &Arc<Group>, why: &str, skipped: Vec<ReplicaId>) {
+        let _guard = self.lifecycle_lock.lock().await;
         let agreed = group.known_leader();
-        group.stop_because(why).await;
+        group.stop_with_reason(why).await;
         if let Some(promised_at) = group.promised_at() {
             *self.promised_before.lock() = promised_at;
         }
         // Until its very end it may have been elected or have heard of another leader. Named is whom the journal names:
         // a record that is behind could name somebody whose own, newer record names this replica.
-        let (term, leader) = last_leader(&*self.shared.env.journal, self.group_id());
+        let (term, leader) = last_leader(&*self.context.env.journal, self.group_id());
         let state = self.shard.state();
-        *self.record.lock() = Record {
+        *self.hibernated_state.lock() = HibernatedState {
             term,
             leader,
             position: state.applied.position,
             next_expiry_ms: state.next_expiry_ms,
-            was_closed_in_order: (term, leader) == agreed && !group.has_begun_transfer(term),
+            is_clean: (term, leader) == agreed && !group.has_started_transfer(term),
             skipped,
         };
-        self.open.store(None);
-        self.shared.open.lock().remove(&self.group_id());
+        self.active.store(None);
+        self.context.active.lock().remove(&self.group_id());
         tracing::debug!(shard = %self.shard_id(), term, ?leader, why, "closed");
     }
 
@@ -449,26 +457,26 @@ impl Replica {
     /// with the next flush.
     pub(crate) async fn remove(&self, why: &str) -> Result<(), StorageError> {
         self.retire(why).await;
-        erase(&self.shared.env, self.shard.clone()).await
+        erase(&self.context.env, self.shard.clone()).await
     }
 
     /// Ends it for good, and leaves what it has.
     pub(super) async fn retire(&self, why: &str) {
-        let _ = self.ended.set(why.to_owned());
-        let _turn = self.turn.lock().await;
+        let _ = self.stop_reason.set(why.to_owned());
+        let _guard = self.lifecycle_lock.lock().await;
         if let Some(group) = self.group() {
-            group.stop_because(why).await;
+            group.stop_with_reason(why).await;
         }
         // Nothing of a former opening is applied from here on.
-        drop(self.door.open());
-        self.open.store(None);
-        self.shared.open.lock().remove(&self.group_id());
+        drop(self.fence.new_token());
+        self.active.store(None);
+        self.context.active.lock().remove(&self.group_id());
     }
 
     /// Ends the Raft instance because the node stops.
     pub(crate) async fn stop(&self) {
-        let _ = self.ended.set("the node is stopping".to_owned());
-        let _turn = self.turn.lock().await;
+        let _ = self.stop_reason.set("the node is stopping".to_owned());
+        let _guard = self.lifecycle_lock.lock().await;
         if let Some(group) = self.group() {
             group.stop().await;
         }
@@ -476,15 +484,15 @@ impl Replica {
 }
 
 /// Stands for election until somebody leads: the others may find out a moment later that the leader is lost.
-pub(super) async fn stand(group: &Group, patience: Duration) {
-    let deadline = Instant::now() + patience;
-    let (term, former) = group.known_leader();
+pub(super) async fn campaign_until_elected(group: &Group, time_limit: Duration) {
+    let deadline = Instant::now() + time_limit;
+    let (term, previous) = group.known_leader();
     while Instant::now() < deadline {
         let (now, leader) = group.known_leader();
-        if group.is_leading() || (leader.is_some() && (now, leader) != (term, former)) || group.is_stopped() {
+        if group.is_leading() || (leader.is_some() && (now, leader) != (term, previous)) || group.is_stopped() {
             return;
         }
-        group.stand().await;
-        tokio::time::sleep(STAND_PACE).await;
+        group.campaign().await;
+        tokio::time::sleep(CAMPAIGN_INTERVAL).await;
     }
 }

@@ -2,10 +2,10 @@
 //!
 //! **Invariant.** Nothing is known about how stale the answer is, and nothing is claimed (rule R2).
 
-use super::replica::Replica;
+use super::replica::CpReplica;
 use crate::{
-    replicator::{Found, RequestContext, Rows},
-    rows::{ShardRows, portions, unreadable},
+    replicator::{ReadResult, RequestContext, Rows},
+    rows::{ShardRows, row_pages, to_read_error},
 };
 use bytes::Bytes;
 use kvorum_api::{LogPosition, Mode, ReadError, ReadLevel, Receipt, Version, VersionVector};
@@ -16,9 +16,14 @@ use kvorum_storage::{
 
 /// Whether the shard alone can answer: any replica may answer `local`, and `session` if it holds what the session saw.
 /// One that holds nothing yet, not even the founding settings, cannot: what it does not find may well be there.
-pub(super) fn is_covered(shard: &CpShard, incarnation: u32, level: ReadLevel, context: &RequestContext) -> bool {
-    let holds_something = shard.state().settings.is_some();
-    holds_something
+pub(super) fn can_serve_hibernated(
+    shard: &CpShard,
+    incarnation: u32,
+    level: ReadLevel,
+    context: &RequestContext,
+) -> bool {
+    let is_initialized = shard.state().settings.is_some();
+    is_initialized
         && match level {
             ReadLevel::Local => true,
             ReadLevel::Session => {
@@ -32,49 +37,49 @@ pub(super) fn is_covered(shard: &CpShard, incarnation: u32, level: ReadLevel, co
         }
 }
 
-impl Replica {
-    pub(super) async fn get_at_rest(
+impl CpReplica {
+    pub(super) async fn get_hibernated(
         &self,
         key: Bytes,
         level: ReadLevel,
         context: &RequestContext,
-    ) -> Result<Found, ReadError> {
-        self.refuse_older_epoch(context)?;
-        let _ = self.shared.hlc.observe(context.stamp);
+    ) -> Result<ReadResult, ReadError> {
+        self.reject_stale_epoch(context)?;
+        let _ = self.context.hlc.observe(context.stamp);
         let shard_id = self.shard_id();
         let GetResult { entry, position } =
-            match self.shard.get_cached(&key).map_err(|error| unreadable(shard_id, error))? {
-                Lookup::Known(answer) => answer,
+            match self.shard.get_cached(&key).map_err(|error| to_read_error(shard_id, error))? {
+                Lookup::Known(result) => result,
                 Lookup::WouldBlock => {
                     let shard = self.shard.clone();
-                    let found = self.shared.env.blocking.run(move || shard.get(&key)).await;
-                    found.map_err(|error| unreadable(shard_id, error))?
+                    let found = self.context.env.blocking.run(move || shard.get(&key)).await;
+                    found.map_err(|error| to_read_error(shard_id, error))?
                 }
             };
         let version = entry.as_ref().map(|entry| entry.version);
-        Ok(Found { entry, receipt: self.receipt_at_rest(level, position.unwrap_or_default(), version) })
+        Ok(ReadResult { entry, receipt: self.hibernated_receipt(level, position.unwrap_or_default(), version) })
     }
 
-    pub(super) async fn scan_at_rest(
+    pub(super) async fn scan_hibernated(
         &self,
         range: ScanRange,
         level: ReadLevel,
         context: &RequestContext,
     ) -> Result<Box<dyn Rows>, ReadError> {
-        self.refuse_older_epoch(context)?;
-        let _ = self.shared.hlc.observe(context.stamp);
-        let (shard, blocking) = (self.shard.clone(), self.shared.env.blocking.clone());
+        self.reject_stale_epoch(context)?;
+        let _ = self.context.hlc.observe(context.stamp);
+        let (shard, blocking) = (self.shard.clone(), self.context.env.blocking.clone());
         let scan = blocking.run(move || shard.scan(range)).await;
-        let scan = scan.map_err(|error| unreadable(self.shard_id(), error))?;
-        let receipt = self.receipt_at_rest(level, scan.position().unwrap_or_default(), None);
-        Ok(Box::new(ShardRows::new(portions(scan), self.shard_id(), blocking, receipt)))
+        let scan = scan.map_err(|error| to_read_error(self.shard_id(), error))?;
+        let receipt = self.hibernated_receipt(level, scan.position().unwrap_or_default(), None);
+        Ok(Box::new(ShardRows::new(row_pages(scan), self.shard_id(), blocking, receipt)))
     }
 
-    pub(super) fn refuse_older_epoch(&self, context: &RequestContext) -> Result<(), ReadError> {
+    pub(super) fn reject_stale_epoch(&self, context: &RequestContext) -> Result<(), ReadError> {
         let epoch = self.epoch();
         match context.epoch {
-            Some(believed) if believed < epoch => {
-                let why = format!("the asker believes in epoch {believed}");
+            Some(request_epoch) if request_epoch < epoch => {
+                let why = format!("the asker believes in epoch {request_epoch}");
                 Err(ReadError::StaleEpoch { shard: self.shard_id(), epoch, why })
             }
             Some(_) | None => Ok(()),
@@ -82,24 +87,29 @@ impl Replica {
     }
 
     fn epoch(&self) -> u64 {
-        let place = self.place();
-        self.shard.state().settings.map_or(place.config.settings.epoch, |settings| settings.epoch)
+        let assignment = self.assignment();
+        self.shard.state().settings.map_or(assignment.config.settings.epoch, |settings| settings.epoch)
     }
 
-    pub(super) fn receipt_at_rest(&self, level: ReadLevel, position: LogPosition, version: Option<Version>) -> Receipt {
+    pub(super) fn hibernated_receipt(
+        &self,
+        level: ReadLevel,
+        position: LogPosition,
+        version: Option<Version>,
+    ) -> Receipt {
         Receipt {
             mode: Mode::Cp,
             level: Some(level),
             shard: self.shard_id(),
             epoch: self.epoch(),
-            incarnation: self.place().config.incarnation,
-            node: self.shared.me(),
+            incarnation: self.assignment().config.incarnation,
+            node: self.context.me(),
             version,
             position,
             staleness: None,
             durable_replicas: 0,
             at_risk: None,
-            stamp: self.shared.hlc.now_told(),
+            stamp: self.context.hlc.now_advertised(),
             ack: None,
             seen: VersionVector::new(),
         }

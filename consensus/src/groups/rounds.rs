@@ -11,10 +11,10 @@
 //! with those that are held.
 
 use super::{
-    Groups,
-    decide::{How, Opener, opens_for_expiry},
-    liveness::{Changes, Life},
-    replica::{Replica, stand},
+    ReplicaRegistry,
+    decide::{WakeMode, Waker, wakes_for_expiry},
+    liveness::{LivenessChanges, NodeLiveness},
+    replica::{CpReplica, campaign_until_elected},
 };
 use crate::{cp::Group, metadata::ShardStage};
 use futures::future::{BoxFuture, join_all};
@@ -26,18 +26,18 @@ use std::{sync::Arc, time::Duration};
 pub type ReadyReport = Arc<dyn Fn(Vec<ShardId>) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 /// Groups that one round begins to close: the rest comes with the next.
-const CLOSINGS_PER_ROUND_MAX: usize = 128;
+const HIBERNATIONS_PER_ROUND_MAX: usize = 128;
 
 /// Closed groups that one round opens.
-const OPENINGS_PER_ROUND_MAX: usize = 64;
+const WAKES_PER_ROUND_MAX: usize = 64;
 
 /// Between the elections of the followers of a lost leader, by their place among the replicas.
 const STAGGER: Duration = Duration::from_millis(50);
 
 /// A node must have answered for that long before leaders move to it.
-const SETTLED_AFTER: Duration = Duration::from_secs(5);
+const UPTIME_MIN: Duration = Duration::from_secs(5);
 
-impl Groups {
+impl ReplicaRegistry {
     /// Whom to tell that shards led here are founded.
     pub fn set_ready_report(&self, report: ReadyReport) {
         *self.report.lock() = Some(report);
@@ -45,71 +45,73 @@ impl Groups {
 
     /// Acts on who was lost and who came back.
     pub(crate) fn liveness_round(&self) {
-        let Changes { lost, returned } = self.shared.liveness.observe(&self.shared.peers.seen());
+        let LivenessChanges { lost, returned } = self.context.liveness.observe(&self.context.peers.peer_states());
         for node in &lost {
             tracing::warn!(%node, "lost a node");
-            self.stand_for(*node);
+            self.campaign_for_lost_leader(*node);
         }
         for node in &returned {
             tracing::info!(%node, "a node answers");
-            self.open_lagging(*node);
+            self.wake_lagging(*node);
         }
-        for replica in self.open() {
-            if replica.group().is_some_and(|group| group.is_deaf()) {
-                replica.renew_soon();
+        for replica in self.active() {
+            if replica.group().is_some_and(|group| group.is_stuck_in_transfer()) {
+                replica.spawn_restart();
             }
         }
     }
 
     /// Open groups that a lost node led: the followers stand as its lease ends, one after the other.
-    fn stand_for(&self, lost: NodeId) {
-        for replica in self.open() {
+    fn campaign_for_lost_leader(&self, lost: NodeId) {
+        for replica in self.active() {
             let Some(group) = replica.group() else { continue };
             let led_there = group.known_leader().1.and_then(|leader| replica.node_of(leader)) == Some(lost);
             if !led_there {
                 continue;
             }
-            let place = replica.place();
-            let rank = place.config.replicas.iter().position(|row| row.replica == replica.id()).unwrap_or(0);
-            let patience = 2 * self.shared.timing.election_max;
-            self.shared.tasks.spawn(async move {
+            let assignment = replica.assignment();
+            let rank = assignment.config.replicas.iter().position(|row| row.replica == replica.id()).unwrap_or(0);
+            let time_limit = 2 * self.context.timing.election_max;
+            self.context.tasks.spawn(async move {
                 tokio::time::sleep(STAGGER * rank as u32).await;
-                stand(&group, patience).await;
+                campaign_until_elected(&group, time_limit).await;
             });
         }
     }
 
     /// Groups closed without a node that is back now: it may lag (rule G2). Their leader opens them.
-    fn open_lagging(&self, returned: NodeId) {
+    fn wake_lagging(&self, returned: NodeId) {
         for replica in self.all() {
-            let lags = replica.record().skipped.iter().any(|skipped| replica.node_of(*skipped) == Some(returned));
+            let lags =
+                replica.hibernated_state().skipped.iter().any(|skipped| replica.node_of(*skipped) == Some(returned));
             if lags
                 && replica.group().is_none()
-                && let Opener::Here(how) = replica.opener()
+                && let Waker::Here(mode) = replica.waker()
             {
-                replica.open_soon(how);
+                replica.spawn_wake(mode);
             }
         }
     }
 
     /// Begins to close what nobody has needed for a while.
-    pub(crate) async fn closing_round(&self, idle_after: Duration) -> Result<(), String> {
-        let flushed = self.shared.flush_if_wanted().await;
-        if idle_after.is_zero() || self.shared.health.is_poisoned() {
+    pub(crate) async fn hibernation_round(&self, idle_after: Duration) -> Result<(), String> {
+        let flushed = self.context.flush_if_requested().await;
+        if idle_after.is_zero() || self.context.health.is_poisoned() {
             return flushed;
         }
-        let idle = self.open().into_iter().filter(|replica| {
-            let place = replica.place();
+        let idle = self.active().into_iter().filter(|replica| {
+            let assignment = replica.assignment();
             let is_ours = replica.group().is_some_and(|group| group.is_leading());
-            let is_idle = replica.idle_for() >= idle_after && replica.may_offer();
-            let may_close = !place.is_kept && !place.is_operated && place.stage == ShardStage::Ready;
-            is_ours && may_close && is_idle
+            let is_idle = replica.idle_for() >= idle_after && replica.may_request_hibernate();
+            let may_hibernate =
+                !assignment.is_pinned && !assignment.has_operator && assignment.stage == ShardStage::Ready;
+            is_ours && may_hibernate && is_idle
         });
-        for replica in idle.take(CLOSINGS_PER_ROUND_MAX) {
-            let shared = self.shared.clone();
-            self.shared.tasks.spawn(async move {
-                let Ok(_turn) = shared.closings.acquire().await else { return };
-                if let Err(why) = replica.try_close().await {
+        for replica in idle.take(HIBERNATIONS_PER_ROUND_MAX) {
+            let context = self.context.clone();
+            self.context.tasks.spawn(async move {
+                let Ok(_permit) = context.hibernate_permits.acquire().await else { return };
+                if let Err(why) = replica.try_hibernate().await {
                     tracing::debug!(shard = %replica.shard_id(), why, "stays open");
                 }
             });
@@ -118,53 +120,54 @@ impl Groups {
     }
 
     /// Looks at every record: what is due, and what the map wishes otherwise.
-    pub(crate) async fn records_round(&self) -> Result<(), String> {
-        let now_ms = self.shared.hlc.physical_ms();
-        let closed = self.all().into_iter().filter(|replica| replica.group().is_none() && replica.ended().is_none());
-        let mut opened = 0;
-        for replica in closed {
-            if opened == OPENINGS_PER_ROUND_MAX {
+    pub(crate) async fn maintenance_round(&self) -> Result<(), String> {
+        let now_ms = self.context.hlc.physical_ms();
+        let hibernated =
+            self.all().into_iter().filter(|replica| replica.group().is_none() && replica.stop_reason().is_none());
+        let mut woken = 0;
+        for replica in hibernated {
+            if woken == WAKES_PER_ROUND_MAX {
                 break;
             }
-            if let Some(how) = self.wanted(&replica, now_ms) {
-                replica.open_soon(how);
-                opened += 1;
+            if let Some(mode) = self.wake_mode_if_needed(&replica, now_ms) {
+                replica.spawn_wake(mode);
+                woken += 1;
             }
         }
-        let open = self.open();
-        join_all(open.iter().map(|replica| replica.follow_the_wish())).await;
-        self.report_ready(&open).await
+        let active = self.active();
+        join_all(active.iter().map(|replica| replica.apply_desired_settings())).await;
+        self.report_ready(&active).await
     }
 
     /// How a closed group is opened that has something to do, if it is for this node to open it.
-    fn wanted(&self, replica: &Replica, now_ms: u64) -> Option<How> {
-        let is_due = replica.record.lock().next_expiry_ms.is_some_and(|due_ms| due_ms <= now_ms);
+    fn wake_mode_if_needed(&self, replica: &CpReplica, now_ms: u64) -> Option<WakeMode> {
+        let is_due = replica.hibernated_state.lock().next_expiry_ms.is_some_and(|due_ms| due_ms <= now_ms);
         if is_due {
-            let place = replica.place();
-            let lives: Vec<(NodeId, Life)> =
-                place.config.holders().map(|node| (node, self.shared.liveness.of(node))).collect();
-            let is_mine = opens_for_expiry(replica.recorded_leader(), &lives, self.shared.me());
-            let opener = replica.opener();
-            return match opener {
-                Opener::Here(how) if is_mine => Some(how),
-                Opener::Here(_) | Opener::Elsewhere(_) => None,
+            let assignment = replica.assignment();
+            let members: Vec<(NodeId, NodeLiveness)> =
+                assignment.config.holders().map(|node| (node, self.context.liveness.of(node))).collect();
+            let is_mine = wakes_for_expiry(replica.last_known_leader(), &members, self.context.me());
+            let waker = replica.waker();
+            return match waker {
+                Waker::Here(mode) if is_mine => Some(mode),
+                Waker::Here(_) | Waker::Elsewhere(_) => None,
             };
         }
         // A leader alone: others would only learn that they are not.
-        if !replica.may_differ_from_wish() || !replica.is_recorded_leader() || !replica.differs_from_wish() {
+        if !replica.may_differ_from_spec() || !replica.was_last_leader() || !replica.differs_from_spec() {
             return None;
         }
-        match replica.opener() {
-            Opener::Here(how) => Some(how),
-            Opener::Elsewhere(_) => None,
+        match replica.waker() {
+            Waker::Here(mode) => Some(mode),
+            Waker::Elsewhere(_) => None,
         }
     }
 
-    async fn report_ready(&self, open: &[Arc<Replica>]) -> Result<(), String> {
-        let ready = open.iter().filter(|replica| {
+    async fn report_ready(&self, active: &[Arc<CpReplica>]) -> Result<(), String> {
+        let ready = active.iter().filter(|replica| {
             let is_creating = {
-                let place = replica.place();
-                place.stage == ShardStage::Creating && !place.is_kept
+                let assignment = replica.assignment();
+                assignment.stage == ShardStage::Creating && !assignment.is_pinned
             };
             let is_led_here = replica.group().is_some_and(|group| group.is_leading());
             is_creating && is_led_here && replica.shard().state().settings.is_some()
@@ -178,21 +181,21 @@ impl Groups {
     }
 
     /// Moves one leader to the node that the map names, if that node is well and up to date.
-    pub(crate) async fn moving_round(&self) {
-        for replica in self.open() {
-            let place = replica.place();
-            let (Some(group), Some(wish)) = (replica.group(), place.leader_wish) else { continue };
-            let is_settled = match self.shared.liveness.of(wish) {
-                Life::Alive { since } => since.elapsed() >= SETTLED_AFTER,
-                Life::Lost | Life::Unknown => false,
+    pub(crate) async fn leader_placement_round(&self) {
+        for replica in self.active() {
+            let assignment = replica.assignment();
+            let (Some(group), Some(preferred)) = (replica.group(), assignment.preferred_leader) else { continue };
+            let is_stable = match self.context.liveness.of(preferred) {
+                NodeLiveness::Alive { since } => since.elapsed() >= UPTIME_MIN,
+                NodeLiveness::Lost | NodeLiveness::Unknown => false,
             };
-            if wish == self.shared.me() || !is_settled || !group.is_leading() || place.is_operated {
+            if preferred == self.context.me() || !is_stable || !group.is_leading() || assignment.has_operator {
                 continue;
             }
-            let heir = place.config.replica_on(wish);
-            let Some(_inside) = replica.gate.try_enter() else { continue };
-            if let Some(heir) = heir
-                && group.hand_over_to(heir).await
+            let transferee = assignment.config.replica_on(preferred);
+            let Some(_permit) = replica.gate.try_enter() else { continue };
+            if let Some(transferee) = transferee
+                && group.transfer_leader_to(transferee).await
             {
                 return;
             }
@@ -200,35 +203,35 @@ impl Groups {
     }
 }
 
-impl Replica {
-    fn is_recorded_leader(&self) -> bool {
-        self.record.lock().leader == Some(self.id)
+impl CpReplica {
+    fn was_last_leader(&self) -> bool {
+        self.hibernated_state.lock().leader == Some(self.id)
     }
 
-    fn differs_from_wish(&self) -> bool {
-        let place = self.place();
+    fn differs_from_spec(&self) -> bool {
+        let assignment = self.assignment();
         // An older copy of the map knows of an older behaviour; behaviours are not taken back.
-        let is_wished = |settings: &Settings| settings.feature_version <= place.config.settings.feature_version;
-        let settings = self.shard.state().settings.filter(is_wished);
-        let differs = settings.is_some_and(|settings| settings != place.config.settings);
-        self.note_wish(&place, differs);
+        let is_not_newer = |settings: &Settings| settings.feature_version <= assignment.config.settings.feature_version;
+        let settings = self.shard.state().settings.filter(is_not_newer);
+        let differs = settings.is_some_and(|settings| settings != assignment.config.settings);
+        self.record_spec_check(&assignment, differs);
         differs
     }
 
     /// Has the leader log the settings that the map wishes (rule C1).
-    async fn follow_the_wish(&self) {
-        let Some((_inside, group)) = self.gate.try_enter().zip(self.group()) else { return };
-        if group.is_leading() && self.differs_from_wish() {
-            let wish = self.place().config.settings.clone();
-            if let Err(error) = group.configure(wish).await {
+    async fn apply_desired_settings(&self) {
+        let Some((_permit, group)) = self.gate.try_enter().zip(self.group()) else { return };
+        if group.is_leading() && self.differs_from_spec() {
+            let desired = self.assignment().config.settings.clone();
+            if let Err(error) = group.configure(desired).await {
                 tracing::debug!(shard = %self.shard_id(), %error, "could not log the settings that are wished for");
             }
         }
     }
 
     /// Does one round of a chore on the group, if it is open and is not being closed.
-    pub(crate) async fn chore<T>(&self, work: impl AsyncFnOnce(Arc<Group>) -> T) -> Option<T> {
-        let (_inside, group) = self.gate.try_enter().zip(self.group())?;
+    pub(crate) async fn run_if_active<T>(&self, work: impl AsyncFnOnce(Arc<Group>) -> T) -> Option<T> {
+        let (_permit, group) = self.gate.try_enter().zip(self.group())?;
         Some(work(group).await)
     }
 }

@@ -4,17 +4,17 @@
 //! shard alone can answer opens nothing (rule G4).
 
 use super::{
-    decide::{How, Opener, why_held_up},
-    gate::Inside,
-    liveness::Life,
-    replica::Replica,
+    decide::{WakeMode, Waker, blocked_reason},
+    gate::GatePermit,
+    liveness::NodeLiveness,
+    replica::CpReplica,
     rest,
 };
 use crate::{
     cp::Group,
     feed::{Subscription, check_majority},
     peers::{MessageKind, Outgoing},
-    replicator::{Found, ReplicaStatus, Replicator, RequestContext, Role, Rows, Written},
+    replicator::{ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows, WriteResult},
     transport::Lane,
 };
 use bytes::Bytes;
@@ -29,7 +29,7 @@ use tokio::time::{Instant, timeout};
 
 /// What a request needs of the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Need {
+pub(super) enum RequiredRole {
     /// Its leader, here.
     Leader,
     /// Any replica that hears its leader.
@@ -37,155 +37,178 @@ pub(super) enum Need {
 }
 
 /// Why a request does not reach the group.
-pub(super) enum Unreached {
+pub(super) enum AcquireError {
     /// It is led elsewhere.
-    Elsewhere(Option<LeaderHint>),
+    NotLeader(Option<LeaderHint>),
     /// It is not opened in time.
-    Late,
+    Timeout,
     /// It is gone, or cannot be opened.
     Stopped(String),
 }
 
 /// A request that has reached the group: closing waits for it.
-pub(super) struct Reached<'a> {
+pub(super) struct ActiveGroup<'a> {
     pub(super) group: Arc<Group>,
-    _inside: Inside<'a>,
+    _permit: GatePermit<'a>,
 }
 
-impl Replica {
-    /// Brings a request to the group, opening it if need be, within `patience`.
-    pub(super) async fn reach(&self, need: Need, patience: Duration) -> Result<Reached<'_>, Unreached> {
-        timeout(patience, self.reach_in_time(need, patience)).await.unwrap_or(Err(Unreached::Late))
+impl CpReplica {
+    /// Brings a request to the group, opening it if need be, within `time_limit`.
+    pub(super) async fn acquire_group(
+        &self,
+        required: RequiredRole,
+        time_limit: Duration,
+    ) -> Result<ActiveGroup<'_>, AcquireError> {
+        timeout(time_limit, self.acquire_group_inner(required, time_limit)).await.unwrap_or(Err(AcquireError::Timeout))
     }
 
-    async fn reach_in_time(&self, need: Need, patience: Duration) -> Result<Reached<'_>, Unreached> {
-        let inside = self.gate.enter().await;
-        if let Some(why) = self.ended() {
-            return Err(Unreached::Stopped(why));
+    async fn acquire_group_inner(
+        &self,
+        required: RequiredRole,
+        time_limit: Duration,
+    ) -> Result<ActiveGroup<'_>, AcquireError> {
+        let permit = self.gate.enter().await;
+        if let Some(why) = self.stop_reason() {
+            return Err(AcquireError::Stopped(why));
         }
         let group = match self.group() {
             Some(group) => group,
-            None => self.open_for(need).await?,
+            None => self.wake_for(required).await?,
         };
         if self.is_awaiting_leader.load(Ordering::Acquire) {
-            let former = {
-                let record = self.record.lock();
-                (record.term, record.leader)
+            let previous = {
+                let saved = self.hibernated_state.lock();
+                (saved.term, saved.leader)
             };
-            group.until_led(former, patience.min(2 * self.shared.timing.election_max)).await;
+            group.wait_for_leader(previous, time_limit.min(2 * self.context.timing.election_max)).await;
             self.is_awaiting_leader.store(false, Ordering::Release);
         }
-        Ok(Reached { group, _inside: inside })
+        Ok(ActiveGroup { group, _permit: permit })
     }
 
-    async fn open_for(&self, need: Need) -> Result<Arc<Group>, Unreached> {
-        let how = match (self.opener(), need) {
-            (Opener::Here(how), _) => how,
-            (Opener::Elsewhere(_), Need::Leader) if self.sends_away_in_vain() => How::Stand,
-            (Opener::Elsewhere(node), Need::Leader) => return Err(Unreached::Elsewhere(self.shared.hint(node))),
-            (Opener::Elsewhere(node), Need::Member) => {
-                self.ask_to_open(node).await;
-                How::Follow
+    async fn wake_for(&self, required: RequiredRole) -> Result<Arc<Group>, AcquireError> {
+        let mode = match (self.waker(), required) {
+            (Waker::Here(mode), _) => mode,
+            (Waker::Elsewhere(_), RequiredRole::Leader) if self.record_redirect_and_check_overdue() => {
+                WakeMode::Campaign
+            }
+            (Waker::Elsewhere(node), RequiredRole::Leader) => {
+                return Err(AcquireError::NotLeader(self.context.leader_hint(node)));
+            }
+            (Waker::Elsewhere(node), RequiredRole::Member) => {
+                self.request_wake(node).await;
+                WakeMode::Follow
             }
         };
-        self.opened(how).await.map_err(Unreached::Stopped)
+        self.wake(mode).await.map_err(AcquireError::Stopped)
     }
 
     /// Asks the leader's node to open the group first: a follower alone could only wait (rule G3).
-    async fn ask_to_open(&self, node: NodeId) {
-        let Some(leader) = self.record().leader else { return };
-        let call = self.shared.peers.call(Outgoing {
+    async fn request_wake(&self, node: NodeId) {
+        let Some(leader) = self.hibernated_state().leader else { return };
+        let call = self.context.peers.call(Outgoing {
             to: node,
             lane: Lane::Control,
             group: self.group_id(),
             from_replica: self.id,
             to_replica: leader,
-            kind: MessageKind::Open,
+            kind: MessageKind::Wake,
             payload: Bytes::new(),
-            timeout: self.shared.timing.election_min,
+            timeout: self.context.timing.election_min,
         });
         if let Err(error) = call.await {
             tracing::debug!(shard = %self.shard_id(), %node, %error, "the leader's node did not open the group");
         }
     }
 
-    pub(super) fn write_error(&self, unreached: Unreached, deadline: Duration) -> WriteError {
+    pub(super) fn write_error(&self, error: AcquireError, deadline: Duration) -> WriteError {
         let shard = self.shard_id();
-        match unreached {
-            Unreached::Elsewhere(leader) => WriteError::NotLeader { shard, leader },
-            Unreached::Late => WriteError::DeadlineExceeded { shard, deadline, effect: Effect::None },
-            Unreached::Stopped(why) => WriteError::Stopped { shard, why, effect: Effect::None },
+        match error {
+            AcquireError::NotLeader(leader) => WriteError::NotLeader { shard, leader },
+            AcquireError::Timeout => WriteError::DeadlineExceeded { shard, deadline, effect: Effect::None },
+            AcquireError::Stopped(why) => WriteError::Stopped { shard, why, effect: Effect::None },
         }
     }
 
-    fn read_error(&self, unreached: Unreached, deadline: Duration) -> ReadError {
+    fn read_error(&self, error: AcquireError, deadline: Duration) -> ReadError {
         let shard = self.shard_id();
-        match unreached {
-            Unreached::Elsewhere(leader) => ReadError::NotLeader { shard, leader },
-            Unreached::Late => ReadError::DeadlineExceeded { shard, deadline },
-            Unreached::Stopped(why) => ReadError::Stopped { shard, why },
+        match error {
+            AcquireError::NotLeader(leader) => ReadError::NotLeader { shard, leader },
+            AcquireError::Timeout => ReadError::DeadlineExceeded { shard, deadline },
+            AcquireError::Stopped(why) => ReadError::Stopped { shard, why },
         }
     }
 
     /// The group that answers a read; `None` = the shard alone can (rule G4).
-    async fn reader(&self, level: ReadLevel, context: &RequestContext) -> Result<Option<Reached<'_>>, ReadError> {
-        let need = match level {
-            ReadLevel::Linearizable => Need::Leader,
-            ReadLevel::Local | ReadLevel::Session | ReadLevel::Bounded(_) => Need::Member,
+    async fn group_for_read(
+        &self,
+        level: ReadLevel,
+        context: &RequestContext,
+    ) -> Result<Option<ActiveGroup<'_>>, ReadError> {
+        let required = match level {
+            ReadLevel::Linearizable => RequiredRole::Leader,
+            ReadLevel::Local | ReadLevel::Session | ReadLevel::Bounded(_) => RequiredRole::Member,
             // Refused by the group in its own words.
-            ReadLevel::One | ReadLevel::Quorum | ReadLevel::All => Need::Member,
+            ReadLevel::One | ReadLevel::Quorum | ReadLevel::All => RequiredRole::Member,
         };
-        let is_at_rest = self.group().is_none() && self.ended().is_none();
-        if is_at_rest && rest::is_covered(&self.shard, self.place().config.incarnation, level, context) {
+        let is_hibernated = self.group().is_none() && self.stop_reason().is_none();
+        if is_hibernated
+            && rest::can_serve_hibernated(&self.shard, self.assignment().config.incarnation, level, context)
+        {
             return Ok(None);
         }
         if level != ReadLevel::Local {
             self.touch();
         }
         let deadline = context.timeout;
-        self.reach(need, deadline).await.map(Some).map_err(|unreached| self.read_error(unreached, deadline))
+        self.acquire_group(required, deadline).await.map(Some).map_err(|error| self.read_error(error, deadline))
     }
 }
 
-impl Replica {
-    fn held_up(&self) -> Option<String> {
-        let place = self.place();
-        let lives: Vec<(NodeId, Life)> =
-            place.config.holders().map(|node| (node, self.shared.liveness.of(node))).collect();
-        why_held_up(&lives)
+impl CpReplica {
+    fn blocked_reason(&self) -> Option<String> {
+        let assignment = self.assignment();
+        let members: Vec<(NodeId, NodeLiveness)> =
+            assignment.config.holders().map(|node| (node, self.context.liveness.of(node))).collect();
+        blocked_reason(&members)
     }
 }
 
 /// What is left of the time a caller waits.
-fn left(context: RequestContext, began: Instant) -> RequestContext {
-    RequestContext { timeout: context.timeout.saturating_sub(began.elapsed()), ..context }
+fn with_remaining_timeout(context: RequestContext, start: Instant) -> RequestContext {
+    RequestContext { timeout: context.timeout.saturating_sub(start.elapsed()), ..context }
 }
 
-impl Replicator for Replica {
+impl Replicator for CpReplica {
     fn write_many(
         &self,
         commands: Vec<WriteCommand>,
         context: RequestContext,
-    ) -> BoxFuture<'_, Vec<Result<Written, WriteError>>> {
+    ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>> {
         Box::pin(async move {
             self.touch();
-            let (began, deadline) = (Instant::now(), context.timeout);
-            match self.reach(Need::Leader, deadline).await {
-                Ok(reached) => reached.group.write_many(commands, left(context, began)).await,
-                Err(unreached) => {
-                    let error = self.write_error(unreached, deadline);
+            let (start, deadline) = (Instant::now(), context.timeout);
+            match self.acquire_group(RequiredRole::Leader, deadline).await {
+                Ok(active) => active.group.write_many(commands, with_remaining_timeout(context, start)).await,
+                Err(cause) => {
+                    let error = self.write_error(cause, deadline);
                     vec![Err(error); commands.len()]
                 }
             }
         })
     }
 
-    fn get(&self, key: Bytes, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, Result<Found, ReadError>> {
+    fn get(
+        &self,
+        key: Bytes,
+        level: ReadLevel,
+        context: RequestContext,
+    ) -> BoxFuture<'_, Result<ReadResult, ReadError>> {
         Box::pin(async move {
-            let began = Instant::now();
-            match self.reader(level, &context).await? {
-                Some(reached) => reached.group.get(key, level, left(context, began)).await,
-                None => self.get_at_rest(key, level, &context).await,
+            let start = Instant::now();
+            match self.group_for_read(level, &context).await? {
+                Some(active) => active.group.get(key, level, with_remaining_timeout(context, start)).await,
+                None => self.get_hibernated(key, level, &context).await,
             }
         })
     }
@@ -197,24 +220,24 @@ impl Replicator for Replica {
         context: RequestContext,
     ) -> BoxFuture<'_, Result<Box<dyn Rows>, ReadError>> {
         Box::pin(async move {
-            let began = Instant::now();
-            match self.reader(level, &context).await? {
-                Some(reached) => reached.group.scan(range, level, left(context, began)).await,
-                None => self.scan_at_rest(range, level, &context).await,
+            let start = Instant::now();
+            match self.group_for_read(level, &context).await? {
+                Some(active) => active.group.scan(range, level, with_remaining_timeout(context, start)).await,
+                None => self.scan_hibernated(range, level, &context).await,
             }
         })
     }
 
     fn read_barrier(&self, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, Result<Receipt, ReadError>> {
         Box::pin(async move {
-            let began = Instant::now();
+            let start = Instant::now();
             // Unlike a linearizable read, its barrier needs no leader here.
             let routed_as = if level == ReadLevel::Linearizable { ReadLevel::Bounded(Duration::ZERO) } else { level };
-            match self.reader(routed_as, &context).await? {
-                Some(reached) => reached.group.read_barrier(level, left(context, began)).await,
+            match self.group_for_read(routed_as, &context).await? {
+                Some(active) => active.group.read_barrier(level, with_remaining_timeout(context, start)).await,
                 None => {
-                    self.refuse_older_epoch(&context)?;
-                    Ok(self.receipt_at_rest(level, self.shard.state().applied.position.unwrap_or_default(), None))
+                    self.reject_stale_epoch(&context)?;
+                    Ok(self.hibernated_receipt(level, self.shard.state().applied.position.unwrap_or_default(), None))
                 }
             }
         })
@@ -222,40 +245,40 @@ impl Replicator for Replica {
 
     fn subscribe(&self) -> BoxFuture<'_, Result<Subscription, ReadError>> {
         Box::pin(async {
-            if let Some(why) = self.ended() {
+            if let Some(why) = self.stop_reason() {
                 return Err(ReadError::Stopped { shard: self.shard_id(), why });
             }
-            Subscription::open(self.shard.clone(), self.shared.clone(), self.shard_id(), Mode::Cp).await
+            Subscription::open(self.shard.clone(), self.context.clone(), self.shard_id(), Mode::Cp).await
         })
     }
 
     fn check_feed(&self) -> Result<(), ReadError> {
         let (shard, status) = (self.shard_id(), self.status());
-        if let Some(why) = self.ended().or_else(|| self.shared.health.causes().poisoned) {
+        if let Some(why) = self.stop_reason().or_else(|| self.context.health.causes().poisoned) {
             return Err(ReadError::Stopped { shard, why });
         }
-        if status.leader.is_none_or(|leader| self.shared.liveness.is_lost(leader)) {
-            return Err(ReadError::NoQuorum { shard, why: format!("node {} reaches no leader", self.shared.me()) });
+        if status.leader.is_none_or(|leader| self.context.liveness.is_lost(leader)) {
+            return Err(ReadError::NoQuorum { shard, why: format!("node {} reaches no leader", self.context.me()) });
         }
-        check_majority(&self.shared, &self.place().config)
+        check_majority(&self.context, &self.assignment().config)
     }
 
     fn status(&self) -> ReplicaStatus {
         if let Some(group) = self.group() {
             let status = group.status();
-            let held_up = if status.leader.is_none() { self.held_up() } else { None };
-            return ReplicaStatus { held_up, ..status };
+            let blocked_reason = if status.leader.is_none() { self.blocked_reason() } else { None };
+            return ReplicaStatus { blocked_reason, ..status };
         }
-        let record = self.record();
-        let (state, journal) = (self.shard.state(), self.shared.env.journal.group(self.group_id()));
+        let saved = self.hibernated_state();
+        let (state, journal) = (self.shard.state(), self.context.env.journal.group(self.group_id()));
         let index = state.applied.position.map_or(0, |position| position.index);
         ReplicaStatus {
             shard: self.shard_id(),
             replica: self.id,
-            role: if self.ended().is_some() { Role::Stopped } else { Role::Closed },
-            term: record.term,
-            leader: record.leader.and_then(|leader| self.node_of(leader)),
-            held_up: None,
+            role: if self.stop_reason().is_some() { Role::Stopped } else { Role::Closed },
+            term: saved.term,
+            leader: saved.leader.and_then(|leader| self.node_of(leader)),
+            blocked_reason: None,
             differs: None,
             last_log_index: journal.entries.map_or(index, |(_, last)| last.max(index)),
             committed_index: index,
@@ -263,7 +286,7 @@ impl Replicator for Replica {
             purged_index: journal.purged.map_or(0, |(index, _)| index),
             staleness: None,
             state,
-            reconciling: None,
+            repair: None,
         }
     }
 }

@@ -11,7 +11,7 @@
 
 use crate::{
     hello::majority,
-    metadata::{Ending, OperatorRow, OperatorState, Task},
+    metadata::{OperatorResult, OperatorRow, OperatorState, Task},
 };
 use kvorum_api::{NodeId, ReplicaId};
 use kvorum_storage::planted;
@@ -22,7 +22,7 @@ pub const LAG_MAX: u64 = 1_024;
 
 /// What the leader of a group sees of its membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct MembershipView {
     /// The leader itself.
     pub me: ReplicaId,
     /// The voters: one set, or two while they change.
@@ -34,10 +34,10 @@ pub struct Facts {
     /// Entries that a learner is behind; `None` = it has not answered yet.
     pub lag: Option<u64>,
     /// Who answered a moment ago, the leader among them.
-    pub heard: BTreeSet<ReplicaId>,
+    pub responsive: BTreeSet<ReplicaId>,
 }
 
-impl Facts {
+impl MembershipView {
     /// Whether somebody comes or goes.
     #[must_use]
     pub fn is_changing(&self) -> bool {
@@ -47,45 +47,45 @@ impl Facts {
 
 /// What to do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum OperatorStep {
     /// This replica gets the log from now on.
     AddLearner(ReplicaId),
     /// These vote from now on: joint first, then alone.
-    Change(BTreeSet<ReplicaId>),
+    ChangeVoters(BTreeSet<ReplicaId>),
     /// A learner gets the log no more.
     RemoveLearner(ReplicaId),
     /// This leader is to go: another voter leads first.
-    HandOver,
+    StepDown,
     /// The replica on that node should lead.
-    Lead(NodeId),
+    TransferLeader(NodeId),
     /// Nothing can be done now; why.
     Wait(String),
     /// It is over: tell the metadata.
-    End(Ending),
+    End(OperatorResult),
 }
 
 /// The next step of an operator.
 #[must_use]
-pub fn next_step(operator: &OperatorRow, leads_on: NodeId, facts: &Facts) -> Step {
-    let [voters] = facts.voters.as_slice() else {
+pub fn next_step(operator: &OperatorRow, leader_node: NodeId, view: &MembershipView) -> OperatorStep {
+    let [voters] = view.voters.as_slice() else {
         if planted!("bug-joint-left-open") {
-            return Step::End(Ending::Done);
+            return OperatorStep::End(OperatorResult::Done);
         }
         // Somebody began a change and did not finish it.
-        let target = facts.voters.last().cloned().unwrap_or_default();
-        return Step::Change(target);
+        let target = view.voters.last().cloned().unwrap_or_default();
+        return OperatorStep::ChangeVoters(target);
     };
-    if !facts.is_committed {
-        return Step::Wait("the newest membership is not committed yet".to_owned());
+    if !view.is_committed {
+        return OperatorStep::Wait("the newest membership is not committed yet".to_owned());
     }
     let is_cancelled = operator.state == OperatorState::Cancelling;
     match operator.task {
-        Task::Lead(node) if node == leads_on => Step::End(Ending::Done),
-        Task::Lead(_) if is_cancelled => Step::End(Ending::Cancelled),
-        Task::Lead(node) => Step::Lead(node),
+        Task::Lead(node) if node == leader_node => OperatorStep::End(OperatorResult::Done),
+        Task::Lead(_) if is_cancelled => OperatorStep::End(OperatorResult::Cancelled),
+        Task::Lead(node) => OperatorStep::TransferLeader(node),
         Task::Change { add, remove } => {
             let (add, remove) = (add.map(|(replica, _)| replica), remove.map(|(replica, _)| replica));
-            if is_cancelled { undo(voters, add, remove, facts) } else { advance(voters, add, remove, facts) }
+            if is_cancelled { roll_back(voters, add, remove, view) } else { advance(voters, add, remove, view) }
         }
     }
 }
@@ -93,69 +93,81 @@ pub fn next_step(operator: &OperatorRow, leads_on: NodeId, facts: &Facts) -> Ste
 /// The next step in a group to whose shard nothing is being done: a joint configuration is finished, and a learner that
 /// the map does not name is none any more. It would keep the group open for ever, and nobody else would ever remove it.
 #[must_use]
-pub fn tidy(facts: &Facts, named: &BTreeSet<ReplicaId>) -> Option<Step> {
-    match facts.voters.as_slice() {
-        [_] if facts.is_committed => facts.learners.difference(named).next().map(|stray| Step::RemoveLearner(*stray)),
+pub fn cleanup_step(view: &MembershipView, in_map: &BTreeSet<ReplicaId>) -> Option<OperatorStep> {
+    match view.voters.as_slice() {
+        [_] if view.is_committed => {
+            view.learners.difference(in_map).next().map(|stray| OperatorStep::RemoveLearner(*stray))
+        }
         [_] => None,
         _ if planted!("bug-joint-left-open") => None,
-        _ => facts.voters.last().cloned().map(Step::Change),
+        _ => view.voters.last().cloned().map(OperatorStep::ChangeVoters),
     }
 }
 
 /// Lets these vote, unless it could not be finished: in the middle of a change a majority of both sets must agree, so
 /// one that is begun with voters who do not answer leaves the group without anybody who can lead it.
-fn change(target: BTreeSet<ReplicaId>, facts: &Facts) -> Step {
-    let is_voter = |replica: &ReplicaId| facts.voters.iter().any(|voters| voters.contains(replica));
-    if let Some(silent) = target.iter().find(|replica| !is_voter(replica) && !facts.heard.contains(replica)) {
-        return Step::Wait(format!("replica {silent} does not answer any more"));
+fn change_voters(target: BTreeSet<ReplicaId>, view: &MembershipView) -> OperatorStep {
+    let is_voter = |replica: &ReplicaId| view.voters.iter().any(|voters| voters.contains(replica));
+    if let Some(silent) = target.iter().find(|replica| !is_voter(replica) && !view.responsive.contains(replica)) {
+        return OperatorStep::Wait(format!("replica {silent} does not answer any more"));
     }
-    let heard = target.intersection(&facts.heard).count();
-    if heard < majority(target.len()) {
-        return Step::Wait(format!("of the {} voters there would be, {heard} answer", target.len()));
+    let responsive = target.intersection(&view.responsive).count();
+    if responsive < majority(target.len()) {
+        return OperatorStep::Wait(format!("of the {} voters there would be, {responsive} answer", target.len()));
     }
-    Step::Change(target)
+    OperatorStep::ChangeVoters(target)
 }
 
-fn advance(voters: &BTreeSet<ReplicaId>, add: Option<ReplicaId>, remove: Option<ReplicaId>, facts: &Facts) -> Step {
+fn advance(
+    voters: &BTreeSet<ReplicaId>,
+    add: Option<ReplicaId>,
+    remove: Option<ReplicaId>,
+    view: &MembershipView,
+) -> OperatorStep {
     let missing = add.filter(|add| !voters.contains(add));
     if let Some(add) = missing {
-        if !facts.learners.contains(&add) {
-            return Step::AddLearner(add);
+        if !view.learners.contains(&add) {
+            return OperatorStep::AddLearner(add);
         }
-        match facts.lag {
-            None => return Step::Wait(format!("replica {add} has not answered yet")),
-            Some(lag) if lag > LAG_MAX => return Step::Wait(format!("replica {add} is {lag} entries behind")),
+        match view.lag {
+            None => return OperatorStep::Wait(format!("replica {add} has not answered yet")),
+            Some(lag) if lag > LAG_MAX => return OperatorStep::Wait(format!("replica {add} is {lag} entries behind")),
             Some(_) => {}
         }
     }
     let surplus = remove.filter(|remove| voters.contains(remove));
     if missing.is_none() && surplus.is_none() {
-        return Step::End(Ending::Done);
+        return OperatorStep::End(OperatorResult::Done);
     }
     let with: BTreeSet<ReplicaId> = voters.iter().copied().chain(missing).collect();
     match surplus {
         // The only voter cannot hand over before there is another one.
-        Some(remove) if remove == facts.me && voters.len() == 1 && missing.is_some() => change(with, facts),
-        Some(remove) if remove == facts.me && voters.len() == 1 => {
-            Step::End(Ending::Failed(format!("replica {remove} is the only one")))
+        Some(remove) if remove == view.me && voters.len() == 1 && missing.is_some() => change_voters(with, view),
+        Some(remove) if remove == view.me && voters.len() == 1 => {
+            OperatorStep::End(OperatorResult::Failed(format!("replica {remove} is the only one")))
         }
-        Some(remove) if remove == facts.me => Step::HandOver,
-        surplus => change(with.into_iter().filter(|voter| Some(*voter) != surplus).collect(), facts),
+        Some(remove) if remove == view.me => OperatorStep::StepDown,
+        surplus => change_voters(with.into_iter().filter(|voter| Some(*voter) != surplus).collect(), view),
     }
 }
 
 /// Undoes what can be undone: once the voters have changed, it is too late.
-fn undo(voters: &BTreeSet<ReplicaId>, add: Option<ReplicaId>, remove: Option<ReplicaId>, facts: &Facts) -> Step {
+fn roll_back(
+    voters: &BTreeSet<ReplicaId>,
+    add: Option<ReplicaId>,
+    remove: Option<ReplicaId>,
+    view: &MembershipView,
+) -> OperatorStep {
     let has_added = add.filter(|add| voters.contains(add));
     let has_removed = remove.is_some_and(|remove| !voters.contains(&remove));
     match (has_added, add) {
         // The one that goes has gone.
-        (_, _) if has_removed => Step::End(Ending::Done),
-        (Some(_), _) if remove.is_none() => Step::End(Ending::Done),
-        (Some(added), _) if added == facts.me => Step::HandOver,
-        (Some(added), _) => change(voters.iter().copied().filter(|voter| *voter != added).collect(), facts),
-        (None, Some(add)) if facts.learners.contains(&add) => Step::RemoveLearner(add),
-        (None, _) => Step::End(Ending::Cancelled),
+        (_, _) if has_removed => OperatorStep::End(OperatorResult::Done),
+        (Some(_), _) if remove.is_none() => OperatorStep::End(OperatorResult::Done),
+        (Some(added), _) if added == view.me => OperatorStep::StepDown,
+        (Some(added), _) => change_voters(voters.iter().copied().filter(|voter| *voter != added).collect(), view),
+        (None, Some(add)) if view.learners.contains(&add) => OperatorStep::RemoveLearner(add),
+        (None, _) => OperatorStep::End(OperatorResult::Cancelled),
     }
 }
 

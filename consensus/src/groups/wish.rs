@@ -1,14 +1,14 @@
 //! What the map wishes for a shard, as the settings its leader logs (rule C1).
 
-use crate::metadata::{Behaviour, KeyspaceRow, ShardRow};
+use crate::metadata::{ClusterVersion, KeyspaceRow, ShardRow};
 use kvorum_api::limits;
 use kvorum_storage::command::Settings;
 
 /// The settings that the map wishes for a shard.
 #[must_use]
-pub fn settings_of(keyspace: &KeyspaceRow, shard: &ShardRow, behaviour: Behaviour) -> Settings {
+pub fn settings_of(keyspace: &KeyspaceRow, shard: &ShardRow, feature_version: ClusterVersion) -> Settings {
     Settings {
-        feature_version: behaviour.0,
+        feature_version: feature_version.0,
         images: keyspace.images,
         request_window_ms: limits::REQUEST_ID_AGE_MS_MAX,
         request_outcomes_max: limits::REQUEST_OUTCOMES_MAX,

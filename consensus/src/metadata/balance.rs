@@ -17,7 +17,7 @@
 mod weights;
 
 use super::{
-    METADATA_SHARD, MetadataCommand, OperatorWish,
+    METADATA_SHARD, MetadataCommand, OperatorSpec,
     map::{ClusterMap, NodeState, ReplicaRow, ShardStage},
     operator::{OperatorRow, OperatorState, Origin, Task},
     plan::{metadata_replicas, plan},
@@ -29,14 +29,14 @@ use std::{
 };
 
 /// A new node that does not answer for longer is given up: another one may.
-const NEWCOMER_PATIENCE: Duration = Duration::from_secs(60);
+const TARGET_DOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Leaders that are moved at a time, in the whole cluster.
-const LEADS_MAX: usize = 4;
+const LEADER_TRANSFERS_MAX: usize = 4;
 
 /// What the balancer knows beside the map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct ClusterStats {
     /// Who does not answer, and for how long.
     pub lost: BTreeMap<NodeId, Duration>,
     /// About how many bytes each shard has, of those whose nodes have told.
@@ -45,200 +45,200 @@ pub struct Facts {
 
 /// What it keeps to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rules {
+pub struct BalanceConfig {
     /// Whether it does anything by itself; nodes that are drained or forgotten are emptied in any case.
-    pub is_on: bool,
+    pub is_enabled: bool,
     /// A node that has been lost for longer is replaced.
     pub replace_after: Duration,
     /// Replicas that one node takes in at a time.
     pub moves_max: usize,
 }
 
-impl Default for Rules {
+impl Default for BalanceConfig {
     fn default() -> Self {
-        Rules { is_on: false, replace_after: Duration::from_secs(600), moves_max: 2 }
+        BalanceConfig { is_enabled: false, replace_after: Duration::from_secs(600), moves_max: 2 }
     }
 }
 
 /// What should be done now.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Advice {
+pub struct BalancePlan {
     /// Changes of the map, in order.
     pub commands: Vec<MetadataCommand>,
     /// What should be done as well, and why it is not, or not yet.
-    pub held_up: Vec<String>,
+    pub blocked: Vec<String>,
 }
 
 /// What should be done next.
 #[must_use]
-pub fn balance(map: &ClusterMap, facts: &Facts, rules: Rules) -> Advice {
-    let mut desk = Desk::new(map, facts, rules);
-    desk.cancel_hopeless();
-    desk.empty_nodes();
-    desk.right_counts();
-    desk.forget_empty();
-    if rules.is_on && desk.is_calm() {
-        desk.spread_zones();
-        desk.spread_replicas();
-        if desk.is_calm() {
-            desk.spread_bytes();
+pub fn balance(map: &ClusterMap, stats: &ClusterStats, config: BalanceConfig) -> BalancePlan {
+    let mut balancer = BalanceState::new(map, stats, config);
+    balancer.cancel_stuck_operators();
+    balancer.evacuate_nodes();
+    balancer.fix_replica_counts();
+    balancer.remove_empty_nodes();
+    if config.is_enabled && balancer.is_quiescent() {
+        balancer.spread_zones();
+        balancer.spread_replicas();
+        if balancer.is_quiescent() {
+            balancer.spread_bytes();
         }
-        if desk.is_calm() {
-            desk.spread_leaders();
+        if balancer.is_quiescent() {
+            balancer.spread_leaders();
         }
     }
-    desk.advice
+    balancer.output
 }
 
 /// The map, while advice is given: what is advised counts as done for whatever follows.
-struct Desk<'a> {
+struct BalanceState<'a> {
     map: &'a ClusterMap,
-    facts: &'a Facts,
-    rules: Rules,
+    stats: &'a ClusterStats,
+    config: BalanceConfig,
     lost: BTreeSet<NodeId>,
     /// Replicas that every node holds or is to hold, those of the metadata included.
     loads: BTreeMap<NodeId, usize>,
     /// Replicas that are on their way to a node.
-    arriving: BTreeMap<NodeId, usize>,
+    incoming: BTreeMap<NodeId, usize>,
     /// Shards that are being changed, or are advised to be.
     busy: BTreeSet<ShardId>,
-    advice: Advice,
+    output: BalancePlan,
 }
 
-impl<'a> Desk<'a> {
-    fn new(map: &'a ClusterMap, facts: &'a Facts, rules: Rules) -> Self {
-        let mut desk = Desk {
+impl<'a> BalanceState<'a> {
+    fn new(map: &'a ClusterMap, stats: &'a ClusterStats, config: BalanceConfig) -> Self {
+        let mut balancer = BalanceState {
             map,
-            facts,
-            rules,
-            lost: facts.lost.keys().copied().collect(),
+            stats,
+            config,
+            lost: stats.lost.keys().copied().collect(),
             loads: map.nodes.keys().map(|node| (*node, 0)).collect(),
-            arriving: BTreeMap::new(),
+            incoming: BTreeMap::new(),
             busy: map.operators.values().filter(|row| row.is_open()).map(|row| row.shard).collect(),
-            advice: Advice::default(),
+            output: BalancePlan::default(),
         };
         for (shard, replicas) in shards(map) {
             let removed = map.operator_of(shard).and_then(|operator| operator.task.removed());
-            for replica in replicas.iter().filter(|replica| Some(replica.seat()) != removed) {
-                *desk.loads.entry(replica.node).or_default() += 1;
-                *desk.arriving.entry(replica.node).or_default() += usize::from(!replica.is_in());
+            for replica in replicas.iter().filter(|replica| Some(replica.address()) != removed) {
+                *balancer.loads.entry(replica.node).or_default() += 1;
+                *balancer.incoming.entry(replica.node).or_default() += usize::from(!replica.is_member());
             }
         }
-        desk
+        balancer
     }
 
     /// Nothing is being changed, and nobody is lost or to go: the balance may be looked at.
-    fn is_calm(&self) -> bool {
+    fn is_quiescent(&self) -> bool {
         let is_steady = self.map.nodes.values().all(|row| row.state == NodeState::Active);
-        is_steady && self.lost.is_empty() && self.advice.commands.is_empty() && self.advice.held_up.is_empty()
+        is_steady && self.lost.is_empty() && self.output.commands.is_empty() && self.output.blocked.is_empty()
     }
 
-    fn cancel_hopeless(&mut self) {
+    fn cancel_stuck_operators(&mut self) {
         for row in self.map.operators.values().filter(|row| row.state == OperatorState::Running) {
-            if self.is_replaced_instead(row) {
-                self.advice.commands.push(MetadataCommand::CancelOperator { operator: row.id });
+            if self.should_become_repair(row) {
+                self.output.commands.push(MetadataCommand::CancelOperator { operator: row.id });
                 continue;
             }
             let to = match row.task {
                 Task::Change { add: Some((_, to)), .. } | Task::Lead(to) => to,
                 Task::Change { add: None, .. } => continue,
             };
-            let is_gone = self.facts.lost.get(&to).is_some_and(|lost_for| *lost_for > NEWCOMER_PATIENCE);
-            let is_to_go = self.map.nodes.get(&to).is_none_or(|node| node.state != NodeState::Active);
-            if is_gone || is_to_go {
-                self.advice.commands.push(MetadataCommand::CancelOperator { operator: row.id });
+            let is_gone = self.stats.lost.get(&to).is_some_and(|lost_for| *lost_for > TARGET_DOWN_TIMEOUT);
+            let is_leaving = self.map.nodes.get(&to).is_none_or(|node| node.state != NodeState::Active);
+            if is_gone || is_leaving {
+                self.output.commands.push(MetadataCommand::CancelOperator { operator: row.id });
             }
         }
     }
 
     /// Whoever leaves a leaderless shard first tells the others what it has. If it is lost for good, that is a repair,
     /// and nobody waits for it.
-    fn is_replaced_instead(&self, row: &OperatorRow) -> bool {
+    fn should_become_repair(&self, row: &OperatorRow) -> bool {
         row.origin != Origin::Repair
             && self.map.mode_of(row.shard) == Mode::Ap
             && row
                 .task
                 .removed()
-                .is_some_and(|(_, node)| self.must_leave(node).is_some_and(|(origin, _)| origin == Origin::Repair))
+                .is_some_and(|(_, node)| self.eviction_reason(node).is_some_and(|(origin, _)| origin == Origin::Repair))
     }
 
     /// Whether a replica must leave its node, and why.
-    fn must_leave(&self, node: NodeId) -> Option<(Origin, String)> {
+    fn eviction_reason(&self, node: NodeId) -> Option<(Origin, String)> {
         let Some(row) = self.map.nodes.get(&node) else {
             return Some((Origin::Repair, format!("node {node} is none of the cluster any more")));
         };
-        let lost_for = self.facts.lost.get(&node);
+        let lost_for = self.stats.lost.get(&node);
         match (row.state, lost_for) {
             (NodeState::Draining, _) => Some((Origin::Drain, format!("node {node} is drained"))),
             (NodeState::Forgetting, _) => Some((Origin::Drain, format!("node {node} is to be forgotten"))),
-            (NodeState::Active, Some(lost_for)) if self.rules.is_on && *lost_for >= self.rules.replace_after => {
+            (NodeState::Active, Some(lost_for)) if self.config.is_enabled && *lost_for >= self.config.replace_after => {
                 Some((Origin::Repair, format!("node {node} has not answered for {} s", lost_for.as_secs())))
             }
             (NodeState::Active, _) => None,
         }
     }
 
-    fn empty_nodes(&mut self) {
+    fn evacuate_nodes(&mut self) {
         for (shard, replicas) in shards(self.map) {
-            let leaving = replicas.iter().find_map(|replica| Some((replica.node, self.must_leave(replica.node)?)));
+            let leaving = replicas.iter().find_map(|replica| Some((replica.node, self.eviction_reason(replica.node)?)));
             let Some((from, (origin, cause))) = leaving else { continue };
             if self.busy.contains(&shard) || self.is_creating(shard) {
                 continue;
             }
             // The metadata may simply become smaller.
-            if shard == METADATA_SHARD && replicas.len() > self.metadata_wish() {
-                self.advise(shard, OperatorWish::Remove(from), origin, cause);
+            if shard == METADATA_SHARD && replicas.len() > self.desired_metadata_replicas() {
+                self.propose(shard, OperatorSpec::Remove(from), origin, cause);
                 continue;
             }
             match self.best_target(replicas, from) {
-                Ok(to) => self.advise(shard, OperatorWish::Move { from, to }, origin, cause),
-                Err(why) => self.advice.held_up.push(format!("shard {shard}: {cause}, and {why}")),
+                Ok(to) => self.propose(shard, OperatorSpec::Move { from, to }, origin, cause),
+                Err(why) => self.output.blocked.push(format!("shard {shard}: {cause}, and {why}")),
             }
         }
     }
 
-    fn metadata_wish(&self) -> usize {
+    fn desired_metadata_replicas(&self) -> usize {
         metadata_replicas(self.map.nodes.values().filter(|row| row.state == NodeState::Active).count())
     }
 
-    fn right_counts(&mut self) {
+    fn fix_replica_counts(&mut self) {
         for (shard, replicas) in shards(self.map) {
-            let wished = match self.map.shards.get(&shard) {
-                None => self.metadata_wish(),
+            let desired = match self.map.shards.get(&shard) {
+                None => self.desired_metadata_replicas(),
                 Some(row) => self.map.keyspaces.get(&row.keyspace).map_or(replicas.len(), |row| row.replicas as usize),
             };
-            if self.busy.contains(&shard) || self.is_creating(shard) || replicas.len() == wished {
+            if self.busy.contains(&shard) || self.is_creating(shard) || replicas.len() == desired {
                 continue;
             }
-            let cause = format!("it has {} replicas and should have {wished}", replicas.len());
-            if !self.rules.is_on {
+            let cause = format!("it has {} replicas and should have {desired}", replicas.len());
+            if !self.config.is_enabled {
                 if shard != METADATA_SHARD {
-                    self.advice.held_up.push(format!("shard {shard}: {cause}, and balance.enabled is false"));
+                    self.output.blocked.push(format!("shard {shard}: {cause}, and balance.enabled is false"));
                 }
                 continue;
             }
-            if replicas.len() < wished {
+            if replicas.len() < desired {
                 match self.best_target(replicas, NodeId(0)) {
-                    Ok(to) => self.advise(shard, OperatorWish::Add(to), Origin::Repair, cause),
-                    Err(why) => self.advice.held_up.push(format!("shard {shard}: {cause}, and {why}")),
+                    Ok(to) => self.propose(shard, OperatorSpec::Add(to), Origin::Repair, cause),
+                    Err(why) => self.output.blocked.push(format!("shard {shard}: {cause}, and {why}")),
                 }
                 continue;
             }
             let most = replicas.iter().map(|row| row.node).max_by_key(|node| {
-                (self.lost.contains(node), self.zone_mates(replicas, *node), self.loads[node], *node)
+                (self.lost.contains(node), self.same_zone_count(replicas, *node), self.loads[node], *node)
             });
             if let Some(from) = most {
-                self.advise(shard, OperatorWish::Remove(from), Origin::Balance, cause);
+                self.propose(shard, OperatorSpec::Remove(from), Origin::Balance, cause);
             }
         }
     }
 
-    fn forget_empty(&mut self) {
+    fn remove_empty_nodes(&mut self) {
         let forgetting = self.map.nodes.values().filter(|row| row.state == NodeState::Forgetting);
         let empty = forgetting.map(|row| row.node).filter(|node| self.loads[node] == 0 && self.lost.contains(node));
         let forget = |node| MetadataCommand::SetNodeState { node, state: NodeState::Forgetting };
         let commands: Vec<MetadataCommand> = empty.map(forget).collect();
-        self.advice.commands.extend(commands);
+        self.output.commands.extend(commands);
     }
 
     /// One of two replicas in one zone goes to a zone that has none.
@@ -247,13 +247,13 @@ impl<'a> Desk<'a> {
             if self.busy.contains(&shard) || self.is_creating(shard) {
                 continue;
             }
-            let crowded = replicas.iter().map(|row| row.node).filter(|node| self.zone_mates(replicas, *node) > 0);
+            let crowded = replicas.iter().map(|row| row.node).filter(|node| self.same_zone_count(replicas, *node) > 0);
             let Some(from) = crowded.max_by_key(|node| (self.loads[node], *node)) else { continue };
             let used: BTreeSet<&str> = replicas.iter().map(|row| self.zone(row.node)).collect();
             let to = self.best_target(replicas, from).ok().filter(|to| !used.contains(self.zone(*to)));
             if let Some(to) = to {
                 let cause = format!("two of its replicas are in zone {:?}", self.zone(from));
-                self.advise(shard, OperatorWish::Move { from, to }, Origin::Balance, cause);
+                self.propose(shard, OperatorSpec::Move { from, to }, Origin::Balance, cause);
             }
         }
     }
@@ -273,29 +273,29 @@ impl<'a> Desk<'a> {
             });
             let Some((from, to)) = moves.into_iter().next() else { continue };
             let cause = format!("node {from} holds {} replicas and node {to} {}", self.loads[&from], self.loads[&to]);
-            self.advise(shard, OperatorWish::Move { from, to }, Origin::Balance, cause);
+            self.propose(shard, OperatorSpec::Move { from, to }, Origin::Balance, cause);
         }
     }
 
     /// Leaders go from who should lead most to who should lead at least two fewer.
     fn spread_leaders(&mut self) {
         let mut leads: BTreeMap<NodeId, usize> = self.map.nodes.keys().map(|node| (*node, 0)).collect();
-        self.map.shards.values().for_each(|row| *leads.entry(row.leader_wish).or_default() += 1);
+        self.map.shards.values().for_each(|row| *leads.entry(row.preferred_leader).or_default() += 1);
         for row in self.map.shards.values() {
-            if self.advice.commands.len() >= LEADS_MAX {
+            if self.output.commands.len() >= LEADER_TRANSFERS_MAX {
                 return;
             }
-            let is_led = self.map.mode_of(row.shard) == Mode::Cp;
-            if self.busy.contains(&row.shard) || row.stage == ShardStage::Creating || !is_led {
+            let has_leader = self.map.mode_of(row.shard) == Mode::Cp;
+            if self.busy.contains(&row.shard) || row.stage == ShardStage::Creating || !has_leader {
                 continue;
             }
-            let from = row.leader_wish;
+            let from = row.preferred_leader;
             let to = row.replicas.iter().map(|replica| replica.node).min_by_key(|node| (leads[node], *node));
             let Some(to) = to.filter(|to| leads[to] + 2 <= leads[&from]) else { continue };
             let cause = format!("node {from} leads {} shards and node {to} {}", leads[&from], leads[&to]);
             *leads.entry(from).or_default() -= 1;
             *leads.entry(to).or_default() += 1;
-            self.advise(row.shard, OperatorWish::Lead(to), Origin::Balance, cause);
+            self.propose(row.shard, OperatorSpec::Lead(to), Origin::Balance, cause);
         }
     }
 
@@ -308,7 +308,7 @@ impl<'a> Desk<'a> {
     }
 
     /// How many other replicas stand in the zone of this node.
-    fn zone_mates(&self, replicas: &[ReplicaRow], node: NodeId) -> usize {
+    fn same_zone_count(&self, replicas: &[ReplicaRow], node: NodeId) -> usize {
         replicas.iter().filter(|row| row.node != node && self.zone(row.node) == self.zone(node)).count()
     }
 
@@ -320,44 +320,44 @@ impl<'a> Desk<'a> {
     /// Who should take the replica that goes from `from`.
     fn best_target(&self, replicas: &[ReplicaRow], from: NodeId) -> Result<NodeId, String> {
         let free = self.map.nodes.values().filter(|row| {
-            let is_fit = row.state == NodeState::Active && !self.lost.contains(&row.node);
-            is_fit && replicas.iter().all(|replica| replica.node != row.node)
+            let is_available = row.state == NodeState::Active && !self.lost.contains(&row.node);
+            is_available && replicas.iter().all(|replica| replica.node != row.node)
         });
         let free: Vec<NodeId> = free.map(|row| row.node).collect();
         if free.is_empty() {
             return Err("no other node is up that could take it".to_owned());
         }
         let ready =
-            free.iter().copied().filter(|node| self.arriving.get(node).copied().unwrap_or(0) < self.rules.moves_max);
+            free.iter().copied().filter(|node| self.incoming.get(node).copied().unwrap_or(0) < self.config.moves_max);
         let best = ready.min_by_key(|node| (self.is_zone_used(replicas, from, *node), self.loads[node], *node));
         best.ok_or_else(|| {
             let names: Vec<String> = free.iter().map(ToString::to_string).collect();
-            format!("waits its turn: node {} takes in {} at a time", names.join(", "), self.rules.moves_max)
+            format!("waits its turn: node {} takes in {} at a time", names.join(", "), self.config.moves_max)
         })
     }
 
     /// Advises what the plan would not refuse.
-    fn advise(&mut self, shard: ShardId, wish: OperatorWish, origin: Origin, cause: String) {
-        let command = MetadataCommand::Operate { shard, wish, origin, cause };
+    fn propose(&mut self, shard: ShardId, spec: OperatorSpec, origin: Origin, cause: String) {
+        let command = MetadataCommand::Operate { shard, spec, origin, cause };
         if let Err(why) = plan(self.map, &command, 0, &self.lost) {
-            self.advice.held_up.push(format!("shard {shard}: {why}"));
+            self.output.blocked.push(format!("shard {shard}: {why}"));
             return;
         }
-        let (from, to) = match wish {
-            OperatorWish::Move { from, to } => (Some(from), Some(to)),
-            OperatorWish::Add(to) => (None, Some(to)),
-            OperatorWish::Remove(from) => (Some(from), None),
-            OperatorWish::Lead(_) => (None, None),
+        let (from, to) = match spec {
+            OperatorSpec::Move { from, to } => (Some(from), Some(to)),
+            OperatorSpec::Add(to) => (None, Some(to)),
+            OperatorSpec::Remove(from) => (Some(from), None),
+            OperatorSpec::Lead(_) => (None, None),
         };
         if let Some(node) = from {
             *self.loads.entry(node).or_default() -= 1;
         }
         if let Some(node) = to {
             *self.loads.entry(node).or_default() += 1;
-            *self.arriving.entry(node).or_default() += 1;
+            *self.incoming.entry(node).or_default() += 1;
         }
         self.busy.insert(shard);
-        self.advice.commands.push(command);
+        self.output.commands.push(command);
     }
 }
 

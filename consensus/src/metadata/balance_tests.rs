@@ -2,14 +2,15 @@
 
 use super::*;
 use crate::metadata::{
-    ClusterMap, Ending, Founding, KeyspaceWish, NodeRow, Row, RowEdit, ShardRow,
-    plan::{Plan, found},
+    BootstrapConfig, ClusterMap, KeyspaceSpec, NodeRow, OperatorResult, Row, RowEdit, ShardRow,
+    plan::{Plan, plan_bootstrap},
 };
 use kvorum_api::{ReplicaId, Sharding};
 use proptest::prelude::*;
 
 /// A balancer that acts by itself.
-const ON: Rules = Rules { is_on: true, replace_after: Duration::from_secs(600), moves_max: 2 };
+const ENABLED: BalanceConfig =
+    BalanceConfig { is_enabled: true, replace_after: Duration::from_secs(600), moves_max: 2 };
 
 pub(in crate::metadata) const LONG: Duration = Duration::from_secs(3_600);
 
@@ -18,32 +19,32 @@ fn node(id: u64, zone: u64) -> NodeRow {
     NodeRow::of_this_build(NodeId(id), client, peer, format!("z{zone}"), 0)
 }
 
-fn carry_out(map: &mut ClusterMap, plan: Plan) {
+fn apply_plan(map: &mut ClusterMap, plan: Plan) {
     map.revision += plan.edits.len() as u64;
     plan.edits.into_iter().for_each(|edit| map.apply(edit));
 }
 
-pub(in crate::metadata) fn ask(map: &mut ClusterMap, command: &MetadataCommand, lost: &BTreeSet<NodeId>) {
+pub(in crate::metadata) fn apply_command(map: &mut ClusterMap, command: &MetadataCommand, lost: &BTreeSet<NodeId>) {
     let planned = plan(map, command, 1, lost).unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    carry_out(map, planned);
+    apply_plan(map, planned);
 }
 
 /// A cluster whose shards are ready; `zones[n]` is the zone of node n + 1.
 pub(in crate::metadata) fn cluster(zones: &[u64], keyspaces: &[(u32, u32)]) -> ClusterMap {
     let nodes = zones.iter().zip(1..).map(|(zone, id)| node(id, *zone)).collect();
     let mut map = ClusterMap::default();
-    carry_out(&mut map, found(&Founding { nodes, keyspaces: Vec::new() }, 1).unwrap());
+    apply_plan(&mut map, plan_bootstrap(&BootstrapConfig { nodes, keyspaces: Vec::new() }, 1).unwrap());
     for (at, (shards, replicas)) in keyspaces.iter().enumerate() {
-        let wish = KeyspaceWish {
+        let spec = KeyspaceSpec {
             sharding: Some(Sharding::Hash),
             shards: Some(*shards),
             replicas: Some(*replicas),
-            ..KeyspaceWish::default()
+            ..KeyspaceSpec::default()
         };
-        ask(&mut map, &MetadataCommand::CreateKeyspace { name: format!("k{at}"), wish }, &BTreeSet::new());
+        apply_command(&mut map, &MetadataCommand::CreateKeyspace { name: format!("k{at}"), spec }, &BTreeSet::new());
     }
     let shards = map.shards.keys().copied().collect();
-    ask(&mut map, &MetadataCommand::ShardsReady { shards }, &BTreeSet::new());
+    apply_command(&mut map, &MetadataCommand::ShardsReady { shards }, &BTreeSet::new());
     map
 }
 
@@ -53,21 +54,25 @@ pub(in crate::metadata) fn add_node(map: &mut ClusterMap, id: u64, zone: u64) {
 }
 
 /// Does what is advised until nothing is; how many replicas that moved.
-pub(in crate::metadata) fn settle(map: &mut ClusterMap, facts: &Facts, rules: Rules) -> usize {
-    let lost: BTreeSet<NodeId> = facts.lost.keys().copied().collect();
+pub(in crate::metadata) fn run_to_completion(
+    map: &mut ClusterMap,
+    stats: &ClusterStats,
+    config: BalanceConfig,
+) -> usize {
+    let lost: BTreeSet<NodeId> = stats.lost.keys().copied().collect();
     let mut moved = 0;
     for _ in 0..500 {
-        let advice = balance(map, facts, rules);
-        if advice.commands.is_empty() {
+        let output = balance(map, stats, config);
+        if output.commands.is_empty() {
             return moved;
         }
-        for command in advice.commands {
-            moved += usize::from(matches!(command, MetadataCommand::Operate { wish: OperatorWish::Move { .. }, .. }));
-            ask(map, &command, &lost);
+        for command in output.commands {
+            moved += usize::from(matches!(command, MetadataCommand::Operate { spec: OperatorSpec::Move { .. }, .. }));
+            apply_command(map, &command, &lost);
         }
         let open: Vec<_> = map.operators.values().filter(|row| row.is_open()).map(|row| row.id).collect();
         for operator in open {
-            ask(map, &MetadataCommand::OperatorEnded { operator, ending: Ending::Done }, &lost);
+            apply_command(map, &MetadataCommand::OperatorEnded { operator, result: OperatorResult::Done }, &lost);
         }
     }
     panic!("it does not end");
@@ -80,50 +85,50 @@ pub(in crate::metadata) fn loads(map: &ClusterMap) -> BTreeMap<NodeId, usize> {
     loads
 }
 
-pub(in crate::metadata) fn lost(nodes: &[u64], lost_for: Duration) -> Facts {
-    Facts { lost: nodes.iter().map(|node| (NodeId(*node), lost_for)).collect(), ..Facts::default() }
+pub(in crate::metadata) fn lost(nodes: &[u64], lost_for: Duration) -> ClusterStats {
+    ClusterStats { lost: nodes.iter().map(|node| (NodeId(*node), lost_for)).collect(), ..ClusterStats::default() }
 }
 
 #[test]
-fn a_new_node_fills_up_and_nothing_is_moved_twice() {
+fn new_node_is_filled_without_moving_a_replica_twice() {
     let mut map = cluster(&[0, 0, 0], &[(64, 3)]);
-    assert_eq!(settle(&mut map, &Facts::default(), ON), 0, "what was just placed is balanced");
+    assert_eq!(run_to_completion(&mut map, &ClusterStats::default(), ENABLED), 0, "what was just placed is balanced");
     add_node(&mut map, 4, 0);
-    let moved = settle(&mut map, &Facts::default(), ON);
+    let moved = run_to_completion(&mut map, &ClusterStats::default(), ENABLED);
     let loads = loads(&map);
     assert!(loads.values().all(|load| (47..=49).contains(load)), "{loads:?}");
     let led: Vec<usize> =
-        map.nodes.keys().map(|n| map.shards.values().filter(|s| s.leader_wish == *n).count()).collect();
+        map.nodes.keys().map(|n| map.shards.values().filter(|s| s.preferred_leader == *n).count()).collect();
     assert!(led.iter().max().unwrap() - led.iter().min().unwrap() <= 1, "{led:?}");
     assert_eq!(moved, 48, "not one more than the new node gets");
 }
 
 #[test]
-fn a_drained_node_empties_and_a_forgotten_one_goes() {
+fn drained_node_is_emptied_and_forgotten_node_is_removed() {
     let mut map = cluster(&[0, 0, 0, 0], &[(8, 3)]);
     let state = NodeState::Draining;
-    ask(&mut map, &MetadataCommand::SetNodeState { node: NodeId(2), state }, &BTreeSet::new());
-    settle(&mut map, &Facts::default(), Rules::default());
+    apply_command(&mut map, &MetadataCommand::SetNodeState { node: NodeId(2), state }, &BTreeSet::new());
+    run_to_completion(&mut map, &ClusterStats::default(), BalanceConfig::default());
     assert_eq!(loads(&map)[&NodeId(2)], 0);
     assert!(map.metadata.iter().all(|row| row.node != NodeId(2)) && map.metadata.len() == 3);
-    assert!(map.shards.values().all(|row| row.leader_wish != NodeId(2)));
+    assert!(map.shards.values().all(|row| row.preferred_leader != NodeId(2)));
     let dead = lost(&[2], LONG);
     let state = NodeState::Forgetting;
-    ask(&mut map, &MetadataCommand::SetNodeState { node: NodeId(2), state }, &BTreeSet::from([NodeId(2)]));
-    settle(&mut map, &dead, ON);
-    assert!(!map.nodes.contains_key(&NodeId(2)) && map.has_forgotten(NodeId(2)));
+    apply_command(&mut map, &MetadataCommand::SetNodeState { node: NodeId(2), state }, &BTreeSet::from([NodeId(2)]));
+    run_to_completion(&mut map, &dead, ENABLED);
+    assert!(!map.nodes.contains_key(&NodeId(2)) && map.was_removed(NodeId(2)));
 }
 
 #[test]
-fn a_node_that_is_lost_is_replaced_once_it_has_been_long_enough() {
+fn dead_node_is_replaced_after_timeout() {
     let mut map = cluster(&[0, 0, 0, 0], &[(8, 3)]);
-    let rules = ON;
+    let config = ENABLED;
     let before = map.clone();
-    settle(&mut map, &lost(&[3], rules.replace_after / 2), rules);
+    run_to_completion(&mut map, &lost(&[3], config.replace_after / 2), config);
     assert_eq!(map, before, "it may come back");
-    settle(&mut map, &lost(&[3], rules.replace_after), Rules { is_on: false, ..rules });
+    run_to_completion(&mut map, &lost(&[3], config.replace_after), BalanceConfig { is_enabled: false, ..config });
     assert_eq!(map, before, "not by itself");
-    settle(&mut map, &lost(&[3], rules.replace_after), rules);
+    run_to_completion(&mut map, &lost(&[3], config.replace_after), config);
     assert_eq!(loads(&map)[&NodeId(3)], 0);
     assert!(map.shards.values().all(|row| row.replicas.len() == 3));
     let fresh =
@@ -132,13 +137,13 @@ fn a_node_that_is_lost_is_replaced_once_it_has_been_long_enough() {
 }
 
 #[test]
-fn what_cannot_be_done_is_said() {
+fn blocked_move_is_reported() {
     let map = cluster(&[0, 0, 0], &[(2, 3)]);
-    let advice = balance(&map, &lost(&[3], LONG), ON);
-    assert_eq!(advice.commands, []);
-    assert!(advice.held_up[0].contains("no other node is up that could take it"), "{:?}", advice.held_up);
-    let advice = balance(&map, &lost(&[2, 3], LONG), ON);
-    assert_eq!(advice.commands, [], "no majority could agree on anything");
+    let output = balance(&map, &lost(&[3], LONG), ENABLED);
+    assert_eq!(output.commands, []);
+    assert!(output.blocked[0].contains("no other node is up that could take it"), "{:?}", output.blocked);
+    let output = balance(&map, &lost(&[2, 3], LONG), ENABLED);
+    assert_eq!(output.commands, [], "no majority could agree on anything");
 }
 
 #[test]
@@ -146,49 +151,53 @@ fn an_operator_whose_new_node_died_is_cancelled() {
     let mut map = cluster(&[0, 0, 0, 0], &[(1, 3)]);
     let row = map.shards.values().next().unwrap().clone();
     let to = map.nodes.keys().copied().find(|node| row.replicas.iter().all(|replica| replica.node != *node)).unwrap();
-    let wish = OperatorWish::Move { from: row.replicas[0].node, to };
-    let command = MetadataCommand::Operate { shard: row.shard, wish, origin: Origin::User, cause: String::new() };
-    ask(&mut map, &command, &BTreeSet::new());
+    let spec = OperatorSpec::Move { from: row.replicas[0].node, to };
+    let command = MetadataCommand::Operate { shard: row.shard, spec, origin: Origin::User, cause: String::new() };
+    apply_command(&mut map, &command, &BTreeSet::new());
     let operator = map.operator_of(row.shard).unwrap().id;
-    assert_eq!(balance(&map, &lost(&[to.0], NEWCOMER_PATIENCE), ON).commands, []);
-    let advice = balance(&map, &lost(&[to.0], LONG), ON);
-    assert_eq!(advice.commands, [MetadataCommand::CancelOperator { operator }]);
+    assert_eq!(balance(&map, &lost(&[to.0], TARGET_DOWN_TIMEOUT), ENABLED).commands, []);
+    let output = balance(&map, &lost(&[to.0], LONG), ENABLED);
+    assert_eq!(output.commands, [MetadataCommand::CancelOperator { operator }]);
 }
 
 /// Only who is alive can tell what it has before it leaves a leaderless shard.
 #[test]
-fn who_died_while_it_left_a_leaderless_shard_is_replaced() {
+fn move_from_dead_node_of_ap_shard_becomes_repair() {
     let mut map = cluster(&[0, 0, 0, 0], &[]);
-    let wish = KeyspaceWish { mode: Some(Mode::Ap), replicas: Some(3), ..KeyspaceWish::default() };
-    ask(&mut map, &MetadataCommand::CreateKeyspace { name: "carts".to_owned(), wish }, &BTreeSet::new());
+    let spec = KeyspaceSpec { mode: Some(Mode::Ap), replicas: Some(3), ..KeyspaceSpec::default() };
+    apply_command(&mut map, &MetadataCommand::CreateKeyspace { name: "carts".to_owned(), spec }, &BTreeSet::new());
     let shards = map.shards.keys().copied().collect();
-    ask(&mut map, &MetadataCommand::ShardsReady { shards }, &BTreeSet::new());
+    apply_command(&mut map, &MetadataCommand::ShardsReady { shards }, &BTreeSet::new());
     let row = map.shards.values().next().unwrap().clone();
     let to = map.nodes.keys().copied().find(|node| row.replicas.iter().all(|replica| replica.node != *node)).unwrap();
     let from = row.replicas[0].node;
-    let wish = OperatorWish::Move { from, to };
-    let command = MetadataCommand::Operate { shard: row.shard, wish, origin: Origin::Balance, cause: String::new() };
-    ask(&mut map, &command, &BTreeSet::new());
+    let spec = OperatorSpec::Move { from, to };
+    let command = MetadataCommand::Operate { shard: row.shard, spec, origin: Origin::Balance, cause: String::new() };
+    apply_command(&mut map, &command, &BTreeSet::new());
     let operator = map.operator_of(row.shard).unwrap().id;
-    assert_eq!(balance(&map, &lost(&[from.0], ON.replace_after / 2), ON).commands, [], "it may come back");
-    let dead = lost(&[from.0], ON.replace_after);
-    let advised = balance(&map, &dead, ON).commands;
-    assert_eq!(advised[0], MetadataCommand::CancelOperator { operator });
+    assert_eq!(balance(&map, &lost(&[from.0], ENABLED.replace_after / 2), ENABLED).commands, [], "it may come back");
+    let dead = lost(&[from.0], ENABLED.replace_after);
+    let commands = balance(&map, &dead, ENABLED).commands;
+    assert_eq!(commands[0], MetadataCommand::CancelOperator { operator });
     let is_about =
         |command: &MetadataCommand| matches!(command, MetadataCommand::Operate { shard, .. } if *shard == row.shard);
-    assert!(!advised.iter().any(is_about), "once it has ended: {advised:?}");
-    ask(&mut map, &MetadataCommand::CancelOperator { operator }, &BTreeSet::from([from]));
-    ask(&mut map, &MetadataCommand::OperatorEnded { operator, ending: Ending::Cancelled }, &BTreeSet::from([from]));
-    settle(&mut map, &dead, ON);
+    assert!(!commands.iter().any(is_about), "once it has ended: {commands:?}");
+    apply_command(&mut map, &MetadataCommand::CancelOperator { operator }, &BTreeSet::from([from]));
+    apply_command(
+        &mut map,
+        &MetadataCommand::OperatorEnded { operator, result: OperatorResult::Cancelled },
+        &BTreeSet::from([from]),
+    );
+    run_to_completion(&mut map, &dead, ENABLED);
     assert_eq!(loads(&map)[&from], 0);
 }
 
 #[test]
-fn no_node_takes_in_more_than_its_share_at_a_time() {
+fn incoming_moves_per_node_are_limited() {
     let mut map = cluster(&[0, 0, 0], &[(64, 3)]);
     add_node(&mut map, 4, 0);
-    let advice = balance(&map, &Facts::default(), Rules { moves_max: 3, ..ON });
-    assert_eq!(advice.commands.len(), 3);
+    let output = balance(&map, &ClusterStats::default(), BalanceConfig { moves_max: 3, ..ENABLED });
+    assert_eq!(output.commands.len(), 3);
 }
 
 const MIB: u64 = 1 << 20;
@@ -208,16 +217,16 @@ fn bytes_are_evened_out_without_unevening_counts() {
     let mut map = cluster(&[0, 0, 0], &[(12, 1)]);
     let weight = |row: &ShardRow| if row.replicas[0].node == NodeId(1) { 100 * MIB } else { MIB };
     let bytes: BTreeMap<ShardId, u64> = map.shards.values().map(|row| (row.shard, weight(row))).collect();
-    let facts = Facts { bytes: bytes.clone(), ..Facts::default() };
+    let stats = ClusterStats { bytes: bytes.clone(), ..ClusterStats::default() };
     let before = loads(&map);
-    settle(&mut map, &facts, ON);
+    run_to_completion(&mut map, &stats, ENABLED);
     assert_eq!(loads(&map), before);
     let on = bytes_on(&map, &bytes);
     assert_eq!(on.values().max().unwrap() / MIB, 202, "four large ones on three nodes: {on:?}");
 }
 
 #[test]
-fn a_node_that_holds_one_replica_more_gives_one_away() {
+fn heavy_node_with_extra_replica_gives_one_away() {
     let mut map = cluster(&[0, 0, 0], &[(4, 1)]);
     let most = *loads(&map).iter().max_by_key(|(_, load)| **load).unwrap().0;
     let held = map.shards.values().filter(|row| row.replicas[0].node == most).map(|row| row.shard);
@@ -228,46 +237,46 @@ fn a_node_that_holds_one_replica_more_gives_one_away() {
         None => 50 * MIB,
     };
     let bytes: BTreeMap<ShardId, u64> = map.shards.keys().map(|shard| (*shard, weight(*shard))).collect();
-    let moved = settle(&mut map, &Facts { bytes: bytes.clone(), ..Facts::default() }, ON);
+    let moved = run_to_completion(&mut map, &ClusterStats { bytes: bytes.clone(), ..ClusterStats::default() }, ENABLED);
     assert!(moved > 0);
     assert_eq!(bytes_on(&map, &bytes)[&most], 300 * MIB, "the large one stays, the other goes");
     assert!(loads(&map).values().all(|load| *load == 1 || *load == 2));
 }
 
 #[test]
-fn small_differences_and_unweighed_shards_are_left_alone() {
+fn small_gaps_and_unknown_sizes_cause_no_moves() {
     let map = cluster(&[0, 0, 0], &[(12, 1)]);
     let weigh = |large: u64, small: u64| -> BTreeMap<ShardId, u64> {
         let weight = |row: &ShardRow| if row.replicas[0].node == NodeId(1) { large } else { small };
         map.shards.values().map(|row| (row.shard, weight(row))).collect()
     };
-    let advised = |bytes| balance(&map, &Facts { bytes, ..Facts::default() }, ON).commands.len();
-    assert_eq!(advised(weigh(16 * MIB, 0)), 0, "64 MiB are not worth it");
-    assert_eq!(advised(weigh(17 * MIB, 0)), 2, "one goes, one comes");
-    assert_eq!(advised(weigh(1_000 * MIB, 900 * MIB)), 0, "nor is a tenth");
+    let commands = |bytes| balance(&map, &ClusterStats { bytes, ..ClusterStats::default() }, ENABLED).commands.len();
+    assert_eq!(commands(weigh(16 * MIB, 0)), 0, "64 MiB are not worth it");
+    assert_eq!(commands(weigh(17 * MIB, 0)), 2, "one goes, one comes");
+    assert_eq!(commands(weigh(1_000 * MIB, 900 * MIB)), 0, "nor is a tenth");
     let mut bytes = weigh(1_000 * MIB, 0);
     bytes.pop_first();
-    assert_eq!(advised(bytes), 0, "who is not weighed may be the heaviest of all");
+    assert_eq!(commands(bytes), 0, "who is not weighed may be the heaviest of all");
 }
 
 proptest! {
     /// Bytes are one more reason to move something: it ends all the same, and counts stay even.
     #[test]
-    fn it_ends_whatever_the_shards_weigh(
+    fn balancer_terminates_for_any_shard_sizes(
         zones in proptest::collection::vec(0..3_u64, 2..7),
         shards in 1..24_u32,
         replicas in prop_oneof![Just(1_u32), Just(3)],
         weights in proptest::collection::vec(0..2_000_u64, 24),
-        newcomer in proptest::option::of(0..3_u64),
+        new_node in proptest::option::of(0..3_u64),
     ) {
         prop_assume!(replicas as usize <= zones.len());
         let mut map = cluster(&zones, &[(shards, replicas)]);
-        if let Some(zone) = newcomer {
+        if let Some(zone) = new_node {
             add_node(&mut map, zones.len() as u64 + 1, zone);
         }
         let bytes: BTreeMap<ShardId, u64> =
             map.shards.keys().zip(&weights).map(|(shard, weight)| (*shard, weight * MIB)).collect();
-        let by_counts = { let mut map = map.clone(); settle(&mut map, &Facts::default(), ON); map };
+        let by_counts = { let mut map = map.clone(); run_to_completion(&mut map, &ClusterStats::default(), ENABLED); map };
         let spread = |map: &ClusterMap| {
             let on = loads(map);
             on.values().max().unwrap() - on.values().min().unwrap()
@@ -277,45 +286,45 @@ proptest! {
         };
         // From where counts alone would leave it, bytes make it better or leave it.
         let mut weighed = by_counts.clone();
-        let facts = Facts { bytes: bytes.clone(), ..Facts::default() };
-        settle(&mut weighed, &facts, ON);
+        let stats = ClusterStats { bytes: bytes.clone(), ..ClusterStats::default() };
+        run_to_completion(&mut weighed, &stats, ENABLED);
         prop_assert!(squares(&weighed) <= squares(&by_counts));
         prop_assert!(spread(&weighed) <= spread(&by_counts).max(1) + 1);
         let mut at_once = map.clone();
-        settle(&mut at_once, &facts, ON);
-        prop_assert_eq!(balance(&at_once, &facts, ON).commands, []);
+        run_to_completion(&mut at_once, &stats, ENABLED);
+        prop_assert_eq!(balance(&at_once, &stats, ENABLED).commands, []);
     }
 
     #[test]
-    fn it_ends_and_everything_stands_where_it_should(
+    fn balancer_terminates_with_valid_placement(
         zones in proptest::collection::vec(0..3_u64, 3..8),
         keyspaces in proptest::collection::vec((1..12_u32, prop_oneof![Just(1_u32), Just(3)]), 1..3),
-        newcomers in proptest::collection::vec(0..4_u64, 0..3),
+        new_nodes in proptest::collection::vec(0..4_u64, 0..3),
         drained in proptest::option::of(0..8_usize),
     ) {
         let mut map = cluster(&zones, &keyspaces);
-        for (zone, id) in newcomers.iter().zip(zones.len() as u64 + 1..) {
+        for (zone, id) in new_nodes.iter().zip(zones.len() as u64 + 1..) {
             add_node(&mut map, id, *zone);
         }
         let drained = drained.map(|at| NodeId(at as u64 % map.nodes.len() as u64 + 1));
         if let Some(node) = drained {
             let command = MetadataCommand::SetNodeState { node, state: NodeState::Draining };
             match plan(&map, &command, 1, &BTreeSet::new()) {
-                Ok(planned) => carry_out(&mut map, planned),
+                Ok(planned) => apply_plan(&mut map, planned),
                 Err(_) => return Ok(()),
             }
         }
         let highest = map.counters.next_replica;
-        settle(&mut map, &Facts::default(), ON);
+        run_to_completion(&mut map, &ClusterStats::default(), ENABLED);
         let mut seen = BTreeSet::new();
         for (shard, replicas) in shards(&map) {
             let nodes: BTreeSet<NodeId> = replicas.iter().map(|row| row.node).collect();
             prop_assert_eq!(nodes.len(), replicas.len(), "one replica of a shard on a node");
             prop_assert!(drained.is_none_or(|drained| !nodes.contains(&drained)), "shard {}", shard);
-            prop_assert!(replicas.iter().all(|row| row.is_in()));
+            prop_assert!(replicas.iter().all(|row| row.is_member()));
             prop_assert!(replicas.iter().all(|row| seen.insert(row.replica)), "an id is used once");
             if let Some(row) = map.shards.get(&shard) {
-                prop_assert!(nodes.contains(&row.leader_wish));
+                prop_assert!(nodes.contains(&row.preferred_leader));
                 prop_assert_eq!(replicas.len() as u32, map.keyspaces[&row.keyspace].replicas);
             }
         }

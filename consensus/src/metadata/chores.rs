@@ -9,14 +9,14 @@
 //! ```
 
 use super::{
-    ClusterMap, Forecast, METADATA_GROUP, METADATA_SHARD, MetadataCommand, MetadataReply, ShardStage, balance::balance,
+    ClusterMap, DryRun, METADATA_GROUP, METADATA_SHARD, MetadataCommand, MetadataReply, ShardStage, balance::balance,
 };
 use crate::{
-    groups::{Place, Replica},
+    groups::{Assignment, CpReplica},
     node::{Node, StartError},
-    peers::{Incoming, Received},
+    peers::{Incoming, VerifiedRequest},
     replicator::Replicator,
-    worker::{Step, Workers},
+    worker::{StepResult, Workers},
 };
 use kvorum_api::{AdminError, ShardId};
 use std::{
@@ -30,90 +30,94 @@ use tokio::{
 };
 
 /// How long one step waits for a newer map.
-const NEWS_PATIENCE: Duration = Duration::from_millis(500);
+const MAP_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// After a failure.
-const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// How long telling which shards are ready may take before it is tried again.
-const READY_PATIENCE: Duration = Duration::from_secs(2);
+const READY_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long one change that the balancer asks for may take.
-const BALANCE_PATIENCE: Duration = Duration::from_secs(5);
+const BALANCE_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Shards that are told of at once.
-const READY_MAX: usize = 1_024;
+const READY_SHARDS_MAX: usize = 1_024;
 
 impl Node {
     /// The newest map this node has.
     pub fn map(&self) -> Arc<ClusterMap> {
-        self.study.map()
+        self.metadata.map()
     }
 
     /// The newest map, as it changes.
     pub fn watch_map(&self) -> watch::Receiver<Arc<ClusterMap>> {
-        self.study.watch()
+        self.metadata.watch()
     }
 
     /// Waits until the map here shows everything that was agreed before this call. Many at once cost no more than one.
     ///
     /// # Errors
     /// Why that is not certain.
-    pub async fn catch_up_with_map(&self, patience: Duration) -> Result<(), String> {
-        self.study.catch_up(patience).await
+    pub async fn catch_up_with_map(&self, time_limit: Duration) -> Result<(), String> {
+        self.metadata.catch_up(time_limit).await
     }
 
     /// Changes the map, wherever the metadata is led.
     ///
     /// # Errors
     /// What cannot be, or `Unavailable` with its effect.
-    pub async fn metadata(&self, command: MetadataCommand, patience: Duration) -> Result<MetadataReply, AdminError> {
-        self.study.command(command, patience).await
+    pub async fn change_metadata(
+        &self,
+        command: MetadataCommand,
+        time_limit: Duration,
+    ) -> Result<MetadataReply, AdminError> {
+        self.metadata.command(command, time_limit).await
     }
 
     /// What a change of the map would lead to; nothing is changed.
     ///
     /// # Errors
     /// As the change itself.
-    pub async fn forecast(&self, command: MetadataCommand, patience: Duration) -> Result<Forecast, AdminError> {
-        self.study.forecast(command, patience).await
+    pub async fn dry_run(&self, command: MetadataCommand, time_limit: Duration) -> Result<DryRun, AdminError> {
+        self.metadata.dry_run(command, time_limit).await
     }
 
     /// About how many bytes of rows each replica here has.
-    pub async fn weigh(&self) -> BTreeMap<ShardId, u64> {
-        self.study.weigh().await
+    pub async fn local_shard_sizes(&self) -> BTreeMap<ShardId, u64> {
+        self.metadata.local_shard_sizes().await
     }
 
     /// What the balancer would do and cannot, and why; nothing where the metadata is not led.
-    pub fn balance_held_up(&self) -> Vec<String> {
-        self.study.balance_held_up()
+    pub fn blocked_moves(&self) -> Vec<String> {
+        self.metadata.balancer_blocked_moves()
     }
 
-    pub(crate) fn start_metadata_chores(self: &Arc<Self>, workers: &Workers) {
-        let study = Arc::downgrade(&self.study);
+    pub(crate) fn start_metadata_tasks(self: &Arc<Self>, workers: &Workers) {
+        let service = Arc::downgrade(&self.metadata);
         self.set_ready_report(Arc::new(move |shards| {
-            let study = study.upgrade();
+            let service = service.upgrade();
             Box::pin(async move {
-                let Some(study) = study else { return Ok(()) };
-                let shards = shards.into_iter().take(READY_MAX).collect();
-                let told = study.command(MetadataCommand::ShardsReady { shards }, READY_PATIENCE).await;
-                told.map(drop).map_err(|error| error.to_string())
+                let Some(service) = service else { return Ok(()) };
+                let shards = shards.into_iter().take(READY_SHARDS_MAX).collect();
+                let result = service.command(MetadataCommand::ShardsReady { shards }, READY_REPORT_TIMEOUT).await;
+                result.map(drop).map_err(|error| error.to_string())
             })
         }));
         let node: Weak<Node> = Arc::downgrade(self);
-        let follow = move || {
-            let study = Arc::clone(&node.upgrade()?.study);
-            Some(Box::pin(async move { study.follow().await }) as _)
+        let sync = move || {
+            let service = Arc::clone(&node.upgrade()?.metadata);
+            Some(Box::pin(async move { service.sync_step().await }) as _)
         };
-        workers.start("map", Duration::ZERO, Arc::default(), follow);
+        workers.start("map", Duration::ZERO, Arc::default(), sync);
         let node: Weak<Node> = Arc::downgrade(self);
         let reconcile = move || node.upgrade().map(|node| Box::pin(node.reconcile_next()) as _);
         workers.start("reconcile", Duration::ZERO, Arc::default(), reconcile);
         let node: Weak<Node> = Arc::downgrade(self);
-        let tend = move || node.upgrade().map(|node| Box::pin(node.tend_metadata()) as _);
-        workers.start("metadata", Duration::from_millis(250), Arc::default(), tend);
+        let maintain = move || node.upgrade().map(|node| Box::pin(node.maintain_metadata()) as _);
+        workers.start("metadata", Duration::from_millis(250), Arc::default(), maintain);
         let node: Weak<Node> = Arc::downgrade(self);
-        let operate = move || node.upgrade().map(|node| Box::pin(node.operate()) as _);
+        let operate = move || node.upgrade().map(|node| Box::pin(node.run_operators()) as _);
         workers.start("operators", Duration::from_millis(250), Arc::default(), operate);
         let node: Weak<Node> = Arc::downgrade(self);
         let balance = move || node.upgrade().map(|node| Box::pin(node.balance()) as _);
@@ -121,7 +125,7 @@ impl Node {
     }
 
     /// Answers another node about the metadata.
-    pub(crate) async fn answer_metadata(&self, request: &Received) -> Result<bytes::Bytes, String> {
+    pub(crate) async fn handle_metadata(&self, request: &VerifiedRequest) -> Result<bytes::Bytes, String> {
         let envelope = &request.envelope;
         let incoming = Incoming {
             from: envelope.from,
@@ -129,63 +133,63 @@ impl Node {
             kind: request.kind,
             payload: envelope.payload.clone(),
         };
-        self.study.answer(incoming).await
+        self.metadata.handle(incoming).await
     }
 
     /// The replica of group 0 that is here, by a map or, if that is too old to know it, by the journal.
-    pub(crate) fn metadata_place(&self, map: &ClusterMap) -> Option<Place> {
-        let recorded = self.groups.recorded(METADATA_GROUP, &[]);
-        let config = self.study.shard_config(map, recorded)?;
-        let stage = if map.is_founded() { ShardStage::Ready } else { ShardStage::Creating };
+    pub(crate) fn metadata_assignment(&self, map: &ClusterMap) -> Option<Assignment> {
+        let recorded = self.replicas.recorded_owner(METADATA_GROUP, &[]);
+        let config = self.metadata.shard_config(map, recorded)?;
+        let stage = if map.is_bootstrapped() { ShardStage::Ready } else { ShardStage::Creating };
         let is_operated = map.operator_of(METADATA_SHARD).is_some();
-        Some(Place { config, stage, leader_wish: None, is_kept: true, is_operated })
+        Some(Assignment { config, stage, preferred_leader: None, is_pinned: true, has_operator: is_operated })
     }
 
     /// Holds the replica of group 0 that a map places here.
     pub(crate) async fn reconcile_metadata(&self, map: &ClusterMap) -> Result<(), StartError> {
-        let _nothing_is_handed_down = self.founding.lock().await;
-        self.hold_metadata(map).await
+        let _no_takeover = self.takeover_lock.lock().await;
+        self.reconcile_metadata_locked(map).await
     }
 
     /// The same, for whoever sees to it that nothing is handed down meanwhile.
-    pub(crate) async fn hold_metadata(&self, map: &ClusterMap) -> Result<(), StartError> {
-        if let Some(place) = self.metadata_place(map) {
-            self.groups.hold_or_place(place, map.counters.serial).await?;
+    pub(crate) async fn reconcile_metadata_locked(&self, map: &ClusterMap) -> Result<(), StartError> {
+        if let Some(assignment) = self.metadata_assignment(map) {
+            self.replicas.open_or_update(assignment, map.counters.serial).await?;
         }
-        self.seat_metadata(map).await;
+        self.attach_metadata_replica(map).await;
         Ok(())
     }
 
     /// Whoever holds a replica of group 0 follows and changes the map through it, unless the map has dropped it: also
     /// one that the map takes for a newcomer, or does not know yet, for it may lead, and nobody else could say
     /// otherwise.
-    pub(crate) async fn seat_metadata(&self, map: &ClusterMap) {
+    pub(crate) async fn attach_metadata_replica(&self, map: &ClusterMap) {
         let held = self.replica(METADATA_SHARD);
-        let seated = held.filter(|replica: &Arc<Replica>| !map.has_dropped(METADATA_SHARD, replica.id()));
-        if seated.is_some() != self.study.has_seat() {
-            let seat = seated.map(|replica| {
+        let attached = held.filter(|replica: &Arc<CpReplica>| !map.has_dropped(METADATA_SHARD, replica.id()));
+        if attached.is_some() != self.metadata.has_local_replica() {
+            let local_replica = attached.map(|replica| {
                 let shard = Arc::clone(replica.shard());
                 (replica as Arc<dyn Replicator>, shard)
             });
-            self.study.take_seat(seat).await;
+            self.metadata.set_local_replica(local_replica).await;
         }
     }
 
     /// Asks for what the balancer advises, if the metadata is led here.
-    async fn balance(self: Arc<Self>) -> Step {
+    async fn balance(self: Arc<Self>) -> StepResult {
         let map = self.map();
-        if !self.study.leads() || !map.is_founded() {
-            self.study.watched.lock().clear();
-            self.study.forget_figures();
+        if !self.metadata.is_leader() || !map.is_bootstrapped() {
+            self.metadata.lost_since.lock().clear();
+            self.metadata.clear_shard_sizes();
             return Ok(());
         }
-        self.study.learn_figures().await;
-        let facts = self.study.facts();
-        let (map, rules) = (Arc::clone(&map), self.config.budget.balance);
-        let advice = self.env.blocking.run(move || balance(&map, &facts, rules)).await;
-        *self.study.held_up.lock() = advice.held_up;
-        for command in advice.commands {
-            match self.study.command(command, BALANCE_PATIENCE).await {
+        self.metadata.poll_shard_sizes().await;
+        let stats = self.metadata.stats();
+        let (map, config) = (Arc::clone(&map), self.config.limits.balance);
+        let output = self.env.blocking.run(move || balance(&map, &stats, config)).await;
+        *self.metadata.blocked_moves.lock() = output.blocked;
+        for command in output.commands {
+            match self.metadata.command(command, BALANCE_COMMAND_TIMEOUT).await {
                 Ok(_) => {}
                 // The map has changed since: the next round looks at it anew.
                 Err(AdminError::Invalid { problem, .. }) => tracing::debug!(problem, "advice came too late"),
@@ -195,31 +199,31 @@ impl Node {
         Ok(())
     }
 
-    async fn tend_metadata(self: Arc<Self>) -> Step {
-        self.study.found().await?;
-        self.study.announce().await
+    async fn maintain_metadata(self: Arc<Self>) -> StepResult {
+        self.metadata.bootstrap_if_needed().await?;
+        self.metadata.announce().await
     }
 
     /// Brings the replicas here in line with the newest map.
-    pub(crate) async fn take_map_in(&self) -> Result<(), StartError> {
+    pub(crate) async fn apply_latest_map(&self) -> Result<(), StartError> {
         let map = self.map();
         self.reconcile(&map).await?;
-        self.study.reconciled.fetch_max(map.revision, Ordering::Relaxed);
+        self.metadata.reconciled.fetch_max(map.revision, Ordering::Relaxed);
         Ok(())
     }
 
     /// One step: as soon as there is a newer map, or the last could not be taken in wholly.
-    async fn reconcile_next(self: Arc<Self>) -> Step {
-        let known = self.study.reconciled.load(Ordering::Relaxed);
+    async fn reconcile_next(self: Arc<Self>) -> StepResult {
+        let known = self.metadata.reconciled.load(Ordering::Relaxed);
         let mut map = self.watch_map();
-        let newer = timeout(NEWS_PATIENCE, map.wait_for(|map| map.revision > known)).await.is_ok();
-        let taken = match newer {
-            true => self.take_map_in().await,
-            false => self.groups().forget_in_time(&self.map()).await,
+        let newer = timeout(MAP_WAIT_TIMEOUT, map.wait_for(|map| map.revision > known)).await.is_ok();
+        let result = match newer {
+            true => self.apply_latest_map().await,
+            false => self.replicas().remove_erased_in_time(&self.map()).await,
         };
-        if taken.is_err() {
-            sleep(PAUSE).await;
+        if result.is_err() {
+            sleep(RETRY_DELAY).await;
         }
-        taken.map_err(|error| error.to_string())
+        result.map_err(|error| error.to_string())
     }
 }

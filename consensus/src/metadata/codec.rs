@@ -26,7 +26,7 @@ use super::{
     KeyspaceOptions,
     codec_recovery::{put_recovery, recovery},
     codec_shard::{metadata, operator, put_operator, put_replicas, put_shard, shard},
-    map::{Behaviour, ClusterMap, Counters, KeyspaceRow, NodeRow, NodeState, Row, RowEdit, RowKey},
+    map::{ClusterMap, ClusterVersion, Counters, KeyspaceRow, NodeRow, NodeState, Row, RowEdit, RowKey},
     recovered::RecoveryId,
 };
 use bytes::Bytes;
@@ -77,7 +77,7 @@ impl RowKey {
             }
             RowKey::Metadata => key.push(b'm'),
             RowKey::Counters => key.push(b'i'),
-            RowKey::Behaviour => key.push(b'b'),
+            RowKey::ClusterVersion => key.push(b'b'),
         }
         Bytes::from(key)
     }
@@ -97,7 +97,7 @@ impl RowKey {
                 let node = NodeId(u64::from_be_bytes(node.try_into().ok()?));
                 Some(RowKey::Recovery(RecoveryId { stamp: Stamp(u64::from_be_bytes(*stamp)), node }))
             }
-            b'b' if id.is_empty() => Some(RowKey::Behaviour),
+            b'b' if id.is_empty() => Some(RowKey::ClusterVersion),
             b'm' if id.is_empty() => Some(RowKey::Metadata),
             b'i' if id.is_empty() => Some(RowKey::Counters),
             _ => None,
@@ -116,7 +116,7 @@ impl Row {
             Row::Shard(row) => put_shard(&mut writer, row),
             Row::Metadata(replicas) => put_replicas(&mut writer, replicas),
             Row::Operator(row) => put_operator(&mut writer, row),
-            Row::Behaviour(behaviour) => writer.u32(behaviour.0),
+            Row::ClusterVersion(cluster_version) => writer.u32(cluster_version.0),
             Row::Recovery(row) => put_recovery(&mut writer, row),
             Row::Counters(counters) => {
                 writer.u64(counters.serial);
@@ -137,7 +137,7 @@ impl Row {
             // A build that does not know AP, or other rules than lww, refuses such a row, and reads all others.
             Row::Keyspace(row) if row.merge != MergeRule::Lww || row.interval_ms > 0 => 3,
             Row::Keyspace(row) if row.mode == Mode::Ap => 2,
-            Row::Keyspace(_) | Row::Operator(_) | Row::Behaviour(_) | Row::Recovery(_) => 1,
+            Row::Keyspace(_) | Row::Operator(_) | Row::ClusterVersion(_) | Row::Recovery(_) => 1,
             Row::Node(_) | Row::Shard(_) | Row::Metadata(_) | Row::Counters(_) => 2,
         }
     }
@@ -154,7 +154,7 @@ impl Row {
             RowKey::Shard(id) => Row::Shard(shard(&mut reader, format, id)?),
             RowKey::Metadata => Row::Metadata(metadata(&mut reader, format)?),
             RowKey::Operator(id) => Row::Operator(operator(&mut reader, id)?),
-            RowKey::Behaviour => Row::Behaviour(Behaviour(reader.u32()?)),
+            RowKey::ClusterVersion => Row::ClusterVersion(ClusterVersion(reader.u32()?)),
             RowKey::Recovery(id) => Row::Recovery(recovery(&mut reader, id)?),
             RowKey::Counters => Row::Counters(Counters {
                 serial: reader.u64()?,
@@ -224,18 +224,18 @@ fn put_node(writer: &mut Writer, row: &NodeRow) {
     [&row.client, &row.peer, &row.zone].into_iter().for_each(|text| writer.bytes(text.as_bytes()));
     writer.u128(row.directory);
     writer.u8(node_state_number(row.state));
-    writer.u32(row.behaviour.0);
+    writer.u32(row.feature_version.0);
     writer.bytes(row.build.as_bytes());
 }
 
 fn node(reader: &mut Reader, format: u8, node: NodeId) -> Result<NodeRow, StorageError> {
     let (client, peer, zone) = (text(reader)?, text(reader)?, text(reader)?);
     let directory = reader.u128()?;
-    let (state, behaviour, build) = match format {
-        1 => (NodeState::Active, Behaviour(1), String::new()),
-        _ => (node_state(reader)?, Behaviour(reader.u32()?), text(reader)?),
+    let (state, cluster_version, build) = match format {
+        1 => (NodeState::Active, ClusterVersion(1), String::new()),
+        _ => (node_state(reader)?, ClusterVersion(reader.u32()?), text(reader)?),
     };
-    Ok(NodeRow { node, client, peer, zone, directory, state, behaviour, build })
+    Ok(NodeRow { node, client, peer, zone, directory, state, feature_version: cluster_version, build })
 }
 
 pub(super) fn node_state_number(state: NodeState) -> u8 {

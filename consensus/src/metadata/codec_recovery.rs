@@ -8,7 +8,7 @@
 //!
 //! **Invariant.** Decoding takes any bytes without a panic. Numbers are append-only.
 
-use super::recovered::{RecoveryId, RecoveryRow, Rescue};
+use super::recovered::{RecoveredShard, RecoveryId, RecoveryRow};
 use kvorum_api::{NodeId, ReplicaId, ShardId, Stamp};
 use kvorum_storage::{
     StorageError,
@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 const HAS_SOURCE: u8 = 1;
 
 /// Bytes of the smallest rescue.
-const RESCUE_BYTES_MIN: usize = 57;
+const RECOVERED_SHARD_BYTES_MIN: usize = 57;
 
 pub(crate) fn put_recovery_id(writer: &mut Writer, id: RecoveryId) {
     writer.u64(id.stamp.0);
@@ -43,44 +43,44 @@ pub(super) fn put_recovery(writer: &mut Writer, row: &RecoveryRow) {
     put_nodes(writer, &row.lost);
     writer.u64(row.at_ms);
     writer.u64(row.revision);
-    writer.count(row.rescues.len());
-    row.rescues.iter().for_each(|rescue| put_rescue(writer, rescue));
+    writer.count(row.shards.len());
+    row.shards.iter().for_each(|recovered| put_recovered_shard(writer, recovered));
 }
 
 pub(super) fn recovery(reader: &mut Reader, id: RecoveryId) -> Result<RecoveryRow, StorageError> {
     let (lost, at_ms, revision) = (nodes(reader)?, reader.u64()?, reader.u64()?);
-    let rescues: Result<Vec<Rescue>, StorageError> =
-        (0..reader.count(RESCUE_BYTES_MIN)?).map(|_| rescue(reader)).collect();
-    let rescues = rescues?;
-    if !rescues.is_sorted_by_key(|rescue| rescue.shard) {
+    let shards: Result<Vec<RecoveredShard>, StorageError> =
+        (0..reader.count(RECOVERED_SHARD_BYTES_MIN)?).map(|_| recovered_shard(reader)).collect();
+    let shards = shards?;
+    if !shards.is_sorted_by_key(|recovered| recovered.shard) {
         return Err(reader.format_error("rescues out of order"));
     }
-    Ok(RecoveryRow { id, lost, at_ms, revision, rescues })
+    Ok(RecoveryRow { id, lost, at_ms, revision, shards })
 }
 
-pub(crate) fn put_rescue(writer: &mut Writer, rescue: &Rescue) {
-    writer.u64(rescue.shard.0);
-    writer.u8(if rescue.source.is_some() { HAS_SOURCE } else { 0 });
-    if let Some((source, node)) = rescue.source {
+pub(crate) fn put_recovered_shard(writer: &mut Writer, recovered: &RecoveredShard) {
+    writer.u64(recovered.shard.0);
+    writer.u8(if recovered.source.is_some() { HAS_SOURCE } else { 0 });
+    if let Some((source, node)) = recovered.source {
         writer.u64(source.0);
         writer.u64(node.0);
     }
-    writer.u64(rescue.heir.0);
-    writer.position(rescue.last);
-    writer.u64(rescue.committed);
-    writer.u64(rescue.written_ms);
-    writer.u32(rescue.voters);
-    writer.u32(rescue.lost);
+    writer.u64(recovered.successor.0);
+    writer.position(recovered.last);
+    writer.u64(recovered.committed);
+    writer.u64(recovered.written_ms);
+    writer.u32(recovered.voters);
+    writer.u32(recovered.lost);
 }
 
-pub(crate) fn rescue(reader: &mut Reader) -> Result<Rescue, StorageError> {
+pub(crate) fn recovered_shard(reader: &mut Reader) -> Result<RecoveredShard, StorageError> {
     let shard = ShardId(reader.u64()?);
     let has_source = reader.flags(HAS_SOURCE)? & HAS_SOURCE != 0;
     let source = if has_source { Some((ReplicaId(reader.u64()?), NodeId(reader.u64()?))) } else { None };
-    Ok(Rescue {
+    Ok(RecoveredShard {
         shard,
         source,
-        heir: ReplicaId(reader.u64()?),
+        successor: ReplicaId(reader.u64()?),
         last: reader.position()?,
         committed: reader.u64()?,
         written_ms: reader.u64()?,

@@ -14,7 +14,7 @@
 
 use super::{
     codec::text,
-    map::{ReplicaRow, ShardRow, ShardStage, Standing},
+    map::{ReplicaRow, ReplicaState, ShardRow, ShardStage},
     operator::{OperatorRow, OperatorState, Origin, Task},
 };
 use bytes::Bytes;
@@ -35,8 +35,8 @@ pub(super) fn put_shard(writer: &mut Writer, row: &ShardRow) {
     row.range.end.iter().for_each(|end| writer.bytes(end));
     writer.u64(row.epoch);
     writer.u32(row.incarnation);
-    put_seats(writer, &row.founders);
-    writer.u64(row.leader_wish.0);
+    put_addresses(writer, &row.initial_members);
+    writer.u64(row.preferred_leader.0);
     writer.u8(match row.stage {
         ShardStage::Creating => 1,
         ShardStage::Ready => 2,
@@ -50,64 +50,64 @@ pub(super) fn shard(reader: &mut Reader, format: u8, id: ShardId) -> Result<Shar
     // Copied: a row outlives the portion that brought it.
     let start = Bytes::copy_from_slice(&reader.bytes()?);
     let end = if has_end { Some(Bytes::copy_from_slice(&reader.bytes()?)) } else { None };
-    let (epoch, incarnation, founders) = (reader.u64()?, reader.u32()?, seats(reader)?);
-    let leader_wish = NodeId(reader.u64()?);
+    let (epoch, incarnation, initial_members) = (reader.u64()?, reader.u32()?, addresses(reader)?);
+    let preferred_leader = NodeId(reader.u64()?);
     let stage = match reader.u8()? {
         1 => ShardStage::Creating,
         2 => ShardStage::Ready,
         other => return Err(reader.format_error(format!("stage {other}"))),
     };
-    let replicas = if format == 1 { ReplicaRow::members(&founders) } else { replicas(reader)? };
+    let replicas = if format == 1 { ReplicaRow::members(&initial_members) } else { replicas(reader)? };
     let range = PlacementRange { start, end };
-    Ok(ShardRow { shard: id, keyspace, range, epoch, incarnation, founders, replicas, leader_wish, stage })
+    Ok(ShardRow { shard: id, keyspace, range, epoch, incarnation, initial_members, replicas, preferred_leader, stage })
 }
 
 /// The replicas of the metadata.
 pub(super) fn metadata(reader: &mut Reader, format: u8) -> Result<Vec<ReplicaRow>, StorageError> {
-    if format == 1 { Ok(ReplicaRow::members(&seats(reader)?)) } else { replicas(reader) }
+    if format == 1 { Ok(ReplicaRow::members(&addresses(reader)?)) } else { replicas(reader) }
 }
 
 pub(super) fn put_replicas(writer: &mut Writer, replicas: &[ReplicaRow]) {
     writer.count(replicas.len());
     for row in replicas {
-        put_seat(writer, row.seat());
-        writer.u8(match row.standing {
-            Standing::Member => 1,
-            Standing::Joining => 2,
-            Standing::Leaving => 3,
+        put_address(writer, row.address());
+        writer.u8(match row.state {
+            ReplicaState::Member => 1,
+            ReplicaState::Joining => 2,
+            ReplicaState::Leaving => 3,
         });
     }
 }
 
 fn replicas(reader: &mut Reader) -> Result<Vec<ReplicaRow>, StorageError> {
     let row = |reader: &mut Reader| {
-        let (replica, node) = seat(reader)?;
-        let standing = match reader.u8()? {
-            1 => Standing::Member,
-            2 => Standing::Joining,
-            3 => Standing::Leaving,
+        let (replica, node) = address(reader)?;
+        let state = match reader.u8()? {
+            1 => ReplicaState::Member,
+            2 => ReplicaState::Joining,
+            3 => ReplicaState::Leaving,
             other => return Err(reader.format_error(format!("standing {other}"))),
         };
-        Ok(ReplicaRow { replica, node, standing })
+        Ok(ReplicaRow { replica, node, state })
     };
     (0..reader.count(17)?).map(|_| row(reader)).collect()
 }
 
-pub(super) fn seats(reader: &mut Reader) -> Result<Vec<(ReplicaId, NodeId)>, StorageError> {
-    (0..reader.count(16)?).map(|_| seat(reader)).collect()
+pub(super) fn addresses(reader: &mut Reader) -> Result<Vec<(ReplicaId, NodeId)>, StorageError> {
+    (0..reader.count(16)?).map(|_| address(reader)).collect()
 }
 
-pub(super) fn put_seats(writer: &mut Writer, seats: &[(ReplicaId, NodeId)]) {
-    writer.count(seats.len());
-    seats.iter().for_each(|seat| put_seat(writer, *seat));
+pub(super) fn put_addresses(writer: &mut Writer, addresses: &[(ReplicaId, NodeId)]) {
+    writer.count(addresses.len());
+    addresses.iter().for_each(|address| put_address(writer, *address));
 }
 
-fn put_seat(writer: &mut Writer, (replica, node): (ReplicaId, NodeId)) {
+fn put_address(writer: &mut Writer, (replica, node): (ReplicaId, NodeId)) {
     writer.u64(replica.0);
     writer.u64(node.0);
 }
 
-fn seat(reader: &mut Reader) -> Result<(ReplicaId, NodeId), StorageError> {
+fn address(reader: &mut Reader) -> Result<(ReplicaId, NodeId), StorageError> {
     Ok((ReplicaId(reader.u64()?), NodeId(reader.u64()?)))
 }
 
@@ -117,7 +117,7 @@ pub(super) fn put_operator(writer: &mut Writer, row: &OperatorRow) {
         Task::Change { add, remove } => {
             writer.u8(1);
             writer.u8(if add.is_some() { ADDS } else { 0 } | if remove.is_some() { REMOVES } else { 0 });
-            [add, remove].into_iter().flatten().for_each(|changed| put_seat(writer, changed));
+            [add, remove].into_iter().flatten().for_each(|changed| put_address(writer, changed));
         }
         Task::Lead(node) => {
             writer.u8(2);
@@ -145,8 +145,8 @@ pub(super) fn operator(reader: &mut Reader, id: OperatorId) -> Result<OperatorRo
     let task = match reader.u8()? {
         1 => {
             let flags = reader.flags(ADDS | REMOVES)?;
-            let add = if flags & ADDS != 0 { Some(seat(reader)?) } else { None };
-            let remove = if flags & REMOVES != 0 { Some(seat(reader)?) } else { None };
+            let add = if flags & ADDS != 0 { Some(address(reader)?) } else { None };
+            let remove = if flags & REMOVES != 0 { Some(address(reader)?) } else { None };
             Task::Change { add, remove }
         }
         2 => Task::Lead(NodeId(reader.u64()?)),

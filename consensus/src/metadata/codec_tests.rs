@@ -2,12 +2,12 @@
 
 use super::{
     super::{
-        map::{ReplicaRow, ShardRow, ShardStage, Standing},
+        map::{ReplicaRow, ReplicaState, ShardRow, ShardStage},
         operator::{OperatorRow, OperatorState, Origin, Task},
     },
     *,
 };
-use crate::metadata::recovered::{RecoveryRow, Rescue};
+use crate::metadata::recovered::{RecoveredShard, RecoveryRow};
 use kvorum_api::{LogPosition, MergeRule, PlacementRange};
 use kvorum_storage::spoil::raw_and_mutated;
 use proptest::{collection::vec, option, prelude::*};
@@ -16,13 +16,21 @@ fn any_bytes() -> impl Strategy<Value = Bytes> {
     vec(any::<u8>(), 0..9).prop_map(Bytes::from)
 }
 
-fn any_seat() -> impl Strategy<Value = (ReplicaId, NodeId)> {
+fn any_address() -> impl Strategy<Value = (ReplicaId, NodeId)> {
     (any::<u64>(), any::<u64>()).prop_map(|(replica, node)| (ReplicaId(replica), NodeId(node)))
 }
 
 fn any_replicas() -> impl Strategy<Value = Vec<ReplicaRow>> {
-    let standing = prop_oneof![Just(Standing::Member), Just(Standing::Joining), Just(Standing::Leaving)];
-    vec((any_seat(), standing).prop_map(|((replica, node), standing)| ReplicaRow { replica, node, standing }), 0..4)
+    let replica_state =
+        prop_oneof![Just(ReplicaState::Member), Just(ReplicaState::Joining), Just(ReplicaState::Leaving)];
+    vec(
+        (any_address(), replica_state).prop_map(|((replica, node), replica_state)| ReplicaRow {
+            replica,
+            node,
+            state: replica_state,
+        }),
+        0..4,
+    )
 }
 
 pub(crate) fn any_origin() -> impl Strategy<Value = Origin> {
@@ -31,7 +39,7 @@ pub(crate) fn any_origin() -> impl Strategy<Value = Origin> {
 
 fn any_operator() -> impl Strategy<Value = OperatorRow> {
     let change =
-        (option::of(any_seat()), option::of(any_seat())).prop_map(|(add, remove)| Task::Change { add, remove });
+        (option::of(any_address()), option::of(any_address())).prop_map(|(add, remove)| Task::Change { add, remove });
     let task = prop_oneof![change, any::<u64>().prop_map(|node| Task::Lead(NodeId(node)))];
     let state = prop_oneof![
         Just(OperatorState::Running),
@@ -82,14 +90,14 @@ pub(crate) fn any_images() -> impl Strategy<Value = ChangeImages> {
 fn any_node() -> impl Strategy<Value = NodeRow> {
     let rest = (any_node_state(), any::<u32>(), ".{0,9}");
     (any::<u64>(), ".{0,9}", ".{0,9}", ".{0,9}", any::<u128>(), rest).prop_map(
-        |(node, client, peer, zone, directory, (state, behaviour, build))| NodeRow {
+        |(node, client, peer, zone, directory, (state, version, build))| NodeRow {
             node: NodeId(node),
             client,
             peer,
             zone,
             directory,
             state,
-            behaviour: Behaviour(behaviour),
+            feature_version: ClusterVersion(version),
             build,
         },
     )
@@ -147,17 +155,17 @@ fn any_keyspace() -> impl Strategy<Value = KeyspaceRow> {
 
 fn any_shard() -> impl Strategy<Value = ShardRow> {
     let ids = (any::<u64>(), any::<u32>(), any::<u64>(), any::<u32>(), any::<u64>());
-    let who = (vec(any_seat(), 0..4), any_replicas());
-    (ids, any_bytes(), option::of(any_bytes()), who, any::<bool>()).prop_map(
-        |((shard, keyspace, epoch, incarnation, wish), start, end, (founders, replicas), is_ready)| ShardRow {
+    let members = (vec(any_address(), 0..4), any_replicas());
+    (ids, any_bytes(), option::of(any_bytes()), members, any::<bool>()).prop_map(
+        |((shard, keyspace, epoch, incarnation, leader), start, end, (initial_members, replicas), is_ready)| ShardRow {
             shard: ShardId(shard),
             keyspace: KeyspaceId(keyspace),
             range: PlacementRange { start, end },
             epoch,
             incarnation,
-            founders,
+            initial_members,
             replicas,
-            leader_wish: NodeId(wish),
+            preferred_leader: NodeId(leader),
             stage: if is_ready { ShardStage::Ready } else { ShardStage::Creating },
         },
     )
@@ -177,11 +185,11 @@ fn any_counters() -> impl Strategy<Value = Counters> {
 }
 
 pub(crate) fn any_recovery() -> impl Strategy<Value = RecoveryRow> {
-    let rescue = (any::<[u64; 6]>(), option::of(any_seat()), any::<(u32, u32)>()).prop_map(
-        |([shard, heir, term, index, committed, written_ms], source, (voters, lost))| Rescue {
+    let recovered = (any::<[u64; 6]>(), option::of(any_address()), any::<(u32, u32)>()).prop_map(
+        |([shard, successor, term, index, committed, written_ms], source, (voters, lost))| RecoveredShard {
             shard: ShardId(shard),
             source,
-            heir: ReplicaId(heir),
+            successor: ReplicaId(successor),
             last: LogPosition { term, index },
             committed,
             written_ms,
@@ -190,10 +198,10 @@ pub(crate) fn any_recovery() -> impl Strategy<Value = RecoveryRow> {
         },
     );
     let lost = vec(any::<u64>().prop_map(NodeId), 0..3);
-    (any::<[u64; 4]>(), lost, vec(rescue, 0..3)).prop_map(|([stamp, node, at_ms, revision], lost, mut rescues)| {
-        rescues.sort_by_key(|rescue| rescue.shard);
+    (any::<[u64; 4]>(), lost, vec(recovered, 0..3)).prop_map(|([stamp, node, at_ms, revision], lost, mut shards)| {
+        shards.sort_by_key(|recovered| recovered.shard);
         let id = RecoveryId { stamp: Stamp(stamp), node: NodeId(node) };
-        RecoveryRow { id, lost: lost.into_iter().collect(), at_ms, revision, rescues }
+        RecoveryRow { id, lost: lost.into_iter().collect(), at_ms, revision, shards }
     })
 }
 
@@ -205,7 +213,7 @@ pub(crate) fn any_row() -> impl Strategy<Value = Row> {
         any_replicas().prop_map(Row::Metadata),
         any_counters().prop_map(Row::Counters),
         any_operator().prop_map(Row::Operator),
-        any::<u32>().prop_map(|behaviour| Row::Behaviour(Behaviour(behaviour))),
+        any::<u32>().prop_map(|version| Row::ClusterVersion(ClusterVersion(version))),
         any_recovery().prop_map(Row::Recovery),
     ]
 }
@@ -220,14 +228,14 @@ fn any_map() -> impl Strategy<Value = ClusterMap> {
 
 proptest! {
     #[test]
-    fn a_row_reads_back(row in any_row()) {
+    fn row_round_trips(row in any_row()) {
         let key = RowKey::decode(&row.key().encode());
         prop_assert_eq!(key, Some(row.key()));
         prop_assert_eq!(Row::decode(row.key(), row.encode()).unwrap(), row);
     }
 
     #[test]
-    fn a_map_reads_back(map in any_map()) {
+    fn map_round_trips(map in any_map()) {
         prop_assert_eq!(ClusterMap::decode(map.encode()).unwrap(), map);
     }
 
@@ -250,7 +258,7 @@ proptest! {
 }
 
 #[test]
-fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
+fn fuzz_decode_rejects_or_round_trips() {
     let rows = [
         shard_7(),
         Row::Node(node_9()),
@@ -258,7 +266,7 @@ fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
         Row::Metadata(vec![ReplicaRow::member((ReplicaId(5), NodeId(6)))]),
         Row::Counters(Counters::default()),
         Row::Operator(operator_3()),
-        Row::Behaviour(Behaviour(1)),
+        Row::ClusterVersion(ClusterVersion(1)),
         Row::Recovery(recovery_3()),
     ];
     let mut map = ClusterMap { revision: 8, ..ClusterMap::default() };
@@ -288,7 +296,7 @@ fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
 
 /// The bytes of format 1, for ever.
 #[test]
-fn format_1_is_what_it_was() {
+fn format_1_golden_bytes() {
     let Row::Shard(shard) = shard_7() else { panic!() };
     assert_eq!(RowKey::Shard(ShardId(7)).encode(), &[b's', 0, 0, 0, 0, 0, 0, 0, 7][..]);
     #[rustfmt::skip]
@@ -298,9 +306,9 @@ fn format_1_is_what_it_was() {
         0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 5,  0, 0, 0, 0, 0, 0, 0, 6,
         0, 0, 0, 0, 0, 0, 0, 6,  2,
     ];
-    let founders_hold_it = ShardRow { replicas: vec![ReplicaRow::member((ReplicaId(5), NodeId(6)))], ..shard };
+    let without_replicas = ShardRow { replicas: vec![ReplicaRow::member((ReplicaId(5), NodeId(6)))], ..shard };
     let read = Row::decode(RowKey::Shard(ShardId(7)), Bytes::from_static(expected)).unwrap();
-    assert_eq!(read, Row::Shard(founders_hold_it));
+    assert_eq!(read, Row::Shard(without_replicas));
 
     assert_eq!(RowKey::Node(NodeId(9)).encode(), &[b'n', 0, 0, 0, 0, 0, 0, 0, 9][..]);
     #[rustfmt::skip]
@@ -309,7 +317,8 @@ fn format_1_is_what_it_was() {
         0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3,
     ];
     let read = Row::decode(RowKey::Node(NodeId(9)), Bytes::from_static(expected)).unwrap();
-    let plain = NodeRow { state: NodeState::Active, behaviour: Behaviour(1), build: String::new(), ..node_9() };
+    let plain =
+        NodeRow { state: NodeState::Active, feature_version: ClusterVersion(1), build: String::new(), ..node_9() };
     assert_eq!(read, Row::Node(plain));
 
     let keyspace = orders();
@@ -336,7 +345,7 @@ fn format_1_is_what_it_was() {
 
 /// The bytes of format 2 and of the rows that came with it, for ever.
 #[test]
-fn format_2_is_what_it_was() {
+fn format_2_golden_bytes() {
     #[rustfmt::skip]
     let expected: &[u8] = &[
         2,  0, 0, 0, 2,  1,  0, 0, 0, 1, b'a',  0, 0, 0, 2, b'm', b'm',
@@ -385,8 +394,8 @@ fn format_2_is_what_it_was() {
     let operator = Row::Operator(operator_3());
     assert_eq!(operator.key().encode(), &[b'o', 0, 0, 0, 0, 0, 0, 0, 3][..]);
     assert_eq!(operator.encode(), expected);
-    assert_eq!(RowKey::Behaviour.encode(), &b"b"[..]);
-    assert_eq!(Row::Behaviour(Behaviour(4)).encode(), &[1, 0, 0, 0, 4][..]);
+    assert_eq!(RowKey::ClusterVersion.encode(), &b"b"[..]);
+    assert_eq!(Row::ClusterVersion(ClusterVersion(4)).encode(), &[1, 0, 0, 0, 4][..]);
     let recovery = Row::Recovery(recovery_3());
     assert_eq!(recovery.key().encode(), &[b'r', 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 1][..]);
     #[rustfmt::skip]
@@ -401,7 +410,7 @@ fn format_2_is_what_it_was() {
 
 /// A newer build may keep rows of other kinds beside these.
 #[test]
-fn a_row_of_an_unknown_kind_is_passed_over_and_one_of_an_unknown_format_refused() {
+fn unknown_row_kind_is_skipped_and_unknown_format_rejected() {
     assert_eq!(RowEdit::of_change(b"z1", Some(Bytes::from_static(b"?"))).unwrap(), None);
     assert_eq!(RowEdit::of_change(b"n", None).unwrap(), None);
     let Row::Keyspace(orders) = orders() else { panic!() };
@@ -417,10 +426,10 @@ fn a_row_of_an_unknown_kind_is_passed_over_and_one_of_an_unknown_format_refused(
 
 /// A recovery with something in every field.
 fn recovery_3() -> RecoveryRow {
-    let rescue = Rescue {
+    let recovered = RecoveredShard {
         shard: ShardId(7),
         source: Some((ReplicaId(8), NodeId(1))),
-        heir: ReplicaId(9),
+        successor: ReplicaId(9),
         last: LogPosition { term: 6, index: 90 },
         committed: 80,
         written_ms: 70,
@@ -428,7 +437,7 @@ fn recovery_3() -> RecoveryRow {
         lost: 2,
     };
     let id = RecoveryId { stamp: Stamp(3), node: NodeId(1) };
-    RecoveryRow { id, lost: [NodeId(2)].into(), at_ms: 4, revision: 5, rescues: vec![rescue] }
+    RecoveryRow { id, lost: [NodeId(2)].into(), at_ms: 4, revision: 5, shards: vec![recovered] }
 }
 
 /// A keyspace with something in every field.
@@ -453,19 +462,19 @@ fn orders() -> Row {
 
 /// A shard with something in every field.
 fn shard_7() -> Row {
-    let (staying, coming) = ((ReplicaId(5), NodeId(6)), (ReplicaId(8), NodeId(9)));
+    let (staying, joining) = ((ReplicaId(5), NodeId(6)), (ReplicaId(8), NodeId(9)));
     Row::Shard(ShardRow {
         shard: ShardId(7),
         keyspace: KeyspaceId(2),
         range: PlacementRange { start: Bytes::from_static(b"a"), end: Some(Bytes::from_static(b"mm")) },
         epoch: 3,
         incarnation: 4,
-        founders: vec![staying],
+        initial_members: vec![staying],
         replicas: vec![
-            ReplicaRow { standing: Standing::Leaving, ..ReplicaRow::member(staying) },
-            ReplicaRow { standing: Standing::Joining, ..ReplicaRow::member(coming) },
+            ReplicaRow { state: ReplicaState::Leaving, ..ReplicaRow::member(staying) },
+            ReplicaRow { state: ReplicaState::Joining, ..ReplicaRow::member(joining) },
         ],
-        leader_wish: NodeId(6),
+        preferred_leader: NodeId(6),
         stage: ShardStage::Ready,
     })
 }
@@ -479,7 +488,7 @@ fn node_9() -> NodeRow {
         zone: "z".into(),
         directory: 3,
         state: NodeState::Draining,
-        behaviour: Behaviour(4),
+        feature_version: ClusterVersion(4),
         build: "b".into(),
     }
 }

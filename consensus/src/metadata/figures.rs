@@ -11,10 +11,10 @@
 
 use super::{
     MetadataCommand,
-    balance::Facts,
-    forecast::{Forecast, forecast},
-    study::Study,
-    wire::{Answer, Ask, Verdict},
+    balance::ClusterStats,
+    forecast::{DryRun, dry_run},
+    study::MetadataService,
+    wire::{CommandResult, MetadataRequest, MetadataResponse},
 };
 use futures::future::join_all;
 use kvorum_api::{AdminError, Effect, NodeId, ShardId};
@@ -23,68 +23,69 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// Between two rounds of questions.
-const ASK_EVERY: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long one node may take to weigh what it holds.
-const WEIGH_PATIENCE: Duration = Duration::from_secs(2);
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Between two searches for whoever leads.
-const SEARCH_PACE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// What was learned, and when it was asked for last.
 #[derive(Debug, Default)]
-pub(super) struct Figures {
-    asked: Option<Instant>,
+pub(super) struct ShardSizes {
+    polled_at: Option<Instant>,
     shards: BTreeMap<ShardId, u64>,
 }
 
-impl Study {
+impl MetadataService {
     /// About how many bytes of rows each replica here has.
-    pub async fn weigh(&self) -> BTreeMap<ShardId, u64> {
+    pub async fn local_shard_sizes(&self) -> BTreeMap<ShardId, u64> {
         let (map, me, engine) = (self.map(), self.me, Arc::clone(&self.env.engine));
-        let weigh = move || {
+        let local_shard_sizes = move || {
             let held = map.shards.values().filter(|row| row.replicas.iter().any(|replica| replica.node == me));
             let (shards, ranges): (Vec<ShardId>, Vec<_>) =
                 held.map(|row| (row.shard, keys::data_range(row.keyspace, &row.range))).unzip();
             shards.into_iter().zip(engine.estimate(ColumnFamily::Data, &ranges)).collect()
         };
-        self.env.blocking.run(weigh).await
+        self.env.blocking.run(local_shard_sizes).await
     }
 
     /// Asks the nodes that live how much they hold, if it is time to. Of who does not answer, the last word counts.
-    pub(super) async fn learn_figures(&self) {
+    pub(super) async fn poll_shard_sizes(&self) {
         let now = Instant::now();
-        let is_due = self.figures.lock().asked.is_none_or(|asked| now.duration_since(asked) >= ASK_EVERY);
+        let is_due =
+            self.shard_sizes.lock().polled_at.is_none_or(|polled_at| now.duration_since(polled_at) >= POLL_INTERVAL);
         if !is_due {
             return;
         }
-        self.figures.lock().asked = Some(now);
+        self.shard_sizes.lock().polled_at = Some(now);
         let map = self.map();
-        let living = map.nodes.keys().copied().filter(|node| *node != self.me && !self.is_lost(*node));
-        let told = join_all(living.map(|node| self.figures_of(node))).await;
+        let live = map.nodes.keys().copied().filter(|node| *node != self.me && !self.is_lost(*node));
+        let responses = join_all(live.map(|node| self.fetch_shard_sizes(node))).await;
         let mut shards: BTreeMap<ShardId, u64> = BTreeMap::new();
-        for (shard, bytes) in told.into_iter().flatten().chain([self.weigh().await]).flatten() {
+        for (shard, bytes) in responses.into_iter().flatten().chain([self.local_shard_sizes().await]).flatten() {
             let largest = shards.entry(shard).or_default();
             *largest = bytes.max(*largest);
         }
-        let mut figures = self.figures.lock();
-        figures.shards.retain(|shard, _| map.shards.contains_key(shard));
-        figures.shards.extend(shards);
+        let mut sizes = self.shard_sizes.lock();
+        sizes.shards.retain(|shard, _| map.shards.contains_key(shard));
+        sizes.shards.extend(shards);
     }
 
     /// What the balancer is told; whoever begins to lead learns it anew.
-    pub(super) fn facts(&self) -> Facts {
-        Facts { lost: self.lost_for(), bytes: self.figures.lock().shards.clone() }
+    pub(super) fn stats(&self) -> ClusterStats {
+        ClusterStats { lost: self.lost_for(), bytes: self.shard_sizes.lock().shards.clone() }
     }
 
     /// Nobody who does not lead needs them.
-    pub(super) fn forget_figures(&self) {
-        *self.figures.lock() = Figures::default();
+    pub(super) fn clear_shard_sizes(&self) {
+        *self.shard_sizes.lock() = ShardSizes::default();
     }
 
-    async fn figures_of(&self, node: NodeId) -> Option<BTreeMap<ShardId, u64>> {
-        match self.ask(node, &Ask::Figures, WEIGH_PATIENCE).await {
-            Ok(Answer::Figures(figures)) => Some(figures),
+    async fn fetch_shard_sizes(&self, node: NodeId) -> Option<BTreeMap<ShardId, u64>> {
+        match self.request(node, &MetadataRequest::ShardSizes, POLL_TIMEOUT).await {
+            Ok(MetadataResponse::ShardSizes(sizes)) => Some(sizes),
             // An older build does not know the question, and a silent node answers nothing: its last word counts.
             Ok(_) | Err(_) => None,
         }
@@ -94,40 +95,45 @@ impl Study {
     ///
     /// # Errors
     /// As the change itself; `Unavailable` never has an effect.
-    pub async fn forecast(&self, command: MetadataCommand, patience: Duration) -> Result<Forecast, AdminError> {
-        let deadline = Instant::now() + patience;
+    pub async fn dry_run(&self, command: MetadataCommand, time_limit: Duration) -> Result<DryRun, AdminError> {
+        let deadline = Instant::now() + time_limit;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let answer = match self.leads() {
-                true => Ok(self.foresee(&command).await),
+            let response = match self.is_leader() {
+                true => Ok(self.dry_run_locally(&command).await),
                 false => match self.find_leader(deadline).await {
-                    Ok(node) => self.ask(node, &Ask::Foresee(command.clone()), left).await,
+                    Ok(node) => self.request(node, &MetadataRequest::DryRun(command.clone()), left).await,
                     Err(why) => Err(why),
                 },
             };
-            let why = match answer {
-                Ok(Answer::Forecast(forecast)) => return Ok(forecast),
-                Ok(Answer::Verdict(Verdict::Refused(error))) => return Err(error),
-                Ok(Answer::Verdict(Verdict::NotDone(why)) | Answer::Verdict(Verdict::Unknown(why))) => why,
+            let why = match response {
+                Ok(MetadataResponse::DryRun(result)) => return Ok(result),
+                Ok(MetadataResponse::CommandResult(CommandResult::Refused(error))) => return Err(error),
+                Ok(
+                    MetadataResponse::CommandResult(CommandResult::NotDone(why))
+                    | MetadataResponse::CommandResult(CommandResult::Unknown(why)),
+                ) => why,
                 Ok(other) => format!("the metadata's leader answered {other:?}"),
                 Err(why) => why,
             };
-            if Instant::now() + SEARCH_PACE >= deadline {
+            if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(AdminError::Unavailable { why, effect: Effect::None });
             }
-            sleep(SEARCH_PACE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// The same here, if this node leads.
-    pub(super) async fn foresee(&self, command: &MetadataCommand) -> Answer {
-        if !self.leads() {
-            return Answer::Verdict(Verdict::NotDone("this node does not lead the metadata".to_owned()));
+    pub(super) async fn dry_run_locally(&self, command: &MetadataCommand) -> MetadataResponse {
+        if !self.is_leader() {
+            return MetadataResponse::CommandResult(CommandResult::NotDone(
+                "this node does not lead the metadata".to_owned(),
+            ));
         }
-        let (map, command, facts) = (self.map(), command.clone(), self.facts());
-        match self.env.blocking.run(move || forecast(&map, &command, &facts)).await {
-            Ok(forecast) => Answer::Forecast(forecast),
-            Err(error) => Answer::Verdict(Verdict::Refused(error)),
+        let (map, command, stats) = (self.map(), command.clone(), self.stats());
+        match self.env.blocking.run(move || dry_run(&map, &command, &stats)).await {
+            Ok(result) => MetadataResponse::DryRun(result),
+            Err(error) => MetadataResponse::CommandResult(CommandResult::Refused(error)),
         }
     }
 }

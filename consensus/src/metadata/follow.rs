@@ -15,10 +15,10 @@
 
 use super::{
     map::{ClusterMap, Row, RowEdit},
-    study::{Seat, Study},
-    wire::{Follow, News},
+    study::{LocalReplica, MetadataService},
+    wire::{MapUpdate, SyncRequest},
 };
-use crate::{message::MessageKind, worker::Step};
+use crate::{message::MessageKind, worker::StepResult};
 use bytes::{Bytes, BytesMut};
 use futures::future::{Either, select};
 use kvorum_api::NodeId;
@@ -37,13 +37,13 @@ use tokio::time::{sleep, timeout};
 const LONG_POLL: Duration = Duration::from_secs(5);
 
 /// What the answer may need on its way besides.
-const WAY: Duration = Duration::from_secs(1);
+const NETWORK_ALLOWANCE: Duration = Duration::from_secs(1);
 
 /// How long one step of the follower waits for news of its own diary.
-const NEWS_PATIENCE: Duration = Duration::from_secs(1);
+const CHANGELOG_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// After a failure.
-const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Changes that are answered as edits; who is further behind takes the whole map.
 const EDITS_MAX: u64 = 1_000;
@@ -52,13 +52,13 @@ const EDITS_MAX: u64 = 1_000;
 const PAGE_BYTES: usize = 512 << 10;
 
 /// A replica of group 0 that has not heard of a leader for longer may not hear of anything any more.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+const STALENESS_MAX: Duration = Duration::from_secs(3);
 
 /// Bytes and rows read at a time.
-const PORTION: (usize, usize) = (1 << 20, 4_096);
+const READ_LIMITS: (usize, usize) = (1 << 20, 4_096);
 
 /// Where this node's replica of group 0 was read up to.
-pub(super) struct Reading {
+pub(super) struct MapReader {
     reader: ChangeReader,
     map: ClusterMap,
     /// Of a change that was not read to its end.
@@ -67,64 +67,64 @@ pub(super) struct Reading {
 
 /// A whole map as it is handed out: one that is a little old is as good, since edits lead on from it.
 #[derive(Clone)]
-pub(super) struct Whole {
+pub(super) struct EncodedMap {
     revision: u64,
     bytes: Bytes,
 }
 
-impl Study {
+impl MetadataService {
     /// One step of the follower: takes what is new, or waits a moment for it.
-    pub(crate) async fn follow(&self) -> Step {
-        let followed = match self.seat.load_full() {
-            Some(seat) if seat.is_current() => self.follow_own(&seat).await,
+    pub(crate) async fn sync_step(&self) -> StepResult {
+        let result = match self.local_replica.load_full() {
+            Some(local) if local.is_current() => self.sync_from_local(&local).await,
             // Its replica may have been taken out of the group, and hears nothing any more, least of all that.
-            Some(seat) => self.follow_both(&seat).await,
-            None => self.follow_another().await,
+            Some(local) => self.sync_from_both(&local).await,
+            None => self.sync_from_peer().await,
         };
-        if followed.is_err() {
-            sleep(PAUSE).await;
+        if result.is_err() {
+            sleep(RETRY_DELAY).await;
         }
-        followed
+        result
     }
 
     /// Follows another node, and its own diary meanwhile: where nobody had a majority for a while, that goes on before
     /// anybody else has news. Its silence is no answer for the other one: who does not answer is given up in its own
     /// time.
-    async fn follow_both(&self, seat: &Seat) -> Step {
-        let mut another = pin!(self.follow_another());
+    async fn sync_from_both(&self, local: &LocalReplica) -> StepResult {
+        let mut remote = pin!(self.sync_from_peer());
         loop {
             let known = self.map().revision;
-            match select(pin!(self.follow_own(seat)), another.as_mut()).await {
+            match select(pin!(self.sync_from_local(local)), remote.as_mut()).await {
                 Either::Left(_) if self.map().revision > known => return Ok(()),
                 Either::Left((Ok(()), _)) => {}
-                Either::Left((Err(_), _)) => sleep(PAUSE).await,
-                Either::Right((another, own)) => return own.await.and(another),
+                Either::Left((Err(_), _)) => sleep(RETRY_DELAY).await,
+                Either::Right((remote, own)) => return own.await.and(remote),
             }
         }
     }
 
-    async fn follow_own(&self, seat: &Seat) -> Step {
-        let mut place = self.reading.lock().await;
-        if let Some(reading) = place.as_mut() {
+    async fn sync_from_local(&self, local: &LocalReplica) -> StepResult {
+        let mut slot = self.map_reader.lock().await;
+        if let Some(map_reader) = slot.as_mut() {
             // No news is no failure: the step ends so that it is seen to live.
-            let _ = timeout(NEWS_PATIENCE, reading.reader.wait()).await;
+            let _ = timeout(CHANGELOG_WAIT_TIMEOUT, map_reader.reader.wait()).await;
         }
-        let (reading, shard) = (place.take(), Arc::clone(&seat.shard));
-        let read = self.env.blocking.run(move || match reading {
-            Some(reading) => reading.catch_up(),
-            None => Reading::begin(&shard),
+        let (map_reader, shard) = (slot.take(), Arc::clone(&local.shard));
+        let read = self.env.blocking.run(move || match map_reader {
+            Some(map_reader) => map_reader.catch_up(),
+            None => MapReader::begin(&shard),
         });
         match read.await {
-            Ok(reading) => {
-                if reading.map.revision > self.map().revision {
-                    self.publish(reading.map.clone());
+            Ok(map_reader) => {
+                if map_reader.map.revision > self.map().revision {
+                    self.publish(map_reader.map.clone());
                 }
-                *place = Some(reading);
+                *slot = Some(map_reader);
                 Ok(())
             }
             // A snapshot brings it all anew.
             Err(StorageError::Installing) => {
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
                 Ok(())
             }
             Err(error) => Err(error.to_string()),
@@ -132,156 +132,162 @@ impl Study {
     }
 
     /// The map as this node's replica of group 0 has it, and not as anybody else has told it.
-    pub(super) async fn own_map(&self) -> Option<Arc<ClusterMap>> {
-        let seat = self.seat.load_full()?;
-        let read = self.env.blocking.run(move || Reading::begin(&seat.shard)).await;
-        read.ok().map(|reading| Arc::new(reading.map))
+    pub(super) async fn local_replica_map(&self) -> Option<Arc<ClusterMap>> {
+        let local = self.local_replica.load_full()?;
+        let read = self.env.blocking.run(move || MapReader::begin(&local.shard)).await;
+        read.ok().map(|map_reader| Arc::new(map_reader.map))
     }
 
     /// Takes over the map that another node has, if it is newer.
-    pub(crate) async fn learn_from(&self, node: NodeId) -> Result<(), String> {
-        self.follow_node(node, &self.map(), LONG_POLL + WAY).await
+    pub(crate) async fn sync_once_from(&self, node: NodeId) -> Result<(), String> {
+        self.fetch_map(node, &self.map(), LONG_POLL + NETWORK_ALLOWANCE).await
     }
 
-    async fn follow_another(&self) -> Step {
+    async fn sync_from_peer(&self) -> StepResult {
         let map = self.map();
-        let turn = self.followed.load(Ordering::Relaxed);
-        let Some((node, is_holder)) = whom_to_follow(&map, self.me, turn) else {
-            sleep(PAUSE).await;
+        let turn = self.sync_turn.load(Ordering::Relaxed);
+        let Some((node, is_holder)) = sync_source(&map, self.me, turn) else {
+            sleep(RETRY_DELAY).await;
             return Ok(());
         };
         // Also if nobody waits for the answer any more, somebody else is asked next, ...
-        self.followed.fetch_add(1, Ordering::Relaxed);
-        let followed = self.follow_node(node, &map, if is_holder { LONG_POLL + WAY } else { WAY }).await;
+        self.sync_turn.fetch_add(1, Ordering::Relaxed);
+        let result =
+            self.fetch_map(node, &map, if is_holder { LONG_POLL + NETWORK_ALLOWANCE } else { NETWORK_ALLOWANCE }).await;
         // ... unless it should know and has answered. Whoever holds nothing has said all it knows.
-        if followed.is_ok() && is_holder {
-            self.followed.fetch_sub(1, Ordering::Relaxed);
+        if result.is_ok() && is_holder {
+            self.sync_turn.fetch_sub(1, Ordering::Relaxed);
         }
-        match followed {
+        match result {
             Err(why) if is_holder => Err(format!("node {node}: {why}")),
             // It need not know anything.
             Err(_) => {
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
                 Ok(())
             }
             Ok(()) => Ok(()),
         }
     }
 
-    async fn follow_node(&self, node: NodeId, map: &Arc<ClusterMap>, patience: Duration) -> Step {
-        let asked = Follow { revision: map.revision, serial: map.counters.serial, page: None };
-        let news = self.ask_news(node, asked, patience).await?;
-        let is_news = !matches!(news, News::Nothing);
-        match news {
-            News::Nothing => {}
-            News::Edits(revision, edits) => {
+    async fn fetch_map(&self, node: NodeId, map: &Arc<ClusterMap>, rpc_timeout: Duration) -> StepResult {
+        let request = SyncRequest { revision: map.revision, serial: map.counters.serial, page: None };
+        let update = self.request_update(node, request, rpc_timeout).await?;
+        let has_update = !matches!(update, MapUpdate::Nothing);
+        match update {
+            MapUpdate::Nothing => {}
+            MapUpdate::Edits(revision, edits) => {
                 let mut newer = ClusterMap::clone(map);
                 edits.into_iter().for_each(|edit| newer.apply(edit));
                 newer.revision = revision;
                 self.publish(newer);
             }
-            News::Page { revision, total, bytes } => {
-                let mut whole = BytesMut::from(&bytes[..]);
-                while (whole.len() as u64) < total {
-                    let asked = Follow { page: Some((revision, whole.len() as u64)), ..asked };
-                    match self.ask_news(node, asked, patience).await? {
-                        News::Page { revision: same, bytes, .. } if same == revision && !bytes.is_empty() => {
-                            whole.extend_from_slice(&bytes);
+            MapUpdate::Page { revision, total, bytes } => {
+                let mut encoded = BytesMut::from(&bytes[..]);
+                while (encoded.len() as u64) < total {
+                    let request = SyncRequest { page: Some((revision, encoded.len() as u64)), ..request };
+                    match self.request_update(node, request, rpc_timeout).await? {
+                        MapUpdate::Page { revision: same, bytes, .. } if same == revision && !bytes.is_empty() => {
+                            encoded.extend_from_slice(&bytes);
                         }
                         _ => return Err(format!("its map of revision {revision} went while it was fetched")),
                     }
                 }
-                self.publish(ClusterMap::decode(whole.freeze()).map_err(|error| error.to_string())?);
+                self.publish(ClusterMap::decode(encoded.freeze()).map_err(|error| error.to_string())?);
             }
         }
         // Nothing is answered after a wait; what leads nowhere is a failure, and is paused after.
         let known = self.map().revision;
-        if is_news && known <= asked.revision {
-            return Err(format!("what it answered leads from revision {} to {known}", asked.revision));
+        if has_update && known <= request.revision {
+            return Err(format!("what it answered leads from revision {} to {known}", request.revision));
         }
         Ok(())
     }
 
-    async fn ask_news(&self, node: NodeId, asked: Follow, patience: Duration) -> Result<News, String> {
-        let answer = self.call(node, MessageKind::MetadataFollow, asked.encode(), patience).await?;
-        News::decode(answer).map_err(|error| error.to_string())
+    async fn request_update(
+        &self,
+        node: NodeId,
+        request: SyncRequest,
+        rpc_timeout: Duration,
+    ) -> Result<MapUpdate, String> {
+        let response = self.call(node, MessageKind::MetadataSync, request.encode(), rpc_timeout).await?;
+        MapUpdate::decode(response).map_err(|error| error.to_string())
     }
 
-    pub(super) async fn answer_follow(&self, asked: Bytes) -> Result<Bytes, String> {
-        let asked = Follow::decode(asked).map_err(|error| error.to_string())?;
-        if let Some((revision, from)) = asked.page {
-            let whole = self.whole.lock().clone().filter(|whole| whole.revision == revision);
-            return Ok(whole.map_or(News::Nothing, |whole| whole.page(from)).encode());
+    pub(super) async fn handle_sync(&self, request: Bytes) -> Result<Bytes, String> {
+        let request = SyncRequest::decode(request).map_err(|error| error.to_string())?;
+        if let Some((revision, from)) = request.page {
+            let encoded = self.encoded_map.lock().clone().filter(|encoded| encoded.revision == revision);
+            return Ok(encoded.map_or(MapUpdate::Nothing, |encoded| encoded.page(from)).encode());
         }
-        let Some(seat) = self.seat.load_full().filter(|seat| seat.is_current()) else {
+        let Some(local) = self.local_replica.load_full().filter(|local| local.is_current()) else {
             // Nobody is made to wait for what may never come here.
             let map = self.map();
-            if map.is_founded() && map.revision > asked.revision {
-                return Ok(self.whole(&map, asked.revision).page(0).encode());
+            if map.is_bootstrapped() && map.revision > request.revision {
+                return Ok(self.encoded_map(&map, request.revision).page(0).encode());
             }
             return Err(format!("node {} has no newer map, and hears of none itself", self.me));
         };
         let mut map = self.watch();
-        let newer = timeout(LONG_POLL, map.wait_for(|map| map.revision > asked.revision)).await;
+        let newer = timeout(LONG_POLL, map.wait_for(|map| map.revision > request.revision)).await;
         let Ok(Ok(newer)) = newer.map(|newer| newer.map(|map| Arc::clone(&map))) else {
-            return Ok(News::Nothing.encode());
+            return Ok(MapUpdate::Nothing.encode());
         };
         // Who has an older copy than the last recovery may have one of a history that ended there.
-        let is_of_history = asked.revision > 1 && asked.revision >= newer.history_begins();
-        if is_of_history && newer.revision - asked.revision <= EDITS_MAX {
-            let (shard, upto) = (Arc::clone(&seat.shard), newer.revision);
-            let edits = self.env.blocking.run(move || edits_since(&shard, asked, upto)).await;
+        let is_same_history = request.revision > 1 && request.revision >= newer.history_start();
+        if is_same_history && newer.revision - request.revision <= EDITS_MAX {
+            let (shard, upto) = (Arc::clone(&local.shard), newer.revision);
+            let edits = self.env.blocking.run(move || edits_since(&shard, request, upto)).await;
             if let Some(edits) = edits.map_err(|error| error.to_string())? {
-                return Ok(News::Edits(newer.revision, edits).encode());
+                return Ok(MapUpdate::Edits(newer.revision, edits).encode());
             }
         }
-        Ok(self.whole(&newer, asked.revision).page(0).encode())
+        Ok(self.encoded_map(&newer, request.revision).page(0).encode())
     }
 
     /// The map as it was handed out last, unless that is too old to go on from with edits, or brings an asker at
     /// `asked` nothing: the diary may not lead on from there any more.
-    fn whole(&self, map: &ClusterMap, asked: u64) -> Whole {
-        let mut kept = self.whole.lock();
-        let recent = kept
-            .as_ref()
-            .filter(|whole| whole.revision > asked && map.revision.saturating_sub(whole.revision) < EDITS_MAX);
-        let whole = recent.cloned().unwrap_or_else(|| Whole { revision: map.revision, bytes: map.encode() });
-        *kept = Some(whole.clone());
-        whole
+    fn encoded_map(&self, map: &ClusterMap, known_revision: u64) -> EncodedMap {
+        let mut cached = self.encoded_map.lock();
+        let recent = cached.as_ref().filter(|encoded| {
+            encoded.revision > known_revision && map.revision.saturating_sub(encoded.revision) < EDITS_MAX
+        });
+        let encoded = recent.cloned().unwrap_or_else(|| EncodedMap { revision: map.revision, bytes: map.encode() });
+        *cached = Some(encoded.clone());
+        encoded
     }
 }
 
-impl Seat {
+impl LocalReplica {
     /// Whether its replica hears from a majority.
     fn is_current(&self) -> bool {
-        self.replicator.status().staleness.is_some_and(|staleness| staleness <= SILENCE_MAX)
+        self.replicator.status().staleness.is_some_and(|staleness| staleness <= STALENESS_MAX)
     }
 }
 
-impl Whole {
-    fn page(&self, from: u64) -> News {
+impl EncodedMap {
+    fn page(&self, from: u64) -> MapUpdate {
         let from = usize::try_from(from).map_or(self.bytes.len(), |from| from.min(self.bytes.len()));
         let end = self.bytes.len().min(from + PAGE_BYTES);
-        News::Page { revision: self.revision, total: self.bytes.len() as u64, bytes: self.bytes.slice(from..end) }
+        MapUpdate::Page { revision: self.revision, total: self.bytes.len() as u64, bytes: self.bytes.slice(from..end) }
     }
 }
 
-impl Reading {
+impl MapReader {
     /// From every row of the shard.
     fn begin(shard: &Arc<CpShard>) -> Result<Self, StorageError> {
         let mut reader = shard.changes(0);
-        let map = whole_map(&mut reader)?;
-        Ok(Reading { reader, map, pending: Vec::new() })
+        let map = scan_map(&mut reader)?;
+        Ok(MapReader { reader, map, pending: Vec::new() })
     }
 
     /// Up to the end of the diary.
     fn catch_up(mut self) -> Result<Self, StorageError> {
         loop {
-            match self.reader.read(PORTION.0, PORTION.1) {
+            match self.reader.read(READ_LIMITS.0, READ_LIMITS.1) {
                 Ok(changes) if changes.is_empty() => return Ok(self),
                 Ok(changes) => changes.into_iter().try_for_each(|change| self.take(change))?,
                 Err(ChangesError::Truncated { .. }) => {
-                    self.map = whole_map(&mut self.reader)?;
+                    self.map = scan_map(&mut self.reader)?;
                     self.pending.clear();
                 }
                 Err(ChangesError::Storage(error)) => return Err(error),
@@ -301,11 +307,11 @@ impl Reading {
 }
 
 /// The fold of every row, at the moment from which the reader goes on.
-fn whole_map(reader: &mut ChangeReader) -> Result<ClusterMap, StorageError> {
+fn scan_map(reader: &mut ChangeReader) -> Result<ClusterMap, StorageError> {
     let mut resync = reader.resync()?;
     let mut map = ClusterMap { revision: resync.next_seq, ..ClusterMap::default() };
     loop {
-        let rows = resync.scan.next(PORTION.0, PORTION.1)?;
+        let rows = resync.scan.next(READ_LIMITS.0, READ_LIMITS.1)?;
         if rows.is_empty() {
             return Ok(map);
         }
@@ -319,15 +325,15 @@ fn whole_map(reader: &mut ChangeReader) -> Result<ClusterMap, StorageError> {
 
 /// Whom to ask for news in that turn, and whether it holds the metadata, as far as this map knows: those that do one
 /// after the other, then one of all other nodes, and so on.
-fn whom_to_follow(map: &ClusterMap, me: NodeId, turn: usize) -> Option<(NodeId, bool)> {
+fn sync_source(map: &ClusterMap, me: NodeId, turn: usize) -> Option<(NodeId, bool)> {
     let holders: Vec<NodeId> = map.metadata.iter().map(|row| row.node).filter(|node| *node != me).collect();
     let others = map.nodes.keys().copied().filter(|node| *node != me && !holders.contains(node));
     let others: Vec<NodeId> = others.collect();
     let round = holders.len() + usize::from(!others.is_empty());
     // Nodes begin in different places, so that not all follow the same one.
-    let (place, spread) = (turn.checked_rem(round)?, me.0 as usize);
-    Some(match place < holders.len() {
-        true => (holders[(spread + place) % holders.len()], true),
+    let (position, spread) = (turn.checked_rem(round)?, me.0 as usize);
+    Some(match position < holders.len() {
+        true => (holders[(spread + position) % holders.len()], true),
         false => (others[(spread + turn / round) % others.len()], false),
     })
 }
@@ -338,22 +344,22 @@ fn edit_of(change: Change) -> Result<Option<RowEdit>, StorageError> {
 
 /// What leads from the asker's map to the revision `upto`; `None` if the diary does not reach back, does not reach that
 /// far yet, or is of another history.
-fn edits_since(shard: &Arc<CpShard>, asked: Follow, upto: u64) -> Result<Option<Vec<RowEdit>>, StorageError> {
-    let mut reader = shard.changes(asked.revision - 1);
+fn edits_since(shard: &Arc<CpShard>, request: SyncRequest, upto: u64) -> Result<Option<Vec<RowEdit>>, StorageError> {
+    let mut reader = shard.changes(request.revision - 1);
     let mut edits = Vec::new();
     while reader.next_seq() < upto {
-        let changes = match reader.read(PORTION.0, (upto - reader.next_seq()) as usize) {
+        let changes = match reader.read(READ_LIMITS.0, (upto - reader.next_seq()) as usize) {
             Ok(changes) if changes.is_empty() => return Ok(None),
             Ok(changes) => changes,
             Err(ChangesError::Truncated { .. }) => return Ok(None),
             Err(ChangesError::Storage(error)) => return Err(error),
         };
         for change in changes {
-            let is_before = change.seq < asked.revision;
+            let is_before = change.seq < request.revision;
             let edit = edit_of(change)?;
             if !is_before {
                 edits.extend(edit);
-            } else if !is_change_of(edit.as_ref(), asked.serial) {
+            } else if !is_change_of(edit.as_ref(), request.serial) {
                 return Ok(None);
             }
         }
@@ -410,53 +416,53 @@ mod tests {
 
     /// Rule G17: sooner or later everybody is asked, and first of all, again and again, those who should know.
     #[test]
-    fn everybody_is_asked_for_a_newer_map_in_the_end() {
+    fn sync_source_eventually_covers_every_node() {
         let mut map = ClusterMap::default();
         for id in 1..=6 {
             if let Row::Node(row) = node(id) {
                 map.nodes.insert(row.node, row);
             }
         }
-        assert_eq!(whom_to_follow(&ClusterMap::default(), NodeId(1), 5), None);
+        assert_eq!(sync_source(&ClusterMap::default(), NodeId(1), 5), None);
         map.metadata = super::super::ReplicaRow::members(&[1, 2, 3].map(|id| (kvorum_api::ReplicaId(id), NodeId(id))));
         for me in [3, 6].map(NodeId) {
-            let asked: Vec<(NodeId, bool)> = (0..16).filter_map(|turn| whom_to_follow(&map, me, turn)).collect();
-            assert_eq!(asked.len(), 16);
-            assert!(asked[0].1, "a holder first");
-            let all: std::collections::BTreeSet<NodeId> = asked.iter().map(|(node, _)| *node).collect();
+            let sources: Vec<(NodeId, bool)> = (0..16).filter_map(|turn| sync_source(&map, me, turn)).collect();
+            assert_eq!(sources.len(), 16);
+            assert!(sources[0].1, "a holder first");
+            let all: std::collections::BTreeSet<NodeId> = sources.iter().map(|(node, _)| *node).collect();
             assert_eq!(all.len(), 5, "everybody else: {all:?}");
-            assert!(asked.iter().filter(|(_, is_holder)| *is_holder).count() > 8, "{asked:?}");
+            assert!(sources.iter().filter(|(_, is_holder)| *is_holder).count() > 8, "{sources:?}");
         }
     }
 
     #[test]
-    fn a_reader_that_fell_off_its_diary_reads_every_row_anew() {
+    fn reader_rescans_rows_after_changelog_truncation() {
         let shard = shard();
         put(&shard, node(1));
-        let reading = Reading::begin(&shard).unwrap();
-        assert_eq!(reading.map.nodes.len(), 1);
+        let map_reader = MapReader::begin(&shard).unwrap();
+        assert_eq!(map_reader.map.nodes.len(), 1);
         put(&shard, node(2));
         put(&shard, node(3));
         assert!(shard.trim_changelog(u64::MAX, 0).unwrap().changes > 0);
         put(&shard, node(4));
-        let reading = reading.catch_up().unwrap();
-        assert_eq!(reading.map.nodes.keys().map(|node| node.0).collect::<Vec<_>>(), [1, 2, 3, 4]);
-        assert_eq!(reading.map.revision, shard.state().change_next_seq);
+        let map_reader = map_reader.catch_up().unwrap();
+        assert_eq!(map_reader.map.nodes.keys().map(|node| node.0).collect::<Vec<_>>(), [1, 2, 3, 4]);
+        assert_eq!(map_reader.map.revision, shard.state().change_next_seq);
     }
 
     #[test]
-    fn what_the_diary_has_forgotten_is_not_told_as_edits() {
+    fn no_edits_from_truncated_changelog_or_other_history() {
         let shard = shard();
         let counters = |serial| Row::Counters(super::super::Counters { serial, ..Default::default() });
         put(&shard, counters(1));
-        let asked = Follow { revision: shard.state().change_next_seq, serial: 1, page: None };
+        let request = SyncRequest { revision: shard.state().change_next_seq, serial: 1, page: None };
         put(&shard, counters(2));
         let upto = shard.state().change_next_seq;
-        let told = edits_since(&shard, asked, upto).unwrap();
-        assert_eq!(told.map(|edits| edits.len()), Some(1));
-        let of_another_history = Follow { serial: 7, ..asked };
+        let result = edits_since(&shard, request, upto).unwrap();
+        assert_eq!(result.map(|edits| edits.len()), Some(1));
+        let of_another_history = SyncRequest { serial: 7, ..request };
         assert_eq!(edits_since(&shard, of_another_history, upto).unwrap(), None);
         shard.trim_changelog(u64::MAX, 0).unwrap();
-        assert_eq!(edits_since(&shard, asked, upto).unwrap(), None);
+        assert_eq!(edits_since(&shard, request, upto).unwrap(), None);
     }
 }

@@ -1,12 +1,12 @@
 //! What the map makes of AP keyspaces: nobody founds or leads their shards, and every change of replicas is an epoch.
 
 use super::{
-    ClusterMap, Ending, KeyspaceWish, MetadataCommand, NOBODY, OperatorWish, Origin, ShardStage,
+    ClusterMap, KeyspaceSpec, MetadataCommand, NO_NODE, OperatorResult, OperatorSpec, Origin, ShardStage,
     balance::{
-        Facts, Rules,
-        tests::{LONG, add_node, ask, cluster, settle},
+        BalanceConfig, ClusterStats,
+        tests::{LONG, add_node, apply_command, cluster, run_to_completion},
     },
-    map::Behaviour,
+    map::ClusterVersion,
     plan::plan,
 };
 use kvorum_api::{MergeRule, Mode, NodeId, ReadLevel, ShardId, Sharding, WriteAck};
@@ -15,12 +15,12 @@ use std::{
     time::Duration,
 };
 
-fn ap() -> KeyspaceWish {
-    KeyspaceWish { mode: Some(Mode::Ap), ..KeyspaceWish::default() }
+fn ap() -> KeyspaceSpec {
+    KeyspaceSpec { mode: Some(Mode::Ap), ..KeyspaceSpec::default() }
 }
 
-fn create(wish: KeyspaceWish) -> MetadataCommand {
-    MetadataCommand::CreateKeyspace { name: "carts".to_owned(), wish }
+fn create(spec: KeyspaceSpec) -> MetadataCommand {
+    MetadataCommand::CreateKeyspace { name: "carts".to_owned(), spec }
 }
 
 fn refusal(map: &ClusterMap, command: &MetadataCommand, lost: &BTreeSet<NodeId>) -> String {
@@ -30,8 +30,8 @@ fn refusal(map: &ClusterMap, command: &MetadataCommand, lost: &BTreeSet<NodeId>)
 /// Three nodes with four shards of CP and four of AP; a fourth node that holds nothing.
 fn mixed() -> ClusterMap {
     let mut map = cluster(&[1, 2, 3], &[(4, 3)]);
-    let wish = KeyspaceWish { sharding: Some(Sharding::Hash), shards: Some(4), ..ap() };
-    ask(&mut map, &create(wish), &BTreeSet::new());
+    let spec = KeyspaceSpec { sharding: Some(Sharding::Hash), shards: Some(4), ..ap() };
+    apply_command(&mut map, &create(spec), &BTreeSet::new());
     add_node(&mut map, 4, 4);
     map
 }
@@ -42,104 +42,108 @@ fn shards_of_ap(map: &ClusterMap) -> BTreeMap<ShardId, BTreeSet<NodeId>> {
 }
 
 #[test]
-fn an_ap_keyspace_is_ready_at_once_and_led_by_nobody() {
+fn ap_keyspace_is_ready_at_once_and_has_no_leader() {
     let mut map = cluster(&[1, 2, 3], &[]);
-    ask(&mut map, &create(ap()), &BTreeSet::new());
+    apply_command(&mut map, &create(ap()), &BTreeSet::new());
     let row = map.keyspace("carts").unwrap();
     assert_eq!((row.mode, row.read_level, row.write_ack), (Mode::Ap, ReadLevel::Session, WriteAck::Quorum));
     let shard = map.shards_of(row.id)[0];
-    assert_eq!((shard.stage, shard.leader_wish, shard.replicas.len()), (ShardStage::Ready, NOBODY, 3));
-    let alter = |wish| MetadataCommand::AlterKeyspace { name: "carts".to_owned(), wish };
-    let wish =
-        KeyspaceWish { write_ack: Some(WriteAck::One), read_level: Some(ReadLevel::Quorum), ..KeyspaceWish::default() };
-    ask(&mut map, &alter(wish), &BTreeSet::new());
+    assert_eq!((shard.stage, shard.preferred_leader, shard.replicas.len()), (ShardStage::Ready, NO_NODE, 3));
+    let alter = |spec| MetadataCommand::AlterKeyspace { name: "carts".to_owned(), spec };
+    let spec =
+        KeyspaceSpec { write_ack: Some(WriteAck::One), read_level: Some(ReadLevel::Quorum), ..KeyspaceSpec::default() };
+    apply_command(&mut map, &alter(spec), &BTreeSet::new());
     let row = map.keyspace("carts").unwrap();
     assert_eq!((row.read_level, row.write_ack), (ReadLevel::Quorum, WriteAck::One));
-    let said = refusal(&map, &alter(KeyspaceWish { merge: Some(MergeRule::Set), ..ap() }), &BTreeSet::new());
-    assert!(said.starts_with("merge: keyspace \"carts\" has merge rule lww, which cannot be altered"), "{said}");
-    let said = refusal(&map, &alter(KeyspaceWish { mode: Some(Mode::Cp), ..ap() }), &BTreeSet::new());
-    assert!(said.starts_with("mode: keyspace \"carts\" has mode ap, which cannot be altered"), "{said}");
+    let error = refusal(&map, &alter(KeyspaceSpec { merge: Some(MergeRule::Set), ..ap() }), &BTreeSet::new());
+    assert!(error.starts_with("merge: keyspace \"carts\" has merge rule lww, which cannot be altered"), "{error}");
+    let error = refusal(&map, &alter(KeyspaceSpec { mode: Some(Mode::Cp), ..ap() }), &BTreeSet::new());
+    assert!(error.starts_with("mode: keyspace \"carts\" has mode ap, which cannot be altered"), "{error}");
 }
 
 #[test]
-fn a_merge_rule_is_for_ever_and_for_ap() {
+fn merge_rule_is_accepted_only_for_ap() {
     let mut map = cluster(&[1, 2, 3], &[]);
-    ask(&mut map, &create(KeyspaceWish { merge: Some(MergeRule::Counter), ..ap() }), &BTreeSet::new());
+    apply_command(&mut map, &create(KeyspaceSpec { merge: Some(MergeRule::Counter), ..ap() }), &BTreeSet::new());
     assert_eq!(map.keyspace("carts").unwrap().merge, MergeRule::Counter);
-    let cp = KeyspaceWish { merge: Some(MergeRule::Set), ..KeyspaceWish::default() };
-    let wish = MetadataCommand::CreateKeyspace { name: "other".to_owned(), wish: cp };
-    let said = refusal(&map, &wish, &BTreeSet::new());
-    assert!(said.starts_with("merge: a cp keyspace agrees on every write"), "{said}");
+    let cp = KeyspaceSpec { merge: Some(MergeRule::Set), ..KeyspaceSpec::default() };
+    let command = MetadataCommand::CreateKeyspace { name: "other".to_owned(), spec: cp };
+    let error = refusal(&map, &command, &BTreeSet::new());
+    assert!(error.starts_with("merge: a cp keyspace agrees on every write"), "{error}");
 }
 
 #[test]
-fn what_ap_cannot_do_is_refused_by_name_with_what_works() {
+fn unsupported_ap_setting_is_rejected_with_alternative() {
     let map = cluster(&[1, 2, 3], &[]);
-    let bounded = |ms| KeyspaceWish { read_level: Some(ReadLevel::Bounded(Duration::from_millis(ms))), ..ap() };
-    for (wish, field, works) in [
-        (KeyspaceWish { has_leases: Some(true), ..ap() }, "leases: ", "read at level one"),
-        (KeyspaceWish { read_level: Some(ReadLevel::Linearizable), ..ap() }, "read_level: ", "one, quorum or all"),
-        (KeyspaceWish { read_level: Some(ReadLevel::Local), ..ap() }, "read_level: ", "one, quorum or all"),
+    let bounded = |ms| KeyspaceSpec { read_level: Some(ReadLevel::Bounded(Duration::from_millis(ms))), ..ap() };
+    for (spec, field, works) in [
+        (KeyspaceSpec { has_leases: Some(true), ..ap() }, "leases: ", "read at level one"),
+        (KeyspaceSpec { read_level: Some(ReadLevel::Linearizable), ..ap() }, "read_level: ", "one, quorum or all"),
+        (KeyspaceSpec { read_level: Some(ReadLevel::Local), ..ap() }, "read_level: ", "one, quorum or all"),
         (bounded(0), "read_level: ", "ask for all"),
         (bounded(1 << 33), "read_level: ", "ask for one"),
     ] {
-        let said = refusal(&map, &create(wish), &BTreeSet::new());
-        assert!(said.starts_with(field) && said.contains(works), "{said}");
+        let error = refusal(&map, &create(spec), &BTreeSet::new());
+        assert!(error.starts_with(field) && error.contains(works), "{error}");
     }
     for level in [ReadLevel::One, ReadLevel::Quorum, ReadLevel::All, ReadLevel::Session] {
-        assert!(plan(&map, &create(KeyspaceWish { read_level: Some(level), ..ap() }), 1, &BTreeSet::new()).is_ok());
+        assert!(plan(&map, &create(KeyspaceSpec { read_level: Some(level), ..ap() }), 1, &BTreeSet::new()).is_ok());
     }
     assert!(plan(&map, &create(bounded(200)), 1, &BTreeSet::new()).is_ok());
 }
 
 /// Rule C4: an older build would take an AP keyspace for a CP one, so there is none before every node knows them.
 #[test]
-fn there_is_no_ap_keyspace_before_every_node_knows_them() {
+fn ap_keyspace_needs_support_on_every_node() {
     let mut map = cluster(&[1, 2, 3], &[]);
-    map.behaviour = Behaviour(1);
-    map.nodes.get_mut(&NodeId(2)).unwrap().behaviour = Behaviour(1);
-    let said = refusal(&map, &create(ap()), &BTreeSet::new());
-    assert!(said.contains("kvctl cluster upgrade finalize"), "{said}");
-    let finalize = MetadataCommand::RaiseBehaviour { behaviour: None };
-    ask(&mut map, &finalize, &BTreeSet::new());
+    map.feature_version = ClusterVersion(1);
+    map.nodes.get_mut(&NodeId(2)).unwrap().feature_version = ClusterVersion(1);
+    let error = refusal(&map, &create(ap()), &BTreeSet::new());
+    assert!(error.contains("kvctl cluster upgrade finalize"), "{error}");
+    let finalize = MetadataCommand::RaiseFeatureVersion { feature_version: None };
+    apply_command(&mut map, &finalize, &BTreeSet::new());
     assert!(plan(&map, &create(ap()), 1, &BTreeSet::new()).is_err(), "node 2 does not know them yet");
-    map.nodes.get_mut(&NodeId(2)).unwrap().behaviour = Behaviour(2);
-    ask(&mut map, &finalize, &BTreeSet::new());
-    ask(&mut map, &create(ap()), &BTreeSet::new());
+    map.nodes.get_mut(&NodeId(2)).unwrap().feature_version = ClusterVersion(2);
+    apply_command(&mut map, &finalize, &BTreeSet::new());
+    apply_command(&mut map, &create(ap()), &BTreeSet::new());
 }
 
-fn operate(shard: ShardId, wish: OperatorWish) -> MetadataCommand {
-    MetadataCommand::Operate { shard, wish, origin: Origin::User, cause: String::new() }
+fn operate(shard: ShardId, spec: OperatorSpec) -> MetadataCommand {
+    MetadataCommand::Operate { shard, spec, origin: Origin::User, cause: String::new() }
 }
 
 /// Whoever counts who has a write must know of which replicas (rule C3).
 #[test]
-fn every_change_of_the_replicas_is_an_epoch() {
+fn ap_replica_change_increments_epoch() {
     let mut map = mixed();
     let (shard, holders) = shards_of_ap(&map).into_iter().next().unwrap();
     let from = *holders.first().unwrap();
-    let said = refusal(&map, &operate(shard, OperatorWish::Lead(from)), &BTreeSet::new());
-    assert!(said.contains("none leads"), "{said}");
+    let error = refusal(&map, &operate(shard, OperatorSpec::Lead(from)), &BTreeSet::new());
+    assert!(error.contains("none leads"), "{error}");
     let epoch = map.shards[&shard].epoch;
-    ask(&mut map, &operate(shard, OperatorWish::Move { from, to: NodeId(4) }), &BTreeSet::new());
+    apply_command(&mut map, &operate(shard, OperatorSpec::Move { from, to: NodeId(4) }), &BTreeSet::new());
     assert_eq!((map.shards[&shard].epoch, map.shards[&shard].replicas.len()), (epoch + 1, 4));
     let operator = map.operator_of(shard).unwrap().id;
-    ask(&mut map, &MetadataCommand::CancelOperator { operator }, &BTreeSet::new());
+    apply_command(&mut map, &MetadataCommand::CancelOperator { operator }, &BTreeSet::new());
     assert_eq!(map.shards[&shard].epoch, epoch + 1, "they are what they were");
-    ask(&mut map, &MetadataCommand::OperatorEnded { operator, ending: Ending::Cancelled }, &BTreeSet::new());
+    apply_command(
+        &mut map,
+        &MetadataCommand::OperatorEnded { operator, result: OperatorResult::Cancelled },
+        &BTreeSet::new(),
+    );
     assert_eq!((map.shards[&shard].epoch, shards_of_ap(&map)[&shard].clone()), (epoch + 2, holders));
     let (of_cp, row) = map.shards.iter().find(|(shard, _)| map.mode_of(**shard) == Mode::Cp).unwrap();
     let (of_cp, epoch, from) = (*of_cp, row.epoch, row.replicas[0].node);
-    ask(&mut map, &operate(of_cp, OperatorWish::Move { from, to: NodeId(4) }), &BTreeSet::new());
+    apply_command(&mut map, &operate(of_cp, OperatorSpec::Move { from, to: NodeId(4) }), &BTreeSet::new());
     assert_eq!(map.shards[&of_cp].epoch, epoch, "there the group itself says who its replicas are");
 }
 
 #[test]
 fn a_dead_node_is_replaced_and_a_new_one_filled_in_both_modes() {
     let mut map = mixed();
-    let facts = Facts { lost: BTreeMap::from([(NodeId(2), LONG)]), ..Facts::default() };
-    let rules = Rules { is_on: true, ..Rules::default() };
-    settle(&mut map, &facts, rules);
+    let stats = ClusterStats { lost: BTreeMap::from([(NodeId(2), LONG)]), ..ClusterStats::default() };
+    let config = BalanceConfig { is_enabled: true, ..BalanceConfig::default() };
+    run_to_completion(&mut map, &stats, config);
     let holds = |map: &ClusterMap, node| {
         let rows = map.shards.values().filter(|row| row.replicas.iter().any(|replica| replica.node == node));
         rows.map(|row| map.mode_of(row.shard)).collect::<Vec<_>>()
@@ -147,5 +151,5 @@ fn a_dead_node_is_replaced_and_a_new_one_filled_in_both_modes() {
     assert_eq!((holds(&map, NodeId(2)), holds(&map, NodeId(4)).len()), (vec![], 8));
     assert!(holds(&map, NodeId(4)).contains(&Mode::Ap));
     // Nobody wishes that a node leads what nobody leads.
-    assert!(map.shards.values().all(|row| (map.mode_of(row.shard) == Mode::Ap) == (row.leader_wish == NOBODY)));
+    assert!(map.shards.values().all(|row| (map.mode_of(row.shard) == Mode::Ap) == (row.preferred_leader == NO_NODE)));
 }

@@ -34,7 +34,7 @@ pub struct ClusterMap {
     /// What was brought back after a majority was lost for good.
     pub recoveries: BTreeMap<RecoveryId, RecoveryRow>,
     /// The behaviour that all shards are wished to apply; every node of the cluster can.
-    pub behaviour: Behaviour,
+    pub feature_version: ClusterVersion,
     /// The next ids, and how many changes were made.
     pub counters: Counters,
 }
@@ -58,11 +58,11 @@ pub struct Counters {
 
 /// The behaviour of `apply` that the cluster has agreed upon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Behaviour(pub u32);
+pub struct ClusterVersion(pub u32);
 
-impl Default for Behaviour {
+impl Default for ClusterVersion {
     fn default() -> Self {
-        Behaviour(1)
+        ClusterVersion(1)
     }
 }
 
@@ -95,7 +95,7 @@ pub enum Row {
     /// An operator.
     Operator(OperatorRow),
     /// What all shards are wished to apply.
-    Behaviour(Behaviour),
+    ClusterVersion(ClusterVersion),
     /// A recovery.
     Recovery(RecoveryRow),
 }
@@ -116,7 +116,7 @@ pub enum RowKey {
     /// An operator.
     Operator(OperatorId),
     /// What all shards are wished to apply.
-    Behaviour,
+    ClusterVersion,
     /// A recovery.
     Recovery(RecoveryId),
 }
@@ -141,7 +141,7 @@ impl Row {
             Row::Metadata(_) => RowKey::Metadata,
             Row::Counters(_) => RowKey::Counters,
             Row::Operator(row) => RowKey::Operator(row.id),
-            Row::Behaviour(_) => RowKey::Behaviour,
+            Row::ClusterVersion(_) => RowKey::ClusterVersion,
             Row::Recovery(row) => RowKey::Recovery(row.id),
         }
     }
@@ -163,7 +163,7 @@ pub struct NodeRow {
     /// What is to become of it.
     pub state: NodeState,
     /// The newest behaviour that its build can apply.
-    pub behaviour: Behaviour,
+    pub feature_version: ClusterVersion,
     /// Its build, for people.
     pub build: String,
 }
@@ -188,12 +188,12 @@ pub struct ReplicaRow {
     /// The node that holds it.
     pub node: NodeId,
     /// How it stands.
-    pub standing: Standing,
+    pub state: ReplicaState,
 }
 
 /// How a replica stands, as the map says; who votes is Raft's to say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum ReplicaState {
     /// It is one of the shard's replicas.
     Member,
     /// It is to become one: it is made, and catches up.
@@ -206,25 +206,25 @@ impl ReplicaRow {
     /// One that is wholly in.
     #[must_use]
     pub fn member((replica, node): (ReplicaId, NodeId)) -> Self {
-        ReplicaRow { replica, node, standing: Standing::Member }
+        ReplicaRow { replica, node, state: ReplicaState::Member }
     }
 
     /// Those of a shard that was just founded.
     #[must_use]
-    pub fn members(founders: &[(ReplicaId, NodeId)]) -> Vec<Self> {
-        founders.iter().copied().map(ReplicaRow::member).collect()
+    pub fn members(initial_members: &[(ReplicaId, NodeId)]) -> Vec<Self> {
+        initial_members.iter().copied().map(ReplicaRow::member).collect()
     }
 
     /// Which replica it is, and where.
     #[must_use]
-    pub fn seat(&self) -> (ReplicaId, NodeId) {
+    pub fn address(&self) -> (ReplicaId, NodeId) {
         (self.replica, self.node)
     }
 
     /// Whether it counts among the shard's replicas: everybody but who is still to come.
     #[must_use]
-    pub fn is_in(&self) -> bool {
-        self.standing != Standing::Joining
+    pub fn is_member(&self) -> bool {
+        self.state != ReplicaState::Joining
     }
 }
 
@@ -240,7 +240,7 @@ impl NodeRow {
             zone,
             directory,
             state: NodeState::Active,
-            behaviour: Behaviour(FEATURE_VERSION),
+            feature_version: ClusterVersion(FEATURE_VERSION),
             build,
         }
     }
@@ -280,7 +280,7 @@ pub struct KeyspaceRow {
 }
 
 /// No node: ids begin at 1.
-pub const NOBODY: NodeId = NodeId(0);
+pub const NO_NODE: NodeId = NodeId(0);
 
 /// How far the making of a shard has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -305,11 +305,11 @@ pub struct ShardRow {
     /// Grows when a lost majority is recovered by a new group.
     pub incarnation: u32,
     /// The founding replicas, immutable; the first one initializes.
-    pub founders: Vec<(ReplicaId, NodeId)>,
+    pub initial_members: Vec<(ReplicaId, NodeId)>,
     /// Its replicas now.
     pub replicas: Vec<ReplicaRow>,
-    /// The node that should lead, so that leaders are spread evenly; [`NOBODY`] in AP, where replicas are equals.
-    pub leader_wish: NodeId,
+    /// The node that should lead, so that leaders are spread evenly; [`NO_NODE`] in AP, where replicas are equals.
+    pub preferred_leader: NodeId,
     /// How far its making has come.
     pub stage: ShardStage,
 }
@@ -317,7 +317,7 @@ pub struct ShardRow {
 impl ClusterMap {
     /// Whether the metadata was founded: a map without it is what the configuration says.
     #[must_use]
-    pub fn is_founded(&self) -> bool {
+    pub fn is_bootstrapped(&self) -> bool {
         self.counters.serial > 0
     }
 
@@ -329,7 +329,7 @@ impl ClusterMap {
         let has_started = |node| self.nodes.get(node).is_none_or(|row| row.directory == 0 || !row.build.is_empty());
         // A node becomes a voter of the metadata only after it has caught up.
         let holders = replicas.filter(|replica| has_started(&replica.node)).chain(&self.metadata);
-        holders.filter(|replica| replica.is_in()).map(|replica| replica.node).collect()
+        holders.filter(|replica| replica.is_member()).map(|replica| replica.node).collect()
     }
 
     /// The replicas of a shard, be it the metadata's; none of one that there is not.
@@ -345,7 +345,10 @@ impl ClusterMap {
     #[must_use]
     pub fn has_dropped(&self, shard: ShardId, replica: ReplicaId) -> bool {
         let is_named = self.replicas_of(shard).iter().any(|row| row.replica == replica);
-        self.is_founded() && replica < self.counters.next_replica && !is_named && !self.has_heir(shard, replica)
+        self.is_bootstrapped()
+            && replica < self.counters.next_replica
+            && !is_named
+            && !self.has_successor(shard, replica)
     }
 
     /// The promise of a shard; that of the metadata, and of a shard that there is not, is to agree first.
@@ -363,7 +366,7 @@ impl ClusterMap {
 
     /// Whether a node was let in once and is none of the cluster any more: ids only grow.
     #[must_use]
-    pub fn has_forgotten(&self, node: NodeId) -> bool {
+    pub fn was_removed(&self, node: NodeId) -> bool {
         node < self.counters.next_node && !self.nodes.contains_key(&node)
     }
 
@@ -376,7 +379,7 @@ impl ClusterMap {
             RowEdit::Put(Row::Metadata(replicas)) => self.metadata = replicas,
             RowEdit::Put(Row::Counters(counters)) => self.counters = counters,
             RowEdit::Put(Row::Operator(row)) => drop(self.operators.insert(row.id, row)),
-            RowEdit::Put(Row::Behaviour(behaviour)) => self.behaviour = behaviour,
+            RowEdit::Put(Row::ClusterVersion(feature_version)) => self.feature_version = feature_version,
             RowEdit::Put(Row::Recovery(row)) => drop(self.recoveries.insert(row.id, row)),
             RowEdit::Remove(RowKey::Node(node)) => drop(self.nodes.remove(&node)),
             RowEdit::Remove(RowKey::Keyspace(keyspace)) => drop(self.keyspaces.remove(&keyspace)),
@@ -384,7 +387,7 @@ impl ClusterMap {
             RowEdit::Remove(RowKey::Metadata) => self.metadata.clear(),
             RowEdit::Remove(RowKey::Counters) => self.counters = Counters::default(),
             RowEdit::Remove(RowKey::Operator(operator)) => drop(self.operators.remove(&operator)),
-            RowEdit::Remove(RowKey::Behaviour) => self.behaviour = Behaviour::default(),
+            RowEdit::Remove(RowKey::ClusterVersion) => self.feature_version = ClusterVersion::default(),
             RowEdit::Remove(RowKey::Recovery(id)) => drop(self.recoveries.remove(&id)),
         }
     }
@@ -397,7 +400,7 @@ impl ClusterMap {
         let metadata = std::iter::once_with(|| Row::Metadata(self.metadata.clone()));
         let operators = self.operators.values().cloned().map(Row::Operator);
         let recoveries = self.recoveries.values().cloned().map(Row::Recovery);
-        let last = [Row::Behaviour(self.behaviour), Row::Counters(self.counters)];
+        let last = [Row::ClusterVersion(self.feature_version), Row::Counters(self.counters)];
         nodes.chain(keyspaces).chain(shards).chain(metadata).chain(operators).chain(recoveries).chain(last)
     }
 

@@ -38,18 +38,18 @@ mod wire_command;
 mod wire_forecast;
 pub mod wish;
 
-pub use forecast::{Forecast, Foreseen};
+pub use forecast::{DryRun, PlannedMove};
 pub use map::{
-    Behaviour, ClusterMap, Counters, KeyspaceRow, NOBODY, NodeRow, NodeState, ReplicaRow, Row, RowEdit, RowKey,
-    ShardRow, ShardStage, Standing,
+    ClusterMap, ClusterVersion, Counters, KeyspaceRow, NO_NODE, NodeRow, NodeState, ReplicaRow, ReplicaState, Row,
+    RowEdit, RowKey, ShardRow, ShardStage,
 };
 pub(crate) use nodes::unknown_node;
-pub use nodes::{common_behaviour, too_old_for, upgrade_obstacles};
-pub use operator::{Ending, OperatorRow, OperatorState, Origin, Task};
+pub use nodes::{build_too_old, common_feature_version, upgrade_blockers};
+pub use operator::{OperatorResult, OperatorRow, OperatorState, Origin, Task};
 pub use options::{KeyspaceOptions, OptionsSpec, check_feature_version};
 pub use recover::Recovery;
-pub use recovered::{RecoveryId, RecoveryRow, Rescue};
-pub use study::Study;
+pub use recovered::{RecoveredShard, RecoveryId, RecoveryRow};
+pub use study::MetadataService;
 
 use kvorum_api::{GroupId, KeyspaceId, NodeId, OperatorId, ShardId};
 
@@ -70,14 +70,14 @@ pub enum MetadataCommand {
         /// Its name.
         name: String,
         /// What it should be.
-        wish: KeyspaceWish,
+        spec: KeyspaceSpec,
     },
     /// Another wish for an existing one; `None` = as it is. Mode, sharding, shards and replicas cannot be altered.
     AlterKeyspace {
         /// Its name.
         name: String,
         /// What should change.
-        wish: KeyspaceWish,
+        spec: KeyspaceSpec,
     },
     /// The keyspace and everything in it goes.
     DropKeyspace {
@@ -106,7 +106,7 @@ pub enum MetadataCommand {
         /// Zone.
         zone: String,
         /// The newest behaviour that its build can apply.
-        behaviour: Behaviour,
+        feature_version: ClusterVersion,
         /// Its build.
         build: String,
     },
@@ -115,7 +115,7 @@ pub enum MetadataCommand {
         /// Which; 0 = the metadata.
         shard: ShardId,
         /// How.
-        wish: OperatorWish,
+        spec: OperatorSpec,
         /// Who asks.
         origin: Origin,
         /// Why, as a sentence.
@@ -131,7 +131,7 @@ pub enum MetadataCommand {
         /// Which.
         operator: OperatorId,
         /// What.
-        ending: Ending,
+        result: OperatorResult,
     },
     /// A node is drained, taken back, or forgotten.
     SetNodeState {
@@ -141,9 +141,9 @@ pub enum MetadataCommand {
         state: NodeState,
     },
     /// Every shard should apply this behaviour.
-    RaiseBehaviour {
+    RaiseFeatureVersion {
         /// Which; `None` = the newest that every node can.
-        behaviour: Option<Behaviour>,
+        feature_version: Option<ClusterVersion>,
     },
     /// What survived the loss of majorities goes on alone.
     Recover(Box<Recovery>),
@@ -156,7 +156,7 @@ pub enum MetadataCommand {
 
 /// How the replicas of a shard, or its leader, should change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OperatorWish {
+pub enum OperatorSpec {
     /// The replica on one node goes to another.
     Move {
         /// From here.
@@ -188,7 +188,7 @@ pub struct MetadataReply {
 /// What a keyspace should be; `None` = the default (create), or as it is (alter). Checked by the plan, which names
 /// fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeyspaceWish {
+pub struct KeyspaceSpec {
     /// Its promise.
     pub mode: Option<kvorum_api::Mode>,
     /// How keys are placed.
@@ -219,9 +219,9 @@ pub struct KeyspaceWish {
 
 /// What the first start of the first nodes makes: every founder is given the same.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Founding {
+pub struct BootstrapConfig {
     /// The first nodes; those that hold the metadata are the first five of them at most, an odd number.
     pub nodes: Vec<NodeRow>,
     /// The first keyspaces: name and wish.
-    pub keyspaces: Vec<(String, KeyspaceWish)>,
+    pub keyspaces: Vec<(String, KeyspaceSpec)>,
 }

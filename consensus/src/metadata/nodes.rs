@@ -4,8 +4,8 @@
 //! forgotten is recognised by its id: ids only grow.
 
 use super::{
-    map::{Behaviour, ClusterMap, NodeRow, NodeState, Row, RowEdit, RowKey},
-    plan::Draft,
+    map::{ClusterMap, ClusterVersion, NodeRow, NodeState, Row, RowEdit, RowKey},
+    plan::PlanBuilder,
     wish::invalid,
 };
 use kvorum_api::{AdminError, NodeId};
@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 /// Nodes that a message names.
 const NODES_SHOWN: usize = 16;
 
-impl Draft<'_> {
+impl PlanBuilder<'_> {
     pub(super) fn set_node_state(
         &mut self,
         node: NodeId,
@@ -25,10 +25,10 @@ impl Draft<'_> {
             return Err(unknown_node(self.map, node));
         };
         self.node = Some(node);
-        let holds = self.holds(node);
+        let holds_replicas = self.holds_replicas(node);
         match state {
             NodeState::Active => {}
-            NodeState::Draining => self.check_room_without(row, lost)?,
+            NodeState::Draining => self.check_capacity_without(row, lost)?,
             NodeState::Forgetting => {
                 if !lost.contains(&node) {
                     let problem = format!(
@@ -36,11 +36,11 @@ impl Draft<'_> {
                     );
                     return Err(invalid("node", problem));
                 }
-                if !holds {
+                if !holds_replicas {
                     self.edits.push(RowEdit::Remove(RowKey::Node(node)));
                     return Ok(());
                 }
-                self.check_room_without(row, lost)?;
+                self.check_capacity_without(row, lost)?;
             }
         }
         if row.state != state {
@@ -50,13 +50,13 @@ impl Draft<'_> {
     }
 
     /// Whether a node holds anything, or is to.
-    fn holds(&self, node: NodeId) -> bool {
+    fn holds_replicas(&self, node: NodeId) -> bool {
         let replicas = self.map.shards.values().flat_map(|row| &row.replicas);
         replicas.chain(&self.map.metadata).any(|replica| replica.node == node)
     }
 
     /// Whether the others can hold what this one does.
-    fn check_room_without(&self, leaving: &NodeRow, lost: &BTreeSet<NodeId>) -> Result<(), AdminError> {
+    fn check_capacity_without(&self, leaving: &NodeRow, lost: &BTreeSet<NodeId>) -> Result<(), AdminError> {
         let others = self.map.nodes.values().filter(|row| row.node != leaving.node);
         let left = others.filter(|row| row.state == NodeState::Active && !lost.contains(&row.node)).count();
         let is_here = |keyspace| {
@@ -64,8 +64,8 @@ impl Draft<'_> {
             shards.any(|row| row.replicas.iter().any(|replica| replica.node == leaving.node))
         };
         let largest = self.map.keyspaces.values().filter(|row| is_here(row.id)).max_by_key(|row| row.replicas);
-        let held_up = largest.filter(|row| row.replicas as usize > left);
-        if let Some(row) = held_up {
+        let blocking = largest.filter(|row| row.replicas as usize > left);
+        if let Some(row) = blocking {
             let problem = format!(
                 "keyspace {:?} has {} replicas of each shard, and without node {} only {left} nodes that are up could hold \
                  them: add a node first",
@@ -80,38 +80,39 @@ impl Draft<'_> {
     }
 
     /// Has every shard apply a newer behaviour, `None` = the newest that every node can.
-    pub(super) fn raise_behaviour(
+    pub(super) fn raise_feature_version(
         &mut self,
-        wanted: Option<Behaviour>,
+        wanted: Option<ClusterVersion>,
         lost: &BTreeSet<NodeId>,
     ) -> Result<(), AdminError> {
-        let standing = self.map.behaviour;
-        if let Some(wanted) = wanted.filter(|wanted| *wanted < standing) {
+        let current = self.map.feature_version;
+        if let Some(wanted) = wanted.filter(|wanted| *wanted < current) {
             let problem = format!(
                 "the cluster applies behaviour {} already, and behaviours are not taken back: {} cannot be asked for",
-                standing.0, wanted.0
+                current.0, wanted.0
             );
             return Err(invalid("behaviour", problem));
         }
-        let in_the_way = upgrade_obstacles(self.map, lost);
-        if !in_the_way.is_empty() {
-            return Err(invalid("behaviour", in_the_way.join("; ")));
+        let blockers = upgrade_blockers(self.map, lost);
+        if !blockers.is_empty() {
+            return Err(invalid("behaviour", blockers.join("; ")));
         }
-        let newest = common_behaviour(self.map);
-        let wanted = wanted.unwrap_or(newest.max(standing));
+        let newest = common_feature_version(self.map);
+        let wanted = wanted.unwrap_or(newest.max(current));
         if wanted > newest {
-            let behind = self.map.nodes.values().filter(|row| row.behaviour < wanted);
-            let behind: Vec<String> =
-                behind.map(|row| format!("node {} ({:?}, up to {})", row.node, row.build, row.behaviour.0)).collect();
+            let outdated = self.map.nodes.values().filter(|row| row.feature_version < wanted);
+            let outdated: Vec<String> = outdated
+                .map(|row| format!("node {} ({:?}, up to {})", row.node, row.build, row.feature_version.0))
+                .collect();
             let problem = format!(
                 "not every node can apply behaviour {}: {}. Upgrade them, or forget them, first",
                 wanted.0,
-                behind.join(", ")
+                outdated.join(", ")
             );
             return Err(invalid("behaviour", problem));
         }
-        if wanted > standing {
-            self.put(Row::Behaviour(wanted));
+        if wanted > current {
+            self.put(Row::ClusterVersion(wanted));
         }
         Ok(())
     }
@@ -119,15 +120,15 @@ impl Draft<'_> {
 
 /// The newest behaviour that every node of the cluster says it can apply.
 #[must_use]
-pub fn common_behaviour(map: &ClusterMap) -> Behaviour {
-    map.nodes.values().map(|row| row.behaviour).min().unwrap_or(map.behaviour)
+pub fn common_feature_version(map: &ClusterMap) -> ClusterVersion {
+    map.nodes.values().map(|row| row.feature_version).min().unwrap_or(map.feature_version)
 }
 
 /// Why nobody knows what all nodes can apply: those that have not said it, and those that do not answer. A dead node
 /// may come back with any build, so it holds an upgrade up until it is forgotten.
 #[must_use]
-pub fn upgrade_obstacles(map: &ClusterMap, lost: &BTreeSet<NodeId>) -> Vec<String> {
-    let obstacle = |row: &NodeRow| {
+pub fn upgrade_blockers(map: &ClusterMap, lost: &BTreeSet<NodeId>) -> Vec<String> {
+    let blocker = |row: &NodeRow| {
         let node = row.node;
         if lost.contains(&node) {
             return Some(format!(
@@ -138,16 +139,16 @@ pub fn upgrade_obstacles(map: &ClusterMap, lost: &BTreeSet<NodeId>) -> Vec<Strin
         let why = format!("node {node} has not said yet which behaviours it can apply: wait until it has");
         row.build.is_empty().then_some(why)
     };
-    map.nodes.values().filter_map(obstacle).collect()
+    map.nodes.values().filter_map(blocker).collect()
 }
 
 /// Why a node of this build must not go on in a cluster of that map; `None` = it may.
 #[must_use]
-pub fn too_old_for(map: &ClusterMap, can: Behaviour) -> Option<String> {
-    (map.behaviour > can).then(|| {
+pub fn build_too_old(map: &ClusterMap, supported: ClusterVersion) -> Option<String> {
+    (map.feature_version > supported).then(|| {
         format!(
             "this build applies behaviours up to {}, and the cluster has been raised to {}: start a newer build",
-            can.0, map.behaviour.0
+            supported.0, map.feature_version.0
         )
     })
 }
@@ -157,6 +158,6 @@ pub(crate) fn unknown_node(map: &ClusterMap, node: NodeId) -> AdminError {
     let known: Vec<String> = map.nodes.keys().take(NODES_SHOWN).map(ToString::to_string).collect();
     let more = map.nodes.len() - known.len();
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    let is_gone = if map.has_forgotten(node) { " any more, it was forgotten" } else { "" };
+    let is_gone = if map.was_removed(node) { " any more, it was forgotten" } else { "" };
     AdminError::NotFound { what: format!("node {node}{is_gone}: the cluster has {}{more}", known.join(", ")) }
 }

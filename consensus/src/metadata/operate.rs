@@ -10,11 +10,11 @@
 //! has said that it is none any more; in AP, the one that comes instead.
 
 use super::{
-    METADATA_SHARD, OperatorWish,
-    map::{ClusterMap, NodeState, ReplicaRow, Row, RowEdit, RowKey, ShardRow, ShardStage, Standing},
+    METADATA_SHARD, OperatorSpec,
+    map::{ClusterMap, NodeState, ReplicaRow, ReplicaState, Row, RowEdit, RowKey, ShardRow, ShardStage},
     nodes::unknown_node,
-    operator::{Ending, OperatorRow, OperatorState, Origin, Task},
-    plan::{Draft, metadata_replicas},
+    operator::{OperatorResult, OperatorRow, OperatorState, Origin, Task},
+    plan::{PlanBuilder, metadata_replicas},
     wish::invalid,
 };
 use crate::hello::majority;
@@ -28,17 +28,17 @@ pub const FINISHED_MAX: usize = 256;
 /// Bytes of a sentence that says why.
 const CAUSE_BYTES_MAX: usize = 512;
 
-impl Draft<'_> {
+impl PlanBuilder<'_> {
     pub(super) fn operate(
         &mut self,
         shard: ShardId,
-        wish: OperatorWish,
+        spec: OperatorSpec,
         (origin, cause): (Origin, &str),
         now_ms: u64,
         lost: &BTreeSet<NodeId>,
     ) -> Result<(), AdminError> {
-        let subject = Subject::of(self.map, shard, lost)?;
-        subject.check(wish, origin)?;
+        let checker = OperatorCheck::of(self.map, shard, lost)?;
+        checker.check(spec, origin)?;
         let mut add = |node| {
             let replica = self.counters.next_replica;
             if !planted!("bug-replica-id-reused") {
@@ -46,20 +46,20 @@ impl Draft<'_> {
             }
             (replica, node)
         };
-        let task = match wish {
-            OperatorWish::Lead(node) => Task::Lead(node),
-            OperatorWish::Move { from, to } => Task::Change { add: Some(add(to)), remove: subject.seat_on(from) },
-            OperatorWish::Add(to) => Task::Change { add: Some(add(to)), remove: None },
-            OperatorWish::Remove(from) => Task::Change { add: None, remove: subject.seat_on(from) },
+        let task = match spec {
+            OperatorSpec::Lead(node) => Task::Lead(node),
+            OperatorSpec::Move { from, to } => Task::Change { add: Some(add(to)), remove: checker.replica_on(from) },
+            OperatorSpec::Add(to) => Task::Change { add: Some(add(to)), remove: None },
+            OperatorSpec::Remove(from) => Task::Change { add: None, remove: checker.replica_on(from) },
         };
-        let mut replicas = subject.replicas.to_vec();
-        for row in replicas.iter_mut().filter(|row| Some(row.seat()) == task.removed()) {
-            row.standing = Standing::Leaving;
+        let mut replicas = checker.replicas.to_vec();
+        for row in replicas.iter_mut().filter(|row| Some(row.address()) == task.removed()) {
+            row.state = ReplicaState::Leaving;
         }
-        let joining = |(replica, node)| ReplicaRow { replica, node, standing: Standing::Joining };
+        let joining = |(replica, node)| ReplicaRow { replica, node, state: ReplicaState::Joining };
         replicas.extend(task.added().map(joining));
         if planted!("bug-dropped-too-early") {
-            replicas.retain(|row| row.standing != Standing::Leaving);
+            replicas.retain(|row| row.state != ReplicaState::Leaving);
         }
         let id = self.counters.next_operator;
         self.counters.next_operator = OperatorId(id.0 + 1);
@@ -69,7 +69,7 @@ impl Draft<'_> {
         let state = OperatorState::Running;
         self.put(Row::Operator(OperatorRow { id, shard, task, origin, cause, state, created_ms: now_ms, ended_ms: 0 }));
         self.put_replicas(shard, replicas, None);
-        self.forget_finished();
+        self.prune_finished();
         Ok(())
     }
 
@@ -93,33 +93,33 @@ impl Draft<'_> {
     }
 
     /// What a shard's leader says has become of an operator; one that has ended, or is gone, needs nothing.
-    pub(super) fn ended(&mut self, operator: OperatorId, ending: &Ending, now_ms: u64) {
+    pub(super) fn finish_operator(&mut self, operator: OperatorId, result: &OperatorResult, now_ms: u64) {
         let Some(row) = self.map.operators.get(&operator).filter(|row| row.is_open()) else { return };
         self.operator = Some(operator);
         let (added, removed) = (row.task.added(), row.task.removed());
-        let is_done = *ending == Ending::Done;
+        let is_done = *result == OperatorResult::Done;
         let mut replicas = self.map.replicas_of(row.shard).to_vec();
         let gone = if is_done { removed } else { added };
-        replicas.retain(|replica| Some(replica.seat()) != gone);
-        for replica in replicas.iter_mut().filter(|replica| [added, removed].contains(&Some(replica.seat()))) {
-            replica.standing = Standing::Member;
+        replicas.retain(|replica| Some(replica.address()) != gone);
+        for replica in replicas.iter_mut().filter(|replica| [added, removed].contains(&Some(replica.address()))) {
+            replica.state = ReplicaState::Member;
         }
-        let leader_wish = self.map.shards.get(&row.shard).and_then(|shard| {
+        let preferred_leader = self.map.shards.get(&row.shard).and_then(|shard| {
             // Only now: what is cancelled leaves everything as it was.
             if let (Task::Lead(node), true) = (&row.task, is_done) {
                 return Some(*node);
             }
-            let is_gone = gone.is_some_and(|(_, node)| node == shard.leader_wish);
-            let others = || replicas.iter().find(|replica| replica.is_in()).map(|replica| replica.node);
+            let is_gone = gone.is_some_and(|(_, node)| node == shard.preferred_leader);
+            let others = || replicas.iter().find(|replica| replica.is_member()).map(|replica| replica.node);
             if is_gone { added.filter(|_| is_done).map(|(_, node)| node).or_else(others) } else { None }
         });
-        let state = match ending {
-            Ending::Done => OperatorState::Done,
-            Ending::Cancelled => OperatorState::Cancelled,
-            Ending::Failed(why) => OperatorState::Failed(why.clone()),
+        let state = match result {
+            OperatorResult::Done => OperatorState::Done,
+            OperatorResult::Cancelled => OperatorState::Cancelled,
+            OperatorResult::Failed(why) => OperatorState::Failed(why.clone()),
         };
         self.put(Row::Operator(OperatorRow { state, ended_ms: now_ms, ..row.clone() }));
-        self.put_replicas(row.shard, replicas, leader_wish);
+        self.put_replicas(row.shard, replicas, preferred_leader);
     }
 
     /// A keyspace goes, and with it whatever is done to its shards.
@@ -132,7 +132,7 @@ impl Draft<'_> {
         }
     }
 
-    fn put_replicas(&mut self, shard: ShardId, replicas: Vec<ReplicaRow>, leader_wish: Option<NodeId>) {
+    fn put_replicas(&mut self, shard: ShardId, replicas: Vec<ReplicaRow>, preferred_leader: Option<NodeId>) {
         if shard == METADATA_SHARD {
             if replicas != self.map.metadata {
                 self.put(Row::Metadata(replicas));
@@ -141,36 +141,37 @@ impl Draft<'_> {
         }
         let Some(row) = self.map.shards.get(&shard) else { return };
         // In AP the replicas are what an epoch is about: who has a write counts only in its own (rule C3).
-        let is_counted = self.map.mode_of(shard) == Mode::Ap && replicas != row.replicas;
-        let (epoch, leader_wish) = (row.epoch + u64::from(is_counted), leader_wish.unwrap_or(row.leader_wish));
-        let changed = ShardRow { replicas, epoch, leader_wish, ..row.clone() };
+        let is_new_epoch = self.map.mode_of(shard) == Mode::Ap && replicas != row.replicas;
+        let (epoch, preferred_leader) =
+            (row.epoch + u64::from(is_new_epoch), preferred_leader.unwrap_or(row.preferred_leader));
+        let changed = ShardRow { replicas, epoch, preferred_leader, ..row.clone() };
         if changed != *row {
             self.put(Row::Shard(changed));
         }
     }
 
     /// The oldest of those that have ended go, once there are too many.
-    fn forget_finished(&mut self) {
+    fn prune_finished(&mut self) {
         let finished: Vec<OperatorId> =
             self.map.operators.values().filter(|row| !row.is_open()).map(|row| row.id).collect();
-        let spare = finished.len().saturating_sub(FINISHED_MAX);
-        self.edits.extend(finished.into_iter().take(spare).map(|id| RowEdit::Remove(RowKey::Operator(id))));
+        let excess = finished.len().saturating_sub(FINISHED_MAX);
+        self.edits.extend(finished.into_iter().take(excess).map(|id| RowEdit::Remove(RowKey::Operator(id))));
     }
 }
 
 /// A shard whose replicas are to change, and what is known of those who hold them.
-struct Subject<'a> {
+struct OperatorCheck<'a> {
     map: &'a ClusterMap,
     shard: ShardId,
     replicas: &'a [ReplicaRow],
     /// How many it should have.
-    wished: usize,
+    desired_replicas: usize,
     lost: &'a BTreeSet<NodeId>,
 }
 
-impl<'a> Subject<'a> {
+impl<'a> OperatorCheck<'a> {
     fn of(map: &'a ClusterMap, shard: ShardId, lost: &'a BTreeSet<NodeId>) -> Result<Self, AdminError> {
-        let wished = if shard == METADATA_SHARD {
+        let desired_replicas = if shard == METADATA_SHARD {
             metadata_replicas(map.nodes.values().filter(|row| row.state == NodeState::Active).count())
         } else {
             let Some(row) = map.shards.get(&shard) else {
@@ -190,21 +191,21 @@ impl<'a> Subject<'a> {
             );
             return Err(invalid("shard", problem));
         }
-        Ok(Subject { map, shard, replicas: map.replicas_of(shard), wished, lost })
+        Ok(OperatorCheck { map, shard, replicas: map.replicas_of(shard), desired_replicas, lost })
     }
 
-    fn seat_on(&self, node: NodeId) -> Option<(ReplicaId, NodeId)> {
-        self.replicas.iter().find(|row| row.node == node).map(ReplicaRow::seat)
+    fn replica_on(&self, node: NodeId) -> Option<(ReplicaId, NodeId)> {
+        self.replicas.iter().find(|row| row.node == node).map(ReplicaRow::address)
     }
 
     fn holders(&self) -> Vec<NodeId> {
         self.replicas.iter().map(|row| row.node).collect()
     }
 
-    fn check(&self, wish: OperatorWish, origin: Origin) -> Result<(), AdminError> {
+    fn check(&self, spec: OperatorSpec, origin: Origin) -> Result<(), AdminError> {
         let (shard, count) = (self.shard, self.replicas.len());
-        match wish {
-            OperatorWish::Move { from, to } => {
+        match spec {
+            OperatorSpec::Move { from, to } => {
                 self.check_holds("from", from)?;
                 self.check_target(to)?;
                 if origin == Origin::User {
@@ -212,39 +213,39 @@ impl<'a> Subject<'a> {
                 }
                 self.check_majority(Some(from), Some(to))
             }
-            OperatorWish::Add(to) if count < self.wished => {
+            OperatorSpec::Add(to) if count < self.desired_replicas => {
                 self.check_target(to)?;
                 self.check_majority(None, Some(to))
             }
-            OperatorWish::Add(_) => {
+            OperatorSpec::Add(_) => {
                 let problem = format!("shard {shard} has all of its {count} replicas: move one instead");
                 Err(invalid("shard", problem))
             }
-            OperatorWish::Remove(from) if count > self.wished => {
+            OperatorSpec::Remove(from) if count > self.desired_replicas => {
                 self.check_holds("from", from)?;
                 self.check_majority(Some(from), None)
             }
-            OperatorWish::Remove(_) => {
+            OperatorSpec::Remove(_) => {
                 let problem = format!(
                     "shard {shard} has {count} replicas and should have {}: move one instead of removing it",
-                    self.wished
+                    self.desired_replicas
                 );
                 Err(invalid("shard", problem))
             }
-            OperatorWish::Lead(_) if self.map.mode_of(shard) == Mode::Ap => {
+            OperatorSpec::Lead(_) if self.map.mode_of(shard) == Mode::Ap => {
                 let problem =
                     format!("shard {shard} is of an ap keyspace: any of its replicas takes writes, none leads");
                 Err(invalid("shard", problem))
             }
-            OperatorWish::Lead(node) => {
+            OperatorSpec::Lead(node) => {
                 self.check_holds("to", node)?;
-                self.check_fit("to", node)
+                self.check_available("to", node)
             }
         }
     }
 
     fn check_holds(&self, field: &'static str, node: NodeId) -> Result<(), AdminError> {
-        if self.seat_on(node).is_some() {
+        if self.replica_on(node).is_some() {
             return Ok(());
         }
         let holders = names(&self.holders());
@@ -252,7 +253,7 @@ impl<'a> Subject<'a> {
     }
 
     fn check_target(&self, node: NodeId) -> Result<(), AdminError> {
-        if self.seat_on(node).is_some() {
+        if self.replica_on(node).is_some() {
             let free = self.free();
             let problem = match free.is_empty() {
                 true => format!("node {node} holds a replica of shard {} already, and so does every other", self.shard),
@@ -260,11 +261,11 @@ impl<'a> Subject<'a> {
             };
             return Err(invalid("to", problem));
         }
-        self.check_fit("to", node)
+        self.check_available("to", node)
     }
 
     /// Whether a node may hold more, or lead.
-    fn check_fit(&self, field: &'static str, node: NodeId) -> Result<(), AdminError> {
+    fn check_available(&self, field: &'static str, node: NodeId) -> Result<(), AdminError> {
         let Some(row) = self.map.nodes.get(&node) else {
             return Err(unknown_node(self.map, node));
         };
@@ -283,16 +284,18 @@ impl<'a> Subject<'a> {
 
     /// Nodes that could take a replica.
     fn free(&self) -> Vec<NodeId> {
-        let is_free = |node: &NodeId| self.seat_on(*node).is_none() && self.check_fit("to", *node).is_ok();
+        let is_free = |node: &NodeId| self.replica_on(*node).is_none() && self.check_available("to", *node).is_ok();
         self.map.nodes.keys().copied().filter(is_free).collect()
     }
 
     /// A person does not put two replicas into one zone by mistake.
     fn check_zones(&self, from: NodeId, to: NodeId) -> Result<(), AdminError> {
         let zone = |node: NodeId| self.map.nodes.get(&node).map_or("", |row| row.zone.as_str());
-        let stay: BTreeSet<&str> = self.holders().into_iter().filter(|node| *node != from).map(zone).collect();
-        let loses_one = !stay.contains(zone(from)) && stay.contains(zone(to));
-        let better: Vec<NodeId> = self.free().into_iter().filter(|node| !stay.contains(zone(*node))).collect();
+        let remaining_zones: BTreeSet<&str> =
+            self.holders().into_iter().filter(|node| *node != from).map(zone).collect();
+        let loses_one = !remaining_zones.contains(zone(from)) && remaining_zones.contains(zone(to));
+        let better: Vec<NodeId> =
+            self.free().into_iter().filter(|node| !remaining_zones.contains(zone(*node))).collect();
         if loses_one && !better.is_empty() {
             let problem = format!(
                 "node {to} is in zone {:?}, where shard {} has a replica already: take node {}, or one replica less \
@@ -311,9 +314,9 @@ impl<'a> Subject<'a> {
         let before = self.holders();
         let after: Vec<NodeId> = before.iter().copied().filter(|node| Some(*node) != from).chain(to).collect();
         for replicas in [&before, &after] {
-            let (dead, living): (Vec<NodeId>, Vec<NodeId>) =
+            let (dead, live): (Vec<NodeId>, Vec<NodeId>) =
                 replicas.iter().copied().partition(|node| self.lost.contains(node));
-            if living.len() < majority(replicas.len()) {
+            if live.len() < majority(replicas.len()) {
                 let problem = format!(
                     "shard {} would need {} of nodes {} to agree, and {} do not answer: start one of them first",
                     self.shard,

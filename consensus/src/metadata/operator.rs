@@ -77,7 +77,7 @@ pub enum OperatorState {
 
 /// What a shard's leader says has become of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum OperatorResult {
     /// Done.
     Done,
     /// Undone.

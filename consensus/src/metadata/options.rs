@@ -1,6 +1,6 @@
 //! Keyspace options that need feature version 4: the AP changelog, the columnar mirror and the row cache policy.
 
-use super::{Behaviour, ClusterMap, KeyspaceWish, codec::text, wire::option, wire::put_option, wish::invalid};
+use super::{ClusterMap, ClusterVersion, KeyspaceSpec, codec::text, wire::option, wire::put_option, wish::invalid};
 use kvorum_api::{AdminError, Mode, RowCachePolicy};
 use kvorum_storage::{
     StorageError,
@@ -8,7 +8,7 @@ use kvorum_storage::{
 };
 
 /// The first feature version in which every node knows these options.
-const FEATURE_VERSION_MIN: Behaviour = Behaviour(4);
+const FEATURE_VERSION_MIN: ClusterVersion = ClusterVersion(4);
 
 /// Bytes of a declared schema. Every node holds it in its copy of the cluster map.
 const SCHEMA_BYTES_MAX: usize = 16 << 10;
@@ -44,7 +44,7 @@ pub struct OptionsSpec {
 
 impl KeyspaceOptions {
     /// These options after `spec` is applied to a keyspace of that mode.
-    pub(super) fn with(&self, spec: &KeyspaceWish, mode: Mode) -> Result<Self, AdminError> {
+    pub(super) fn with(&self, spec: &KeyspaceSpec, mode: Mode) -> Result<Self, AdminError> {
         let options = &spec.options;
         if options.drop_changelog && mode == Mode::Cp {
             return Err(invalid("changes", "a cp keyspace always keeps a changelog: use keys for the smallest one"));
@@ -113,7 +113,7 @@ fn row_cache(reader: &mut Reader) -> Result<RowCachePolicy, StorageError> {
 ///
 /// # Errors
 /// `spec` sets an option and the upgrade is not finalized.
-pub fn check_feature_version(map: &ClusterMap, spec: &KeyspaceWish, mode: Mode) -> Result<(), AdminError> {
+pub fn check_feature_version(map: &ClusterMap, spec: &KeyspaceSpec, mode: Mode) -> Result<(), AdminError> {
     let options = &spec.options;
     let set = [
         ("columnar", options.columnar.is_some()),
@@ -122,12 +122,12 @@ pub fn check_feature_version(map: &ClusterMap, spec: &KeyspaceWish, mode: Mode) 
         ("changes", mode == Mode::Ap && (spec.images.is_some() || options.drop_changelog)),
     ];
     match set.into_iter().find(|(_, is_set)| *is_set) {
-        Some((field, _)) if map.behaviour < FEATURE_VERSION_MIN => Err(invalid(
+        Some((field, _)) if map.feature_version < FEATURE_VERSION_MIN => Err(invalid(
             field,
             format!(
                 "needs feature version {}, and the cluster is at {}: upgrade every node, then run `kvctl cluster \
                  upgrade finalize`",
-                FEATURE_VERSION_MIN.0, map.behaviour.0
+                FEATURE_VERSION_MIN.0, map.feature_version.0
             ),
         )),
         _ => Ok(()),

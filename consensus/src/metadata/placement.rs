@@ -29,15 +29,15 @@ pub struct Candidate {
 
 /// Where one shard goes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Placed {
+pub struct ShardPlacement {
     /// The nodes of its replicas, the one that should lead first.
     pub nodes: Vec<NodeId>,
 }
 
-impl Placed {
+impl ShardPlacement {
     /// The node that should lead.
     #[must_use]
-    pub fn leader_wish(&self) -> NodeId {
+    pub fn preferred_leader(&self) -> NodeId {
         self.nodes[0]
     }
 }
@@ -47,27 +47,27 @@ impl Placed {
 /// # Panics
 /// If there are fewer nodes than replicas, or none are wanted.
 #[must_use]
-pub fn place(nodes: &[Candidate], shards: usize, replicas: usize) -> Vec<Placed> {
+pub fn place(nodes: &[Candidate], shards: usize, replicas: usize) -> Vec<ShardPlacement> {
     assert!(replicas >= 1 && nodes.len() >= replicas, "the plan has compared replicas and nodes");
     let mut nodes = nodes.to_vec();
     nodes.sort_by_key(|candidate| candidate.node);
-    let living = nodes.iter().filter(|candidate| !candidate.is_lost).count();
-    if living >= replicas {
+    let live = nodes.iter().filter(|candidate| !candidate.is_lost).count();
+    if live >= replicas {
         nodes.retain(|candidate| !candidate.is_lost);
     }
-    let mut desk = Desk::new(&nodes);
-    let mut placed: Vec<Vec<usize>> = (0..shards).map(|_| desk.spread(replicas)).collect();
-    while desk.improve(&mut placed) {}
-    let leaders = lead(&nodes, &placed);
+    let mut state = PlacementState::new(&nodes);
+    let mut placed: Vec<Vec<usize>> = (0..shards).map(|_| state.spread(replicas)).collect();
+    while state.improve(&mut placed) {}
+    let leaders = assign_leaders(&nodes, &placed);
     let with_leader = placed.into_iter().zip(leaders).map(|(mut members, leader)| {
         members.sort_by_key(|member| (*member != leader, *member));
-        Placed { nodes: members.into_iter().map(|member| nodes[member].node).collect() }
+        ShardPlacement { nodes: members.into_iter().map(|member| nodes[member].node).collect() }
     });
     with_leader.collect()
 }
 
 /// The nodes by number, while replicas are dealt out.
-struct Desk {
+struct PlacementState {
     /// Zone of every node, by number.
     zones: Vec<usize>,
     /// Replicas of every node, new ones included.
@@ -75,12 +75,12 @@ struct Desk {
     lost: Vec<bool>,
 }
 
-impl Desk {
+impl PlacementState {
     fn new(nodes: &[Candidate]) -> Self {
         let names: BTreeSet<&str> = nodes.iter().map(|candidate| candidate.zone.as_str()).collect();
         let number: BTreeMap<&str, usize> =
             names.into_iter().enumerate().map(|(number, name)| (name, number)).collect();
-        Desk {
+        PlacementState {
             zones: nodes.iter().map(|candidate| number[candidate.zone.as_str()]).collect(),
             loads: nodes.iter().map(|candidate| candidate.replicas).collect(),
             lost: nodes.iter().map(|candidate| candidate.is_lost).collect(),
@@ -139,18 +139,18 @@ impl Desk {
 
 /// Which member of every shard should lead: first whoever leads least, then wishes are moved along chains of shards
 /// from who leads most to who leads at least two fewer, until there is no such chain.
-fn lead(nodes: &[Candidate], placed: &[Vec<usize>]) -> Vec<usize> {
+fn assign_leaders(nodes: &[Candidate], placed: &[Vec<usize>]) -> Vec<usize> {
     let mut leads: Vec<usize> = nodes.iter().map(|candidate| candidate.leads).collect();
-    let fit: Vec<Vec<usize>> = placed.iter().map(|members| fit_to_lead(nodes, members)).collect();
+    let eligible: Vec<Vec<usize>> = placed.iter().map(|members| leader_candidates(nodes, members)).collect();
     let mut leaders = Vec::with_capacity(placed.len());
-    for members in &fit {
+    for members in &eligible {
         let leader = members.iter().copied().min_by_key(|member| (leads[*member], *member));
         let leader = leader.expect("every shard has a replica");
         leads[leader] += 1;
         leaders.push(leader);
     }
     // Every round takes one from somebody who has at least two more than who gets it, so this ends.
-    while let Some(chain) = (0..nodes.len()).find_map(|from| chain(from, &leads, &fit, &leaders)) {
+    while let Some(chain) = (0..nodes.len()).find_map(|from| chain(from, &leads, &eligible, &leaders)) {
         for (shard, to) in chain {
             leads[leaders[shard]] -= 1;
             leads[to] += 1;
@@ -161,35 +161,35 @@ fn lead(nodes: &[Candidate], placed: &[Vec<usize>]) -> Vec<usize> {
 }
 
 /// Lost nodes lead only where everybody is lost.
-fn fit_to_lead(nodes: &[Candidate], members: &[usize]) -> Vec<usize> {
-    let living: Vec<usize> = members.iter().copied().filter(|member| !nodes[*member].is_lost).collect();
-    if living.is_empty() { members.to_vec() } else { living }
+fn leader_candidates(nodes: &[Candidate], members: &[usize]) -> Vec<usize> {
+    let live: Vec<usize> = members.iter().copied().filter(|member| !nodes[*member].is_lost).collect();
+    if live.is_empty() { members.to_vec() } else { live }
 }
 
 /// The shards whose wish moves, and where to, so that `from` leads one less and somebody with at least two fewer one
 /// more.
-fn chain(from: usize, leads: &[usize], fit: &[Vec<usize>], leaders: &[usize]) -> Option<Vec<(usize, usize)>> {
+fn chain(from: usize, leads: &[usize], eligible: &[Vec<usize>], leaders: &[usize]) -> Option<Vec<(usize, usize)>> {
     let lowest = leads.iter().min()?;
     if leads[from] < lowest + 2 {
         return None;
     }
-    let mut came_by: BTreeMap<usize, Option<(usize, usize)>> = BTreeMap::from([(from, None)]);
-    let mut ahead = VecDeque::from([from]);
-    while let Some(at) = ahead.pop_front() {
+    let mut predecessor: BTreeMap<usize, Option<(usize, usize)>> = BTreeMap::from([(from, None)]);
+    let mut queue = VecDeque::from([from]);
+    while let Some(at) = queue.pop_front() {
         if leads[at] + 2 <= leads[from] {
             let mut chain = Vec::new();
             let mut end = at;
-            while let Some((shard, before)) = came_by[&end] {
+            while let Some((shard, before)) = predecessor[&end] {
                 chain.push((shard, end));
                 end = before;
             }
             return Some(chain);
         }
         for (shard, _) in leaders.iter().enumerate().filter(|(_, leader)| **leader == at) {
-            for to in &fit[shard] {
-                if let std::collections::btree_map::Entry::Vacant(unseen) = came_by.entry(*to) {
+            for to in &eligible[shard] {
+                if let std::collections::btree_map::Entry::Vacant(unseen) = predecessor.entry(*to) {
                     unseen.insert(Some((shard, at)));
-                    ahead.push_back(*to);
+                    queue.push_back(*to);
                 }
             }
         }
@@ -221,7 +221,7 @@ mod tests {
         })
     }
 
-    fn loads(nodes: &[Candidate], placed: &[Placed]) -> BTreeMap<NodeId, usize> {
+    fn loads(nodes: &[Candidate], placed: &[ShardPlacement]) -> BTreeMap<NodeId, usize> {
         let mut loads: BTreeMap<NodeId, usize> =
             nodes.iter().map(|candidate| (candidate.node, candidate.replicas)).collect();
         for node in placed.iter().flat_map(|placed| &placed.nodes) {
@@ -230,11 +230,11 @@ mod tests {
         loads
     }
 
-    fn leads(nodes: &[Candidate], placed: &[Placed]) -> BTreeMap<NodeId, usize> {
+    fn leads(nodes: &[Candidate], placed: &[ShardPlacement]) -> BTreeMap<NodeId, usize> {
         let mut leads: BTreeMap<NodeId, usize> =
             nodes.iter().map(|candidate| (candidate.node, candidate.leads)).collect();
         for placed in placed {
-            *leads.get_mut(&placed.leader_wish()).unwrap() += 1;
+            *leads.get_mut(&placed.preferred_leader()).unwrap() += 1;
         }
         leads
     }
@@ -253,16 +253,16 @@ mod tests {
 
     /// Who may be used at all.
     fn usable(nodes: &[Candidate], replicas: usize) -> Vec<Candidate> {
-        let living: Vec<Candidate> = nodes.iter().filter(|candidate| !candidate.is_lost).cloned().collect();
-        if living.len() >= replicas { living } else { nodes.to_vec() }
+        let live: Vec<Candidate> = nodes.iter().filter(|candidate| !candidate.is_lost).cloned().collect();
+        if live.len() >= replicas { live } else { nodes.to_vec() }
     }
 
     proptest! {
         #[test]
         fn replicas_of_one_shard_are_on_different_nodes(
-            nodes in any_nodes(), shards in 0..20_usize, wish in 1..6_usize
+            nodes in any_nodes(), shards in 0..20_usize, wanted in 1..6_usize
         ) {
-            let replicas = wish.min(nodes.len());
+            let replicas = wanted.min(nodes.len());
             for placed in place(&nodes, shards, replicas) {
                 prop_assert_eq!(placed.nodes.len(), replicas);
                 prop_assert_eq!(placed.nodes.iter().collect::<BTreeSet<_>>().len(), replicas);
@@ -270,23 +270,23 @@ mod tests {
         }
 
         #[test]
-        fn replicas_stand_in_different_zones_while_there_are_enough(
-            nodes in any_nodes(), shards in 0..20_usize, wish in 1..6_usize,
+        fn replicas_span_as_many_zones_as_possible(
+            nodes in any_nodes(), shards in 0..20_usize, wanted in 1..6_usize,
         ) {
             let nodes: Vec<_> = nodes.into_iter().map(|node| Candidate { is_lost: false, ..node }).collect();
-            let replicas = wish.min(nodes.len());
-            let there_are = nodes.iter().map(|candidate| &candidate.zone).collect::<BTreeSet<_>>().len();
+            let replicas = wanted.min(nodes.len());
+            let zone_count = nodes.iter().map(|candidate| &candidate.zone).collect::<BTreeSet<_>>().len();
             for placed in place(&nodes, shards, replicas) {
-                prop_assert_eq!(zones(&nodes, &placed.nodes).len(), there_are.min(replicas));
+                prop_assert_eq!(zones(&nodes, &placed.nodes).len(), zone_count.min(replicas));
             }
         }
 
         #[test]
-        fn in_zones_of_one_size_replicas_and_leaders_differ_by_at_most_one(
-            zone_count in 1..5_u64, each in 1..4_u64, shards in 0..40_usize, wish in 1..6_usize,
+        fn equal_zones_balance_replicas_and_leaders_within_one(
+            zone_count in 1..5_u64, each in 1..4_u64, shards in 0..40_usize, wanted in 1..6_usize,
         ) {
             let nodes: Vec<_> = (0..zone_count * each).map(|node| candidate(node + 1, node % zone_count)).collect();
-            let replicas = wish.min(nodes.len());
+            let replicas = wanted.min(nodes.len());
             let placed = place(&nodes, shards, replicas);
             let loads = loads(&nodes, &placed);
             prop_assert!(spread(&loads) <= 1, "{loads:?}");
@@ -295,14 +295,14 @@ mod tests {
         }
 
         #[test]
-        fn with_any_zones_and_loads_no_replica_could_be_moved_for_a_better_balance(
-            nodes in any_nodes(), shards in 0..20_usize, wish in 1..6_usize,
+        fn no_single_replica_move_improves_balance(
+            nodes in any_nodes(), shards in 0..20_usize, wanted in 1..6_usize,
         ) {
-            let replicas = wish.min(nodes.len());
+            let replicas = wanted.min(nodes.len());
             let placed = place(&nodes, shards, replicas);
             let loads = loads(&nodes, &placed);
             let lost = |node: NodeId| nodes.iter().any(|candidate| candidate.node == node && candidate.is_lost);
-            for Placed { nodes: members } in &placed {
+            for ShardPlacement { nodes: members } in &placed {
                 for from in members {
                     for to in usable(&nodes, replicas).iter().map(|candidate| candidate.node) {
                         let after: Vec<_> = members.iter().map(|node| if node == from { to } else { *node }).collect();
@@ -316,44 +316,44 @@ mod tests {
         }
 
         #[test]
-        fn no_wish_could_be_moved_for_a_better_balance(
-            nodes in any_nodes(), shards in 0..20_usize, wish in 1..6_usize
+        fn no_single_leader_move_improves_balance(
+            nodes in any_nodes(), shards in 0..20_usize, wanted in 1..6_usize
         ) {
-            let placed = place(&nodes, shards, wish.min(nodes.len()));
+            let placed = place(&nodes, shards, wanted.min(nodes.len()));
             let leads = leads(&nodes, &placed);
             let lost = |node: NodeId| nodes.iter().any(|candidate| candidate.node == node && candidate.is_lost);
             for placed in &placed {
                 for other in placed.nodes.iter().filter(|node| !lost(**node)) {
-                    prop_assert!(leads[&placed.leader_wish()] < leads[other] + 2, "{leads:?} {placed:?}");
+                    prop_assert!(leads[&placed.preferred_leader()] < leads[other] + 2, "{leads:?} {placed:?}");
                 }
             }
         }
 
         #[test]
-        fn lost_nodes_get_nothing_while_enough_others_live(
-            nodes in any_nodes(), shards in 1..20_usize, wish in 1..6_usize
+        fn down_nodes_get_nothing_while_enough_are_up(
+            nodes in any_nodes(), shards in 1..20_usize, wanted in 1..6_usize
         ) {
-            let replicas = wish.min(nodes.len());
+            let replicas = wanted.min(nodes.len());
             let lost: BTreeSet<_> = nodes.iter().filter(|node| node.is_lost).map(|node| node.node).collect();
-            let living = nodes.len() - lost.len();
+            let live = nodes.len() - lost.len();
             for placed in place(&nodes, shards, replicas) {
                 let used = placed.nodes.iter().filter(|node| lost.contains(node)).count();
-                prop_assert_eq!(used, replicas.saturating_sub(living));
-                prop_assert!(living == 0 || !lost.contains(&placed.leader_wish()));
+                prop_assert_eq!(used, replicas.saturating_sub(live));
+                prop_assert!(live == 0 || !lost.contains(&placed.preferred_leader()));
             }
         }
 
         #[test]
-        fn the_order_of_the_nodes_does_not_matter(nodes in any_nodes(), shards in 0..20_usize, wish in 1..6_usize) {
-            let replicas = wish.min(nodes.len());
-            let mut turned = nodes.clone();
-            turned.reverse();
-            prop_assert_eq!(place(&nodes, shards, replicas), place(&turned, shards, replicas));
+        fn the_order_of_the_nodes_does_not_matter(nodes in any_nodes(), shards in 0..20_usize, wanted in 1..6_usize) {
+            let replicas = wanted.min(nodes.len());
+            let mut reversed = nodes.clone();
+            reversed.reverse();
+            prop_assert_eq!(place(&nodes, shards, replicas), place(&reversed, shards, replicas));
         }
     }
 
     #[test]
-    fn a_node_that_came_later_gets_the_next_shards() {
+    fn new_node_gets_the_next_shards() {
         let full = |node| Candidate { replicas: 8, leads: 3, ..candidate(node, "a") };
         let nodes = [full(1), full(2), full(3), candidate(4, "a")];
         let placed = place(&nodes, 4, 3);

@@ -10,14 +10,14 @@
 //! grow: nothing that was dropped comes back under its number.
 
 use super::{
-    Founding, KeyspaceWish, MetadataCommand,
+    BootstrapConfig, KeyspaceSpec, MetadataCommand,
     map::{
-        Behaviour, ClusterMap, Counters, KeyspaceRow, NOBODY, NodeRow, NodeState, ReplicaRow, Row, RowEdit, RowKey,
-        ShardRow, ShardStage,
+        ClusterMap, ClusterVersion, Counters, KeyspaceRow, NO_NODE, NodeRow, NodeState, ReplicaRow, Row, RowEdit,
+        RowKey, ShardRow, ShardStage,
     },
     nodes,
-    placement::{Candidate, Placed, place},
-    wish::{self, CLUSTER_SHARDS_MAX, Cut},
+    placement::{Candidate, ShardPlacement, place},
+    wish::{self, CLUSTER_SHARDS_MAX, ShardLayout},
 };
 use kvorum_api::{AdminError, KeyspaceId, Limits, Mode, NodeId, OperatorId, ReadLevel, ReplicaId, ShardId, WriteAck};
 use kvorum_storage::command::ChangeImages;
@@ -27,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const NODES_MAX: usize = 256;
 
 /// From this behaviour on every node knows AP keyspaces; an older build would take one for a CP keyspace (rule C4).
-const BEHAVIOUR_OF_AP: Behaviour = Behaviour(2);
+const AP_FEATURE_VERSION: ClusterVersion = ClusterVersion(2);
 
 /// Bytes of an address or of a zone.
 const TEXT_BYTES_MAX: usize = 255;
@@ -55,53 +55,55 @@ pub fn plan(
     now_ms: u64,
     lost: &BTreeSet<NodeId>,
 ) -> Result<Plan, AdminError> {
-    let mut draft = Draft::new(map);
+    let mut builder = PlanBuilder::new(map);
     match command {
-        MetadataCommand::CreateKeyspace { name, wish } => draft.create(name, wish, now_ms, lost)?,
-        MetadataCommand::AlterKeyspace { name, wish } => draft.alter(name, wish)?,
-        MetadataCommand::DropKeyspace { name } => draft.drop_keyspace(name, now_ms)?,
+        MetadataCommand::CreateKeyspace { name, spec } => builder.create(name, spec, now_ms, lost)?,
+        MetadataCommand::AlterKeyspace { name, spec } => builder.alter(name, spec)?,
+        MetadataCommand::DropKeyspace { name } => builder.drop_keyspace(name, now_ms)?,
         MetadataCommand::Join { directory, client, peer, zone } => {
             // What its build can do it says itself once it is in: until then it is taken for as old as may be.
             let row = NodeRow {
-                behaviour: map.behaviour,
+                feature_version: map.feature_version,
                 build: String::new(),
                 ..NodeRow::of_this_build(NodeId(0), client.clone(), peer.clone(), zone.clone(), *directory)
             };
-            draft.join(row, lost)?;
+            builder.join(row, lost)?;
         }
-        MetadataCommand::Announce { node, client, peer, zone, behaviour, build } => {
+        MetadataCommand::Announce { node, client, peer, zone, feature_version, build } => {
             let (client, peer, zone, build) = (client.clone(), peer.clone(), zone.clone(), build.clone());
-            let (node, behaviour, state) = (*node, *behaviour, NodeState::Active);
-            draft.announce(NodeRow { node, client, peer, zone, directory: 0, state, behaviour, build })?;
+            let (node, feature_version, state) = (*node, *feature_version, NodeState::Active);
+            builder.announce(NodeRow { node, client, peer, zone, directory: 0, state, feature_version, build })?;
         }
-        MetadataCommand::Operate { shard, wish, origin, cause } => {
-            draft.operate(*shard, *wish, (*origin, cause), now_ms, lost)?;
+        MetadataCommand::Operate { shard, spec, origin, cause } => {
+            builder.operate(*shard, *spec, (*origin, cause), now_ms, lost)?;
         }
-        MetadataCommand::CancelOperator { operator } => draft.cancel(*operator)?,
-        MetadataCommand::OperatorEnded { operator, ending } => draft.ended(*operator, ending, now_ms),
-        MetadataCommand::SetNodeState { node, state } => draft.set_node_state(*node, *state, lost)?,
-        MetadataCommand::RaiseBehaviour { behaviour } => draft.raise_behaviour(*behaviour, lost)?,
-        MetadataCommand::Recover(recovery) => draft.recover(recovery, now_ms, lost)?,
-        MetadataCommand::ShardsReady { shards } => draft.shards_ready(shards),
+        MetadataCommand::CancelOperator { operator } => builder.cancel(*operator)?,
+        MetadataCommand::OperatorEnded { operator, result } => builder.finish_operator(*operator, result, now_ms),
+        MetadataCommand::SetNodeState { node, state } => builder.set_node_state(*node, *state, lost)?,
+        MetadataCommand::RaiseFeatureVersion { feature_version } => {
+            builder.raise_feature_version(*feature_version, lost)?
+        }
+        MetadataCommand::Recover(recovery) => builder.recover(recovery, now_ms, lost)?,
+        MetadataCommand::ShardsReady { shards } => builder.shards_ready(shards),
     }
-    Ok(draft.finish())
+    Ok(builder.finish())
 }
 
 /// Plans the first change of all: the first nodes, where the metadata is, the first keyspaces.
 ///
 /// # Errors
 /// What the founding asks for and cannot be.
-pub fn found(founding: &Founding, now_ms: u64) -> Result<Plan, AdminError> {
+pub fn plan_bootstrap(config: &BootstrapConfig, now_ms: u64) -> Result<Plan, AdminError> {
     let mut map = ClusterMap::default();
     let mut edits = Vec::new();
-    let mut take = |map: &mut ClusterMap, edit: RowEdit| {
+    let mut push_edit = |map: &mut ClusterMap, edit: RowEdit| {
         map.apply(edit.clone());
         edits.push(edit);
     };
-    if founding.nodes.is_empty() {
+    if config.nodes.is_empty() {
         return Err(wish::invalid("nodes", "a cluster is founded by at least one node"));
     }
-    for row in &founding.nodes {
+    for row in &config.nodes {
         check_addresses(row)?;
         if map.nodes.contains_key(&row.node) {
             return Err(wish::invalid(
@@ -109,18 +111,18 @@ pub fn found(founding: &Founding, now_ms: u64) -> Result<Plan, AdminError> {
                 format!("node {} is listed twice: give every node its own id", row.node),
             ));
         }
-        take(&mut map, RowEdit::Put(Row::Node(row.clone())));
+        push_edit(&mut map, RowEdit::Put(Row::Node(row.clone())));
     }
-    take(&mut map, RowEdit::Put(Row::Metadata(ReplicaRow::members(&founding.metadata()))));
+    push_edit(&mut map, RowEdit::Put(Row::Metadata(ReplicaRow::members(&config.metadata()))));
     // Who begins together need not be raised.
-    let common = nodes::common_behaviour(&map);
-    take(&mut map, RowEdit::Put(Row::Behaviour(common)));
-    map.counters = founding.first_counters();
-    for (name, wish) in &founding.keyspaces {
-        let mut draft = Draft::new(&map);
-        draft.create(name, wish, now_ms, &BTreeSet::new())?;
-        let (rows, counters) = (draft.edits, draft.counters);
-        rows.into_iter().for_each(|edit| take(&mut map, edit));
+    let common = nodes::common_feature_version(&map);
+    push_edit(&mut map, RowEdit::Put(Row::ClusterVersion(common)));
+    map.counters = config.first_counters();
+    for (name, spec) in &config.keyspaces {
+        let mut builder = PlanBuilder::new(&map);
+        builder.create(name, spec, now_ms, &BTreeSet::new())?;
+        let (rows, counters) = (builder.edits, builder.counters);
+        rows.into_iter().for_each(|edit| push_edit(&mut map, edit));
         map.counters = counters;
     }
     map.counters.serial = 1;
@@ -128,7 +130,7 @@ pub fn found(founding: &Founding, now_ms: u64) -> Result<Plan, AdminError> {
     Ok(Plan { edits, ..Plan::default() })
 }
 
-impl Founding {
+impl BootstrapConfig {
     /// The founding replicas of group 0: on the first five nodes by id, or three, or one.
     #[must_use]
     pub fn metadata(&self) -> Vec<(ReplicaId, NodeId)> {
@@ -141,7 +143,7 @@ impl Founding {
     /// # Errors
     /// What it asks for and cannot be.
     pub fn check(&self) -> Result<(), AdminError> {
-        found(self, 0).map(drop)
+        plan_bootstrap(self, 0).map(drop)
     }
 
     /// Founders keep the ids they were configured with; everything later comes above them.
@@ -170,7 +172,7 @@ pub fn metadata_replicas(nodes: usize) -> usize {
 }
 
 /// A plan in the making.
-pub(super) struct Draft<'a> {
+pub(super) struct PlanBuilder<'a> {
     pub(super) map: &'a ClusterMap,
     pub(super) edits: Vec<RowEdit>,
     pub(super) counters: Counters,
@@ -179,9 +181,9 @@ pub(super) struct Draft<'a> {
     pub(super) operator: Option<OperatorId>,
 }
 
-impl<'a> Draft<'a> {
+impl<'a> PlanBuilder<'a> {
     fn new(map: &'a ClusterMap) -> Self {
-        Draft { map, edits: Vec::new(), counters: map.counters, keyspace: None, node: None, operator: None }
+        PlanBuilder { map, edits: Vec::new(), counters: map.counters, keyspace: None, node: None, operator: None }
     }
 
     pub(super) fn put(&mut self, row: Row) {
@@ -199,30 +201,30 @@ impl<'a> Draft<'a> {
     fn create(
         &mut self,
         name: &str,
-        wish: &KeyspaceWish,
+        spec: &KeyspaceSpec,
         now_ms: u64,
         lost: &BTreeSet<NodeId>,
     ) -> Result<(), AdminError> {
-        let mode = wish.mode.unwrap_or(Mode::Cp);
+        let mode = spec.mode.unwrap_or(Mode::Cp);
         wish::check_name(name)?;
-        wish::check_values(wish, mode)?;
+        wish::check_values(spec, mode)?;
         self.check_mode(mode)?;
-        super::check_feature_version(self.map, wish, mode)?;
-        let options = super::KeyspaceOptions::default().with(wish, mode)?;
+        super::check_feature_version(self.map, spec, mode)?;
+        let options = super::KeyspaceOptions::default().with(spec, mode)?;
         if self.map.keyspace(name).is_some() {
             return Err(AdminError::Exists { what: format!("keyspace {name:?}") });
         }
-        let Cut { sharding, ranges } = wish::cut(wish)?;
+        let ShardLayout { sharding, ranges } = wish::shard_layout(spec)?;
         let total = self.map.shards.len() + ranges.len();
         if total > CLUSTER_SHARDS_MAX {
-            let room = CLUSTER_SHARDS_MAX.saturating_sub(self.map.shards.len());
+            let remaining = CLUSTER_SHARDS_MAX.saturating_sub(self.map.shards.len());
             let problem = format!(
-                "{} shards would make {total} in the cluster, the limit is {CLUSTER_SHARDS_MAX}: ask for at most {room}",
+                "{} shards would make {total} in the cluster, the limit is {CLUSTER_SHARDS_MAX}: ask for at most {remaining}",
                 ranges.len()
             );
             return Err(wish::invalid("shards", problem));
         }
-        let replicas = wish::replicas(wish, self.active_nodes())?;
+        let replicas = wish::replicas(spec, self.active_nodes())?;
         let id = self.counters.next_keyspace;
         self.counters.next_keyspace = KeyspaceId(id.0 + 1);
         self.keyspace = Some(id);
@@ -232,16 +234,16 @@ impl<'a> Draft<'a> {
             mode,
             sharding,
             replicas,
-            read_level: wish.read_level.unwrap_or(match mode {
+            read_level: spec.read_level.unwrap_or(match mode {
                 Mode::Cp => ReadLevel::Linearizable,
                 Mode::Ap => ReadLevel::Session,
             }),
-            write_ack: wish.write_ack.unwrap_or(WriteAck::Quorum),
-            merge: wish.merge.unwrap_or_default(),
-            interval_ms: wish.interval_ms.unwrap_or(0),
-            limits: wish::limits(wish, Limits::default()),
-            images: wish.images.unwrap_or(ChangeImages::Keys),
-            has_leases: wish.has_leases.unwrap_or(false),
+            write_ack: spec.write_ack.unwrap_or(WriteAck::Quorum),
+            merge: spec.merge.unwrap_or_default(),
+            interval_ms: spec.interval_ms.unwrap_or(0),
+            limits: wish::limits(spec, Limits::default()),
+            images: spec.images.unwrap_or(ChangeImages::Keys),
+            has_leases: spec.has_leases.unwrap_or(false),
             options,
             created_ms: now_ms,
         };
@@ -253,7 +255,7 @@ impl<'a> Draft<'a> {
             self.put(Row::Shard(match mode {
                 Mode::Cp => shard,
                 // Founded by nobody, and led by nobody.
-                Mode::Ap => ShardRow { stage: ShardStage::Ready, leader_wish: NOBODY, ..shard },
+                Mode::Ap => ShardRow { stage: ShardStage::Ready, preferred_leader: NO_NODE, ..shard },
             }));
         }
         Ok(())
@@ -264,59 +266,59 @@ impl<'a> Draft<'a> {
     }
 
     fn check_mode(&self, mode: Mode) -> Result<(), AdminError> {
-        let standing = self.map.behaviour;
-        if mode == Mode::Cp || standing >= BEHAVIOUR_OF_AP {
+        let current = self.map.feature_version;
+        if mode == Mode::Cp || current >= AP_FEATURE_VERSION {
             return Ok(());
         }
         let problem = format!(
             "the cluster applies behaviour {}, and ap keyspaces need {}, which says that every node knows them: upgrade \
              all nodes and say so (kvctl cluster upgrade finalize), or ask for cp",
-            standing.0, BEHAVIOUR_OF_AP.0
+            current.0, AP_FEATURE_VERSION.0
         );
         Err(wish::invalid("mode", problem))
     }
 
     /// Ids for a shard and its replicas. Whoever should lead founds the group, and so is the first to stand.
-    fn new_shard(&mut self, placed: &Placed) -> ShardRow {
+    fn new_shard(&mut self, placed: &ShardPlacement) -> ShardRow {
         let counters = &mut self.counters;
         let shard = counters.next_shard;
         counters.next_shard = ShardId(shard.0 + 1);
-        let founders = placed.nodes.iter().map(|node| {
+        let initial_members = placed.nodes.iter().map(|node| {
             let replica = counters.next_replica;
             counters.next_replica = ReplicaId(replica.0 + 1);
             (replica, *node)
         });
-        let founders: Vec<(ReplicaId, NodeId)> = founders.collect();
+        let initial_members: Vec<(ReplicaId, NodeId)> = initial_members.collect();
         ShardRow {
             shard,
             keyspace: KeyspaceId(0),
             range: kvorum_api::PlacementRange::all(),
             epoch: 1,
             incarnation: 0,
-            replicas: ReplicaRow::members(&founders),
-            founders,
-            leader_wish: placed.leader_wish(),
+            replicas: ReplicaRow::members(&initial_members),
+            initial_members,
+            preferred_leader: placed.preferred_leader(),
             stage: ShardStage::Creating,
         }
     }
 
-    fn alter(&mut self, name: &str, wish: &KeyspaceWish) -> Result<(), AdminError> {
+    fn alter(&mut self, name: &str, spec: &KeyspaceSpec) -> Result<(), AdminError> {
         let row = self.existing(name)?;
-        wish::check_unalterable(wish, row, self.map.shards_of(row.id).len())?;
-        wish::check_values(wish, row.mode)?;
-        super::check_feature_version(self.map, wish, row.mode)?;
-        let replicas = match wish.replicas {
-            Some(replicas) if replicas != row.replicas => wish::replicas(wish, self.active_nodes())?,
+        wish::check_unalterable(spec, row, self.map.shards_of(row.id).len())?;
+        wish::check_values(spec, row.mode)?;
+        super::check_feature_version(self.map, spec, row.mode)?;
+        let replicas = match spec.replicas {
+            Some(replicas) if replicas != row.replicas => wish::replicas(spec, self.active_nodes())?,
             Some(_) | None => row.replicas,
         };
         let altered = KeyspaceRow {
             replicas,
-            options: row.options.with(wish, row.mode)?,
-            read_level: wish.read_level.unwrap_or(row.read_level),
-            write_ack: wish.write_ack.unwrap_or(row.write_ack),
-            limits: wish::limits(wish, row.limits),
-            images: wish.images.unwrap_or(row.images),
-            has_leases: wish.has_leases.unwrap_or(row.has_leases),
+            options: row.options.with(spec, row.mode)?,
+            read_level: spec.read_level.unwrap_or(row.read_level),
+            write_ack: spec.write_ack.unwrap_or(row.write_ack),
+            limits: wish::limits(spec, row.limits),
+            images: spec.images.unwrap_or(row.images),
+            has_leases: spec.has_leases.unwrap_or(row.has_leases),
             ..row.clone()
         };
         wish::check_interval(&altered)?;
@@ -342,28 +344,32 @@ impl<'a> Draft<'a> {
     }
 
     /// The same directory gets the same id, however often it asks; what it says of itself is taken anew.
-    fn join(&mut self, said: NodeRow, lost: &BTreeSet<NodeId>) -> Result<(), AdminError> {
-        check_addresses(&said)?;
-        if said.directory == 0 {
+    fn join(&mut self, reported: NodeRow, lost: &BTreeSet<NodeId>) -> Result<(), AdminError> {
+        check_addresses(&reported)?;
+        if reported.directory == 0 {
             return Err(wish::invalid(
                 "directory",
                 "0 is no directory: make 16 random bytes and keep them before asking",
             ));
         }
-        let known = self.map.nodes.values().find(|row| row.directory == said.directory);
+        let known = self.map.nodes.values().find(|row| row.directory == reported.directory);
         let node = match known {
             Some(row) => row.node,
             None => {
-                self.check_is_no_member(&said, lost)?;
+                self.check_address_unused(&reported, lost)?;
                 self.new_node()?
             }
         };
         self.node = Some(node);
         let row = match known {
-            Some(known) => {
-                NodeRow { node, state: known.state, behaviour: known.behaviour, build: known.build.clone(), ..said }
-            }
-            None => NodeRow { node, ..said },
+            Some(known) => NodeRow {
+                node,
+                state: known.state,
+                feature_version: known.feature_version,
+                build: known.build.clone(),
+                ..reported
+            },
+            None => NodeRow { node, ..reported },
         };
         if known != Some(&row) {
             self.put(Row::Node(row));
@@ -372,14 +378,14 @@ impl<'a> Draft<'a> {
     }
 
     /// Two nodes at one address are one too many. A member that does not answer may be replaced where it stood.
-    fn check_is_no_member(&self, said: &NodeRow, lost: &BTreeSet<NodeId>) -> Result<(), AdminError> {
+    fn check_address_unused(&self, reported: &NodeRow, lost: &BTreeSet<NodeId>) -> Result<(), AdminError> {
         let mut members = self.map.nodes.values().filter(|row| !lost.contains(&row.node));
-        let Some(member) = members.find(|row| row.peer == said.peer || row.client == said.client) else {
+        let Some(member) = members.find(|row| row.peer == reported.peer || row.client == reported.client) else {
             return Ok(());
         };
-        let (field, address) = match member.peer == said.peer {
-            true => ("peer", &said.peer),
-            false => ("client", &said.client),
+        let (field, address) = match member.peer == reported.peer {
+            true => ("peer", &reported.peer),
+            false => ("client", &reported.client),
         };
         let node = member.node;
         let problem = format!(
@@ -399,25 +405,25 @@ impl<'a> Draft<'a> {
     }
 
     /// It says where it is and what it can do; what is to become of it is not its own to say.
-    fn announce(&mut self, said: NodeRow) -> Result<(), AdminError> {
-        let node = said.node;
+    fn announce(&mut self, reported: NodeRow) -> Result<(), AdminError> {
+        let node = reported.node;
         let Some(known) = self.map.nodes.get(&node) else {
-            let what = if self.map.has_forgotten(node) {
+            let what = if self.map.was_removed(node) {
                 format!("node {node} any more: it was forgotten. Empty its data directory and start it with --join")
             } else {
                 format!("node {node}: start it with --join to give it an id")
             };
             return Err(AdminError::NotFound { what });
         };
-        let row = NodeRow { directory: known.directory, state: known.state, ..said };
+        let row = NodeRow { directory: known.directory, state: known.state, ..reported };
         check_addresses(&row)?;
         if row.build.len() > TEXT_BYTES_MAX {
             return Err(wish::invalid("build", format!("{} bytes: use at most {TEXT_BYTES_MAX}", row.build.len())));
         }
-        if row.behaviour < self.map.behaviour {
-            let (can, asked) = (row.behaviour.0, self.map.behaviour.0);
+        if row.feature_version < self.map.feature_version {
+            let (supported, required) = (row.feature_version.0, self.map.feature_version.0);
             let problem = format!(
-                "build {:?} applies behaviours up to {can}, and the cluster has been raised to {asked}: start a newer build",
+                "build {:?} applies behaviours up to {supported}, and the cluster has been raised to {required}: start a newer build",
                 row.build
             );
             return Err(wish::invalid("build", problem));
@@ -444,7 +450,7 @@ pub(super) fn candidates(map: &ClusterMap, lost: &BTreeSet<NodeId>) -> Vec<Candi
     let mut loads: BTreeMap<NodeId, (usize, usize)> = BTreeMap::new();
     for row in map.shards.values() {
         row.replicas.iter().for_each(|replica| loads.entry(replica.node).or_default().0 += 1);
-        loads.entry(row.leader_wish).or_default().1 += 1;
+        loads.entry(row.preferred_leader).or_default().1 += 1;
     }
     let candidates = map.nodes.values().map(|row| {
         let (replicas, leads) = loads.get(&row.node).copied().unwrap_or_default();

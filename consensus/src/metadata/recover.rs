@@ -13,8 +13,8 @@ use super::{
     map::{ClusterMap, Counters, NodeRow, NodeState, ReplicaRow, Row, RowEdit, RowKey, ShardRow, ShardStage},
     operator::OperatorState,
     placement::place,
-    plan::{Draft, candidates},
-    recovered::{RecoveryRow, Rescue},
+    plan::{PlanBuilder, candidates},
+    recovered::{RecoveredShard, RecoveryRow},
     wish::invalid,
 };
 use bytes::Bytes;
@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const REPLICAS_GAP: u64 = 1 << 20;
 
 /// Ids that the lost nodes alone may have given: nodes and keyspaces, shards and operators.
-const GAP: u32 = 100;
+const ID_GAP: u32 = 100;
 const SHARDS_GAP: u64 = 4_096;
 
 /// A recovery, as it is asked of the metadata.
@@ -37,65 +37,67 @@ pub struct Recovery {
     /// Where the metadata is by Raft's own word, if it lost its majority; else empty.
     pub metadata: Vec<(ReplicaId, NodeId)>,
     /// The newest map that any survivor has, if the metadata lost its majority.
-    pub known: Option<Bytes>,
+    pub newest_known_map: Option<Bytes>,
 }
 
 /// The heir of a metadata that lost its majority: no id that anybody was ever given, nor one that a rival recovery on
 /// the other side of a partition gives.
 #[must_use]
-pub fn metadata_heir(map: &ClusterMap, survivors: &BTreeSet<NodeId>) -> ReplicaId {
+pub fn metadata_successor(map: &ClusterMap, survivors: &BTreeSet<NodeId>) -> ReplicaId {
     let smallest = survivors.first().map_or(1, |node| node.0);
     ReplicaId(map.counters.next_replica.0 + smallest * REPLICAS_GAP)
 }
 
-impl Draft<'_> {
+impl PlanBuilder<'_> {
     pub(super) fn recover(
         &mut self,
-        asked: &Recovery,
+        request: &Recovery,
         now_ms: u64,
-        silent: &BTreeSet<NodeId>,
+        unreachable: &BTreeSet<NodeId>,
     ) -> Result<(), AdminError> {
-        if self.map.recoveries.contains_key(&asked.row.id) {
+        if self.map.recoveries.contains_key(&request.row.id) {
             return Ok(());
         }
         // Of two recoveries at once the later one must not undo what was done since the earlier one has told it.
-        let is_told = asked.metadata.iter().all(|seat| self.map.metadata.iter().any(|row| row.seat() == *seat));
-        let mut map = if is_told { self.map.clone() } else { self.newest(asked.known.clone())? };
-        if !is_told {
-            map.metadata = ReplicaRow::members(&asked.metadata);
-            skip_ids(&mut map.counters, &asked.metadata);
+        let is_applied =
+            request.metadata.iter().all(|address| self.map.metadata.iter().any(|row| row.address() == *address));
+        let mut map = if is_applied { self.map.clone() } else { self.newest_map(request.newest_known_map.clone())? };
+        if !is_applied {
+            map.metadata = ReplicaRow::members(&request.metadata);
+            skip_ids(&mut map.counters, &request.metadata);
         }
-        let lost: BTreeSet<NodeId> = asked.row.lost.union(silent).copied().collect();
+        let lost: BTreeSet<NodeId> = request.row.lost.union(unreachable).copied().collect();
         // Rival recoveries, each of which calls the other's nodes lost, have no node in common, so no incarnation.
-        let gone = &map.lost_for_good() | &asked.row.lost;
+        let gone = &map.fenced_nodes() | &request.row.lost;
         let smallest = map.nodes.keys().find(|node| !gone.contains(node));
         let step = smallest.map_or(1, |node| u32::try_from(node.0).unwrap_or(u32::MAX));
-        let mut row = RecoveryRow { at_ms: now_ms, ..asked.row.clone() };
-        for rescue in &mut row.rescues {
-            bring_back(&mut map, rescue, step, &lost)?;
+        let mut row = RecoveryRow { at_ms: now_ms, ..request.row.clone() };
+        for recovered_shard in &mut row.shards {
+            assign_successor(&mut map, recovered_shard, step, &lost)?;
         }
-        end_operators(&mut map, &row.rescues, now_ms);
-        leave_out(&mut map, &row.lost);
-        give_up(&mut map, &row.lost);
+        end_operators(&mut map, &row.shards, now_ms);
+        drop_lost_ap_replicas(&mut map, &row.lost);
+        remove_lost_nodes(&mut map, &row.lost);
         let edits = differences(self.map, &map);
         // The recovery and the counters are two changes more.
         let next = self.map.revision + edits.len() as u64 + 2;
-        let behind = (row.revision + 1).saturating_sub(next);
-        row.revision = next + behind;
+        let padding = (row.revision + 1).saturating_sub(next);
+        row.revision = next + padding;
         self.edits.extend(edits);
         // Nobody who has a newer copy of a history that has ended would take this one for news.
-        self.edits.extend((0..behind).map(|_| RowEdit::Put(Row::Behaviour(map.behaviour))));
+        self.edits.extend((0..padding).map(|_| RowEdit::Put(Row::ClusterVersion(map.feature_version))));
         self.put(Row::Recovery(row));
         self.counters = map.counters;
         Ok(())
     }
 
     /// The map to go on from: what this one lacks, the others have seen decided.
-    fn newest(&self, known: Option<Bytes>) -> Result<ClusterMap, AdminError> {
+    fn newest_map(&self, newest_known_map: Option<Bytes>) -> Result<ClusterMap, AdminError> {
         let unreadable = |why: String| AdminError::Unavailable { why, effect: Effect::None };
-        let known = known.map(ClusterMap::decode).transpose().map_err(|error| unreadable(error.to_string()))?;
-        Ok(match known {
-            Some(known) if known.counters.serial >= self.map.counters.serial => known,
+        let newest_known_map =
+            newest_known_map.map(ClusterMap::decode).transpose().map_err(|error| unreadable(error.to_string()))?;
+        Ok(match newest_known_map {
+            Some(newest_known_map) if newest_known_map.counters.serial >= self.map.counters.serial => newest_known_map,
             Some(_) | None => self.map.clone(),
         })
     }
@@ -105,47 +107,52 @@ impl Draft<'_> {
 fn skip_ids(counters: &mut Counters, metadata: &[(ReplicaId, NodeId)]) {
     let highest = metadata.iter().map(|(replica, _)| replica.0).max().unwrap_or(0);
     counters.next_replica = ReplicaId(counters.next_replica.0.max(highest + 1));
-    counters.next_node = NodeId(counters.next_node.0 + u64::from(GAP));
-    counters.next_keyspace = KeyspaceId(counters.next_keyspace.0 + GAP);
+    counters.next_node = NodeId(counters.next_node.0 + u64::from(ID_GAP));
+    counters.next_keyspace = KeyspaceId(counters.next_keyspace.0 + ID_GAP);
     counters.next_shard = ShardId(counters.next_shard.0 + SHARDS_GAP);
-    counters.next_operator = OperatorId(counters.next_operator.0 + u64::from(GAP));
+    counters.next_operator = OperatorId(counters.next_operator.0 + u64::from(ID_GAP));
 }
 
 /// Names the heir of one shard. One that was dropped meanwhile needs none.
-fn bring_back(map: &mut ClusterMap, rescue: &mut Rescue, step: u32, lost: &BTreeSet<NodeId>) -> Result<(), AdminError> {
-    let shard = rescue.shard;
+fn assign_successor(
+    map: &mut ClusterMap,
+    recovered_shard: &mut RecoveredShard,
+    step: u32,
+    lost: &BTreeSet<NodeId>,
+) -> Result<(), AdminError> {
+    let shard = recovered_shard.shard;
     let Some(row) = map.shards.get(&shard).cloned() else { return Ok(()) };
-    let node = match rescue.source {
-        Some(source) if row.replicas.iter().any(|replica| replica.seat() == source) => source.1,
+    let node = match recovered_shard.source {
+        Some(source) if row.replicas.iter().any(|replica| replica.address() == source) => source.1,
         Some((source, node)) => {
             let problem =
                 format!("replica {source} of shard {shard} is not on node {node} any more: look again, and repeat it");
             return Err(invalid("shard", problem));
         }
         None => {
-            let living: Vec<_> = candidates(map, lost).into_iter().filter(|candidate| !candidate.is_lost).collect();
-            if living.is_empty() {
+            let live: Vec<_> = candidates(map, lost).into_iter().filter(|candidate| !candidate.is_lost).collect();
+            if live.is_empty() {
                 return Err(invalid("nodes", "no node is up that could hold an empty shard"));
             }
-            place(&living, 1, 1)[0].leader_wish()
+            place(&live, 1, 1)[0].preferred_leader()
         }
     };
-    let heir = map.counters.next_replica;
-    map.counters.next_replica = ReplicaId(heir.0 + 1);
-    rescue.heir = heir;
-    let (founders, stage) = match rescue.source {
-        Some(_) => (row.founders.clone(), ShardStage::Ready),
-        None => (vec![(heir, node)], ShardStage::Creating),
+    let successor = map.counters.next_replica;
+    map.counters.next_replica = ReplicaId(successor.0 + 1);
+    recovered_shard.successor = successor;
+    let (initial_members, stage) = match recovered_shard.source {
+        Some(_) => (row.initial_members.clone(), ShardStage::Ready),
+        None => (vec![(successor, node)], ShardStage::Creating),
     };
     let incarnation = row.incarnation.saturating_add(step);
-    let replicas = vec![ReplicaRow::member((heir, node))];
-    map.shards.insert(shard, ShardRow { incarnation, founders, replicas, leader_wish: node, stage, ..row });
+    let replicas = vec![ReplicaRow::member((successor, node))];
+    map.shards.insert(shard, ShardRow { incarnation, initial_members, replicas, preferred_leader: node, stage, ..row });
     Ok(())
 }
 
 /// Whatever was being done to a shard was done to a group that is no more.
-fn end_operators(map: &mut ClusterMap, rescues: &[Rescue], now_ms: u64) {
-    let recovered: BTreeSet<ShardId> = rescues.iter().map(|rescue| rescue.shard).collect();
+fn end_operators(map: &mut ClusterMap, recovered_shards: &[RecoveredShard], now_ms: u64) {
+    let recovered: BTreeSet<ShardId> = recovered_shards.iter().map(|recovered_shard| recovered_shard.shard).collect();
     for row in map.operators.values_mut().filter(|row| row.is_open() && recovered.contains(&row.shard)) {
         row.state = OperatorState::Failed("its shard lost its majority and was recovered".to_owned());
         row.ended_ms = now_ms;
@@ -154,7 +161,7 @@ fn end_operators(map: &mut ClusterMap, rescues: &[Rescue], now_ms: u64) {
 
 /// Leaderless shards go on with the replicas that are left: nobody waits for those that are gone. One of which none is
 /// left stays as it is.
-fn leave_out(map: &mut ClusterMap, lost: &BTreeSet<NodeId>) {
+fn drop_lost_ap_replicas(map: &mut ClusterMap, lost: &BTreeSet<NodeId>) {
     let leaderless: Vec<ShardId> = map.shards.keys().copied().filter(|shard| map.mode_of(*shard) == Mode::Ap).collect();
     for shard in leaderless {
         let row = map.shards.get_mut(&shard).expect("its key was just read");
@@ -166,7 +173,7 @@ fn leave_out(map: &mut ClusterMap, lost: &BTreeSet<NodeId>) {
 }
 
 /// Lost nodes are forgotten: at once, or when the shards that live on without them have replaced them.
-fn give_up(map: &mut ClusterMap, lost: &BTreeSet<NodeId>) {
+fn remove_lost_nodes(map: &mut ClusterMap, lost: &BTreeSet<NodeId>) {
     let holders: BTreeSet<NodeId> =
         map.shards.values().flat_map(|row| &row.replicas).chain(&map.metadata).map(|replica| replica.node).collect();
     map.nodes.retain(|node, _| !lost.contains(node) || holders.contains(node));

@@ -35,18 +35,18 @@ pub struct RecoveryRow {
     /// The revision of the map with it: an older copy may be of a history that ended with the lost nodes.
     pub revision: u64,
     /// What was brought back, by shard.
-    pub rescues: Vec<Rescue>,
+    pub shards: Vec<RecoveredShard>,
 }
 
 /// One shard that was brought back; shard 0 is the metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rescue {
+pub struct RecoveredShard {
     /// Which.
     pub shard: ShardId,
     /// The replica that survived, and its node; `None` = nothing did, and the shard begins empty.
     pub source: Option<(ReplicaId, NodeId)>,
     /// The replica that took it over.
-    pub heir: ReplicaId,
+    pub successor: ReplicaId,
     /// The end of the survivor's log: all of it was kept.
     pub last: LogPosition,
     /// Up to here the survivor knew that entries were decided.
@@ -67,42 +67,43 @@ impl fmt::Display for RecoveryId {
 
 impl RecoveryRow {
     /// What became of one shard.
-    fn rescue(&self, shard: ShardId) -> Option<&Rescue> {
-        let place = self.rescues.binary_search_by_key(&shard, |rescue| rescue.shard).ok()?;
-        self.rescues.get(place)
+    fn recovered_shard(&self, shard: ShardId) -> Option<&RecoveredShard> {
+        let index = self.shards.binary_search_by_key(&shard, |recovered| recovered.shard).ok()?;
+        self.shards.get(index)
     }
 }
 
 impl ClusterMap {
     /// Nodes that were called lost for good: nobody talks to them any more.
     #[must_use]
-    pub fn lost_for_good(&self) -> BTreeSet<NodeId> {
+    pub fn fenced_nodes(&self) -> BTreeSet<NodeId> {
         self.recoveries.values().flat_map(|row| row.lost.iter().copied()).collect()
     }
 
     /// The revision before which a copy of the map may be of another history.
     #[must_use]
-    pub fn history_begins(&self) -> u64 {
+    pub fn history_start(&self) -> u64 {
         self.recoveries.values().map(|row| row.revision).max().unwrap_or(0)
     }
 
     /// Whether a replica lives on in an heir that the map names.
     #[must_use]
-    pub fn has_heir(&self, shard: ShardId, replica: ReplicaId) -> bool {
-        let is_its = |rescue: &&Rescue| rescue.source.is_some_and(|(source, _)| source == replica);
-        let rescues = self.recoveries.values().filter_map(|row| row.rescue(shard)).filter(is_its);
-        rescues.into_iter().any(|rescue| self.replicas_of(shard).iter().any(|row| row.replica == rescue.heir))
+    pub fn has_successor(&self, shard: ShardId, replica: ReplicaId) -> bool {
+        let has_this_source =
+            |recovered: &&RecoveredShard| recovered.source.is_some_and(|(source, _)| source == replica);
+        let shards = self.recoveries.values().filter_map(|row| row.recovered_shard(shard)).filter(has_this_source);
+        shards.into_iter().any(|recovered| self.replicas_of(shard).iter().any(|row| row.replica == recovered.successor))
     }
 
     /// The shards on a node of which a former replica has an heir there: shard, source, heir. The metadata's is taken
     /// over before any map says so.
     #[must_use]
-    pub fn heirs_on(&self, node: NodeId) -> Vec<(ShardId, ReplicaId, ReplicaId)> {
-        let rescues = self.recoveries.values().flat_map(|row| &row.rescues);
-        let here = rescues.filter_map(|rescue| {
-            let (source, _) = rescue.source.filter(|(_, on)| *on == node && rescue.shard != METADATA_SHARD)?;
-            let is_named = self.replica_on(rescue.shard, node) == Some(rescue.heir);
-            is_named.then_some((rescue.shard, source, rescue.heir))
+    pub fn successors_on(&self, node: NodeId) -> Vec<(ShardId, ReplicaId, ReplicaId)> {
+        let shards = self.recoveries.values().flat_map(|row| &row.shards);
+        let here = shards.filter_map(|recovered| {
+            let (source, _) = recovered.source.filter(|(_, on)| *on == node && recovered.shard != METADATA_SHARD)?;
+            let is_named = self.replica_on(recovered.shard, node) == Some(recovered.successor);
+            is_named.then_some((recovered.shard, source, recovered.successor))
         });
         here.collect()
     }

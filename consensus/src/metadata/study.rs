@@ -13,16 +13,16 @@
 //! **Deliberately absent.** What a change is (`plan`), who leads (`search`), and how the map gets here (`follow`).
 
 use super::{
-    Founding, METADATA_KEYSPACE, METADATA_SHARD, MetadataCommand, MetadataReply,
-    figures::Figures,
-    follow::{Reading, Whole},
-    map::{Behaviour, ClusterMap, Counters, NodeRow, ReplicaRow, Row, RowEdit, RowKey, Standing},
-    plan::{Plan, found, plan},
-    search::Confirmed,
-    wire::{Answer, Ask, Verdict},
+    BootstrapConfig, METADATA_KEYSPACE, METADATA_SHARD, MetadataCommand, MetadataReply,
+    figures::ShardSizes,
+    follow::{EncodedMap, MapReader},
+    map::{ClusterMap, ClusterVersion, Counters, NodeRow, ReplicaRow, ReplicaState, Row, RowEdit, RowKey},
+    plan::{Plan, plan, plan_bootstrap},
+    search::FreshnessCheck,
+    wire::{CommandResult, MetadataRequest, MetadataResponse},
 };
 use crate::{
-    config::{Merging, ShardConfig},
+    config::{ApConfig, ShardConfig},
     env::Env,
     groups::Liveness,
     message::{Incoming, MessageKind},
@@ -51,81 +51,81 @@ use tokio::{
 };
 
 /// How long one linearizable read of the counters may take before the search for a leader begins anew.
-const READ_PATIENCE: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Between two searches for a leader.
-const SEARCH_PACE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// How long a caller waits for its own copy of the map to show what it changed.
-const OWN_COPY_PATIENCE: Duration = Duration::from_secs(1);
+const LOCAL_MAP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Plans that may lose against others before the caller is told.
-const PLANS_MAX: u32 = 16;
+const PLAN_ATTEMPTS_MAX: u32 = 16;
 
 /// What the cluster has agreed about itself, as one node knows it and changes it.
-pub struct Study {
+pub struct MetadataService {
     pub(super) me: NodeId,
     pub(super) env: Env,
     pub(super) peers: Arc<Peers>,
     pub(super) liveness: Arc<Liveness>,
-    founding: Founding,
+    bootstrap: BootstrapConfig,
     map: watch::Sender<Arc<ClusterMap>>,
-    pub(super) seat: ArcSwapOption<Seat>,
+    pub(super) local_replica: ArcSwapOption<LocalReplica>,
     /// One plan at a time on this node: a second one would only lose.
-    turn: tokio::sync::Mutex<()>,
+    plan_lock: tokio::sync::Mutex<()>,
     /// Where this node's own replica of group 0 was read up to.
-    pub(super) reading: tokio::sync::Mutex<Option<Reading>>,
+    pub(super) map_reader: tokio::sync::Mutex<Option<MapReader>>,
     /// Whose turn it is to be followed, if no replica of the metadata is here.
-    pub(super) followed: AtomicUsize,
+    pub(super) sync_turn: AtomicUsize,
     /// The revision that the replicas here are in line with.
     pub(super) reconciled: AtomicU64,
     /// Since when nodes are seen to be lost, while the metadata is led here.
-    pub(super) watched: Mutex<BTreeMap<NodeId, Instant>>,
+    pub(super) lost_since: Mutex<BTreeMap<NodeId, Instant>>,
     /// What the balancer would do and cannot, and why; empty where the metadata is not led.
-    pub(super) held_up: Mutex<Vec<String>>,
+    pub(super) blocked_moves: Mutex<Vec<String>>,
     /// About how many bytes each shard has, while the metadata is led here.
-    pub(super) figures: Mutex<Figures>,
+    pub(super) shard_sizes: Mutex<ShardSizes>,
     /// The whole map as it is handed out, in pages.
-    pub(super) whole: Mutex<Option<Whole>>,
+    pub(super) encoded_map: Mutex<Option<EncodedMap>>,
     /// Whether the map here was the newest when that was asked last. Held by who asks.
-    pub(super) confirmed: tokio::sync::Mutex<Confirmed>,
+    pub(super) freshness: tokio::sync::Mutex<FreshnessCheck>,
 }
 
 /// The replica of group 0 on this node.
-pub(super) struct Seat {
+pub(super) struct LocalReplica {
     pub(super) replicator: Arc<dyn Replicator>,
     pub(super) shard: Arc<CpShard>,
 }
 
-impl Study {
+impl MetadataService {
     /// Begins with the durable copy of the map, or with what the founding says.
     pub fn new(
         me: NodeId,
         (env, peers): (Env, Arc<Peers>),
         liveness: Arc<Liveness>,
-        founding: Founding,
-        kept: Option<ClusterMap>,
+        bootstrap: BootstrapConfig,
+        persisted: Option<ClusterMap>,
     ) -> Arc<Self> {
-        let study = Arc::new(Study {
+        let service = Arc::new(MetadataService {
             me,
             env,
             peers,
             liveness,
-            map: watch::Sender::new(Arc::new(first_map(&founding, kept))),
-            founding,
-            seat: ArcSwapOption::empty(),
-            turn: tokio::sync::Mutex::default(),
-            reading: tokio::sync::Mutex::default(),
-            followed: AtomicUsize::new(0),
+            map: watch::Sender::new(Arc::new(initial_map(&bootstrap, persisted))),
+            bootstrap,
+            local_replica: ArcSwapOption::empty(),
+            plan_lock: tokio::sync::Mutex::default(),
+            map_reader: tokio::sync::Mutex::default(),
+            sync_turn: AtomicUsize::new(0),
             reconciled: AtomicU64::new(0),
-            watched: Mutex::default(),
-            held_up: Mutex::default(),
-            figures: Mutex::default(),
-            whole: Mutex::default(),
-            confirmed: tokio::sync::Mutex::default(),
+            lost_since: Mutex::default(),
+            blocked_moves: Mutex::default(),
+            shard_sizes: Mutex::default(),
+            encoded_map: Mutex::default(),
+            freshness: tokio::sync::Mutex::default(),
         });
-        study.introduce(&study.map());
-        study
+        service.update_peers(&service.map());
+        service
     }
 
     /// The newest map this node has.
@@ -144,26 +144,26 @@ impl Study {
     pub(crate) fn shard_config(&self, map: &ClusterMap, recorded: Option<ReplicaId>) -> Option<ShardConfig> {
         let mut replicas = map.metadata.clone();
         // A replica that is newer than the map has taken over the one that the map places here.
-        if map.is_founded() && recorded.is_some_and(|replica| replica >= map.counters.next_replica) {
+        if map.is_bootstrapped() && recorded.is_some_and(|replica| replica >= map.counters.next_replica) {
             replicas.retain(|row| row.node != self.me);
         }
         if replicas.iter().all(|row| row.node != self.me) {
             let replica = recorded.filter(|replica| !map.has_dropped(METADATA_SHARD, *replica))?;
-            replicas.push(ReplicaRow { replica, node: self.me, standing: Standing::Joining });
+            replicas.push(ReplicaRow { replica, node: self.me, state: ReplicaState::Joining });
         }
-        Some(metadata_shard(self.founding.metadata(), replicas, map.behaviour))
+        Some(metadata_shard(self.bootstrap.metadata(), replicas, map.feature_version))
     }
 
     /// Tells of the replica of group 0 on this node, once it is in and open; `None` = there is none any more.
-    pub(crate) async fn take_seat(&self, seat: Option<(Arc<dyn Replicator>, Arc<CpShard>)>) {
+    pub(crate) async fn set_local_replica(&self, local_replica: Option<(Arc<dyn Replicator>, Arc<CpShard>)>) {
         // Whoever reads its diary now finishes, and what was read of another replica is of no use.
-        *self.reading.lock().await = None;
-        self.seat.store(seat.map(|(replicator, shard)| Arc::new(Seat { replicator, shard })));
+        *self.map_reader.lock().await = None;
+        self.local_replica.store(local_replica.map(|(replicator, shard)| Arc::new(LocalReplica { replicator, shard })));
     }
 
     /// Whether a replica of group 0 is here, and in.
-    pub(crate) fn has_seat(&self) -> bool {
-        self.seat.load().is_some()
+    pub(crate) fn has_local_replica(&self) -> bool {
+        self.local_replica.load().is_some()
     }
 
     /// Changes the map, through whoever leads group 0, and returns once this node's own copy shows it or a second
@@ -171,30 +171,30 @@ impl Study {
     ///
     /// # Errors
     /// What cannot be, or `Unavailable` with its effect.
-    pub async fn command(&self, command: MetadataCommand, patience: Duration) -> Result<MetadataReply, AdminError> {
-        let deadline = Instant::now() + patience;
-        let is_repeatable = is_repeatable(&command);
+    pub async fn command(&self, command: MetadataCommand, wait_until: Duration) -> Result<MetadataReply, AdminError> {
+        let deadline = Instant::now() + wait_until;
+        let is_idempotent = is_idempotent(&command);
         let mut effect = Effect::None;
         loop {
             let why = match self.attempt(&command, deadline).await {
-                Verdict::Done(reply) => {
-                    let patience = deadline.min(Instant::now() + OWN_COPY_PATIENCE);
+                CommandResult::Done(reply) => {
+                    let wait_until = deadline.min(Instant::now() + LOCAL_MAP_TIMEOUT);
                     let mut map = self.watch();
-                    let _ = timeout_at(patience, map.wait_for(|map| map.revision >= reply.revision)).await;
+                    let _ = timeout_at(wait_until, map.wait_for(|map| map.revision >= reply.revision)).await;
                     return Ok(reply);
                 }
-                Verdict::Refused(error) => return Err(error),
-                Verdict::NotDone(why) => why,
-                Verdict::Unknown(why) if is_repeatable => {
+                CommandResult::Refused(error) => return Err(error),
+                CommandResult::NotDone(why) => why,
+                CommandResult::Unknown(why) if is_idempotent => {
                     effect = Effect::Unknown;
                     why
                 }
-                Verdict::Unknown(why) => return Err(AdminError::Unavailable { why, effect: Effect::Unknown }),
+                CommandResult::Unknown(why) => return Err(AdminError::Unavailable { why, effect: Effect::Unknown }),
             };
-            if Instant::now() + SEARCH_PACE >= deadline {
+            if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(AdminError::Unavailable { why, effect });
             }
-            sleep(SEARCH_PACE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -202,20 +202,22 @@ impl Study {
     ///
     /// # Errors
     /// Why it cannot be answered.
-    pub async fn answer(&self, incoming: Incoming) -> Result<Bytes, String> {
+    pub async fn handle(&self, incoming: Incoming) -> Result<Bytes, String> {
         match incoming.kind {
-            MessageKind::MetadataFollow => self.answer_follow(incoming.payload).await,
+            MessageKind::MetadataSync => self.handle_sync(incoming.payload).await,
             MessageKind::MetadataCommand => {
-                let answer = match Ask::decode(incoming.payload).map_err(|error| error.to_string())? {
-                    Ask::WhoLeads if self.leads() => Answer::Leads,
-                    Ask::WhoLeads => Answer::Follows(self.leader().or_else(|| self.holder())),
-                    Ask::Do(command, patience) => {
-                        Answer::Verdict(self.decide(&command, Instant::now() + patience).await)
+                let response = match MetadataRequest::decode(incoming.payload).map_err(|error| error.to_string())? {
+                    MetadataRequest::GetLeader if self.is_leader() => MetadataResponse::IsLeader,
+                    MetadataRequest::GetLeader => {
+                        MetadataResponse::NotLeader(self.leader().or_else(|| self.live_holder()))
                     }
-                    Ask::Foresee(command) => self.foresee(&command).await,
-                    Ask::Figures => Answer::Figures(self.weigh().await),
+                    MetadataRequest::Execute(command, time_limit) => {
+                        MetadataResponse::CommandResult(self.execute(&command, Instant::now() + time_limit).await)
+                    }
+                    MetadataRequest::DryRun(command) => self.dry_run_locally(&command).await,
+                    MetadataRequest::ShardSizes => MetadataResponse::ShardSizes(self.local_shard_sizes().await),
                 };
-                Ok(answer.encode())
+                Ok(response.encode())
             }
             other => Err(format!("{other:?} is no question about the metadata")),
         }
@@ -225,24 +227,24 @@ impl Study {
     ///
     /// # Errors
     /// Why it could not.
-    pub async fn found(&self) -> Result<(), String> {
-        if self.map().is_founded() || !self.leads() || self.founding.nodes.is_empty() {
+    pub async fn bootstrap_if_needed(&self) -> Result<(), String> {
+        if self.map().is_bootstrapped() || !self.is_leader() || self.bootstrap.nodes.is_empty() {
             return Ok(());
         }
-        let _turn = self.turn.lock().await;
-        let deadline = Instant::now() + READ_PATIENCE;
+        let _one_at_a_time = self.plan_lock.lock().await;
+        let deadline = Instant::now() + READ_TIMEOUT;
         if self.counters(deadline).await?.is_some() {
             return Ok(());
         }
-        let plan = found(&self.founding, self.env.clock.now_ms()).map_err(|error| error.to_string())?;
+        let plan = plan_bootstrap(&self.bootstrap, self.env.clock.now_ms()).map_err(|error| error.to_string())?;
         match self.write(plan, None, deadline).await {
             // Another leader was quicker.
             Ok(false) => Ok(()),
             Ok(true) => {
-                tracing::info!(nodes = self.founding.nodes.len(), "founded the metadata");
+                tracing::info!(nodes = self.bootstrap.nodes.len(), "founded the metadata");
                 Ok(())
             }
-            Err(verdict) => Err(format!("the metadata is not founded yet: {verdict:?}")),
+            Err(outcome) => Err(format!("the metadata is not founded yet: {outcome:?}")),
         }
     }
 
@@ -252,24 +254,26 @@ impl Study {
     /// Why it could not.
     pub async fn announce(&self) -> Result<(), String> {
         let map = self.map();
-        let (Some(wish), true) = (self.founding.nodes.iter().find(|row| row.node == self.me), map.is_founded()) else {
+        let (Some(configured), true) =
+            (self.bootstrap.nodes.iter().find(|row| row.node == self.me), map.is_bootstrapped())
+        else {
             return Ok(());
         };
         let known = map.nodes.get(&self.me);
         if known.is_some_and(|known| {
             let NodeRow { directory, state, .. } = known.clone();
-            *known == NodeRow { directory, state, ..wish.clone() }
+            *known == NodeRow { directory, state, ..configured.clone() }
         }) {
             return Ok(());
         }
-        let NodeRow { client, peer, zone, behaviour, build, .. } = wish.clone();
-        let command = MetadataCommand::Announce { node: self.me, client, peer, zone, behaviour, build };
-        self.command(command, READ_PATIENCE).await.map(drop).map_err(|error| error.to_string())
+        let NodeRow { client, peer, zone, feature_version, build, .. } = configured.clone();
+        let command = MetadataCommand::Announce { node: self.me, client, peer, zone, feature_version, build };
+        self.command(command, READ_TIMEOUT).await.map(drop).map_err(|error| error.to_string())
     }
 
     /// Takes a newer map; an older one changes nothing, nor does one that nobody has founded.
     pub(super) fn publish(&self, map: ClusterMap) {
-        if !map.is_founded() {
+        if !map.is_bootstrapped() {
             return;
         }
         let map = Arc::new(map);
@@ -281,58 +285,61 @@ impl Study {
             is_newer
         });
         if is_newer {
-            self.introduce(&map);
+            self.update_peers(&map);
         }
     }
 
     /// Lets the peers and the transport know who is in the cluster, and where.
-    fn introduce(&self, map: &ClusterMap) {
+    fn update_peers(&self, map: &ClusterMap) {
         if map.nodes.is_empty() {
             return;
         }
-        self.peers.fence(&map.lost_for_good());
+        self.peers.fence(&map.fenced_nodes());
         self.peers.set_nodes(&map.nodes.keys().copied().collect(), map.holders());
-        self.peers.note_given(map.counters.next_node);
+        self.peers.note_allocated_ids(map.counters.next_node);
         self.env.transport.set_peers(&map.nodes.values().map(|row| (row.node, row.peer.clone())).collect());
     }
 
     /// The node that leads group 0, as far as this one's replica knows.
     pub(super) fn leader(&self) -> Option<NodeId> {
-        self.seat.load().as_ref()?.replicator.status().leader
+        self.local_replica.load().as_ref()?.replicator.status().leader
     }
 
-    pub(crate) fn leads(&self) -> bool {
-        self.seat.load().as_ref().is_some_and(|seat| seat.replicator.status().role == Role::Leader)
+    pub(crate) fn is_leader(&self) -> bool {
+        self.local_replica
+            .load()
+            .as_ref()
+            .is_some_and(|local_replica| local_replica.replicator.status().role == Role::Leader)
     }
 
-    async fn attempt(&self, command: &MetadataCommand, deadline: Instant) -> Verdict {
-        if self.leads() {
-            return self.decide(command, deadline).await;
+    async fn attempt(&self, command: &MetadataCommand, deadline: Instant) -> CommandResult {
+        if self.is_leader() {
+            return self.execute(command, deadline).await;
         }
         match self.find_leader(deadline).await {
-            Ok(node) => self.hand_on(node, command, deadline).await,
-            Err(why) => Verdict::NotDone(why),
+            Ok(node) => self.forward(node, command, deadline).await,
+            Err(why) => CommandResult::NotDone(why),
         }
     }
 
     /// Carries a command out here, if this node leads.
-    async fn decide(&self, command: &MetadataCommand, deadline: Instant) -> Verdict {
-        let Ok(_turn) = timeout_at(deadline, self.turn.lock()).await else {
-            return Verdict::NotDone("other changes took all the time".to_owned());
+    async fn execute(&self, command: &MetadataCommand, deadline: Instant) -> CommandResult {
+        let Ok(_one_at_a_time) = timeout_at(deadline, self.plan_lock.lock()).await else {
+            return CommandResult::NotDone("other changes took all the time".to_owned());
         };
-        for _ in 0..PLANS_MAX {
+        for _ in 0..PLAN_ATTEMPTS_MAX {
             let (version, counters) = match self.counters(deadline).await {
-                Ok(Some(found)) => found,
-                Ok(None) => return Verdict::NotDone("the metadata is not founded yet".to_owned()),
-                Err(why) => return Verdict::NotDone(why),
+                Ok(Some(result)) => result,
+                Ok(None) => return CommandResult::NotDone("the metadata is not founded yet".to_owned()),
+                Err(why) => return CommandResult::NotDone(why),
             };
             let map = match command {
                 // The copy here may be of a history that ended with the nodes that are lost.
-                MetadataCommand::Recover(_) => self.own_map().await,
-                _ => self.map_of(counters.serial, deadline).await,
+                MetadataCommand::Recover(_) => self.local_replica_map().await,
+                _ => self.map_at_serial(counters.serial, deadline).await,
             };
             let Some(map) = map else {
-                return Verdict::NotDone("this node's copy of the map did not catch up in time".to_owned());
+                return CommandResult::NotDone("this node's copy of the map did not catch up in time".to_owned());
             };
             if map.counters != counters {
                 // Another change came between: what was read is old already.
@@ -340,26 +347,26 @@ impl Study {
             }
             let plan = match self.plan(Arc::clone(&map), command).await {
                 Ok(plan) => plan,
-                Err(error) => return Verdict::Refused(error),
+                Err(error) => return CommandResult::Refused(error),
             };
             let Plan { keyspace, node, operator, .. } = plan;
             let mut reply = MetadataReply { revision: map.revision, keyspace, node, operator };
             if plan.edits.is_empty() {
-                return Verdict::Done(reply);
+                return CommandResult::Done(reply);
             }
             // Every edit is one change of the diary, and nothing else can come between.
             reply.revision += plan.edits.len() as u64;
             match self.write(plan, Some(version), deadline).await {
-                Ok(true) => return Verdict::Done(reply),
+                Ok(true) => return CommandResult::Done(reply),
                 Ok(false) => {}
-                Err(verdict) => return verdict,
+                Err(outcome) => return outcome,
             }
         }
-        Verdict::NotDone(format!("{PLANS_MAX} other changes came first"))
+        CommandResult::NotDone(format!("{PLAN_ATTEMPTS_MAX} other changes came first"))
     }
 
     /// This node's copy, once it has seen that many changes.
-    async fn map_of(&self, serial: u64, deadline: Instant) -> Option<Arc<ClusterMap>> {
+    async fn map_at_serial(&self, serial: u64, deadline: Instant) -> Option<Arc<ClusterMap>> {
         let mut map = self.watch();
         let seen = timeout_at(deadline, map.wait_for(|map| map.counters.serial >= serial)).await;
         seen.ok()?.ok().map(|map| Arc::clone(&map))
@@ -374,14 +381,14 @@ impl Study {
     /// Who is lost, and for how long this node has seen that without a break.
     pub(super) fn lost_for(&self) -> BTreeMap<NodeId, Duration> {
         let (now, lost) = (Instant::now(), self.lost());
-        let mut watched = self.watched.lock();
-        watched.retain(|node, _| lost.contains(node));
-        lost.into_iter().map(|node| (node, now - *watched.entry(node).or_insert(now))).collect()
+        let mut lost_since = self.lost_since.lock();
+        lost_since.retain(|node, _| lost.contains(node));
+        lost.into_iter().map(|node| (node, now - *lost_since.entry(node).or_insert(now))).collect()
     }
 
     /// What the balancer would do and cannot, and why; nothing where the metadata is not led.
-    pub fn balance_held_up(&self) -> Vec<String> {
-        if self.leads() { self.held_up.lock().clone() } else { Vec::new() }
+    pub fn balancer_blocked_moves(&self) -> Vec<String> {
+        if self.is_leader() { self.blocked_moves.lock().clone() } else { Vec::new() }
     }
 
     pub(crate) fn lost(&self) -> BTreeSet<NodeId> {
@@ -394,12 +401,12 @@ impl Study {
 
     /// The counters as they are now, and their version; `None` = nothing was founded.
     async fn counters(&self, deadline: Instant) -> Result<Option<(Version, Counters)>, String> {
-        let seat = self.seat.load_full().ok_or("this node holds no metadata")?;
-        let timeout = READ_PATIENCE.min(deadline.saturating_duration_since(Instant::now()));
+        let local_replica = self.local_replica.load_full().ok_or("this node holds no metadata")?;
+        let timeout = READ_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
         let context = RequestContext { timeout, ..RequestContext::default() };
         let key = RowKey::Counters.encode();
-        let found = seat.replicator.get(key, ReadLevel::Linearizable, context).await;
-        let entry = found.map_err(|error| error.to_string())?.entry;
+        let result = local_replica.replicator.get(key, ReadLevel::Linearizable, context).await;
+        let entry = result.map_err(|error| error.to_string())?.entry;
         let Some((version, value)) = entry.and_then(|entry| Some((entry.version, entry.value?))) else {
             return Ok(None);
         };
@@ -410,31 +417,34 @@ impl Study {
     }
 
     /// Writes a plan, if the counters are still in this version; whether they were.
-    async fn write(&self, plan: Plan, before: Option<Version>, deadline: Instant) -> Result<bool, Verdict> {
-        let seat = self.seat.load_full().ok_or_else(|| Verdict::NotDone("this node holds no metadata".to_owned()))?;
+    async fn write(&self, plan: Plan, before: Option<Version>, deadline: Instant) -> Result<bool, CommandResult> {
+        let local_replica = self
+            .local_replica
+            .load_full()
+            .ok_or_else(|| CommandResult::NotDone("this node holds no metadata".to_owned()))?;
         let condition = before.map_or(Condition::Absent, Condition::Version);
         let operations = plan.edits.into_iter().map(|edit| operation(edit, &condition)).collect();
         let timeout = deadline.saturating_duration_since(Instant::now());
         let context = RequestContext { timeout, ..RequestContext::default() };
-        match seat.replicator.write(WriteCommand { request: None, operations }, context).await {
+        match local_replica.replicator.write(WriteCommand { request: None, operations }, context).await {
             Ok(written) => Ok(matches!(written.outcome, Outcome::Written { applied: true, .. })),
             Err(error) => Err(match error.effect() {
-                Effect::None => Verdict::NotDone(error.to_string()),
-                Effect::Unknown => Verdict::Unknown(error.to_string()),
+                Effect::None => CommandResult::NotDone(error.to_string()),
+                Effect::Unknown => CommandResult::Unknown(error.to_string()),
             }),
         }
     }
 }
 
 /// Doing it twice is doing it once.
-fn is_repeatable(command: &MetadataCommand) -> bool {
+fn is_idempotent(command: &MetadataCommand) -> bool {
     match command {
         MetadataCommand::Join { .. }
         | MetadataCommand::Announce { .. }
         | MetadataCommand::CancelOperator { .. }
         | MetadataCommand::OperatorEnded { .. }
         | MetadataCommand::SetNodeState { .. }
-        | MetadataCommand::RaiseBehaviour { .. }
+        | MetadataCommand::RaiseFeatureVersion { .. }
         | MetadataCommand::Recover(_)
         | MetadataCommand::ShardsReady { .. } => true,
         MetadataCommand::CreateKeyspace { .. }
@@ -460,28 +470,28 @@ fn operation(edit: RowEdit, before: &Condition) -> Operation {
 }
 
 /// The durable copy, or until something is founded: the first nodes, and where the metadata will be.
-pub(crate) fn first_map(founding: &Founding, kept: Option<ClusterMap>) -> ClusterMap {
-    kept.unwrap_or_else(|| ClusterMap {
-        nodes: founding.nodes.iter().map(|row| (row.node, row.clone())).collect::<BTreeMap<_, _>>(),
-        metadata: ReplicaRow::members(&founding.metadata()),
+pub(crate) fn initial_map(bootstrap: &BootstrapConfig, persisted: Option<ClusterMap>) -> ClusterMap {
+    persisted.unwrap_or_else(|| ClusterMap {
+        nodes: bootstrap.nodes.iter().map(|row| (row.node, row.clone())).collect::<BTreeMap<_, _>>(),
+        metadata: ReplicaRow::members(&bootstrap.metadata()),
         ..ClusterMap::default()
     })
 }
 
 /// Group 0 keeps new images: its diary alone must be enough to follow.
 pub(crate) fn metadata_shard(
-    founders: Vec<(ReplicaId, NodeId)>,
+    initial_members: Vec<(ReplicaId, NodeId)>,
     replicas: Vec<ReplicaRow>,
-    behaviour: Behaviour,
+    feature_version: ClusterVersion,
 ) -> ShardConfig {
     ShardConfig {
         shard: METADATA_SHARD,
         keyspace: METADATA_KEYSPACE,
         incarnation: 0,
-        founders,
+        initial_members,
         replicas,
         settings: Settings {
-            feature_version: behaviour.0,
+            feature_version: feature_version.0,
             images: ChangeImages::New,
             request_window_ms: limits::REQUEST_ID_AGE_MS_MAX,
             request_outcomes_max: limits::REQUEST_OUTCOMES_MAX,
@@ -489,6 +499,6 @@ pub(crate) fn metadata_shard(
             epoch: 1,
             has_leases: false,
         },
-        merging: Merging::default(),
+        ap: ApConfig::default(),
     }
 }

@@ -14,10 +14,10 @@
 use super::{
     MetadataCommand, MetadataReply,
     codec::text,
-    forecast::Forecast,
+    forecast::DryRun,
     map::RowEdit,
     wire_command::{command, put_command},
-    wire_forecast::{figures, forecast, put_figures, put_forecast},
+    wire_forecast::{dry_run, put_dry_run, put_shard_sizes, shard_sizes},
 };
 use bytes::Bytes;
 use kvorum_api::{AdminError, Effect, KeyspaceId, NodeId, OperatorId, ShardId};
@@ -62,36 +62,36 @@ const FIELDS: [&str; 27] = [
 
 /// Asked of a metadata replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Ask {
+pub(super) enum MetadataRequest {
     /// Asked first: a command goes only to who says that it leads, so that a search that finds nobody has changed
     /// nothing.
-    WhoLeads,
+    GetLeader,
     /// Please change the map, within this time.
-    Do(MetadataCommand, Duration),
+    Execute(MetadataCommand, Duration),
     /// What would come of a change? Nothing is changed.
-    Foresee(MetadataCommand),
+    DryRun(MetadataCommand),
     /// How many bytes do the replicas there have?
-    Figures,
+    ShardSizes,
 }
 
 /// What it answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum MetadataResponse {
     /// It leads.
-    Leads,
+    IsLeader,
     /// It does not; this node does, as far as it knows.
-    Follows(Option<NodeId>),
+    NotLeader(Option<NodeId>),
     /// What came of a command.
-    Verdict(Verdict),
+    CommandResult(CommandResult),
     /// What would come of a change.
-    Forecast(Forecast),
+    DryRun(DryRun),
     /// About how many bytes the replicas there have.
-    Figures(BTreeMap<ShardId, u64>),
+    ShardSizes(BTreeMap<ShardId, u64>),
 }
 
 /// What came of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum CommandResult {
     /// The change is made.
     Done(MetadataReply),
     /// The change cannot be made.
@@ -104,7 +104,7 @@ pub(super) enum Verdict {
 
 /// Asked by whoever follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Follow {
+pub(super) struct SyncRequest {
     /// Of the asker's map.
     pub(super) revision: u64,
     /// Of the asker's map: says whether it has the same history.
@@ -115,7 +115,7 @@ pub(super) struct Follow {
 
 /// What changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum News {
+pub(super) enum MapUpdate {
     /// Nothing yet.
     Nothing,
     /// These edits lead to that revision.
@@ -131,77 +131,77 @@ pub(super) enum News {
     },
 }
 
-impl Ask {
+impl MetadataRequest {
     pub(super) fn encode(&self) -> Bytes {
         let mut writer = Writer::new(FORMAT, 64);
         match self {
-            Ask::WhoLeads => writer.u8(0),
-            Ask::Do(command, patience) => {
+            MetadataRequest::GetLeader => writer.u8(0),
+            MetadataRequest::Execute(command, timeout) => {
                 writer.u8(1);
-                writer.u32(u32::try_from(patience.as_millis()).unwrap_or(u32::MAX));
+                writer.u32(u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX));
                 put_command(&mut writer, command);
             }
-            Ask::Foresee(command) => {
+            MetadataRequest::DryRun(command) => {
                 writer.u8(2);
                 put_command(&mut writer, command);
             }
-            Ask::Figures => writer.u8(3),
+            MetadataRequest::ShardSizes => writer.u8(3),
         }
         writer.finish()
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("metadata request", bytes, FORMAT)?;
-        let ask = match reader.u8()? {
-            0 => Ask::WhoLeads,
+        let request = match reader.u8()? {
+            0 => MetadataRequest::GetLeader,
             1 => {
-                let patience = Duration::from_millis(reader.u32()?.into());
-                Ask::Do(command(&mut reader)?, patience)
+                let timeout = Duration::from_millis(reader.u32()?.into());
+                MetadataRequest::Execute(command(&mut reader)?, timeout)
             }
-            2 => Ask::Foresee(command(&mut reader)?),
-            3 => Ask::Figures,
+            2 => MetadataRequest::DryRun(command(&mut reader)?),
+            3 => MetadataRequest::ShardSizes,
             other => return Err(reader.format_error(format!("request {other}"))),
         };
         reader.end()?;
-        Ok(ask)
+        Ok(request)
     }
 }
 
-impl Answer {
+impl MetadataResponse {
     pub(super) fn encode(&self) -> Bytes {
         let mut writer = Writer::new(FORMAT, 64);
         match self {
-            Answer::Leads => writer.u8(0),
-            Answer::Follows(leader) => {
+            MetadataResponse::IsLeader => writer.u8(0),
+            MetadataResponse::NotLeader(leader) => {
                 writer.u8(1);
                 put_option(&mut writer, leader.as_ref(), |writer, node| writer.u64(node.0));
             }
-            Answer::Verdict(Verdict::Done(reply)) => {
+            MetadataResponse::CommandResult(CommandResult::Done(reply)) => {
                 writer.u8(2);
                 writer.u64(reply.revision);
                 put_option(&mut writer, reply.keyspace.as_ref(), |writer, keyspace| writer.u32(keyspace.0));
                 put_option(&mut writer, reply.node.as_ref(), |writer, node| writer.u64(node.0));
                 put_option(&mut writer, reply.operator.as_ref(), |writer, operator| writer.u64(operator.0));
             }
-            Answer::Verdict(Verdict::Refused(error)) => {
+            MetadataResponse::CommandResult(CommandResult::Refused(error)) => {
                 writer.u8(3);
                 put_error(&mut writer, error);
             }
-            Answer::Verdict(Verdict::NotDone(why)) => {
+            MetadataResponse::CommandResult(CommandResult::NotDone(why)) => {
                 writer.u8(4);
                 writer.bytes(why.as_bytes());
             }
-            Answer::Verdict(Verdict::Unknown(why)) => {
+            MetadataResponse::CommandResult(CommandResult::Unknown(why)) => {
                 writer.u8(5);
                 writer.bytes(why.as_bytes());
             }
-            Answer::Forecast(forecast) => {
+            MetadataResponse::DryRun(result) => {
                 writer.u8(6);
-                put_forecast(&mut writer, forecast);
+                put_dry_run(&mut writer, result);
             }
-            Answer::Figures(figures) => {
+            MetadataResponse::ShardSizes(sizes) => {
                 writer.u8(7);
-                put_figures(&mut writer, figures);
+                put_shard_sizes(&mut writer, sizes);
             }
         }
         writer.finish()
@@ -209,28 +209,28 @@ impl Answer {
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("metadata answer", bytes, FORMAT)?;
-        let answer = match reader.u8()? {
-            0 => Answer::Leads,
-            1 => Answer::Follows(option(&mut reader, |reader| reader.u64().map(NodeId))?),
-            2 => Answer::Verdict(Verdict::Done(MetadataReply {
+        let response = match reader.u8()? {
+            0 => MetadataResponse::IsLeader,
+            1 => MetadataResponse::NotLeader(option(&mut reader, |reader| reader.u64().map(NodeId))?),
+            2 => MetadataResponse::CommandResult(CommandResult::Done(MetadataReply {
                 revision: reader.u64()?,
                 keyspace: option(&mut reader, |reader| reader.u32().map(KeyspaceId))?,
                 node: option(&mut reader, |reader| reader.u64().map(NodeId))?,
                 operator: option(&mut reader, |reader| reader.u64().map(OperatorId))?,
             })),
-            3 => Answer::Verdict(Verdict::Refused(error(&mut reader)?)),
-            4 => Answer::Verdict(Verdict::NotDone(text(&mut reader)?)),
-            5 => Answer::Verdict(Verdict::Unknown(text(&mut reader)?)),
-            6 => Answer::Forecast(forecast(&mut reader)?),
-            7 => Answer::Figures(figures(&mut reader)?),
+            3 => MetadataResponse::CommandResult(CommandResult::Refused(error(&mut reader)?)),
+            4 => MetadataResponse::CommandResult(CommandResult::NotDone(text(&mut reader)?)),
+            5 => MetadataResponse::CommandResult(CommandResult::Unknown(text(&mut reader)?)),
+            6 => MetadataResponse::DryRun(dry_run(&mut reader)?),
+            7 => MetadataResponse::ShardSizes(shard_sizes(&mut reader)?),
             other => return Err(reader.format_error(format!("answer {other}"))),
         };
         reader.end()?;
-        Ok(answer)
+        Ok(response)
     }
 }
 
-impl Follow {
+impl SyncRequest {
     pub(super) fn encode(self) -> Bytes {
         let mut writer = Writer::new(FORMAT, 40);
         writer.u64(self.revision);
@@ -244,22 +244,22 @@ impl Follow {
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("metadata follow", bytes, FORMAT)?;
-        let follow = Follow {
+        let request = SyncRequest {
             revision: reader.u64()?,
             serial: reader.u64()?,
             page: option(&mut reader, |reader| Ok((reader.u64()?, reader.u64()?)))?,
         };
         reader.end()?;
-        Ok(follow)
+        Ok(request)
     }
 }
 
-impl News {
+impl MapUpdate {
     pub(super) fn encode(&self) -> Bytes {
         let mut writer = Writer::new(FORMAT, 64);
         match self {
-            News::Nothing => writer.u8(0),
-            News::Edits(revision, edits) => {
+            MapUpdate::Nothing => writer.u8(0),
+            MapUpdate::Edits(revision, edits) => {
                 writer.u8(1);
                 writer.u64(*revision);
                 writer.count(edits.len());
@@ -272,7 +272,7 @@ impl News {
                     put_option(&mut writer, row.as_ref(), |writer, row| writer.bytes(row));
                 }
             }
-            News::Page { revision, total, bytes } => {
+            MapUpdate::Page { revision, total, bytes } => {
                 writer.u8(2);
                 writer.u64(*revision);
                 writer.u64(*total);
@@ -284,8 +284,8 @@ impl News {
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("metadata news", bytes, FORMAT)?;
-        let news = match reader.u8()? {
-            0 => News::Nothing,
+        let update = match reader.u8()? {
+            0 => MapUpdate::Nothing,
             1 => {
                 let revision = reader.u64()?;
                 let mut edits = Vec::new();
@@ -293,13 +293,13 @@ impl News {
                     let (key, value) = (reader.bytes()?, option(&mut reader, Reader::bytes)?);
                     edits.extend(RowEdit::of_change(&key, value)?);
                 }
-                News::Edits(revision, edits)
+                MapUpdate::Edits(revision, edits)
             }
-            2 => News::Page { revision: reader.u64()?, total: reader.u64()?, bytes: reader.bytes()? },
+            2 => MapUpdate::Page { revision: reader.u64()?, total: reader.u64()?, bytes: reader.bytes()? },
             other => return Err(reader.format_error(format!("news {other}"))),
         };
         reader.end()?;
-        Ok(news)
+        Ok(update)
     }
 }
 

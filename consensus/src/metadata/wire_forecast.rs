@@ -9,9 +9,9 @@
 
 use super::{
     codec::text,
-    forecast::{Forecast, Foreseen},
+    forecast::{DryRun, PlannedMove},
     wire::{option, put_option},
-    wire_command::{operator_wish, put_operator_wish},
+    wire_command::{operator_spec, put_operator_spec},
 };
 use kvorum_api::ShardId;
 use kvorum_storage::{
@@ -20,46 +20,46 @@ use kvorum_storage::{
 };
 use std::collections::BTreeMap;
 
-pub(super) fn put_forecast(writer: &mut Writer, forecast: &Forecast) {
-    writer.count(forecast.moves.len());
-    for foreseen in &forecast.moves {
-        writer.u64(foreseen.shard.0);
-        put_operator_wish(writer, foreseen.wish);
-        put_option(writer, foreseen.bytes.as_ref(), |writer, bytes| writer.u64(*bytes));
-        writer.u32(foreseen.spare_before);
-        writer.u32(foreseen.spare_meanwhile);
+pub(super) fn put_dry_run(writer: &mut Writer, result: &DryRun) {
+    writer.count(result.moves.len());
+    for planned in &result.moves {
+        writer.u64(planned.shard.0);
+        put_operator_spec(writer, planned.spec);
+        put_option(writer, planned.bytes.as_ref(), |writer, bytes| writer.u64(*bytes));
+        writer.u32(planned.tolerance_before);
+        writer.u32(planned.tolerance_during);
     }
-    writer.count(forecast.held_up.len());
-    forecast.held_up.iter().for_each(|why| writer.bytes(why.as_bytes()));
+    writer.count(result.blocked.len());
+    result.blocked.iter().for_each(|why| writer.bytes(why.as_bytes()));
 }
 
-pub(super) fn forecast(reader: &mut Reader) -> Result<Forecast, StorageError> {
+pub(super) fn dry_run(reader: &mut Reader) -> Result<DryRun, StorageError> {
     let mut moves = Vec::new();
     for _ in 0..reader.count(26)? {
-        moves.push(Foreseen {
+        moves.push(PlannedMove {
             shard: ShardId(reader.u64()?),
-            wish: operator_wish(reader)?,
+            spec: operator_spec(reader)?,
             bytes: option(reader, Reader::u64)?,
-            spare_before: reader.u32()?,
-            spare_meanwhile: reader.u32()?,
+            tolerance_before: reader.u32()?,
+            tolerance_during: reader.u32()?,
         });
     }
-    let mut held_up = Vec::new();
+    let mut blocked = Vec::new();
     for _ in 0..reader.count(4)? {
-        held_up.push(text(reader)?);
+        blocked.push(text(reader)?);
     }
-    Ok(Forecast { moves, held_up })
+    Ok(DryRun { moves, blocked })
 }
 
-pub(super) fn put_figures(writer: &mut Writer, figures: &BTreeMap<ShardId, u64>) {
-    writer.count(figures.len());
-    for (shard, bytes) in figures {
+pub(super) fn put_shard_sizes(writer: &mut Writer, sizes: &BTreeMap<ShardId, u64>) {
+    writer.count(sizes.len());
+    for (shard, bytes) in sizes {
         writer.u64(shard.0);
         writer.u64(*bytes);
     }
 }
 
-pub(super) fn figures(reader: &mut Reader) -> Result<BTreeMap<ShardId, u64>, StorageError> {
+pub(super) fn shard_sizes(reader: &mut Reader) -> Result<BTreeMap<ShardId, u64>, StorageError> {
     let count = reader.count(16)?;
     (0..count).map(|_| Ok((ShardId(reader.u64()?), reader.u64()?))).collect()
 }

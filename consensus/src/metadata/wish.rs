@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** Every refusal names the field, the limit and the nearest thing that works.
 
-use super::{KeyspaceWish, map::ClusterMap, map::KeyspaceRow};
+use super::{KeyspaceSpec, map::ClusterMap, map::KeyspaceRow};
 use bytes::Bytes;
 use kvorum_api::{
     AdminError, Limits, MergeRule, Mode, PlacementRange, ReadLevel, Sharding, WriteAck,
@@ -28,7 +28,7 @@ const NAMES_SHOWN: usize = 10;
 
 /// How a keyspace is cut into shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Cut {
+pub(super) struct ShardLayout {
     pub(super) sharding: Sharding,
     pub(super) ranges: Vec<PlacementRange>,
 }
@@ -43,13 +43,13 @@ pub(super) fn check_name(name: &str) -> Result<(), AdminError> {
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed) {
         return Ok(());
     }
-    let near: String =
+    let suggestion: String =
         name.to_lowercase().chars().map(|letter| if is_allowed(letter) { letter } else { '-' }).collect();
-    let near: String = near.trim_matches('-').chars().take(NAME_BYTES_MAX).collect();
-    let near = if near.is_empty() { "orders" } else { &near };
+    let suggestion: String = suggestion.trim_matches('-').chars().take(NAME_BYTES_MAX).collect();
+    let suggestion = if suggestion.is_empty() { "orders" } else { &suggestion };
     Err(invalid(
         "name",
-        format!("{name:?} is no name: use 1 to {NAME_BYTES_MAX} of a-z, 0-9 and -, for instance {near:?}"),
+        format!("{name:?} is no name: use 1 to {NAME_BYTES_MAX} of a-z, 0-9 and -, for instance {suggestion:?}"),
     ))
 }
 
@@ -78,36 +78,36 @@ pub(super) fn check_interval(row: &KeyspaceRow) -> Result<(), AdminError> {
 }
 
 /// What holds for a new keyspace of a mode and for an existing one.
-pub(super) fn check_values(wish: &KeyspaceWish, mode: Mode) -> Result<(), AdminError> {
-    check_level(wish.read_level, mode)?;
+pub(super) fn check_values(spec: &KeyspaceSpec, mode: Mode) -> Result<(), AdminError> {
+    check_level(spec.read_level, mode)?;
     match mode {
-        Mode::Cp if wish.write_ack.is_some() => {
+        Mode::Cp if spec.write_ack.is_some() => {
             let problem = "a cp keyspace acknowledges by a majority, always: leave it out, or create one of mode ap";
             return Err(invalid("write_ack", problem));
         }
-        Mode::Cp if wish.merge.is_some_and(|rule| rule != MergeRule::Lww) => {
+        Mode::Cp if spec.merge.is_some_and(|rule| rule != MergeRule::Lww) => {
             let problem =
                 "a cp keyspace agrees on every write, so there is nothing to merge: leave it out, or ask for ap";
             return Err(invalid("merge", problem));
         }
-        Mode::Cp if wish.interval_ms.is_some_and(|interval| interval > 0) => {
+        Mode::Cp if spec.interval_ms.is_some_and(|interval| interval > 0) => {
             let problem = "a cp keyspace acknowledges what is durable, always: leave it out, or ask for ap";
             return Err(invalid("durability", problem));
         }
-        Mode::Ap if wish.interval_ms.is_some_and(|interval| interval > INTERVAL_MS_MAX) => {
+        Mode::Ap if spec.interval_ms.is_some_and(|interval| interval > INTERVAL_MS_MAX) => {
             let problem = format!("the interval is at most {INTERVAL_MS_MAX} ms: that much may be lost at once");
             return Err(invalid("durability", problem));
         }
-        Mode::Ap if wish.has_leases == Some(true) => {
+        Mode::Ap if spec.has_leases == Some(true) => {
             let problem = "an ap keyspace has no leader who could hold one: leave it out, and read at level one";
             return Err(invalid("leases", problem));
         }
         Mode::Cp | Mode::Ap => {}
     }
-    match wish.value_bytes_max {
+    match spec.value_bytes_max {
         Some(bytes) if bytes == 0 || bytes > VALUE_BYTES_CEILING as u64 => {
-            let near = bytes.clamp(1, VALUE_BYTES_CEILING as u64);
-            let problem = format!("{bytes} bytes: the limit is 1 to {VALUE_BYTES_CEILING}, ask for {near}");
+            let suggestion = bytes.clamp(1, VALUE_BYTES_CEILING as u64);
+            let problem = format!("{bytes} bytes: the limit is 1 to {VALUE_BYTES_CEILING}, ask for {suggestion}");
             Err(invalid("value_bytes_max", problem))
         }
         Some(_) | None => Ok(()),
@@ -137,21 +137,22 @@ fn check_level(level: Option<ReadLevel>, mode: Mode) -> Result<(), AdminError> {
 }
 
 /// The ranges of a new keyspace.
-pub(super) fn cut(wish: &KeyspaceWish) -> Result<Cut, AdminError> {
-    let sharding = wish.sharding.unwrap_or(Sharding::Range);
+pub(super) fn shard_layout(spec: &KeyspaceSpec) -> Result<ShardLayout, AdminError> {
+    let sharding = spec.sharding.unwrap_or(Sharding::Range);
     let ranges = match sharding {
         Sharding::Hash => {
-            if !wish.split_at.is_empty() {
+            if !spec.split_at.is_empty() {
                 return Err(invalid(
                     "split_at",
                     "hashes are cut evenly: give the number of shards alone, or shard by range",
                 ));
             }
-            match wish.shards {
+            match spec.shards {
                 Some(shards @ 1..=SHARDS_MAX) => PlacementRange::of_hashes(shards),
                 Some(shards) => {
-                    let near = shards.clamp(1, SHARDS_MAX);
-                    let problem = format!("hash:{shards}: the limit is 1 to {SHARDS_MAX} shards, ask for hash:{near}");
+                    let suggestion = shards.clamp(1, SHARDS_MAX);
+                    let problem =
+                        format!("hash:{shards}: the limit is 1 to {SHARDS_MAX} shards, ask for hash:{suggestion}");
                     return Err(invalid("shards", problem));
                 }
                 None => {
@@ -162,22 +163,22 @@ pub(super) fn cut(wish: &KeyspaceWish) -> Result<Cut, AdminError> {
             }
         }
         Sharding::Range => {
-            check_split_points(&wish.split_at)?;
-            let are = wish.split_at.len() as u64 + 1;
-            if let Some(shards) = wish.shards.filter(|shards| u64::from(*shards) != are) {
-                let points = wish.split_at.len();
-                let near = if points == 0 && (2..=SHARDS_MAX).contains(&shards) {
+            check_split_points(&spec.split_at)?;
+            let shard_count = spec.split_at.len() as u64 + 1;
+            if let Some(shards) = spec.shards.filter(|shards| u64::from(*shards) != shard_count) {
+                let points = spec.split_at.len();
+                let suggestion = if points == 0 && (2..=SHARDS_MAX).contains(&shards) {
                     format!("give {} split points, or shard by hash:{shards}", shards - 1)
                 } else {
-                    format!("leave the number out, or say {are}")
+                    format!("leave the number out, or say {shard_count}")
                 };
-                let problem = format!("{points} split points make {are} shards, not {shards}: {near}");
+                let problem = format!("{points} split points make {shard_count} shards, not {shards}: {suggestion}");
                 return Err(invalid("shards", problem));
             }
-            PlacementRange::cut(&wish.split_at)
+            PlacementRange::cut(&spec.split_at)
         }
     };
-    Ok(Cut { sharding, ranges })
+    Ok(ShardLayout { sharding, ranges })
 }
 
 fn check_split_points(points: &[Bytes]) -> Result<(), AdminError> {
@@ -218,15 +219,15 @@ fn check_split_points(points: &[Bytes]) -> Result<(), AdminError> {
 }
 
 /// Replicas of each shard, on a cluster of `nodes` nodes.
-pub(super) fn replicas(wish: &KeyspaceWish, nodes: usize) -> Result<u32, AdminError> {
-    let Some(replicas) = wish.replicas else {
+pub(super) fn replicas(spec: &KeyspaceSpec, nodes: usize) -> Result<u32, AdminError> {
+    let Some(replicas) = spec.replicas else {
         return Ok(if nodes < REPLICAS_DEFAULT as usize { 1 } else { REPLICAS_DEFAULT });
     };
     if replicas >= 1 && replicas % 2 == 1 && replicas as usize <= nodes {
         return Ok(replicas);
     }
     let most = if nodes.is_multiple_of(2) { nodes.saturating_sub(1) } else { nodes };
-    let near = if most <= 1 {
+    let suggestion = if most <= 1 {
         "ask for 1".to_owned()
     } else {
         let odd: Vec<String> = (1..=most.min(7)).step_by(2).map(|odd| odd.to_string()).collect();
@@ -236,49 +237,51 @@ pub(super) fn replicas(wish: &KeyspaceWish, nodes: usize) -> Result<u32, AdminEr
     let cluster =
         if nodes == 1 { "the cluster has 1 node".to_owned() } else { format!("the cluster has {nodes} nodes") };
     let problem = match replicas {
-        0 => format!("0 replicas hold nothing: {near}"),
-        even if even % 2 == 0 => format!("{even} replicas survive no more than {} do, {cluster}: {near}", even - 1),
-        odd => format!("{odd} replicas need as many nodes, {cluster}: {near}"),
+        0 => format!("0 replicas hold nothing: {suggestion}"),
+        even if even % 2 == 0 => {
+            format!("{even} replicas survive no more than {} do, {cluster}: {suggestion}", even - 1)
+        }
+        odd => format!("{odd} replicas need as many nodes, {cluster}: {suggestion}"),
     };
     Err(invalid("replicas", problem))
 }
 
-pub(super) fn limits(wish: &KeyspaceWish, before: Limits) -> Limits {
-    match wish.value_bytes_max {
+pub(super) fn limits(spec: &KeyspaceSpec, before: Limits) -> Limits {
+    match spec.value_bytes_max {
         Some(bytes) => Limits { value_bytes_max: bytes as usize, ..before },
         None => before,
     }
 }
 
 /// A wish that repeats what is, alters nothing; anything else about the shape of a keyspace cannot be altered.
-pub(super) fn check_unalterable(wish: &KeyspaceWish, row: &KeyspaceRow, shards: usize) -> Result<(), AdminError> {
-    let refuse = |field, is: String| {
+pub(super) fn check_unalterable(spec: &KeyspaceSpec, row: &KeyspaceRow, shards: usize) -> Result<(), AdminError> {
+    let refuse = |field, current: String| {
         let problem = format!(
-            "keyspace {:?} has {is}, which cannot be altered: create another keyspace, export this one and import it there",
+            "keyspace {:?} has {current}, which cannot be altered: create another keyspace, export this one and import it there",
             row.name
         );
         Err(invalid(field, problem))
     };
-    if wish.mode.is_some_and(|mode| mode != row.mode) {
+    if spec.mode.is_some_and(|mode| mode != row.mode) {
         return refuse("mode", format!("mode {}", row.mode));
     }
-    if wish.merge.is_some_and(|rule| rule != row.merge) {
+    if spec.merge.is_some_and(|rule| rule != row.merge) {
         return refuse("merge", format!("merge rule {}", row.merge));
     }
-    if wish.interval_ms.is_some_and(|interval| interval != row.interval_ms) {
+    if spec.interval_ms.is_some_and(|interval| interval != row.interval_ms) {
         let now = if row.interval_ms == 0 { "synced".to_owned() } else { format!("interval:{}ms", row.interval_ms) };
         return refuse("durability", format!("durability {now}"));
     }
-    if wish.sharding.is_some_and(|sharding| sharding != row.sharding) {
+    if spec.sharding.is_some_and(|sharding| sharding != row.sharding) {
         return refuse("shard_by", format!("sharding {}", row.sharding));
     }
-    if wish.shards.is_some_and(|wanted| wanted as usize != shards) {
+    if spec.shards.is_some_and(|wanted| wanted as usize != shards) {
         return refuse("shards", format!("{shards} shards"));
     }
-    if !wish.split_at.is_empty() {
+    if !spec.split_at.is_empty() {
         return refuse("split_at", format!("{shards} shards"));
     }
-    if *wish == KeyspaceWish::default() {
+    if *spec == KeyspaceSpec::default() {
         let settings = match row.mode {
             Mode::Cp => "replicas, read_level, value_bytes_max, changes, leases, columnar or row_cache",
             Mode::Ap => "replicas, read_level, write_ack, value_bytes_max, changes, columnar or row_cache",

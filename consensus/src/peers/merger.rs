@@ -12,7 +12,7 @@
 
 use super::{CallError, MessageKind, Outgoing, Peers};
 use crate::{
-    heartbeats::{Heartbeat, Outcome, SLOW_AFTER, decode_outcomes, encode_heartbeats},
+    heartbeats::{Heartbeat, HeartbeatOutcome, SLOW_AFTER, decode_outcomes, encode_heartbeats},
     transport::Lane,
 };
 use bytes::Bytes;
@@ -23,38 +23,38 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{sync::oneshot, task::JoinSet, time::timeout};
 
 /// How long heartbeats wait for the answer to those before them.
-const GATE: Duration = SLOW_AFTER.saturating_mul(2);
+const WAIT_MAX: Duration = SLOW_AFTER.saturating_mul(2);
 
 /// Heartbeats in one envelope: about a megabyte.
 const HEARTBEATS_MAX: usize = 4_096;
 
 /// What became of a heartbeat that travelled with others.
-enum Verdict {
-    Outcome(Outcome),
+enum Delivery {
+    Outcome(HeartbeatOutcome),
     Failed(CallError),
 }
 
-struct Waiting {
+struct QueuedHeartbeat {
     message: Outgoing,
-    told: oneshot::Sender<Verdict>,
+    result_tx: oneshot::Sender<Delivery>,
 }
 
 /// Heartbeats to one node.
 #[derive(Default)]
-struct Filling {
-    waiting: Vec<Waiting>,
+struct PeerQueue {
+    waiting: Vec<QueuedHeartbeat>,
     /// Whether a task sees to it that what waits leaves.
-    is_attended: bool,
+    has_sender: bool,
 }
 
 /// Heartbeats that have not left yet, by node.
 #[derive(Default)]
-pub(super) struct Merger {
-    fillings: Mutex<BTreeMap<NodeId, Filling>>,
+pub(super) struct HeartbeatCoalescer {
+    queues: Mutex<BTreeMap<NodeId, PeerQueue>>,
     tasks: Mutex<JoinSet<()>>,
 }
 
-impl Merger {
+impl HeartbeatCoalescer {
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
@@ -62,25 +62,25 @@ impl Merger {
     }
 
     /// Adds one. Whoever finds nobody attending must.
-    fn add(&self, waiting: Waiting) -> bool {
-        let mut fillings = self.fillings.lock();
-        let filling = fillings.entry(waiting.message.to).or_default();
-        filling.waiting.push(waiting);
-        !std::mem::replace(&mut filling.is_attended, true)
+    fn add(&self, waiting: QueuedHeartbeat) -> bool {
+        let mut queues = self.queues.lock();
+        let queue = queues.entry(waiting.message.to).or_default();
+        queue.waiting.push(waiting);
+        !std::mem::replace(&mut queue.has_sender, true)
     }
 
     /// What leaves next; with nothing, nobody attends any more.
-    fn take(&self, to: NodeId) -> Vec<Waiting> {
-        let mut fillings = self.fillings.lock();
-        let Some(filling) = fillings.get_mut(&to) else { return Vec::new() };
+    fn take(&self, to: NodeId) -> Vec<QueuedHeartbeat> {
+        let mut queues = self.queues.lock();
+        let Some(queue) = queues.get_mut(&to) else { return Vec::new() };
         // Whoever gave up needs no envelope.
-        filling.waiting.retain(|waiting| !waiting.told.is_closed());
-        let count = filling.waiting.len().min(HEARTBEATS_MAX);
-        let leaving: Vec<_> = filling.waiting.drain(..count).collect();
-        if leaving.is_empty() {
-            fillings.remove(&to);
+        queue.waiting.retain(|waiting| !waiting.result_tx.is_closed());
+        let count = queue.waiting.len().min(HEARTBEATS_MAX);
+        let batch: Vec<_> = queue.waiting.drain(..count).collect();
+        if batch.is_empty() {
+            queues.remove(&to);
         }
-        leaving
+        batch
     }
 }
 
@@ -90,71 +90,71 @@ impl Peers {
     /// # Errors
     /// See [`CallError`].
     pub async fn heartbeat(self: &Arc<Self>, message: Outgoing) -> Result<Bytes, CallError> {
-        let patience = message.timeout;
+        let time_limit = message.timeout;
         let attempt = async {
-            let (told, verdict) = oneshot::channel();
+            let (result_tx, delivery) = oneshot::channel();
             let to = message.to;
-            if self.merger.add(Waiting { message: message.clone(), told }) {
-                self.merger.spawn(Arc::clone(self).attend(to));
+            if self.coalescer.add(QueuedHeartbeat { message: message.clone(), result_tx }) {
+                self.coalescer.spawn(Arc::clone(self).send_queued(to));
             }
-            match verdict.await {
-                Ok(Verdict::Outcome(Outcome::Answered(payload))) => Ok(payload),
-                Ok(Verdict::Outcome(Outcome::Refused(why))) => Err(CallError::Refused(why)),
-                Ok(Verdict::Outcome(Outcome::Unreachable(why))) => Err(CallError::Unreachable(why)),
-                Ok(Verdict::Outcome(Outcome::Late)) => self.call(message).await,
-                Ok(Verdict::Failed(error)) => Err(error),
+            match delivery.await {
+                Ok(Delivery::Outcome(HeartbeatOutcome::Answered(payload))) => Ok(payload),
+                Ok(Delivery::Outcome(HeartbeatOutcome::Refused(why))) => Err(CallError::Refused(why)),
+                Ok(Delivery::Outcome(HeartbeatOutcome::Unreachable(why))) => Err(CallError::Unreachable(why)),
+                Ok(Delivery::Outcome(HeartbeatOutcome::Late)) => self.call(message).await,
+                Ok(Delivery::Failed(error)) => Err(error),
                 Err(_) => Err(CallError::Unreachable("this node is stopping".to_owned())),
             }
         };
-        timeout(patience, attempt).await.unwrap_or(Err(CallError::Timeout(patience)))
+        timeout(time_limit, attempt).await.unwrap_or(Err(CallError::Timeout(time_limit)))
     }
 
     /// Lets heartbeats to one node leave until none waits.
-    async fn attend(self: Arc<Self>, to: NodeId) {
+    async fn send_queued(self: Arc<Self>, to: NodeId) {
         loop {
-            let leaving = self.merger.take(to);
-            if leaving.is_empty() {
+            let batch = self.coalescer.take(to);
+            if batch.is_empty() {
                 return;
             }
-            let (back, is_back) = oneshot::channel();
+            let (done_tx, done_rx) = oneshot::channel();
             let peers = Arc::clone(&self);
-            self.merger.spawn(async move {
-                peers.deliver(to, leaving).await;
+            self.coalescer.spawn(async move {
+                peers.deliver(to, batch).await;
                 // Nobody may be waiting at the gate any more.
-                let _ = back.send(());
+                let _ = done_tx.send(());
             });
             // Over or not: what waits leaves now.
-            let _ = timeout(GATE, is_back).await;
+            let _ = timeout(WAIT_MAX, done_rx).await;
         }
     }
 
-    async fn deliver(&self, to: NodeId, leaving: Vec<Waiting>) {
-        let mut leaving = leaving;
-        if leaving.len() == 1 {
-            let alone = leaving.remove(0);
-            let verdict = match self.call(alone.message).await {
-                Ok(payload) => Verdict::Outcome(Outcome::Answered(payload)),
-                Err(error) => Verdict::Failed(error),
+    async fn deliver(&self, to: NodeId, batch: Vec<QueuedHeartbeat>) {
+        let mut batch = batch;
+        if batch.len() == 1 {
+            let alone = batch.remove(0);
+            let delivery = match self.call(alone.message).await {
+                Ok(payload) => Delivery::Outcome(HeartbeatOutcome::Answered(payload)),
+                Err(error) => Delivery::Failed(error),
             };
-            let _ = alone.told.send(verdict);
+            let _ = alone.result_tx.send(delivery);
             return;
         }
-        match self.exchange_merged(to, &leaving).await {
+        match self.send_coalesced(to, &batch).await {
             Ok(outcomes) => {
-                for (waiting, outcome) in leaving.into_iter().zip(outcomes) {
-                    let _ = waiting.told.send(Verdict::Outcome(outcome));
+                for (waiting, outcome) in batch.into_iter().zip(outcomes) {
+                    let _ = waiting.result_tx.send(Delivery::Outcome(outcome));
                 }
             }
             Err(error) => {
-                for waiting in leaving {
-                    let _ = waiting.told.send(Verdict::Failed(error.clone()));
+                for waiting in batch {
+                    let _ = waiting.result_tx.send(Delivery::Failed(error.clone()));
                 }
             }
         }
     }
 
-    async fn exchange_merged(&self, to: NodeId, leaving: &[Waiting]) -> Result<Vec<Outcome>, CallError> {
-        let heartbeats: Vec<_> = leaving
+    async fn send_coalesced(&self, to: NodeId, batch: &[QueuedHeartbeat]) -> Result<Vec<HeartbeatOutcome>, CallError> {
+        let heartbeats: Vec<_> = batch
             .iter()
             .map(|waiting| Heartbeat {
                 group: waiting.message.group,
@@ -171,12 +171,12 @@ impl Peers {
             to_replica: ReplicaId(0),
             kind: MessageKind::Heartbeats,
             payload: encode_heartbeats(&heartbeats),
-            timeout: leaving.iter().map(|waiting| waiting.message.timeout).max().unwrap_or_default(),
+            timeout: batch.iter().map(|waiting| waiting.message.timeout).max().unwrap_or_default(),
         };
         let outcomes =
             decode_outcomes(self.call(merged).await?).map_err(|error| CallError::Unreachable(error.to_string()))?;
-        if outcomes.len() != leaving.len() {
-            let why = format!("node {to} answered {} heartbeats of {}", outcomes.len(), leaving.len());
+        if outcomes.len() != batch.len() {
+            let why = format!("node {to} answered {} heartbeats of {}", outcomes.len(), batch.len());
             return Err(CallError::Unreachable(why));
         }
         Ok(outcomes)

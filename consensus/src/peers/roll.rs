@@ -5,10 +5,10 @@
 
 use super::MessageKind;
 use crate::{
-    envelope::{Envelope, Form, Refusal},
+    envelope::{Envelope, EnvelopeForm, Refusal},
     health::Health,
-    hello::{Hello, majority},
-    identity::{Life, PastLife, Verdict, judge},
+    hello::{Handshake, majority},
+    identity::{BootId, IdentityCheck, PastBoot, check_identity},
     message::CallError,
 };
 use kvorum_api::NodeId;
@@ -20,28 +20,28 @@ use tokio::time::Instant;
 
 /// How one other node looks from here.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
+pub struct PeerState {
     /// The highest life seen of it.
-    pub life: Option<Life>,
+    pub boot: Option<BootId>,
     /// When it was last heard.
-    pub heard: Option<Instant>,
+    pub last_contact: Option<Instant>,
     /// Its clock against ours, milliseconds, and when that was measured.
     pub clock: Option<(i64, Instant)>,
     /// Why we do not talk to it.
     pub refused: Option<String>,
     /// Its answer to our last hello, in this life of ours, and when it came.
-    pub hello: Option<(Hello, Instant)>,
+    pub hello: Option<(Handshake, Instant)>,
     /// Since when it says that this node is none of its cluster.
-    pub(super) calls_us_foreign: Option<Instant>,
+    pub(super) rejects_us_since: Option<Instant>,
 }
 
 /// A cluster that a node has just joined learns of it one node after the other: only who says for longer than this that
 /// it does not know this node counts against it.
-const ACQUAINTANCE_PATIENCE: Duration = Duration::from_secs(10);
+const UNKNOWN_NODE_GRACE: Duration = Duration::from_secs(10);
 
 /// Every other node of the cluster.
-pub(super) struct Roll {
-    pub(super) seen: BTreeMap<NodeId, Seen>,
+pub(super) struct PeerTable {
+    pub(super) peers: BTreeMap<NodeId, PeerState>,
     /// The nodes that hold something; empty = nobody knows yet, and everybody counts.
     pub(super) holders: BTreeSet<NodeId>,
     /// Ids below this one were given: a node that is none of the cluster and has one was forgotten.
@@ -49,19 +49,19 @@ pub(super) struct Roll {
     /// Nodes that are lost for good: they are none of the cluster, whatever the map says.
     fenced: BTreeSet<NodeId>,
     /// What was seen of nodes that are none of the cluster now.
-    departed: BTreeMap<NodeId, Life>,
+    departed: BTreeMap<NodeId, BootId>,
     /// Grows with every new life seen.
-    pub(super) lives_revision: u64,
+    pub(super) boots_revision: u64,
     /// Why this node was refused for good.
     pub(super) refused: Option<String>,
 }
 
 /// Why a message of a node is not taken.
-pub(super) enum Unfit {
+pub(super) enum RejectReason {
     /// Its sender is none of the cluster.
     Unknown(String),
     /// Its sender was of the cluster, and will never be again.
-    Forgotten(String),
+    Removed(String),
     /// It may be taken once its sender has said hello.
     Unproven(String),
     /// Never.
@@ -69,38 +69,39 @@ pub(super) enum Unfit {
 }
 
 /// The past lives that a hello shows, asked or answered.
-fn shown_lives(envelope: &Envelope) -> Option<Vec<PastLife>> {
-    let is_hello = MessageKind::from_number(envelope.kind) == Some(MessageKind::Hello);
-    let hello = (is_hello && envelope.form != Form::Refusal).then(|| Hello::decode(&envelope.payload).ok())?;
-    hello.map(|hello| hello.past)
+fn boot_history(envelope: &Envelope) -> Option<Vec<PastBoot>> {
+    let is_hello = MessageKind::from_number(envelope.kind) == Some(MessageKind::Handshake);
+    let hello =
+        (is_hello && envelope.form != EnvelopeForm::Refusal).then(|| Handshake::decode(&envelope.payload).ok())?;
+    hello.map(|hello| hello.past_boots)
 }
 
-impl Roll {
+impl PeerTable {
     /// Knows `others`, and remembers the lives that an earlier life of this node has seen of anybody.
-    pub(super) fn new(others: &BTreeSet<NodeId>, remembered: &BTreeMap<NodeId, Life>) -> Self {
-        let mut roll = Roll {
-            seen: BTreeMap::new(),
+    pub(super) fn new(others: &BTreeSet<NodeId>, remembered: &BTreeMap<NodeId, BootId>) -> Self {
+        let mut table = PeerTable {
+            peers: BTreeMap::new(),
             holders: BTreeSet::new(),
             next_node: NodeId(0),
             fenced: BTreeSet::new(),
             departed: remembered.clone(),
-            lives_revision: 0,
+            boots_revision: 0,
             refused: None,
         };
-        roll.set(others);
-        roll
+        table.set(others);
+        table
     }
 
     /// The other nodes of whom a majority is asked.
-    pub(super) fn voices(&self) -> BTreeSet<NodeId> {
+    pub(super) fn quorum_nodes(&self) -> BTreeSet<NodeId> {
         let counts = |node: &NodeId| self.holders.is_empty() || self.holders.contains(node);
-        self.seen.keys().copied().filter(counts).collect()
+        self.peers.keys().copied().filter(counts).collect()
     }
 
     /// From now on these are none of the cluster, for ever.
     pub(super) fn fence(&mut self, lost: &BTreeSet<NodeId>) {
         self.fenced.extend(lost);
-        let others = self.seen.keys().copied().collect();
+        let others = self.peers.keys().copied().collect();
         self.set(&others);
     }
 
@@ -108,81 +109,90 @@ impl Roll {
     /// is kept.
     pub(super) fn set(&mut self, others: &BTreeSet<NodeId>) {
         let others = others - &self.fenced;
-        let gone: Vec<_> = self.seen.keys().filter(|node| !others.contains(node)).copied().collect();
+        let gone: Vec<_> = self.peers.keys().filter(|node| !others.contains(node)).copied().collect();
         for node in gone {
-            let life = self.seen.remove(&node).and_then(|seen| seen.life);
-            self.departed.extend(life.map(|life| (node, life)));
+            let boot = self.peers.remove(&node).and_then(|peer| peer.boot);
+            self.departed.extend(boot.map(|boot| (node, boot)));
         }
         for node in &others {
             let departed = &mut self.departed;
-            self.seen.entry(*node).or_insert_with(|| Seen { life: departed.remove(node), ..Seen::default() });
+            self.peers
+                .entry(*node)
+                .or_insert_with(|| PeerState { boot: departed.remove(node), ..PeerState::default() });
         }
     }
 
     /// The highest life seen of every node, be it of the cluster or not.
-    pub(super) fn lives(&self) -> BTreeMap<NodeId, Life> {
-        let present = self.seen.iter().filter_map(|(node, seen)| Some((*node, seen.life?)));
-        self.departed.iter().map(|(node, life)| (*node, *life)).chain(present).collect()
+    pub(super) fn boots(&self) -> BTreeMap<NodeId, BootId> {
+        let present = self.peers.iter().filter_map(|(node, peer)| Some((*node, peer.boot?)));
+        self.departed.iter().map(|(node, boot)| (*node, *boot)).chain(present).collect()
     }
 
     /// Judges the life that a message of a node of this cluster shows, and remembers it.
-    pub(super) fn judge(&mut self, envelope: &Envelope) -> Result<(), Unfit> {
+    pub(super) fn verify(&mut self, envelope: &Envelope) -> Result<(), RejectReason> {
         let mut is_new = false;
-        let past = shown_lives(envelope);
+        let past = boot_history(envelope);
         let from = envelope.from;
-        let is_forgotten = from < self.next_node || self.fenced.contains(&from);
-        let seen = self.seen.get_mut(&from).ok_or_else(|| match is_forgotten {
-            true => Unfit::Forgotten(forgotten(from)),
-            false => Unfit::Unknown(stranger(from)),
+        let is_removed = from < self.next_node || self.fenced.contains(&from);
+        let peer = self.peers.get_mut(&from).ok_or_else(|| match is_removed {
+            true => RejectReason::Removed(removed_message(from)),
+            false => RejectReason::Unknown(not_in_cluster_message(from)),
         })?;
-        match judge(envelope.from, seen.life, envelope.life, past.as_deref()) {
-            Verdict::Known(life) => seen.life = Some(life),
+        match check_identity(envelope.from, peer.boot, envelope.boot, past.as_deref()) {
+            IdentityCheck::Known(boot) => peer.boot = Some(boot),
             // A node refuses others also before its life is durable: it may never remember to have lived it.
-            Verdict::NewLife(_) if envelope.form == Form::Refusal => {}
-            Verdict::Unproven(why) => {
+            IdentityCheck::NewBoot(_) if envelope.form == EnvelopeForm::Refusal => {}
+            IdentityCheck::Unproven(why) => {
                 // Asks it for another hello, which proves it; the one at hand is of a former life.
-                seen.hello = None;
-                return Err(Unfit::Unproven(why));
+                peer.hello = None;
+                return Err(RejectReason::Unproven(why));
             }
-            Verdict::NewLife(life) => {
-                seen.life = Some(life);
+            IdentityCheck::NewBoot(boot) => {
+                peer.boot = Some(boot);
                 // What it held and promised in its former life says nothing about this one.
-                seen.hello = None;
+                peer.hello = None;
                 is_new = true;
             }
-            Verdict::Refused(why) => {
-                seen.refused = Some(why.clone());
-                return Err(Unfit::Refused(why));
+            IdentityCheck::Refused(why) => {
+                peer.refused = Some(why.clone());
+                return Err(RejectReason::Refused(why));
             }
         }
-        seen.heard = Some(Instant::now());
-        seen.refused = None;
-        self.lives_revision += u64::from(is_new);
+        peer.last_contact = Some(Instant::now());
+        peer.refused = None;
+        self.boots_revision += u64::from(is_new);
         Ok(())
     }
 
     /// A peer and this node are not of one cluster. One of them is wrong: the one that stands alone. That a peer does
     /// not know this node may also mean that it has not heard yet.
-    pub(super) fn foreign(&mut self, to: NodeId, refusal: Refusal, why: String, health: &Health) -> CallError {
+    pub(super) fn on_membership_rejection(
+        &mut self,
+        to: NodeId,
+        refusal: Refusal,
+        why: String,
+        health: &Health,
+    ) -> CallError {
         let now = Instant::now();
         // Ids only grow and are never given twice: who knows of a later one than ours, and not of us, knows for good.
         if refusal == Refusal::Forgotten {
-            self.refused_for_good(health, why.clone());
+            self.reject_permanently(health, why.clone());
             return CallError::Unreachable(why);
         }
-        if let Some(seen) = self.seen.get_mut(&to) {
-            seen.refused = Some(why.clone());
-            seen.calls_us_foreign.get_or_insert(now);
+        if let Some(peer) = self.peers.get_mut(&to) {
+            peer.refused = Some(why.clone());
+            peer.rejects_us_since.get_or_insert(now);
         }
-        let patience = if refusal == Refusal::UnknownNode { ACQUAINTANCE_PATIENCE } else { Duration::ZERO };
-        let says_so = |seen: &&Seen| seen.calls_us_foreign.is_some_and(|since| now.duration_since(since) >= patience);
-        if self.seen.values().filter(says_so).count() >= majority(self.seen.len() + 1) {
-            self.refused_for_good(health, why.clone());
+        let grace = if refusal == Refusal::UnknownNode { UNKNOWN_NODE_GRACE } else { Duration::ZERO };
+        let rejects_us =
+            |peer: &&PeerState| peer.rejects_us_since.is_some_and(|since| now.duration_since(since) >= grace);
+        if self.peers.values().filter(rejects_us).count() >= majority(self.peers.len() + 1) {
+            self.reject_permanently(health, why.clone());
         }
         CallError::Unreachable(why)
     }
 
-    pub(super) fn refused_for_good(&mut self, health: &Health, why: String) {
+    pub(super) fn reject_permanently(&mut self, health: &Health, why: String) {
         tracing::error!(why, "this node was refused by its peers");
         health.poison(format!("refused by its peers: {why}"));
         self.refused.get_or_insert(why);
@@ -190,12 +200,12 @@ impl Roll {
 }
 
 /// What is said about a node that is not on the roll.
-pub(super) fn stranger(node: NodeId) -> String {
+pub(super) fn not_in_cluster_message(node: NodeId) -> String {
     format!("node {node} is not in this cluster")
 }
 
 /// What is said to a node that was forgotten.
-fn forgotten(node: NodeId) -> String {
+fn removed_message(node: NodeId) -> String {
     format!(
         "node {node} was forgotten by its cluster, and its number is never given again: to come back as a new node, start \
          it on an empty data directory with --join HOST:PORT --cluster-key FILE"
@@ -210,8 +220,8 @@ mod tests {
     use kvorum_storage::journal::BatchNumber;
     use tokio::time::advance;
 
-    fn life(start: u64) -> Life {
-        Life { start: StartCount(start), boot_nonce: start * 10, last_synced: BatchNumber(start) }
+    fn boot(start: u64) -> BootId {
+        BootId { start: StartCount(start), boot_nonce: start * 10, last_synced: BatchNumber(start) }
     }
 
     fn nodes(ids: &[u64]) -> BTreeSet<NodeId> {
@@ -220,11 +230,11 @@ mod tests {
 
     fn append_of(node: u64, start: u64) -> Envelope {
         Envelope {
-            form: Form::Request,
+            form: EnvelopeForm::Request,
             cluster: ClusterId([7; 16]),
             from: NodeId(node),
             to: NodeId(1),
-            life: life(start),
+            boot: boot(start),
             stamp: Stamp(0),
             physical_ms: 0,
             group: GroupId(1),
@@ -237,80 +247,80 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_node_is_known_and_one_that_went_is_not() {
-        let mut roll = Roll::new(&nodes(&[2]), &BTreeMap::new());
-        assert!(matches!(roll.judge(&append_of(3, 1)), Err(Unfit::Unknown(_))));
-        roll.set(&nodes(&[2, 3]));
-        assert!(roll.judge(&append_of(3, 1)).is_ok());
-        roll.set(&nodes(&[2]));
-        assert!(matches!(roll.judge(&append_of(3, 1)), Err(Unfit::Unknown(_))));
+    async fn added_node_is_accepted_and_removed_node_is_not() {
+        let mut table = PeerTable::new(&nodes(&[2]), &BTreeMap::new());
+        assert!(matches!(table.verify(&append_of(3, 1)), Err(RejectReason::Unknown(_))));
+        table.set(&nodes(&[2, 3]));
+        assert!(table.verify(&append_of(3, 1)).is_ok());
+        table.set(&nodes(&[2]));
+        assert!(matches!(table.verify(&append_of(3, 1)), Err(RejectReason::Unknown(_))));
     }
 
     /// Rule J7: ids are never given twice, so whoever was forgotten is told so, and one that is told believes it.
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_was_forgotten_is_told_so_at_once() {
-        let mut roll = Roll::new(&nodes(&[2]), &BTreeMap::new());
-        roll.next_node = NodeId(4);
+    async fn removed_node_is_rejected_at_once() {
+        let mut table = PeerTable::new(&nodes(&[2]), &BTreeMap::new());
+        table.next_node = NodeId(4);
         assert!(
-            matches!(roll.judge(&append_of(3, 1)), Err(Unfit::Forgotten(why)) if why.contains("node 3 was forgotten"))
+            matches!(table.verify(&append_of(3, 1)), Err(RejectReason::Removed(why)) if why.contains("node 3 was forgotten"))
         );
-        assert!(matches!(roll.judge(&append_of(4, 1)), Err(Unfit::Unknown(_))), "it may be about to come");
+        assert!(matches!(table.verify(&append_of(4, 1)), Err(RejectReason::Unknown(_))), "it may be about to come");
         let health = Health::default();
-        roll.foreign(NodeId(2), Refusal::Forgotten, "forgotten".to_owned(), &health);
-        assert_eq!(roll.refused.as_deref(), Some("forgotten"));
+        table.on_membership_rejection(NodeId(2), Refusal::Forgotten, "forgotten".to_owned(), &health);
+        assert_eq!(table.refused.as_deref(), Some("forgotten"));
     }
 
     /// Rule G9: also a map that names it does not bring it back.
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_is_lost_for_good_is_forgotten_whatever_the_map_says() {
-        let mut roll = Roll::new(&nodes(&[2, 3]), &BTreeMap::new());
-        assert!(roll.judge(&append_of(3, 1)).is_ok());
-        roll.fence(&nodes(&[3]));
-        roll.set(&nodes(&[2, 3]));
-        assert!(matches!(roll.judge(&append_of(3, 1)), Err(Unfit::Forgotten(_))));
-        assert_eq!(roll.voices(), nodes(&[2]), "nobody waits for it");
-        assert!(roll.lives().contains_key(&NodeId(3)));
+    async fn fenced_node_stays_removed_even_if_the_map_lists_it() {
+        let mut table = PeerTable::new(&nodes(&[2, 3]), &BTreeMap::new());
+        assert!(table.verify(&append_of(3, 1)).is_ok());
+        table.fence(&nodes(&[3]));
+        table.set(&nodes(&[2, 3]));
+        assert!(matches!(table.verify(&append_of(3, 1)), Err(RejectReason::Removed(_))));
+        assert_eq!(table.quorum_nodes(), nodes(&[2]), "nobody waits for it");
+        assert!(table.boots().contains_key(&NodeId(3)));
     }
 
     /// Rule J7: leaving and coming back is no way to be forgotten, in this life or a later one.
     #[tokio::test(start_paused = true)]
-    async fn the_life_of_a_node_that_went_stays_remembered() {
-        let mut roll = Roll::new(&nodes(&[2, 3]), &BTreeMap::new());
-        assert!(roll.judge(&append_of(3, 5)).is_ok());
-        roll.set(&nodes(&[2]));
-        assert_eq!(roll.lives(), BTreeMap::from([(NodeId(3), life(5))]));
-        let mut later = Roll::new(&nodes(&[2]), &roll.lives());
-        assert_eq!(later.lives(), roll.lives());
-        for roll in [&mut roll, &mut later] {
-            roll.set(&nodes(&[2, 3]));
-            assert!(matches!(roll.judge(&append_of(3, 4)), Err(Unfit::Refused(_))), "an emptied directory");
+    async fn boot_of_departed_node_stays_recorded() {
+        let mut table = PeerTable::new(&nodes(&[2, 3]), &BTreeMap::new());
+        assert!(table.verify(&append_of(3, 5)).is_ok());
+        table.set(&nodes(&[2]));
+        assert_eq!(table.boots(), BTreeMap::from([(NodeId(3), boot(5))]));
+        let mut later = PeerTable::new(&nodes(&[2]), &table.boots());
+        assert_eq!(later.boots(), table.boots());
+        for table in [&mut table, &mut later] {
+            table.set(&nodes(&[2, 3]));
+            assert!(matches!(table.verify(&append_of(3, 4)), Err(RejectReason::Refused(_))), "an emptied directory");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_the_others_have_not_heard_of_yet_is_not_refused_for_good() {
+    async fn unknown_node_rejection_is_permanent_only_after_grace_period() {
         let health = Health::default();
-        let mut roll = Roll::new(&nodes(&[1, 2]), &BTreeMap::new());
-        let mut hear = |refusal| {
+        let mut table = PeerTable::new(&nodes(&[1, 2]), &BTreeMap::new());
+        let mut reject_by_both = |refusal| {
             for node in [1, 2] {
-                roll.foreign(NodeId(node), refusal, "unknown".to_owned(), &health);
+                table.on_membership_rejection(NodeId(node), refusal, "unknown".to_owned(), &health);
             }
-            roll.refused.is_some()
+            table.refused.is_some()
         };
-        assert!(!hear(Refusal::UnknownNode));
-        advance(ACQUAINTANCE_PATIENCE / 2).await;
-        assert!(!hear(Refusal::UnknownNode));
-        advance(ACQUAINTANCE_PATIENCE).await;
-        assert!(hear(Refusal::UnknownNode), "they still do not know it");
+        assert!(!reject_by_both(Refusal::UnknownNode));
+        advance(UNKNOWN_NODE_GRACE / 2).await;
+        assert!(!reject_by_both(Refusal::UnknownNode));
+        advance(UNKNOWN_NODE_GRACE).await;
+        assert!(reject_by_both(Refusal::UnknownNode), "they still do not know it");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_majority_of_another_cluster_refuses_at_once() {
+    async fn majority_of_another_cluster_rejects_at_once() {
         let health = Health::default();
-        let mut roll = Roll::new(&nodes(&[1, 2]), &BTreeMap::new());
-        roll.foreign(NodeId(1), Refusal::WrongCluster, "another".to_owned(), &health);
-        assert_eq!(roll.refused, None, "one of three");
-        roll.foreign(NodeId(2), Refusal::WrongCluster, "another".to_owned(), &health);
-        assert!(roll.refused.is_some());
+        let mut table = PeerTable::new(&nodes(&[1, 2]), &BTreeMap::new());
+        table.on_membership_rejection(NodeId(1), Refusal::WrongCluster, "another".to_owned(), &health);
+        assert_eq!(table.refused, None, "one of three");
+        table.on_membership_rejection(NodeId(2), Refusal::WrongCluster, "another".to_owned(), &health);
+        assert!(table.refused.is_some());
     }
 }

@@ -1,6 +1,6 @@
 //! What a node says of itself when a majority was lost: what it holds, whom it heard, what it has promised.
 
-use super::Promise;
+use super::FencedNodes;
 use kvorum_api::{LogPosition, NodeId, ReplicaId, ShardId};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,22 +9,22 @@ use std::{
 
 /// What one node says.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Account {
+pub struct NodeReport {
     /// What it has promised so far.
-    pub promise: Promise,
+    pub fenced: FencedNodes,
     /// The nodes of the cluster that its map knows and that are not lost for good.
     pub nodes: BTreeSet<NodeId>,
     /// The revision of its map.
     pub revision: u64,
     /// How long it has not heard from each of those that are called lost; at most as long as it has run itself.
-    pub silence: BTreeMap<NodeId, Duration>,
+    pub unreachable_for: BTreeMap<NodeId, Duration>,
     /// The replicas it holds.
-    pub holdings: Vec<Holding>,
+    pub replicas: Vec<ReplicaReport>,
 }
 
 /// One replica that survived.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Holding {
+pub struct ReplicaReport {
     /// Of which shard; 0 = the metadata.
     pub shard: ShardId,
     /// Its id.

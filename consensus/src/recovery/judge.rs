@@ -3,7 +3,7 @@
 //! **Invariant.** A majority is that of Raft's own newest membership, never of the map: the map may lag. Whoever holds
 //! the newest log has every entry that any survivor knows to be decided. The same accounts give the same verdict.
 
-use super::{Account, Holding};
+use super::{NodeReport, ReplicaReport};
 use crate::{
     hello::majority,
     metadata::{ClusterMap, METADATA_SHARD, ShardStage},
@@ -13,87 +13,94 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 /// What has become of one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum ShardRecoverability {
     /// It has its majority, and needs nobody.
-    Kept,
+    HasMajority,
     /// It was given to an heir already, whose node is about to take it over.
-    Inherited,
+    AwaitingTakeover,
     /// It has lost its majority, and the replica on that node has the newest log of those that are left.
-    Lost(NodeId),
+    MajorityLost(NodeId),
     /// No replica of it is left that ever logged anything.
-    Gone,
+    NoSurvivor,
 }
 
 /// What was found of one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
+pub struct ShardAssessment {
     /// Its shard; 0 = the metadata.
     pub shard: ShardId,
     /// What has become of it.
-    pub fate: Fate,
+    pub recoverability: ShardRecoverability,
     /// The replicas that are left, by node.
-    pub survivors: BTreeMap<NodeId, Holding>,
+    pub survivors: BTreeMap<NodeId, ReplicaReport>,
     /// The voters by the newest membership that is left; by the map, if none is.
     pub voters: Vec<(ReplicaId, NodeId)>,
     /// Those of them that are not left.
     pub missing: Vec<(ReplicaId, NodeId)>,
 }
 
-impl Finding {
+impl ShardAssessment {
     /// The replica that is to go on.
     #[must_use]
-    pub fn chosen(&self) -> Option<(NodeId, &Holding)> {
-        let Fate::Lost(node) = self.fate else { return None };
-        self.survivors.get(&node).map(|holding| (node, holding))
+    pub fn chosen(&self) -> Option<(NodeId, &ReplicaReport)> {
+        let ShardRecoverability::MajorityLost(node) = self.recoverability else { return None };
+        self.survivors.get(&node).map(|replica_report| (node, replica_report))
     }
 
     /// Whether the metadata goes on in a new group of which the map has not been told yet.
     #[must_use]
-    pub fn is_untold(&self, map: &ClusterMap) -> bool {
+    pub fn is_unrecorded(&self, map: &ClusterMap) -> bool {
         let is_new = |(replica, _): &(ReplicaId, NodeId)| *replica >= map.counters.next_replica;
-        self.shard == METADATA_SHARD && self.fate == Fate::Kept && self.voters.iter().any(is_new)
+        self.shard == METADATA_SHARD
+            && self.recoverability == ShardRecoverability::HasMajority
+            && self.voters.iter().any(is_new)
     }
 }
 
 /// What has become of every group of the newest map. A leaderless shard has none, and no majority to lose: whoever is
 /// left of it goes on.
 #[must_use]
-pub fn judge(map: &ClusterMap, accounts: &BTreeMap<NodeId, Account>) -> Vec<Finding> {
-    let mut held: BTreeMap<ShardId, BTreeMap<NodeId, Holding>> = BTreeMap::new();
-    for (node, account) in accounts {
-        for holding in account.holdings.iter().filter(|holding| !map.has_dropped(holding.shard, holding.replica)) {
-            held.entry(holding.shard).or_default().insert(*node, holding.clone());
+pub fn assess_shards(map: &ClusterMap, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<ShardAssessment> {
+    let mut held: BTreeMap<ShardId, BTreeMap<NodeId, ReplicaReport>> = BTreeMap::new();
+    for (node, report) in reports {
+        for replica_report in report
+            .replicas
+            .iter()
+            .filter(|replica_report| !map.has_dropped(replica_report.shard, replica_report.replica))
+        {
+            held.entry(replica_report.shard).or_default().insert(*node, replica_report.clone());
         }
     }
     let shards = std::iter::once(METADATA_SHARD).chain(map.shards.keys().copied());
     let shards = shards.filter(|shard| map.mode_of(*shard) == Mode::Cp);
-    shards.map(|shard| find(map, shard, held.remove(&shard).unwrap_or_default())).collect()
+    shards.map(|shard| assess_shard(map, shard, held.remove(&shard).unwrap_or_default())).collect()
 }
 
-fn find(map: &ClusterMap, shard: ShardId, survivors: BTreeMap<NodeId, Holding>) -> Finding {
-    let is_left =
-        |(replica, node): &(ReplicaId, NodeId)| survivors.get(node).is_some_and(|holding| holding.replica == *replica);
-    let with_members = survivors.iter().filter(|(_, holding)| !holding.voters.is_empty());
+fn assess_shard(map: &ClusterMap, shard: ShardId, survivors: BTreeMap<NodeId, ReplicaReport>) -> ShardAssessment {
+    let has_survived = |(replica, node): &(ReplicaId, NodeId)| {
+        survivors.get(node).is_some_and(|replica_report| replica_report.replica == *replica)
+    };
+    let with_members = survivors.iter().filter(|(_, replica_report)| !replica_report.voters.is_empty());
     // Of two that are equal either will do, as long as everybody who asks takes the same.
-    let newest = with_members.max_by_key(|(node, holding)| (holding.last, Reverse(**node)));
-    let by_map = || vec![map.replicas_of(shard).iter().map(|row| row.seat()).collect::<Vec<_>>()];
-    let sets = newest.map_or_else(by_map, |(_, holding)| holding.voters.clone());
-    let has_majority = |set: &Vec<_>| set.iter().filter(|seat| is_left(seat)).count() >= majority(set.len());
-    let is_inherited = survivors.values().any(|holding| map.has_heir(shard, holding.replica));
+    let newest = with_members.max_by_key(|(node, replica_report)| (replica_report.last, Reverse(**node)));
+    let by_map = || vec![map.replicas_of(shard).iter().map(|row| row.address()).collect::<Vec<_>>()];
+    let sets = newest.map_or_else(by_map, |(_, replica_report)| replica_report.voters.clone());
+    let has_majority = |set: &Vec<_>| set.iter().filter(|voter| has_survived(voter)).count() >= majority(set.len());
+    let has_successor = survivors.values().any(|replica_report| map.has_successor(shard, replica_report.replica));
     let is_creating = map.shards.get(&shard).is_some_and(|row| row.stage == ShardStage::Creating);
-    let fate = match newest {
-        _ if is_inherited => Fate::Inherited,
-        Some(_) if sets.iter().all(has_majority) => Fate::Kept,
-        Some((node, _)) => Fate::Lost(*node),
+    let recoverability = match newest {
+        _ if has_successor => ShardRecoverability::AwaitingTakeover,
+        Some(_) if sets.iter().all(has_majority) => ShardRecoverability::HasMajority,
+        Some((node, _)) => ShardRecoverability::MajorityLost(*node),
         // Nobody has founded it yet, and whoever is to found it lives.
-        None if is_creating && sets.iter().all(has_majority) => Fate::Kept,
-        None => Fate::Gone,
+        None if is_creating && sets.iter().all(has_majority) => ShardRecoverability::HasMajority,
+        None => ShardRecoverability::NoSurvivor,
     };
     // In the middle of a change the set that misses most says why.
     let voters =
-        sets.into_iter().max_by_key(|set| set.iter().filter(|seat| !is_left(seat)).count()).unwrap_or_default();
-    let missing = voters.iter().copied().filter(|seat| !is_left(seat)).collect();
-    Finding { shard, fate, survivors, voters, missing }
+        sets.into_iter().max_by_key(|set| set.iter().filter(|voter| !has_survived(voter)).count()).unwrap_or_default();
+    let missing = voters.iter().copied().filter(|voter| !has_survived(voter)).collect();
+    ShardAssessment { shard, recoverability, survivors, voters, missing }
 }
 
 #[cfg(test)]
@@ -104,88 +111,110 @@ mod tests {
 
     const SHARD: ShardId = ShardId(7);
 
-    fn seats(ids: &[u64]) -> Vec<(ReplicaId, NodeId)> {
+    fn voters_on(ids: &[u64]) -> Vec<(ReplicaId, NodeId)> {
         ids.iter().map(|id| (ReplicaId(10 + id), NodeId(*id))).collect()
     }
 
     fn map(replicas: &[u64]) -> ClusterMap {
-        let founders = seats(replicas);
+        let initial_members = voters_on(replicas);
         let row = ShardRow {
             shard: SHARD,
             keyspace: KeyspaceId(1),
             range: PlacementRange::all(),
             epoch: 1,
             incarnation: 0,
-            replicas: ReplicaRow::members(&founders),
-            founders,
-            leader_wish: NodeId(1),
+            replicas: ReplicaRow::members(&initial_members),
+            initial_members,
+            preferred_leader: NodeId(1),
             stage: ShardStage::Ready,
         };
         let counters = Counters { serial: 1, next_replica: ReplicaId(30), ..Counters::default() };
         ClusterMap { shards: BTreeMap::from([(SHARD, row)]), counters, ..ClusterMap::default() }
     }
 
-    fn account(node: u64, (term, index): (u64, u64), voters: &[&[u64]]) -> (NodeId, Account) {
-        let voters = voters.iter().map(|set| seats(set)).collect();
+    fn node_report(node: u64, (term, index): (u64, u64), voters: &[&[u64]]) -> (NodeId, NodeReport) {
+        let voters = voters.iter().map(|set| voters_on(set)).collect();
         let last = Some(LogPosition { term, index });
-        let holding = Holding { shard: SHARD, replica: ReplicaId(10 + node), last, voters, ..Holding::default() };
-        (NodeId(node), Account { holdings: vec![holding], ..Account::default() })
+        let replica_report =
+            ReplicaReport { shard: SHARD, replica: ReplicaId(10 + node), last, voters, ..ReplicaReport::default() };
+        (NodeId(node), NodeReport { replicas: vec![replica_report], ..NodeReport::default() })
     }
 
-    fn fate(map: &ClusterMap, accounts: impl IntoIterator<Item = (NodeId, Account)>) -> Fate {
-        let found = judge(map, &accounts.into_iter().collect());
-        found.into_iter().find(|finding| finding.shard == SHARD).expect("the map has it").fate
+    fn recoverability(
+        map: &ClusterMap,
+        reports: impl IntoIterator<Item = (NodeId, NodeReport)>,
+    ) -> ShardRecoverability {
+        let found = assess_shards(map, &reports.into_iter().collect());
+        found.into_iter().find(|assessment| assessment.shard == SHARD).expect("the map has it").recoverability
     }
 
     #[test]
-    fn the_newest_log_goes_on_by_term_and_then_by_index() {
+    fn newest_log_is_chosen_by_term_then_index() {
         let five: &[&[u64]] = &[&[1, 2, 3, 4, 5]];
         let map = map(&[1, 2, 3, 4, 5]);
-        assert_eq!(fate(&map, [account(1, (3, 90), five), account(2, (4, 8), five)]), Fate::Lost(NodeId(2)));
-        assert_eq!(fate(&map, [account(1, (4, 9), five), account(2, (4, 8), five)]), Fate::Lost(NodeId(1)));
         assert_eq!(
-            fate(&map, [account(1, (4, 8), five), account(2, (4, 8), five)]),
-            Fate::Lost(NodeId(1)),
+            recoverability(&map, [node_report(1, (3, 90), five), node_report(2, (4, 8), five)]),
+            ShardRecoverability::MajorityLost(NodeId(2))
+        );
+        assert_eq!(
+            recoverability(&map, [node_report(1, (4, 9), five), node_report(2, (4, 8), five)]),
+            ShardRecoverability::MajorityLost(NodeId(1))
+        );
+        assert_eq!(
+            recoverability(&map, [node_report(1, (4, 8), five), node_report(2, (4, 8), five)]),
+            ShardRecoverability::MajorityLost(NodeId(1)),
             "one of two"
         );
-        let three = [account(1, (4, 8), five), account(2, (4, 7), five), account(5, (3, 7), five)];
-        assert_eq!(fate(&map, three), Fate::Kept);
+        let three = [node_report(1, (4, 8), five), node_report(2, (4, 7), five), node_report(5, (3, 7), five)];
+        assert_eq!(recoverability(&map, three), ShardRecoverability::HasMajority);
     }
 
     /// The map lags: by it the one group has lost its majority and the other has not.
     #[test]
-    fn raft_s_own_membership_says_who_is_a_majority() {
+    fn majority_is_judged_by_raft_membership_not_map() {
         let moved: &[&[u64]] = &[&[1, 4, 5]];
         let mut behind = map(&[1, 2, 3]);
         behind.counters.next_replica = ReplicaId(14);
-        assert_eq!(fate(&behind, [account(1, (2, 9), moved), account(4, (2, 9), moved)]), Fate::Kept);
-        let is_elsewhere = [account(1, (2, 9), &[&[1, 2, 3]]), account(4, (1, 1), &[&[1, 4, 5]])];
-        assert_eq!(fate(&map(&[1, 4, 5]), is_elsewhere), Fate::Lost(NodeId(1)));
+        assert_eq!(
+            recoverability(&behind, [node_report(1, (2, 9), moved), node_report(4, (2, 9), moved)]),
+            ShardRecoverability::HasMajority
+        );
+        let is_elsewhere = [node_report(1, (2, 9), &[&[1, 2, 3]]), node_report(4, (1, 1), &[&[1, 4, 5]])];
+        assert_eq!(recoverability(&map(&[1, 4, 5]), is_elsewhere), ShardRecoverability::MajorityLost(NodeId(1)));
     }
 
     /// While voters change, a majority of both sets must agree.
     #[test]
-    fn a_group_in_the_middle_of_a_change_needs_both_majorities() {
+    fn joint_consensus_needs_both_majorities() {
         let joint: &[&[u64]] = &[&[1, 2, 3], &[1, 2, 4]];
         let map = map(&[1, 2, 3, 4]);
-        assert_eq!(fate(&map, [account(1, (2, 9), joint), account(4, (2, 9), joint)]), Fate::Lost(NodeId(1)));
-        assert_eq!(fate(&map, [account(1, (2, 9), joint), account(2, (2, 9), joint)]), Fate::Kept);
+        assert_eq!(
+            recoverability(&map, [node_report(1, (2, 9), joint), node_report(4, (2, 9), joint)]),
+            ShardRecoverability::MajorityLost(NodeId(1))
+        );
+        assert_eq!(
+            recoverability(&map, [node_report(1, (2, 9), joint), node_report(2, (2, 9), joint)]),
+            ShardRecoverability::HasMajority
+        );
     }
 
     /// A replica that its node has not opened yet may have what nobody else has.
     #[test]
-    fn a_replica_that_is_not_held_yet_is_not_lost() {
+    fn unopened_replica_counts_as_survivor() {
         let three: &[&[u64]] = &[&[1, 2, 3]];
-        let (node, mut resting) = account(2, (0, 0), &[]);
-        resting.holdings[0].last = None;
-        assert_eq!(fate(&map(&[1, 2, 3]), [account(1, (4, 8), three), (node, resting)]), Fate::Kept);
+        let (node, mut unopened) = node_report(2, (0, 0), &[]);
+        unopened.replicas[0].last = None;
+        assert_eq!(
+            recoverability(&map(&[1, 2, 3]), [node_report(1, (4, 8), three), (node, unopened)]),
+            ShardRecoverability::HasMajority
+        );
     }
 
     #[test]
-    fn a_group_of_which_nothing_is_left_is_gone() {
-        assert_eq!(fate(&map(&[1, 2, 3]), []), Fate::Gone);
-        let (node, mut empty) = account(1, (0, 0), &[]);
-        empty.holdings[0].last = None;
-        assert_eq!(fate(&map(&[1, 2, 3]), [(node, empty)]), Fate::Gone);
+    fn group_without_any_log_has_no_survivor() {
+        assert_eq!(recoverability(&map(&[1, 2, 3]), []), ShardRecoverability::NoSurvivor);
+        let (node, mut empty) = node_report(1, (0, 0), &[]);
+        empty.replicas[0].last = None;
+        assert_eq!(recoverability(&map(&[1, 2, 3]), [(node, empty)]), ShardRecoverability::NoSurvivor);
     }
 }

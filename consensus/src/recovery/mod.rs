@@ -19,21 +19,21 @@ mod judge;
 mod survivor;
 mod wire;
 
-pub use account::{Account, Holding};
-pub use desk::Prognosis;
-pub use judge::{Fate, Finding, judge};
+pub use account::{NodeReport, ReplicaReport};
+pub use desk::RecoveryPlan;
+pub use judge::{ShardAssessment, ShardRecoverability, assess_shards};
 
-use crate::metadata::{RecoveryId, Rescue};
+use crate::metadata::{RecoveredShard, RecoveryId};
 use kvorum_api::NodeId;
 use std::collections::BTreeSet;
 
 /// What a node has promised: to have nothing to do with some nodes any more.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Promise {
+pub struct FencedNodes {
     /// The newest recovery that it takes part in: only that one founds anything here.
     pub id: RecoveryId,
     /// Nodes that are lost for good.
     pub lost: BTreeSet<NodeId>,
     /// What became of the metadata's replica here, if a new group was founded on it: the map is told afterwards.
-    pub metadata: Option<Rescue>,
+    pub metadata: Option<RecoveredShard>,
 }

@@ -12,10 +12,10 @@
 //!
 //! **Invariant.** Decoding takes any bytes without a panic. Numbers are append-only.
 
-use super::{Account, Holding, Promise};
+use super::{FencedNodes, NodeReport, ReplicaReport};
 use crate::metadata::{
-    RecoveryId, Rescue,
-    codec_recovery::{nodes, put_nodes, put_recovery_id, put_rescue, recovery_id, rescue},
+    RecoveredShard, RecoveryId,
+    codec_recovery::{nodes, put_nodes, put_recovered_shard, put_recovery_id, recovered_shard, recovery_id},
 };
 use bytes::Bytes;
 use kvorum_api::{NodeId, ReplicaId, ShardId};
@@ -31,36 +31,36 @@ const HAS_METADATA: u8 = 1;
 const HAS_LOGGED: u8 = 1;
 
 /// Bytes of the smallest holding.
-const HOLDING_BYTES_MIN: usize = 53;
+const REPLICA_REPORT_BYTES_MIN: usize = 53;
 
 /// Asked of a node that is not lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Ask {
+pub(super) enum RecoveryRequest {
     /// What do you have, and have you heard any of these?
-    Look(BTreeSet<NodeId>),
+    Report(BTreeSet<NodeId>),
     /// Have nothing to do with these any more, and say what you have then.
-    Promise(RecoveryId, BTreeSet<NodeId>),
+    Fence(RecoveryId, BTreeSet<NodeId>),
     /// Found a new group on your replica of the metadata.
-    Found(RecoveryId, Rescue),
+    ForceNewGroup(RecoveryId, RecoveredShard),
 }
 
-impl Ask {
+impl RecoveryRequest {
     pub(super) fn encode(&self) -> Bytes {
         let mut writer = Writer::new(FORMAT, 64);
         match self {
-            Ask::Look(lost) => {
+            RecoveryRequest::Report(lost) => {
                 writer.u8(0);
                 put_nodes(&mut writer, lost);
             }
-            Ask::Promise(id, lost) => {
+            RecoveryRequest::Fence(id, lost) => {
                 writer.u8(1);
                 put_recovery_id(&mut writer, *id);
                 put_nodes(&mut writer, lost);
             }
-            Ask::Found(id, rescue) => {
+            RecoveryRequest::ForceNewGroup(id, recovered) => {
                 writer.u8(2);
                 put_recovery_id(&mut writer, *id);
-                put_rescue(&mut writer, rescue);
+                put_recovered_shard(&mut writer, recovered);
             }
         }
         writer.finish()
@@ -68,23 +68,23 @@ impl Ask {
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("question about a lost majority", bytes, FORMAT)?;
-        let ask = match reader.u8()? {
-            0 => Ask::Look(nodes(&mut reader)?),
-            1 => Ask::Promise(recovery_id(&mut reader)?, nodes(&mut reader)?),
-            2 => Ask::Found(recovery_id(&mut reader)?, rescue(&mut reader)?),
+        let request = match reader.u8()? {
+            0 => RecoveryRequest::Report(nodes(&mut reader)?),
+            1 => RecoveryRequest::Fence(recovery_id(&mut reader)?, nodes(&mut reader)?),
+            2 => RecoveryRequest::ForceNewGroup(recovery_id(&mut reader)?, recovered_shard(&mut reader)?),
             other => return Err(reader.format_error(format!("question {other}"))),
         };
         reader.end()?;
-        Ok(ask)
+        Ok(request)
     }
 }
 
-impl Promise {
+impl FencedNodes {
     /// Its bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::new(FORMAT, 64);
-        put_promise(&mut writer, self);
+        put_fenced_nodes(&mut writer, self);
         writer.finish()
     }
 
@@ -94,65 +94,65 @@ impl Promise {
     /// A format this build does not know, or bytes that are none.
     pub fn decode(bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("promise", bytes, FORMAT)?;
-        let promise = promise(&mut reader)?;
+        let fenced = fenced_nodes(&mut reader)?;
         reader.end()?;
-        Ok(promise)
+        Ok(fenced)
     }
 }
 
-fn put_promise(writer: &mut Writer, promise: &Promise) {
-    put_recovery_id(writer, promise.id);
-    put_nodes(writer, &promise.lost);
-    writer.u8(if promise.metadata.is_some() { HAS_METADATA } else { 0 });
-    promise.metadata.iter().for_each(|rescue| put_rescue(writer, rescue));
+fn put_fenced_nodes(writer: &mut Writer, fenced: &FencedNodes) {
+    put_recovery_id(writer, fenced.id);
+    put_nodes(writer, &fenced.lost);
+    writer.u8(if fenced.metadata.is_some() { HAS_METADATA } else { 0 });
+    fenced.metadata.iter().for_each(|recovered| put_recovered_shard(writer, recovered));
 }
 
-fn promise(reader: &mut Reader) -> Result<Promise, StorageError> {
+fn fenced_nodes(reader: &mut Reader) -> Result<FencedNodes, StorageError> {
     let (id, lost) = (recovery_id(reader)?, nodes(reader)?);
     let has_metadata = reader.flags(HAS_METADATA)? & HAS_METADATA != 0;
-    Ok(Promise { id, lost, metadata: if has_metadata { Some(rescue(reader)?) } else { None } })
+    Ok(FencedNodes { id, lost, metadata: if has_metadata { Some(recovered_shard(reader)?) } else { None } })
 }
 
-impl Account {
+impl NodeReport {
     pub(super) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(FORMAT, 128 + self.holdings.len() * 128);
-        put_promise(&mut writer, &self.promise);
+        let mut writer = Writer::new(FORMAT, 128 + self.replicas.len() * 128);
+        put_fenced_nodes(&mut writer, &self.fenced);
         put_nodes(&mut writer, &self.nodes);
         writer.u64(self.revision);
-        writer.count(self.silence.len());
-        for (node, silence) in &self.silence {
+        writer.count(self.unreachable_for.len());
+        for (node, silence) in &self.unreachable_for {
             writer.u64(node.0);
             writer.u64(u64::try_from(silence.as_millis()).unwrap_or(u64::MAX));
         }
-        writer.count(self.holdings.len());
-        self.holdings.iter().for_each(|holding| put_holding(&mut writer, holding));
+        writer.count(self.replicas.len());
+        self.replicas.iter().for_each(|report| put_replica_report(&mut writer, report));
         writer.finish()
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("account of a node", bytes, FORMAT)?;
-        let (promise, nodes, revision) = (promise(&mut reader)?, nodes(&mut reader)?, reader.u64()?);
+        let (fenced, nodes, revision) = (fenced_nodes(&mut reader)?, nodes(&mut reader)?, reader.u64()?);
         let silence = (0..reader.count(16)?).map(|_| {
             let node = NodeId(reader.u64()?);
             Ok((node, Duration::from_millis(reader.u64()?)))
         });
         let silence = silence.collect::<Result<_, StorageError>>()?;
-        let holdings = (0..reader.count(HOLDING_BYTES_MIN)?).map(|_| holding(&mut reader));
-        let holdings = holdings.collect::<Result<_, _>>()?;
+        let replicas = (0..reader.count(REPLICA_REPORT_BYTES_MIN)?).map(|_| replica_report(&mut reader));
+        let replicas = replicas.collect::<Result<_, _>>()?;
         reader.end()?;
-        Ok(Account { promise, nodes, revision, silence, holdings })
+        Ok(NodeReport { fenced, nodes, revision, unreachable_for: silence, replicas })
     }
 }
 
-fn put_holding(writer: &mut Writer, holding: &Holding) {
-    writer.u64(holding.shard.0);
-    writer.u64(holding.replica.0);
-    writer.u8(if holding.last.is_some() { HAS_LOGGED } else { 0 });
-    writer.position(holding.last.unwrap_or_default());
-    writer.u64(holding.committed);
-    writer.u64(holding.written_ms);
-    writer.count(holding.voters.len());
-    for set in &holding.voters {
+fn put_replica_report(writer: &mut Writer, report: &ReplicaReport) {
+    writer.u64(report.shard.0);
+    writer.u64(report.replica.0);
+    writer.u8(if report.last.is_some() { HAS_LOGGED } else { 0 });
+    writer.position(report.last.unwrap_or_default());
+    writer.u64(report.committed);
+    writer.u64(report.written_ms);
+    writer.count(report.voters.len());
+    for set in &report.voters {
         writer.count(set.len());
         for (replica, node) in set {
             writer.u64(replica.0);
@@ -161,15 +161,15 @@ fn put_holding(writer: &mut Writer, holding: &Holding) {
     }
 }
 
-fn holding(reader: &mut Reader) -> Result<Holding, StorageError> {
+fn replica_report(reader: &mut Reader) -> Result<ReplicaReport, StorageError> {
     let (shard, replica) = (ShardId(reader.u64()?), ReplicaId(reader.u64()?));
     let has_logged = reader.flags(HAS_LOGGED)? & HAS_LOGGED != 0;
     let last = Some(reader.position()?).filter(|_| has_logged);
     let (committed, written_ms) = (reader.u64()?, reader.u64()?);
-    let seat = |reader: &mut Reader| Ok((ReplicaId(reader.u64()?), NodeId(reader.u64()?)));
-    let set = |reader: &mut Reader| (0..reader.count(16)?).map(|_| seat(reader)).collect::<Result<Vec<_>, _>>();
+    let voter = |reader: &mut Reader| Ok((ReplicaId(reader.u64()?), NodeId(reader.u64()?)));
+    let set = |reader: &mut Reader| (0..reader.count(16)?).map(|_| voter(reader)).collect::<Result<Vec<_>, _>>();
     let voters = (0..reader.count(4)?).map(|_| set(reader)).collect::<Result<_, StorageError>>()?;
-    Ok(Holding { shard, replica, last, committed, written_ms, voters })
+    Ok(ReplicaReport { shard, replica, last, committed, written_ms, voters })
 }
 
 #[cfg(test)]

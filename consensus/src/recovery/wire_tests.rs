@@ -13,13 +13,13 @@ fn any_id() -> impl Strategy<Value = RecoveryId> {
     any::<(u64, u64)>().prop_map(|(stamp, node)| RecoveryId { stamp: Stamp(stamp), node: NodeId(node) })
 }
 
-pub(crate) fn any_rescue() -> impl Strategy<Value = Rescue> {
+pub(crate) fn any_recovered_shard() -> impl Strategy<Value = RecoveredShard> {
     let source = option::of(any::<(u64, u64)>());
     (any::<[u64; 4]>(), source, any::<(u64, u64)>(), any::<(u32, u32)>()).prop_map(
-        |([shard, heir, committed, written_ms], source, (term, index), (voters, lost))| Rescue {
+        |([shard, successor, committed, written_ms], source, (term, index), (voters, lost))| RecoveredShard {
             shard: ShardId(shard),
             source: source.map(|(source, node)| (ReplicaId(source), NodeId(node))),
-            heir: ReplicaId(heir),
+            successor: ReplicaId(successor),
             last: LogPosition { term, index },
             committed,
             written_ms,
@@ -29,14 +29,18 @@ pub(crate) fn any_rescue() -> impl Strategy<Value = Rescue> {
     )
 }
 
-fn any_promise() -> impl Strategy<Value = Promise> {
-    (any_id(), any_nodes(), option::of(any_rescue())).prop_map(|(id, lost, metadata)| Promise { id, lost, metadata })
+fn any_fenced_nodes() -> impl Strategy<Value = FencedNodes> {
+    (any_id(), any_nodes(), option::of(any_recovered_shard())).prop_map(|(id, lost, metadata)| FencedNodes {
+        id,
+        lost,
+        metadata,
+    })
 }
 
-fn any_holding() -> impl Strategy<Value = Holding> {
-    let seat = any::<(u64, u64)>().prop_map(|(replica, node)| (ReplicaId(replica), NodeId(node)));
-    (any::<[u64; 4]>(), option::of(any::<(u64, u64)>()), vec(vec(seat, 0..4), 0..3)).prop_map(
-        |([shard, replica, committed, written_ms], last, voters)| Holding {
+fn any_replica_report() -> impl Strategy<Value = ReplicaReport> {
+    let voter = any::<(u64, u64)>().prop_map(|(replica, node)| (ReplicaId(replica), NodeId(node)));
+    (any::<[u64; 4]>(), option::of(any::<(u64, u64)>()), vec(vec(voter, 0..4), 0..3)).prop_map(
+        |([shard, replica, committed, written_ms], last, voters)| ReplicaReport {
             shard: ShardId(shard),
             replica: ReplicaId(replica),
             last: last.map(|(term, index)| LogPosition { term, index }),
@@ -47,60 +51,60 @@ fn any_holding() -> impl Strategy<Value = Holding> {
     )
 }
 
-fn any_account() -> impl Strategy<Value = Account> {
+fn any_node_report() -> impl Strategy<Value = NodeReport> {
     let silence = vec(any::<(u64, u64)>(), 0..4);
-    (any_promise(), any_nodes(), any::<u64>(), silence, vec(any_holding(), 0..4)).prop_map(
-        |(promise, nodes, revision, silence, holdings)| Account {
-            promise,
+    (any_fenced_nodes(), any_nodes(), any::<u64>(), silence, vec(any_replica_report(), 0..4)).prop_map(
+        |(fenced, nodes, revision, silence, replicas)| NodeReport {
+            fenced,
             nodes,
             revision,
-            silence: silence.into_iter().map(|(node, ms)| (NodeId(node), Duration::from_millis(ms))).collect(),
-            holdings,
+            unreachable_for: silence.into_iter().map(|(node, ms)| (NodeId(node), Duration::from_millis(ms))).collect(),
+            replicas,
         },
     )
 }
 
 proptest! {
     #[test]
-    fn questions_promises_and_accounts_read_back(
-        (id, lost, rescue) in (any_id(), any_nodes(), any_rescue()),
-        promise in any_promise(),
-        account in any_account(),
+    fn requests_fenced_nodes_and_reports_round_trip(
+        (id, lost, recovered) in (any_id(), any_nodes(), any_recovered_shard()),
+        fenced in any_fenced_nodes(),
+        report in any_node_report(),
     ) {
-        for ask in [Ask::Look(lost.clone()), Ask::Promise(id, lost), Ask::Found(id, rescue)] {
-            prop_assert_eq!(Ask::decode(ask.encode()).unwrap(), ask);
+        for request in [RecoveryRequest::Report(lost.clone()), RecoveryRequest::Fence(id, lost), RecoveryRequest::ForceNewGroup(id, recovered)] {
+            prop_assert_eq!(RecoveryRequest::decode(request.encode()).unwrap(), request);
         }
-        prop_assert_eq!(Promise::decode(promise.encode()).unwrap(), promise);
-        prop_assert_eq!(Account::decode(account.encode()).unwrap(), account);
+        prop_assert_eq!(FencedNodes::decode(fenced.encode()).unwrap(), fenced);
+        prop_assert_eq!(NodeReport::decode(report.encode()).unwrap(), report);
     }
 }
 
 /// The bytes of format 1, for ever: a promise lies in the journal.
 #[test]
-fn format_1_is_what_it_was() {
+fn format_1_golden_bytes() {
     let id = RecoveryId { stamp: Stamp(3), node: NodeId(4) };
-    let promise = Promise { id, lost: BTreeSet::from([NodeId(5)]), metadata: None };
+    let fenced = FencedNodes { id, lost: BTreeSet::from([NodeId(5)]), metadata: None };
     let expected =
         [&[1][..], &3_u64.to_be_bytes(), &4_u64.to_be_bytes(), &1_u32.to_be_bytes(), &5_u64.to_be_bytes(), &[0]];
-    assert_eq!(promise.encode(), expected.concat());
+    assert_eq!(fenced.encode(), expected.concat());
 }
 
 #[test]
-fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
+fn fuzz_decode_rejects_or_round_trips() {
     let lost = BTreeSet::from([NodeId(5)]);
-    let holding = Holding { voters: vec![vec![(ReplicaId(1), NodeId(2))]], ..Holding::default() };
-    let account = Account { nodes: lost.clone(), holdings: vec![holding], ..Account::default() };
-    let sound = [Ask::Look(lost).encode(), Promise::default().encode(), account.encode()];
+    let replica_report = ReplicaReport { voters: vec![vec![(ReplicaId(1), NodeId(2))]], ..ReplicaReport::default() };
+    let report = NodeReport { nodes: lost.clone(), replicas: vec![replica_report], ..NodeReport::default() };
+    let valid = [RecoveryRequest::Report(lost).encode(), FencedNodes::default().encode(), report.encode()];
     bolero::check!().with_iterations(1_000).with_max_len(120).for_each(|input: &[u8]| {
-        for bytes in sound.iter().flat_map(|sound| raw_and_mutated(sound, input)) {
-            if let Ok(ask) = Ask::decode(bytes.clone()) {
-                assert_eq!(Ask::decode(ask.encode()).unwrap(), ask);
+        for bytes in valid.iter().flat_map(|valid| raw_and_mutated(valid, input)) {
+            if let Ok(request) = RecoveryRequest::decode(bytes.clone()) {
+                assert_eq!(RecoveryRequest::decode(request.encode()).unwrap(), request);
             }
-            if let Ok(promise) = Promise::decode(bytes.clone()) {
-                assert_eq!(Promise::decode(promise.encode()).unwrap(), promise);
+            if let Ok(fenced) = FencedNodes::decode(bytes.clone()) {
+                assert_eq!(FencedNodes::decode(fenced.encode()).unwrap(), fenced);
             }
-            if let Ok(account) = Account::decode(bytes) {
-                assert_eq!(Account::decode(account.encode()).unwrap(), account);
+            if let Ok(report) = NodeReport::decode(bytes) {
+                assert_eq!(NodeReport::decode(report.encode()).unwrap(), report);
             }
         }
     });

@@ -1,100 +1,103 @@
 //! What is said of replicas that are not alike, and having them compared.
 
-use super::table::{Table, delete};
+use super::table::{ApCluster, delete};
 use crate::support::{context, put, wait_until};
 use kvorum_api::{NodeId, ReadError, ReadLevel, WriteAck, WriteError};
 use kvorum_consensus::{
     Replicator as _,
     peers::MessageKind,
-    replicator::{Reconciling, Rows},
+    replicator::{RepairStatus, Rows},
 };
 use kvorum_storage::shard::ScanRange;
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::sleep;
 
-async fn cut_off(table: &Table, alone: u64) {
-    table.wire.cut(&[alone]);
-    let sees_it = || (1..=3).filter(|id| *id != alone).all(|id| table.nodes[&id].liveness().is_lost(NodeId(alone)));
+async fn cut_off(cluster: &ApCluster, alone: u64) {
+    cluster.network.cut(&[alone]);
+    let sees_it = || (1..=3).filter(|id| *id != alone).all(|id| cluster.nodes[&id].liveness().is_lost(NodeId(alone)));
     wait_until("the loss is seen", sees_it).await;
-    let is_alone = || (1..=3).filter(|id| *id != alone).all(|id| table.nodes[&alone].liveness().is_lost(NodeId(id)));
+    let is_alone = || (1..=3).filter(|id| *id != alone).all(|id| cluster.nodes[&alone].liveness().is_lost(NodeId(id)));
     wait_until("the others are lost to it", is_alone).await;
 }
 
-fn reconciling(table: &Table, id: u64) -> Reconciling {
-    table.replica(id).status().reconciling.expect("the shard has no leader")
+fn repair_status(cluster: &ApCluster, id: u64) -> RepairStatus {
+    cluster.replica(id).status().repair.expect("the shard has no leader")
 }
 
-fn lost_updates(table: &Table) -> u64 {
-    (1..=3).map(|id| reconciling(table, id).lost_updates).sum()
+fn lost_updates(cluster: &ApCluster) -> u64 {
+    (1..=3).map(|id| repair_status(cluster, id).lost_updates).sum()
 }
 
 /// Nodes 1 and 2 stand in one zone, 3 in another.
 #[tokio::test(start_paused = true)]
-async fn a_local_quorum_needs_nobody_in_another_zone() {
-    let mut table = Table::empty().await;
-    for node in table.map.lock().nodes.values_mut() {
+async fn local_quorum_needs_no_replica_in_another_zone() {
+    let mut cluster = ApCluster::empty().await;
+    for node in cluster.map.lock().nodes.values_mut() {
         node.zone = if node.node == NodeId(3) { "far" } else { "near" }.to_owned();
     }
-    table.start_all().await;
+    cluster.start_all().await;
     sleep(Duration::from_secs(1)).await;
-    cut_off(&table, 3).await;
-    let written = table.put(1, "k", "near", WriteAck::LocalQuorum).await.unwrap();
+    cut_off(&cluster, 3).await;
+    let written = cluster.put(1, "k", "near", WriteAck::LocalQuorum).await.unwrap();
     assert!(written.receipt.durable_replicas >= 2, "{:?}", written.receipt);
     assert_eq!(written.receipt.ack, Some(WriteAck::LocalQuorum));
-    table.put(3, "k", "far", WriteAck::LocalQuorum).await.unwrap();
-    table.wire.cut_pair(1, 2);
-    wait_until("the neighbour is lost", || table.nodes[&1].liveness().is_lost(NodeId(2))).await;
-    let refused = table.put(1, "k", "alone", WriteAck::LocalQuorum).await.unwrap_err();
+    cluster.put(3, "k", "far", WriteAck::LocalQuorum).await.unwrap();
+    cluster.network.cut_pair(1, 2);
+    wait_until("the neighbour is lost", || cluster.nodes[&1].liveness().is_lost(NodeId(2))).await;
+    let refused = cluster.put(1, "k", "alone", WriteAck::LocalQuorum).await.unwrap_err();
     assert!(matches!(refused, WriteError::TooFewReplicas { living: 1, replicas: 2, .. }), "{refused}");
     assert!(refused.to_string().contains("1 of 2 replicas within reach of its zone"), "{refused}");
-    table.wire.heal();
-    table.wait_together().await;
+    cluster.network.heal();
+    cluster.wait_converged().await;
 }
 
 /// Two writes that did not know of each other: one is lost, and counted once, whoever wrote last.
 #[tokio::test(start_paused = true)]
-async fn a_lost_update_is_counted_once_and_a_known_one_never() {
+async fn concurrent_overwrite_counts_one_lost_update() {
     for last in [1, 2] {
-        let table = Table::laid().await;
+        let cluster = ApCluster::start_lww().await;
         for id in [1, 2, 3, 1] {
-            table.put(id, "k", "known", WriteAck::All).await.unwrap();
+            cluster.put(id, "k", "known", WriteAck::All).await.unwrap();
         }
-        cut_off(&table, 1).await;
+        cut_off(&cluster, 1).await;
         for id in [3 - last, last] {
-            table.put(id, "k", &format!("by {id}"), WriteAck::One).await.unwrap();
+            cluster.put(id, "k", &format!("by {id}"), WriteAck::One).await.unwrap();
             sleep(Duration::from_millis(50)).await;
         }
-        table.put(2, "other", "v", WriteAck::Quorum).await.unwrap();
-        assert_eq!(lost_updates(&table), 0, "nobody knows yet");
-        table.wire.heal();
-        table.wait_together().await;
-        wait_until("it is counted", || lost_updates(&table) > 0).await;
+        cluster.put(2, "other", "v", WriteAck::Quorum).await.unwrap();
+        assert_eq!(lost_updates(&cluster), 0, "nobody knows yet");
+        cluster.network.heal();
+        cluster.wait_converged().await;
+        wait_until("it is counted", || lost_updates(&cluster) > 0).await;
         sleep(Duration::from_secs(30)).await;
-        assert_eq!(lost_updates(&table), 1, "node {last} wrote last");
-        assert_eq!(table.get(3, "k", ReadLevel::One).await.unwrap(), Some(format!("by {last}")));
+        assert_eq!(lost_updates(&cluster), 1, "node {last} wrote last");
+        assert_eq!(cluster.get(3, "k", ReadLevel::One).await.unwrap(), Some(format!("by {last}")));
     }
 }
 
 /// Whoever does not believe that replicas are alike has them compared; nothing differs, so nothing is sent.
 #[tokio::test(start_paused = true)]
-async fn replicas_that_are_doubted_compare_everything() {
-    let table = Table::laid().await;
+async fn forced_full_repair_compares_all_peers() {
+    let cluster = ApCluster::start_lww().await;
     for number in 0..300 {
-        table.put(1, &format!("k{number:03}"), "v", WriteAck::All).await.unwrap();
+        cluster.put(1, &format!("k{number:03}"), "v", WriteAck::All).await.unwrap();
     }
-    let are_alike = || (1..=3).all(|id| reconciling(&table, id).others.iter().all(|other| other.is_equal));
-    wait_until("they know that they are alike", are_alike).await;
-    let (digests, stores) = (table.wire.departed(MessageKind::Digest), table.wire.departed(MessageKind::Store));
-    let shards = table.map.lock().shards.keys().copied().collect::<BTreeSet<_>>();
+    let are_in_sync = || (1..=3).all(|id| repair_status(&cluster, id).peers.iter().all(|other| other.is_in_sync));
+    wait_until("they know that they are alike", are_in_sync).await;
+    let (digests, stores) =
+        (cluster.network.departed(MessageKind::Digest), cluster.network.departed(MessageKind::Replicate));
+    let shards = cluster.map.lock().shards.keys().copied().collect::<BTreeSet<_>>();
     for id in 1..=3 {
-        assert_eq!(table.nodes[&id].repair(&shards).await.unwrap().len(), 1);
-        assert!(reconciling(&table, id).others.iter().all(|other| other.is_doubted && !other.is_equal));
+        assert_eq!(cluster.nodes[&id].repair(&shards).await.unwrap().len(), 1);
+        assert!(repair_status(&cluster, id).peers.iter().all(|other| other.needs_full_repair && !other.is_in_sync));
     }
-    assert!(table.nodes[&1].repair(&BTreeSet::new()).await.unwrap().is_empty());
-    wait_until("they know it again", are_alike).await;
-    assert!(table.wire.departed(MessageKind::Digest) >= digests + 6, "each with each");
-    assert_eq!(table.wire.departed(MessageKind::Store), stores + 6, "one hand-over at the end of each walk");
-    assert!(reconciling(&table, 1).others.iter().all(|other| other.sent_bytes > 0 && other.compared_bytes.is_none()));
+    assert!(cluster.nodes[&1].repair(&BTreeSet::new()).await.unwrap().is_empty());
+    wait_until("they know it again", are_in_sync).await;
+    assert!(cluster.network.departed(MessageKind::Digest) >= digests + 6, "each with each");
+    assert_eq!(cluster.network.departed(MessageKind::Replicate), stores + 6, "one hand-over at the end of each walk");
+    assert!(
+        repair_status(&cluster, 1).peers.iter().all(|other| other.sent_bytes > 0 && other.compared_bytes.is_none())
+    );
 }
 
 async fn all(mut rows: Box<dyn Rows>) -> Vec<(String, String)> {
@@ -113,28 +116,28 @@ async fn all(mut rows: Box<dyn Rows>) -> Vec<(String, String)> {
 
 /// Each replica lacks something: whoever scans at `quorum` sees all that a quorum was told, in order, and holds it.
 #[tokio::test(start_paused = true)]
-async fn a_scan_at_quorum_shows_what_any_quorum_was_told() {
-    let table = Table::laid().await;
+async fn quorum_scan_returns_all_quorum_writes() {
+    let cluster = ApCluster::start_lww().await;
     let mut expected = Vec::new();
     for number in 0..1_300 {
-        table.put(1, &format!("k{number:04}"), "old", WriteAck::All).await.unwrap();
+        cluster.put(1, &format!("k{number:04}"), "old", WriteAck::All).await.unwrap();
     }
     // Nobody is told later either: what is missed stays missed until somebody asks.
-    table.wire.cut_pair(1, 3);
+    cluster.network.cut_pair(1, 3);
     wait_until("they are lost to each other", || {
-        table.nodes[&1].liveness().is_lost(NodeId(3)) && table.nodes[&3].liveness().is_lost(NodeId(1))
+        cluster.nodes[&1].liveness().is_lost(NodeId(3)) && cluster.nodes[&3].liveness().is_lost(NodeId(1))
     })
     .await;
     for number in 0..1_300 {
         let (key, by) = (format!("k{number:04}"), if number % 2 == 0 { 1 } else { 3 });
         match number % 100 {
-            5 => drop(table.write(by, delete(&key), WriteAck::Quorum).await.unwrap()),
+            5 => drop(cluster.write(by, delete(&key), WriteAck::Quorum).await.unwrap()),
             7 => {
-                table.put(by, &key, "new", WriteAck::Quorum).await.unwrap();
+                cluster.put(by, &key, "new", WriteAck::Quorum).await.unwrap();
                 expected.push((key, "new".to_owned()));
             }
             8 => {
-                table.write(by, put(&key, "short", Some(1)), WriteAck::Quorum).await.unwrap();
+                cluster.write(by, put(&key, "short", Some(1)), WriteAck::Quorum).await.unwrap();
             }
             _ => expected.push((key, "old".to_owned())),
         }
@@ -142,7 +145,7 @@ async fn a_scan_at_quorum_shows_what_any_quorum_was_told() {
     sleep(Duration::from_millis(5)).await;
     for (id, reverse) in [(1, false), (3, true), (2, false)] {
         let range = ScanRange { reverse, ..ScanRange::default() };
-        let rows = table.replica(id).scan(range, ReadLevel::Quorum, context(5_000)).await.unwrap();
+        let rows = cluster.replica(id).scan(range, ReadLevel::Quorum, context(5_000)).await.unwrap();
         assert_eq!(rows.receipt().level, Some(ReadLevel::Quorum));
         let mut found = all(rows).await;
         if reverse {
@@ -151,11 +154,11 @@ async fn a_scan_at_quorum_shows_what_any_quorum_was_told() {
         assert!(found == expected, "node {id}: {} rows of {}", found.len(), expected.len());
     }
     let range = ScanRange { start: "k0100".into(), end: Some("k0110".into()), reverse: true, keys_only: true };
-    let mut some = table.replica(2).scan(range, ReadLevel::All, context(5_000)).await.unwrap();
+    let mut some = cluster.replica(2).scan(range, ReadLevel::All, context(5_000)).await.unwrap();
     let some = some.next(usize::MAX, usize::MAX).await.unwrap();
     let keys: Vec<&[u8]> = some.iter().map(|row| &row.key[..]).collect();
     assert_eq!(keys, [b"k0109", b"k0107", b"k0106", b"k0104", b"k0103", b"k0102", b"k0101", b"k0100"]);
     assert!(some.iter().all(|row| row.entry.value.as_ref().is_some_and(bytes::Bytes::is_empty)));
-    let refused = table.replica(1).scan(ScanRange::default(), ReadLevel::All, context(1_000)).await;
+    let refused = cluster.replica(1).scan(ScanRange::default(), ReadLevel::All, context(1_000)).await;
     assert!(matches!(refused.err(), Some(ReadError::NoQuorum { .. })), "one is out of reach");
 }

@@ -3,7 +3,7 @@
 //! **Invariant.** Every write that was acknowledged, at whatever level, is there afterwards, or a newer one of its key;
 //! and all replicas hold the same.
 
-use super::table::{Table, delete};
+use super::table::{ApCluster, delete};
 use crate::support::put;
 use bytes::Bytes;
 use kvorum_api::{Version, WriteAck};
@@ -16,33 +16,33 @@ const SEEDS: u64 = 24;
 const STEPS: usize = 120;
 
 /// The newest acknowledged version of each key.
-type Promised = BTreeMap<Bytes, Version>;
+type AckedVersions = BTreeMap<Bytes, Version>;
 
-async fn step(table: &mut Table, chance: &mut SmallRng, promised: &mut Promised) {
-    let node = chance.random_range(1..=3);
-    match chance.random_range(0..20) {
-        0 if table.nodes.len() == 3 => table.0.crash(node).await,
+async fn step(cluster: &mut ApCluster, rng: &mut SmallRng, acked: &mut AckedVersions) {
+    let node = rng.random_range(1..=3);
+    match rng.random_range(0..20) {
+        0 if cluster.nodes.len() == 3 => cluster.0.crash(node).await,
         1 | 2 => {
             for id in 1..=3 {
-                if !table.nodes.contains_key(&id) {
-                    table.0.start(id).await;
+                if !cluster.nodes.contains_key(&id) {
+                    cluster.0.start(id).await;
                 }
             }
         }
-        3 => table.wire.isolate(node),
-        4 => table.wire.cut_pair(node, node % 3 + 1),
-        5 | 6 => table.wire.heal(),
-        7 => table.wire.lose_replies(MessageKind::Store, 2),
-        8 => table.wire.lose_requests(MessageKind::Store, 2),
-        9 => sleep(Duration::from_millis(chance.random_range(0..4_000))).await,
-        _ if !table.nodes.contains_key(&node) => {}
+        3 => cluster.network.isolate(node),
+        4 => cluster.network.cut_pair(node, node % 3 + 1),
+        5 | 6 => cluster.network.heal(),
+        7 => cluster.network.lose_replies(MessageKind::Replicate, 2),
+        8 => cluster.network.lose_requests(MessageKind::Replicate, 2),
+        9 => sleep(Duration::from_millis(rng.random_range(0..4_000))).await,
+        _ if !cluster.nodes.contains_key(&node) => {}
         _ => {
-            let key = format!("k{}", chance.random_range(0..6));
-            let ack = WriteAck::ALL[chance.random_range(0..4)];
-            let command = if chance.random_ratio(1, 4) { delete(&key) } else { put(&key, "v", None) };
-            if let Ok(written) = table.write(node, command, ack).await {
+            let key = format!("k{}", rng.random_range(0..6));
+            let ack = WriteAck::ALL[rng.random_range(0..4)];
+            let command = if rng.random_ratio(1, 4) { delete(&key) } else { put(&key, "v", None) };
+            if let Ok(written) = cluster.write(node, command, ack).await {
                 let version = written.receipt.version.expect("a write has a version");
-                let newest = promised.entry(key.into()).or_default();
+                let newest = acked.entry(key.into()).or_default();
                 *newest = (*newest).max(version);
             }
         }
@@ -50,24 +50,24 @@ async fn step(table: &mut Table, chance: &mut SmallRng, promised: &mut Promised)
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_acknowledged_is_lost_and_all_agree() {
+async fn no_acknowledged_write_is_lost_and_replicas_converge() {
     for seed in 0..SEEDS {
-        let (mut table, mut chance) = (Table::laid().await, SmallRng::seed_from_u64(seed));
-        let mut promised = Promised::new();
+        let (mut cluster, mut rng) = (ApCluster::start_lww().await, SmallRng::seed_from_u64(seed));
+        let mut acked = AckedVersions::new();
         for _ in 0..STEPS {
-            step(&mut table, &mut chance, &mut promised).await;
+            step(&mut cluster, &mut rng, &mut acked).await;
         }
-        table.wire.heal();
-        table.wire.lose_requests(MessageKind::Store, 0);
-        table.wire.lose_replies(MessageKind::Store, 0);
+        cluster.network.heal();
+        cluster.network.lose_requests(MessageKind::Replicate, 0);
+        cluster.network.lose_replies(MessageKind::Replicate, 0);
         for id in 1..=3 {
-            if !table.nodes.contains_key(&id) {
-                table.0.start(id).await;
+            if !cluster.nodes.contains_key(&id) {
+                cluster.0.start(id).await;
             }
         }
-        table.wait_together().await;
-        let held = table.held(1);
-        for (key, version) in promised {
+        cluster.wait_converged().await;
+        let held = cluster.entries(1);
+        for (key, version) in acked {
             let found = held.get(&key).map(|entry| entry.version);
             assert!(found >= Some(version), "seed {seed}: {key:?} has {found:?}, {version:?} was acknowledged");
         }

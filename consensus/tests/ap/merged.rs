@@ -1,6 +1,6 @@
 //! Shards where the last writer does not simply win: every increment counts, every element stays, no value is lost.
 
-use super::table::{Table, at, delete};
+use super::table::{ApCluster, delete, with_ack};
 use crate::support::{context, put, wait_until};
 use bytes::Bytes;
 use kvorum_api::{MergeRule, NodeId, ReadLevel, VersionVector, WriteAck, WriteError, limits::SIBLINGS_MAX};
@@ -13,7 +13,7 @@ use tokio::time::sleep;
 const SEEDS: u64 = 24;
 const STEPS: usize = 120;
 
-fn count(key: &str, delta: i64) -> WriteCommand {
+fn increment(key: &str, delta: i64) -> WriteCommand {
     let operation = Operation::Increment { key: Bytes::copy_from_slice(key.as_bytes()), delta, return_previous: false };
     WriteCommand { request: None, operations: vec![operation] }
 }
@@ -30,18 +30,18 @@ fn remove(key: &str, element: &str) -> WriteCommand {
     with(delete(key), Condition::Value(Bytes::copy_from_slice(element.as_bytes())))
 }
 
-impl Table {
+impl ApCluster {
     async fn state(&self, id: u64, key: &str, level: ReadLevel) -> CrdtState {
         let found = self.read(id, key, level, context(5_000)).await.expect("it can be read");
         found.entry.as_ref().and_then(Entry::crdt).unwrap_or_default()
     }
 
     /// What a reader is shown.
-    async fn shown(&self, id: u64, key: &str, level: ReadLevel) -> Vec<String> {
+    async fn values(&self, id: u64, key: &str, level: ReadLevel) -> Vec<String> {
         let held = self.replica(id).shard().entry(key.as_bytes()).expect("memory answers");
         let rule = held.map_or(MergeRule::Counter, |entry| entry.rule);
-        let shown = self.state(id, key, level).await.visible_values(rule);
-        shown.into_iter().map(|value| String::from_utf8(value.to_vec()).expect("these are words")).collect()
+        let values = self.state(id, key, level).await.visible_values(rule);
+        values.into_iter().map(|value| String::from_utf8(value.to_vec()).expect("these are words")).collect()
     }
 
     /// Writes a value over what was read at a node.
@@ -51,12 +51,12 @@ impl Table {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_increment_counts_whoever_takes_it() {
-    let table = Table::merging(MergeRule::Counter).await;
+async fn increments_on_all_nodes_add_up() {
+    let cluster = ApCluster::with_merge_rule(MergeRule::Counter).await;
     // Many rounds at once, on all nodes, on one key.
     let counting = (0..300u64).map(|number| {
-        let table = &table;
-        async move { table.write(1 + number % 3, count("n", 1), WriteAck::One).await.unwrap() }
+        let cluster = &cluster;
+        async move { cluster.write(1 + number % 3, increment("n", 1), WriteAck::One).await.unwrap() }
     });
     let written = futures::future::join_all(counting).await;
     let numbers = written.iter().map(|written| match &written.outcome {
@@ -64,144 +64,145 @@ async fn every_increment_counts_whoever_takes_it() {
         other => panic!("{other:?}"),
     });
     assert!(numbers.max().unwrap() >= 100, "a node sees its own at least");
-    table.wait_together().await;
+    cluster.wait_converged().await;
     for id in 1..=3 {
-        assert_eq!(table.shown(id, "n", ReadLevel::One).await, ["300"], "node {id}");
+        assert_eq!(cluster.values(id, "n", ReadLevel::One).await, ["300"], "node {id}");
     }
-    let refused = table.write(1, count("n", i64::MAX), WriteAck::Quorum).await.unwrap_err();
+    let refused = cluster.write(1, increment("n", i64::MAX), WriteAck::Quorum).await.unwrap_err();
     assert!(refused.to_string().contains("does not fit into 64 bits"), "{refused}");
-    table.write(2, count("n", -301), WriteAck::All).await.unwrap();
-    assert_eq!(table.shown(3, "n", ReadLevel::One).await, ["-1"]);
-    table.write(2, delete("n"), WriteAck::All).await.unwrap();
-    assert_eq!(table.shown(3, "n", ReadLevel::One).await, [""; 0]);
-    table.write(3, count("n", 5), WriteAck::All).await.unwrap();
-    assert_eq!(table.shown(1, "n", ReadLevel::One).await, ["5"]);
+    cluster.write(2, increment("n", -301), WriteAck::All).await.unwrap();
+    assert_eq!(cluster.values(3, "n", ReadLevel::One).await, ["-1"]);
+    cluster.write(2, delete("n"), WriteAck::All).await.unwrap();
+    assert_eq!(cluster.values(3, "n", ReadLevel::One).await, [""; 0]);
+    cluster.write(3, increment("n", 5), WriteAck::All).await.unwrap();
+    assert_eq!(cluster.values(1, "n", ReadLevel::One).await, ["5"]);
 }
 
 /// A reset takes away what it has seen; what was counted on the other side meanwhile stays.
 #[tokio::test(start_paused = true)]
-async fn both_sides_of_a_partition_count_and_add_up_afterwards() {
-    let mut table = Table::merging(MergeRule::Counter).await;
-    table.write(1, count("n", 100), WriteAck::All).await.unwrap();
-    table.wire.cut(&[1]);
+async fn increments_across_a_partition_add_up_after_healing() {
+    let mut cluster = ApCluster::with_merge_rule(MergeRule::Counter).await;
+    cluster.write(1, increment("n", 100), WriteAck::All).await.unwrap();
+    cluster.network.cut(&[1]);
     wait_until("both sides know", || {
-        table.nodes[&1].liveness().is_lost(NodeId(2)) && table.nodes[&2].liveness().is_lost(NodeId(1))
+        cluster.nodes[&1].liveness().is_lost(NodeId(2)) && cluster.nodes[&2].liveness().is_lost(NodeId(1))
     })
     .await;
-    table.write(1, count("n", 20), WriteAck::One).await.unwrap();
-    table.write(2, delete("n"), WriteAck::Quorum).await.unwrap();
-    table.write(3, count("n", 3), WriteAck::Quorum).await.unwrap();
-    table.wire.heal();
-    table.wait_together().await;
-    assert_eq!(table.shown(2, "n", ReadLevel::One).await, ["23"]);
+    cluster.write(1, increment("n", 20), WriteAck::One).await.unwrap();
+    cluster.write(2, delete("n"), WriteAck::Quorum).await.unwrap();
+    cluster.write(3, increment("n", 3), WriteAck::Quorum).await.unwrap();
+    cluster.network.heal();
+    cluster.wait_converged().await;
+    assert_eq!(cluster.values(2, "n", ReadLevel::One).await, ["23"]);
     // A new life counts on in a cell of its own.
-    table.0.crash(1).await;
-    table.0.start(1).await;
-    table.write(1, count("n", 1), WriteAck::One).await.unwrap();
-    table.wait_together().await;
-    assert_eq!(table.shown(3, "n", ReadLevel::All).await, ["24"]);
+    cluster.0.crash(1).await;
+    cluster.0.start(1).await;
+    cluster.write(1, increment("n", 1), WriteAck::One).await.unwrap();
+    cluster.wait_converged().await;
+    assert_eq!(cluster.values(3, "n", ReadLevel::All).await, ["24"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_element_stays_until_somebody_who_has_seen_it_removes_it() {
-    let table = Table::merging(MergeRule::Set).await;
-    table.write(1, put("s", "a", None), WriteAck::All).await.unwrap();
+async fn set_remove_affects_only_observed_adds() {
+    let cluster = ApCluster::with_merge_rule(MergeRule::Set).await;
+    cluster.write(1, put("s", "a", None), WriteAck::All).await.unwrap();
     // Neither side hears of the other.
-    table.wire.lose_requests(MessageKind::Store, u32::MAX);
-    table.write(1, remove("s", "a"), WriteAck::One).await.unwrap();
-    table.write(2, put("s", "a", None), WriteAck::One).await.unwrap();
-    table.write(3, put("s", "b", None), WriteAck::One).await.unwrap();
-    assert_eq!(table.shown(1, "s", ReadLevel::One).await, [""; 0]);
-    table.wire.lose_requests(MessageKind::Store, 0);
+    cluster.network.lose_requests(MessageKind::Replicate, u32::MAX);
+    cluster.write(1, remove("s", "a"), WriteAck::One).await.unwrap();
+    cluster.write(2, put("s", "a", None), WriteAck::One).await.unwrap();
+    cluster.write(3, put("s", "b", None), WriteAck::One).await.unwrap();
+    assert_eq!(cluster.values(1, "s", ReadLevel::One).await, [""; 0]);
+    cluster.network.lose_requests(MessageKind::Replicate, 0);
     // A quorum holds what is answered: what two of them know together, though none had it before.
-    let read = table.shown(1, "s", ReadLevel::All).await;
+    let read = cluster.values(1, "s", ReadLevel::All).await;
     assert_eq!(read, ["a", "b"], "added again by one who had not seen it go");
-    table.wait_together().await;
-    table.write(2, remove("s", "b"), WriteAck::All).await.unwrap();
-    table.write(2, remove("s", "never there"), WriteAck::All).await.unwrap();
-    assert_eq!(table.shown(3, "s", ReadLevel::One).await, ["a"]);
-    table.write(3, delete("s"), WriteAck::All).await.unwrap();
-    assert!(table.shown(1, "s", ReadLevel::One).await.is_empty());
+    cluster.wait_converged().await;
+    cluster.write(2, remove("s", "b"), WriteAck::All).await.unwrap();
+    cluster.write(2, remove("s", "never there"), WriteAck::All).await.unwrap();
+    assert_eq!(cluster.values(3, "s", ReadLevel::One).await, ["a"]);
+    cluster.write(3, delete("s"), WriteAck::All).await.unwrap();
+    assert!(cluster.values(1, "s", ReadLevel::One).await.is_empty());
     let range = kvorum_storage::shard::ScanRange::default();
-    let mut rows = table.replica(1).scan(range, ReadLevel::One, context(5_000)).await.unwrap();
+    let mut rows = cluster.replica(1).scan(range, ReadLevel::One, context(5_000)).await.unwrap();
     assert!(rows.next(usize::MAX, usize::MAX).await.unwrap().is_empty(), "nothing lies there any more");
 }
 
 #[tokio::test(start_paused = true)]
-async fn values_that_did_not_know_of_each_other_stay_until_one_does() {
-    let table = Table::merging(MergeRule::Siblings).await;
-    let nothing = table.state(1, "k", ReadLevel::Quorum).await.context().clone();
-    table.replace(1, "k", "one", nothing.clone()).await.unwrap();
-    table.replace(2, "k", "two", nothing).await.unwrap();
-    assert_eq!(table.shown(3, "k", ReadLevel::All).await, ["one", "two"]);
-    let seen = table.state(3, "k", ReadLevel::All).await.context().clone();
-    table.replace(3, "k", "both", seen.clone()).await.unwrap();
-    assert_eq!(table.shown(1, "k", ReadLevel::All).await, ["both"]);
+async fn concurrent_writes_stay_siblings_until_overwritten() {
+    let cluster = ApCluster::with_merge_rule(MergeRule::Siblings).await;
+    let nothing = cluster.state(1, "k", ReadLevel::Quorum).await.context().clone();
+    cluster.replace(1, "k", "one", nothing.clone()).await.unwrap();
+    cluster.replace(2, "k", "two", nothing).await.unwrap();
+    assert_eq!(cluster.values(3, "k", ReadLevel::All).await, ["one", "two"]);
+    let seen = cluster.state(3, "k", ReadLevel::All).await.context().clone();
+    cluster.replace(3, "k", "both", seen.clone()).await.unwrap();
+    assert_eq!(cluster.values(1, "k", ReadLevel::All).await, ["both"]);
     // A stale context makes a sibling, it takes nothing away.
-    table.write(1, with(delete("k"), Condition::Seen(seen.clone())), WriteAck::All).await.unwrap();
-    assert_eq!(table.shown(2, "k", ReadLevel::One).await, ["both"]);
-    table.replace(2, "k", "late", seen.clone()).await.unwrap();
-    assert_eq!(table.shown(2, "k", ReadLevel::All).await, ["both", "late"]);
+    cluster.write(1, with(delete("k"), Condition::Seen(seen.clone())), WriteAck::All).await.unwrap();
+    assert_eq!(cluster.values(2, "k", ReadLevel::One).await, ["both"]);
+    cluster.replace(2, "k", "late", seen.clone()).await.unwrap();
+    assert_eq!(cluster.values(2, "k", ReadLevel::All).await, ["both", "late"]);
 
     for number in 2..SIBLINGS_MAX {
-        table.replace(2, "k", &number.to_string(), seen.clone()).await.unwrap();
+        cluster.replace(2, "k", &number.to_string(), seen.clone()).await.unwrap();
     }
-    let refused = table.replace(2, "k", "one too many", seen).await.unwrap_err();
+    let refused = cluster.replace(2, "k", "one too many", seen).await.unwrap_err();
     assert!(refused.to_string().contains("siblings_max"), "{refused}");
-    let seen = table.state(1, "k", ReadLevel::All).await.context().clone();
-    table.replace(1, "k", "all of them", seen).await.unwrap();
-    assert_eq!(table.shown(2, "k", ReadLevel::All).await, ["all of them"]);
+    let seen = cluster.state(1, "k", ReadLevel::All).await.context().clone();
+    cluster.replace(1, "k", "all of them", seen).await.unwrap();
+    assert_eq!(cluster.values(2, "k", ReadLevel::All).await, ["all of them"]);
 }
 
 /// What came together without knowing of each other is kept whatever its size; then it may only shrink.
 #[tokio::test(start_paused = true)]
 async fn a_value_too_large_after_merging_is_kept_and_may_only_shrink() {
-    let table = Table::merging(MergeRule::Set).await;
+    let cluster = ApCluster::with_merge_rule(MergeRule::Set).await;
     let large = |letter: &str| letter.repeat(700 << 10);
-    table.wire.lose_requests(MessageKind::Store, u32::MAX);
-    table.write(1, put("s", &large("a"), None), WriteAck::One).await.unwrap();
-    table.write(2, put("s", &large("b"), None), WriteAck::One).await.unwrap();
-    let refused = table.write(1, put("s", &large("c"), None), WriteAck::One).await.unwrap_err();
+    cluster.network.lose_requests(MessageKind::Replicate, u32::MAX);
+    cluster.write(1, put("s", &large("a"), None), WriteAck::One).await.unwrap();
+    cluster.write(2, put("s", &large("b"), None), WriteAck::One).await.unwrap();
+    let refused = cluster.write(1, put("s", &large("c"), None), WriteAck::One).await.unwrap_err();
     assert!(refused.to_string().contains("value_bytes_max"), "{refused}");
-    table.wire.lose_requests(MessageKind::Store, 0);
-    table.wait_together().await;
-    assert_eq!(table.shown(3, "s", ReadLevel::One).await.len(), 2);
-    assert!(table.write(3, put("s", "d", None), WriteAck::One).await.is_err());
-    table.write(3, remove("s", &large("a")), WriteAck::One).await.unwrap();
-    table.write(3, put("s", "d", None), WriteAck::One).await.unwrap();
+    cluster.network.lose_requests(MessageKind::Replicate, 0);
+    cluster.wait_converged().await;
+    assert_eq!(cluster.values(3, "s", ReadLevel::One).await.len(), 2);
+    assert!(cluster.write(3, put("s", "d", None), WriteAck::One).await.is_err());
+    cluster.write(3, remove("s", &large("a")), WriteAck::One).await.unwrap();
+    cluster.write(3, put("s", "d", None), WriteAck::One).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_no_write_of_the_rule_is_refused_without_effect() {
-    let table = Table::merging(MergeRule::Counter).await;
-    let refused = table.write(1, put("n", "5", None), WriteAck::Quorum).await.unwrap_err();
+async fn operation_unsupported_by_merge_rule_is_rejected() {
+    let cluster = ApCluster::with_merge_rule(MergeRule::Counter).await;
+    let refused = cluster.write(1, put("n", "5", None), WriteAck::Quorum).await.unwrap_err();
     assert!(refused.to_string().contains("merges by counter"), "{refused}");
-    assert!(table.held(1).is_empty());
+    assert!(cluster.entries(1).is_empty());
 }
 
 /// Increments, partitions, losses and power cuts in any order: in the end the sum is that of all acknowledged ones, and
 /// of some whose outcome was unknown.
 #[tokio::test(start_paused = true)]
-async fn the_sum_is_right_whatever_happens() {
+async fn counter_sum_is_correct_under_random_faults() {
     for seed in 0..SEEDS {
-        let (mut table, mut chance) = (Table::merging(MergeRule::Counter).await, SmallRng::seed_from_u64(seed));
+        let (mut cluster, mut rng) =
+            (ApCluster::with_merge_rule(MergeRule::Counter).await, SmallRng::seed_from_u64(seed));
         let (mut certain, mut unknown) = (0, 0);
         for _ in 0..STEPS {
-            let node = chance.random_range(1..=3);
-            match chance.random_range(0..20) {
-                0 if table.nodes.len() == 3 => table.0.crash(node).await,
-                1 | 2 => table.start_all().await,
-                3 => table.wire.isolate(node),
-                4 => table.wire.cut_pair(node, node % 3 + 1),
-                5 | 6 => table.wire.heal(),
-                7 => table.wire.lose_replies(MessageKind::Store, 2),
-                8 => table.wire.lose_requests(MessageKind::Store, 2),
-                9 => sleep(Duration::from_millis(chance.random_range(0..4_000))).await,
-                _ if !table.nodes.contains_key(&node) => {}
+            let node = rng.random_range(1..=3);
+            match rng.random_range(0..20) {
+                0 if cluster.nodes.len() == 3 => cluster.0.crash(node).await,
+                1 | 2 => cluster.start_all().await,
+                3 => cluster.network.isolate(node),
+                4 => cluster.network.cut_pair(node, node % 3 + 1),
+                5 | 6 => cluster.network.heal(),
+                7 => cluster.network.lose_replies(MessageKind::Replicate, 2),
+                8 => cluster.network.lose_requests(MessageKind::Replicate, 2),
+                9 => sleep(Duration::from_millis(rng.random_range(0..4_000))).await,
+                _ if !cluster.nodes.contains_key(&node) => {}
                 _ => {
-                    let commands = (0..chance.random_range(1..4)).map(|_| count("n", 1)).collect();
-                    let ack = WriteAck::ALL[chance.random_range(0..4)];
-                    for written in table.replica(node).write_many(commands, at(ack)).await {
+                    let commands = (0..rng.random_range(1..4)).map(|_| increment("n", 1)).collect();
+                    let ack = WriteAck::ALL[rng.random_range(0..4)];
+                    for written in cluster.replica(node).write_many(commands, with_ack(ack)).await {
                         match written {
                             Ok(_) => certain += 1,
                             Err(error) if error.effect() == kvorum_api::Effect::Unknown => unknown += 1,
@@ -211,12 +212,12 @@ async fn the_sum_is_right_whatever_happens() {
                 }
             }
         }
-        table.wire.heal();
-        table.wire.lose_requests(MessageKind::Store, 0);
-        table.wire.lose_replies(MessageKind::Store, 0);
-        table.start_all().await;
-        table.wait_together().await;
-        let sum: i64 = table.shown(1, "n", ReadLevel::One).await[0].parse().unwrap();
+        cluster.network.heal();
+        cluster.network.lose_requests(MessageKind::Replicate, 0);
+        cluster.network.lose_replies(MessageKind::Replicate, 0);
+        cluster.start_all().await;
+        cluster.wait_converged().await;
+        let sum: i64 = cluster.values(1, "n", ReadLevel::One).await[0].parse().unwrap();
         assert!(
             (certain..=certain + unknown).contains(&sum),
             "seed {seed}: {sum}, {certain} certain, {unknown} unknown"

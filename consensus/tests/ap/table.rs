@@ -1,24 +1,24 @@
 //! A table: three nodes that hold one leaderless shard.
 
 use crate::{
-    groups::town::{SHARD, Town},
-    support::{PATIENCE, context, put},
+    groups::town::{SHARD, TestCluster},
+    support::{WAIT_TIMEOUT, context, put},
 };
 use bytes::Bytes;
 use kvorum_api::{MergeRule, Mode, ReadError, ReadLevel, Receipt, SessionToken, WriteAck, WriteError};
 use kvorum_consensus::{
-    Replicator as _, RequestContext, Written, ap::LeaderlessReplica, metadata::ShardStage, replicator::Found,
+    Replicator as _, RequestContext, WriteResult, ap::ApReplica, metadata::ShardStage, replicator::ReadResult,
 };
 use kvorum_storage::{Condition, Entry, Operation, WriteCommand};
 use std::{collections::BTreeMap, ops::Deref, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
-pub struct Table(pub Town);
+pub struct ApCluster(pub TestCluster);
 
-impl Deref for Table {
-    type Target = Town;
+impl Deref for ApCluster {
+    type Target = TestCluster;
 
-    fn deref(&self) -> &Town {
+    fn deref(&self) -> &TestCluster {
         &self.0
     }
 }
@@ -29,41 +29,41 @@ pub fn delete(key: &str) -> WriteCommand {
     WriteCommand { request: None, operations: vec![operation] }
 }
 
-pub fn at(ack: WriteAck) -> RequestContext {
+pub fn with_ack(ack: WriteAck) -> RequestContext {
     RequestContext { ack, ..context(5_000) }
 }
 
 /// What a caller is who has seen that answer.
-pub fn having_seen(receipt: &Receipt) -> RequestContext {
+pub fn session_after(receipt: &Receipt) -> RequestContext {
     let keyspace = crate::groups::town::keyspace_of(SHARD);
     RequestContext { session: Some(SessionToken::of(keyspace, receipt)), ..context(5_000) }
 }
 
-impl Table {
-    pub async fn laid() -> Self {
-        Table::merging(MergeRule::Lww).await
+impl ApCluster {
+    pub async fn start_lww() -> Self {
+        ApCluster::with_merge_rule(MergeRule::Lww).await
     }
 
-    pub async fn merging(rule: MergeRule) -> Self {
-        let mut table = Table::empty().await;
-        table.map.lock().keyspaces.values_mut().for_each(|keyspace| keyspace.merge = rule);
+    pub async fn with_merge_rule(rule: MergeRule) -> Self {
+        let mut cluster = ApCluster::empty().await;
+        cluster.map.lock().keyspaces.values_mut().for_each(|keyspace| keyspace.merge = rule);
         for id in 1..=3 {
-            table.0.start(id).await;
+            cluster.0.start(id).await;
         }
         // They have met.
         sleep(Duration::from_secs(1)).await;
-        table
+        cluster
     }
 
     /// Nobody is there yet.
     pub async fn empty() -> Self {
-        let town = Town::empty(1).await;
+        let inner = TestCluster::empty(1).await;
         {
-            let mut map = town.map.lock();
+            let mut map = inner.map.lock();
             map.keyspaces.values_mut().for_each(|keyspace| keyspace.mode = Mode::Ap);
             map.shards.values_mut().for_each(|shard| shard.stage = ShardStage::Ready);
         }
-        Table(town)
+        ApCluster(inner)
     }
 
     /// Whoever is away comes back.
@@ -75,20 +75,26 @@ impl Table {
         }
     }
 
-    pub fn replica(&self, id: u64) -> Arc<LeaderlessReplica> {
-        self.nodes[&id].groups().leaderless(SHARD).expect("every node holds the shard")
+    pub fn replica(&self, id: u64) -> Arc<ApReplica> {
+        self.nodes[&id].replicas().ap_replica(SHARD).expect("every node holds the shard")
     }
 
-    pub async fn write(&self, id: u64, command: WriteCommand, ack: WriteAck) -> Result<Written, WriteError> {
-        self.replica(id).write(command, at(ack)).await
+    pub async fn write(&self, id: u64, command: WriteCommand, ack: WriteAck) -> Result<WriteResult, WriteError> {
+        self.replica(id).write(command, with_ack(ack)).await
     }
 
-    pub async fn put(&self, id: u64, key: &str, value: &str, ack: WriteAck) -> Result<Written, WriteError> {
+    pub async fn put(&self, id: u64, key: &str, value: &str, ack: WriteAck) -> Result<WriteResult, WriteError> {
         self.write(id, put(key, value, None), ack).await
     }
 
-    pub async fn read(&self, id: u64, key: &str, level: ReadLevel, as_who: RequestContext) -> Result<Found, ReadError> {
-        self.replica(id).get(Bytes::copy_from_slice(key.as_bytes()), level, as_who).await
+    pub async fn read(
+        &self,
+        id: u64,
+        key: &str,
+        level: ReadLevel,
+        request_context: RequestContext,
+    ) -> Result<ReadResult, ReadError> {
+        self.replica(id).get(Bytes::copy_from_slice(key.as_bytes()), level, request_context).await
     }
 
     /// The value under a key.
@@ -99,7 +105,7 @@ impl Table {
     }
 
     /// Everything that a replica holds, tombstones included.
-    pub fn held(&self, id: u64) -> BTreeMap<Bytes, Entry> {
+    pub fn entries(&self, id: u64) -> BTreeMap<Bytes, Entry> {
         let replica = self.replica(id);
         let all = replica.shard().versions(&kvorum_api::PlacementRange::all(), usize::MAX).expect("memory answers");
         let entry = |key: &Bytes| replica.shard().entry(key).expect("memory answers").expect("it was just there");
@@ -107,18 +113,18 @@ impl Table {
     }
 
     /// Whether all who run hold the same and know it.
-    pub fn is_together(&self) -> bool {
+    pub fn is_converged(&self) -> bool {
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
-        let (held, vector) = (self.held(ids[0]), self.replica(ids[0]).shard().vector());
-        ids.iter().all(|id| self.held(*id) == held && self.replica(*id).shard().vector() == vector)
+        let (entries, vector) = (self.entries(ids[0]), self.replica(ids[0]).shard().vector());
+        ids.iter().all(|id| self.entries(*id) == entries && self.replica(*id).shard().vector() == vector)
     }
 
-    pub async fn wait_together(&self) {
-        let deadline = Instant::now() + PATIENCE;
-        while !self.is_together() {
+    pub async fn wait_converged(&self) {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        while !self.is_converged() {
             if Instant::now() >= deadline {
-                let standings = self.nodes.keys().map(|id| (id, self.replica(*id).shard().state(), self.held(*id)));
-                panic!("they stay apart: {:#?}", standings.collect::<Vec<_>>());
+                let states = self.nodes.keys().map(|id| (id, self.replica(*id).shard().state(), self.entries(*id)));
+                panic!("they stay apart: {:#?}", states.collect::<Vec<_>>());
             }
             sleep(Duration::from_millis(50)).await;
         }

@@ -1,7 +1,7 @@
 //! A watch that resumes on a replica which merged the writes of a key in another order.
 #![allow(clippy::unwrap_used, reason = "helpers of tests panic as tests do")]
 
-use super::table::{Table, delete};
+use super::table::{ApCluster, delete};
 use crate::support::{put, wait_until};
 use bytes::Bytes;
 use kvorum_api::{KeyFilter, Sharding, Version, WatchPosition, WriteAck};
@@ -15,23 +15,23 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// Three replicas with changelogs, of which the first is cut off.
-async fn partitioned() -> Table {
-    let mut table = Table::empty().await;
+async fn partitioned() -> ApCluster {
+    let mut table = ApCluster::empty().await;
     table.map.lock().keyspaces.values_mut().for_each(|keyspace| keyspace.options.ap_changelog = true);
-    table.0.timing = Timing { floor_trail: Duration::from_secs(30), ..Timing::default() };
+    table.0.timing = Timing { gc_grace: Duration::from_secs(30), ..Timing::default() };
     table.start_all().await;
     sleep(Duration::from_secs(1)).await;
-    table.wire.cut(&[1]);
+    table.network.cut(&[1]);
     table
 }
 
-async fn write(table: &Table, node: u64, command: WriteCommand) -> Version {
+async fn write(table: &ApCluster, node: u64, command: WriteCommand) -> Version {
     sleep(Duration::from_millis(10)).await;
     table.write(node, command, WriteAck::One).await.unwrap().receipt.version.unwrap()
 }
 
 /// The versions that a watch on that node delivers at once, and its position after them.
-async fn watch(table: &Table, node: u64, start: WatchStart) -> (Vec<Version>, WatchPosition) {
+async fn watch(table: &ApCluster, node: u64, start: WatchStart) -> (Vec<Version>, WatchPosition) {
     let spec = WatchSpec { filter: KeyFilter::new(Bytes::new(), true), sharding: Sharding::Range, wants_values: true };
     let mut watch = ShardWatch::open(table.replica(node).subscribe().await.unwrap(), spec, start).await.unwrap();
     let mut versions = Vec::new();
@@ -41,7 +41,7 @@ async fn watch(table: &Table, node: u64, start: WatchStart) -> (Vec<Version>, Wa
     (versions, watch.position().clone())
 }
 
-async fn until_collected(table: &Table) {
+async fn until_collected(table: &ApCluster) {
     wait_until("the row is collected", || table.replica(2).shard().entry(b"k").unwrap().is_none()).await;
 }
 
@@ -51,8 +51,8 @@ async fn write_that_lost_to_one_before_the_start_is_not_delivered() {
     write(&table, 2, put("k", "older", None)).await;
     write(&table, 1, put("k", "newer", None)).await;
     let (_, position) = watch(&table, 1, WatchStart::Now).await;
-    table.wire.heal();
-    table.wait_together().await;
+    table.network.heal();
+    table.wait_converged().await;
     assert_eq!(watch(&table, 2, WatchStart::At(position)).await.0, []);
 }
 
@@ -63,8 +63,8 @@ async fn superseded_delete_is_not_replayed_after_its_row_was_collected() {
     let seen = write(&table, 1, put("k", "v", None)).await;
     let (delivered, position) = watch(&table, 1, WatchStart::Snapshot).await;
     assert_eq!(delivered, [seen]);
-    table.wire.heal();
-    table.wait_together().await;
+    table.network.heal();
+    table.wait_converged().await;
     let last = write(&table, 2, delete("k")).await;
     until_collected(&table).await;
     assert_eq!(watch(&table, 2, WatchStart::At(position)).await.0, [last]);
@@ -76,8 +76,8 @@ async fn newest_write_is_replayed_after_it_expired_and_was_collected() {
     write(&table, 1, put("k", "lasting", None)).await;
     let (_, position) = watch(&table, 1, WatchStart::Snapshot).await;
     let last = write(&table, 2, put("k", "expiring", Some(1_000))).await;
-    table.wire.heal();
-    table.wait_together().await;
+    table.network.heal();
+    table.wait_converged().await;
     until_collected(&table).await;
     assert_eq!(watch(&table, 2, WatchStart::At(position)).await.0, [last]);
 }

@@ -1,7 +1,7 @@
 //! Founding, handing over, standing for election.
 
 use crate::{
-    cp_group::world::World,
+    cp_group::world::GroupCluster,
     support::{context, increment},
 };
 use kvorum_api::{Effect, WriteError};
@@ -15,127 +15,127 @@ use std::time::Duration;
 
 /// Rule G8: pristine before, never again after.
 #[tokio::test(start_paused = true)]
-async fn a_group_is_initialized_once() {
-    let mut world = World::new();
-    world.start_all().await;
-    assert!((1..=3).all(|node| world.group(node).is_pristine()));
-    world.found().await;
-    assert!((1..=3).all(|node| !world.group(node).is_pristine()));
-    assert!(world.group(1).initialize().await.is_err());
+async fn group_is_initialized_once() {
+    let mut cluster = GroupCluster::new();
+    cluster.start_all().await;
+    assert!((1..=3).all(|node| cluster.group(node).is_pristine()));
+    cluster.bootstrap().await;
+    assert!((1..=3).all(|node| !cluster.group(node).is_pristine()));
+    assert!(cluster.group(1).initialize().await.is_err());
     for node in 1..=3 {
-        world.crash(node).await;
+        cluster.crash(node).await;
     }
-    world.start_all().await;
-    assert!((1..=3).all(|node| !world.group(node).is_pristine()));
+    cluster.start_all().await;
+    assert!((1..=3).all(|node| !cluster.group(node).is_pristine()));
 }
 
 /// Rule C1: whoever leads first founds the group, also when the initializer died in between.
 #[tokio::test(start_paused = true)]
-async fn the_founding_settings_come_first_whoever_leads() {
-    let mut world = World::new();
-    world.start_all().await;
-    world.group(1).initialize().await.unwrap();
-    world
+async fn any_first_leader_proposes_the_initial_settings() {
+    let mut cluster = GroupCluster::new();
+    cluster.start_all().await;
+    cluster.group(1).initialize().await.unwrap();
+    cluster
         .eventually("the others have the membership", || {
-            (2..=3).all(|node| world.group(node).status().last_log_index > 0)
+            (2..=3).all(|node| cluster.group(node).status().last_log_index > 0)
         })
         .await;
-    world.crash(1).await;
-    let leader = world.leader().await;
-    world.eventually("it is founded", || world.group(leader).shard().state().settings.is_some()).await;
-    while world.put(leader, "k", "v").await.is_err() {
+    cluster.crash(1).await;
+    let leader = cluster.leader().await;
+    cluster.eventually("it is founded", || cluster.group(leader).shard().state().settings.is_some()).await;
+    while cluster.put(leader, "k", "v").await.is_err() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    world.start(1).await;
-    world.converged().await;
+    cluster.start(1).await;
+    cluster.converged().await;
 }
 
 /// Rule G1: a restarted leader does not go on leading in its old term.
 #[tokio::test(start_paused = true)]
-async fn a_restarted_leader_stands_for_election_again() {
-    let mut world = World::founded().await;
-    let leader = world.leader().await;
-    let term = world.group(leader).status().term;
-    world.crash(leader).await;
-    world.start(leader).await;
-    assert_ne!(world.group(leader).status().role, Role::Leader);
-    world.leader().await;
-    let next = world.leader().await;
-    assert!(world.group(next).status().term > term);
+async fn restarted_leader_campaigns_again() {
+    let mut cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    let term = cluster.group(leader).status().term;
+    cluster.crash(leader).await;
+    cluster.start(leader).await;
+    assert_ne!(cluster.group(leader).status().role, Role::Leader);
+    cluster.leader().await;
+    let next = cluster.leader().await;
+    assert!(cluster.group(next).status().term > term);
 }
 
 #[tokio::test(start_paused = true)]
-async fn leadership_is_handed_to_a_follower_that_is_alive() {
-    let mut world = World::founded().await;
+async fn leadership_transfers_to_a_live_follower() {
+    let mut cluster = GroupCluster::bootstrapped().await;
     for _ in 0..3 {
-        let leader = world.leader().await;
-        let dead = world.follower_of(leader);
-        world.crash(dead).await;
-        assert!(world.group(leader).hand_over(Duration::from_secs(5)).await);
-        let next = world.leader().await;
+        let leader = cluster.leader().await;
+        let dead = cluster.follower_of(leader);
+        cluster.crash(dead).await;
+        assert!(cluster.group(leader).transfer_leadership(Duration::from_secs(5)).await);
+        let next = cluster.leader().await;
         assert!(next != leader && next != dead);
-        world.start(dead).await;
-        world.converged().await;
+        cluster.start(dead).await;
+        cluster.converged().await;
     }
 }
 
 /// crates.md 1.6-9: nobody is asked who may not answer, so a leader without a living follower goes on.
 #[tokio::test(start_paused = true)]
-async fn leadership_is_not_handed_to_the_dead() {
-    let mut world = World::founded().await;
-    let leader = world.leader().await;
+async fn leadership_is_not_transferred_to_dead_followers() {
+    let mut cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
     for node in (1..=3).filter(|node| *node != leader) {
-        world.crash(node).await;
+        cluster.crash(node).await;
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert!(!world.group(leader).hand_over(Duration::from_secs(1)).await);
+    assert!(!cluster.group(leader).transfer_leadership(Duration::from_secs(1)).await);
 }
 
 /// Rule T4: a suspect hands leadership on and does not stand for election; its vote still counts.
 #[tokio::test(start_paused = true)]
-async fn a_suspect_neither_leads_nor_is_asked_to() {
-    let mut world = World::founded().await;
-    let leader = world.leader().await;
-    world.running[&leader].health.set_clock_suspect(Some("10000 ms ahead".into()));
-    let error = world.put(leader, "k", "v").await.unwrap_err();
+async fn node_with_suspect_clock_neither_leads_nor_is_chosen() {
+    let mut cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    cluster.running[&leader].health.set_clock_suspect(Some("10000 ms ahead".into()));
+    let error = cluster.put(leader, "k", "v").await.unwrap_err();
     assert!(matches!(error, WriteError::ClockSuspect { .. }), "{error:?}");
     assert_eq!(error.effect(), Effect::None);
-    world.group(leader).set_electable(false).await;
-    let next = world.leader().await;
+    cluster.group(leader).set_electable(false).await;
+    let next = cluster.leader().await;
     assert_ne!(next, leader);
     let third = (1..=3).find(|node| *node != leader && *node != next).unwrap();
     // With the third node gone the suspect's vote is needed, and given.
-    world.crash(third).await;
-    while world.put(next, "k", "v").await.is_err() {
+    cluster.crash(third).await;
+    while cluster.put(next, "k", "v").await.is_err() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert!(!world.group(next).hand_over(Duration::from_secs(1)).await, "the suspect is not asked");
-    assert_eq!(world.leader().await, next);
+    assert!(!cluster.group(next).transfer_leadership(Duration::from_secs(1)).await, "the suspect is not asked");
+    assert_eq!(cluster.leader().await, next);
 }
 
 /// Same seed, same story.
 #[test]
-fn one_seed_gives_one_history() {
+fn same_seed_gives_same_history() {
     let run = || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         // The runtime's own chance decides which of two followers is sent to first, and so which one rests.
         runtime.rng_seed(tokio::runtime::RngSeed::from_bytes(b"one"));
         let runtime = runtime.enable_time().start_paused(true).build().unwrap();
         runtime.block_on(async {
-            let mut world = World::founded().await;
-            let mut story = Vec::new();
+            let mut cluster = GroupCluster::bootstrapped().await;
+            let mut history = Vec::new();
             for round in 0..4 {
-                let leader = world.leader().await;
+                let leader = cluster.leader().await;
                 for n in 0..5 {
-                    story.push(format!("{:?}", world.put(leader, &format!("k{n}"), "v").await));
+                    history.push(format!("{:?}", cluster.put(leader, &format!("k{n}"), "v").await));
                 }
-                world.crash(leader).await;
-                world.leader().await;
-                world.start(leader).await;
-                world.converged().await;
-                story.push(format!("{round} {leader} {:?}", world.group(leader).shard().state()));
+                cluster.crash(leader).await;
+                cluster.leader().await;
+                cluster.start(leader).await;
+                cluster.converged().await;
+                history.push(format!("{round} {leader} {:?}", cluster.group(leader).shard().state()));
             }
-            story
+            history
         })
     };
     assert_eq!(run(), run());
@@ -143,21 +143,21 @@ fn one_seed_gives_one_history() {
 
 /// Rule S6: a follower lost a row that the leader has, and so an increment comes to something else there.
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_has_decided_otherwise_is_named_by_both() {
-    let world = World::founded().await;
-    let leader = world.leader().await;
-    let follower = world.follower_of(leader);
-    let count = async || world.group(leader).write(increment("n", None), context(5_000)).await.unwrap();
+async fn diverged_replica_is_reported_by_it_and_its_leader() {
+    let cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    let follower = cluster.follower_of(leader);
+    let count = async || cluster.group(leader).write(increment("n", None), context(5_000)).await.unwrap();
     count().await;
-    world.converged().await;
+    cluster.converged().await;
     tokio::time::sleep(Duration::from_secs(25)).await;
-    let differs = |node| world.group(node).status().differs;
+    let differs = |node| cluster.group(node).status().differs;
     assert_eq!((1..=3).find_map(differs), None);
     let mut lost = Batch::new();
-    lost.delete(ColumnFamily::Data, keys::data_key(world.group(leader).shard().spec().keyspace, b"n"));
-    world.running[&follower].engine.write(&lost).unwrap();
+    lost.delete(ColumnFamily::Data, keys::data_key(cluster.group(leader).shard().spec().keyspace, b"n"));
+    cluster.running[&follower].engine.write(&lost).unwrap();
     count().await;
-    world.eventually("both say so", || differs(leader).is_some() && differs(follower).is_some()).await;
+    cluster.eventually("both say so", || differs(leader).is_some() && differs(follower).is_some()).await;
     let others = (1..=3).filter(|node| ![leader, follower].contains(node));
     assert_eq!(others.filter_map(differs).count(), 0);
 }

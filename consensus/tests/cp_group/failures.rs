@@ -1,108 +1,108 @@
 //! Peers that are not there, disks that fail or stall.
 
-use crate::cp_group::world::{World, context, put};
+use crate::cp_group::world::{GroupCluster, context, put};
 use kvorum_api::{Effect, ReadLevel, WriteError};
 use kvorum_consensus::{Replicator, replicator::Role};
 use std::time::Duration;
 
 /// Rule G7: a dead peer costs a few messages a second, not a spinning loop.
 #[tokio::test(start_paused = true)]
-async fn a_dead_peer_does_not_make_the_leader_spin() {
-    let mut world = World::founded().await;
-    let leader = world.leader().await;
-    let dead = world.follower_of(leader);
-    world.crash(dead).await;
+async fn dead_peer_does_not_make_the_leader_spin() {
+    let mut cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    let dead = cluster.follower_of(leader);
+    cluster.crash(dead).await;
     for n in 0..50 {
-        world.put(leader, &format!("k{n}"), "v").await.unwrap();
+        cluster.put(leader, &format!("k{n}"), "v").await.unwrap();
     }
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let before = world.net.sent(leader, dead);
+    let before = cluster.net.sent(leader, dead);
     tokio::time::sleep(Duration::from_secs(60)).await;
-    let sent = world.net.sent(leader, dead) - before;
+    let sent = cluster.net.sent(leader, dead) - before;
     assert!((60..=600).contains(&sent), "{sent} messages to a dead peer in a minute");
 }
 
 /// A peer that swallows everything costs no more.
 #[tokio::test(start_paused = true)]
-async fn a_silent_peer_does_not_make_the_leader_spin() {
-    let world = World::founded().await;
-    let leader = world.leader().await;
-    let silent = world.follower_of(leader);
-    world.net.delay(leader, silent, Duration::from_secs(3_600));
+async fn silent_peer_does_not_make_the_leader_spin() {
+    let cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    let silent = cluster.follower_of(leader);
+    cluster.net.delay(leader, silent, Duration::from_secs(3_600));
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let before = world.net.sent(leader, silent);
+    let before = cluster.net.sent(leader, silent);
     for n in 0..50 {
-        world.put(leader, &format!("k{n}"), "v").await.unwrap();
+        cluster.put(leader, &format!("k{n}"), "v").await.unwrap();
     }
     tokio::time::sleep(Duration::from_secs(60)).await;
-    let sent = world.net.sent(leader, silent) - before;
+    let sent = cluster.net.sent(leader, silent) - before;
     assert!(sent <= 600, "{sent} messages to a silent peer in a minute");
 }
 
 /// Invariant 5: after a failed sync a node gives up leadership, acknowledges nothing, and stays for `local` reads.
 #[tokio::test(start_paused = true)]
-async fn a_leader_whose_sync_fails_stops_leading_and_still_answers_local_reads() {
-    let mut world = World::founded().await;
-    let leader = world.leader().await;
-    world.put(leader, "k", "v").await.unwrap();
-    world.disks[&leader].journal.fail_next_sync();
-    let error = world.put(leader, "k", "w").await.unwrap_err();
+async fn leader_with_failed_sync_steps_down_and_serves_local_reads() {
+    let mut cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    cluster.put(leader, "k", "v").await.unwrap();
+    cluster.disks[&leader].journal.fail_next_sync();
+    let error = cluster.put(leader, "k", "w").await.unwrap_err();
     assert_eq!(error.effect(), Effect::Unknown, "{error:?}");
-    world.eventually("the replica has ended", || world.group(leader).status().role == Role::Stopped).await;
-    let error = world.put(leader, "k", "x").await.unwrap_err();
+    cluster.eventually("the replica has ended", || cluster.group(leader).status().role == Role::Stopped).await;
+    let error = cluster.put(leader, "k", "x").await.unwrap_err();
     assert!(matches!(error, WriteError::Poisoned { effect: Effect::None, .. }), "{error:?}");
-    let local = world.get(leader, "k", ReadLevel::Local).await.unwrap();
+    let local = cluster.get(leader, "k", ReadLevel::Local).await.unwrap();
     assert!(local.entry.is_some());
-    world.eventually("another one leads", || world.leader_now().is_some_and(|node| node != leader)).await;
-    world.crash(leader).await;
-    world.start(leader).await;
-    let value = world.value("k").await.unwrap();
+    cluster.eventually("another one leads", || cluster.leader_now().is_some_and(|node| node != leader)).await;
+    cluster.crash(leader).await;
+    cluster.start(leader).await;
+    let value = cluster.value("k").await.unwrap();
     assert!(value == "v" || value == "w", "{value}");
-    world.converged().await;
+    cluster.converged().await;
 }
 
 /// Rule J6: a leader whose own sync is overdue by the largest election timeout hands leadership over.
 #[tokio::test(start_paused = true)]
-async fn a_leader_whose_sync_stalls_hands_over() {
-    let world = World::founded().await;
-    let leader = world.leader().await;
-    world.disks[&leader].journal.stall(true);
-    let group = world.group(leader);
+async fn leader_with_stalled_sync_transfers_leadership() {
+    let cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    cluster.disks[&leader].journal.stall(true);
+    let group = cluster.group(leader);
     // A majority of the others still decides it, but this node cannot apply what it has not synced.
     let write = async { group.write(put("k", "v"), context(20_000)).await };
-    let moved = world.eventually("another one leads", || world.leader_now().is_some_and(|node| node != leader));
+    let moved = cluster.eventually("another one leads", || cluster.leader_now().is_some_and(|node| node != leader));
     let (written, ()) = tokio::join!(write, moved);
     assert_ne!(written.map(|_| ()).map_err(|error| error.effect()), Err(Effect::None));
-    world.disks[&leader].journal.stall(false);
-    world.running[&leader].journal.run();
-    assert_eq!(world.value("k").await.as_deref(), Some("v"));
-    world.converged().await;
+    cluster.disks[&leader].journal.stall(false);
+    cluster.running[&leader].journal.run();
+    assert_eq!(cluster.value("k").await.as_deref(), Some("v"));
+    cluster.converged().await;
 }
 
 /// Rule S5: a full follower refuses data and is not poisoned; it catches up by itself.
 #[tokio::test(start_paused = true)]
-async fn a_full_follower_refuses_data_and_catches_up_later() {
-    let world = World::founded().await;
-    let leader = world.leader().await;
-    let full = world.follower_of(leader);
-    world.running[&full].health.set_disk_full(Some("10 MiB left".into()));
-    world.put(leader, "k", "v").await.unwrap();
+async fn full_follower_rejects_data_and_catches_up_later() {
+    let cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    let full = cluster.follower_of(leader);
+    cluster.running[&full].health.set_disk_full(Some("10 MiB left".into()));
+    cluster.put(leader, "k", "v").await.unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
-    assert!(world.get(full, "k", ReadLevel::Local).await.unwrap().entry.is_none());
-    assert_eq!(world.group(full).status().role, Role::Follower);
-    world.running[&full].health.set_disk_full(None);
-    world.converged().await;
-    assert!(world.get(full, "k", ReadLevel::Local).await.unwrap().entry.is_some());
+    assert!(cluster.get(full, "k", ReadLevel::Local).await.unwrap().entry.is_none());
+    assert_eq!(cluster.group(full).status().role, Role::Follower);
+    cluster.running[&full].health.set_disk_full(None);
+    cluster.converged().await;
+    assert!(cluster.get(full, "k", ReadLevel::Local).await.unwrap().entry.is_some());
 }
 
 /// Rule S5: a full leader takes deletes and refuses data.
 #[tokio::test(start_paused = true)]
-async fn a_full_leader_takes_deletes_only() {
-    let world = World::founded().await;
-    let leader = world.leader().await;
-    world.put(leader, "k", "v").await.unwrap();
-    world.running[&leader].health.set_disk_full(Some("10 MiB left".into()));
-    let error = world.put(leader, "k", "w").await.unwrap_err();
+async fn full_leader_accepts_only_deletes() {
+    let cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    cluster.put(leader, "k", "v").await.unwrap();
+    cluster.running[&leader].health.set_disk_full(Some("10 MiB left".into()));
+    let error = cluster.put(leader, "k", "w").await.unwrap_err();
     assert!(matches!(error, WriteError::DiskFull { .. }), "{error:?}");
     assert_eq!(error.effect(), Effect::None);
     let delete = kvorum_storage::WriteCommand {
@@ -113,5 +113,5 @@ async fn a_full_leader_takes_deletes_only() {
             return_previous: false,
         }],
     };
-    world.group(leader).write(delete, context(5_000)).await.unwrap();
+    cluster.group(leader).write(delete, context(5_000)).await.unwrap();
 }

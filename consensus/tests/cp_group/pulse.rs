@@ -1,6 +1,6 @@
 //! What a shard costs while nobody uses it.
 
-use crate::cp_group::world::World;
+use crate::cp_group::world::GroupCluster;
 use std::{
     fmt,
     sync::{
@@ -58,21 +58,21 @@ impl Visit for Ticks {
 
 /// Rule G21.
 #[tokio::test(start_paused = true)]
-async fn clocks_of_replicas_rest_while_their_leader_speaks() {
+async fn replicas_do_not_tick_while_the_leader_is_active() {
     let ticks = Ticks::default();
     // With one dispatcher alone, tracing asks only the thread that reaches an event first, which may be another test's.
     let _second = Dispatch::new(ticks.clone());
-    let _told = tracing::subscriber::set_default(ticks.clone());
-    let mut world = World::founded().await;
-    let leader = world.leader().await;
+    let _guard = tracing::subscriber::set_default(ticks.clone());
+    let mut cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
     sleep(Duration::from_secs(5)).await;
     let before = ticks.count();
     sleep(Duration::from_secs(60)).await;
     assert_eq!(ticks.count(), before);
-    assert_eq!(world.leader_now(), Some(leader));
+    assert_eq!(cluster.leader_now(), Some(leader));
 
-    world.crash(leader).await;
-    let heir = world.leader().await;
-    assert_ne!(heir, leader);
+    cluster.crash(leader).await;
+    let new_leader = cluster.leader().await;
+    assert_ne!(new_leader, leader);
     assert!(ticks.count() > before, "the others waited for the election by their clocks");
 }

@@ -1,6 +1,6 @@
 //! Three nodes, their disks, and the network between them.
 
-use crate::support::{BEGIN_MS, Machine, Port, Receiver, Wire};
+use crate::support::{BEGIN_MS, Machine, Port, Receiver, TestNetwork};
 pub use crate::support::{context, increment};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -9,16 +9,16 @@ use kvorum_api::{
     Actor, ClusterId, KeyspaceId, NodeId, ReadError, ReadLevel, ReplicaId, ShardId, Stamp, StartCount, WriteError,
 };
 use kvorum_consensus::{
-    Env, Replicator, Written,
+    Env, Replicator, WriteResult,
     cp::{Group, GroupContext},
-    envelope::{Envelope, Form},
+    envelope::{Envelope, EnvelopeForm},
     health::Health,
-    hello::Hello,
+    hello::Handshake,
     hlc::Hlc,
-    identity::{Identity, Life, Lives, PastLife},
-    node::{Budget, Merging, ShardConfig, Timing},
+    identity::{BootHistory, BootId, Identity, PastBoot},
+    node::{ApConfig, ShardConfig, SizeLimits, Timing},
     peers::{Incoming, MessageKind, Peers},
-    replicator::{Found, Role},
+    replicator::{ReadResult, Role},
 };
 use kvorum_storage::{
     CpShard, WriteCommand,
@@ -42,46 +42,46 @@ use tokio::{task::JoinSet, time::Instant};
 pub const SPEC: ShardSpec = ShardSpec { shard: ShardId(7), keyspace: KeyspaceId(1) };
 
 /// Where the replicas are.
-const FOUNDERS: [(ReplicaId, NodeId); 3] =
+const INITIAL_MEMBERS: [(ReplicaId, NodeId); 3] =
     [(ReplicaId(10), NodeId(1)), (ReplicaId(20), NodeId(2)), (ReplicaId(30), NodeId(3))];
 
 /// The network, and what else can happen to a message.
 #[derive(Default)]
-pub struct Net {
-    wire: Arc<Wire>,
-    doors: Mutex<BTreeMap<NodeId, Arc<Peers>>>,
-    hung_up: Mutex<BTreeMap<u8, u32>>,
+pub struct FaultyNetwork {
+    network: Arc<TestNetwork>,
+    peer_layers: Mutex<BTreeMap<NodeId, Arc<Peers>>>,
+    to_cancel: Mutex<BTreeMap<u8, u32>>,
     damaged: Mutex<Option<(MessageKind, u32)>>,
     last_begin: Mutex<Bytes>,
-    rivals: Mutex<Vec<Result<Bytes, String>>>,
+    competing_begins: Mutex<Vec<Result<Bytes, String>>>,
     traces: Mutex<BTreeSet<(NodeId, Bytes)>>,
 }
 
-impl Deref for Net {
-    type Target = Wire;
+impl Deref for FaultyNetwork {
+    type Target = TestNetwork;
 
-    fn deref(&self) -> &Wire {
-        &self.wire
+    fn deref(&self) -> &TestNetwork {
+        &self.network
     }
 }
 
-impl Net {
+impl FaultyNetwork {
     /// What a node does before anything else in a new life: says hello to all who are there.
-    fn introduce(&self, me: Identity, last_synced: BatchNumber, past: &[PastLife]) {
-        let payload = Hello { past: past.to_vec(), ..Hello::default() }.encode();
-        for (to, peers) in self.doors.lock().iter() {
+    fn introduce(&self, me: Identity, last_synced: BatchNumber, past: &[PastBoot]) {
+        let payload = Handshake { past_boots: past.to_vec(), ..Handshake::default() }.encode();
+        for (to, peers) in self.peer_layers.lock().iter() {
             let hello = Envelope {
-                form: Form::Request,
+                form: EnvelopeForm::Request,
                 cluster: me.cluster,
                 from: me.node,
                 to: *to,
-                life: Life { start: me.start, boot_nonce: me.boot_nonce, last_synced },
+                boot: BootId { start: me.start, boot_nonce: me.boot_nonce, last_synced },
                 stamp: Stamp::default(),
                 physical_ms: BEGIN_MS,
                 group: NODE_GROUP,
                 from_replica: ReplicaId(0),
                 to_replica: ReplicaId(0),
-                kind: MessageKind::Hello as u8,
+                kind: MessageKind::Handshake as u8,
                 trace: Bytes::new(),
                 payload: payload.clone(),
             };
@@ -95,8 +95,8 @@ impl Net {
     }
 
     /// Gives up the calls of the next `count` messages of a kind in the middle: the answering future is dropped.
-    pub fn hang_up(&self, kind: MessageKind, count: u32) {
-        self.hung_up.lock().insert(kind as u8, count);
+    pub fn cancel_calls(&self, kind: MessageKind, count: u32) {
+        self.to_cancel.lock().insert(kind as u8, count);
     }
 
     /// Flips a bit in the last byte of the next `count` messages of a kind.
@@ -105,13 +105,13 @@ impl Net {
     }
 
     /// What newer snapshots were answered that began while a call to finish one was given up.
-    pub fn rivals(&self) -> Vec<Result<Bytes, String>> {
-        self.rivals.lock().clone()
+    pub fn competing_begins(&self) -> Vec<Result<Bytes, String>> {
+        self.competing_begins.lock().clone()
     }
 
-    fn is_hung_up(&self, kind: MessageKind) -> bool {
-        let mut hung_up = self.hung_up.lock();
-        let count = hung_up.get_mut(&(kind as u8)).filter(|count| **count > 0);
+    fn should_cancel(&self, kind: MessageKind) -> bool {
+        let mut to_cancel = self.to_cancel.lock();
+        let count = to_cancel.get_mut(&(kind as u8)).filter(|count| **count > 0);
         count.map(|count| *count -= 1).is_some()
     }
 
@@ -129,21 +129,21 @@ impl Net {
 }
 
 /// A node as the wire sees it.
-struct Door {
-    net: Arc<Net>,
+struct Endpoint {
+    net: Arc<FaultyNetwork>,
     group: Arc<Group>,
     peers: Arc<Peers>,
 }
 
-impl Receiver for Door {
+impl Receiver for Endpoint {
     fn receive(self: Arc<Self>, envelope: Bytes) -> BoxFuture<'static, Option<Bytes>> {
-        Box::pin(async move { self.answer(&envelope).await })
+        Box::pin(async move { self.handle_envelope(&envelope).await })
     }
 }
 
-impl Door {
-    async fn answer(&self, envelope: &Bytes) -> Option<Bytes> {
-        let Door { net, group, peers } = self;
+impl Endpoint {
+    async fn handle_envelope(&self, envelope: &Bytes) -> Option<Bytes> {
+        let Endpoint { net, group, peers } = self;
         let received = match peers.receive(envelope) {
             Ok(received) => received,
             Err(refusal) => return Some(refusal),
@@ -160,8 +160,8 @@ impl Door {
         if received.kind == MessageKind::SnapshotBegin {
             *net.last_begin.lock() = incoming.payload.clone();
         }
-        if net.is_hung_up(received.kind) {
-            hang_up(net, group, incoming);
+        if net.should_cancel(received.kind) {
+            start_and_cancel(net, group, incoming);
             return None;
         }
         Some(match group.handle(incoming).await {
@@ -172,38 +172,38 @@ impl Door {
 }
 
 /// Begins to answer and gives up.
-fn hang_up(net: &Net, group: &Group, incoming: Incoming) {
+fn start_and_cancel(net: &FaultyNetwork, group: &Group, incoming: Incoming) {
     let (from, from_replica, kind) = (incoming.from, incoming.from_replica, incoming.kind);
-    let is_answered = group.handle(incoming).now_or_never().is_some();
-    if kind == MessageKind::SnapshotFinish && !is_answered {
+    let is_done = group.handle(incoming).now_or_never().is_some();
+    if kind == MessageKind::SnapshotFinish && !is_done {
         let mut newer = net.last_begin.lock().to_vec();
         // The last byte of the session, behind the format.
         newer[8] ^= 1;
         let begin = Incoming { from, from_replica, kind: MessageKind::SnapshotBegin, payload: newer.into() };
-        net.rivals.lock().extend(group.handle(begin).now_or_never());
+        net.competing_begins.lock().extend(group.handle(begin).now_or_never());
     }
 }
 
 /// A running node.
-pub struct Running {
+pub struct RunningNode {
     pub group: Arc<Group>,
     pub health: Arc<Health>,
     pub engine: Arc<MemEngine>,
     pub journal: Arc<MemJournal>,
     is_alive: Arc<AtomicBool>,
-    _chores: JoinSet<()>,
+    _tasks: JoinSet<()>,
 }
 
-pub struct World {
-    pub net: Arc<Net>,
+pub struct GroupCluster {
+    pub net: Arc<FaultyNetwork>,
     pub disks: BTreeMap<u64, Machine>,
-    lives: BTreeMap<u64, Lives>,
-    pub running: BTreeMap<u64, Running>,
-    pub budget: Budget,
-    pub has_chores: bool,
+    boots: BTreeMap<u64, BootHistory>,
+    pub running: BTreeMap<u64, RunningNode>,
+    pub budget: SizeLimits,
+    pub has_background_tasks: bool,
     /// What the founding `Configure` says.
     pub settings: Settings,
-    began: Instant,
+    started_at: Instant,
 }
 
 pub fn settings() -> Settings {
@@ -218,36 +218,36 @@ pub fn settings() -> Settings {
     }
 }
 
-impl World {
+impl GroupCluster {
     /// Nothing runs yet.
     pub fn new() -> Self {
-        World {
+        GroupCluster {
             net: Arc::default(),
             disks: (1..=3).map(|node| (node, Machine::default())).collect(),
-            lives: BTreeMap::new(),
+            boots: BTreeMap::new(),
             running: BTreeMap::new(),
-            budget: Budget::default(),
-            has_chores: true,
+            budget: SizeLimits::default(),
+            has_background_tasks: true,
             settings: settings(),
-            began: Instant::now(),
+            started_at: Instant::now(),
         }
     }
 
     /// Three nodes, founded, with a leader that has been heard.
-    pub async fn founded() -> Self {
-        let mut world = World::new();
-        world.start_all().await;
-        world.found().await;
-        world
+    pub async fn bootstrapped() -> Self {
+        let mut cluster = GroupCluster::new();
+        cluster.start_all().await;
+        cluster.bootstrap().await;
+        cluster
     }
 
-    /// Like [`World::founded`], and the leader has leases.
-    pub async fn founded_with_leases() -> Self {
-        let mut world = World::new();
-        world.settings.has_leases = true;
-        world.start_all().await;
-        world.found().await;
-        world
+    /// Like [`GroupCluster::bootstrapped`], and the leader has leases.
+    pub async fn bootstrapped_with_leases() -> Self {
+        let mut cluster = GroupCluster::new();
+        cluster.settings.has_leases = true;
+        cluster.start_all().await;
+        cluster.bootstrap().await;
+        cluster
     }
 
     pub async fn start_all(&mut self) {
@@ -257,7 +257,7 @@ impl World {
     }
 
     /// The first founder initializes; waits until the founding settings are in force on every running node.
-    pub async fn found(&self) {
+    pub async fn bootstrap(&self) {
         self.group(1).initialize().await.unwrap();
         self.leader().await;
         self.eventually("the founding settings are applied", || {
@@ -271,15 +271,15 @@ impl World {
         self.running.insert(node, running);
     }
 
-    pub async fn open(&mut self, node: u64) -> Result<Running, kvorum_consensus::node::StartError> {
+    pub async fn open(&mut self, node: u64) -> Result<RunningNode, kvorum_consensus::node::StartError> {
         let machine = self.disks.get_mut(&node).unwrap();
         machine.starts += 1;
         let engine = machine.engine.open();
         let applied = CpShard::open(engine.clone(), SPEC)?.state().applied;
         let options = JournalOptions { resume_above: applied.batch, ..JournalOptions::small() };
-        let port = Port::new(&self.net.wire, node);
+        let port = Port::new(&self.net.network, node);
         let is_alive = Arc::clone(&port.is_alive);
-        let (env, journal) = machine.env(engine.clone(), port, self.began, options);
+        let (env, journal) = machine.env(engine.clone(), port, self.started_at, options);
         let env = Env { seed: 42, ..env };
         let timing = Timing::default();
         let start = StartCount(machine.starts);
@@ -291,57 +291,57 @@ impl World {
         let peers = Peers::new(me, &nodes, &BTreeMap::new(), &env, hlc.clone(), health.clone());
         peers.admit();
         let context = GroupContext {
-            convoys: kvorum_consensus::cp::Convoys::new(env.processor.clone(), &timing),
+            batcher: kvorum_consensus::cp::CrossShardBatcher::new(env.idle_probe.clone(), &timing),
             env,
             config: ShardConfig {
                 shard: SPEC.shard,
                 keyspace: SPEC.keyspace,
                 incarnation: 0,
-                founders: FOUNDERS.to_vec(),
-                replicas: kvorum_consensus::metadata::ReplicaRow::members(&FOUNDERS),
+                initial_members: INITIAL_MEMBERS.to_vec(),
+                replicas: kvorum_consensus::metadata::ReplicaRow::members(&INITIAL_MEMBERS),
                 settings: self.settings.clone(),
-                merging: Merging::default(),
+                ap: ApConfig::default(),
             },
             actor: Actor { node: NodeId(node), start },
             nodes: Arc::new(ArcSwap::from_pointee(
                 (1..=3).map(|node| (NodeId(node), format!("node{node}:7100"))).collect(),
             )),
             timing,
-            budget: self.budget,
+            size_limits: self.budget,
             hlc,
             health: health.clone(),
             peers: peers.clone(),
-            pace: Arc::new(kvorum_consensus::cp::Pace::new(0)),
+            rate_limiter: Arc::new(kvorum_consensus::cp::RateLimiter::new(0)),
         };
         let group = Group::open(context).await?;
         let last_synced = journal.status().last_synced;
-        let lives = self.lives.remove(&node).unwrap_or_default();
-        let lives = lives.begin(start, me.boot_nonce, BatchNumber(last_synced.0 - 1));
-        self.net.introduce(me, last_synced, &lives.past);
-        self.lives.insert(node, lives);
-        self.net.doors.lock().insert(NodeId(node), peers.clone());
-        let door = Door { net: self.net.clone(), group: group.clone(), peers };
-        self.net.wire.connect(NodeId(node), Arc::new(door));
-        let mut chores = JoinSet::new();
-        if self.has_chores {
+        let boots = self.boots.remove(&node).unwrap_or_default();
+        let boots = boots.begin(start, me.boot_nonce, BatchNumber(last_synced.0 - 1));
+        self.net.introduce(me, last_synced, &boots.past);
+        self.boots.insert(node, boots);
+        self.net.peer_layers.lock().insert(NodeId(node), peers.clone());
+        let endpoint = Endpoint { net: self.net.clone(), group: group.clone(), peers };
+        self.net.network.connect(NodeId(node), Arc::new(endpoint));
+        let mut tasks = JoinSet::new();
+        if self.has_background_tasks {
             let group = group.clone();
-            chores.spawn(async move {
+            tasks.spawn(async move {
                 for round in 0_u64.. {
                     tokio::time::sleep(Duration::from_millis(250)).await;
                     group.expire_due().await;
                     if round % 4 == 3 {
-                        group.retain().await;
+                        group.run_retention().await;
                     }
                 }
             });
         }
-        Ok(Running { group, health, engine, journal, is_alive, _chores: chores })
+        Ok(RunningNode { group, health, engine, journal, is_alive, _tasks: tasks })
     }
 
     /// The process ends without warning and the power fails: nothing unsynced survives.
     pub async fn crash(&mut self, node: u64) {
-        self.net.doors.lock().remove(&NodeId(node));
-        self.net.wire.disconnect(NodeId(node));
+        self.net.peer_layers.lock().remove(&NodeId(node));
+        self.net.network.disconnect(NodeId(node));
         let running = self.running.remove(&node).unwrap();
         running.is_alive.store(false, Ordering::Relaxed);
         self.disks[&node].lose_power();
@@ -393,11 +393,11 @@ impl World {
         .await;
     }
 
-    pub async fn put(&self, node: u64, key: &str, value: &str) -> Result<Written, WriteError> {
+    pub async fn put(&self, node: u64, key: &str, value: &str) -> Result<WriteResult, WriteError> {
         self.group(node).write(put(key, value), context(5_000)).await
     }
 
-    pub async fn get(&self, node: u64, key: &str, level: ReadLevel) -> Result<Found, ReadError> {
+    pub async fn get(&self, node: u64, key: &str, level: ReadLevel) -> Result<ReadResult, ReadError> {
         self.group(node).get(Bytes::copy_from_slice(key.as_bytes()), level, context(5_000)).await
     }
 
@@ -405,8 +405,8 @@ impl World {
     pub async fn value(&self, key: &str) -> Option<String> {
         for _ in 0..100 {
             let leader = self.leader().await;
-            if let Ok(found) = self.get(leader, key, ReadLevel::Linearizable).await {
-                return found
+            if let Ok(result) = self.get(leader, key, ReadLevel::Linearizable).await {
+                return result
                     .entry
                     .and_then(|entry| entry.value)
                     .map(|value| String::from_utf8(value.to_vec()).unwrap());
@@ -418,9 +418,9 @@ impl World {
 }
 
 pub fn put(key: &str, value: &str) -> WriteCommand {
-    put_for(key, value, None)
+    put_with_ttl(key, value, None)
 }
 
-pub fn put_for(key: &str, value: &str, ttl_ms: Option<u64>) -> WriteCommand {
+pub fn put_with_ttl(key: &str, value: &str, ttl_ms: Option<u64>) -> WriteCommand {
     crate::support::put(key, value, ttl_ms)
 }

@@ -1,16 +1,16 @@
 //! A town: three machines, the network between them, and a map that places shards on all of them.
 
-use crate::support::{Machine, PATIENCE, Port, Wire, boot_nonce, put, wait_until};
+use crate::support::{Machine, Port, TestNetwork, WAIT_TIMEOUT, boot_nonce, put, wait_until};
 use bytes::Bytes;
 use kvorum_api::{
     ClusterId, KeyspaceId, Limits, MergeRule, Mode, NodeId, PlacementRange, ReadError, ReadLevel, ReplicaId, ShardId,
     Sharding, StartCount, WriteAck, WriteError,
 };
 use kvorum_consensus::{
-    Node, NodeConfig, Replicator as _, RequestContext, Written,
-    groups::Replica,
-    metadata::{ClusterMap, Counters, Founding, KeyspaceRow, NodeRow, ReplicaRow, ShardRow, ShardStage},
-    node::{Budget, StartError, Timing},
+    Node, NodeConfig, Replicator as _, RequestContext, WriteResult,
+    groups::CpReplica,
+    metadata::{BootstrapConfig, ClusterMap, Counters, KeyspaceRow, NodeRow, ReplicaRow, ShardRow, ShardStage},
+    node::{SizeLimits, StartError, Timing},
     replicator::{ReplicaStatus, Role},
 };
 use kvorum_storage::{
@@ -26,15 +26,15 @@ use tokio::time::{Instant, sleep};
 
 pub const SHARD: ShardId = ShardId(1);
 
-pub struct Town {
-    pub wire: Arc<Wire>,
+pub struct TestCluster {
+    pub network: Arc<TestNetwork>,
     pub machines: BTreeMap<u64, Machine>,
     pub nodes: BTreeMap<u64, Arc<Node>>,
     pub journals: BTreeMap<u64, Arc<MemJournal>>,
     pub engines: BTreeMap<u64, Arc<FaultyEngine>>,
     pub map: Arc<Mutex<ClusterMap>>,
     pub timing: Timing,
-    began: Instant,
+    started_at: Instant,
 }
 
 /// Every shard has a keyspace of its own, of the same number.
@@ -71,7 +71,7 @@ pub fn map_of(shards: u64) -> ClusterMap {
         created_ms: crate::support::BEGIN_MS,
     };
     let rows = (1..=shards).map(|shard| {
-        let founders: Vec<_> = (0..3)
+        let initial_members: Vec<_> = (0..3)
             .map(|n| (ReplicaId(first_replica_of(ShardId(shard)).0 + (shard + n) % 3), NodeId(1 + (shard + n) % 3)))
             .collect();
         let row = ShardRow {
@@ -80,9 +80,9 @@ pub fn map_of(shards: u64) -> ClusterMap {
             range: PlacementRange::all(),
             epoch: 1,
             incarnation: 0,
-            replicas: ReplicaRow::members(&founders),
-            founders,
-            leader_wish: NodeId(1 + shard % 3),
+            replicas: ReplicaRow::members(&initial_members),
+            initial_members,
+            preferred_leader: NodeId(1 + shard % 3),
             stage: ShardStage::Creating,
         };
         (row.shard, row)
@@ -103,34 +103,34 @@ pub fn map_of(shards: u64) -> ClusterMap {
     }
 }
 
-impl Town {
+impl TestCluster {
     pub async fn empty(shards: u64) -> Self {
-        Town {
-            wire: Arc::default(),
+        TestCluster {
+            network: Arc::default(),
             machines: (1..=3).map(|id| (id, Machine::default())).collect(),
             nodes: BTreeMap::new(),
             journals: BTreeMap::new(),
             engines: BTreeMap::new(),
             map: Arc::new(Mutex::new(map_of(shards))),
             timing: Timing::default(),
-            began: Instant::now(),
+            started_at: Instant::now(),
         }
     }
 
     /// Three nodes that have founded every shard and agree that they have.
-    pub async fn founded(shards: u64) -> Self {
-        Town::founded_with(shards, Timing::default()).await
+    pub async fn bootstrapped(shards: u64) -> Self {
+        TestCluster::bootstrapped_with(shards, Timing::default()).await
     }
 
-    pub async fn founded_with(shards: u64, timing: Timing) -> Self {
-        let mut town = Town::empty(shards).await;
-        town.timing = timing;
-        town.found().await;
-        town
+    pub async fn bootstrapped_with(shards: u64, timing: Timing) -> Self {
+        let mut cluster = TestCluster::empty(shards).await;
+        cluster.timing = timing;
+        cluster.bootstrap().await;
+        cluster
     }
 
     /// Starts all nodes; they found every shard and agree that they have.
-    pub async fn found(&mut self) {
+    pub async fn bootstrap(&mut self) {
         for id in 1..=3 {
             self.start(id).await;
         }
@@ -138,11 +138,11 @@ impl Town {
             self.map.lock().shards.values().all(|row| row.stage == ShardStage::Ready)
         })
         .await;
-        self.spread().await;
+        self.distribute_map().await;
     }
 
     /// Every node learns the newest map.
-    pub async fn spread(&self) {
+    pub async fn distribute_map(&self) {
         let map = self.map.lock().clone();
         for node in self.nodes.values() {
             node.reconcile(&map).await.expect("an honest node follows the map");
@@ -156,7 +156,7 @@ impl Town {
             change(&mut map);
             map.revision += 1;
         }
-        self.spread().await;
+        self.distribute_map().await;
     }
 
     /// The map names these shards no more, nor their keyspaces. Nobody has learnt it yet.
@@ -185,8 +185,8 @@ impl Town {
         let machine = self.machines.get_mut(&id).expect("a machine of this town");
         machine.starts += 1;
         let engine = FaultyEngine::new(machine.engine.open(), u64::MAX);
-        let port = Port::new(&self.wire, id);
-        let (env, journal) = machine.env(engine.clone(), port, self.began, JournalOptions::small());
+        let port = Port::new(&self.network, id);
+        let (env, journal) = machine.env(engine.clone(), port, self.started_at, JournalOptions::small());
         self.journals.insert(id, journal);
         self.engines.insert(id, engine);
         let config = NodeConfig {
@@ -195,14 +195,14 @@ impl Town {
             start: StartCount(machine.starts),
             boot_nonce: boot_nonce(),
             nodes: (1..=3).map(|id| (NodeId(id), format!("node-{id}:1"))).collect(),
-            founding: Founding::default(),
+            bootstrap: BootstrapConfig::default(),
             map: None,
             shards: Vec::new(),
             timing: self.timing,
-            budget: Budget::default(),
+            limits: SizeLimits::default(),
         };
         let node = Node::new(env, config).expect("an honest note can be read");
-        self.wire.connect(NodeId(id), node.clone());
+        self.network.connect(NodeId(id), node.clone());
         node.open().await.expect("an honest node starts");
         // The town is its own metadata.
         let map = self.map.clone();
@@ -222,16 +222,16 @@ impl Town {
     /// Stops a node in order.
     pub async fn stop(&mut self, id: u64) {
         let node = self.nodes.remove(&id).expect("a node that runs");
-        self.machines[&id].stop(node, &self.wire, id).await;
+        self.machines[&id].stop(node, &self.network, id).await;
     }
 
     /// A node dies with its machine.
     pub async fn crash(&mut self, id: u64) {
         let node = self.nodes.remove(&id).expect("a node that runs");
-        self.machines[&id].crash(node, &self.wire, id).await;
+        self.machines[&id].crash(node, &self.network, id).await;
     }
 
-    pub fn replica(&self, id: u64, shard: ShardId) -> Arc<Replica> {
+    pub fn replica(&self, id: u64, shard: ShardId) -> Arc<CpReplica> {
         self.nodes[&id].replica(shard).expect("every node holds every shard")
     }
 
@@ -251,17 +251,17 @@ impl Town {
         self.leader(shard).expect("just seen")
     }
 
-    pub fn is_closed(&self, shard: ShardId) -> bool {
+    pub fn is_hibernated(&self, shard: ShardId) -> bool {
         self.nodes.keys().all(|id| self.status(*id, shard).role == Role::Closed)
     }
 
-    pub fn is_open_somewhere(&self, shard: ShardId) -> bool {
+    pub fn is_active_somewhere(&self, shard: ShardId) -> bool {
         self.nodes.keys().any(|id| self.status(*id, shard).role != Role::Closed)
     }
 
     /// Waits until the group is closed everywhere; gives the node that led it.
-    pub async fn wait_closed(&self, shard: ShardId) -> u64 {
-        wait_until("the group is closed", || self.is_closed(shard)).await;
+    pub async fn wait_hibernated(&self, shard: ShardId) -> u64 {
+        wait_until("the group is closed", || self.is_hibernated(shard)).await;
         self.last_leader(shard)
     }
 
@@ -272,13 +272,13 @@ impl Town {
     }
 
     /// Writes through one node alone.
-    pub async fn put(&self, id: u64, shard: ShardId, key: &str, value: &str) -> Result<Written, WriteError> {
+    pub async fn put(&self, id: u64, shard: ShardId, key: &str, value: &str) -> Result<WriteResult, WriteError> {
         self.replica(id, shard).write(put(key, value, None), context()).await
     }
 
-    /// Writes through whoever leads, within `PATIENCE`.
-    pub async fn put_anywhere(&self, shard: ShardId, key: &str, value: &str) -> Written {
-        let deadline = Instant::now() + PATIENCE;
+    /// Writes through whoever leads, within `WAIT_TIMEOUT`.
+    pub async fn put_anywhere(&self, shard: ShardId, key: &str, value: &str) -> WriteResult {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let mut last = String::new();
         while Instant::now() < deadline {
             for id in self.nodes.keys() {
@@ -295,16 +295,16 @@ impl Town {
 
     /// Reads through one node alone.
     pub async fn get(&self, id: u64, shard: ShardId, key: &str, level: ReadLevel) -> Result<Option<String>, ReadError> {
-        let found = self.replica(id, shard).get(Bytes::copy_from_slice(key.as_bytes()), level, context()).await?;
-        let value = found.entry.and_then(|entry| entry.value);
+        let result = self.replica(id, shard).get(Bytes::copy_from_slice(key.as_bytes()), level, context()).await?;
+        let value = result.entry.and_then(|entry| entry.value);
         Ok(value.map(|value| String::from_utf8(value.to_vec()).expect("tests write words")))
     }
 
     /// What the disks of a node still hold of a shard that is alone in its keyspace.
-    pub fn remains(&self, id: u64, shard: ShardId) -> Vec<String> {
-        let mut found = Vec::new();
+    pub fn leftovers(&self, id: u64, shard: ShardId) -> Vec<String> {
+        let mut items = Vec::new();
         if self.journals[&id].groups().contains(&shard.into()) {
-            found.push("its journal".to_owned());
+            items.push("its journal".to_owned());
         }
         let (keyspace, number) = (keyspace_of(shard).0.to_be_bytes(), shard.0.to_be_bytes());
         let view = self.engines[&id].view();
@@ -317,13 +317,13 @@ impl Town {
                     ColumnFamily::Meta => key[1..].starts_with(&number),
                 };
                 if is_own {
-                    found.push(format!("{key:?} in {column:?}"));
+                    items.push(format!("{key:?} in {column:?}"));
                 }
             }
         }
         let stages = self.engines[&id].stages().expect("an engine in memory answers");
-        found.extend(stages.iter().filter(|stage| *stage >> 24 == shard.0).map(|stage| format!("stage {stage}")));
-        found
+        items.extend(stages.iter().filter(|stage| *stage >> 24 == shard.0).map(|stage| format!("stage {stage}")));
+        items
     }
 
     /// Whether every node has applied the same.
@@ -334,7 +334,7 @@ impl Town {
     }
 }
 
-pub fn is_written(written: &Written) -> bool {
+pub fn is_written(written: &WriteResult) -> bool {
     matches!(written.outcome, Outcome::Written { .. })
 }
 

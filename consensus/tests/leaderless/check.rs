@@ -7,13 +7,13 @@ use super::{
 
 impl World {
     /// What does not hold.
-    pub fn wrong(&self, rules: &Rules) -> Option<String> {
+    pub fn violation(&self, rules: &Rules) -> Option<String> {
         (0..NODES)
-            .filter(|node| self.replicas[*node].mode == Mode::Whole)
-            .find_map(|node| self.untrue(node).or_else(|| self.resurrected(node)))
-            .or_else(|| (0..=2).find_map(|epoch| self.missed(epoch, rules)))
-            .or_else(|| self.vanished())
-            .or_else(|| self.apart())
+            .filter(|node| self.replicas[*node].mode == Mode::Eligible)
+            .find_map(|node| self.false_claim(node).or_else(|| self.resurrected(node)))
+            .or_else(|| (0..=2).find_map(|epoch| self.stale_quorum(epoch, rules)))
+            .or_else(|| self.lost_write())
+            .or_else(|| self.diverged())
     }
 
     /// Whether a write is as new as another one, or is that one.
@@ -22,12 +22,12 @@ impl World {
     }
 
     /// A vector that claims what the replica neither holds nor has held.
-    fn untrue(&self, node: usize) -> Option<String> {
+    fn false_claim(&self, node: usize) -> Option<String> {
         let replica = &self.replicas[node];
         let is_held = |dot: usize| match replica.held {
             Some(held) => self.supersedes(held, dot),
             None => self.collected.is_some_and(|collected| {
-                self.supersedes(collected, dot) && self.writes[collected].stamp <= replica.floor
+                self.supersedes(collected, dot) && self.writes[collected].stamp <= replica.watermark
             }),
         };
         let claimed = (0..self.writes.len()).filter(|dot| has(replica.covered, *dot));
@@ -42,14 +42,15 @@ impl World {
     }
 
     /// Replicas that cover the same and do not hold the same.
-    fn apart(&self) -> Option<String> {
-        let is_gone = |held: &usize, floor: u8| self.writes[*held].is_tombstone && self.writes[*held].stamp <= floor;
-        let whole = (0..NODES).filter(|node| self.replicas[*node].mode == Mode::Whole);
-        let seen: Vec<(usize, &Replica)> = whole.map(|node| (node, &self.replicas[node])).collect();
+    fn diverged(&self) -> Option<String> {
+        let is_gone =
+            |held: &usize, watermark: u8| self.writes[*held].is_tombstone && self.writes[*held].stamp <= watermark;
+        let eligible = (0..NODES).filter(|node| self.replicas[*node].mode == Mode::Eligible);
+        let seen: Vec<(usize, &Replica)> = eligible.map(|node| (node, &self.replicas[node])).collect();
         let pairs = seen.iter().flat_map(|one| seen.iter().map(move |other| (one, other)));
         let differ = |(one, other): &(&(usize, &Replica), &(usize, &Replica))| {
-            let floor = one.1.floor.max(other.1.floor);
-            let held = |replica: &Replica| replica.held.filter(|held| !is_gone(held, floor));
+            let watermark = one.1.watermark.max(other.1.watermark);
+            let held = |replica: &Replica| replica.held.filter(|held| !is_gone(held, watermark));
             one.1.covered == other.1.covered && held(one.1) != held(other.1)
         };
         let (one, other) = pairs.into_iter().find(differ)?;
@@ -57,7 +58,7 @@ impl World {
     }
 
     /// What somebody had and nobody has any more, although no disk was lost.
-    fn vanished(&self) -> Option<String> {
+    fn lost_write(&self) -> Option<String> {
         let is_there = |write: usize| {
             let held = self.replicas.iter().filter(|replica| replica.mode != Mode::Absent).filter_map(|it| it.held);
             held.chain(self.collected).any(|held| self.supersedes(held, write))
@@ -68,11 +69,11 @@ impl World {
     }
 
     /// A quorum that does not know what a client was told a quorum has.
-    fn missed(&self, epoch: u8, rules: &Rules) -> Option<String> {
+    fn stale_quorum(&self, epoch: u8, rules: &Rules) -> Option<String> {
         let counts = |replica: &Replica| {
             let is_of_epoch = replica.epoch == epoch || !rules.epochs_are_compared;
-            let is_whole = replica.mode == Mode::Whole || !rules.rebuilding_counts_not;
-            replica.mode != Mode::Absent && is_whole && is_of_epoch
+            let is_eligible = replica.mode == Mode::Eligible || !rules.rebuilding_is_excluded;
+            replica.mode != Mode::Absent && is_eligible && is_of_epoch
         };
         let counting: Set =
             World::members(epoch).filter(|node| counts(&self.replicas[*node])).fold(0, |set, node| set | 1 << node);
@@ -82,10 +83,10 @@ impl World {
                 continue;
             }
             let knows = |node: &usize| self.replicas[*node].held.is_some_and(|held| self.supersedes(held, write));
-            let ignorant = (0..NODES).filter(|node| has(counting, *node) && !knows(node));
-            let ignorant: Set = ignorant.fold(0, |set, node| set | 1 << node);
-            if World::is_quorum(ignorant, epoch) {
-                return Some(format!("a quorum of epoch {epoch}, {ignorant:04b}, does not know {write}"));
+            let missing = (0..NODES).filter(|node| has(counting, *node) && !knows(node));
+            let missing: Set = missing.fold(0, |set, node| set | 1 << node);
+            if World::is_quorum(missing, epoch) {
+                return Some(format!("a quorum of epoch {epoch}, {missing:04b}, does not know {write}"));
             }
         }
         None

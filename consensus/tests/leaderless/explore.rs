@@ -13,11 +13,11 @@ use std::{
 /// What came of it.
 pub enum Outcome {
     /// Nothing went wrong in any of so many states, and there are no more.
-    Fine(usize),
+    Passed(usize),
     /// What went wrong, and how.
-    Wrong(String),
+    Violation(String),
     /// There are more states than that.
-    TooMany,
+    TooManyStates,
 }
 
 /// Explores all of it.
@@ -37,20 +37,20 @@ pub fn explore(rules: &Rules, limits: &Limits, states_max: usize) -> Outcome {
                 continue;
             }
             trace.push((number, Some(step)));
-            if let Some(wrong) = next.wrong(rules) {
-                return Outcome::Wrong(format!("{wrong}\n{}\n{next:#?}", told(&trace)));
+            if let Some(violation) = next.violation(rules) {
+                return Outcome::Violation(format!("{violation}\n{}\n{next:#?}", format_trace(&trace)));
             }
             if seen.len() > states_max {
-                return Outcome::TooMany;
+                return Outcome::TooManyStates;
             }
             queue.push_back((trace.len() - 1, next));
         }
     }
-    Outcome::Fine(seen.len())
+    Outcome::Passed(seen.len())
 }
 
 /// The steps that led to the last state.
-fn told(trace: &[(usize, Option<Step>)]) -> String {
+fn format_trace(trace: &[(usize, Option<Step>)]) -> String {
     let (mut at, mut steps) = (trace.len() - 1, Vec::new());
     while let (before, Some(step)) = trace[at] {
         steps.push(format!("{step:?}"));
@@ -71,147 +71,154 @@ mod tests {
         wipes: 0,
         replays: 0,
         hand_overs: 0,
-        walks: 0,
+        full_repairs: 0,
         losses: 0,
-        has_floor: false,
+        has_gc: false,
         has_move: false,
         script: None,
         wipeable: 0b1111,
     };
 
     /// A disk is lost by node 2 while the floor is raised.
-    const WIPED: Limits = Limits { wipes: 1, walks: 2, has_floor: true, wipeable: 0b0100, ..NONE };
+    const WIPED: Limits = Limits { wipes: 1, full_repairs: 2, has_gc: true, wipeable: 0b0100, ..NONE };
 
     const STATES_MAX: usize = 1_500_000;
 
     /// A rule, and how it is left out.
-    type Broken = (&'static str, fn(&mut Rules));
+    type DisabledRule = (&'static str, fn(&mut Rules));
 
     /// A world: its name, how much may happen in it, and the rules that it needs.
-    type Small = (&'static str, Limits, Vec<Broken>);
+    type Scenario = (&'static str, Limits, Vec<DisabledRule>);
 
     /// Small worlds, each with a part of everything.
-    fn worlds() -> Vec<Small> {
-        [worlds_with_debts(), worlds_with_a_floor(), worlds_that_move()].concat()
+    fn scenarios() -> Vec<Scenario> {
+        [hint_scenarios(), gc_scenarios(), move_scenarios()].concat()
     }
 
-    fn worlds_with_debts() -> Vec<Small> {
+    fn hint_scenarios() -> Vec<Scenario> {
         vec![
             (
                 "owed",
                 Limits { crashes: 1, replays: 1, hand_overs: 1, ..NONE },
                 vec![
                     ("ties_are_broken", |rules| rules.ties_are_broken = false),
-                    ("owed_survives_crashes", |rules| rules.owed_survives_crashes = false),
+                    ("owed_survives_crashes", |rules| rules.hints_survive_crashes = false),
                     ("replay_merges", |rules| rules.replay_merges = false),
-                    ("owed_is_compared", |rules| rules.owed_is_compared = false),
+                    ("owed_is_compared", |rules| rules.hint_version_is_checked = false),
                     ("hands_over_own", |rules| rules.hands_over_own = false),
                 ],
             ),
             (
                 "wiped",
-                Limits { writes: 1, wipes: 1, walks: 2, hand_overs: 1, losses: 1, ..NONE },
+                Limits { writes: 1, wipes: 1, full_repairs: 2, hand_overs: 1, losses: 1, ..NONE },
                 vec![
                     ("hands_over_logged", |rules| rules.hands_over_logged = false),
-                    ("is_life_compared", |rules| rules.is_life_compared = false),
+                    ("is_life_compared", |rules| rules.repair_checks_boot = false),
                     ("rebuilt_from_all", |rules| rules.rebuilt_from_all = false),
-                    ("rebuilding_counts_not", |rules| rules.rebuilding_counts_not = false),
+                    ("rebuilding_counts_not", |rules| rules.rebuilding_is_excluded = false),
                 ],
             ),
             (
                 "cut off, and walked to",
-                Limits { power_cuts: 1, walks: 1, hand_overs: 1, losses: 1, ..NONE },
+                Limits { power_cuts: 1, full_repairs: 1, hand_overs: 1, losses: 1, ..NONE },
                 vec![("hands_over_logged", |rules| rules.hands_over_logged = false)],
             ),
             (
                 "wiped while it replays",
                 Limits {
                     wipes: 1,
-                    walks: 2,
+                    full_repairs: 2,
                     replays: 1,
                     hand_overs: 1,
                     script: Some(&[(0, false), (0, false)]),
                     wipeable: 0b0001,
                     ..NONE
                 },
-                vec![("answers_are_for_a_life", |rules| rules.answers_are_for_a_life = false)],
+                vec![("answers_are_for_a_life", |rules| rules.responses_check_boot = false)],
             ),
         ]
     }
 
-    fn worlds_with_a_floor() -> Vec<Small> {
+    fn gc_scenarios() -> Vec<Scenario> {
         vec![
             (
                 "floor and crashes",
-                Limits { crashes: 1, has_floor: true, ..NONE },
+                Limits { crashes: 1, has_gc: true, ..NONE },
                 vec![
-                    ("names_ended", |rules| rules.names_ended = false),
+                    ("names_ended", |rules| rules.reports_old_boots = false),
                     ("all_confirm", |rules| rules.all_confirm = false),
                 ],
             ),
             (
                 "floor and replays",
-                Limits { replays: 1, has_floor: true, ..NONE },
+                Limits { replays: 1, has_gc: true, ..NONE },
                 vec![("absent_is_older", |rules| rules.absent_is_older = false)],
             ),
             (
                 "floor and power cuts",
-                Limits { power_cuts: 1, has_floor: true, ..NONE },
-                vec![("promise_holds_for_others", |rules| rules.promise_holds_for_others = false)],
+                Limits { power_cuts: 1, has_gc: true, ..NONE },
+                vec![("promise_holds_for_others", |rules| rules.fence_rejects_remote_writes = false)],
             ),
-            ("floor and walks", Limits { walks: 1, has_floor: true, ..NONE }, vec![]),
-            ("floor and hand-overs", Limits { hand_overs: 1, has_floor: true, ..NONE }, vec![]),
+            ("floor and walks", Limits { full_repairs: 1, has_gc: true, ..NONE }, vec![]),
+            ("floor and hand-overs", Limits { hand_overs: 1, has_gc: true, ..NONE }, vec![]),
             (
                 "floor, and one is wiped",
                 Limits { script: Some(&[(0, false), (0, true)]), ..WIPED },
-                vec![("stores_are_for_a_life", |rules| rules.stores_are_for_a_life = false)],
+                vec![("stores_are_for_a_life", |rules| rules.writes_check_boot = false)],
             ),
             (
                 "floor, and one that wrote is wiped",
                 Limits { script: Some(&[(0, false), (2, true)]), ..WIPED },
-                vec![("rebuilt_name_anew", |rules| rules.rebuilt_name_anew = false)],
+                vec![("rebuilt_name_anew", |rules| rules.rebuilt_reports_again = false)],
             ),
         ]
     }
 
-    fn worlds_that_move() -> Vec<Small> {
+    fn move_scenarios() -> Vec<Scenario> {
         vec![
             (
                 "moved",
-                Limits { writes: 1, walks: 3, has_move: true, ..NONE },
+                Limits { writes: 1, full_repairs: 3, has_move: true, ..NONE },
                 vec![
                     ("epochs_are_compared", |rules| rules.epochs_are_compared = false),
-                    ("newcomer_covers_leaver", |rules| rules.newcomer_covers_leaver = false),
-                    ("members_walk", |rules| rules.members_walk = false),
+                    ("newcomer_covers_leaver", |rules| rules.joining_covers_leaving = false),
+                    ("members_walk", |rules| rules.repair_waits_for_epoch = false),
                 ],
             ),
             (
                 "moved and handed over",
-                Limits { writes: 1, walks: 3, hand_overs: 1, has_move: true, script: Some(&[(0, false)]), ..NONE },
+                Limits {
+                    writes: 1,
+                    full_repairs: 3,
+                    hand_overs: 1,
+                    has_move: true,
+                    script: Some(&[(0, false)]),
+                    ..NONE
+                },
                 vec![],
             ),
         ]
     }
 
     #[test]
-    fn with_all_rules_nothing_goes_wrong_in_any_order() {
-        for (name, limits, _) in worlds() {
+    fn full_protocol_satisfies_all_invariants() {
+        for (name, limits, _) in scenarios() {
             match explore(&Rules::ALL, &limits, STATES_MAX) {
-                Outcome::Fine(states) => assert!(states > 10_000, "{name}: only {states} states"),
-                Outcome::Wrong(why) => panic!("{name}: {why}"),
-                Outcome::TooMany => panic!("{name}: more than {STATES_MAX} states"),
+                Outcome::Passed(states) => assert!(states > 10_000, "{name}: only {states} states"),
+                Outcome::Violation(why) => panic!("{name}: {why}"),
+                Outcome::TooManyStates => panic!("{name}: more than {STATES_MAX} states"),
             }
         }
     }
 
     #[test]
-    fn without_any_one_of_the_rules_something_goes_wrong() {
-        for (name, limits, broken) in worlds() {
-            for (rule, leave_out) in broken {
+    fn every_rule_is_necessary() {
+        for (name, limits, required_rules) in scenarios() {
+            for (rule, disable) in required_rules {
                 let mut rules = Rules::ALL;
-                leave_out(&mut rules);
+                disable(&mut rules);
                 let outcome = explore(&rules, &limits, STATES_MAX);
-                assert!(matches!(outcome, Outcome::Wrong(_)), "{name}: nothing goes wrong without {rule}");
+                assert!(matches!(outcome, Outcome::Violation(_)), "{name}: nothing goes wrong without {rule}");
             }
         }
     }

@@ -35,7 +35,7 @@ pub struct Write {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Mode {
     /// It counts.
-    Whole,
+    Eligible,
     /// It has lost what it had, or never had anything, and counts for nothing; the nodes it has exchanged with since.
     Rebuilding(Set),
     /// There is none.
@@ -57,15 +57,15 @@ pub struct Replica {
     /// Dots that it covers: the vector and its exceptions.
     pub covered: Set,
     /// Per peer, how many writes of its own there were when the key became owed; 0 = nothing is owed.
-    pub owed: [u8; NODES],
+    pub hints: [u8; NODES],
     /// Writes of its own so far.
     pub own_writes: u8,
-    pub promised: u8,
-    pub has_named: bool,
+    pub gc_fence: u8,
+    pub has_reported: bool,
     /// What it named when it promised.
-    pub named: Set,
+    pub reported: Set,
     pub has_confirmed: bool,
-    pub floor: u8,
+    pub watermark: u8,
     pub epoch: u8,
 }
 
@@ -73,13 +73,13 @@ pub struct Replica {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Message {
     /// A write, from its coordinator to another replica. Like all of them to one life of a node alone.
-    Store { write: usize, to: usize, to_start: u8 },
+    Replicate { write: usize, to: usize, to_start: u8 },
     /// What the sender holds, to somebody whom it owes the key. The answer is for the life that sent it.
-    Replay { from: usize, from_start: u8, to: usize, to_start: u8, held: usize, owed: u8 },
+    Replay { from: usize, from_start: u8, to: usize, to_start: u8, held: usize, hints: u8 },
     /// All that was owed has arrived, so these dots are covered.
     HandOver { to: usize, to_start: u8, dots: Set },
     /// Everything that a replica holds and covers.
-    Walk { from: usize, to: usize, to_start: u8, held: Option<usize>, dots: Set, floor: u8, promised: u8 },
+    FullRepair { from: usize, to: usize, to_start: u8, held: Option<usize>, dots: Set, watermark: u8, gc_fence: u8 },
 }
 
 /// One state of everything.
@@ -89,7 +89,7 @@ pub struct World {
     pub writes: Vec<Write>,
     pub messages: Vec<Message>,
     /// Up to where the floor is to be raised; 0 = nobody wants that yet.
-    pub floor_wanted: u8,
+    pub watermark_target: u8,
     /// All had confirmed at one time.
     pub is_round_over: bool,
     /// The newest tombstone that anybody has thrown away.
@@ -102,7 +102,7 @@ pub struct World {
     pub wipes: u8,
     pub replays: u8,
     pub hand_overs: u8,
-    pub walks: u8,
+    pub full_repairs: u8,
     /// Answers that got lost.
     pub losses: u8,
 }
@@ -117,20 +117,25 @@ impl World {
             clock: 0,
             held: None,
             covered: 0,
-            owed: [0; NODES],
+            hints: [0; NODES],
             own_writes: 0,
-            promised: 0,
-            has_named: false,
-            named: 0,
+            gc_fence: 0,
+            has_reported: false,
+            reported: 0,
             has_confirmed: false,
-            floor: 0,
+            watermark: 0,
             epoch: 0,
         };
         World {
-            replicas: [replica(Mode::Whole), replica(Mode::Whole), replica(Mode::Whole), replica(Mode::Absent)],
+            replicas: [
+                replica(Mode::Eligible),
+                replica(Mode::Eligible),
+                replica(Mode::Eligible),
+                replica(Mode::Absent),
+            ],
             writes: Vec::new(),
             messages: Vec::new(),
-            floor_wanted: 0,
+            watermark_target: 0,
             is_round_over: false,
             collected: None,
             epoch: 0,
@@ -139,7 +144,7 @@ impl World {
             wipes: 0,
             replays: 0,
             hand_overs: 0,
-            walks: 0,
+            full_repairs: 0,
             losses: 0,
         }
     }

@@ -6,8 +6,8 @@ use super::{
 };
 
 /// The node that goes when the replicas change, and the one that comes.
-const LEAVER: usize = 0;
-const NEWCOMER: usize = 3;
+const LEAVING: usize = 0;
+const JOINING: usize = 3;
 
 /// One step, as a trace shows it.
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +30,7 @@ pub enum Step {
         from: usize,
         to: usize,
     },
-    Walk {
+    FullRepair {
         from: usize,
         to: usize,
     },
@@ -44,21 +44,21 @@ pub enum Step {
     Wipe {
         node: usize,
     },
-    WantFloor,
-    Promise {
+    StartGcRound,
+    SetGcFence {
         node: usize,
     },
     Confirm {
         node: usize,
     },
-    Adopt {
+    AdoptWatermark {
         node: usize,
     },
     Collect {
         node: usize,
     },
     ChangeReplicas,
-    Enter {
+    EnterEpoch {
         node: usize,
     },
 }
@@ -82,7 +82,7 @@ impl World {
         }
         for message in &self.messages {
             for is_answered in [false, true] {
-                let is_lost = !is_answered && matches!(message, Message::Store { .. } | Message::Replay { .. });
+                let is_lost = !is_answered && matches!(message, Message::Replicate { .. } | Message::Replay { .. });
                 if is_lost && self.losses == limits.losses {
                     continue;
                 }
@@ -92,15 +92,15 @@ impl World {
                 }
             }
         }
-        if limits.has_floor && self.floor_wanted == 0 {
+        if limits.has_gc && self.watermark_target == 0 {
             let newest = self.writes.iter().map(|write| write.stamp).max();
-            next.extend(newest.map(|stamp| (Step::WantFloor, World { floor_wanted: stamp, ..self.clone() })));
+            next.extend(newest.map(|stamp| (Step::StartGcRound, World { watermark_target: stamp, ..self.clone() })));
         }
         if limits.has_move && self.may_change() {
             let mut world = World { epoch: self.epoch + 1, ..self.clone() };
             if world.epoch == 1 {
-                world.replicas[NEWCOMER].mode = Mode::Rebuilding(0);
-                world.replicas[NEWCOMER].epoch = 1;
+                world.replicas[JOINING].mode = Mode::Rebuilding(0);
+                world.replicas[JOINING].epoch = 1;
             }
             next.push((Step::ChangeReplicas, world));
         }
@@ -113,12 +113,12 @@ impl World {
             return;
         }
         if replica.epoch < self.epoch {
-            next.push((Step::Enter { node }, self.enter(node)));
+            next.push((Step::EnterEpoch { node }, self.enter_epoch(node)));
         }
-        if replica.mode != Mode::Whole {
+        if replica.mode != Mode::Eligible {
             return;
         }
-        if self.writes.len() < limits.writes && !(node == LEAVER && replica.epoch > 0) {
+        if self.writes.len() < limits.writes && !(node == LEAVING && replica.epoch > 0) {
             let write = self.writes.len();
             let is_wanted = |kind: &bool| limits.script.is_none_or(|script| script[write] == (node, *kind));
             for is_tombstone in [false, true].into_iter().filter(is_wanted) {
@@ -138,23 +138,23 @@ impl World {
         for to in World::members(replica.epoch).filter(is_other) {
             self.sends(node, to, rules, limits, next);
         }
-        let told = if rules.members_walk { replica.epoch } else { self.epoch };
-        for to in World::members(told).filter(is_other).filter(|_| self.walks < limits.walks) {
-            next.push((Step::Walk { from: node, to }, self.walk(node, to)));
+        let known_epoch = if rules.repair_waits_for_epoch { replica.epoch } else { self.epoch };
+        for to in World::members(known_epoch).filter(is_other).filter(|_| self.full_repairs < limits.full_repairs) {
+            next.push((Step::FullRepair { from: node, to }, self.full_repair(node, to)));
         }
-        self.floor_steps(node, rules, next);
+        self.gc_steps(node, rules, next);
     }
 
     fn sends(&self, from: usize, to: usize, rules: &Rules, limits: &Limits, next: &mut Vec<(Step, World)>) {
         let sender = &self.replicas[from];
-        let owed = sender.owed[to];
-        if let (Some(held), 1.., true) = (sender.held, owed, self.replays < limits.replays) {
+        let hint = sender.hints[to];
+        if let (Some(held), 1.., true) = (sender.held, hint, self.replays < limits.replays) {
             let mut world = World { replays: self.replays + 1, ..self.clone() };
             let (from_start, to_start) = (sender.start, self.replicas[to].start);
-            world.send(Message::Replay { from, from_start, to, to_start, held, owed });
+            world.send(Message::Replay { from, from_start, to, to_start, held, hints: hint });
             next.push((Step::Replay { from, to }, world));
         }
-        if (owed == 0 || sender.held.is_none()) && self.hand_overs < limits.hand_overs {
+        if (hint == 0 || sender.held.is_none()) && self.hand_overs < limits.hand_overs {
             let own = self.writes.iter().enumerate().filter(|(_, write)| write.node == from);
             let own = own.fold(0, |dots, (dot, _)| dots | 1 << dot);
             let own = if rules.hands_over_logged { own & sender.logged } else { own };
@@ -165,17 +165,17 @@ impl World {
         }
     }
 
-    fn walk(&self, from: usize, to: usize) -> World {
-        let mut world = World { walks: self.walks + 1, ..self.clone() };
+    fn full_repair(&self, from: usize, to: usize) -> World {
+        let mut world = World { full_repairs: self.full_repairs + 1, ..self.clone() };
         let (sender, to_start) = (&self.replicas[from], self.replicas[to].start);
-        let (held, dots, floor, promised) = (sender.held, sender.covered, sender.floor, sender.promised);
-        world.send(Message::Walk { from, to, to_start, held, dots, floor, promised });
+        let (held, dots, watermark, gc_fence) = (sender.held, sender.covered, sender.watermark, sender.gc_fence);
+        world.send(Message::FullRepair { from, to, to_start, held, dots, watermark, gc_fence });
         world
     }
 
     fn send(&mut self, message: Message) {
-        if let Err(place) = self.messages.binary_search(&message) {
-            self.messages.insert(place, message);
+        if let Err(index) = self.messages.binary_search(&message) {
+            self.messages.insert(index, message);
         }
     }
 
@@ -183,11 +183,11 @@ impl World {
         let mut world = self.clone();
         let dot = world.writes.len();
         // Remembered only where a power cut may want it back: it would tell worlds apart that are the same.
-        let owed = if limits.power_cuts > 0 { self.replicas[node].owed } else { [0; NODES] };
-        let before = (self.replicas[node].held, self.replicas[node].covered, owed);
+        let hint = if limits.power_cuts > 0 { self.replicas[node].hints } else { [0; NODES] };
+        let before = (self.replicas[node].held, self.replicas[node].covered, hint);
         let held_stamp = before.0.map_or(0, |held| self.writes[held].stamp);
         let replica = &mut world.replicas[node];
-        let stamp = replica.clock.max(replica.promised).max(replica.floor).max(held_stamp) + 1;
+        let stamp = replica.clock.max(replica.gc_fence).max(replica.watermark).max(held_stamp) + 1;
         replica.clock = stamp;
         replica.held = Some(dot);
         replica.covered |= 1 << dot;
@@ -196,13 +196,13 @@ impl World {
         let (start, epoch, own_writes) = (replica.start, replica.epoch, replica.own_writes);
         let others: Vec<usize> = World::members(epoch).filter(|to| *to != node).collect();
         for to in &others {
-            replica.owed[*to] = own_writes;
+            replica.hints[*to] = own_writes;
         }
         let (stored_by, is_acknowledged) = (1 << node, false);
         let write = Write { stamp, node, start, is_tombstone, before, epoch, stored_by, is_acknowledged };
         world.writes.push(write);
         for to in others {
-            world.send(Message::Store { write: dot, to, to_start: self.replicas[to].start });
+            world.send(Message::Replicate { write: dot, to, to_start: self.replicas[to].start });
         }
         world
     }
@@ -210,8 +210,8 @@ impl World {
     fn crash(&self, node: usize, rules: &Rules) -> World {
         let mut world = World { crashes: self.crashes + 1, ..self.clone() };
         world.replicas[node].start += 1;
-        if !rules.owed_survives_crashes {
-            world.replicas[node].owed = [0; NODES];
+        if !rules.hints_survive_crashes {
+            world.replicas[node].hints = [0; NODES];
         }
         world
     }
@@ -230,7 +230,7 @@ impl World {
         let mut world = World { power_cuts: self.power_cuts + 1, ..self.crash(node, rules) };
         world.crashes = self.crashes;
         let replica = &mut world.replicas[node];
-        (replica.held, replica.covered, replica.owed) = write.before;
+        (replica.held, replica.covered, replica.hints) = write.before;
         replica.logged &= !(1 << held);
         world.writes[held].stored_by = 0;
         Some(world)
@@ -248,25 +248,25 @@ impl World {
         world
     }
 
-    fn floor_steps(&self, node: usize, rules: &Rules, next: &mut Vec<(Step, World)>) {
-        let (replica, wanted) = (&self.replicas[node], self.floor_wanted);
+    fn gc_steps(&self, node: usize, rules: &Rules, next: &mut Vec<(Step, World)>) {
+        let (replica, wanted) = (&self.replicas[node], self.watermark_target);
         let members = || World::members(self.epoch);
-        if wanted > 0 && !replica.has_named && !self.is_round_over {
+        if wanted > 0 && !replica.has_reported && !self.is_round_over {
             let mut world = self.clone();
-            let named = self.writes.iter().enumerate().filter(|(dot, write)| {
+            let reported = self.writes.iter().enumerate().filter(|(dot, write)| {
                 let is_own = write.node == node && write.start == replica.start;
                 let has_ended = write.start != self.replicas[write.node].start;
-                let is_named = is_own || (rules.names_ended && has_ended);
-                has(replica.covered, *dot) && write.stamp <= wanted && is_named
+                let is_reported = is_own || (rules.reports_old_boots && has_ended);
+                has(replica.covered, *dot) && write.stamp <= wanted && is_reported
             });
-            world.replicas[node].named = named.fold(0, |dots, (dot, _)| dots | 1 << dot);
-            world.replicas[node].promised = wanted;
-            world.replicas[node].has_named = true;
-            next.push((Step::Promise { node }, world));
+            world.replicas[node].reported = reported.fold(0, |dots, (dot, _)| dots | 1 << dot);
+            world.replicas[node].gc_fence = wanted;
+            world.replicas[node].has_reported = true;
+            next.push((Step::SetGcFence { node }, world));
         }
-        let have_promised = members().all(|member| self.replicas[member].has_named);
-        let named: Set = members().fold(0, |named, member| named | self.replicas[member].named);
-        if wanted > 0 && have_promised && !replica.has_confirmed && named & !replica.covered == 0 {
+        let have_reported = members().all(|member| self.replicas[member].has_reported);
+        let reported: Set = members().fold(0, |reported, member| reported | self.replicas[member].reported);
+        if wanted > 0 && have_reported && !replica.has_confirmed && reported & !replica.covered == 0 {
             let mut world = self.clone();
             world.replicas[node].has_confirmed = true;
             let confirmed = members().filter(|member| world.replicas[*member].has_confirmed).count();
@@ -274,12 +274,13 @@ impl World {
             next.push((Step::Confirm { node }, world));
         }
         let may_adopt = replica.has_confirmed || !rules.all_confirm;
-        if self.is_round_over && may_adopt && replica.floor < wanted {
+        if self.is_round_over && may_adopt && replica.watermark < wanted {
             let mut world = self.clone();
-            world.replicas[node].floor = wanted;
-            next.push((Step::Adopt { node }, world));
+            world.replicas[node].watermark = wanted;
+            next.push((Step::AdoptWatermark { node }, world));
         }
-        let is_collectable = |held: usize| self.writes[held].is_tombstone && self.writes[held].stamp <= replica.floor;
+        let is_collectable =
+            |held: usize| self.writes[held].is_tombstone && self.writes[held].stamp <= replica.watermark;
         if let Some(held) = replica.held.filter(|held| is_collectable(*held)) {
             let mut world = self.clone();
             world.replicas[node].held = None;
@@ -294,7 +295,9 @@ impl World {
         let replica = self.replicas[node];
         let is_taken = match replica.held {
             Some(held) => self.is_newer(entry, held, rules),
-            None if replica.mode == Mode::Whole && rules.absent_is_older => self.writes[entry].stamp > replica.floor,
+            None if replica.mode == Mode::Eligible && rules.absent_is_older => {
+                self.writes[entry].stamp > replica.watermark
+            }
             None => true,
         };
         let replica = &mut self.replicas[node];
@@ -307,39 +310,39 @@ impl World {
     fn deliver(&self, message: Message, is_answered: bool, rules: &Rules) -> Option<World> {
         let mut world = self.clone();
         match message {
-            Message::Store { write, to, to_start } => {
-                if self.replicas[to].start != to_start && rules.stores_are_for_a_life {
+            Message::Replicate { write, to, to_start } => {
+                if self.replicas[to].start != to_start && rules.writes_check_boot {
                     return None;
                 }
                 self.store(write, to, is_answered, rules, &mut world)?;
             }
-            Message::Replay { from, from_start, to, to_start, held, owed } => {
-                let is_meant = self.replicas[to].start == to_start || !rules.stores_are_for_a_life;
-                if self.replicas[to].mode == Mode::Absent || !is_meant {
+            Message::Replay { from, from_start, to, to_start, held, hints: hint } => {
+                let is_for_this_boot = self.replicas[to].start == to_start || !rules.writes_check_boot;
+                if self.replicas[to].mode == Mode::Absent || !is_for_this_boot {
                     return None;
                 }
                 world.merge(to, held, rules);
                 if !rules.replay_merges {
                     world.replicas[to].held = Some(held);
                 }
-                let is_heard = world.replicas[from].start == from_start || !rules.answers_are_for_a_life;
-                let debt = &mut world.replicas[from].owed[to];
-                if is_answered && is_heard && (*debt == owed || !rules.owed_is_compared) {
-                    *debt = 0;
+                let is_response_accepted = world.replicas[from].start == from_start || !rules.responses_check_boot;
+                let pending_hint = &mut world.replicas[from].hints[to];
+                if is_answered && is_response_accepted && (*pending_hint == hint || !rules.hint_version_is_checked) {
+                    *pending_hint = 0;
                 }
             }
             Message::HandOver { to, to_start, dots } => {
                 let replica = &mut world.replicas[to];
-                let is_meant = replica.start == to_start || !rules.is_life_compared;
-                if is_answered || replica.mode != Mode::Whole || !is_meant {
+                let is_for_this_boot = replica.start == to_start || !rules.repair_checks_boot;
+                if is_answered || replica.mode != Mode::Eligible || !is_for_this_boot {
                     return None;
                 }
                 replica.covered |= dots;
             }
-            Message::Walk { from, to, to_start, held, dots, floor, promised } => {
+            Message::FullRepair { from, to, to_start, held, dots, watermark, gc_fence } => {
                 let replica = self.replicas[to];
-                let is_meant = replica.start == to_start || !rules.is_life_compared;
-                if is_answered || !is_meant || replica.mode == Mode::Absent {
+                let is_for_this_boot = replica.start == to_start || !rules.repair_checks_boot;
+                if is_answered || !is_for_this_boot || replica.mode == Mode::Absent {
                     return None;
                 }
                 if let Some(held) = held {
@@ -347,7 +350,7 @@ impl World {
                 }
                 world.replicas[to].covered |= dots;
                 if let Mode::Rebuilding(exchanged) = replica.mode {
-                    world.rebuild(to, exchanged | 1 << from, (floor, promised), rules);
+                    world.rebuild(to, exchanged | 1 << from, (watermark, gc_fence), rules);
                 }
             }
         }
@@ -356,8 +359,8 @@ impl World {
 
     fn store(&self, write: usize, to: usize, is_answered: bool, rules: &Rules, world: &mut World) -> Option<()> {
         let (stored, receiver) = (self.writes[write], self.replicas[to]);
-        let bar = if rules.promise_holds_for_others { receiver.promised } else { 0 };
-        let is_late = receiver.mode == Mode::Whole && stored.stamp <= bar.max(receiver.floor);
+        let bar = if rules.fence_rejects_remote_writes { receiver.gc_fence } else { 0 };
+        let is_late = receiver.mode == Mode::Eligible && stored.stamp <= bar.max(receiver.watermark);
         if receiver.mode == Mode::Absent || is_late {
             return None;
         }
@@ -368,12 +371,12 @@ impl World {
         }
         let is_last = |former: &Write| former.node == stored.node;
         let nth = self.writes[..=write].iter().filter(|former| is_last(former)).count() as u8;
-        if coordinator.owed[to] == nth || !rules.owed_is_compared {
-            coordinator.owed[to] = 0;
+        if coordinator.hints[to] == nth || !rules.hint_version_is_checked {
+            coordinator.hints[to] = 0;
         }
         // One that is new stores for the replicas to be, also before it is whole.
-        let is_new = to == NEWCOMER && stored.epoch == 1;
-        let counts = receiver.mode == Mode::Whole || is_new || !rules.rebuilding_counts_not;
+        let is_new = to == JOINING && stored.epoch == 1;
+        let counts = receiver.mode == Mode::Eligible || is_new || !rules.rebuilding_is_excluded;
         if counts && (receiver.epoch == stored.epoch || !rules.epochs_are_compared) {
             let written = &mut world.writes[write];
             written.stored_by |= 1 << to;
@@ -383,35 +386,35 @@ impl World {
     }
 
     /// One more exchange of a replica that has nothing; with all of them it counts again.
-    fn rebuild(&mut self, node: usize, exchanged: Set, (floor, promised): (u8, u8), rules: &Rules) {
-        let is_left_out = |other: usize| other == LEAVER && node == NEWCOMER && !rules.newcomer_covers_leaver;
+    fn rebuild(&mut self, node: usize, exchanged: Set, (watermark, gc_fence): (u8, u8), rules: &Rules) {
+        let is_left_out = |other: usize| other == LEAVING && node == JOINING && !rules.joining_covers_leaving;
         let epoch = self.replicas[node].epoch;
         let mut others = World::members(epoch)
             .filter(|other| *other != node && self.replicas[*other].mode != Mode::Absent && !is_left_out(*other));
-        let is_whole = match rules.rebuilt_from_all {
+        let is_eligible = match rules.rebuilt_from_all {
             true => others.all(|other| has(exchanged, other)),
             false => true,
         };
         let replica = &mut self.replicas[node];
-        replica.floor = replica.floor.max(floor);
-        replica.promised = replica.promised.max(promised);
-        replica.has_named |= promised > 0 && !rules.rebuilt_name_anew;
-        replica.mode = if is_whole { Mode::Whole } else { Mode::Rebuilding(exchanged) };
+        replica.watermark = replica.watermark.max(watermark);
+        replica.gc_fence = replica.gc_fence.max(gc_fence);
+        replica.has_reported |= gc_fence > 0 && !rules.rebuilt_reports_again;
+        replica.mode = if is_eligible { Mode::Eligible } else { Mode::Rebuilding(exchanged) };
     }
 
     fn may_change(&self) -> bool {
         match self.epoch {
             0 => true,
-            1 => self.replicas[NEWCOMER].mode == Mode::Whole,
+            1 => self.replicas[JOINING].mode == Mode::Eligible,
             _ => false,
         }
     }
 
-    fn enter(&self, node: usize) -> World {
+    fn enter_epoch(&self, node: usize) -> World {
         let mut world = self.clone();
         let replica = &mut world.replicas[node];
         replica.epoch += 1;
-        if node == LEAVER && replica.epoch == 2 {
+        if node == LEAVING && replica.epoch == 2 {
             replica.mode = Mode::Absent;
         }
         world

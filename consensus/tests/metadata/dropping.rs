@@ -1,7 +1,7 @@
 //! Dropped keyspaces: the chores erase what is left of them, and say so while they cannot.
 
 use crate::{
-    metadata::house::{House, change, create, drop_keyspace},
+    metadata::house::{TestCluster, create, drop_keyspace, run_command},
     support::wait_until,
 };
 use kvorum_api::ShardId;
@@ -11,65 +11,65 @@ use kvorum_storage::{
     journal::{Completion, MetaRecord},
 };
 
-fn reconciling(node: &Node) -> WorkerStatus {
+fn reconcile_worker(node: &Node) -> WorkerStatus {
     let workers = node.status().workers;
     workers.into_iter().find(|worker| worker.name == "reconcile").expect("every chore is listed")
 }
 
 /// Three nodes, and a shard that every one of them has in its journal.
-async fn with_orders() -> (House, ShardId) {
-    let house = House::founded(3).await;
-    let made = change(&house.nodes[&1], create("orders", 1)).await.expect("a new name");
-    let shard = house.nodes[&1].map().shards_of(made.keyspace.expect("it was made"))[0].shard;
+async fn with_orders() -> (TestCluster, ShardId) {
+    let cluster = TestCluster::bootstrapped(3).await;
+    let made = run_command(&cluster.nodes[&1], create("orders", 1)).await.expect("a new name");
+    let shard = cluster.nodes[&1].map().shards_of(made.keyspace.expect("it was made"))[0].shard;
     wait_until("it is founded", || {
-        let is_founded =
+        let is_bootstrapped =
             |node: &Node| node.replica(shard).is_some_and(|replica| replica.shard().state().settings.is_some());
-        house.nodes.values().all(|node| is_founded(node))
+        cluster.nodes.values().all(|node| is_bootstrapped(node))
     })
     .await;
-    (house, shard)
+    (cluster, shard)
 }
 
-fn is_forgotten(house: &House, id: u64, shard: ShardId) -> bool {
-    !house.journals[&id].groups().contains(&shard.into())
+fn is_destroyed(cluster: &TestCluster, id: u64, shard: ShardId) -> bool {
+    !cluster.journals[&id].groups().contains(&shard.into())
 }
 
 /// Invariant 11: what keeps a dropped shard on the disk is seen among the chores, which try until it is gone.
 #[tokio::test(start_paused = true)]
-async fn a_shard_that_cannot_be_erased_is_seen_and_tried_again() {
-    let (house, shard) = with_orders().await;
+async fn failed_shard_removal_is_reported_and_retried() {
+    let (cluster, shard) = with_orders().await;
     // Nobody can read what was begun to be installed, so nobody knows what to erase.
-    let mark = |mark| house.journals[&2].append_meta(shard.into(), mark, Completion::None).unwrap();
+    let mark = |mark| cluster.journals[&2].append_meta(shard.into(), mark, Completion::None).unwrap();
     mark(MetaRecord::InstallBegin(vec![0xff].into()));
-    change(&house.nodes[&1], drop_keyspace("orders")).await.unwrap();
-    wait_until("the failure", || reconciling(&house.nodes[&2]).state == "failed").await;
-    let why = reconciling(&house.nodes[&2]).last_failure.unwrap().why;
+    run_command(&cluster.nodes[&1], drop_keyspace("orders")).await.unwrap();
+    wait_until("the failure", || reconcile_worker(&cluster.nodes[&2]).state == "failed").await;
+    let why = reconcile_worker(&cluster.nodes[&2]).last_failure.unwrap().why;
     assert!(why.contains(&format!("shard {shard}")) && why.contains("not all of it is erased yet"), "{why}");
-    wait_until("the others", || is_forgotten(&house, 1, shard) && is_forgotten(&house, 3, shard)).await;
-    assert!(house.nodes[&2].replica(shard).is_none() && !is_forgotten(&house, 2, shard));
+    wait_until("the others", || is_destroyed(&cluster, 1, shard) && is_destroyed(&cluster, 3, shard)).await;
+    assert!(cluster.nodes[&2].replica(shard).is_none() && !is_destroyed(&cluster, 2, shard));
     // A newer map does not make anybody forget it.
-    change(&house.nodes[&1], create("carts", 1)).await.unwrap();
-    wait_until("the newer map", || house.nodes[&2].map().keyspace("carts").is_some()).await;
-    wait_until("another round", || reconciling(&house.nodes[&2]).state == "failed").await;
-    assert!(!is_forgotten(&house, 2, shard));
+    run_command(&cluster.nodes[&1], create("carts", 1)).await.unwrap();
+    wait_until("the newer map", || cluster.nodes[&2].map().keyspace("carts").is_some()).await;
+    wait_until("another round", || reconcile_worker(&cluster.nodes[&2]).state == "failed").await;
+    assert!(!is_destroyed(&cluster, 2, shard));
     mark(MetaRecord::InstallDone);
-    wait_until("it is gone", || is_forgotten(&house, 2, shard)).await;
-    wait_until("the chore is well", || reconciling(&house.nodes[&2]).state != "failed").await;
+    wait_until("it is gone", || is_destroyed(&cluster, 2, shard)).await;
+    wait_until("the chore is well", || reconcile_worker(&cluster.nodes[&2]).state != "failed").await;
 }
 
 /// A node that starts with a map that names the shard no more, or names it still, erases it by itself.
 #[tokio::test(start_paused = true)]
-async fn a_keyspace_dropped_while_a_node_was_down_is_erased_once_it_is_back() {
+async fn keyspace_dropped_during_downtime_is_erased_after_restart() {
     for is_copy_old in [false, true] {
-        let (mut house, shard) = with_orders().await;
-        house.crash(3).await;
-        change(&house.nodes[&1], drop_keyspace("orders")).await.unwrap();
+        let (mut cluster, shard) = with_orders().await;
+        cluster.crash(3).await;
+        run_command(&cluster.nodes[&1], drop_keyspace("orders")).await.unwrap();
         if !is_copy_old {
-            house.kept.insert(3, (*house.nodes[&1].map()).clone());
+            cluster.saved_maps.insert(3, (*cluster.nodes[&1].map()).clone());
         }
-        house.start(3).await;
-        assert!(!is_forgotten(&house, 3, shard), "erasing is no part of the start");
-        wait_until("it is gone", || is_forgotten(&house, 3, shard)).await;
-        assert!(house.nodes[&3].replica(shard).is_none());
+        cluster.start(3).await;
+        assert!(!is_destroyed(&cluster, 3, shard), "erasing is no part of the start");
+        wait_until("it is gone", || is_destroyed(&cluster, 3, shard)).await;
+        assert!(cluster.nodes[&3].replica(shard).is_none());
     }
 }

@@ -1,12 +1,12 @@
 //! A house without shards: machines with disks, the nodes that run on them, and the copies of the map they keep.
 
-use crate::support::{Machine, Port, Wire, boot_nonce, wait_until};
+use crate::support::{Machine, Port, TestNetwork, boot_nonce, wait_until};
 use bytes::Bytes;
 use kvorum_api::{AdminError, ClusterId, KeyspaceId, NodeId, Sharding, StartCount};
 use kvorum_consensus::{
     Node, NodeConfig,
-    metadata::{ClusterMap, Founding, KeyspaceWish, METADATA_SHARD, MetadataCommand, MetadataReply, NodeRow},
-    node::{Budget, Timing},
+    metadata::{BootstrapConfig, ClusterMap, KeyspaceSpec, METADATA_SHARD, MetadataCommand, MetadataReply, NodeRow},
+    node::{SizeLimits, Timing},
     replicator::Role,
 };
 use kvorum_storage::{
@@ -18,61 +18,61 @@ use kvorum_storage::{
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-pub struct House {
-    pub wire: Arc<Wire>,
-    pub founding: Founding,
+pub struct TestCluster {
+    pub wire: Arc<TestNetwork>,
+    pub bootstrap: BootstrapConfig,
     pub nodes: BTreeMap<u64, Arc<Node>>,
     /// Nodes that run and that the others have given up.
-    pub strays: BTreeMap<u64, Arc<Node>>,
+    pub detached: BTreeMap<u64, Arc<Node>>,
     machines: BTreeMap<u64, Machine>,
     /// The journals of the present lives.
     pub journals: BTreeMap<u64, Arc<MemJournal>>,
     /// The copies of the map that survive.
-    pub kept: BTreeMap<u64, ClusterMap>,
-    pub budget: Budget,
+    pub saved_maps: BTreeMap<u64, ClusterMap>,
+    pub limits: SizeLimits,
     /// Of nodes that start from now on.
     pub timing: Timing,
     began: Instant,
 }
 
-impl House {
-    pub fn empty(founders: u64, keyspaces: Vec<(String, KeyspaceWish)>) -> Self {
-        House {
+impl TestCluster {
+    pub fn empty(initial_members: u64, keyspaces: Vec<(String, KeyspaceSpec)>) -> Self {
+        TestCluster {
             wire: Arc::default(),
-            founding: Founding { nodes: (1..=founders).map(row).collect(), keyspaces },
+            bootstrap: BootstrapConfig { nodes: (1..=initial_members).map(row).collect(), keyspaces },
             nodes: BTreeMap::new(),
-            strays: BTreeMap::new(),
+            detached: BTreeMap::new(),
             machines: BTreeMap::new(),
             journals: BTreeMap::new(),
-            kept: BTreeMap::new(),
-            budget: Budget::default(),
+            saved_maps: BTreeMap::new(),
+            limits: SizeLimits::default(),
             timing: Timing::default(),
             began: Instant::now(),
         }
     }
 
     /// Nodes that have founded their metadata, and all know it.
-    pub async fn founded(founders: u64) -> Self {
-        House::founded_with(founders, Budget::default()).await
+    pub async fn bootstrapped(initial_members: u64) -> Self {
+        TestCluster::bootstrapped_with(initial_members, SizeLimits::default()).await
     }
 
-    pub async fn founded_with(founders: u64, budget: Budget) -> Self {
-        let mut house = House::empty(founders, Vec::new());
-        house.budget = budget;
-        for id in 1..=founders {
-            house.start(id).await;
+    pub async fn bootstrapped_with(initial_members: u64, limits: SizeLimits) -> Self {
+        let mut cluster = TestCluster::empty(initial_members, Vec::new());
+        cluster.limits = limits;
+        for id in 1..=initial_members {
+            cluster.start(id).await;
         }
-        house.wait_for_revision(2).await;
-        house
+        cluster.wait_for_revision(2).await;
+        cluster
     }
 
     pub async fn start(&mut self, id: u64) -> Arc<Node> {
-        let founding = self.founding.clone();
-        self.start_as(id, founding).await
+        let bootstrap = self.bootstrap.clone();
+        self.start_as(id, bootstrap).await
     }
 
     /// A new life on what the machine holds, with another founding list.
-    pub async fn start_as(&mut self, id: u64, founding: Founding) -> Arc<Node> {
+    pub async fn start_as(&mut self, id: u64, bootstrap: BootstrapConfig) -> Arc<Node> {
         let machine = self.machines.entry(id).or_default();
         machine.starts += 1;
         let config = NodeConfig {
@@ -80,12 +80,12 @@ impl House {
             node: NodeId(id),
             start: StartCount(machine.starts),
             boot_nonce: boot_nonce(),
-            founding,
-            map: self.kept.get(&id).cloned(),
+            bootstrap,
+            map: self.saved_maps.get(&id).cloned(),
             nodes: BTreeMap::new(),
             shards: Vec::new(),
             timing: self.timing,
-            budget: self.budget,
+            limits: self.limits,
         };
         let port = Port::new(&self.wire, id);
         let (env, journal) = machine.env(machine.engine.open(), port, self.began, JournalOptions::small());
@@ -100,14 +100,14 @@ impl House {
     /// The machine loses power; its copy of the map was kept.
     pub async fn crash(&mut self, id: u64) {
         let node = self.nodes.remove(&id).expect("a node that runs");
-        self.kept.insert(id, ClusterMap::clone(&node.map()));
+        self.saved_maps.insert(id, ClusterMap::clone(&node.map()));
         self.machines[&id].crash(node, &self.wire, id).await;
     }
 
     /// The node ends in order, and everything it has is on its disk.
     pub async fn stop(&mut self, id: u64) {
         let node = self.nodes.remove(&id).expect("a node that runs");
-        self.kept.insert(id, ClusterMap::clone(&node.map()));
+        self.saved_maps.insert(id, ClusterMap::clone(&node.map()));
         self.machines[&id].stop(node, &self.wire, id).await;
     }
 
@@ -128,9 +128,9 @@ impl House {
     }
 
     /// A node goes on running, and is none of those that are asked for anything.
-    pub fn stray(&mut self, id: u64) {
+    pub fn detach(&mut self, id: u64) {
         let node = self.nodes.remove(&id).expect("a node that runs");
-        self.strays.insert(id, node);
+        self.detached.insert(id, node);
     }
 
     /// These can reach each other and nobody else; the others likewise.
@@ -171,25 +171,25 @@ pub fn row(id: u64) -> NodeRow {
     NodeRow::of_this_build(NodeId(id), client, peer, String::new(), 0)
 }
 
-pub fn hash(shards: u32) -> KeyspaceWish {
-    KeyspaceWish { sharding: Some(Sharding::Hash), shards: Some(shards), ..KeyspaceWish::default() }
+pub fn hash(shards: u32) -> KeyspaceSpec {
+    KeyspaceSpec { sharding: Some(Sharding::Hash), shards: Some(shards), ..KeyspaceSpec::default() }
 }
 
 pub fn create(name: &str, shards: u32) -> MetadataCommand {
-    MetadataCommand::CreateKeyspace { name: name.to_owned(), wish: hash(shards) }
+    MetadataCommand::CreateKeyspace { name: name.to_owned(), spec: hash(shards) }
 }
 
 /// Shards that are told apart by long keys: a map of few shards and many bytes.
 pub fn bulky(name: &str, points: u32) -> MetadataCommand {
     let split_at = (0..points).map(|point| Bytes::from(format!("{point:04096}"))).collect();
-    let wish = KeyspaceWish { split_at, replicas: Some(1), ..KeyspaceWish::default() };
-    MetadataCommand::CreateKeyspace { name: name.to_owned(), wish }
+    let spec = KeyspaceSpec { split_at, replicas: Some(1), ..KeyspaceSpec::default() };
+    MetadataCommand::CreateKeyspace { name: name.to_owned(), spec }
 }
 
 /// As small as a keyspace can be.
 pub fn small(name: &str) -> MetadataCommand {
-    let wish = KeyspaceWish { replicas: Some(1), ..KeyspaceWish::default() };
-    MetadataCommand::CreateKeyspace { name: name.to_owned(), wish }
+    let spec = KeyspaceSpec { replicas: Some(1), ..KeyspaceSpec::default() };
+    MetadataCommand::CreateKeyspace { name: name.to_owned(), spec }
 }
 
 pub fn drop_keyspace(name: &str) -> MetadataCommand {
@@ -197,10 +197,10 @@ pub fn drop_keyspace(name: &str) -> MetadataCommand {
 }
 
 pub fn join(directory: u128) -> MetadataCommand {
-    let place = |port| format!("joined-{directory}:{port}");
-    MetadataCommand::Join { directory, client: place(7101), peer: place(7201), zone: String::new() }
+    let address = |port| format!("joined-{directory}:{port}");
+    MetadataCommand::Join { directory, client: address(7101), peer: address(7201), zone: String::new() }
 }
 
-pub async fn change(node: &Node, command: MetadataCommand) -> Result<MetadataReply, AdminError> {
-    node.metadata(command, Duration::from_secs(10)).await
+pub async fn run_command(node: &Node, command: MetadataCommand) -> Result<MetadataReply, AdminError> {
+    node.change_metadata(command, Duration::from_secs(10)).await
 }

@@ -1,18 +1,18 @@
 //! Rule G9: after more than half of the nodes is gone for good, what is left goes on in new groups.
 
 use crate::{
-    metadata::house::{House, change, create, hash, small},
+    metadata::house::{TestCluster, create, hash, run_command, small},
     support::{context, put, wait_until},
 };
 use kvorum_api::{AdminError, NodeId, ReadError, ReadLevel, SessionToken, ShardId, ShardPosition};
 use kvorum_consensus::{
     Node, Replicator as _, RequestContext,
     metadata::{
-        ClusterMap, KeyspaceWish, METADATA_SHARD, MetadataCommand, OperatorState, OperatorWish, Origin, RecoveryId,
-        ShardStage, balance::Rules,
+        ClusterMap, KeyspaceSpec, METADATA_SHARD, MetadataCommand, OperatorSpec, OperatorState, Origin, RecoveryId,
+        ShardStage, balance::BalanceConfig,
     },
-    node::Budget,
-    recovery::Fate,
+    node::SizeLimits,
+    recovery::ShardRecoverability,
     replicator::Role,
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -31,27 +31,27 @@ async fn recover(node: &Node, lost: &[u64]) -> Result<RecoveryId, AdminError> {
 }
 
 /// Nodes with keyspaces of one shard each, `k` in all of them.
-async fn town(founders: u64, keyspaces: &[&str]) -> (House, Vec<ShardId>) {
-    let balance = Rules { is_on: true, ..Rules::default() };
-    let budget = Budget { recover_after: RECOVER_AFTER, balance, ..Budget::default() };
-    let house = House::founded_with(founders, budget).await;
+async fn cluster_with_keyspaces(initial_members: u64, keyspaces: &[&str]) -> (TestCluster, Vec<ShardId>) {
+    let balance = BalanceConfig { is_enabled: true, ..BalanceConfig::default() };
+    let limits = SizeLimits { recover_after: RECOVER_AFTER, balance, ..SizeLimits::default() };
+    let cluster = TestCluster::bootstrapped_with(initial_members, limits).await;
     let mut shards = Vec::new();
     for name in keyspaces {
-        let made = change(&house.nodes[&1], create(name, 1)).await.expect("it can be made");
-        house.wait_for_revision(made.revision).await;
-        shards.push(house.nodes[&1].map().shards_of(made.keyspace.expect("it was made"))[0].shard);
+        let made = run_command(&cluster.nodes[&1], create(name, 1)).await.expect("it can be made");
+        cluster.wait_for_revision(made.revision).await;
+        shards.push(cluster.nodes[&1].map().shards_of(made.keyspace.expect("it was made"))[0].shard);
     }
     for shard in &shards {
-        write(&house, *shard, "k", "v").await;
+        write(&cluster, *shard, "k", "v").await;
     }
     let is_ready = |node: &Node| node.map().shards.values().all(|row| row.stage == ShardStage::Ready);
-    wait_until("all is ready", || house.nodes.values().all(|node| is_ready(node))).await;
-    (house, shards)
+    wait_until("all is ready", || cluster.nodes.values().all(|node| is_ready(node))).await;
+    (cluster, shards)
 }
 
-async fn write(house: &House, shard: ShardId, key: &str, value: &str) {
+async fn write(cluster: &TestCluster, shard: ShardId, key: &str, value: &str) {
     for _ in 0..1_000 {
-        for node in house.nodes.values() {
+        for node in cluster.nodes.values() {
             let Some(replica) = node.replica(shard) else { continue };
             if replica.write(put(key, value, None), context(500)).await.is_ok() {
                 return;
@@ -69,9 +69,9 @@ async fn read(node: &Node, shard: ShardId, key: &str) -> Option<String> {
 }
 
 /// Until whoever leads the shard has the key.
-async fn until_readable(house: &House, shard: ShardId, key: &str) {
+async fn wait_readable(cluster: &TestCluster, shard: ShardId, key: &str) {
     for _ in 0..600 {
-        for node in house.nodes.values() {
+        for node in cluster.nodes.values() {
             if read(node, shard, key).await.is_some() {
                 return;
             }
@@ -82,169 +82,178 @@ async fn until_readable(house: &House, shard: ShardId, key: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_of_three_goes_on_with_all_it_had_and_is_made_whole_by_new_nodes() {
-    let (mut house, shards) = town(3, &["orders", "carts"]).await;
+async fn sole_survivor_keeps_its_data_and_new_nodes_restore_replication() {
+    let (mut cluster, shards) = cluster_with_keyspaces(3, &["orders", "carts"]).await;
     let token = {
-        let replica = house.nodes[&1].replica(shards[0]).expect("three of three");
-        let config = house.nodes[&1].map().shards[&shards[0]].clone();
+        let replica = cluster.nodes[&1].replica(shards[0]).expect("three of three");
+        let config = cluster.nodes[&1].map().shards[&shards[0]].clone();
         let position = replica.shard().state().applied.position.expect("it has applied");
         let seen = ShardPosition { incarnation: config.incarnation, position };
         SessionToken { keyspace: config.keyspace, shards: [(shards[0], seen)].into(), ..SessionToken::default() }
     };
-    house.crash(2).await;
-    house.crash(3).await;
-    let survivor = Arc::clone(&house.nodes[&1]);
+    cluster.crash(2).await;
+    cluster.crash(3).await;
+    let survivor = Arc::clone(&cluster.nodes[&1]);
     let before = survivor.map();
     sleep(SILENCE).await;
-    let foreseen = survivor.foresee_recovery(&nodes(&[2, 3])).await.expect("both are known");
-    assert_eq!(foreseen.in_the_way, Vec::<String>::new());
-    assert!(foreseen.findings.iter().all(|finding| finding.fate == Fate::Lost(NodeId(1))), "{foreseen:?}");
-    assert_eq!(foreseen.findings.len(), 3, "two shards and the metadata");
+    let plan = survivor.plan_recovery(&nodes(&[2, 3])).await.expect("both are known");
+    assert_eq!(plan.blockers, Vec::<String>::new());
+    assert!(
+        plan.assessments
+            .iter()
+            .all(|assessment| assessment.recoverability == ShardRecoverability::MajorityLost(NodeId(1))),
+        "{plan:?}"
+    );
+    assert_eq!(plan.assessments.len(), 3, "two shards and the metadata");
     assert_eq!(survivor.map(), before, "looking changes nothing");
     let id = recover(&survivor, &[2, 3]).await.expect("nobody else is left");
     for shard in &shards {
-        until_readable(&house, *shard, "k").await;
-        write(&house, *shard, "later", "w").await;
+        wait_readable(&cluster, *shard, "k").await;
+        write(&cluster, *shard, "later", "w").await;
     }
     let map = survivor.map();
-    assert_eq!(map.recoveries[&id].rescues.len(), 3);
+    assert_eq!(map.recoveries[&id].shards.len(), 3);
     assert_eq!(map.nodes.keys().copied().collect::<Vec<_>>(), [NodeId(1)]);
-    let asked = RequestContext { session: Some(token), ..context(1_000) };
-    let refused = survivor.replica(shards[0]).unwrap().get("k".into(), ReadLevel::Session, asked).await.unwrap_err();
+    let request_context = RequestContext { session: Some(token), ..context(1_000) };
+    let refused =
+        survivor.replica(shards[0]).unwrap().get("k".into(), ReadLevel::Session, request_context).await.unwrap_err();
     assert!(refused.to_string().contains("recovered from what a minority had"), "{refused}");
     assert!(matches!(refused, ReadError::Refused(_)), "{refused:?}");
 
     // Whoever was lost and comes back is told so, and ends; nobody takes it for a voter.
-    let returned = house.start(2).await;
+    let returned = cluster.start(2).await;
     wait_until("it is told", || returned.status().refused.is_some()).await;
     assert!(returned.status().refused.unwrap().contains("forgotten"));
-    house.crash(2).await;
+    cluster.crash(2).await;
 
     for directory in [7, 8] {
-        house.add(directory).await;
+        cluster.add_node(directory).await;
     }
     wait_until("three replicas of everything", || {
         let map = survivor.map();
-        let is_whole = |shard: &ShardId| map.replicas_of(*shard).iter().filter(|row| row.is_in()).count() == 3;
-        shards.iter().chain([&METADATA_SHARD]).all(is_whole) && map.operators.values().all(|row| !row.is_open())
+        let is_fully_replicated =
+            |shard: &ShardId| map.replicas_of(*shard).iter().filter(|row| row.is_member()).count() == 3;
+        shards.iter().chain([&METADATA_SHARD]).all(is_fully_replicated)
+            && map.operators.values().all(|row| !row.is_open())
     })
     .await;
-    house.crash(1).await;
+    cluster.crash(1).await;
     for shard in &shards {
-        write(&house, *shard, "last", "x").await;
-        until_readable(&house, *shard, "later").await;
+        write(&cluster, *shard, "last", "x").await;
+        wait_readable(&cluster, *shard, "later").await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_not_lost_is_not_recovered() {
-    let (mut house, shards) = town(3, &["orders"]).await;
-    let survivor = Arc::clone(&house.nodes[&1]);
+async fn recovery_is_rejected_unless_nodes_are_really_lost() {
+    let (mut cluster, shards) = cluster_with_keyspaces(3, &["orders"]).await;
+    let survivor = Arc::clone(&cluster.nodes[&1]);
     let why = async |lost: &[u64]| recover(&survivor, lost).await.expect_err("it must be refused").to_string();
     assert!(why(&[9]).await.contains("there is no node 9"));
     assert!(why(&[]).await.contains("name the nodes"));
     assert!(why(&[1, 2]).await.contains("node 1, which was asked, is not"));
     assert!(why(&[2, 3]).await.contains("stop it for good first"), "both live");
-    house.crash(3).await;
+    cluster.crash(3).await;
     sleep(SILENCE).await;
     assert!(why(&[2, 3]).await.contains("node 2 is gone"), "one lives");
     let one_of_three = why(&[3]).await;
     assert!(one_of_three.contains("no shard has lost its majority"), "{one_of_three}");
-    house.crash(2).await;
+    cluster.crash(2).await;
     sleep(RECOVER_AFTER / 2).await;
     assert!(why(&[2, 3]).await.contains("must for 5 s"), "not long enough");
     sleep(SILENCE).await;
     assert!(why(&[2]).await.contains("node 3 is not called lost and does not answer"));
     // Nothing of all this was a promise: who comes back is welcome.
-    house.start(2).await;
-    write(&house, shards[0], "later", "w").await;
+    cluster.start(2).await;
+    write(&cluster, shards[0], "later", "w").await;
     assert!(survivor.map().recoveries.is_empty());
 }
 
 /// Two of five are gone: shards that had two replicas there go on from the third, all others as they were.
 #[tokio::test(start_paused = true)]
-async fn only_what_has_lost_its_majority_is_recovered() {
-    let (mut house, shards) = town(5, &["a", "b", "c", "d", "e", "f", "g", "h"]).await;
-    let before = house.nodes[&1].map();
+async fn only_shards_that_lost_their_majority_are_recovered() {
+    let (mut cluster, shards) = cluster_with_keyspaces(5, &["a", "b", "c", "d", "e", "f", "g", "h"]).await;
+    let before = cluster.nodes[&1].map();
     let losses = |shard: &ShardId| before.replicas_of(*shard).iter().filter(|row| row.node.0 > 3).count();
     let expected: BTreeSet<ShardId> = shards.iter().copied().filter(|shard| losses(shard) == 2).collect();
     assert!(!expected.is_empty() && expected.len() < shards.len(), "the placement spreads them: {expected:?}");
-    house.crash(4).await;
-    house.crash(5).await;
+    cluster.crash(4).await;
+    cluster.crash(5).await;
     sleep(SILENCE).await;
-    let asked = Arc::clone(&house.nodes[&2]);
-    let id = recover(&asked, &[4, 5]).await.expect("three of five promise");
-    let map = asked.map();
-    let told: BTreeSet<ShardId> = map.recoveries[&id].rescues.iter().map(|rescue| rescue.shard).collect();
-    assert_eq!(told, expected);
+    let coordinator = Arc::clone(&cluster.nodes[&2]);
+    let id = recover(&coordinator, &[4, 5]).await.expect("three of five promise");
+    let map = coordinator.map();
+    let recorded: BTreeSet<ShardId> = map.recoveries[&id].shards.iter().map(|recovered| recovered.shard).collect();
+    assert_eq!(recorded, expected);
     for shard in &shards {
         let is_new = map.shards[shard].incarnation > before.shards[shard].incarnation;
         assert_eq!(is_new, expected.contains(shard), "shard {shard}");
-        write(&house, *shard, "later", "w").await;
+        write(&cluster, *shard, "later", "w").await;
     }
     wait_until("three replicas of everything, and the lost are forgotten", || {
-        let map = asked.map();
+        let map = coordinator.map();
         shards.iter().all(|shard| map.replicas_of(*shard).iter().filter(|row| row.node.0 <= 3).count() == 3)
             && map.nodes.len() == 3
     })
     .await;
     for shard in &shards {
-        until_readable(&house, *shard, "k").await;
+        wait_readable(&cluster, *shard, "k").await;
     }
 }
 
 /// What the survivor has logged beyond what it knows to be decided may have been acknowledged.
 #[tokio::test(start_paused = true)]
-async fn what_was_not_known_decided_is_kept() {
-    let (mut house, shards) = town(3, &["orders"]).await;
-    wait_until("a leader", || house.leader_of(shards[0]).is_some()).await;
-    let survivor = house.leader_of(shards[0]).expect("just seen");
+async fn uncommitted_log_entries_are_kept() {
+    let (mut cluster, shards) = cluster_with_keyspaces(3, &["orders"]).await;
+    wait_until("a leader", || cluster.leader_of(shards[0]).is_some()).await;
+    let survivor = cluster.leader_of(shards[0]).expect("just seen");
     let others: Vec<u64> = (1..=3).filter(|id| *id != survivor).collect();
     for id in &others {
-        house.crash(*id).await;
+        cluster.crash(*id).await;
     }
-    let replica = house.nodes[&survivor].replica(shards[0]).expect("it leads");
+    let replica = cluster.nodes[&survivor].replica(shards[0]).expect("it leads");
     let written = replica.write(put("undecided", "u", None), context(500)).await;
     assert!(written.is_err(), "nobody has it besides");
     sleep(SILENCE).await;
-    recover(&house.nodes[&survivor], &others).await.expect("nobody else is left");
-    until_readable(&house, shards[0], "undecided").await;
+    recover(&cluster.nodes[&survivor], &others).await.expect("nobody else is left");
+    wait_readable(&cluster, shards[0], "undecided").await;
 }
 
 /// Power is lost at one write of a recovery after the other, from the first promise to the last heir; the node comes
 /// back with the newest copy of the map, or with one of before. The same command finishes.
 #[tokio::test(start_paused = true)]
-async fn a_recovery_that_is_interrupted_anywhere_is_finished_by_asking_again() {
+async fn interrupted_recovery_is_finished_by_repeating_it() {
     let mut interrupted = 0;
     // The first ones are those of the promise and of the metadata's new group.
     for writes in (0..14).chain((14..).step_by(3)) {
-        let (mut house, shards) = town(3, &["orders"]).await;
-        let before = ClusterMap::clone(&house.nodes[&1].map());
-        house.crash(2).await;
-        house.crash(3).await;
+        let (mut cluster, shards) = cluster_with_keyspaces(3, &["orders"]).await;
+        let before = ClusterMap::clone(&cluster.nodes[&1].map());
+        cluster.crash(2).await;
+        cluster.crash(3).await;
         sleep(SILENCE).await;
-        house.fail_after_writes(1, writes);
-        let begun = timeout(Duration::from_secs(5), recover(&house.nodes[&1], &[2, 3])).await;
-        let is_told = matches!(begun, Ok(Ok(_)));
-        let is_read = is_told && timeout(Duration::from_secs(5), until_readable(&house, shards[0], "k")).await.is_ok();
-        let is_done = is_read && !house.is_out_of_power(1);
+        cluster.fail_after_writes(1, writes);
+        let begun = timeout(Duration::from_secs(5), recover(&cluster.nodes[&1], &[2, 3])).await;
+        let is_recorded = matches!(begun, Ok(Ok(_)));
+        let is_read =
+            is_recorded && timeout(Duration::from_secs(5), wait_readable(&cluster, shards[0], "k")).await.is_ok();
+        let is_done = is_read && !cluster.is_out_of_power(1);
         interrupted += u32::from(!is_done);
-        house.crash(1).await;
+        cluster.crash(1).await;
         if writes % 2 == 1 {
-            house.kept.insert(1, before);
+            cluster.saved_maps.insert(1, before);
         }
-        let survivor = house.start(1).await;
+        let survivor = cluster.start(1).await;
         sleep(SILENCE).await;
         if let Err(error) = recover(&survivor, &[2, 3]).await {
             assert!(error.to_string().contains("there is nothing to recover"), "after {writes} writes: {error}");
         }
-        until_readable(&house, shards[0], "k").await;
-        write(&house, shards[0], "later", "w").await;
+        wait_readable(&cluster, shards[0], "k").await;
+        write(&cluster, shards[0], "later", "w").await;
         let map = survivor.map();
         assert_eq!(map.nodes.len(), 1, "after {writes} writes");
-        let told = map.recoveries.values().flat_map(|row| &row.rescues).map(|rescue| rescue.shard);
-        assert_eq!(told.collect::<BTreeSet<_>>(), [METADATA_SHARD, shards[0]].into(), "after {writes} writes");
-        change(&survivor, small("more")).await.expect("the metadata decides again");
+        let recorded = map.recoveries.values().flat_map(|row| &row.shards).map(|recovered| recovered.shard);
+        assert_eq!(recorded.collect::<BTreeSet<_>>(), [METADATA_SHARD, shards[0]].into(), "after {writes} writes");
+        run_command(&survivor, small("more")).await.expect("the metadata decides again");
         if is_done {
             break;
         }
@@ -254,36 +263,36 @@ async fn a_recovery_that_is_interrupted_anywhere_is_finished_by_asking_again() {
 
 /// Two people ask two survivors at once: one group comes of it.
 #[tokio::test(start_paused = true)]
-async fn of_two_recoveries_at_once_one_group_comes() {
-    let (mut house, _) = town(5, &[]).await;
-    let wish = KeyspaceWish { replicas: Some(5), ..hash(1) };
-    let made = MetadataCommand::CreateKeyspace { name: "wide".to_owned(), wish };
-    let made = change(&house.nodes[&1], made).await.expect("it can be made");
-    house.wait_for_revision(made.revision).await;
-    let shard = house.nodes[&1].map().shards_of(made.keyspace.expect("it was made"))[0].shard;
-    write(&house, shard, "k", "v").await;
+async fn concurrent_recoveries_yield_one_group() {
+    let (mut cluster, _) = cluster_with_keyspaces(5, &[]).await;
+    let spec = KeyspaceSpec { replicas: Some(5), ..hash(1) };
+    let made = MetadataCommand::CreateKeyspace { name: "wide".to_owned(), spec };
+    let made = run_command(&cluster.nodes[&1], made).await.expect("it can be made");
+    cluster.wait_for_revision(made.revision).await;
+    let shard = cluster.nodes[&1].map().shards_of(made.keyspace.expect("it was made"))[0].shard;
+    write(&cluster, shard, "k", "v").await;
     for id in [3, 4, 5] {
-        house.crash(id).await;
+        cluster.crash(id).await;
     }
     sleep(SILENCE).await;
     // Who does not hear the other survivor does nothing.
-    house.cut(&[1]);
+    cluster.cut(&[1]);
     sleep(Duration::from_secs(5)).await;
     for id in [1, 2] {
-        let refused = recover(&house.nodes[&id], &[3, 4, 5]).await.expect_err("the other one may be alive");
+        let refused = recover(&cluster.nodes[&id], &[3, 4, 5]).await.expect_err("the other one may be alive");
         assert!(refused.to_string().contains("is not called lost and does not answer"), "{refused}");
     }
-    house.wire.heal();
-    wait_until("they hear each other", || house.nodes[&1].liveness().is_alive(NodeId(2))).await;
-    wait_until("they hear each other", || house.nodes[&2].liveness().is_alive(NodeId(1))).await;
-    let (one, other) = (Arc::clone(&house.nodes[&1]), Arc::clone(&house.nodes[&2]));
+    cluster.wire.heal();
+    wait_until("they hear each other", || cluster.nodes[&1].liveness().is_alive(NodeId(2))).await;
+    wait_until("they hear each other", || cluster.nodes[&2].liveness().is_alive(NodeId(1))).await;
+    let (one, other) = (Arc::clone(&cluster.nodes[&1]), Arc::clone(&cluster.nodes[&2]));
     let both = tokio::join!(recover(&one, &[3, 4, 5]), recover(&other, &[3, 4, 5]));
     assert!(both.0.is_ok() || both.1.is_ok(), "{both:?}");
     wait_until("both nodes hold both groups", || {
         [METADATA_SHARD, shard].iter().all(|shard| one.map().replicas_of(*shard).len() == 2 - usize::from(shard.0 == 0))
     })
     .await;
-    write(&house, shard, "later", "w").await;
+    write(&cluster, shard, "later", "w").await;
     for group in [METADATA_SHARD, shard] {
         let leads = |node: &Node| node.replica(group).is_some_and(|replica| replica.status().role == Role::Leader);
         assert!(!(leads(&one) && leads(&other)), "two groups {group}");
@@ -295,77 +304,80 @@ async fn of_two_recoveries_at_once_one_group_comes() {
 /// The dead were not dead: they are a majority of the old groups by themselves. Whoever of them meets a survivor ends,
 /// and no survivor ever follows them.
 #[tokio::test(start_paused = true)]
-async fn an_old_majority_that_returns_ends_and_harms_nobody() {
-    let (mut house, shards) = town(5, &["orders"]).await;
-    house.wire.split(&[1, 2]);
+async fn returning_old_majority_is_rejected() {
+    let (mut cluster, shards) = cluster_with_keyspaces(5, &["orders"]).await;
+    cluster.wire.split(&[1, 2]);
     for id in [3, 4, 5] {
-        house.stray(id);
+        cluster.detach(id);
     }
     sleep(SILENCE).await;
-    let survivor = Arc::clone(&house.nodes[&1]);
-    let foreseen = survivor.foresee_recovery(&nodes(&[3, 4, 5])).await.expect("all are known");
-    let is_left = foreseen.findings.iter().any(|finding| finding.shard == shards[0] && finding.fate != Fate::Gone);
+    let survivor = Arc::clone(&cluster.nodes[&1]);
+    let plan = survivor.plan_recovery(&nodes(&[3, 4, 5])).await.expect("all are known");
+    let is_left = plan.assessments.iter().any(|assessment| {
+        assessment.shard == shards[0] && assessment.recoverability != ShardRecoverability::NoSurvivor
+    });
     recover(&survivor, &[3, 4, 5]).await.expect("both survivors promise");
-    house.wire.heal();
-    let strays = std::mem::take(&mut house.strays);
-    wait_until("they are told", || strays.values().all(|node| node.status().refused.is_some())).await;
+    cluster.wire.heal();
+    let detached = std::mem::take(&mut cluster.detached);
+    wait_until("they are told", || detached.values().all(|node| node.status().refused.is_some())).await;
     if is_left {
-        write(&house, shards[0], "later", "w").await;
+        write(&cluster, shards[0], "later", "w").await;
     }
-    change(&survivor, small("more")).await.expect("the metadata decides");
-    assert!(house.nodes.values().all(|node| node.status().refused.is_none()));
-    for node in strays.values() {
+    run_command(&survivor, small("more")).await.expect("the metadata decides");
+    assert!(cluster.nodes.values().all(|node| node.status().refused.is_none()));
+    for node in detached.values() {
         node.stop().await;
     }
 }
 
 /// A move was under way: it was of a group that is no more, and the next one begins.
 #[tokio::test(start_paused = true)]
-async fn an_operator_of_a_recovered_shard_ends() {
+async fn recovery_ends_open_operator_of_shard() {
     for after_ms in [0, 100, 300, 600] {
-        let (mut house, shards) = town(4, &["orders"]).await;
-        let map = house.nodes[&1].map();
+        let (mut cluster, shards) = cluster_with_keyspaces(4, &["orders"]).await;
+        let map = cluster.nodes[&1].map();
         let holders: Vec<u64> = map.replicas_of(shards[0]).iter().map(|row| row.node.0).collect();
         let free = (1..=4).find(|id| !holders.contains(id)).expect("three of four hold it");
         // The metadata is on the first three.
         let survivor = *holders.iter().min().expect("three");
         let from = NodeId(*holders.iter().max().expect("three"));
-        let wish = OperatorWish::Move { from, to: NodeId(free) };
+        let spec = OperatorSpec::Move { from, to: NodeId(free) };
         let command =
-            MetadataCommand::Operate { shard: shards[0], wish, origin: Origin::User, cause: "a test".to_owned() };
-        let operator = change(&house.nodes[&1], command).await.expect("it can be done").operator.expect("it is one");
+            MetadataCommand::Operate { shard: shards[0], spec, origin: Origin::User, cause: "a test".to_owned() };
+        let operator =
+            run_command(&cluster.nodes[&1], command).await.expect("it can be done").operator.expect("it is one");
         sleep(Duration::from_millis(after_ms)).await;
         let lost: Vec<u64> = (1..=4).filter(|id| *id != survivor).collect();
         for id in &lost {
-            house.crash(*id).await;
+            cluster.crash(*id).await;
         }
         sleep(SILENCE).await;
-        let node = Arc::clone(&house.nodes[&survivor]);
+        let node = Arc::clone(&cluster.nodes[&survivor]);
         recover(&node, &lost).await.expect("nobody else is left");
-        until_readable(&house, shards[0], "k").await;
+        wait_readable(&cluster, shards[0], "k").await;
         let state = node.map().operators.get(&operator).map(|row| row.state.clone());
         assert!(!matches!(state, Some(OperatorState::Running | OperatorState::Cancelling)), "{state:?}");
-        write(&house, shards[0], "later", "w").await;
+        write(&cluster, shards[0], "later", "w").await;
     }
 }
 
 /// Of a shard whose replicas were all on lost nodes nothing is left: it begins empty if a person says so.
 #[tokio::test(start_paused = true)]
-async fn a_shard_of_which_nothing_is_left_begins_empty_if_that_is_asked_for() {
-    let (mut house, _) = town(3, &[]).await;
-    let made = change(&house.nodes[&1], small("single")).await.expect("it can be made");
-    house.wait_for_revision(made.revision).await;
-    let row = house.nodes[&1].map().shards_of(made.keyspace.expect("it was made"))[0].clone();
-    write(&house, row.shard, "k", "v").await;
+async fn shard_without_survivor_restarts_empty_only_on_request() {
+    let (mut cluster, _) = cluster_with_keyspaces(3, &[]).await;
+    let made = run_command(&cluster.nodes[&1], small("single")).await.expect("it can be made");
+    cluster.wait_for_revision(made.revision).await;
+    let row = cluster.nodes[&1].map().shards_of(made.keyspace.expect("it was made"))[0].clone();
+    write(&cluster, row.shard, "k", "v").await;
     let holder = row.replicas[0].node.0;
-    house.crash(holder).await;
+    cluster.crash(holder).await;
     sleep(SILENCE).await;
-    let survivor = Arc::clone(house.nodes.values().next().expect("two of three"));
+    let survivor = Arc::clone(cluster.nodes.values().next().expect("two of three"));
     let refused = recover(&survivor, &[holder]).await.expect_err("there is nothing to recover from");
     assert!(refused.to_string().contains("--begin-empty"), "{refused}");
     survivor.recover(&nodes(&[holder]), true, Duration::from_secs(20)).await.expect("it may begin empty");
-    write(&house, row.shard, "later", "w").await;
+    write(&cluster, row.shard, "later", "w").await;
     let holder = survivor.map().replicas_of(row.shard)[0].node.0;
-    until_readable(&house, row.shard, "later").await;
-    assert_eq!(read(&house.nodes[&holder], row.shard, "k").await, None);
+    wait_readable(&cluster, row.shard, "later").await;
+    assert_eq!(read(&cluster.nodes[&holder], row.shard, "k").await, None);
 }

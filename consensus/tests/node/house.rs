@@ -1,12 +1,12 @@
 //! A house: machines with disks and clocks, and the nodes that run on them.
 
-pub use crate::support::{BEGIN_MS, Machine, PATIENCE};
-use crate::support::{Port, Wire, boot_nonce, wait_until};
+pub use crate::support::{BEGIN_MS, Machine, WAIT_TIMEOUT};
+use crate::support::{Port, TestNetwork, boot_nonce, wait_until};
 use bytes::Bytes;
 use kvorum_api::{ClusterId, KeyspaceId, NodeId, ReadLevel, ReplicaId, ShardId, StartCount};
 use kvorum_consensus::{
     Env, Node, NodeConfig, RequestContext,
-    node::{Budget, Merging, NodeStatus, ShardConfig, Timing},
+    node::{ApConfig, NodeStatus, ShardConfig, SizeLimits, Timing},
     replicator::Role,
 };
 use kvorum_storage::{
@@ -20,12 +20,12 @@ pub const CLUSTER: ClusterId = ClusterId(*b"a house for test");
 pub const SHARD: ShardId = ShardId(1);
 
 /// Where the replicas are.
-const FOUNDERS: [(ReplicaId, NodeId); 3] =
+const INITIAL_MEMBERS: [(ReplicaId, NodeId); 3] =
     [(ReplicaId(11), NodeId(1)), (ReplicaId(12), NodeId(2)), (ReplicaId(13), NodeId(3))];
 
 /// Three machines, one cluster.
-pub struct House {
-    pub wire: Arc<Wire>,
+pub struct NodeCluster {
+    pub wire: Arc<TestNetwork>,
     pub machines: BTreeMap<u64, Machine>,
     pub nodes: BTreeMap<u64, Arc<Node>>,
     /// The boot nonces of the newest lives.
@@ -35,9 +35,9 @@ pub struct House {
     began: Instant,
 }
 
-impl House {
+impl NodeCluster {
     pub fn empty() -> Self {
-        House {
+        NodeCluster {
             wire: Arc::default(),
             machines: (1..=3).map(|id| (id, Machine::default())).collect(),
             nodes: BTreeMap::new(),
@@ -48,13 +48,13 @@ impl House {
     }
 
     /// Three nodes that have founded their group.
-    pub async fn founded() -> Self {
-        let mut house = House::empty();
+    pub async fn bootstrapped() -> Self {
+        let mut cluster = NodeCluster::empty();
         for id in 1..=3 {
-            house.start(id).await;
+            cluster.start(id).await;
         }
-        house.put("first", "1").await;
-        house
+        cluster.put("first", "1").await;
+        cluster
     }
 
     pub fn config(&self, id: u64) -> NodeConfig {
@@ -72,20 +72,20 @@ impl House {
             node: NodeId(id),
             start: StartCount(self.machines[&id].starts),
             boot_nonce: boot_nonce(),
-            founding: kvorum_consensus::metadata::Founding::default(),
+            bootstrap: kvorum_consensus::metadata::BootstrapConfig::default(),
             map: None,
             nodes: (1..=3).map(|id| (NodeId(id), format!("node-{id}:1"))).collect(),
             shards: vec![ShardConfig {
                 shard: SHARD,
                 keyspace: KeyspaceId(1),
                 incarnation: 0,
-                founders: FOUNDERS.to_vec(),
-                replicas: kvorum_consensus::metadata::ReplicaRow::members(&FOUNDERS),
+                initial_members: INITIAL_MEMBERS.to_vec(),
+                replicas: kvorum_consensus::metadata::ReplicaRow::members(&INITIAL_MEMBERS),
                 settings,
-                merging: Merging::default(),
+                ap: ApConfig::default(),
             }],
             timing: Timing::default(),
-            budget: Budget::default(),
+            limits: SizeLimits::default(),
         }
     }
 
@@ -126,9 +126,9 @@ impl House {
         self.machines[&id].crash(node, &self.wire, id).await;
     }
 
-    /// Writes through whoever leads, within `PATIENCE`.
+    /// Writes through whoever leads, within `WAIT_TIMEOUT`.
     pub async fn put(&self, key: &'static str, value: &'static str) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while Instant::now() < deadline {
             for node in self.nodes.values() {
                 if put(node, key, value).await.is_ok() {

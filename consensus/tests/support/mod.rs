@@ -2,11 +2,11 @@
 
 mod wire;
 
-pub use wire::{Port, Receiver, Wire};
+pub use wire::{Port, Receiver, TestNetwork};
 
 use bytes::Bytes;
 use kvorum_api::NodeId;
-use kvorum_consensus::{Clock, Env, Node, Processor, RequestContext};
+use kvorum_consensus::{Clock, Env, IdleProbe, Node, RequestContext};
 use kvorum_storage::{
     Blocking, Condition, Engine, Operation, RequestId, WriteCommand, engine,
     journal::{self, JournalOptions, MemJournal},
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 pub const BEGIN_MS: u64 = 1_700_000_000_000;
 
 /// In paused time it costs nothing.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What outlives a process.
 #[derive(Clone, Default)]
@@ -36,7 +36,7 @@ pub struct Machine {
     /// By how much its clock is ahead.
     pub ahead_ms: Arc<AtomicI64>,
     /// How long its processor takes to come to a lull.
-    pub lull: Duration,
+    pub idle_after: Duration,
 }
 
 impl Machine {
@@ -47,7 +47,7 @@ impl Machine {
             journal: self.journal.image(),
             starts: self.starts,
             ahead_ms: Arc::default(),
-            lull: self.lull,
+            idle_after: self.idle_after,
         }
     }
 
@@ -58,15 +58,15 @@ impl Machine {
     }
 
     /// Stops the node on it in order.
-    pub async fn stop(&self, node: Arc<Node>, wire: &Wire, id: u64) {
+    pub async fn stop(&self, node: Arc<Node>, network: &TestNetwork, id: u64) {
         node.stop().await;
-        wire.disconnect(NodeId(id));
+        network.disconnect(NodeId(id));
         self.journal.kill();
     }
 
     /// The node on it dies with it.
-    pub async fn crash(&self, node: Arc<Node>, wire: &Wire, id: u64) {
-        wire.disconnect(NodeId(id));
+    pub async fn crash(&self, node: Arc<Node>, network: &TestNetwork, id: u64) {
+        network.disconnect(NodeId(id));
         self.lose_power();
         node.stop().await;
     }
@@ -76,22 +76,26 @@ impl Machine {
         &self,
         engine: Arc<dyn Engine>,
         port: Port,
-        began: Instant,
+        started_at: Instant,
         options: JournalOptions,
     ) -> (Env, Arc<MemJournal>) {
         let journal = MemJournal::open(self.journal.clone(), options).expect("an honest disk opens");
-        let (ahead_ms, lull) = (Arc::clone(&self.ahead_ms), self.lull);
+        let (ahead_ms, idle_after) = (Arc::clone(&self.ahead_ms), self.idle_after);
         let env = Env {
             engine,
             journal: journal.clone(),
             seed: port.from.0,
             transport: Arc::new(port),
             clock: Clock::new(move || {
-                let truth_ms = BEGIN_MS + began.elapsed().as_millis() as u64;
-                truth_ms.saturating_add_signed(ahead_ms.load(Ordering::SeqCst))
+                let true_time_ms = BEGIN_MS + started_at.elapsed().as_millis() as u64;
+                true_time_ms.saturating_add_signed(ahead_ms.load(Ordering::SeqCst))
             }),
             blocking: Blocking::inline(),
-            processor: if lull.is_zero() { Processor::idle() } else { Processor::new(move |_| Box::pin(sleep(lull))) },
+            idle_probe: if idle_after.is_zero() {
+                IdleProbe::idle()
+            } else {
+                IdleProbe::new(move |_| Box::pin(sleep(idle_after)))
+            },
         };
         (env, journal)
     }
@@ -125,9 +129,9 @@ pub fn increment(key: &str, request: Option<RequestId>) -> WriteCommand {
 
 /// Waits in paused time: the wait costs nothing, and its end is the failure of the test.
 pub async fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !holds() {
-        assert!(Instant::now() < deadline, "{what} did not come within {PATIENCE:?}");
+        assert!(Instant::now() < deadline, "{what} did not come within {WAIT_TIMEOUT:?}");
         sleep(Duration::from_millis(5)).await;
     }
 }

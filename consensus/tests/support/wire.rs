@@ -37,17 +37,17 @@ impl Receiver for Node {
 
 /// Messages of a kind that something happens to, and how many more.
 #[derive(Default)]
-struct Doomed(Mutex<Option<(MessageKind, u32)>>);
+struct MessageFilter(Mutex<Option<(MessageKind, u32)>>);
 
-impl Doomed {
+impl MessageFilter {
     fn set(&self, kind: MessageKind, count: u32) {
         *self.0.lock() = Some((kind, count));
     }
 
     /// Whether this one is meant; one fewer after it.
-    fn takes(&self, kind: u8) -> bool {
+    fn consume(&self, kind: u8) -> bool {
         match &mut *self.0.lock() {
-            Some((doomed, count)) if *doomed as u8 == kind && *count > 0 => {
+            Some((selected, count)) if *selected as u8 == kind && *count > 0 => {
                 *count -= 1;
                 true
             }
@@ -58,25 +58,25 @@ impl Doomed {
 
 /// The network of one test.
 #[derive(Default)]
-pub struct Wire {
+pub struct TestNetwork {
     receivers: Mutex<BTreeMap<NodeId, Arc<dyn Receiver>>>,
     /// From, to.
     cut: Mutex<BTreeSet<(NodeId, NodeId)>>,
     slow: Mutex<BTreeMap<(NodeId, NodeId), Duration>>,
-    lost_requests: Doomed,
-    lost_replies: Doomed,
+    lost_requests: MessageFilter,
+    lost_replies: MessageFilter,
     sent: Mutex<BTreeMap<(NodeId, NodeId), u64>>,
     departed: Mutex<BTreeMap<u8, u64>>,
     arrived: Mutex<BTreeMap<u8, u64>>,
     /// Messages on the control lane, which is that of heartbeats whether they travel alone or merged.
     pub on_control_lane: Mutex<u64>,
     /// Bytes answered to each node.
-    pub answered: Mutex<BTreeMap<NodeId, usize>>,
+    pub response_bytes: Mutex<BTreeMap<NodeId, usize>>,
     /// Where each node was last told that the others are.
     pub addresses: Mutex<BTreeMap<NodeId, BTreeMap<NodeId, String>>>,
 }
 
-impl Wire {
+impl TestNetwork {
     /// From now on this answers under that id.
     pub fn connect(&self, id: NodeId, receiver: Arc<dyn Receiver>) {
         self.receivers.lock().insert(id, receiver);
@@ -157,31 +157,31 @@ impl Wire {
     }
 
     /// There, and back.
-    async fn carry(&self, way: Duration, receiver: Arc<dyn Receiver>, envelope: Bytes) -> Option<Bytes> {
+    async fn round_trip(&self, latency: Duration, receiver: Arc<dyn Receiver>, envelope: Bytes) -> Option<Bytes> {
         let kind = Envelope::decode(&envelope).expect("nodes send envelopes").kind;
         *self.departed.lock().entry(kind).or_default() += 1;
-        sleep(way).await;
+        sleep(latency).await;
         *self.arrived.lock().entry(kind).or_default() += 1;
-        if self.lost_requests.takes(kind) {
+        if self.lost_requests.consume(kind) {
             return None;
         }
-        let answer = receiver.receive(envelope).await;
+        let response = receiver.receive(envelope).await;
         sleep(ONE_WAY).await;
-        answer.filter(|_| !self.lost_replies.takes(kind))
+        response.filter(|_| !self.lost_replies.consume(kind))
     }
 }
 
 /// The end of the wire that one process holds.
 pub struct Port {
-    pub wire: Arc<Wire>,
+    pub network: Arc<TestNetwork>,
     pub from: NodeId,
     /// Cleared when the process ends: its tasks may linger, its messages do not.
     pub is_alive: Arc<AtomicBool>,
 }
 
 impl Port {
-    pub fn new(wire: &Arc<Wire>, from: u64) -> Self {
-        Port { wire: Arc::clone(wire), from: NodeId(from), is_alive: Arc::new(AtomicBool::new(true)) }
+    pub fn new(network: &Arc<TestNetwork>, from: u64) -> Self {
+        Port { network: Arc::clone(network), from: NodeId(from), is_alive: Arc::new(AtomicBool::new(true)) }
     }
 }
 
@@ -193,31 +193,31 @@ impl Transport for Port {
         envelope: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let (wire, from, is_alive) = (Arc::clone(&self.wire), self.from, Arc::clone(&self.is_alive));
-        *wire.sent.lock().entry((from, to)).or_default() += 1;
-        *wire.on_control_lane.lock() += u64::from(lane == Lane::Control);
+        let (network, from, is_alive) = (Arc::clone(&self.network), self.from, Arc::clone(&self.is_alive));
+        *network.sent.lock().entry((from, to)).or_default() += 1;
+        *network.on_control_lane.lock() += u64::from(lane == Lane::Control);
         Box::pin(async move {
             let unreachable = || TransportError::Unreachable { node: to, why: "connection refused".to_owned() };
-            let receiver = wire.receiver(from, to).filter(|_| is_alive.load(Ordering::Relaxed));
+            let receiver = network.receiver(from, to).filter(|_| is_alive.load(Ordering::Relaxed));
             let receiver = receiver.ok_or_else(unreachable)?;
-            let way = ONE_WAY + wire.slow.lock().get(&(from, to)).copied().unwrap_or_default();
-            let travels = {
-                let wire = Arc::clone(&wire);
-                async move { wire.carry(way, receiver, envelope).await }
+            let latency = ONE_WAY + network.slow.lock().get(&(from, to)).copied().unwrap_or_default();
+            let delivery = {
+                let network = Arc::clone(&network);
+                async move { network.round_trip(latency, receiver, envelope).await }
             };
             #[expect(clippy::disallowed_methods, reason = "a message on its way belongs to nobody")]
-            let travels = tokio::spawn(travels);
-            let answer = tokio::time::timeout(timeout, travels).await;
-            let answer = answer.map_err(|_| TransportError::Timeout { node: to, after: timeout })?;
+            let delivery = tokio::spawn(delivery);
+            let response = tokio::time::timeout(timeout, delivery).await;
+            let response = response.map_err(|_| TransportError::Timeout { node: to, after: timeout })?;
             // An answer does not leave a dead machine, or a cut-off one.
-            let is_there = wire.receivers.lock().contains_key(&to) && !wire.is_cut(to, from);
-            let answer = answer.ok().flatten().filter(|_| is_there).ok_or_else(unreachable)?;
-            *wire.answered.lock().entry(from).or_default() += answer.len();
-            Ok(answer)
+            let is_reachable = network.receivers.lock().contains_key(&to) && !network.is_cut(to, from);
+            let response = response.ok().flatten().filter(|_| is_reachable).ok_or_else(unreachable)?;
+            *network.response_bytes.lock().entry(from).or_default() += response.len();
+            Ok(response)
         })
     }
 
     fn set_peers(&self, peers: &BTreeMap<NodeId, String>) {
-        self.wire.addresses.lock().insert(self.from, peers.clone());
+        self.network.addresses.lock().insert(self.from, peers.clone());
     }
 }

@@ -9,7 +9,7 @@ use super::{
 };
 use bytes::Bytes;
 use kvorum_api::{Effect, NodeId, ReadError, ReadLevel, Receipt, SessionToken, Stamp, WriteError};
-use kvorum_consensus::{Replicator, RequestContext, Written};
+use kvorum_consensus::{Replicator, RequestContext, WriteResult};
 use kvorum_storage::{Condition, Operation, Outcome, RequestId, WriteCommand};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
@@ -88,7 +88,7 @@ impl Client {
         }
     }
 
-    fn told(&mut self, key: &Key, written: Written) -> Attempt {
+    fn told(&mut self, key: &Key, written: WriteResult) -> Attempt {
         self.take_receipt(key, &written.receipt);
         match written.outcome {
             Outcome::Written { applied: false, .. } => Attempt::Decided(Told::Failed, Box::new(written.receipt)),
@@ -160,7 +160,7 @@ impl Client {
             let placement = map.keyspaces.get(&key.keyspace)?.sharding.placement_key(&key.name);
             let row = map.shard_of(key.keyspace, &placement)?;
             let holders: Vec<NodeId> =
-                row.replicas.iter().filter(|replica| replica.is_in()).map(|replica| replica.node).collect();
+                row.replicas.iter().filter(|replica| replica.is_member()).map(|replica| replica.node).collect();
             Some((node.replicator(row.shard), (placement, row.epoch, holders), node, life))
         });
         let Some((replicator, (placement, epoch, holders), node, life)) = reached else {

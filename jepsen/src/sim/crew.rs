@@ -6,7 +6,7 @@ use super::{chance::Chance, network::Life, workload::Desk};
 use kvorum_api::{AdminError, NodeId, OperatorId, ShardId};
 use kvorum_consensus::{
     Node,
-    metadata::{ClusterMap, METADATA_SHARD, MetadataCommand, MetadataReply, NodeState, OperatorWish, Origin},
+    metadata::{ClusterMap, METADATA_SHARD, MetadataCommand, MetadataReply, NodeState, OperatorSpec, Origin},
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -52,13 +52,13 @@ impl Crew {
                 let replicas = map.replicas_of(shard);
                 let holder = replicas.get(nth(replicas.len())?)?.node;
                 let wish = match turn {
-                    0..=5 => OperatorWish::Move { from: holder, to: self.elsewhere(map, shard).unwrap_or(anybody) },
-                    6 => OperatorWish::Add(self.elsewhere(map, shard).unwrap_or(anybody)),
-                    7 => OperatorWish::Remove(holder),
-                    _ => OperatorWish::Lead(holder),
+                    0..=5 => OperatorSpec::Move { from: holder, to: self.elsewhere(map, shard).unwrap_or(anybody) },
+                    6 => OperatorSpec::Add(self.elsewhere(map, shard).unwrap_or(anybody)),
+                    7 => OperatorSpec::Remove(holder),
+                    _ => OperatorSpec::Lead(holder),
                 };
                 let cause = "somebody wants it".to_owned();
-                MetadataCommand::Operate { shard, wish, origin: Origin::User, cause }
+                MetadataCommand::Operate { shard, spec: wish, origin: Origin::User, cause }
             }
             10..=12 => {
                 let open: Vec<OperatorId> =
@@ -98,7 +98,7 @@ impl Crew {
         let told: Option<Result<MetadataReply, AdminError>> = tokio::select! {
             biased;
             () = life.ended() => None,
-            told = node.metadata(command, PATIENCE) => Some(told),
+            told = node.change_metadata(command, PATIENCE) => Some(told),
         };
         self.desk.audit.event(format_args!("the crew is told {told:?}"));
         let Some(Ok(MetadataReply { operator, .. })) = told else { return };

@@ -3,7 +3,7 @@
 //! **Invariant.** A function of the seed, with a stream of its own: the other worlds are what they would be without it.
 
 use super::chance::Chance;
-use kvorum_consensus::Processor;
+use kvorum_consensus::IdleProbe;
 use parking_lot::Mutex;
 use std::{
     fmt,
@@ -55,10 +55,10 @@ pub fn until_rush(elapsed: Duration) -> Duration {
 }
 
 /// The processor of one life of a node; `lulls` counts how often it was asked for one.
-pub fn processor(crowd: Option<Crowd>, seed: u64, lulls: &Arc<AtomicUsize>) -> Processor {
-    let Some(Crowd { lull_ms, .. }) = crowd else { return Processor::idle() };
+pub fn processor(crowd: Option<Crowd>, seed: u64, lulls: &Arc<AtomicUsize>) -> IdleProbe {
+    let Some(Crowd { lull_ms, .. }) = crowd else { return IdleProbe::idle() };
     let (chance, lulls) = (Mutex::new(Chance::new(seed, "lulls")), Arc::clone(lulls));
-    Processor::new(move |_| {
+    IdleProbe::new(move |_| {
         lulls.fetch_add(1, Ordering::Relaxed);
         Box::pin(sleep(chance.lock().millis(0..lull_ms)))
     })

@@ -21,7 +21,7 @@ use super::{
 };
 use bytes::Bytes;
 use kvorum_api::{NodeId, ShardId, Version};
-use kvorum_consensus::{groups::Replica, metadata::METADATA_SHARD};
+use kvorum_consensus::{groups::CpReplica, metadata::METADATA_SHARD};
 use kvorum_storage::{
     StorageError,
     changelog::{Change, ChangeKind, ChangeReader, ChangesError, Resync},
@@ -58,7 +58,7 @@ struct Place {
 struct Stay {
     node: NodeId,
     life: Life,
-    replica: Arc<Replica>,
+    replica: Arc<CpReplica>,
 }
 
 /// What one read came to.

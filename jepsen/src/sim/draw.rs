@@ -13,8 +13,8 @@ use super::{
 use bytes::Bytes;
 use kvorum_api::{Mode, NodeId, Sharding};
 use kvorum_consensus::{
-    metadata::KeyspaceWish,
-    node::{Budget, Timing},
+    metadata::KeyspaceSpec,
+    node::{SizeLimits, Timing},
 };
 use kvorum_storage::{command::ChangeImages, journal::JournalOptions};
 use std::{fmt, time::Duration};
@@ -57,7 +57,7 @@ pub struct Drawn {
     /// After how much silence a group closes; 0 = never.
     pub idle_close_after: Duration,
     /// The first keyspaces.
-    pub keyspaces: Vec<(String, KeyspaceWish)>,
+    pub keyspaces: Vec<(String, KeyspaceSpec)>,
     /// How long a client thinks between two requests, milliseconds, at most.
     pub thinks_ms: u64,
     /// For how long all clients keep to one keyspace, milliseconds.
@@ -79,14 +79,14 @@ impl Drawn {
         let mut diaries = Chance::new(seed, "diaries");
         let mut chance = Chance::new(seed, "drawn");
         let cuts = chance.within(0..1 + POINTS.len() as u64) as usize;
-        let flights = KeyspaceWish {
+        let flights = KeyspaceSpec {
             split_at: POINTS[..cuts].iter().map(|point| Bytes::from_static(point.as_bytes())).collect(),
             replicas: replicas[0],
             ..details(&mut chance)
         };
         let (crowd, orders) = (Crowd::new(seed), hashed(&mut chance));
         let shards = crowd.map(|crowd| crowd.shards).or(orders.shards);
-        let orders = KeyspaceWish { replicas: replicas[1], shards, ..orders };
+        let orders = KeyspaceSpec { replicas: replicas[1], shards, ..orders };
         let leaderless = Leaderless::new(seed, moving.as_ref(), nodes);
         Drawn {
             nodes,
@@ -149,18 +149,18 @@ impl Drawn {
 
     /// What a node keeps to when it moves replicas.
     #[must_use]
-    pub fn budget(&self) -> Budget {
-        let Some(Moving { rules, move_bytes_per_second, .. }) = self.moving else { return Budget::default() };
+    pub fn budget(&self) -> SizeLimits {
+        let Some(Moving { rules, move_bytes_per_second, .. }) = self.moving else { return SizeLimits::default() };
         let erased_wait_max = Duration::from_secs(20);
-        Budget { balance: rules, move_bytes_per_second, erased_wait_max, ..Budget::default() }
+        SizeLimits { balance: rules, move_bytes_per_second, erased_wait_max, ..SizeLimits::default() }
     }
 
     /// What a node waits for, by its own clock.
     #[must_use]
     pub fn timing(&self, id: NodeId, timing: Timing) -> Timing {
         let rate = self.rates_per_mille[(id.0 - 1) as usize % self.rates_per_mille.len()];
-        let drawn = self.leaderless.as_ref().map_or(timing.floor_trail, |drawn| drawn.floor_trail);
-        Timing { idle_close_after: self.idle_close_after, floor_trail: drawn, ..timing_at(rate, timing) }
+        let drawn = self.leaderless.as_ref().map_or(timing.gc_grace, |drawn| drawn.floor_trail);
+        Timing { hibernate_after: self.idle_close_after, gc_grace: drawn, ..timing_at(rate, timing) }
     }
 }
 
@@ -210,21 +210,21 @@ fn journal(chance: &mut Chance) -> JournalOptions {
 }
 
 /// A keyspace sharded by hash.
-pub fn hashed(chance: &mut Chance) -> KeyspaceWish {
+pub fn hashed(chance: &mut Chance) -> KeyspaceSpec {
     let shards = Some(chance.within(2..5) as u32);
-    KeyspaceWish { sharding: Some(Sharding::Hash), shards, ..details(chance) }
+    KeyspaceSpec { sharding: Some(Sharding::Hash), shards, ..details(chance) }
 }
 
 /// A keyspace with one shard.
-pub fn whole(chance: &mut Chance) -> KeyspaceWish {
+pub fn whole(chance: &mut Chance) -> KeyspaceSpec {
     details(chance)
 }
 
-fn details(chance: &mut Chance) -> KeyspaceWish {
-    KeyspaceWish {
+fn details(chance: &mut Chance) -> KeyspaceSpec {
+    KeyspaceSpec {
         images: chance.hits(500).then_some(ChangeImages::NewAndOld),
         has_leases: Some(chance.hits(500)),
-        ..KeyspaceWish::default()
+        ..KeyspaceSpec::default()
     }
 }
 

@@ -5,7 +5,7 @@
 use super::{network::Life, world::World};
 use kvorum_api::{NodeId, ShardId};
 use kvorum_consensus::{
-    groups::Replica,
+    groups::CpReplica,
     replicator::{ReplicaStatus, Role},
 };
 use std::{sync::Arc, time::Duration};
@@ -31,7 +31,7 @@ impl World {
     }
 
     /// Some replica that leads, the node it is on, and the life of that.
-    pub(super) fn leader(&self, draw: u64) -> Option<(NodeId, Arc<Replica>, Life)> {
+    pub(super) fn leader(&self, draw: u64) -> Option<(NodeId, Arc<CpReplica>, Life)> {
         let running = || self.machines.iter().filter_map(|(id, machine)| Some((*id, machine.running.as_ref()?)));
         let leaders = running().flat_map(|(id, running)| {
             let status = running.node.status();

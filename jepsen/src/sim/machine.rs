@@ -13,8 +13,8 @@ use super::{
 use kvorum_api::{ClusterId, NodeId, StartCount};
 use kvorum_consensus::{
     Node, NodeConfig,
-    metadata::{ClusterMap, Founding, NodeRow},
-    node::{Budget, Timing},
+    metadata::{BootstrapConfig, ClusterMap, NodeRow},
+    node::{SizeLimits, Timing},
 };
 use kvorum_storage::{
     Engine,
@@ -38,7 +38,7 @@ pub struct Machine {
     /// The node on it, while it lives.
     pub running: Option<Running>,
     /// What its node is told that it founds, or in whose company it joined.
-    pub founding: Founding,
+    pub founding: BootstrapConfig,
     /// Copies of the map, the oldest first.
     maps: Vec<Arc<ClusterMap>>,
     /// Copies of the map that are never gone: who joined asks for another one before it starts.
@@ -78,13 +78,13 @@ pub struct Running {
 
 impl Machine {
     /// A founder's, nobody has run on it.
-    pub fn new(began: Instant, journal: JournalOptions, founding: Founding) -> Self {
+    pub fn new(began: Instant, journal: JournalOptions, founding: BootstrapConfig) -> Self {
         let (clock, disk) = (SimClock::new(began), SimDisk::new(journal));
         Machine { clock, disk, running: None, founding, maps: Vec::new(), maps_min: 0 }
     }
 
     /// One that was let in and handed a map.
-    pub fn joined(began: Instant, journal: JournalOptions, founding: Founding, map: Arc<ClusterMap>) -> Self {
+    pub fn joined(began: Instant, journal: JournalOptions, founding: BootstrapConfig, map: Arc<ClusterMap>) -> Self {
         Machine { maps: vec![map], maps_min: 1, ..Machine::new(began, journal, founding) }
     }
 
@@ -109,7 +109,7 @@ impl Machine {
     /// Keeps a copy of the map if it is another one than the last.
     pub fn keep_map(&mut self, map: &Arc<ClusterMap>) {
         let is_other = self.maps.last().is_none_or(|last| last.revision != map.revision);
-        if map.is_founded() && is_other {
+        if map.is_bootstrapped() && is_other {
             self.maps.push(Arc::clone(map));
             let surplus = self.maps.len().saturating_sub(MAPS_KEPT);
             self.maps.drain(..surplus);
@@ -141,18 +141,18 @@ pub fn timing_at(rate_per_mille: u32, timing: Timing) -> Timing {
 }
 
 /// What a new life of a node is told.
-pub fn node_config(node: NodeId, start: StartCount, boot_nonce: u64, founding: Founding) -> NodeConfig {
+pub fn node_config(node: NodeId, start: StartCount, boot_nonce: u64, founding: BootstrapConfig) -> NodeConfig {
     NodeConfig {
         cluster: ClusterId(*b"simulated world."),
         node,
         start,
         boot_nonce,
-        founding,
+        bootstrap: founding,
         map: None,
         nodes: BTreeMap::new(),
         shards: Vec::new(),
         timing: Timing::default(),
-        budget: Budget::default(),
+        limits: SizeLimits::default(),
     }
 }
 
@@ -169,7 +169,7 @@ mod tests {
     /// What others know decides whether a copy can be told from the machine it was made of.
     #[test]
     fn a_copy_is_outdated_once_others_have_heard_of_more() {
-        let founding = Founding { nodes: vec![node_row(NodeId(1))], keyspaces: Vec::new() };
+        let founding = BootstrapConfig { nodes: vec![node_row(NodeId(1))], keyspaces: Vec::new() };
         let copy = Machine::new(Instant::now(), JournalOptions::default(), founding).image();
         let running = Image { progress: (StartCount(3), BatchNumber(70)), ..copy };
         let heard = |start, batch| running.is_outdated(Some((StartCount(start), BatchNumber(batch))));

@@ -24,7 +24,7 @@ use super::{
 use kvorum_api::{NodeId, ShardId};
 use kvorum_consensus::{
     cp::Members as Voters,
-    metadata::{ClusterMap, Founding, MetadataCommand, NodeRow, NodeState},
+    metadata::{BootstrapConfig, ClusterMap, MetadataCommand, NodeRow, NodeState},
 };
 use parking_lot::Mutex;
 use std::{
@@ -251,7 +251,7 @@ impl World {
         };
         for (id, map) in arrived {
             let row = NodeRow { directory: 0, ..node_row(id) };
-            let founding = Founding { nodes: vec![row], keyspaces: Vec::new() };
+            let founding = BootstrapConfig { nodes: vec![row], keyspaces: Vec::new() };
             let machine = Machine::joined(self.born, self.drawn.journal.clone(), founding, map);
             self.machines.insert(id, machine);
             self.members.there.lock().push(id);
@@ -298,7 +298,7 @@ impl World {
             let anybody = *self.members.chance.pick(&self.members.there.lock().clone());
             let command = MetadataCommand::SetNodeState { node, state: NodeState::Active };
             if let Some((asked, _)) = self.network.node(anybody) {
-                let told = asked.metadata(command, PATIENCE).await;
+                let told = asked.change_metadata(command, PATIENCE).await;
                 self.audit.event(format_args!("node {node} is taken back: {told:?}"));
             }
             sleep(Duration::from_millis(100)).await;
@@ -315,7 +315,7 @@ impl Errand {
         let told = tokio::select! {
             biased;
             () = life.ended() => return None,
-            told = timeout(2 * PATIENCE, node.metadata(command, PATIENCE)) => told.ok()?,
+            told = timeout(2 * PATIENCE, node.change_metadata(command, PATIENCE)) => told.ok()?,
         };
         self.audit.event(format_args!("{}: {told:?}", self.name));
         match told {
@@ -353,7 +353,7 @@ impl Errand {
         loop {
             let there = self.there.lock().clone();
             let anybody = self.network.node(*self.chance.pick(&there));
-            if anybody.is_some_and(|(node, _)| node.map().has_forgotten(id)) {
+            if anybody.is_some_and(|(node, _)| node.map().was_removed(id)) {
                 let mut errands = self.errands.lock();
                 errands.open.remove(&self.name);
                 return errands.forgotten.push(id);

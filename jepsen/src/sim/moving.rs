@@ -13,7 +13,7 @@ use super::{
     faults::{CutId, Fault},
 };
 use kvorum_api::NodeId;
-use kvorum_consensus::metadata::balance::Rules;
+use kvorum_consensus::metadata::balance::BalanceConfig;
 use std::{fmt, time::Duration};
 
 /// Of a thousand worlds, those whose members change.
@@ -38,7 +38,7 @@ pub struct Moving {
     /// Who joins it later.
     pub joins: u64,
     /// What the balancer keeps to.
-    pub rules: Rules,
+    pub rules: BalanceConfig,
     /// Bytes of snapshots a node sends in a second; 0 = all it can.
     pub move_bytes_per_second: u64,
     /// Between two wishes of people about replicas and nodes, milliseconds, at most.
@@ -58,8 +58,8 @@ impl Moving {
             return None;
         }
         let (founders, joins) = *chance.pick(&[(3, 1), (3, 1), (3, 2), (4, 0), (4, 1), (5, 0), (1, 2), (2, 2)]);
-        let rules = Rules {
-            is_on: chance.hits(600),
+        let rules = BalanceConfig {
+            is_enabled: chance.hits(600),
             replace_after: Duration::from_millis(*chance.pick(&[2_500, 4_000, 10_000, 60_000])),
             moves_max: *chance.pick(&[1, 2, 8]),
         };
@@ -127,7 +127,7 @@ impl fmt::Display for Moving {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Moving { founders, joins, rules, move_bytes_per_second, wishes_ms, .. } = self;
         write!(f, "{founders} found it and {joins} join, people ask every {wishes_ms} ms at most")?;
-        match rules.is_on {
+        match rules.is_enabled {
             true => write!(f, ", replaced after {:?}, {} at a time", rules.replace_after, rules.moves_max)?,
             false => write!(f, ", nobody is replaced unasked")?,
         }

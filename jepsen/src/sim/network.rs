@@ -25,7 +25,7 @@ use futures::future::BoxFuture;
 use kvorum_api::{NodeId, StartCount};
 use kvorum_consensus::{
     Lane, Node, Transport, TransportError,
-    envelope::{Envelope, Form},
+    envelope::{Envelope, EnvelopeForm},
     metadata::METADATA_SHARD,
     peers::MessageKind,
 };
@@ -76,9 +76,8 @@ impl Filter {
             return false;
         };
         let is = |kind: MessageKind| message.kind == kind as u8;
-        let is_map =
-            is(MessageKind::MetadataFollow) || is(MessageKind::Append) && message.group == METADATA_SHARD.into();
-        self.misses_writes == Some(route.to) && route.lane == Lane::Data && is(MessageKind::Store)
+        let is_map = is(MessageKind::MetadataSync) || is(MessageKind::Append) && message.group == METADATA_SHARD.into();
+        self.misses_writes == Some(route.to) && route.lane == Lane::Data && is(MessageKind::Replicate)
             || is_map && self.misses_map.is_some_and(|node| [route.from, route.to].contains(&node))
     }
 }
@@ -226,7 +225,7 @@ impl Network {
 
     /// A message has arrived, and whoever got it believes who sent it.
     fn hear(&self, message: &Envelope) {
-        let progress = (message.life.start, message.life.last_synced);
+        let progress = (message.boot.start, message.boot.last_synced);
         let mut state = self.state.lock();
         let heard = state.heard.entry(message.from).or_insert(progress);
         *heard = (*heard).max(progress);
@@ -274,7 +273,7 @@ impl Network {
         let Some((node, life)) = self.node(route.to) else { return };
         self.audit.event(route.arrow("▶"));
         let answer = node.handle(route.envelope.clone()).await;
-        let reply = Envelope::decode(&answer).ok().filter(|answer| answer.form == Form::Reply);
+        let reply = Envelope::decode(&answer).ok().filter(|answer| answer.form == EnvelopeForm::Reply);
         if let (Some(_), Ok(request)) = (&reply, Envelope::decode(&route.envelope)) {
             self.hear(&request);
         }

@@ -9,7 +9,7 @@ use super::{
     offices::{Offices, Seen},
 };
 use kvorum_api::{KeyspaceId, LogPosition, MergeRule, Mode, NodeId, ReplicaId, ShardId};
-use kvorum_consensus::ap::LeaderlessReplica;
+use kvorum_consensus::ap::ApReplica;
 use kvorum_consensus::{
     Node,
     metadata::{ClusterMap, METADATA_KEYSPACE, METADATA_SHARD, ShardRow},
@@ -97,8 +97,8 @@ impl Observer {
         for looked in nodes {
             found.extend(self.look_at(&looked, &mut seen));
             found.extend(self.logs.look(looked.id, looked.journal));
-            let has_interval = |replica: &LeaderlessReplica| !replica.config().merging.interval.is_zero();
-            for replica in looked.node.groups().all_leaderless() {
+            let has_interval = |replica: &ApReplica| !replica.config().ap.interval.is_zero();
+            for replica in looked.node.replicas().ap_replicas() {
                 if !self.lww.contains(&replica.shard_id()) {
                     continue;
                 }
@@ -139,7 +139,7 @@ impl Observer {
         }
         seen.extend(status.replicas.into_iter().map(|status| {
             let leads = status.role == Role::Leader;
-            let trusted_term = node.replica(status.shard).filter(|_| leads).and_then(|replica| replica.trusted_term());
+            let trusted_term = node.replica(status.shard).filter(|_| leads).and_then(|replica| replica.lease_term());
             Seen { node: id, status, trusted_term }
         }));
         found
@@ -192,7 +192,7 @@ impl Observer {
         if map.revision < before {
             found.push(format!("the map of node {id} went back from revision {before} to {}", map.revision));
         }
-        if !map.is_founded() || (before == map.revision && self.maps.contains_key(&before)) {
+        if !map.is_bootstrapped() || (before == map.revision && self.maps.contains_key(&before)) {
             return found;
         }
         let (known, first) = self.maps.entry(map.revision).or_insert_with(|| (Arc::clone(map), id));

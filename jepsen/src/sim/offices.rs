@@ -139,7 +139,7 @@ mod tests {
             role,
             term,
             leader: None,
-            held_up: None,
+            blocked_reason: None,
             differs: None,
             last_log_index: last,
             committed_index: applied,
@@ -147,7 +147,7 @@ mod tests {
             purged_index: 0,
             staleness: None,
             state,
-            reconciling: None,
+            repair: None,
         };
         Seen { node: NodeId(node), status, trusted_term }
     }

@@ -68,7 +68,7 @@ impl World {
         }
         let Some(map) = self.observer.newest_map() else { return found };
         for row in map.operators.values().filter(|row| row.is_open()) {
-            let waits = self.running().filter_map(|(_, node)| node.waits_for(row.shard));
+            let waits = self.running().filter_map(|(_, node)| node.operator_blocked_reason(row.shard));
             let waits: Vec<String> = waits.collect();
             found.push(format!(
                 "operator {} ({} of shard {}) is {}: {}",
@@ -123,7 +123,7 @@ impl World {
             }
         }
         let active = map.nodes.values().filter(|row| row.state == NodeState::Active).count();
-        let is_balanced = self.drawn.moving.as_ref().is_some_and(|moving| moving.rules.is_on);
+        let is_balanced = self.drawn.moving.as_ref().is_some_and(|moving| moving.rules.is_enabled);
         if is_balanced && map.metadata.len() != metadata_replicas(active) {
             let (has, wished) = (map.metadata.len(), metadata_replicas(active));
             found.push(format!("the metadata has {has} replicas and should have {wished}"));

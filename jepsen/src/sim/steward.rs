@@ -10,7 +10,7 @@ use super::{chance::Chance, draw, network::Life, workload::Desk};
 use kvorum_api::{AdminError, Effect, KeyspaceId, NodeId};
 use kvorum_consensus::{
     Node, Replicator,
-    metadata::{ClusterMap, KeyspaceWish, MetadataCommand},
+    metadata::{ClusterMap, KeyspaceSpec, MetadataCommand},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -144,7 +144,7 @@ impl Steward {
         // More than three where there are more nodes.
         let is_large = self.desk.nodes().len() >= 5 && replicas.is_none() && self.chance.hits(500);
         let replicas = if is_large { Some(5) } else { replicas };
-        let command = MetadataCommand::CreateKeyspace { name: name.clone(), wish: KeyspaceWish { replicas, ..wish } };
+        let command = MetadataCommand::CreateKeyspace { name: name.clone(), spec: KeyspaceSpec { replicas, ..wish } };
         let (outcome, error) = self.change(node, life, command).await;
         if matches!(error, Some(AdminError::Exists { .. })) {
             self.desk.complain(format!("keyspace {name}, which was asked for once, is said to be there already"));
@@ -189,8 +189,8 @@ impl Steward {
             return;
         }
         let name = self.chance.pick(&names).clone();
-        let wish = KeyspaceWish { has_leases: Some(self.chance.hits(500)), ..KeyspaceWish::default() };
-        self.change(node, life, MetadataCommand::AlterKeyspace { name, wish }).await;
+        let wish = KeyspaceSpec { has_leases: Some(self.chance.hits(500)), ..KeyspaceSpec::default() };
+        self.change(node, life, MetadataCommand::AlterKeyspace { name, spec: wish }).await;
     }
 
     async fn change(
@@ -203,7 +203,7 @@ impl Steward {
         let told = tokio::select! {
             biased;
             () = life.ended() => None,
-            told = node.metadata(command, PATIENCE) => Some(told),
+            told = node.change_metadata(command, PATIENCE) => Some(told),
         };
         self.desk.audit.event(format_args!("the steward is told {told:?}"));
         match told {

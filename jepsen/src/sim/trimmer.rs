@@ -33,7 +33,7 @@ impl Trimmer {
                 continue;
             }
             for status in node.status().replicas {
-                let ap = node.groups().leaderless(status.shard).filter(|_| self.desk.drawn.has_ap_changelog());
+                let ap = node.replicas().ap_replica(status.shard).filter(|_| self.desk.drawn.has_ap_changelog());
                 if let Some(replica) = ap.filter(|_| self.chance.hits(200)) {
                     let trimmed = replica.shard().trim_changelog(0, bytes_max);
                     self.desk.audit.event(format_args!("node {id}: changelog of shard {}: {trimmed:?}", status.shard));

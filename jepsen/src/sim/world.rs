@@ -41,8 +41,8 @@ use super::{
 use kvorum_api::NodeId;
 use kvorum_consensus::{
     Env, Node,
-    metadata::{Founding, METADATA_SHARD, NodeRow},
-    node::{Budget, StartError},
+    metadata::{BootstrapConfig, METADATA_SHARD, NodeRow},
+    node::{SizeLimits, StartError},
 };
 use kvorum_storage::{Blocking, Journal, StorageError, shard::ShardSpec};
 use parking_lot::Mutex;
@@ -101,7 +101,7 @@ impl World {
         let drawn = Arc::new(Drawn::new(seed));
         let ids: Vec<NodeId> = (1..=drawn.nodes).map(NodeId).collect();
         let rows = ids.iter().map(|id| NodeRow { zone: drawn.zone(*id).to_owned(), ..node_row(*id) }).collect();
-        let founding = Founding { nodes: rows, keyspaces: drawn.keyspaces.clone() };
+        let founding = BootstrapConfig { nodes: rows, keyspaces: drawn.keyspaces.clone() };
         let machine = |id: &NodeId| (*id, Machine::new(began, drawn.journal.clone(), founding.clone()));
         World {
             seed,
@@ -332,17 +332,17 @@ impl World {
             transport: Arc::new(link),
             clock: machine.clock.as_clock(),
             blocking: Blocking::inline(),
-            processor: crowd::processor(self.drawn.crowd, seed, &self.observer.lulls),
+            idle_probe: crowd::processor(self.drawn.crowd, seed, &self.observer.lulls),
             seed,
         };
         let mut config = node_config(id, opened.start, boot_nonce, machine.founding.clone());
         config.map = machine.kept_map(&mut self.chance);
         config.timing = self.drawn.timing(id, config.timing);
         let log_bytes = self.drawn.log_bytes;
-        config.budget = Budget {
+        config.limits = SizeLimits {
             journal_bytes_max: log_bytes,
             follower_log_bytes_max: log_bytes,
-            newcomer_log_bytes_max: log_bytes / 4,
+            joining_log_bytes_max: log_bytes / 4,
             snapshot_chunk_bytes: 4 << 10,
             ..self.drawn.budget()
         };

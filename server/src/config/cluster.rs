@@ -11,7 +11,7 @@ use kvorum_api::{
     limits,
     placement::SHARDS_MAX,
 };
-use kvorum_consensus::metadata::KeyspaceWish;
+use kvorum_consensus::metadata::KeyspaceSpec;
 use kvorum_storage::command::ChangeImages;
 use std::{collections::BTreeSet, time::Duration};
 use toml::{Table, Value};
@@ -48,7 +48,7 @@ pub struct Keyspace {
     /// What its requests are checked against.
     pub limits: limits::Limits,
     /// All of it, as the metadata is asked for it.
-    pub wish: KeyspaceWish,
+    pub wish: KeyspaceSpec,
 }
 
 /// The cluster's id and its founding nodes; none listed = none.
@@ -122,7 +122,7 @@ pub(super) fn keyspaces(table: &Table) -> Result<Vec<Keyspace>, ConfigError> {
             id: KeyspaceId(1),
             name: DEFAULT_KEYSPACE.to_owned(),
             limits: limits::Limits::default(),
-            wish: KeyspaceWish::default(),
+            wish: KeyspaceSpec::default(),
         }]);
     };
     let keyspaces =
@@ -179,7 +179,7 @@ fn keyspace(place: usize, entry: &Value) -> Result<Keyspace, ConfigError> {
         id: KeyspaceId(place as u32 + 1),
         name: name.to_owned(),
         limits: limits::Limits { value_bytes_max: value_bytes_max as usize, ..limits::Limits::default() },
-        wish: KeyspaceWish {
+        wish: KeyspaceSpec {
             mode: Some(mode),
             sharding: Some(sharding),
             shards,

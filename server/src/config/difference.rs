@@ -79,7 +79,7 @@ fn durability(interval_ms: u32) -> String {
 mod tests {
     use super::*;
     use kvorum_api::NodeId;
-    use kvorum_consensus::metadata::{Founding, NodeRow, plan::found};
+    use kvorum_consensus::metadata::{BootstrapConfig, NodeRow, plan::plan_bootstrap};
 
     const LISTED: &str = r#"
 [[keyspaces]]
@@ -100,9 +100,9 @@ shard_by = "hash:4"
         let (client, peer) = ("127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned());
         let node = NodeRow::of_this_build(NodeId(1), client, peer, String::new(), 0);
         let keyspaces = config.keyspaces.iter().map(|keyspace| (keyspace.name.clone(), keyspace.wish.clone()));
-        let founding = Founding { nodes: vec![node], keyspaces: keyspaces.collect() };
+        let founding = BootstrapConfig { nodes: vec![node], keyspaces: keyspaces.collect() };
         let mut map = ClusterMap::default();
-        found(&founding, 0).unwrap().edits.into_iter().for_each(|edit| map.apply(edit));
+        plan_bootstrap(&founding, 0).unwrap().edits.into_iter().for_each(|edit| map.apply(edit));
         map
     }
 

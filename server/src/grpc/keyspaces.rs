@@ -11,7 +11,7 @@ use crate::{
 };
 use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::{AdminError, RowCachePolicy, proto};
-use kvorum_consensus::metadata::{KeyspaceWish, MetadataCommand};
+use kvorum_consensus::metadata::{KeyspaceSpec, MetadataCommand};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -30,7 +30,7 @@ impl KeyspacesService {
     async fn change(
         &self,
         request: Request<proto::ChangeKeyspaceRequest>,
-        command: fn(String, KeyspaceWish) -> MetadataCommand,
+        command: fn(String, KeyspaceSpec) -> MetadataCommand,
     ) -> Result<proto::KeyspaceDescription, AdminError> {
         let (metadata, _, request) = request.into_parts();
         let (mut spec, options) = (wish::read(request.spec.unwrap_or_default())?, request.options.unwrap_or_default());
@@ -67,14 +67,14 @@ impl proto::keyspaces_server::Keyspaces for KeyspacesService {
         &self,
         request: Request<proto::ChangeKeyspaceRequest>,
     ) -> Result<Response<proto::KeyspaceDescription>, Status> {
-        answer(self.change(request, |name, wish| MetadataCommand::CreateKeyspace { name, wish }).await)
+        answer(self.change(request, |name, wish| MetadataCommand::CreateKeyspace { name, spec: wish }).await)
     }
 
     async fn alter(
         &self,
         request: Request<proto::ChangeKeyspaceRequest>,
     ) -> Result<Response<proto::KeyspaceDescription>, Status> {
-        answer(self.change(request, |name, wish| MetadataCommand::AlterKeyspace { name, wish }).await)
+        answer(self.change(request, |name, wish| MetadataCommand::AlterKeyspace { name, spec: wish }).await)
     }
 
     async fn list_options(

@@ -160,7 +160,7 @@ impl Prepared {
         let unresumed = proto::ScanRequest { after: bytes::Bytes::new(), ..self.scan().clone() };
         let parts = scan_plan::plan(keyspace, &Wanted::of(&unresumed, &keyspace.row)?, ShardId(0))?;
         let candidates = |route: &ShardRoute| {
-            let nodes = route.row.replicas.iter().filter(|replica| replica.is_in()).map(|replica| replica.node);
+            let nodes = route.row.replicas.iter().filter(|replica| replica.is_member()).map(|replica| replica.node);
             let mut nodes: Vec<NodeId> =
                 nodes.filter(|node| *node == door.id || door.node.liveness().is_alive(*node)).collect();
             nodes.sort_unstable();

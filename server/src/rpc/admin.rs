@@ -53,7 +53,7 @@ impl AdminService {
         }
         let budget = deadline::unary(metadata, &door.limits, 0)?;
         let until = Instant::now() + budget.door;
-        let reply = door.node.metadata(command, budget.shard).await?;
+        let reply = door.node.change_metadata(command, budget.shard).await?;
         let mut watch = door.node.watch_map();
         let newer = timeout_at(until, watch.wait_for(|map| map.revision >= reply.revision)).await;
         let map = match newer {
@@ -77,7 +77,7 @@ impl AdminService {
         let door = self.door();
         if is_dry_run {
             let budget = deadline::unary(metadata, &door.limits, 0)?;
-            let forecast = door.node.forecast(command, budget.shard).await?;
+            let forecast = door.node.dry_run(command, budget.shard).await?;
             return Ok(operate::foreseen(&door.router.hall(), forecast));
         }
         let (reply, hall) = self.change(metadata, command).await?;
@@ -98,7 +98,8 @@ impl AdminService {
         command: MetadataCommand,
     ) -> Result<proto::KeyspaceDescription, AdminError> {
         // The metadata leader checks this too, but one of an older build could not even decode the command.
-        if let MetadataCommand::CreateKeyspace { name, wish } | MetadataCommand::AlterKeyspace { name, wish } = &command
+        if let MetadataCommand::CreateKeyspace { name, spec: wish }
+        | MetadataCommand::AlterKeyspace { name, spec: wish } = &command
         {
             let check = |map: &ClusterMap| {
                 let mode = map.keyspace(name).map(|row| row.mode).or(wish.mode).unwrap_or(Mode::Cp);
@@ -175,7 +176,7 @@ impl proto::admin_server::Admin for AdminService {
         let (metadata, _, request) = request.into_parts();
         let made = async {
             let wish = wish::read(request.wish.unwrap_or_default())?;
-            let command = MetadataCommand::CreateKeyspace { name: request.name, wish };
+            let command = MetadataCommand::CreateKeyspace { name: request.name, spec: wish };
             self.change_keyspace(&metadata, command).await
         };
         answer(made.await)
@@ -188,7 +189,7 @@ impl proto::admin_server::Admin for AdminService {
         let (metadata, _, request) = request.into_parts();
         let made = async {
             let wish = wish::read(request.wish.unwrap_or_default())?;
-            let command = MetadataCommand::AlterKeyspace { name: request.name, wish };
+            let command = MetadataCommand::AlterKeyspace { name: request.name, spec: wish };
             self.change_keyspace(&metadata, command).await
         };
         answer(made.await)
@@ -250,7 +251,8 @@ impl proto::admin_server::Admin for AdminService {
         &self,
         request: Request<proto::FinalizeUpgradeRequest>,
     ) -> Result<Response<proto::UpgradeReply>, Status> {
-        let raised = self.change(request.metadata(), MetadataCommand::RaiseBehaviour { behaviour: None }).await;
+        let raised =
+            self.change(request.metadata(), MetadataCommand::RaiseFeatureVersion { feature_version: None }).await;
         answer(raised.map(|(_, hall)| upgrade::reply(self.door(), &hall, self.facts.start)))
     }
 

@@ -5,7 +5,7 @@ use crate::router::{Hall, Keyspace, ShardRoute};
 use kvorum_api::{Mode, NodeId, ReadLevel, proto};
 use kvorum_consensus::{
     Node,
-    metadata::{KeyspaceRow, NOBODY, NodeState, ReplicaRow, ShardRow, ShardStage, Standing},
+    metadata::{KeyspaceRow, NO_NODE, NodeState, ReplicaRow, ReplicaState, ShardRow, ShardStage},
 };
 use kvorum_storage::command::ChangeImages;
 use std::sync::Arc;
@@ -66,7 +66,7 @@ pub fn shard(hall: &Hall, route: &ShardRoute) -> proto::Shard {
         epoch: row.epoch,
         leader: leader(route).map(|node| node.0),
         // Who is still to come answers nobody.
-        replicas: row.replicas.iter().filter(|replica| replica.is_in()).map(replica).collect(),
+        replicas: row.replicas.iter().filter(|replica| replica.is_member()).map(replica).collect(),
         start: row.range.start.clone(),
         end: row.range.end.clone(),
         incarnation: row.incarnation,
@@ -77,7 +77,7 @@ pub fn shard(hall: &Hall, route: &ShardRoute) -> proto::Shard {
 fn leader(route: &ShardRoute) -> Option<NodeId> {
     match route.is_here() {
         true => route.leader(),
-        false => Some(route.row.leader_wish).filter(|node| *node != NOBODY),
+        false => Some(route.row.preferred_leader).filter(|node| *node != NO_NODE),
     }
 }
 
@@ -162,16 +162,16 @@ fn shard_description(route: &ShardRoute) -> proto::ShardDescription {
         }
         .to_owned(),
         replicas: row.replicas.iter().map(shard_replica).collect(),
-        leader_wish: row.leader_wish.0,
+        leader_wish: row.preferred_leader.0,
         leader: route.leader().map(|node| node.0),
     }
 }
 
 fn shard_replica(row: &ReplicaRow) -> proto::ShardReplica {
-    let standing = match row.standing {
-        Standing::Member => "member",
-        Standing::Joining => "joining",
-        Standing::Leaving => "leaving",
+    let standing = match row.state {
+        ReplicaState::Member => "member",
+        ReplicaState::Joining => "joining",
+        ReplicaState::Leaving => "leaving",
     };
     proto::ShardReplica { id: row.replica.0, node: row.node.0, standing: standing.to_owned() }
 }
@@ -187,7 +187,7 @@ pub fn node_descriptions(hall: &Hall, here: &Node, start: (NodeId, u64)) -> Vec<
             client: row.client.clone(),
             peer: row.peer.clone(),
             zone: row.zone.clone(),
-            metadata_voter: hall.map.metadata.iter().any(|replica| replica.node == row.node && replica.is_in()),
+            metadata_voter: hall.map.metadata.iter().any(|replica| replica.node == row.node && replica.is_member()),
             liveness: neighbours::liveness(here, row.node).to_owned(),
             heard_ms_ago: peer.and_then(|peer| peer.heard_ago).map(|ago| ago.as_millis() as u64),
             replicas: replicas_on(hall, row.node),
@@ -196,7 +196,7 @@ pub fn node_descriptions(hall: &Hall, here: &Node, start: (NodeId, u64)) -> Vec<
                 false => peer.and_then(|peer| peer.start).map(|start| start.count()),
             },
             state: node_state_word(row.state).to_owned(),
-            behaviour: row.behaviour.0,
+            behaviour: row.feature_version.0,
             build: row.build.clone(),
         }
     };
@@ -251,5 +251,5 @@ pub fn short(hall: &Hall, here: &Node) -> Vec<String> {
 
 /// Replicas of a shard that are in, on nodes that are not lost.
 fn living(row: &ShardRow, here: &Node) -> usize {
-    row.replicas.iter().filter(|replica| replica.is_in() && !here.liveness().is_lost(replica.node)).count()
+    row.replicas.iter().filter(|replica| replica.is_member() && !here.liveness().is_lost(replica.node)).count()
 }

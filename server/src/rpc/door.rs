@@ -19,7 +19,7 @@ use kvorum_api::{
 };
 use kvorum_consensus::{
     Node, RequestContext,
-    metadata::{NOBODY, ShardRow},
+    metadata::{NO_NODE, ShardRow},
 };
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::watch, time::Instant};
@@ -220,9 +220,9 @@ impl Door {
     /// lives.
     #[must_use]
     pub fn hint(&self, hall: &Hall, row: &ShardRow) -> Option<LeaderHint> {
-        let holders = row.replicas.iter().filter(|replica| replica.is_in()).map(|replica| replica.node);
-        let mut candidates: Vec<NodeId> = std::iter::once(row.leader_wish).chain(holders).collect();
-        candidates.retain(|node| ![self.id, NOBODY].contains(node));
+        let holders = row.replicas.iter().filter(|replica| replica.is_member()).map(|replica| replica.node);
+        let mut candidates: Vec<NodeId> = std::iter::once(row.preferred_leader).chain(holders).collect();
+        candidates.retain(|node| ![self.id, NO_NODE].contains(node));
         let liveness = self.node.liveness();
         let best = candidates.iter().find(|node| liveness.is_alive(**node)).or(candidates.first())?;
         let address = hall.map.nodes.get(best)?.client.clone();

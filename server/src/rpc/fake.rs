@@ -9,10 +9,10 @@ use kvorum_api::{
     VersionVector, WriteAck, WriteError,
 };
 use kvorum_consensus::{
-    Clock, Env, Lane, Node, NodeConfig, Processor, Replicator, RequestContext, Transport, TransportError, Written,
-    metadata::{ClusterMap, Founding},
-    node::{Budget, Timing},
-    replicator::{Found, ReplicaStatus, Rows},
+    Clock, Env, IdleProbe, Lane, Node, NodeConfig, Replicator, RequestContext, Transport, TransportError, WriteResult,
+    metadata::{BootstrapConfig, ClusterMap},
+    node::{SizeLimits, Timing},
+    replicator::{ReadResult, ReplicaStatus, Rows},
 };
 use kvorum_storage::{
     Blocking, Entry, Operation, OperationResult, Outcome, WriteCommand,
@@ -85,7 +85,7 @@ impl FakeShard {
         }
     }
 
-    fn apply(&self, command: WriteCommand, ack: WriteAck) -> Written {
+    fn apply(&self, command: WriteCommand, ack: WriteAck) -> WriteResult {
         self.index.fetch_add(1, Ordering::Relaxed);
         let results = command.operations.into_iter().map(|operation| {
             let Operation::Put { key, value, .. } = operation else { panic!("this shard only knows puts") };
@@ -95,7 +95,7 @@ impl FakeShard {
         });
         let outcome = Outcome::Written { applied: true, repeated: false, results: results.collect() };
         let ack = Some(ack).filter(|_| self.mode == Mode::Ap);
-        Written { outcome, receipt: Receipt { ack, ..self.receipt(None) } }
+        WriteResult { outcome, receipt: Receipt { ack, ..self.receipt(None) } }
     }
 }
 
@@ -104,7 +104,7 @@ impl Replicator for FakeShard {
         &self,
         commands: Vec<WriteCommand>,
         context: RequestContext,
-    ) -> BoxFuture<'_, Vec<Result<Written, WriteError>>> {
+    ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>> {
         let ack = context.ack;
         self.handed.lock().push((commands.len(), context));
         Box::pin(async move {
@@ -113,7 +113,7 @@ impl Replicator for FakeShard {
         })
     }
 
-    fn get(&self, key: Bytes, level: ReadLevel, _: RequestContext) -> BoxFuture<'_, Result<Found, ReadError>> {
+    fn get(&self, key: Bytes, level: ReadLevel, _: RequestContext) -> BoxFuture<'_, Result<ReadResult, ReadError>> {
         Box::pin(async move {
             let value = self.entries.lock().get(&key).cloned();
             let entry = value.map(|value| Entry {
@@ -123,7 +123,7 @@ impl Replicator for FakeShard {
                 number: 0,
                 rule: MergeRule::Lww,
             });
-            Ok(Found { entry, receipt: self.receipt(Some(level)) })
+            Ok(ReadResult { entry, receipt: self.receipt(Some(level)) })
         })
     }
 
@@ -208,7 +208,7 @@ fn node(map: ClusterMap) -> Arc<Node> {
         transport: Arc::new(NoWire),
         clock: Clock::new(|| NOW_MS),
         blocking: Blocking::inline(),
-        processor: Processor::idle(),
+        idle_probe: IdleProbe::idle(),
         seed: 1,
     };
     let config = NodeConfig {
@@ -216,12 +216,12 @@ fn node(map: ClusterMap) -> Arc<Node> {
         node: HERE,
         start: StartCount(1),
         boot_nonce: 1,
-        founding: Founding::default(),
+        bootstrap: BootstrapConfig::default(),
         map: Some(map),
         nodes: BTreeMap::new(),
         shards: Vec::new(),
         timing: Timing::default(),
-        budget: Budget::default(),
+        limits: SizeLimits::default(),
     };
     Node::new(env, config).unwrap()
 }

@@ -15,7 +15,7 @@ use crate::metrics;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream::FuturesUnordered};
 use kvorum_api::proto::{LaneCall, LaneFrame};
-use kvorum_consensus::gather::Gather;
+use kvorum_consensus::gather::BatchDelay;
 use std::{
     collections::VecDeque,
     future::Future,
@@ -95,9 +95,9 @@ async fn attend<H, F>(
     let mut under_way = FuturesUnordered::new();
     let mut under_way_bytes = 0;
     let mut done = Done::default();
-    let (mut has_ended, mut gather) = (false, Gather::default());
+    let (mut has_ended, mut gather) = (false, BatchDelay::default());
     while !(has_ended && under_way.is_empty() && done.calls.is_empty()) {
-        let waits = !done.is_full() && gather.waits(done.calls.len());
+        let waits = !done.is_full() && gather.should_yield(done.calls.len());
         tokio::select! {
             // The door shuts first of all. Then answers are gathered before they are sent, so that many share a frame,
             // and both come before new calls, so that a busy lane finishes what it has begun.
@@ -111,7 +111,7 @@ async fn attend<H, F>(
             permit = out.reserve(), if !waits && !done.calls.is_empty() => {
                 let Ok(permit) = permit else { return };
                 let frame = done.frame();
-                gather.went(frame.calls.len());
+                gather.record_batch(frame.calls.len());
                 permit.send(Ok(frame));
             }
             frame = calls.next(), if !has_ended && under_way_bytes < UNDER_WAY_BYTES_MAX => {

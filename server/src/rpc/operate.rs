@@ -6,8 +6,8 @@ use super::door::Door;
 use crate::router::Hall;
 use kvorum_api::{AdminError, NodeId, OperatorId, ShardId, proto};
 use kvorum_consensus::metadata::{
-    Forecast, Foreseen, METADATA_SHARD, MetadataCommand, NodeState, OperatorRow, OperatorState, OperatorWish, Origin,
-    Standing, Task,
+    DryRun, METADATA_SHARD, MetadataCommand, NodeState, OperatorRow, OperatorSpec, OperatorState, Origin, PlannedMove,
+    ReplicaState, Task,
 };
 use std::collections::BTreeMap;
 
@@ -60,7 +60,7 @@ pub fn operator(door: &Door, hall: &Hall, row: &OperatorRow) -> proto::OperatorD
     let is_over = !row.is_open();
     let now_ms = door.node.stamp().ms();
     let until_ms = if is_over { row.ended_ms } else { now_ms };
-    let waits_for = door.node.waits_for(row.shard).filter(|_| !is_over);
+    let waits_for = door.node.operator_blocked_reason(row.shard).filter(|_| !is_over);
     proto::OperatorDescription {
         id: row.id.0,
         shard: row.shard.0,
@@ -86,13 +86,13 @@ pub fn operator(door: &Door, hall: &Hall, row: &OperatorRow) -> proto::OperatorD
 
 /// What is foreseen.
 #[must_use]
-pub fn foreseen(hall: &Hall, forecast: Forecast) -> proto::ChangeReply {
-    let one = |foreseen: &Foreseen| {
-        let (task, from, to) = match foreseen.wish {
-            OperatorWish::Move { from, to } => ("move", Some(from), Some(to)),
-            OperatorWish::Add(to) => ("add", None, Some(to)),
-            OperatorWish::Remove(from) => ("remove", Some(from), None),
-            OperatorWish::Lead(to) => ("lead", None, Some(to)),
+pub fn foreseen(hall: &Hall, forecast: DryRun) -> proto::ChangeReply {
+    let one = |foreseen: &PlannedMove| {
+        let (task, from, to) = match foreseen.spec {
+            OperatorSpec::Move { from, to } => ("move", Some(from), Some(to)),
+            OperatorSpec::Add(to) => ("add", None, Some(to)),
+            OperatorSpec::Remove(from) => ("remove", Some(from), None),
+            OperatorSpec::Lead(to) => ("lead", None, Some(to)),
         };
         proto::ForeseenMove {
             shard: foreseen.shard.0,
@@ -101,13 +101,13 @@ pub fn foreseen(hall: &Hall, forecast: Forecast) -> proto::ChangeReply {
             from_node: from.map(|node| node.0),
             to_node: to.map(|node| node.0),
             bytes: foreseen.bytes,
-            spare_before: foreseen.spare_before,
-            spare_meanwhile: foreseen.spare_meanwhile,
+            spare_before: foreseen.tolerance_before,
+            spare_meanwhile: foreseen.tolerance_during,
         }
     };
     proto::ChangeReply {
         moves: forecast.moves.iter().map(one).collect(),
-        held_up: forecast.held_up,
+        held_up: forecast.blocked,
         map_revision: hall.map.revision,
         ..proto::ChangeReply::default()
     }
@@ -119,7 +119,7 @@ pub fn foreseen(hall: &Hall, forecast: Forecast) -> proto::ChangeReply {
 /// A shard that there is not.
 pub fn move_replica(hall: &Hall, request: &proto::MoveReplicaRequest) -> Result<MetadataCommand, AdminError> {
     let shard = known_shard(hall, request.shard)?;
-    let wish = OperatorWish::Move { from: NodeId(request.from_node), to: NodeId(request.to_node) };
+    let wish = OperatorSpec::Move { from: NodeId(request.from_node), to: NodeId(request.to_node) };
     Ok(asked_for(shard, wish))
 }
 
@@ -137,7 +137,7 @@ pub fn transfer_leader(
         0 => best_heir(door, hall, shard)?,
         node => NodeId(node),
     };
-    Ok(asked_for(shard, OperatorWish::Lead(to)))
+    Ok(asked_for(shard, OperatorSpec::Lead(to)))
 }
 
 /// A node is drained, taken back or forgotten because a person wants it.
@@ -157,17 +157,17 @@ pub fn change_node(request: &proto::ChangeNodeRequest) -> Result<MetadataCommand
     Ok(MetadataCommand::SetNodeState { node: NodeId(request.node), state })
 }
 
-fn asked_for(shard: ShardId, wish: OperatorWish) -> MetadataCommand {
-    MetadataCommand::Operate { shard, wish, origin: Origin::User, cause: ASKED.to_owned() }
+fn asked_for(shard: ShardId, wish: OperatorSpec) -> MetadataCommand {
+    MetadataCommand::Operate { shard, spec: wish, origin: Origin::User, cause: ASKED.to_owned() }
 }
 
 /// Whoever leads fewest of those that could lead instead of whoever leads now.
 fn best_heir(door: &Door, hall: &Hall, shard: ShardId) -> Result<NodeId, AdminError> {
-    let wish = hall.map.shards.get(&shard).map(|row| row.leader_wish);
+    let wish = hall.map.shards.get(&shard).map(|row| row.preferred_leader);
     let leader = door.node.replicator(shard).and_then(|replica| replica.status().leader).or(wish);
     let mut leads: BTreeMap<NodeId, usize> = BTreeMap::new();
-    hall.map.shards.values().for_each(|row| *leads.entry(row.leader_wish).or_default() += 1);
-    let members = hall.map.replicas_of(shard).iter().filter(|replica| replica.standing == Standing::Member);
+    hall.map.shards.values().for_each(|row| *leads.entry(row.preferred_leader).or_default() += 1);
+    let members = hall.map.replicas_of(shard).iter().filter(|replica| replica.state == ReplicaState::Member);
     let others = members.map(|replica| replica.node).filter(|node| Some(*node) != leader);
     let heirs = others.filter(|node| *node == door.id || door.node.liveness().is_alive(*node));
     heirs.min_by_key(|node| (leads.get(node).copied().unwrap_or(0), *node)).ok_or_else(|| {

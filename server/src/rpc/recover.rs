@@ -6,8 +6,8 @@ use super::{deadline, door::Door, operate::keyspace_of};
 use crate::router::Hall;
 use kvorum_api::{AdminError, Effect, NodeId, proto};
 use kvorum_consensus::{
-    metadata::{RecoveryRow, Rescue},
-    recovery::{Fate, Finding},
+    metadata::{RecoveredShard, RecoveryRow},
+    recovery::{ShardAssessment, ShardRecoverability},
 };
 use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::{Instant, timeout_at};
@@ -18,12 +18,12 @@ use tonic::metadata::MetadataMap;
 /// # Errors
 /// Nodes that are none.
 pub async fn foresee(door: &Door, lost: &[u64]) -> Result<proto::RecoveryForecast, AdminError> {
-    let prognosis = door.node.foresee_recovery(&nodes(lost)).await?;
+    let prognosis = door.node.plan_recovery(&nodes(lost)).await?;
     let hall = door.router.hall();
     Ok(proto::RecoveryForecast {
         survivors: prognosis.survivors.iter().map(|node| node.0).collect(),
-        in_the_way: prognosis.in_the_way,
-        shards: prognosis.findings.iter().map(|finding| forecast(&hall, finding)).collect(),
+        in_the_way: prognosis.blockers,
+        shards: prognosis.assessments.iter().map(|finding| forecast(&hall, finding)).collect(),
         silence_ms: door.node.recover_after().as_millis() as u64,
     })
 }
@@ -68,7 +68,7 @@ fn nodes(ids: &[u64]) -> BTreeSet<NodeId> {
     ids.iter().copied().map(NodeId).collect()
 }
 
-fn forecast(hall: &Hall, finding: &Finding) -> proto::ShardForecast {
+fn forecast(hall: &Hall, finding: &ShardAssessment) -> proto::ShardForecast {
     let chosen = finding.chosen().map(|(node, _)| node);
     let survivors = finding.survivors.iter().map(|(node, holding)| {
         let last = holding.last.unwrap_or_default();
@@ -85,29 +85,29 @@ fn forecast(hall: &Hall, finding: &Finding) -> proto::ShardForecast {
     proto::ShardForecast {
         shard: finding.shard.0,
         keyspace: keyspace_of(hall, finding.shard),
-        fate: fate_word(&finding.fate).to_owned(),
+        fate: fate_word(&finding.recoverability).to_owned(),
         voters: finding.voters.len() as u32,
         lost: finding.missing.len() as u32,
         survivors: survivors.collect(),
     }
 }
 
-fn fate_word(fate: &Fate) -> &'static str {
+fn fate_word(fate: &ShardRecoverability) -> &'static str {
     match fate {
-        Fate::Kept => "kept",
-        Fate::Inherited => "inherited",
-        Fate::Lost(_) => "lost",
-        Fate::Gone => "gone",
+        ShardRecoverability::HasMajority => "kept",
+        ShardRecoverability::AwaitingTakeover => "inherited",
+        ShardRecoverability::MajorityLost(_) => "lost",
+        ShardRecoverability::NoSurvivor => "gone",
     }
 }
 
 fn description(hall: &Hall, row: &RecoveryRow) -> proto::RecoveryDescription {
-    let shard = |rescue: &Rescue| proto::RescuedShard {
+    let shard = |rescue: &RecoveredShard| proto::RescuedShard {
         shard: rescue.shard.0,
         keyspace: keyspace_of(hall, rescue.shard),
         from_node: rescue.source.map(|(_, node)| node.0),
         from_replica: rescue.source.map_or(0, |(replica, _)| replica.0),
-        replica: rescue.heir.0,
+        replica: rescue.successor.0,
         term: rescue.last.term,
         index: rescue.last.index,
         committed: rescue.committed,
@@ -119,6 +119,6 @@ fn description(hall: &Hall, row: &RecoveryRow) -> proto::RecoveryDescription {
         id: row.id.to_string(),
         lost: row.lost.iter().map(|node| node.0).collect(),
         at_ms: row.at_ms,
-        shards: row.rescues.iter().map(shard).collect(),
+        shards: row.shards.iter().map(shard).collect(),
     }
 }

@@ -18,7 +18,7 @@ use kvorum_api::{Mode, ShardId, StartCount, proto};
 use kvorum_consensus::{
     metadata::{ShardRow, ShardStage},
     node::{NodeStatus, PeerStatus},
-    replicator::{Apart, Reconciling, ReplicaStatus, Role},
+    replicator::{PeerRepairStatus, RepairStatus, ReplicaStatus, Role},
 };
 use kvorum_storage::Journal;
 use std::{collections::BTreeSet, sync::Arc};
@@ -59,15 +59,15 @@ impl Facts {
         reasons.extend(status.refused.clone());
         let forbids = |why: &&String| why.starts_with("poisoned") || why.starts_with("cut_off");
         reasons.extend(status.degraded.iter().filter(forbids).cloned());
-        if !self.door.router.hall().map.is_founded() {
+        if !self.door.router.hall().map.is_bootstrapped() {
             reasons.push("the cluster is not founded yet: its map is not known".to_owned());
         }
         let hall = self.door.router.hall();
         let map = &hall.map;
-        let is_here = |row: &&ShardRow| row.replicas.iter().any(|row| row.node == self.door.id && row.is_in());
+        let is_here = |row: &&ShardRow| row.replicas.iter().any(|row| row.node == self.door.id && row.is_member());
         // One that is closed and knows of no leader has not been founded yet, unless others hold that up.
         let is_made = |replica: &&ReplicaStatus| {
-            replica.role != Role::Closed || replica.leader.is_some() || replica.held_up.is_some()
+            replica.role != Role::Closed || replica.leader.is_some() || replica.blocked_reason.is_some()
         };
         let made: BTreeSet<ShardId> = status.replicas.iter().filter(is_made).map(|replica| replica.shard).collect();
         let is_new = |row: &&ShardRow| row.stage == ShardStage::Creating;
@@ -79,7 +79,7 @@ impl Facts {
             } else if map.mode_of(replica.shard) == Mode::Cp
                 && !matches!(replica.role, Role::Leader | Role::Closed)
                 && replica.leader.is_none()
-                && replica.held_up.is_none()
+                && replica.blocked_reason.is_none()
             {
                 reasons.push(format!("shard {}: no leader is known", replica.shard));
             }
@@ -96,7 +96,7 @@ impl Facts {
 
 /// The whole status.
 pub async fn node(facts: &Facts) -> proto::NodeStatusReply {
-    let bytes = facts.door.node.weigh().await;
+    let bytes = facts.door.node.local_shard_sizes().await;
     let status = facts.door.node.status();
     let journal = facts.journal.status();
     let hall = facts.door.router.hall();
@@ -143,14 +143,14 @@ pub async fn node(facts: &Facts) -> proto::NodeStatusReply {
         zone: hall.map.nodes.get(&facts.door.id).map_or_else(String::new, |row| row.zone.clone()),
         state: hall.map.nodes.get(&facts.door.id).map_or("", |row| describe::node_state_word(row.state)).to_owned(),
         short: describe::short(&hall, &facts.door.node),
-        held_up: facts.door.node.balance_held_up(),
+        held_up: facts.door.node.blocked_moves(),
     }
 }
 
 /// What a change of the shard waits for, by its leader's word.
 fn waits_for(facts: &Facts, replica: &ReplicaStatus) -> String {
     let has_a_say = matches!(replica.role, Role::Leader | Role::Replica);
-    facts.door.node.waits_for(replica.shard).filter(|_| has_a_say).unwrap_or_default()
+    facts.door.node.operator_blocked_reason(replica.shard).filter(|_| has_a_say).unwrap_or_default()
 }
 
 fn replica(replica: &ReplicaStatus, hall: &Hall) -> proto::ReplicaStatus {
@@ -180,24 +180,24 @@ fn replica(replica: &ReplicaStatus, hall: &Hall) -> proto::ReplicaStatus {
         behaviour: settings.map_or(0, |settings| settings.feature_version),
         bytes: None,
         waits_for: String::new(),
-        reconciling: replica.reconciling.as_ref().map(reconciling),
+        reconciling: replica.repair.as_ref().map(reconciling),
     }
 }
 
-fn reconciling(reconciling: &Reconciling) -> proto::ReconcilingStatus {
-    let other = |other: &Apart| proto::ApartStatus {
+fn reconciling(reconciling: &RepairStatus) -> proto::ReconcilingStatus {
+    let other = |other: &PeerRepairStatus| proto::ApartStatus {
         replica: other.replica.0,
         node: other.node.0,
-        equal: other.is_equal,
-        owed_keys: other.owed_keys,
-        doubted: other.is_doubted,
+        equal: other.is_in_sync,
+        owed_keys: other.hinted_keys,
+        doubted: other.needs_full_repair,
         compared_bytes: other.compared_bytes,
         sent_bytes: other.sent_bytes,
         failure: other.failure.clone().unwrap_or_default(),
     };
     proto::ReconcilingStatus {
         lost_updates: reconciling.lost_updates,
-        others: reconciling.others.iter().map(other).collect(),
+        others: reconciling.peers.iter().map(other).collect(),
     }
 }
 

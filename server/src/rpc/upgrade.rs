@@ -6,7 +6,7 @@
 use super::{describe, door::Door};
 use crate::router::Hall;
 use kvorum_api::{NodeId, StartCount, proto};
-use kvorum_consensus::metadata::{common_behaviour, upgrade_obstacles};
+use kvorum_consensus::metadata::{common_feature_version, upgrade_blockers};
 use std::collections::BTreeSet;
 
 /// By a copy of the map.
@@ -15,10 +15,10 @@ pub fn reply(door: &Door, hall: &Hall, start: StartCount) -> proto::UpgradeReply
     let map = &hall.map;
     let lost: BTreeSet<NodeId> = map.nodes.keys().copied().filter(|node| door.node.liveness().is_lost(*node)).collect();
     proto::UpgradeReply {
-        behaviour: map.behaviour.0,
-        newest: common_behaviour(map).0,
+        behaviour: map.feature_version.0,
+        newest: common_feature_version(map).0,
         nodes: describe::node_descriptions(hall, &door.node, (door.id, start.count())),
-        in_the_way: upgrade_obstacles(map, &lost),
+        in_the_way: upgrade_blockers(map, &lost),
         map_revision: map.revision,
     }
 }

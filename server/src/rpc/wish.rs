@@ -3,7 +3,7 @@
 //! **Deliberately absent.** Whether it can be so: the plan decides that, against the map.
 
 use kvorum_api::{AdminError, MergeRule, Mode, ReadLevel, Sharding, WriteAck, proto};
-use kvorum_consensus::metadata::{KeyspaceWish, OptionsSpec};
+use kvorum_consensus::metadata::{KeyspaceSpec, OptionsSpec};
 use kvorum_storage::command::ChangeImages;
 use std::time::Duration;
 
@@ -31,11 +31,11 @@ fn word<T>(
 ///
 /// # Errors
 /// A word that means nothing, or a bound without a bounded level.
-pub fn read(wish: proto::KeyspaceWish) -> Result<KeyspaceWish, AdminError> {
+pub fn read(wish: proto::KeyspaceWish) -> Result<KeyspaceSpec, AdminError> {
     let number = |number: u32| (number > 0).then_some(number);
     let drop_changelog = wish.changes == "off";
     let changes = if drop_changelog { "" } else { &wish.changes };
-    Ok(KeyspaceWish {
+    Ok(KeyspaceSpec {
         options: OptionsSpec { drop_changelog, ..OptionsSpec::default() },
         mode: word("mode", &wish.mode, Mode::parse, "cp or ap")?,
         sharding: word("shard_by", &wish.shard_by, Sharding::parse, "range or hash")?,
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn what_is_not_said_is_left_to_the_default() {
-        assert_eq!(read(proto::KeyspaceWish::default()).unwrap(), KeyspaceWish::default());
+        assert_eq!(read(proto::KeyspaceWish::default()).unwrap(), KeyspaceSpec::default());
     }
 
     #[test]

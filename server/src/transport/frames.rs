@@ -20,7 +20,7 @@ use crate::{
 use bytes::Bytes;
 use futures::Stream;
 use kvorum_api::proto::{LaneCall, LaneFrame};
-use kvorum_consensus::gather::Gather;
+use kvorum_consensus::gather::BatchDelay;
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -114,7 +114,7 @@ impl Calls {
     pub(super) fn frames(self: &Arc<Self>) -> Frames {
         let mut state = self.state.lock();
         state.connection += 1;
-        Frames { calls: Arc::clone(self), connection: state.connection, gather: Gather::default() }
+        Frames { calls: Arc::clone(self), connection: state.connection, gather: BatchDelay::default() }
     }
 
     /// Tells whoever waits for these answers.
@@ -186,7 +186,7 @@ impl Drop for Call {
 pub(super) struct Frames {
     calls: Arc<Calls>,
     connection: u64,
-    gather: Gather,
+    gather: BatchDelay,
 }
 
 impl Stream for Frames {
@@ -199,7 +199,7 @@ impl Stream for Frames {
             return Poll::Ready(None);
         }
         let is_full = state.queued_bytes >= ENVELOPES_BYTES_PER_FRAME;
-        if me.calls.gathers && !is_full && me.gather.waits(state.queued.len()) {
+        if me.calls.gathers && !is_full && me.gather.should_yield(state.queued.len()) {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -222,7 +222,7 @@ impl Stream for Frames {
             state.taker = Some(context.waker().clone());
             return Poll::Pending;
         }
-        me.gather.went(frame.calls.len());
+        me.gather.record_batch(frame.calls.len());
         metrics::peer_frame_sent();
         Poll::Ready(Some(frame))
     }

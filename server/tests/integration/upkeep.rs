@@ -8,7 +8,7 @@ use crate::cluster::{
 };
 use kvorum_api::ClusterId;
 use kvorum_client::{Client, Options};
-use kvorum_consensus::metadata::Behaviour;
+use kvorum_consensus::metadata::ClusterVersion;
 use kvorum_server::routing_copy::RoutingCopy;
 use kvorum_storage::shard::FEATURE_VERSION;
 use serde_json::json;
@@ -185,7 +185,7 @@ async fn an_upgrade_is_shown_held_up_by_the_dead_and_refuses_older_builds() {
     let cluster_id = ClusterId(u128::from_str_radix(cluster::CLUSTER, 16).unwrap().to_be_bytes());
     let copy = RoutingCopy::new(&cluster.node(3).data(), cluster_id);
     let mut map = copy.load().unwrap();
-    map.behaviour = Behaviour(99);
+    map.feature_version = ClusterVersion(99);
     copy.save(&map).unwrap();
     cluster.node(3).start();
     assert_eq!(cluster.node(3).exit().await.code(), Some(1));

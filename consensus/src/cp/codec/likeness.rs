@@ -4,55 +4,55 @@ use super::{DecodeError, Reader, begin};
 use bytes::{BufMut, Bytes};
 
 /// An entry, and the rolling hash of a replica that has applied everything up to it.
-pub type Behind = (u64, u128);
+pub type AppliedHash = (u64, u128);
 
 /// What came of comparing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum HashCheckResult {
     /// None of these entries is known any more, or yet.
     Unknown,
     /// The same behind every one that both know.
-    Alike,
+    Match,
     /// Not the same behind this entry, nor behind any later one.
     Differs(u64),
 }
 
 /// Have you got the same behind these entries?
 #[must_use]
-pub fn encode_question(behind: &[Behind]) -> Bytes {
-    let mut out = begin(4 + 24 * behind.len());
-    out.put_u32(behind.len() as u32);
-    for (index, hash) in behind {
+pub fn encode_hash_check_request(hashes: &[AppliedHash]) -> Bytes {
+    let mut out = begin(4 + 24 * hashes.len());
+    out.put_u32(hashes.len() as u32);
+    for (index, hash) in hashes {
         out.put_u64(*index);
         out.put_u128(*hash);
     }
     out.freeze()
 }
 
-/// The reverse of [`encode_question`].
+/// The reverse of [`encode_hash_check_request`].
 ///
 /// # Errors
 /// Other bytes.
-pub fn decode_question(bytes: Bytes) -> Result<Vec<Behind>, DecodeError> {
+pub fn decode_hash_check_request(bytes: Bytes) -> Result<Vec<AppliedHash>, DecodeError> {
     let mut reader = Reader::open(bytes, "question for likeness")?;
     let count = reader.count(24)?;
-    let behind = (0..count).map(|_| {
+    let hashes = (0..count).map(|_| {
         let (index, high, low) = (reader.u64()?, reader.u64()?, reader.u64()?);
         Ok((index, u128::from(high) << 64 | u128::from(low)))
     });
-    let behind = behind.collect::<Result<Vec<_>, _>>()?;
+    let hashes = hashes.collect::<Result<Vec<_>, _>>()?;
     reader.end()?;
-    Ok(behind)
+    Ok(hashes)
 }
 
 /// What was found.
 #[must_use]
-pub fn encode_verdict(verdict: Verdict) -> Bytes {
+pub fn encode_hash_check_result(result: HashCheckResult) -> Bytes {
     let mut out = begin(9);
-    match verdict {
-        Verdict::Unknown => out.put_u8(0),
-        Verdict::Alike => out.put_u8(1),
-        Verdict::Differs(index) => {
+    match result {
+        HashCheckResult::Unknown => out.put_u8(0),
+        HashCheckResult::Match => out.put_u8(1),
+        HashCheckResult::Differs(index) => {
             out.put_u8(2);
             out.put_u64(index);
         }
@@ -60,21 +60,21 @@ pub fn encode_verdict(verdict: Verdict) -> Bytes {
     out.freeze()
 }
 
-/// The reverse of [`encode_verdict`].
+/// The reverse of [`encode_hash_check_result`].
 ///
 /// # Errors
 /// Other bytes.
-pub fn decode_verdict(bytes: Bytes) -> Result<Verdict, DecodeError> {
+pub fn decode_hash_check_result(bytes: Bytes) -> Result<HashCheckResult, DecodeError> {
     let what = "likeness";
     let mut reader = Reader::open(bytes, what)?;
-    let verdict = match reader.u8()? {
-        0 => Verdict::Unknown,
-        1 => Verdict::Alike,
-        2 => Verdict::Differs(reader.u64()?),
+    let result = match reader.u8()? {
+        0 => HashCheckResult::Unknown,
+        1 => HashCheckResult::Match,
+        2 => HashCheckResult::Differs(reader.u64()?),
         found => return Err(DecodeError::Unknown { what, found: u64::from(found) }),
     };
     reader.end()?;
-    Ok(verdict)
+    Ok(result)
 }
 
 #[cfg(test)]
@@ -84,31 +84,32 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn version_1_is_what_it_was() {
-        let question = [&[1, 0, 0, 0, 1][..], &[0, 0, 0, 0, 0, 0, 0, 5], &[0; 15], &[6]].concat();
-        assert_eq!(encode_question(&[(5, 6)]), question);
-        assert_eq!(encode_verdict(Verdict::Unknown), [1_u8, 0].as_slice());
-        assert_eq!(encode_verdict(Verdict::Alike), [1_u8, 1].as_slice());
-        assert_eq!(encode_verdict(Verdict::Differs(7)), [1_u8, 2, 0, 0, 0, 0, 0, 0, 0, 7].as_slice());
+    fn version_1_golden_bytes() {
+        let request = [&[1, 0, 0, 0, 1][..], &[0, 0, 0, 0, 0, 0, 0, 5], &[0; 15], &[6]].concat();
+        assert_eq!(encode_hash_check_request(&[(5, 6)]), request);
+        assert_eq!(encode_hash_check_result(HashCheckResult::Unknown), [1_u8, 0].as_slice());
+        assert_eq!(encode_hash_check_result(HashCheckResult::Match), [1_u8, 1].as_slice());
+        assert_eq!(encode_hash_check_result(HashCheckResult::Differs(7)), [1_u8, 2, 0, 0, 0, 0, 0, 0, 0, 7].as_slice());
     }
 
     proptest! {
         #[test]
-        fn any_question_comes_back(behind in proptest::collection::vec(any::<Behind>(), 0..9)) {
-            prop_assert_eq!(decode_question(encode_question(&behind)), Ok(behind));
+        fn request_round_trips(hashes in proptest::collection::vec(any::<AppliedHash>(), 0..9)) {
+            prop_assert_eq!(decode_hash_check_request(encode_hash_check_request(&hashes)), Ok(hashes));
         }
     }
 
     #[test]
-    fn fuzz_any_bytes_are_refused_or_read_as_exactly_what_they_say() {
-        let sound = [encode_question(&[(5, 6), (7, 8)]), encode_verdict(Verdict::Differs(7))];
+    fn fuzz_decode_rejects_or_round_trips() {
+        let valid =
+            [encode_hash_check_request(&[(5, 6), (7, 8)]), encode_hash_check_result(HashCheckResult::Differs(7))];
         bolero::check!().with_iterations(1_000).with_max_len(60).for_each(|input: &[u8]| {
-            for bytes in sound.iter().flat_map(|sound| raw_and_mutated(sound, input)) {
-                if let Ok(behind) = decode_question(bytes.clone()) {
-                    assert_eq!(encode_question(&behind), bytes);
+            for bytes in valid.iter().flat_map(|valid| raw_and_mutated(valid, input)) {
+                if let Ok(hashes) = decode_hash_check_request(bytes.clone()) {
+                    assert_eq!(encode_hash_check_request(&hashes), bytes);
                 }
-                if let Ok(verdict) = decode_verdict(bytes.clone()) {
-                    assert_eq!(encode_verdict(verdict), bytes);
+                if let Ok(result) = decode_hash_check_result(bytes.clone()) {
+                    assert_eq!(encode_hash_check_result(result), bytes);
                 }
             }
         });

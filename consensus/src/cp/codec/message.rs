@@ -16,54 +16,54 @@ use std::time::Duration;
 
 /// A moment on one replica's own monotonic clock, which only that replica can read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Moment {
+pub struct LocalTime {
     /// Which life of the replica: moments of another one mean nothing.
-    pub life: u64,
+    pub run_id: u64,
     /// Microseconds since that life began.
     pub at_us: u64,
 }
 
 /// What a leader sends along with an append.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct AppendNotes {
+pub struct AppendExtras {
     /// How long ago a majority last acknowledged this leader; `None` until an entry of its own term is committed.
     pub quorum_age: Option<Duration>,
     /// The newest moment this follower sent: the append was sent after it.
-    pub echo: Option<Moment>,
+    pub echo: Option<LocalTime>,
     /// Entries from this index on are still wanted by somebody; 0 = all of them.
     pub keep_from: u64,
 }
 
 /// What a follower sends along with its reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReplyNotes {
+pub struct ReplyExtras {
     /// Its clock when it replied.
-    pub now: Moment,
+    pub now: LocalTime,
     /// Whether it would stand for election.
     pub is_electable: bool,
 }
 
-fn put_moment(out: &mut BytesMut, moment: &Moment) {
-    out.put_u64(moment.life);
-    out.put_u64(moment.at_us);
+fn put_local_time(out: &mut BytesMut, time: &LocalTime) {
+    out.put_u64(time.run_id);
+    out.put_u64(time.at_us);
 }
 
-fn read_moment(reader: &mut Reader) -> Result<Moment, DecodeError> {
-    Ok(Moment { life: reader.u64()?, at_us: reader.u64()? })
+fn read_local_time(reader: &mut Reader) -> Result<LocalTime, DecodeError> {
+    Ok(LocalTime { run_id: reader.u64()?, at_us: reader.u64()? })
 }
 
 /// An append and its notes.
 #[must_use]
-pub fn encode_append(request: &AppendEntriesRequest<Types>, notes: &AppendNotes) -> Bytes {
+pub fn encode_append(request: &AppendEntriesRequest<Types>, extras: &AppendExtras) -> Bytes {
     let records: Vec<LogRecord> = request.entries.iter().map(encode_entry).collect();
     let bytes: usize = records.iter().map(|record| 20 + record.payload.len()).sum();
     let mut out = begin(128 + bytes);
     put_vote(&mut out, &request.vote);
     put_option(&mut out, request.prev_log_id.as_ref(), put_log_id);
     put_option(&mut out, request.leader_commit.as_ref(), put_log_id);
-    put_option(&mut out, notes.quorum_age.as_ref(), |out, age| out.put_u64(age.as_micros() as u64));
-    put_option(&mut out, notes.echo.as_ref(), put_moment);
-    out.put_u64(notes.keep_from);
+    put_option(&mut out, extras.quorum_age.as_ref(), |out, age| out.put_u64(age.as_micros() as u64));
+    put_option(&mut out, extras.echo.as_ref(), put_local_time);
+    out.put_u64(extras.keep_from);
     out.put_u32(records.len() as u32);
     for record in &records {
         out.put_u64(record.index);
@@ -77,13 +77,13 @@ pub fn encode_append(request: &AppendEntriesRequest<Types>, notes: &AppendNotes)
 ///
 /// # Errors
 /// Other bytes.
-pub fn decode_append(bytes: Bytes) -> Result<(AppendEntriesRequest<Types>, AppendNotes), DecodeError> {
+pub fn decode_append(bytes: Bytes) -> Result<(AppendEntriesRequest<Types>, AppendExtras), DecodeError> {
     let mut reader = Reader::open(bytes, "append")?;
     let vote = read_vote(&mut reader)?;
     let prev_log_id = reader.option(read_log_id)?;
     let leader_commit = reader.option(read_log_id)?;
     let quorum_age = reader.option(Reader::u64)?.map(Duration::from_micros);
-    let echo = reader.option(read_moment)?;
+    let echo = reader.option(read_local_time)?;
     let keep_from = reader.u64()?;
     let mut next = prev_log_id.as_ref().map_or(Some(0), |log_id: &LogId| log_id.index.checked_add(1));
     let mut term_min = prev_log_id.as_ref().map_or(0, |log_id| log_id.leader_id.term);
@@ -101,7 +101,7 @@ pub fn decode_append(bytes: Bytes) -> Result<(AppendEntriesRequest<Types>, Appen
     }
     reader.end()?;
     let request = AppendEntriesRequest { vote, prev_log_id, entries, leader_commit };
-    Ok((request, AppendNotes { quorum_age, echo, keep_from }))
+    Ok((request, AppendExtras { quorum_age, echo, keep_from }))
 }
 
 const APPEND_SUCCESS: u8 = 1;
@@ -111,10 +111,10 @@ const APPEND_HIGHER_VOTE: u8 = 4;
 
 /// The reply to an append and its notes.
 #[must_use]
-pub fn encode_append_reply(reply: &AppendEntriesResponse<Types>, notes: &ReplyNotes) -> Bytes {
+pub fn encode_append_reply(reply: &AppendEntriesResponse<Types>, extras: &ReplyExtras) -> Bytes {
     let mut out = begin(64);
-    put_moment(&mut out, &notes.now);
-    out.put_u8(u8::from(notes.is_electable));
+    put_local_time(&mut out, &extras.now);
+    out.put_u8(u8::from(extras.is_electable));
     match reply {
         AppendEntriesResponse::Success => out.put_u8(APPEND_SUCCESS),
         AppendEntriesResponse::PartialSuccess(log_id) => {
@@ -134,9 +134,9 @@ pub fn encode_append_reply(reply: &AppendEntriesResponse<Types>, notes: &ReplyNo
 ///
 /// # Errors
 /// Other bytes.
-pub fn decode_append_reply(bytes: Bytes) -> Result<(AppendEntriesResponse<Types>, ReplyNotes), DecodeError> {
+pub fn decode_append_reply(bytes: Bytes) -> Result<(AppendEntriesResponse<Types>, ReplyExtras), DecodeError> {
     let mut reader = Reader::open(bytes, "append reply")?;
-    let notes = ReplyNotes { now: read_moment(&mut reader)?, is_electable: reader.bool()? };
+    let extras = ReplyExtras { now: read_local_time(&mut reader)?, is_electable: reader.bool()? };
     let reply = match reader.u8()? {
         APPEND_SUCCESS => AppendEntriesResponse::Success,
         APPEND_PARTIAL => AppendEntriesResponse::PartialSuccess(reader.option(read_log_id)?),
@@ -145,7 +145,7 @@ pub fn decode_append_reply(bytes: Bytes) -> Result<(AppendEntriesResponse<Types>
         found => return Err(reader.unknown(found)),
     };
     reader.end()?;
-    Ok((reply, notes))
+    Ok((reply, extras))
 }
 
 /// A request for a vote, or for a pre-vote: the kind of the message tells them apart.

@@ -1,7 +1,7 @@
 //! Log ids, votes, memberships and entries.
 
 use super::{DecodeError, Reader, begin, put_option};
-use crate::cp::types::{Encoded, Entry, LogId, Member, Membership, Payload, StoredMembership, Vote};
+use crate::cp::types::{EncodedProposal, Entry, LogId, Member, Membership, Payload, StoredMembership, Vote};
 use bytes::{BufMut, Bytes, BytesMut};
 use kvorum_api::NodeId;
 use kvorum_storage::{StorageError, codec, command::Proposal, journal::LogRecord};
@@ -9,7 +9,7 @@ use openraft::EntryPayload;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Entries that are no proposal open with a number from here on; a proposal opens with its own format, below.
-const OWN_KINDS: u8 = 0x80;
+const ENTRY_KIND_MIN: u8 = 0x80;
 const BLANK: u8 = 0x81;
 const MEMBERSHIP: u8 = 0x82;
 
@@ -143,20 +143,20 @@ pub fn decode_stored_membership(bytes: Bytes) -> Result<StoredMembership, Decode
 
 /// A proposal, encoded once: its bytes are the whole payload of its log record.
 #[must_use]
-pub fn encode_proposal(proposal: &Proposal) -> Encoded {
+pub fn encode_proposal(proposal: &Proposal) -> EncodedProposal {
     let bytes = codec::encode_proposal(proposal);
     assert!(
-        bytes.first().is_some_and(|format| *format < OWN_KINDS),
+        bytes.first().is_some_and(|format| *format < ENTRY_KIND_MIN),
         "proposal formats stay below the kinds of entries"
     );
-    Encoded { bytes, trace: Bytes::new() }
+    EncodedProposal { bytes, trace: Bytes::new() }
 }
 
 /// The reverse of [`encode_proposal`], sharing the keys and values with the log record.
 ///
 /// # Errors
 /// Bytes that are no proposal, or one of a format this build does not know.
-pub fn decode_proposal(encoded: &Encoded) -> Result<Proposal, StorageError> {
+pub fn decode_proposal(encoded: &EncodedProposal) -> Result<Proposal, StorageError> {
     codec::decode_proposal(encoded.bytes.clone())
 }
 
@@ -184,8 +184,8 @@ pub fn decode_entry(record: LogRecord) -> Result<Entry, DecodeError> {
     let log_id = LogId::new_term_index(record.term, record.index);
     let payload: Payload = match record.payload.first() {
         None => return Err(DecodeError::Short { what: "log entry" }),
-        Some(format) if *format < OWN_KINDS => {
-            EntryPayload::Normal(Encoded { bytes: record.payload, trace: Bytes::new() })
+        Some(format) if *format < ENTRY_KIND_MIN => {
+            EntryPayload::Normal(EncodedProposal { bytes: record.payload, trace: Bytes::new() })
         }
         Some(&BLANK) => {
             Reader::after_kind(record.payload, "blank entry").end()?;

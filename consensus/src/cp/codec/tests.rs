@@ -57,10 +57,10 @@ fn append() -> AppendEntriesRequest<Types> {
     }
 }
 
-fn notes() -> AppendNotes {
-    AppendNotes {
+fn append_extras() -> AppendExtras {
+    AppendExtras {
         quorum_age: Some(Duration::from_micros(1_500)),
-        echo: Some(Moment { life: 9, at_us: 8 }),
+        echo: Some(LocalTime { run_id: 9, at_us: 8 }),
         keep_from: 4,
     }
 }
@@ -70,7 +70,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn marks_of_format_1_are_what_they_were() {
+fn metadata_records_format_1_golden_bytes() {
     assert_eq!(hex(&encode_log_id(&log_id(2, 7))), "0100000000000000020000000000000007");
     assert_eq!(hex(&encode_vote(&Vote::new(2, 20))), "010000000000000002000000000000001400");
     assert_eq!(hex(&encode_vote(&Vote::new_committed(2, 20))), "010000000000000002000000000000001401");
@@ -90,7 +90,7 @@ fn marks_of_format_1_are_what_they_were() {
 }
 
 #[test]
-fn entries_of_format_1_are_what_they_were() {
+fn entries_format_1_golden_bytes() {
     let records: Vec<LogRecord> = entries().iter().map(encode_entry).collect();
     assert_eq!(hex(&records[0].payload), "81");
     assert!(hex(&records[1].payload).starts_with("820000000200000002000000000000000a"));
@@ -102,18 +102,18 @@ fn entries_of_format_1_are_what_they_were() {
 }
 
 #[test]
-fn a_membership_that_is_not_there_yet_is_no_bytes() {
+fn empty_bytes_decode_as_empty_membership() {
     assert_eq!(decode_stored_membership(Bytes::new()).unwrap(), StoredMembership::default());
     let empty = encode_stored_membership(&StoredMembership::default());
     assert_eq!(decode_stored_membership(empty).unwrap(), StoredMembership::default());
 }
 
 #[test]
-fn messages_come_back_as_they_went() {
-    let (request, with) = decode_append(encode_append(&append(), &notes())).unwrap();
+fn raft_messages_round_trip() {
+    let (request, decoded_extras) = decode_append(encode_append(&append(), &append_extras())).unwrap();
     assert_eq!(format!("{request:?}"), format!("{:?}", append()));
-    assert_eq!(with, notes());
-    let said = ReplyNotes { now: Moment { life: 1, at_us: 2 }, is_electable: true };
+    assert_eq!(decoded_extras, append_extras());
+    let reply_extras = ReplyExtras { now: LocalTime { run_id: 1, at_us: 2 }, is_electable: true };
     for reply in [
         AppendEntriesResponse::Success,
         AppendEntriesResponse::PartialSuccess(Some(log_id(2, 7))),
@@ -121,7 +121,7 @@ fn messages_come_back_as_they_went() {
         AppendEntriesResponse::Conflict,
         AppendEntriesResponse::HigherVote(Vote::new(4, 30)),
     ] {
-        assert_eq!(decode_append_reply(encode_append_reply(&reply, &said)).unwrap(), (reply, said));
+        assert_eq!(decode_append_reply(encode_append_reply(&reply, &reply_extras)).unwrap(), (reply, reply_extras));
     }
     let request = VoteRequest { vote: Vote::new(4, 30), last_log_id: Some(log_id(3, 9)), leadership_transfer: true };
     assert_eq!(decode_vote_request(encode_vote_request(&request)).unwrap(), request);
@@ -137,7 +137,7 @@ fn messages_come_back_as_they_went() {
 }
 
 #[test]
-fn snapshots_come_back_as_they_went() {
+fn snapshot_messages_round_trip() {
     let meta = SnapshotMeta {
         last_log_id: Some(log_id(3, 9)),
         last_membership: StoredMembership::new(Some(log_id(2, 8)), membership()),
@@ -154,26 +154,26 @@ fn snapshots_come_back_as_they_went() {
 
 /// openraft trusts that entries follow each other and come from terms that have been.
 #[test]
-fn an_append_with_a_hole_is_refused() {
+fn append_with_gap_or_bad_term_is_rejected() {
     let mut hole = append();
     hole.entries.remove(1);
-    assert!(decode_append(encode_append(&hole, &notes())).is_err());
+    assert!(decode_append(encode_append(&hole, &append_extras())).is_err());
     let mut future = append();
     future.vote = Vote::new_committed(2, 20);
-    assert!(decode_append(encode_append(&future, &notes())).is_err());
+    assert!(decode_append(encode_append(&future, &append_extras())).is_err());
     let mut backwards = append();
     backwards.entries[2].log_id = log_id(1, 9);
-    assert!(decode_append(encode_append(&backwards, &notes())).is_err());
+    assert!(decode_append(encode_append(&backwards, &append_extras())).is_err());
 }
 
 /// Every prefix of a well-formed message is refused, and so is anything behind one.
 #[test]
-fn cut_off_and_trailing_bytes_are_refused() {
-    let whole = encode_append(&append(), &notes());
-    for length in 0..whole.len() {
-        assert!(decode_append(whole.slice(..length)).is_err(), "{length}");
+fn truncated_and_trailing_bytes_are_rejected() {
+    let encoded_append = encode_append(&append(), &append_extras());
+    for length in 0..encoded_append.len() {
+        assert!(decode_append(encoded_append.slice(..length)).is_err(), "{length}");
     }
-    let mut longer = whole.to_vec();
+    let mut longer = encoded_append.to_vec();
     longer.push(0);
     assert!(decode_append(longer.into()).is_err());
 }
@@ -184,7 +184,7 @@ fn messages() -> Vec<Bytes> {
         last_log_id: Some(log_id(3, 9)),
         last_membership: StoredMembership::new(Some(log_id(2, 8)), membership()),
     };
-    let said = ReplyNotes { now: Moment { life: 1, at_us: 2 }, is_electable: true };
+    let reply_extras = ReplyExtras { now: LocalTime { run_id: 1, at_us: 2 }, is_electable: true };
     let vote_request =
         VoteRequest { vote: Vote::new(4, 30), last_log_id: Some(log_id(3, 9)), leadership_transfer: true };
     let vote_reply = VoteResponse { vote: Vote::new(4, 30), vote_granted: true, last_log_id: Some(log_id(1, 2)) };
@@ -193,8 +193,8 @@ fn messages() -> Vec<Bytes> {
         encode_log_id(&log_id(2, 7)),
         encode_vote(&Vote::new(2, 20)),
         encode_stored_membership(&meta.last_membership),
-        encode_append(&append(), &notes()),
-        encode_append_reply(&AppendEntriesResponse::PartialSuccess(Some(log_id(2, 7))), &said),
+        encode_append(&append(), &append_extras()),
+        encode_append_reply(&AppendEntriesResponse::PartialSuccess(Some(log_id(2, 7))), &reply_extras),
         encode_vote_request(&vote_request),
         encode_vote_reply(&vote_reply),
         encode_transfer(&TransferLeaderRequest::new(Vote::new_committed(3, 20), 30, Some(log_id(3, 9)))),
@@ -219,12 +219,12 @@ fn decode_as_everything(bytes: Bytes) {
     if let Ok(stored) = decode_stored_membership(bytes.clone()) {
         assert_eq!(decode_stored_membership(encode_stored_membership(&stored)).unwrap(), stored);
     }
-    if let Ok((request, with)) = decode_append(bytes.clone()) {
-        let (again, notes) = decode_append(encode_append(&request, &with)).unwrap();
-        assert_eq!((format!("{again:?}"), notes), (format!("{request:?}"), with));
+    if let Ok((request, decoded_extras)) = decode_append(bytes.clone()) {
+        let (again, extras_again) = decode_append(encode_append(&request, &decoded_extras)).unwrap();
+        assert_eq!((format!("{again:?}"), extras_again), (format!("{request:?}"), decoded_extras));
     }
-    if let Ok((reply, said)) = decode_append_reply(bytes.clone()) {
-        assert_eq!(decode_append_reply(encode_append_reply(&reply, &said)).unwrap(), (reply, said));
+    if let Ok((reply, reply_extras)) = decode_append_reply(bytes.clone()) {
+        assert_eq!(decode_append_reply(encode_append_reply(&reply, &reply_extras)).unwrap(), (reply, reply_extras));
     }
     if let Ok(request) = decode_vote_request(bytes.clone()) {
         assert_eq!(decode_vote_request(encode_vote_request(&request)).unwrap(), request);
@@ -261,34 +261,34 @@ fn decode_as_everything(bytes: Bytes) {
 }
 
 #[test]
-fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
-    let sound = messages();
-    sound.iter().cloned().for_each(decode_as_everything);
+fn fuzz_decode_rejects_or_round_trips() {
+    let valid = messages();
+    valid.iter().cloned().for_each(decode_as_everything);
     bolero::check!().with_iterations(1_000).with_max_len(300).for_each(|input: &[u8]| {
         decode_as_everything(Bytes::from([&[1], input].concat()));
-        sound.iter().flat_map(|sound| raw_and_mutated(sound, input)).for_each(decode_as_everything);
+        valid.iter().flat_map(|valid| raw_and_mutated(valid, input)).for_each(decode_as_everything);
     });
 }
 
 proptest! {
     #[test]
-    fn any_vote_and_log_id_come_back(term: u64, node: u64, index: u64, committed: bool) {
+    fn vote_and_log_id_round_trip(term: u64, node: u64, index: u64, committed: bool) {
         let vote = if committed { Vote::new_committed(term, node) } else { Vote::new(term, node) };
         prop_assert_eq!(decode_vote(encode_vote(&vote)).unwrap(), vote);
         prop_assert_eq!(decode_log_id(encode_log_id(&log_id(term, index))).unwrap(), log_id(term, index));
     }
 
     #[test]
-    fn any_notes_come_back(
+    fn append_extras_round_trip(
         age in option::of(0..u64::MAX / 2),
         echo in option::of((any::<u64>(), any::<u64>())),
         keep_from: u64,
     ) {
-        let notes = AppendNotes {
+        let extras = AppendExtras {
             quorum_age: age.map(Duration::from_micros),
-            echo: echo.map(|(life, at_us)| Moment { life, at_us }),
+            echo: echo.map(|(run_id, at_us)| LocalTime { run_id, at_us }),
             keep_from,
         };
-        prop_assert_eq!(decode_append(encode_append(&append(), &notes)).unwrap().1, notes);
+        prop_assert_eq!(decode_append(encode_append(&append(), &extras)).unwrap().1, extras);
     }
 }

@@ -13,7 +13,7 @@ use crate::sim::{
 };
 use bytes::Bytes;
 use kvorum_api::{Effect, KeyspaceId, MergeRule, ReadLevel, VersionVector, WriteAck};
-use kvorum_consensus::{RequestContext, replicator::Found};
+use kvorum_consensus::{RequestContext, replicator::ReadResult};
 use kvorum_storage::{Condition, Entry, Operation, WriteCommand};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::{
@@ -137,7 +137,7 @@ impl Clerk {
         }
     }
 
-    fn found(&mut self, key: &Key, found: Found) -> Told {
+    fn found(&mut self, key: &Key, found: ReadResult) -> Told {
         self.client.take_receipt(key, &found.receipt);
         let state = found.entry.as_ref().and_then(Entry::crdt).unwrap_or_default();
         let shown: BTreeSet<Bytes> = state.visible_values(self.rule).into_iter().collect();

@@ -15,7 +15,7 @@ impl Epochs {
     pub fn of(desk: &Desk, shard: ShardId) -> Self {
         let known = |id| {
             let (node, life) = desk.network.node(id)?;
-            Some((id, (node.groups().leaderless(shard)?.config().settings.epoch, life)))
+            Some((id, (node.replicas().ap_replica(shard)?.config().settings.epoch, life)))
         };
         Epochs(desk.nodes().into_iter().filter_map(known).collect())
     }
@@ -28,7 +28,7 @@ impl Epochs {
         written: (&Bytes, Version),
         receipt: &Receipt,
     ) -> Option<String> {
-        let replica_on = |id| desk.network.node(id)?.0.groups().leaderless(receipt.shard);
+        let replica_on = |id| desk.network.node(id)?.0.replicas().ap_replica(receipt.shard);
         let config = replica_on(receipt.node)?.config();
         // A replica that moved on, or whose node was given up, cannot be judged any more.
         if config.settings.epoch != receipt.epoch || ack == WriteAck::One {
@@ -37,7 +37,7 @@ impl Epochs {
         let is_asked =
             |node: &NodeId| ack != WriteAck::LocalQuorum || desk.drawn.zone(*node) == desk.drawn.zone(receipt.node);
         let asked: Vec<NodeId> =
-            config.replicas.iter().filter(|row| row.is_in()).map(|row| row.node).filter(is_asked).collect();
+            config.replicas.iter().filter(|row| row.is_member()).map(|row| row.node).filter(is_asked).collect();
         let may_count = |node: &&NodeId| {
             let Some((epoch, _)) = self.0.get(node).filter(|(_, life)| life.goes_on()) else { return true };
             // A write that is acknowledged from memory need not be in the rows yet.

@@ -12,7 +12,7 @@
 use super::handoff::Logged;
 use bytes::Bytes;
 use kvorum_api::{Dot, NodeId, PlacementRange, ReplicaId, Stamp, Version, VersionVector};
-use kvorum_consensus::ap::LeaderlessReplica;
+use kvorum_consensus::ap::ApReplica;
 use kvorum_storage::{
     Entry, Journal, StorageError,
     merging::{ApRecord, ApShard},
@@ -54,7 +54,7 @@ impl Dots {
     pub fn look(
         &mut self,
         id: NodeId,
-        replica: &LeaderlessReplica,
+        replica: &ApReplica,
         journal: &dyn Journal,
         has_durable_rows: bool,
     ) -> (Vec<String>, Vec<Logged>) {

@@ -8,7 +8,7 @@ use crate::sim::{
 use kvorum_api::{MergeRule, Mode};
 use kvorum_consensus::{
     Node,
-    metadata::{ClusterMap, KeyspaceWish, METADATA_SHARD, MetadataCommand, ShardRow},
+    metadata::{ClusterMap, KeyspaceSpec, METADATA_SHARD, MetadataCommand, ShardRow},
 };
 use kvorum_storage::command::ChangeImages;
 use std::time::Duration;
@@ -33,7 +33,7 @@ impl World {
                     let (mode, merge, replicas) = (Some(Mode::Ap), Some(merge), Some(replicas));
                     let interval_ms = self.drawn.leaderless.as_ref().and_then(|drawn| drawn.interval_ms);
                     let interval_ms = interval_ms.filter(|_| name == NAME);
-                    let spec = KeyspaceWish { mode, merge, replicas, images, interval_ms, ..KeyspaceWish::default() };
+                    let spec = KeyspaceSpec { mode, merge, replicas, images, interval_ms, ..KeyspaceSpec::default() };
                     let told = put_on_map(&node, name, spec).await;
                     self.audit.event(format_args!("keyspace {name} is put on the map: {told:?}"));
                 }
@@ -56,7 +56,7 @@ impl World {
             let map = node.map();
             let is_held = |name| {
                 let Some(row) = shard_in(&map, name) else { return false };
-                map.replica_on(row.shard, id).is_none() || node.groups().leaderless(row.shard).is_some()
+                map.replica_on(row.shard, id).is_none() || node.replicas().ap_replica(row.shard).is_some()
             };
             is_held(NAME) && is_held(joined::NAME)
         })
@@ -70,10 +70,10 @@ pub(super) fn shard_in<'a>(map: &'a ClusterMap, name: &str) -> Option<&'a ShardR
 }
 
 /// Asks for it; an attempt that was made before is seen on the map.
-async fn put_on_map(node: &Node, name: &str, wish: KeyspaceWish) -> Result<(), String> {
+async fn put_on_map(node: &Node, name: &str, wish: KeyspaceSpec) -> Result<(), String> {
     if node.map().keyspace(name).is_some() {
         return Ok(());
     }
-    let command = MetadataCommand::CreateKeyspace { name: name.to_owned(), wish };
-    node.metadata(command, ATTEMPT).await.map(drop).map_err(|error| error.to_string())
+    let command = MetadataCommand::CreateKeyspace { name: name.to_owned(), spec: wish };
+    node.change_metadata(command, ATTEMPT).await.map(drop).map_err(|error| error.to_string())
 }

@@ -18,7 +18,7 @@ use crate::sim::{
 };
 use bytes::Bytes;
 use kvorum_api::{Effect, KeyspaceId, ReadLevel, ShardId, Version, WriteAck, WriteError};
-use kvorum_consensus::{RequestContext, replicator::Written};
+use kvorum_consensus::{RequestContext, replicator::WriteResult};
 use kvorum_storage::{Condition, Operation, Outcome, WriteCommand};
 use std::time::Duration;
 use tokio::{
@@ -140,7 +140,7 @@ impl Guest {
                 let read = async {
                     match is_alone {
                         true => replicator.get(placement, *level, context).await,
-                        false => replicator.get_many(vec![placement], *level, context).await.into_each().remove(0),
+                        false => replicator.get_many(vec![placement], *level, context).await.into_per_key().remove(0),
                     }
                 };
                 let found = tokio::select! {
@@ -186,7 +186,7 @@ impl Guest {
         self.judge_write(key, ack, written)
     }
 
-    fn judge_write(&mut self, key: &Key, ack: WriteAck, written: Result<Written, WriteError>) -> Told {
+    fn judge_write(&mut self, key: &Key, ack: WriteAck, written: Result<WriteResult, WriteError>) -> Told {
         let client = &mut self.client;
         match written {
             Ok(written) => {

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use kvorum_api::{NodeId, ReplicaId, Version, VersionVector};
-use kvorum_consensus::{ap::LeaderlessReplica, metadata::Standing};
+use kvorum_consensus::{ap::ApReplica, metadata::ReplicaState};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// A write in its coordinator's log: index, key and version.
@@ -25,9 +25,9 @@ pub struct Handoff {
 
 impl Handoff {
     /// Takes note of the writes that a replica has coordinated since the last step.
-    pub fn note(&mut self, node: NodeId, replica: &LeaderlessReplica, writes: &[Logged]) {
+    pub fn note(&mut self, node: NodeId, replica: &ApReplica, writes: &[Logged]) {
         let config = replica.config();
-        for row in config.replicas.iter().filter(|row| row.replica != replica.id() && row.is_in()) {
+        for row in config.replicas.iter().filter(|row| row.replica != replica.id() && row.is_member()) {
             self.pending.entry((node, replica.id(), row.replica)).or_default().extend_from_slice(writes);
         }
     }
@@ -38,7 +38,7 @@ impl Handoff {
     }
 
     /// Checks the replicas that are running; returns the violations.
-    pub fn check(&mut self, replicas: &BTreeMap<ReplicaId, Arc<LeaderlessReplica>>) -> Vec<String> {
+    pub fn check(&mut self, replicas: &BTreeMap<ReplicaId, Arc<ApReplica>>) -> Vec<String> {
         let mut violations: Vec<String> = replicas.values().filter_map(|replica| self.check_move(replica)).collect();
         for ((_, from, to), writes) in &mut self.pending {
             let Some((coordinator, receiver)) = replicas.get(from).zip(replicas.get(to)) else { continue };
@@ -56,11 +56,11 @@ impl Handoff {
         violations
     }
 
-    fn check_move(&mut self, replica: &LeaderlessReplica) -> Option<String> {
+    fn check_move(&mut self, replica: &ApReplica) -> Option<String> {
         let (id, config, covered) = (replica.id(), replica.config(), replica.shard().vector());
         self.vectors.insert((id, replica.shard().marks().joint_epoch), covered.clone());
-        if config.replicas.iter().any(|row| row.replica == id && row.standing == Standing::Joining) {
-            let old = config.replicas.iter().filter(|row| row.is_in()).map(|row| row.replica);
+        if config.replicas.iter().any(|row| row.replica == id && row.state == ReplicaState::Joining) {
+            let old = config.replicas.iter().filter(|row| row.is_member()).map(|row| row.replica);
             self.joining.insert(id, (config.settings.epoch, old.collect()));
         }
         if !replica.is_ready() {
@@ -77,6 +77,6 @@ impl Handoff {
 }
 
 /// Whether a replica has this version of a key or a newer one; also if its disk cannot tell.
-pub fn holds(replica: &LeaderlessReplica, key: &Bytes, version: Version) -> bool {
+pub fn holds(replica: &ApReplica, key: &Bytes, version: Version) -> bool {
     replica.shard().entry(key).map_or(true, |entry| entry.is_some_and(|entry| entry.version >= version))
 }

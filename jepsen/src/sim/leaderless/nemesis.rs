@@ -4,7 +4,7 @@
 use super::{NAME, founding::shard_in};
 use crate::sim::{chance::Chance, network::Filter, workload::Desk};
 use kvorum_api::NodeId;
-use kvorum_consensus::metadata::{MetadataCommand, OperatorWish, Origin};
+use kvorum_consensus::metadata::{MetadataCommand, OperatorSpec, Origin};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -28,9 +28,9 @@ pub async fn run(seed: u64, desk: Desk) {
         desk.audit.event(format_args!("now: {filter:?}"));
         desk.network.set_filter(filter);
         if let Some(to) = to {
-            let (wish, cause) = (OperatorWish::Move { from, to }, "the nemesis moves it".to_owned());
-            let command = MetadataCommand::Operate { shard: row.shard, wish, origin: Origin::Balance, cause };
-            let reply = timeout(COMMAND_TIMEOUT, node.metadata(command, COMMAND_TIMEOUT)).await;
+            let (wish, cause) = (OperatorSpec::Move { from, to }, "the nemesis moves it".to_owned());
+            let command = MetadataCommand::Operate { shard: row.shard, spec: wish, origin: Origin::Balance, cause };
+            let reply = timeout(COMMAND_TIMEOUT, node.change_metadata(command, COMMAND_TIMEOUT)).await;
             desk.audit.event(format_args!("the AP shard moves from node {from} to node {to}: {reply:?}"));
         }
         drop(node);

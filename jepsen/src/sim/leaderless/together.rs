@@ -15,7 +15,7 @@ use crate::sim::{
 };
 use bytes::Bytes;
 use kvorum_api::{MergeRule, NodeId, PlacementRange, Stamp, Version};
-use kvorum_consensus::{ap::LeaderlessReplica, metadata::Origin};
+use kvorum_consensus::{ap::ApReplica, metadata::Origin};
 use kvorum_storage::EntryDigest;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -104,10 +104,10 @@ impl World {
         Replicas { count: 0, have_changed, were_given_up, has_zones, floor: Stamp(0) }
     }
 
-    fn leaderless(&self, name: &'static str) -> impl Iterator<Item = (NodeId, Arc<LeaderlessReplica>)> {
+    fn leaderless(&self, name: &'static str) -> impl Iterator<Item = (NodeId, Arc<ApReplica>)> {
         self.running().filter_map(move |(id, node)| {
             let shard = shard_in(&node.map(), name)?.shard;
-            Some((id, node.groups().leaderless(shard)?))
+            Some((id, node.replicas().ap_replica(shard)?))
         })
     }
 
@@ -121,7 +121,7 @@ impl World {
 }
 
 /// What a reader is shown of each key.
-fn shown(replica: &LeaderlessReplica, rule: MergeRule) -> BTreeMap<Bytes, BTreeSet<Bytes>> {
+fn shown(replica: &ApReplica, rule: MergeRule) -> BTreeMap<Bytes, BTreeSet<Bytes>> {
     let shown = |key: &Bytes| {
         let state = replica.shard().entry(key).ok()??.crdt()?;
         Some(state.visible_values(rule).into_iter().collect())
@@ -130,12 +130,12 @@ fn shown(replica: &LeaderlessReplica, rule: MergeRule) -> BTreeMap<Bytes, BTreeS
 }
 
 /// What tells the entry of each key that a replica holds from others, tombstones among them.
-fn imprints(replica: &LeaderlessReplica) -> BTreeMap<Bytes, EntryDigest> {
+fn imprints(replica: &ApReplica) -> BTreeMap<Bytes, EntryDigest> {
     let rows = replica.shard().versions(&PlacementRange::all(), usize::MAX);
     rows.map(|rows| rows.into_iter().collect()).unwrap_or_default()
 }
 
 /// The newest version of each of these keys.
-fn rows(replica: &LeaderlessReplica) -> BTreeMap<Bytes, Version> {
+fn rows(replica: &ApReplica) -> BTreeMap<Bytes, Version> {
     imprints(replica).into_iter().map(|(key, imprint)| (key, imprint.version)).collect()
 }

@@ -6,7 +6,7 @@ use kvorum_api::{
     MergeRule, Receipt, ShardId, WriteError,
     frame::{self, WireReceipt},
 };
-use kvorum_consensus::{Written, metadata::KeyspaceRow, replicator::Found};
+use kvorum_consensus::{WriteResult, metadata::KeyspaceRow, replicator::ReadResult};
 use kvorum_storage::{
     Entry, OperationResult, Outcome,
     command::{OperationStatus, Previous, RequestExpiry},
@@ -14,8 +14,8 @@ use kvorum_storage::{
 
 /// What came of a read of that placement key.
 #[must_use]
-pub fn found(found: Found, key: &[u8], keyspace: &KeyspaceRow) -> frame::Outcome {
-    let Found { entry: stored, receipt } = found;
+pub fn found(found: ReadResult, key: &[u8], keyspace: &KeyspaceRow) -> frame::Outcome {
+    let ReadResult { entry: stored, receipt } = found;
     let context = match keyspace.merge {
         MergeRule::Siblings => {
             let state = stored.as_ref().and_then(Entry::crdt).unwrap_or_default();
@@ -31,8 +31,8 @@ pub fn found(found: Found, key: &[u8], keyspace: &KeyspaceRow) -> frame::Outcome
 ///
 /// # Errors
 /// It was not tried: its request id is too old, or a key is not the shard's.
-pub fn written(written: Written, keyspace: kvorum_api::KeyspaceId) -> Result<frame::Outcome, WriteError> {
-    let Written { outcome, receipt } = written;
+pub fn written(written: WriteResult, keyspace: kvorum_api::KeyspaceId) -> Result<frame::Outcome, WriteError> {
+    let WriteResult { outcome, receipt } = written;
     match outcome {
         Outcome::Written { applied, repeated, results } => Ok(frame::Outcome::Written {
             results: results.into_iter().map(result).collect(),

@@ -10,7 +10,7 @@ use kvorum_api::{
     limits,
     proto::{self, operation, read_level::Kind},
 };
-use kvorum_consensus::{Written, metadata::KeyspaceRow};
+use kvorum_consensus::{WriteResult, metadata::KeyspaceRow};
 use kvorum_storage::{
     Condition, Operation, OperationResult, Outcome, WriteCommand,
     command::{OperationStatus, Previous, RequestExpiry},
@@ -188,7 +188,7 @@ fn every_receipt_carries_the_token_of_what_was_seen() {
 }
 
 fn outcome(outcome: Outcome) -> Result<frame::Outcome, WriteError> {
-    answer::written(Written { outcome, receipt: receipt() }, KeyspaceId(6))
+    answer::written(WriteResult { outcome, receipt: receipt() }, KeyspaceId(6))
 }
 
 #[test]

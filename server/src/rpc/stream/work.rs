@@ -22,7 +22,7 @@ use kvorum_api::{
     MergeRule, Mode, ReadError, ReadLevel, Refused, ShardId, Stamp, WriteAck, WriteError,
     frame::{Body, Call, Failure, Operation, Outcome, Request, RequestIdSuffix, Response, WireReceipt},
 };
-use kvorum_consensus::{Replicator, RequestContext, replicator::FoundMany};
+use kvorum_consensus::{Replicator, RequestContext, replicator::MultiGetResult};
 use kvorum_storage::{Entry, WriteCommand};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
@@ -281,11 +281,11 @@ impl Frame<'_> {
             // Nobody else needs to know what was asked for.
             let keys = if entered.keyspace.row.merge == MergeRule::Siblings { asked.clone() } else { Vec::new() };
             let read = match replicator.get_many(asked, level, context).await {
-                FoundMany::Alike { entries, receipt } if entered.keyspace.row.merge == MergeRule::Lww => {
+                MultiGetResult::SharedReceipt { entries, receipt } if entered.keyspace.row.merge == MergeRule::Lww => {
                     let delivered = WireReceipt { keyspace: entered.keyspace_id(), receipt };
                     return Outcomes::Values(entries, Box::new(delivered));
                 }
-                read => read.into_each(),
+                read => read.into_per_key(),
             };
             let outcomes = read.into_iter().enumerate().map(move |(place, read)| match read {
                 Ok(found) => answer::found(found, keys.get(place).map_or(&[], |key| key), &entered.keyspace.row),

@@ -12,8 +12,8 @@ use kvorum_analytics::{
 };
 use kvorum_api::{ClusterId, Mode, NodeId, ReadLevel, Sharding, StartCount};
 use kvorum_consensus::{
-    Clock, Env, Node, NodeConfig, Processor, RequestContext,
-    metadata::{Founding, KeyspaceWish, METADATA_KEYSPACE, NodeRow},
+    Clock, Env, IdleProbe, Node, NodeConfig, RequestContext,
+    metadata::{BootstrapConfig, KeyspaceSpec, METADATA_KEYSPACE, NodeRow},
     transport::{Lane, Transport, TransportError},
 };
 use kvorum_server::query::{
@@ -70,7 +70,7 @@ async fn start_node(clock: Clock) -> Arc<Node> {
         transport: Arc::new(NoPeers),
         clock,
         blocking: Blocking::inline(),
-        processor: Processor::idle(),
+        idle_probe: IdleProbe::idle(),
         seed: 1,
     };
     let row = NodeRow::of_this_build(NodeId(1), "node:1".to_owned(), "node:2".to_owned(), String::new(), 0);
@@ -79,12 +79,12 @@ async fn start_node(clock: Clock) -> Arc<Node> {
         node: NodeId(1),
         start: StartCount(1),
         boot_nonce: 1,
-        founding: Founding { nodes: vec![row], keyspaces: vec![("rows".to_owned(), KeyspaceWish::default())] },
+        bootstrap: BootstrapConfig { nodes: vec![row], keyspaces: vec![("rows".to_owned(), KeyspaceSpec::default())] },
         map: None,
         nodes: BTreeMap::from([(NodeId(1), "node:1".to_owned())]),
         shards: Vec::new(),
         timing: Default::default(),
-        budget: kvorum_consensus::node::Budget { change_ring_bytes_max: 0, ..Default::default() },
+        limits: kvorum_consensus::node::SizeLimits { change_ring_bytes_max: 0, ..Default::default() },
     };
     Node::start(env, config).await.unwrap()
 }
