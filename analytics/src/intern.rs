@@ -43,23 +43,23 @@ impl Slots {
         loop {
             match self.0[slot] {
                 EMPTY => return Err(slot),
-                number if is_key(number) => return Ok(number),
+                id if is_key(id) => return Ok(id),
                 _ => slot = (slot + 1) & mask,
             }
         }
     }
 
     /// Puts the next number into a free slot. `hash_of` gives the hash of a number's key, this one's included.
-    fn insert(&mut self, slot: usize, number: u32, hash_of: impl Fn(u32) -> u64) {
-        self.0[slot] = number;
-        let count = number as usize + 1;
+    fn insert(&mut self, slot: usize, id: u32, hash_of: impl Fn(u32) -> u64) {
+        self.0[slot] = id;
+        let count = id as usize + 1;
         if count * 2 > self.0.len() {
             let slots = self.0.len() * 2;
             self.0.clear();
             self.0.resize(slots, EMPTY);
-            for number in 0..=number {
-                let free = self.find(hash_of(number), |_| false).expect_err("nothing is equal, and half is free");
-                self.0[free] = number;
+            for id in 0..=id {
+                let free = self.find(hash_of(id), |_| false).expect_err("nothing is equal, and half is free");
+                self.0[free] = id;
             }
         }
     }
@@ -94,18 +94,18 @@ impl WordInterner {
     /// The number of a pair.
     #[inline]
     pub fn intern(&mut self, left: u64, right: u64) -> u32 {
-        let found = self.slots.find(hash(left, right), |number| self.keys[number as usize] == (left, right));
+        let found = self.slots.find(hash(left, right), |id| self.keys[id as usize] == (left, right));
         found.unwrap_or_else(|slot| self.insert(slot, (left, right)))
     }
 
     fn insert(&mut self, slot: usize, key: (u64, u64)) -> u32 {
-        let number = u32::try_from(self.keys.len()).expect("fewer distinct keys than rows of a query");
+        let id = u32::try_from(self.keys.len()).expect("fewer distinct keys than rows of a query");
         self.keys.push(key);
-        self.slots.insert(slot, number, |number| {
-            let (left, right) = self.keys[number as usize];
+        self.slots.insert(slot, id, |id| {
+            let (left, right) = self.keys[id as usize];
             hash(left, right)
         });
-        number
+        id
     }
 }
 
@@ -142,14 +142,14 @@ impl Texts {
 
     /// The text at a place.
     #[must_use]
-    pub fn get(&self, place: usize) -> &str {
-        let start = if place == 0 { 0 } else { self.ends[place - 1] };
-        &self.text[start..self.ends[place]]
+    pub fn get(&self, index: usize) -> &str {
+        let start = if index == 0 { 0 } else { self.ends[index - 1] };
+        &self.text[start..self.ends[index]]
     }
 
     /// Every text, in order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &str> + ExactSizeIterator {
-        (0..self.len()).map(|place| self.get(place))
+        (0..self.len()).map(|index| self.get(index))
     }
 
     /// Gives back what was set aside for more.
@@ -182,17 +182,17 @@ impl TextInterner {
     /// The number of a text, if it has one.
     #[must_use]
     pub fn find(&self, text: &str) -> Option<u32> {
-        self.slots.find(text_hash(text), |number| self.texts.get(number as usize) == text).ok()
+        self.slots.find(text_hash(text), |id| self.texts.get(id as usize) == text).ok()
     }
 
     /// The number of a text.
     pub fn intern(&mut self, text: &str) -> u32 {
-        let found = self.slots.find(text_hash(text), |number| self.texts.get(number as usize) == text);
+        let found = self.slots.find(text_hash(text), |id| self.texts.get(id as usize) == text);
         found.unwrap_or_else(|slot| {
-            let number = u32::try_from(self.texts.len()).expect("fewer distinct texts than rows of a query");
+            let id = u32::try_from(self.texts.len()).expect("fewer distinct texts than rows of a query");
             self.texts.push(text);
-            self.slots.insert(slot, number, |number| text_hash(self.texts.get(number as usize)));
-            number
+            self.slots.insert(slot, id, |id| text_hash(self.texts.get(id as usize)));
+            id
         })
     }
 }
@@ -205,15 +205,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn numbers_are_given_in_the_order_of_first_sight(words in proptest::collection::vec(0_u64..300, 0..2_000)) {
+        fn ids_are_assigned_in_order_of_first_occurrence(words in proptest::collection::vec(0_u64..300, 0..2_000)) {
             let (mut pairs, mut texts, mut known) = (WordInterner::default(), TextInterner::default(), BTreeMap::new());
             for word in words {
                 let next = known.len() as u32;
-                let number = *known.entry(word).or_insert(next);
-                prop_assert_eq!(pairs.intern(word / 7, word % 7), number);
-                prop_assert_eq!(texts.intern(&word.to_string()), number);
-                prop_assert_eq!(texts.texts().get(number as usize), word.to_string());
-                prop_assert_eq!(texts.find(&word.to_string()), Some(number));
+                let id = *known.entry(word).or_insert(next);
+                prop_assert_eq!(pairs.intern(word / 7, word % 7), id);
+                prop_assert_eq!(texts.intern(&word.to_string()), id);
+                prop_assert_eq!(texts.texts().get(id as usize), word.to_string());
+                prop_assert_eq!(texts.find(&word.to_string()), Some(id));
             }
             prop_assert_eq!(pairs.len(), known.len());
             prop_assert_eq!(texts.texts().len(), known.len());

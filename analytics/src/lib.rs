@@ -36,4 +36,4 @@ mod text;
 pub mod timestamp;
 pub mod value;
 
-pub use value::{Kind, Value};
+pub use value::{Value, ValueType};

@@ -1,6 +1,6 @@
 //! Numbers as they are written in files and in JSON strings.
 
-use crate::value::{Kind, Value};
+use crate::value::{Value, ValueType};
 
 /// Digits after a plus sign from which a number is taken for a telephone number.
 const TELEPHONE_DIGITS: usize = 8;
@@ -42,11 +42,11 @@ impl Number {
     }
 
     /// Its bits in a column of `kind`, if that can hold it.
-    pub fn pattern(self, kind: Kind) -> Option<u64> {
+    pub fn pattern(self, kind: ValueType) -> Option<u64> {
         match kind {
-            Kind::I64 => self.integer.map(i64::cast_unsigned),
-            Kind::F64 => Some(Value::canonical(self.float).to_bits()),
-            Kind::Bool | Kind::Timestamp | Kind::Text => None,
+            ValueType::I64 => self.integer.map(i64::cast_unsigned),
+            ValueType::F64 => Some(Value::canonical(self.float).to_bits()),
+            ValueType::Bool | ValueType::Timestamp | ValueType::Text => None,
         }
     }
 

@@ -7,7 +7,7 @@
 //!
 //! **Invariant.** Names are unique; at least one column, at most [`COLUMNS_MAX`].
 
-use crate::value::Kind;
+use crate::value::ValueType;
 use thiserror::Error;
 
 /// More columns than this are a mistake.
@@ -15,7 +15,7 @@ pub const COLUMNS_MAX: usize = 4_096;
 
 /// Where a column's value comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub enum ColumnSource {
     /// The field of the column's name, in a CSV row or a JSON object.
     Field,
     /// The part of the key between separators, counted from 0.
@@ -35,9 +35,9 @@ pub struct Field {
     /// Its name.
     pub name: String,
     /// What it holds.
-    pub kind: Kind,
+    pub kind: ValueType,
     /// Where its values come from.
-    pub origin: Origin,
+    pub origin: ColumnSource,
 }
 
 /// The columns, in order.
@@ -90,8 +90,9 @@ impl Schema {
     ///
     /// # Errors
     /// As [`Schema::new`].
-    pub fn of<'a>(columns: impl IntoIterator<Item = (&'a str, Kind)>) -> Result<Self, SchemaError> {
-        let field = |(name, kind): (&str, Kind)| Field { name: name.to_owned(), kind, origin: Origin::Field };
+    pub fn of<'a>(columns: impl IntoIterator<Item = (&'a str, ValueType)>) -> Result<Self, SchemaError> {
+        let field =
+            |(name, kind): (&str, ValueType)| Field { name: name.to_owned(), kind, origin: ColumnSource::Field };
         Schema::new(columns.into_iter().map(field).collect())
     }
 
@@ -134,9 +135,9 @@ fn parse_field(text: &str) -> Result<Field, SchemaError> {
     let (name, rest) = text.split_once(':').ok_or_else(malformed)?;
     let (word, origin) = match rest.split_once('=') {
         Some((word, origin)) => (word.trim(), parse_origin(origin.trim())?),
-        None => (rest.trim(), Origin::Field),
+        None => (rest.trim(), ColumnSource::Field),
     };
-    let kind = Kind::ALL.into_iter().find(|kind| kind.word() == word).ok_or_else(malformed)?;
+    let kind = ValueType::ALL.into_iter().find(|kind| kind.word() == word).ok_or_else(malformed)?;
     let name = name.trim();
     if name.is_empty() {
         return Err(malformed());
@@ -144,17 +145,17 @@ fn parse_field(text: &str) -> Result<Field, SchemaError> {
     Ok(Field { name: name.to_owned(), kind, origin })
 }
 
-fn parse_origin(text: &str) -> Result<Origin, SchemaError> {
+fn parse_origin(text: &str) -> Result<ColumnSource, SchemaError> {
     let unknown = || SchemaError::Origin(text.to_owned());
     let (word, inside) = text.strip_suffix(']').and_then(|text| text.split_once('[')).ok_or_else(unknown)?;
     match word {
-        "key" => inside.parse().map(Origin::KeyPart).map_err(|_| unknown()),
+        "key" => inside.parse().map(ColumnSource::KeyPart).map_err(|_| unknown()),
         "bytes" => {
             let (offset, end) = inside.split_once("..").ok_or_else(unknown)?;
             let (offset, end): (u32, u32) =
                 (offset.parse().map_err(|_| unknown())?, end.parse().map_err(|_| unknown())?);
             let width = end.checked_sub(offset).filter(|width| *width > 0).ok_or_else(unknown)?;
-            Ok(Origin::Bytes { offset, width })
+            Ok(ColumnSource::Bytes { offset, width })
         }
         _ => Err(unknown()),
     }
@@ -165,17 +166,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_declared_schema_is_read() {
+    fn schema_declaration_is_parsed() {
         let schema = Schema::parse("origin:text, distance: i64,day:timestamp=key[0],n:i64=bytes[4..8]").unwrap();
         assert_eq!(schema.len(), 4);
         assert_eq!(schema.find("distance"), Some(1));
         assert_eq!(schema.find("DISTANCE"), Some(1));
-        assert_eq!(schema.fields()[2].origin, Origin::KeyPart(0));
-        assert_eq!(schema.fields()[3].origin, Origin::Bytes { offset: 4, width: 4 });
+        assert_eq!(schema.fields()[2].origin, ColumnSource::KeyPart(0));
+        assert_eq!(schema.fields()[3].origin, ColumnSource::Bytes { offset: 4, width: 4 });
     }
 
     #[test]
-    fn what_is_no_schema_is_refused_by_name() {
+    fn invalid_schema_errors_quote_the_declaration() {
         for (text, word) in [
             ("", "``"),
             ("a", "`a`"),

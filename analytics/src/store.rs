@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 /// Where a row is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RowPlace {
+pub struct RowId {
     /// The number of its chunk.
     pub chunk: u64,
     /// Its place there.
@@ -27,11 +27,11 @@ pub struct RowPlace {
 
 /// A row that a compaction moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Moved {
+pub struct RowRemap {
     /// Where it was.
-    pub from: RowPlace,
+    pub from: RowId,
     /// Where it is.
-    pub to: RowPlace,
+    pub to: RowId,
 }
 
 /// Columns of rows.
@@ -69,8 +69,8 @@ impl Store {
     ///
     /// # Panics
     /// If there are more or fewer cells, or one is of another kind.
-    pub fn append<'a>(&mut self, cells: impl IntoIterator<Item = Cell<'a>>) -> RowPlace {
-        let place = RowPlace { chunk: self.next_id, row: self.open.rows() as u32 };
+    pub fn append<'a>(&mut self, cells: impl IntoIterator<Item = Cell<'a>>) -> RowId {
+        let place = RowId { chunk: self.next_id, row: self.open.rows() as u32 };
         for (column, cell) in cells.into_iter().enumerate() {
             self.open.push(column, cell);
         }
@@ -92,19 +92,19 @@ impl Store {
     }
 
     /// Deletes a row; whether it was there.
-    pub fn delete(&mut self, place: RowPlace) -> bool {
+    pub fn delete(&mut self, place: RowId) -> bool {
         if place.chunk == self.next_id {
-            let is_there = (place.row as usize) < self.open.rows() && !self.open_deleted.contains(&place.row);
-            if is_there {
+            let exists = (place.row as usize) < self.open.rows() && !self.open_deleted.contains(&place.row);
+            if exists {
                 self.open_deleted.push(place.row);
             }
-            return is_there;
+            return exists;
         }
         let Some(chunk) = self.sealed.iter_mut().find(|chunk| chunk.id() == place.chunk) else { return false };
-        let less = ((place.row as usize) < chunk.rows()).then(|| chunk.without(place.row as usize)).flatten();
-        let is_deleted = less.is_some();
-        if let Some(less) = less {
-            *chunk = Arc::new(less);
+        let updated = ((place.row as usize) < chunk.rows()).then(|| chunk.without(place.row as usize)).flatten();
+        let is_deleted = updated.is_some();
+        if let Some(updated) = updated {
+            *chunk = Arc::new(updated);
         }
         is_deleted
     }
@@ -120,17 +120,17 @@ impl Store {
     }
 
     /// Rewrites the chunks of which a fifth or more is deleted, without the deleted rows. Says where rows went.
-    pub fn compact(&mut self) -> Vec<Moved> {
+    pub fn compact(&mut self) -> Vec<RowRemap> {
         self.seal();
-        let is_hollow = |chunk: &Arc<Chunk>| (chunk.rows() - chunk.rows_alive()) * 5 >= chunk.rows().max(1);
-        let (hollow, sound): (Vec<_>, Vec<_>) = self.sealed.drain(..).partition(is_hollow);
-        self.sealed = sound;
+        let is_sparse = |chunk: &Arc<Chunk>| (chunk.rows() - chunk.rows_alive()) * 5 >= chunk.rows().max(1);
+        let (sparse, kept): (Vec<_>, Vec<_>) = self.sealed.drain(..).partition(is_sparse);
+        self.sealed = kept;
         let mut moved = Vec::new();
-        for chunk in hollow {
+        for chunk in sparse {
             for row in (0..chunk.rows()).filter(|row| chunk.deleted().is_none_or(|deleted| !deleted.contains(*row))) {
                 let values: Vec<Value> = chunk.columns().iter().map(|column| column.get(row)).collect();
                 let to = self.append(values.iter().map(cell_of));
-                moved.push(Moved { from: RowPlace { chunk: chunk.id(), row: row as u32 }, to });
+                moved.push(RowRemap { from: RowId { chunk: chunk.id(), row: row as u32 }, to });
             }
         }
         self.seal();
@@ -193,7 +193,7 @@ mod tests {
     fn numbers(store: &Store) -> Vec<i64> {
         let mut found = Vec::new();
         for chunk in store.chunks() {
-            for row in (0..chunk.rows()).filter(|row| chunk.deleted().is_none_or(|gone| !gone.contains(*row))) {
+            for row in (0..chunk.rows()).filter(|row| chunk.deleted().is_none_or(|deleted| !deleted.contains(*row))) {
                 if let Value::I64(number) = chunk.columns()[0].get(row) {
                     found.push(number);
                 }
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn full_chunks_are_sealed_and_open_rows_are_seen() {
+    fn full_chunks_are_sealed_and_open_rows_are_visible() {
         let store = store(CHUNK_ROWS as u64 + 3);
         let chunks = store.chunks();
         assert_eq!(chunks.iter().map(|chunk| chunk.rows()).collect::<Vec<_>>(), [CHUNK_ROWS, 3]);
@@ -212,30 +212,30 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_row_is_gone_for_new_readers_and_stays_for_old_ones() {
+    fn delete_does_not_affect_existing_snapshots() {
         let mut store = store(10);
         let before = store.chunks();
-        assert!(store.delete(RowPlace { chunk: 0, row: 4 }));
-        assert!(!store.delete(RowPlace { chunk: 0, row: 4 }), "twice");
-        assert!(!store.delete(RowPlace { chunk: 0, row: 10 }), "never there");
-        assert!(!store.delete(RowPlace { chunk: 9, row: 0 }), "no such chunk");
+        assert!(store.delete(RowId { chunk: 0, row: 4 }));
+        assert!(!store.delete(RowId { chunk: 0, row: 4 }), "twice");
+        assert!(!store.delete(RowId { chunk: 0, row: 10 }), "never there");
+        assert!(!store.delete(RowId { chunk: 9, row: 0 }), "no such chunk");
         assert_eq!(numbers(&store), [0, 1, 2, 3, 5, 6, 7, 8, 9]);
         assert_eq!(before[0].rows_alive(), 10);
         store.seal();
-        assert!(store.delete(RowPlace { chunk: 0, row: 0 }));
+        assert!(store.delete(RowId { chunk: 0, row: 0 }));
         assert_eq!(store.rows(), 8);
     }
 
     #[test]
-    fn compaction_drops_what_is_deleted_and_says_where_the_rest_went() {
+    fn compaction_drops_deleted_rows_and_reports_moves() {
         let mut store = store(10);
         store.seal();
         store.append([Cell::Pattern(100), Cell::Missing]);
-        assert!(store.delete(RowPlace { chunk: 0, row: 1 }) && store.delete(RowPlace { chunk: 0, row: 8 }));
+        assert!(store.delete(RowId { chunk: 0, row: 1 }) && store.delete(RowId { chunk: 0, row: 8 }));
         let moved = store.compact();
         assert_eq!(numbers(&store), [100, 0, 2, 3, 4, 5, 6, 7, 9]);
         assert_eq!(moved.len(), 8);
-        let to = moved.iter().find(|moved| moved.from == RowPlace { chunk: 0, row: 9 }).unwrap().to;
+        let to = moved.iter().find(|moved| moved.from == RowId { chunk: 0, row: 9 }).unwrap().to;
         assert!(store.delete(to));
         assert_eq!(numbers(&store), [100, 0, 2, 3, 4, 5, 6, 7]);
         assert!(store.compact().is_empty(), "an eighth is not worth it");

@@ -41,7 +41,7 @@ pub fn civil(days: i64) -> (i64, i64, i64) {
 pub fn parse(text: &str) -> Option<i64> {
     let bytes = text.as_bytes();
     let number = |from: usize, to: usize| digits(bytes.get(from..to)?);
-    let at = |place: usize| bytes.get(place).copied();
+    let at = |index: usize| bytes.get(index).copied();
     let (year, month, day) = (number(0, 4)?, number(5, 7)?, number(8, 10)?);
     let is_date = at(4) == Some(b'-') && at(7) == Some(b'-') && (1..=12).contains(&month);
     if !is_date || civil(days(year, month, day)) != (year, month, day) {
@@ -143,7 +143,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn known_moments_are_read() {
+    fn known_timestamps_are_parsed() {
         assert_eq!(parse("1970-01-01"), Some(0));
         assert_eq!(parse("2013-01-01T10:00:00Z"), Some(1_357_034_400_000_000));
         assert_eq!(parse("2013-01-01 10:00:00.5"), Some(1_357_034_400_500_000));
@@ -162,12 +162,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_printed_is_read_back(micros in -62_000_000_000_000_000_i64..253_000_000_000_000_000) {
+        fn format_and_parse_round_trip(micros in -62_000_000_000_000_000_i64..253_000_000_000_000_000) {
             prop_assert_eq!(parse(&format(micros)), Some(micros), "{}", format(micros));
         }
 
         #[test]
-        fn no_text_makes_it_panic(text: String) {
+        fn parse_never_panics(text: String) {
             let _ = parse(&text);
         }
     }

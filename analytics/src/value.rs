@@ -10,7 +10,7 @@ use std::{cmp::Ordering, fmt, sync::Arc};
 
 /// What a column holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum ValueType {
     /// Integers of 64 bits.
     I64,
     /// IEEE 754 numbers of 64 bits.
@@ -23,24 +23,25 @@ pub enum Kind {
     Text,
 }
 
-impl Kind {
+impl ValueType {
     /// Every kind, in the order of its number on disk.
-    pub const ALL: [Kind; 5] = [Kind::I64, Kind::F64, Kind::Bool, Kind::Timestamp, Kind::Text];
+    pub const ALL: [ValueType; 5] =
+        [ValueType::I64, ValueType::F64, ValueType::Bool, ValueType::Timestamp, ValueType::Text];
 
     /// The word of a declared schema.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
-            Kind::I64 => "i64",
-            Kind::F64 => "f64",
-            Kind::Bool => "bool",
-            Kind::Timestamp => "timestamp",
-            Kind::Text => "text",
+            ValueType::I64 => "i64",
+            ValueType::F64 => "f64",
+            ValueType::Bool => "bool",
+            ValueType::Timestamp => "timestamp",
+            ValueType::Text => "text",
         }
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for ValueType {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(self.word())
     }
@@ -102,13 +103,13 @@ impl Value {
     /// # Panics
     /// For text, which has no pattern.
     #[must_use]
-    pub fn of_pattern(kind: Kind, pattern: u64) -> Value {
+    pub fn of_pattern(kind: ValueType, pattern: u64) -> Value {
         match kind {
-            Kind::I64 => Value::I64(pattern.cast_signed()),
-            Kind::F64 => Value::F64(f64::from_bits(pattern)),
-            Kind::Bool => Value::Bool(pattern != 0),
-            Kind::Timestamp => Value::Timestamp(pattern.cast_signed()),
-            Kind::Text => panic!("text has no pattern"),
+            ValueType::I64 => Value::I64(pattern.cast_signed()),
+            ValueType::F64 => Value::F64(f64::from_bits(pattern)),
+            ValueType::Bool => Value::Bool(pattern != 0),
+            ValueType::Timestamp => Value::Timestamp(pattern.cast_signed()),
+            ValueType::Text => panic!("text has no pattern"),
         }
     }
 
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn nan_stands_above_every_number_and_missing_above_everything() {
+    fn nan_sorts_above_numbers_and_missing_sorts_last() {
         let mut row = [Value::Missing, Value::F64(f64::NAN), Value::F64(f64::INFINITY), Value::F64(-1.0)];
         row.sort();
         assert_eq!(row, [Value::F64(-1.0), Value::F64(f64::INFINITY), Value::F64(f64::NAN), Value::Missing]);
@@ -199,11 +200,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_pattern_stands_for_its_value(value in values()) {
+        fn bit_patterns_round_trip(value in values()) {
             let kind = match &value {
-                Value::I64(_) => Kind::I64,
-                Value::F64(_) => Kind::F64,
-                Value::Bool(_) => Kind::Bool,
+                Value::I64(_) => ValueType::I64,
+                Value::F64(_) => ValueType::F64,
+                Value::Bool(_) => ValueType::Bool,
                 _ => return Ok(()),
             };
             let pattern = value.pattern().unwrap();
@@ -211,7 +212,7 @@ mod tests {
         }
 
         #[test]
-        fn the_order_of_one_kind_is_total(mut rows in proptest::collection::vec(any::<f64>().prop_map(Value::F64), 3)) {
+        fn float_order_is_total(mut rows in proptest::collection::vec(any::<f64>().prop_map(Value::F64), 3)) {
             rows.sort();
             prop_assert!(rows[0] <= rows[1] && rows[1] <= rows[2] && rows[0] <= rows[2]);
         }

@@ -30,7 +30,7 @@ fn many_flights(directory: &Path) -> PathBuf {
 }
 
 #[test]
-fn loading_takes_half_as_much_again_as_the_columns_and_one_open_chunk() {
+fn load_peaks_below_1_5x_column_bytes_plus_one_open_chunk() {
     let directory = tempfile::tempdir().unwrap();
     let file = std::env::var("KVORUM_FLIGHTS").map_or_else(|_| many_flights(directory.path()), PathBuf::from);
     let before = HEAP.current_usage();

@@ -75,11 +75,11 @@ fn router_route() -> Round {
         .into_iter()
         .for_each(|edit| map.apply(edit));
     let router = Router::new(NodeId(1), Arc::new(|_| None));
-    router.take_in(&Arc::new(map));
+    router.update(&Arc::new(map));
     let keys: Vec<Bytes> = (0..AT_ONCE).map(|row| format!("row/{row:012}").into()).collect();
     Box::new(move || {
         for key in &keys {
-            let hall = router.hall();
+            let hall = router.table();
             let keyspace = hall.keyspace(black_box("orders")).expect("it was founded");
             black_box(keyspace.shard_of(&keyspace.row.sharding.placement_key(key)));
         }

@@ -6,38 +6,38 @@
 //!   /readyz    200 ready │ 503 why not, one reason a line
 //! ```
 
-use crate::{metrics, rpc::status_out::Facts};
+use crate::{metrics, rpc::status_out::AdminContext};
 use axum::{Router, extract::State, http::StatusCode, routing::get};
 use metrics_exporter_prometheus::PrometheusHandle;
 use std::sync::Arc;
 
 /// What the handlers look at.
 #[derive(Clone)]
-pub struct Admin {
+pub struct HttpState {
     /// The node.
-    pub facts: Arc<Facts>,
+    pub context: Arc<AdminContext>,
     /// The recorder.
     pub recorder: PrometheusHandle,
 }
 
 /// The pages.
-pub fn pages(admin: Admin) -> Router {
+pub fn routes(admin: HttpState) -> Router {
     Router::new()
-        .route("/metrics", get(figures))
+        .route("/metrics", get(render_metrics))
         .route("/healthz", get(|| async { "alive\n" }))
         .route("/readyz", get(ready))
         .with_state(admin)
 }
 
-async fn figures(State(admin): State<Admin>) -> String {
-    metrics::take_readings(&admin.facts, admin.facts.engine.as_ref());
-    crate::row_cache::record_metrics(admin.facts.engine.as_ref(), &admin.facts.door.router.hall());
-    admin.facts.watches.record_metrics();
+async fn render_metrics(State(admin): State<HttpState>) -> String {
+    metrics::collect(&admin.context, admin.context.engine.as_ref());
+    crate::row_cache::record_metrics(admin.context.engine.as_ref(), &admin.context.frontend.router.table());
+    admin.context.watches.record_metrics();
     admin.recorder.render()
 }
 
-async fn ready(State(admin): State<Admin>) -> (StatusCode, String) {
-    let reasons = admin.facts.unready(&admin.facts.door.node.status());
+async fn ready(State(admin): State<HttpState>) -> (StatusCode, String) {
+    let reasons = admin.context.unready_reasons(&admin.context.frontend.node.status());
     match reasons.is_empty() {
         true => (StatusCode::OK, "ready\n".to_owned()),
         false => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", reasons.join("\n"))),

@@ -14,18 +14,18 @@ pub const REQUEST_BYTES_MIN: u64 = 1 << 10;
 
 /// One bounded quantity.
 #[derive(Debug)]
-struct Gauge {
+struct BoundedCounter {
     name: &'static str,
     max: u64,
     used: AtomicU64,
 }
 
-impl Gauge {
+impl BoundedCounter {
     fn new(name: &'static str, max: u64) -> Self {
-        Gauge { name, max, used: AtomicU64::new(0) }
+        BoundedCounter { name, max, used: AtomicU64::new(0) }
     }
 
-    fn take(&self, amount: u64) -> Result<(), Refused> {
+    fn acquire(&self, amount: u64) -> Result<(), Refused> {
         let fits = |used: u64| used.checked_add(amount).filter(|sum| *sum <= self.max);
         match self.used.fetch_update(Ordering::AcqRel, Ordering::Acquire, fits) {
             Ok(_) => Ok(()),
@@ -33,7 +33,7 @@ impl Gauge {
         }
     }
 
-    fn give_back(&self, amount: u64) {
+    fn release(&self, amount: u64) {
         let before = self.used.fetch_sub(amount, Ordering::AcqRel);
         assert!(before >= amount, "{}: more is given back than was taken", self.name);
     }
@@ -42,9 +42,9 @@ impl Gauge {
 /// What the doors of one node admit.
 #[derive(Debug)]
 pub struct Admission {
-    bytes: Gauge,
-    requests: Gauge,
-    scans: Gauge,
+    bytes: BoundedCounter,
+    requests: BoundedCounter,
+    scans: BoundedCounter,
 }
 
 /// What is in use now.
@@ -71,9 +71,9 @@ impl Admission {
     #[must_use]
     pub fn new(bytes_max: u64, requests_max: u64, scans_max: u64) -> Arc<Self> {
         Arc::new(Admission {
-            bytes: Gauge::new("request_bytes_in_flight_max", bytes_max),
-            requests: Gauge::new("requests_in_flight_max", requests_max),
-            scans: Gauge::new("scans_max", scans_max),
+            bytes: BoundedCounter::new("request_bytes_in_flight_max", bytes_max),
+            requests: BoundedCounter::new("requests_in_flight_max", requests_max),
+            scans: BoundedCounter::new("scans_max", scans_max),
         })
     }
 
@@ -82,7 +82,7 @@ impl Admission {
     /// # Errors
     /// `Overloaded`, naming the limit.
     pub fn request(self: &Arc<Self>, bytes: u64) -> Result<Permit, Refused> {
-        self.take(bytes + REQUEST_BYTES_MIN, false)
+        self.acquire(bytes + REQUEST_BYTES_MIN, false)
     }
 
     /// Admits a scan that holds at most that many bytes at a time.
@@ -90,16 +90,16 @@ impl Admission {
     /// # Errors
     /// `Overloaded`, naming the limit.
     pub fn scan(self: &Arc<Self>, bytes: u64) -> Result<Permit, Refused> {
-        self.take(bytes + REQUEST_BYTES_MIN, true)
+        self.acquire(bytes + REQUEST_BYTES_MIN, true)
     }
 
-    fn take(self: &Arc<Self>, bytes: u64, is_scan: bool) -> Result<Permit, Refused> {
-        self.requests.take(1)?;
-        let rest = self.bytes.take(bytes).and_then(|()| {
-            let scans = if is_scan { self.scans.take(1) } else { Ok(()) };
-            scans.inspect_err(|_| self.bytes.give_back(bytes))
+    fn acquire(self: &Arc<Self>, bytes: u64, is_scan: bool) -> Result<Permit, Refused> {
+        self.requests.acquire(1)?;
+        let rest = self.bytes.acquire(bytes).and_then(|()| {
+            let scans = if is_scan { self.scans.acquire(1) } else { Ok(()) };
+            scans.inspect_err(|_| self.bytes.release(bytes))
         });
-        rest.inspect_err(|_| self.requests.give_back(1))?;
+        rest.inspect_err(|_| self.requests.release(1))?;
         Ok(Permit { admission: self.clone(), bytes, is_scan })
     }
 
@@ -117,10 +117,10 @@ impl Admission {
 impl Drop for Permit {
     fn drop(&mut self) {
         if self.is_scan {
-            self.admission.scans.give_back(1);
+            self.admission.scans.release(1);
         }
-        self.admission.bytes.give_back(self.bytes);
-        self.admission.requests.give_back(1);
+        self.admission.bytes.release(self.bytes);
+        self.admission.requests.release(1);
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_over_a_limit_is_refused_by_its_name_and_costs_nothing() {
+    fn rejection_names_the_limit_and_reserves_nothing() {
         let admission = Admission::new(10 << 10, 3, 1);
         let first = admission.request(8 << 10).unwrap();
         assert_eq!(limit_of(admission.request(1 << 10)), "request_bytes_in_flight_max");
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_permit_is_given_back_however_the_work_ends() {
+    fn permit_is_released_on_panic() {
         let admission = Admission::new(1 << 20, 10, 10);
         let permit = admission.request(100).unwrap();
         let panicked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(move || {
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_size_near_the_end_of_the_numbers_is_refused_not_wrapped() {
+    fn huge_size_is_rejected_without_overflow() {
         let admission = Admission::new(1 << 20, 10, 10);
         let _held = admission.request(100).unwrap();
         assert!(admission.request(u64::MAX - 2_000).is_err());

@@ -14,9 +14,9 @@
 use crate::{
     cluster_key::{self, ClusterKey, KeyError},
     config::{Config, FIRST_NODE},
-    identity::{Claim, DataDirectory, Identity, Role, Standing},
-    join::{self, Admission, Applicant},
-    routing_copy::RoutingCopy,
+    identity::{DataDirectory, DirectoryState, Identity, IdentityClaim, StartupRole},
+    join::{self, JoinGrant, JoinRequest},
+    routing_copy::MapFile,
 };
 use kvorum_api::{ClusterId, NodeId};
 use kvorum_consensus::{Clock, metadata::ClusterMap};
@@ -29,7 +29,7 @@ use std::{
 };
 
 /// How long a joining node asks to be let in.
-const JOIN_PATIENCE: Duration = Duration::from_secs(60);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why the process ends with a failure: one sentence.
 #[derive(Debug, thiserror::Error)]
@@ -38,8 +38,8 @@ pub struct Fatal(String);
 
 impl Fatal {
     /// Of whatever went wrong.
-    pub fn of(why: impl ToString) -> Self {
-        Fatal(why.to_string().replace('\n', ", "))
+    pub fn of(error: impl ToString) -> Self {
+        Fatal(error.to_string().replace('\n', ", "))
     }
 }
 
@@ -54,7 +54,7 @@ pub struct Options {
 
 /// Who this process is.
 #[derive(Debug)]
-pub struct Beginning {
+pub struct StartupInfo {
     /// Of the data directory, this start counted.
     pub identity: Identity,
     /// The cluster's key.
@@ -73,93 +73,99 @@ pub struct Beginning {
 ///
 /// # Errors
 /// One sentence that says what to correct.
-pub async fn begin(
+pub async fn resolve(
     config: &Config,
     options: &Options,
     directory: &DataDirectory,
     clock: &Clock,
-) -> Result<Beginning, Fatal> {
-    let standing = directory.standing().map_err(Fatal::of)?;
-    let key = key(config, options, directory, &standing)?;
+) -> Result<StartupInfo, Fatal> {
+    let state = directory.state().map_err(Fatal::of)?;
+    let key = key(config, options, directory, &state)?;
     let (client, peer) = addresses(config);
     let (client, peer) =
         (without_wildcard(client, "node.advertise_client"), without_wildcard(peer, "node.advertise_peer"));
-    let (role, map) = match standing {
-        Standing::Empty if options.join.is_empty() => (founder(config)?, None),
-        Standing::Member { cluster, node, founders } => {
-            let found = Member { cluster, node, is_founder: founders > 0, founders_count: founders };
-            member(config, options, directory, found, &key, clock).await?
+    let (role, map) = match state {
+        DirectoryState::Empty if options.join.is_empty() => (bootstrap_role(config)?, None),
+        DirectoryState::Member { cluster, node, initial_member_count: count } => {
+            let found = Member { cluster, node, is_initial_member: count > 0, initial_member_count: count };
+            resume_member(config, options, directory, found, &key, clock).await?
         }
-        Standing::Asking if options.join.is_empty() => (founder(config)?, None),
-        Standing::Empty | Standing::Asking => joiner(config, options, directory, &key, clock).await?,
+        DirectoryState::Joining if options.join.is_empty() => (bootstrap_role(config)?, None),
+        DirectoryState::Empty | DirectoryState::Joining => {
+            join_cluster(config, options, directory, &key, clock).await?
+        }
     };
-    let is_new = matches!(standing, Standing::Empty | Standing::Asking);
-    let claim = Claim {
+    let is_new = matches!(state, DirectoryState::Empty | DirectoryState::Joining);
+    let claim = IdentityClaim {
         cluster: config.cluster,
         node: config.node.id,
         role,
         directory_if_new: random_number()?,
         now_ms: clock.now_ms(),
     };
-    let identity = directory.begin_life(&claim).map_err(Fatal::of)?;
+    let identity = directory.record_start(&claim).map_err(Fatal::of)?;
     if is_new && !options.join.is_empty() {
         // Later starts need neither flag: the directory has all it takes.
-        key.keep(directory.path()).map_err(Fatal::of)?;
+        key.store(directory.path()).map_err(Fatal::of)?;
     }
-    Ok(Beginning { identity, key, client, peer, seeds: options.join.clone(), map })
+    Ok(StartupInfo { identity, key, client, peer, seeds: options.join.clone(), map })
 }
 
 /// What a directory says of itself.
 struct Member {
     cluster: ClusterId,
     node: NodeId,
-    is_founder: bool,
-    founders_count: usize,
+    is_initial_member: bool,
+    initial_member_count: usize,
 }
 
-fn founder(config: &Config) -> Result<Role, Fatal> {
-    Ok(Role::Founder {
+fn bootstrap_role(config: &Config) -> Result<StartupRole, Fatal> {
+    Ok(StartupRole::InitialMember {
         cluster_if_new: ClusterId(random_number()?.to_be_bytes()),
         node: config.node.id.unwrap_or(FIRST_NODE),
-        members: listed(config),
+        members: listed_members(config),
     })
 }
 
-fn listed(config: &Config) -> BTreeSet<NodeId> {
-    config.founders.iter().map(|founder| founder.id).collect()
+fn listed_members(config: &Config) -> BTreeSet<NodeId> {
+    config.initial_members.iter().map(|member| member.id).collect()
 }
 
 /// A directory that is of a cluster already.
-async fn member(
+async fn resume_member(
     config: &Config,
     options: &Options,
     directory: &DataDirectory,
     member: Member,
     key: &ClusterKey,
     clock: &Clock,
-) -> Result<(Role, Option<ClusterMap>), Fatal> {
-    let copy = RoutingCopy::new(directory.path(), member.cluster);
-    let map = copy.load();
-    if member.is_founder {
+) -> Result<(StartupRole, Option<ClusterMap>), Fatal> {
+    let map_file = MapFile::new(directory.path(), member.cluster);
+    let map = map_file.load();
+    if member.is_initial_member {
         refuse_other_cluster(config, options, directory, &member, map.as_ref())?;
-        if map.is_none() && config.founders.is_empty() && member.founders_count > 1 {
+        if map.is_none() && config.initial_members.is_empty() && member.initial_member_count > 1 {
             return Err(Fatal::of(format!(
                 "data directory {}: no copy of the cluster's map can be read, and the configuration lists no nodes: \
                  write [[cluster.nodes]] as at the first start",
                 directory.path().display()
             )));
         }
-        let role = Role::Founder { cluster_if_new: member.cluster, node: member.node, members: listed(config) };
+        let role = StartupRole::InitialMember {
+            cluster_if_new: member.cluster,
+            node: member.node,
+            members: listed_members(config),
+        };
         return Ok((role, map));
     }
-    if !config.founders.is_empty() {
+    if !config.initial_members.is_empty() {
         return Err(Fatal::of(format!(
             "node {} joined its cluster and is none of its founders: remove [[cluster.nodes]], the node knows the others \
              from its map",
             member.node
         )));
     }
-    let role = Role::Joined { cluster: member.cluster, node: member.node };
+    let role = StartupRole::Joined { cluster: member.cluster, node: member.node };
     match (map, options.join.is_empty()) {
         (Some(map), _) => Ok((role, Some(map))),
         (None, true) => Err(Fatal::of(format!(
@@ -169,17 +175,17 @@ async fn member(
         ))),
         (None, false) => {
             // The same directory is given the same id: asking again only brings the map.
-            let admission = ask(config, options, directory, key, clock).await?;
-            if (admission.cluster, admission.node) != (member.cluster, member.node) {
+            let grant = request_join(config, options, directory, key, clock).await?;
+            if (grant.cluster, grant.node) != (member.cluster, member.node) {
                 return Err(Fatal::of(format!(
                     "data directory {} is node {} of cluster {}, and the nodes of --join are of cluster {}",
                     directory.path().display(),
                     member.node,
                     member.cluster,
-                    admission.cluster
+                    grant.cluster
                 )));
             }
-            Ok((role, Some(map_of(&admission)?)))
+            Ok((role, Some(decode_map(&grant)?)))
         }
     }
 }
@@ -194,7 +200,7 @@ fn refuse_other_cluster(
     map: Option<&ClusterMap>,
 ) -> Result<(), Fatal> {
     let of_map = map.into_iter().flat_map(|map| map.nodes.values().map(|row| &row.peer));
-    let mut known = of_map.chain(config.founders.iter().map(|founder| &founder.peer));
+    let mut known = of_map.chain(config.initial_members.iter().map(|initial| &initial.peer));
     if options.join.is_empty() || known.any(|peer| options.join.contains(peer)) {
         return Ok(());
     }
@@ -208,14 +214,14 @@ fn refuse_other_cluster(
 }
 
 /// A directory that is nobody yet, and joins.
-async fn joiner(
+async fn join_cluster(
     config: &Config,
     options: &Options,
     directory: &DataDirectory,
     key: &ClusterKey,
     clock: &Clock,
-) -> Result<(Role, Option<ClusterMap>), Fatal> {
-    if !config.founders.is_empty() {
+) -> Result<(StartupRole, Option<ClusterMap>), Fatal> {
+    if !config.initial_members.is_empty() {
         return Err(Fatal::of(
             "--join and [[cluster.nodes]] exclude each other: a founder is listed and does not join, a node that joins \
              is given its number",
@@ -224,45 +230,45 @@ async fn joiner(
     if config.node.id.is_some() {
         return Err(Fatal::of("--join and node.id exclude each other: a node that joins is given its number"));
     }
-    let admission = ask(config, options, directory, key, clock).await?;
-    if let Some(wanted) = config.cluster.filter(|wanted| *wanted != admission.cluster) {
+    let grant = request_join(config, options, directory, key, clock).await?;
+    if let Some(wanted) = config.cluster.filter(|wanted| *wanted != grant.cluster) {
         return Err(Fatal::of(format!(
             "the nodes of --join are of cluster {}, and cluster.id says {wanted}: correct one of them",
-            admission.cluster
+            grant.cluster
         )));
     }
-    let role = Role::Joined { cluster: admission.cluster, node: admission.node };
+    let role = StartupRole::Joined { cluster: grant.cluster, node: grant.node };
     // On disk before the identity: a member without a map would have to ask again.
-    let map = map_of(&admission)?;
-    let copy = RoutingCopy::new(directory.path(), admission.cluster);
-    copy.save(&map).map_err(|why| Fatal::of(format!("the map cannot be written: {why}")))?;
+    let map = decode_map(&grant)?;
+    let map_file = MapFile::new(directory.path(), grant.cluster);
+    map_file.save(&map).map_err(|error| Fatal::of(format!("the map cannot be written: {error}")))?;
     Ok((role, Some(map)))
 }
 
-async fn ask(
+async fn request_join(
     config: &Config,
     options: &Options,
     directory: &DataDirectory,
     key: &ClusterKey,
     clock: &Clock,
-) -> Result<Admission, Fatal> {
+) -> Result<JoinGrant, Fatal> {
     let (client, peer) = addresses(config);
-    for (field, address, listens) in [
+    for (field, address, listen_address) in [
         ("node.advertise_client", &client, config.node.listen_client),
         ("node.advertise_peer", &peer, config.node.listen_peer),
     ] {
-        if listens.ip().is_unspecified() && *address == listens.to_string() {
+        if listen_address.ip().is_unspecified() && *address == listen_address.to_string() {
             return Err(Fatal::of(format!("{field} is missing: nobody can reach {address}, write host:port")));
         }
     }
     let number = directory.directory_number(random_number()?, clock.now_ms()).map_err(Fatal::of)?;
-    let applicant = Applicant { directory: number, client, peer, zone: config.node.zone.clone() };
+    let request = JoinRequest { directory: number, client, peer, zone: config.node.zone.clone() };
     tracing::info!(addresses = options.join.join(","), "asking to be let in");
-    join::ask(&options.join, &applicant, key, JOIN_PATIENCE).await.map_err(Fatal::of)
+    join::request_join(&options.join, &request, key, JOIN_TIMEOUT).await.map_err(Fatal::of)
 }
 
-fn map_of(admission: &Admission) -> Result<ClusterMap, Fatal> {
-    let map = ClusterMap::decode(admission.map.clone());
+fn decode_map(grant: &JoinGrant) -> Result<ClusterMap, Fatal> {
+    let map = ClusterMap::decode(grant.map.clone());
     map.map_err(|error| {
         Fatal::of(format!("the map of the cluster cannot be understood, is it of another build? {error}"))
     })
@@ -272,9 +278,9 @@ fn map_of(admission: &Admission) -> Result<ClusterMap, Fatal> {
 fn addresses(config: &Config) -> (String, String) {
     let node = &config.node;
     let id = node.id.unwrap_or(FIRST_NODE);
-    let entry = config.founders.iter().find(|founder| founder.id == id);
-    let or_listed = |given: &Option<String>, listed: Option<&String>, listens: String| {
-        given.clone().or_else(|| listed.cloned()).unwrap_or(listens)
+    let entry = config.initial_members.iter().find(|member| member.id == id);
+    let or_listed = |given: &Option<String>, listed_address: Option<&String>, listen_address: String| {
+        given.clone().or_else(|| listed_address.cloned()).unwrap_or(listen_address)
     };
     (
         or_listed(&node.advertise_client, entry.map(|entry| &entry.client), node.listen_client.to_string()),
@@ -306,31 +312,33 @@ fn key(
     config: &Config,
     options: &Options,
     directory: &DataDirectory,
-    standing: &Standing,
+    state: &DirectoryState,
 ) -> Result<ClusterKey, Fatal> {
-    let kept = ClusterKey::kept(directory.path()).map_err(Fatal::of)?;
+    let stored = ClusterKey::load_stored(directory.path()).map_err(Fatal::of)?;
     if let Some(file) = options.cluster_key.as_ref().or(config.key_file.as_ref()) {
         let given = ClusterKey::read(file).map_err(Fatal::of)?;
-        if kept.is_some_and(|kept| kept != given) {
-            return Err(Fatal::of(KeyError::Other {
+        if stored.is_some_and(|stored| stored != given) {
+            return Err(Fatal::of(KeyError::Mismatch {
                 given: file.clone(),
-                kept: directory.path().join(cluster_key::FILE),
+                stored: directory.path().join(cluster_key::FILE),
             }));
         }
         return Ok(given);
     }
-    if let Some(kept) = kept {
-        return Ok(kept);
+    if let Some(stored) = stored {
+        return Ok(stored);
     }
-    match standing {
-        Standing::Empty | Standing::Asking if !options.join.is_empty() => Err(Fatal::of(KeyError::MissingToJoin)),
-        Standing::Member { founders: 0, .. } => {
-            Err(Fatal::of(KeyError::Gone(directory.path().join(cluster_key::FILE))))
+    match state {
+        DirectoryState::Empty | DirectoryState::Joining if !options.join.is_empty() => {
+            Err(Fatal::of(KeyError::MissingToJoin))
         }
-        _ if config.founders.len() > 1 => Err(Fatal::of(KeyError::MissingForFounders)),
-        Standing::Empty | Standing::Asking | Standing::Member { .. } => {
+        DirectoryState::Member { initial_member_count: 0, .. } => {
+            Err(Fatal::of(KeyError::StoredKeyMissing(directory.path().join(cluster_key::FILE))))
+        }
+        _ if config.initial_members.len() > 1 => Err(Fatal::of(KeyError::MissingForBootstrap)),
+        DirectoryState::Empty | DirectoryState::Joining | DirectoryState::Member { .. } => {
             let key = new_key()?;
-            key.keep(directory.path()).map_err(Fatal::of)?;
+            key.store(directory.path()).map_err(Fatal::of)?;
             Ok(key)
         }
     }
@@ -342,7 +350,7 @@ fn key(
 /// The system gives no random numbers.
 pub fn new_key() -> Result<ClusterKey, Fatal> {
     let mut bytes = [0; cluster_key::KEY_BYTES];
-    OsRng.try_fill_bytes(&mut bytes).map_err(no_chance)?;
+    OsRng.try_fill_bytes(&mut bytes).map_err(rng_error)?;
     Ok(ClusterKey::new(bytes))
 }
 
@@ -352,11 +360,11 @@ pub fn new_key() -> Result<ClusterKey, Fatal> {
 /// The system gives none.
 pub fn random_number() -> Result<u128, Fatal> {
     let mut bytes = [0; 16];
-    OsRng.try_fill_bytes(&mut bytes).map_err(no_chance)?;
+    OsRng.try_fill_bytes(&mut bytes).map_err(rng_error)?;
     Ok(u128::from_be_bytes(bytes))
 }
 
-fn no_chance(error: impl ToString) -> Fatal {
+fn rng_error(error: impl ToString) -> Fatal {
     Fatal::of(format!("the system gives no random numbers: {}", error.to_string()))
 }
 

@@ -26,17 +26,17 @@ use std::{path::Path, sync::Arc};
 #[cfg(feature = "rocks")]
 const LAYER_SHARE: usize = 32;
 #[cfg(feature = "rocks")]
-const ROWS_SHARE: usize = 8;
+const ROW_CACHE_SHARE: usize = 8;
 
 /// Engine and journal.
-pub struct Cellar {
+pub struct Storage {
     /// Ordered bytes.
     pub engine: Arc<dyn Engine>,
     /// The log.
     pub journal: Arc<dyn Journal>,
 }
 
-impl Cellar {
+impl Storage {
     /// Opens both. May wait for the disk for long: the engine recovers, the journal is read.
     ///
     /// # Errors
@@ -51,14 +51,14 @@ impl Cellar {
             ..JournalOptions::default()
         };
         let journal = FileJournal::open(&directory.join("journal"), options)?;
-        Ok(Cellar { engine, journal })
+        Ok(Storage { engine, journal })
     }
 }
 
 #[cfg(feature = "rocks")]
 fn open_engine(config: &Config, directory: &Path) -> Result<Arc<dyn Engine>, StorageError> {
     let bytes = config.storage.engine_memory as usize;
-    let buffer = BufferOptions { memtable_bytes: bytes / LAYER_SHARE, row_bytes: bytes / ROWS_SHARE };
+    let buffer = BufferOptions { memtable_bytes: bytes / LAYER_SHARE, row_bytes: bytes / ROW_CACHE_SHARE };
     let memory_bytes = bytes - 2 * buffer.memtable_bytes - buffer.row_bytes;
     let buffer = BufferOptions {
         row_bytes: config.storage.row_cache.map_or(buffer.row_bytes, |bytes| bytes as usize),

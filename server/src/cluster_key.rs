@@ -50,16 +50,16 @@ pub enum KeyError {
     },
     /// The file holds no key.
     #[error("cluster key {} must hold {} hexadecimal digits and nothing else: make one with `kvd --new-cluster-key FILE`", .0.display(), 2 * KEY_BYTES)]
-    NoKey(PathBuf),
+    Malformed(PathBuf),
     /// Others than its owner may read it.
     #[error("cluster key {} may be read by others than its owner: run `chmod 600 {}`", .0.display(), .0.display())]
-    Open(PathBuf),
+    InsecurePermissions(PathBuf),
     /// Several nodes found a cluster, and nobody gave them a key.
     #[error(
         "cluster.key_file is missing: every founding node is given the same file, make one with `kvd --new-cluster-key \
          FILE`"
     )]
-    MissingForFounders,
+    MissingForBootstrap,
     /// A node joins, and nobody gave it the key.
     #[error(
         "--join needs --cluster-key FILE (or cluster.key_file): the key of the cluster to join, from a node that is in"
@@ -71,15 +71,15 @@ pub enum KeyError {
         .given.display(),
         .stored.display()
     )]
-    Other {
+    Mismatch {
         /// What the command line or the configuration names.
         given: PathBuf,
         /// What the data directory keeps.
-        kept: PathBuf,
+        stored: PathBuf,
     },
     /// A node that is in lost its key.
     #[error("{} is gone: start with --cluster-key FILE, the key of any other node of the cluster", .0.display())]
-    Gone(PathBuf),
+    StoredKeyMissing(PathBuf),
 }
 
 /// The key.
@@ -111,14 +111,14 @@ impl ClusterKey {
         let mut groups = getgroups().unwrap_or_default().into_iter().chain([getegid()]);
         let is_own_group = groups.any(|group| group.as_raw() == metadata.gid());
         if metadata.mode() & if is_own_group { MODE_OTHERS } else { MODE_GROUP | MODE_OTHERS } != 0 {
-            return Err(KeyError::Open(file.to_owned()));
+            return Err(KeyError::InsecurePermissions(file.to_owned()));
         }
         let digits = text.trim_end();
         let byte = |at: usize| digits.get(2 * at..2 * at + 2).and_then(|pair| u8::from_str_radix(pair, 16).ok());
         let bytes: Option<Vec<u8>> = (0..KEY_BYTES).map(byte).collect();
         match bytes.filter(|_| digits.len() == 2 * KEY_BYTES && digits.bytes().all(|digit| digit.is_ascii_hexdigit())) {
             Some(bytes) => Ok(ClusterKey(bytes.try_into().expect("counted"))),
-            None => Err(KeyError::NoKey(file.to_owned())),
+            None => Err(KeyError::Malformed(file.to_owned())),
         }
     }
 
@@ -139,7 +139,7 @@ impl ClusterKey {
     ///
     /// # Errors
     /// The system's.
-    pub fn keep(&self, data: &Path) -> Result<(), KeyError> {
+    pub fn store(&self, data: &Path) -> Result<(), KeyError> {
         durable::replace_secret(data, FILE, self.to_hex().as_bytes()).map_err(|why| KeyError::Io {
             file: data.join(FILE),
             operation: "write it",
@@ -151,7 +151,7 @@ impl ClusterKey {
     ///
     /// # Errors
     /// As [`ClusterKey::read`].
-    pub fn kept(data: &Path) -> Result<Option<Self>, KeyError> {
+    pub fn load_stored(data: &Path) -> Result<Option<Self>, KeyError> {
         let file = data.join(FILE);
         match file.exists() {
             true => {
@@ -177,7 +177,7 @@ impl ClusterKey {
 
     /// Whether a proof fits; takes as long for a nearly right one as for any other.
     #[must_use]
-    pub fn has_proven(&self, purpose: &str, parts: &[&[u8]], proof: &[u8]) -> bool {
+    pub fn verify(&self, purpose: &str, parts: &[&[u8]], proof: &[u8]) -> bool {
         self.mac_of(purpose, parts).verify_slice(proof).is_ok()
     }
 
@@ -212,12 +212,12 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_kept_for_its_owner_alone_and_read_back() {
+    fn key_is_stored_owner_only_and_read_back() {
         let root = tempfile::tempdir().unwrap();
-        assert!(ClusterKey::kept(root.path()).unwrap().is_none());
-        key().keep(root.path()).unwrap();
+        assert!(ClusterKey::load_stored(root.path()).unwrap().is_none());
+        key().store(root.path()).unwrap();
         assert_eq!(fs::metadata(root.path().join(FILE)).unwrap().mode() & 0o777, 0o600);
-        assert_eq!(ClusterKey::kept(root.path()).unwrap(), Some(key()));
+        assert_eq!(ClusterKey::load_stored(root.path()).unwrap(), Some(key()));
         let file = root.path().join("new");
         key().write_new(&file).unwrap();
         assert_eq!(ClusterKey::read(&file).unwrap(), key());
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_no_key_or_open_to_others_is_refused_without_showing_it() {
+    fn malformed_or_world_readable_key_is_rejected_without_leaking_it() {
         let root = tempfile::tempdir().unwrap();
         let file = root.path().join("key");
         key().write_new(&file).unwrap();
@@ -237,26 +237,26 @@ mod tests {
         fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
         for text in ["", "00", &"zz".repeat(32), &"00".repeat(33), &"+0".repeat(32), &"ä".repeat(32)] {
             fs::write(&file, text).unwrap();
-            assert!(matches!(ClusterKey::read(&file), Err(KeyError::NoKey(_))), "{text:?}");
+            assert!(matches!(ClusterKey::read(&file), Err(KeyError::Malformed(_))), "{text:?}");
         }
         assert!(!format!("{:?}", key()).contains('1'));
     }
 
     #[test]
-    fn a_proof_fits_its_key_its_purpose_and_its_parts_as_they_were_cut() {
+    fn proof_is_bound_to_key_purpose_and_part_boundaries() {
         let proof = key().prove("join", &[b"ab", b"c"]);
         assert_eq!(proof.len(), 32);
-        assert!(key().has_proven("join", &[b"ab", b"c"], &proof));
-        assert!(!key().has_proven("join", &[b"a", b"bc"], &proof));
-        assert!(!key().has_proven("other", &[b"ab", b"c"], &proof));
-        assert!(!key().has_proven("join", &[b"ab", b"c"], &proof[..31]));
-        assert!(!key().has_proven("join", &[b"ab", b"c"], &[]));
-        assert!(!ClusterKey::new([7; 32]).has_proven("join", &[b"ab", b"c"], &proof));
+        assert!(key().verify("join", &[b"ab", b"c"], &proof));
+        assert!(!key().verify("join", &[b"a", b"bc"], &proof));
+        assert!(!key().verify("other", &[b"ab", b"c"], &proof));
+        assert!(!key().verify("join", &[b"ab", b"c"], &proof[..31]));
+        assert!(!key().verify("join", &[b"ab", b"c"], &[]));
+        assert!(!ClusterKey::new([7; 32]).verify("join", &[b"ab", b"c"], &proof));
         assert_ne!(key().derive("gossip"), key().derive("join"));
     }
 
     #[test]
-    fn fuzz_any_file_is_refused_or_read_as_the_key_it_holds() {
+    fn fuzz_key_file_is_rejected_or_parsed_exactly() {
         let root = tempfile::tempdir().unwrap();
         let file = root.path().join("key");
         key().write_new(&file).unwrap();
@@ -273,10 +273,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_changed_proof_fits(at in 0_usize..32, bit in 0_u32..8) {
+        fn proof_with_flipped_bit_is_rejected(at in 0_usize..32, bit in 0_u32..8) {
             let mut proof = key().prove("join", &[b"directory"]);
             proof[at] ^= 1 << bit;
-            prop_assert!(!key().has_proven("join", &[b"directory"], &proof));
+            prop_assert!(!key().verify("join", &[b"directory"], &proof));
         }
     }
 }

@@ -35,7 +35,7 @@ const FLUSH_MARGIN_BYTES: u64 = 16 << 20;
 
 /// Looks after the disk of one data directory.
 #[derive(Debug)]
-pub struct DiskWatch {
+pub struct DiskMonitor {
     directory: PathBuf,
     free_from: Option<PathBuf>,
     low_water: u64,
@@ -56,14 +56,14 @@ pub struct DiskReport {
 enum BallastStep {
     Keep,
     Release,
-    TakeIn,
+    Allocate,
 }
 
-impl DiskWatch {
+impl DiskMonitor {
     /// Watches `directory`. `free_from` is a file that holds the number of free bytes, for tests.
     #[must_use]
     pub fn new(directory: &Path, free_from: Option<PathBuf>, low_water: u64, ballast: u64) -> Self {
-        DiskWatch { directory: directory.to_owned(), free_from, low_water, ballast }
+        DiskMonitor { directory: directory.to_owned(), free_from, low_water, ballast }
     }
 
     /// Gives the ballast up if it is time, and takes nothing in. For a start, before anything is opened: identity,
@@ -71,10 +71,10 @@ impl DiskWatch {
     ///
     /// # Errors
     /// The system's.
-    pub fn make_room(&self) -> io::Result<()> {
+    pub fn release_ballast_if_low(&self) -> io::Result<()> {
         let path = self.directory.join(BALLAST);
         match ballast_step(self.free()?, self.low_water, self.ballast, path.exists()) {
-            BallastStep::Keep | BallastStep::TakeIn => Ok(()),
+            BallastStep::Keep | BallastStep::Allocate => Ok(()),
             BallastStep::Release => {
                 tracing::warn!(bytes = self.ballast, "the disk is nearly full, the ballast is given up");
                 fs::remove_file(&path)
@@ -98,7 +98,7 @@ impl DiskWatch {
     /// Checks the disk once and tells the node the result. Returns the free bytes, and whether that is too little.
     pub async fn check(self: &Arc<Self>, env: &Env, node: &Node) -> (u64, bool) {
         let (disk, engine) = (self.clone(), env.engine.clone());
-        let report = env.blocking.run(move || disk.look(engine.scratch_space_bytes())).await.unwrap_or_else(|error| {
+        let report = env.blocking.run(move || disk.poll(engine.scratch_space_bytes())).await.unwrap_or_else(|error| {
             // Space that cannot be asked for is not taken as space.
             DiskReport {
                 free: 0,
@@ -130,13 +130,13 @@ impl DiskWatch {
     ///
     /// # Errors
     /// The system's, with what was tried.
-    pub fn look(&self, work_bytes: u64) -> io::Result<DiskReport> {
+    pub fn poll(&self, work_bytes: u64) -> io::Result<DiskReport> {
         let free = self.free()?;
         let path = self.directory.join(BALLAST);
         match ballast_step(free, self.low_water, self.ballast, path.exists()) {
             BallastStep::Keep => {}
             BallastStep::Release => fs::remove_file(&path)?,
-            BallastStep::TakeIn => self.take_in(&path)?,
+            BallastStep::Allocate => self.allocate_ballast(&path)?,
         }
         let full = (free < self.low_water.saturating_add(work_bytes)).then(|| {
             let (free, low_water, work) = (mib(free), mib(self.low_water), mib(work_bytes));
@@ -145,8 +145,8 @@ impl DiskWatch {
         Ok(DiskReport { free, full })
     }
 
-    fn take_in(&self, path: &Path) -> io::Result<()> {
-        let taken = File::create(path).and_then(|file| {
+    fn allocate_ballast(&self, path: &Path) -> io::Result<()> {
+        let allocated = File::create(path).and_then(|file| {
             fallocate(&file, FallocateFlags::empty(), 0, self.ballast).map_err(io::Error::from)?;
             // ZFS reports success and reserves nothing.
             if file.metadata()?.blocks() * 512 < self.ballast {
@@ -155,7 +155,7 @@ impl DiskWatch {
             file.sync_all()
         });
         // A file system that cannot reserve space gets no ballast rather than a file that only looks like one.
-        taken.or_else(|error| match error.kind() {
+        allocated.or_else(|error| match error.kind() {
             io::ErrorKind::Unsupported | io::ErrorKind::StorageFull => fs::remove_file(path),
             _ => Err(error),
         })
@@ -180,11 +180,11 @@ fn reclaim(engine: &dyn Engine, free: u64) {
 }
 
 /// Between giving up and taking in lies a wide gap, so that the ballast itself never makes the disk look full again.
-fn ballast_step(free: u64, low_water: u64, ballast: u64, is_there: bool) -> BallastStep {
-    match is_there {
-        _ if ballast == 0 && !is_there => BallastStep::Keep,
+fn ballast_step(free: u64, low_water: u64, ballast: u64, exists: bool) -> BallastStep {
+    match exists {
+        _ if ballast == 0 && !exists => BallastStep::Keep,
         true if ballast == 0 || free < low_water.min(ballast) => BallastStep::Release,
-        false if free > low_water + 2 * ballast => BallastStep::TakeIn,
+        false if free > low_water + 2 * ballast => BallastStep::Allocate,
         true | false => BallastStep::Keep,
     }
 }
@@ -200,8 +200,8 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn the_ballast_goes_when_it_gets_serious_and_comes_back_when_there_is_room() {
-        assert_eq!(ballast_step(1_000 * MIB, 256 * MIB, 64 * MIB, false), BallastStep::TakeIn);
+    fn ballast_is_released_and_reallocated_with_hysteresis() {
+        assert_eq!(ballast_step(1_000 * MIB, 256 * MIB, 64 * MIB, false), BallastStep::Allocate);
         assert_eq!(ballast_step(300 * MIB, 256 * MIB, 64 * MIB, false), BallastStep::Keep);
         assert_eq!(ballast_step(100 * MIB, 256 * MIB, 64 * MIB, true), BallastStep::Keep);
         assert_eq!(ballast_step(63 * MIB, 256 * MIB, 64 * MIB, true), BallastStep::Release);
@@ -212,26 +212,26 @@ mod tests {
 
     /// Rule S5: a full disk is noticed, named, and forgotten by itself once there is space.
     #[test]
-    fn a_full_disk_is_noticed_and_forgotten_by_itself() {
+    fn disk_full_is_reported_and_clears_when_space_returns() {
         let root = tempfile::tempdir().unwrap();
         let free = root.path().join("free");
-        let watch = DiskWatch::new(root.path(), Some(free.clone()), 256 * MIB, MIB);
+        let monitor = DiskMonitor::new(root.path(), Some(free.clone()), 256 * MIB, MIB);
         fs::write(&free, "1073741824").unwrap();
-        assert_eq!(watch.look(0).unwrap().full, None);
+        assert_eq!(monitor.poll(0).unwrap().full, None);
         assert_eq!(fs::metadata(root.path().join(BALLAST)).unwrap().len(), MIB);
         fs::write(&free, "1000").unwrap();
-        let full = watch.look(0).unwrap().full.expect("full");
+        let full = monitor.poll(0).unwrap().full.expect("full");
         assert!(full.contains("low_water is 256 MiB"), "{full}");
         assert!(!root.path().join(BALLAST).exists());
         fs::write(&free, "1073741824").unwrap();
-        assert_eq!(watch.look(0).unwrap().full, None);
-        assert!(watch.look(900 * MIB).unwrap().full.is_some_and(|why| why.ends_with("compaction needs 900 MiB")));
+        assert_eq!(monitor.poll(0).unwrap().full, None);
+        assert!(monitor.poll(900 * MIB).unwrap().full.is_some_and(|why| why.ends_with("compaction needs 900 MiB")));
     }
 
     #[test]
-    fn the_file_system_itself_is_asked() {
+    fn free_space_is_read_from_the_file_system() {
         let root = tempfile::tempdir().unwrap();
-        let watch = DiskWatch::new(root.path(), None, 0, 0);
-        assert!(watch.look(0).unwrap().free > 0);
+        let monitor = DiskMonitor::new(root.path(), None, 0, 0);
+        assert!(monitor.poll(0).unwrap().free > 0);
     }
 }

@@ -15,7 +15,7 @@ use std::{
 };
 
 /// Readable by whoever may read the directory.
-const MODE_OPEN: u32 = 0o644;
+const MODE_PUBLIC: u32 = 0o644;
 /// Readable by the owner alone.
 const MODE_SECRET: u32 = 0o600;
 
@@ -24,7 +24,7 @@ const MODE_SECRET: u32 = 0o600;
 /// # Errors
 /// The system's.
 pub(crate) fn replace(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    write(directory, name, bytes, MODE_OPEN)
+    write(directory, name, bytes, MODE_PUBLIC)
 }
 
 /// The same for a file that only its owner may read.

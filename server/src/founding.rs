@@ -4,7 +4,7 @@
 //! map, only that row counts.
 
 use crate::{
-    beginning::{Beginning, Fatal, random_number},
+    beginning::{Fatal, StartupInfo, random_number},
     config::Config,
 };
 use kvorum_api::NodeId;
@@ -20,17 +20,17 @@ const ERASED_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// The first nodes: those listed, or this one by itself; each where it is by the configuration.
 #[must_use]
-pub fn founding(config: &Config, beginning: &Beginning) -> BootstrapConfig {
-    let me = beginning.identity.node;
-    let (client, peer, zone) = (beginning.client.clone(), beginning.peer.clone(), config.node.zone.clone());
-    let here = NodeRow::of_this_build(me, client, peer, zone, 0);
-    let others = config.founders.iter().filter(|founder| founder.id != me).map(|founder| {
-        let (client, peer, zone) = (founder.client.clone(), founder.peer.clone(), founder.zone.clone());
-        NodeRow::of_this_build(founder.id, client, peer, zone, 0)
+pub fn bootstrap_config(config: &Config, startup: &StartupInfo) -> BootstrapConfig {
+    let me = startup.identity.node;
+    let (client, peer, zone) = (startup.client.clone(), startup.peer.clone(), config.node.zone.clone());
+    let local = NodeRow::of_this_build(me, client, peer, zone, 0);
+    let others = config.initial_members.iter().filter(|member| member.id != me).map(|member| {
+        let (client, peer, zone) = (member.client.clone(), member.peer.clone(), member.zone.clone());
+        NodeRow::of_this_build(member.id, client, peer, zone, 0)
     });
-    let mut nodes: Vec<NodeRow> = others.chain([here]).collect();
+    let mut nodes: Vec<NodeRow> = others.chain([local]).collect();
     nodes.sort_by_key(|row| row.node);
-    let keyspaces = config.keyspaces.iter().map(|keyspace| (keyspace.name.clone(), keyspace.wish.clone()));
+    let keyspaces = config.keyspaces.iter().map(|keyspace| (keyspace.name.clone(), keyspace.spec.clone()));
     BootstrapConfig { nodes, keyspaces: keyspaces.collect() }
 }
 
@@ -38,20 +38,20 @@ pub fn founding(config: &Config, beginning: &Beginning) -> BootstrapConfig {
 ///
 /// # Errors
 /// The system gives no random numbers, or the founding cannot be.
-pub fn node_config(config: &Config, beginning: &Beginning) -> Result<NodeConfig, Fatal> {
-    let identity = &beginning.identity;
-    let founding = founding(config, beginning);
-    if beginning.map.is_none() {
-        founding.check().map_err(|error| Fatal::of(format!("the cluster cannot be founded: {error}")))?;
+pub fn node_config(config: &Config, startup: &StartupInfo) -> Result<NodeConfig, Fatal> {
+    let identity = &startup.identity;
+    let bootstrap = bootstrap_config(config, startup);
+    if startup.map.is_none() {
+        bootstrap.check().map_err(|error| Fatal::of(format!("the cluster cannot be founded: {error}")))?;
     }
-    let nodes: BTreeMap<NodeId, String> = founding.nodes.iter().map(|row| (row.node, row.client.clone())).collect();
+    let nodes: BTreeMap<NodeId, String> = bootstrap.nodes.iter().map(|row| (row.node, row.client.clone())).collect();
     Ok(NodeConfig {
         cluster: identity.cluster,
         node: identity.node,
         start: identity.start,
         boot_nonce: random_number()? as u64,
-        bootstrap: founding,
-        map: beginning.map.clone(),
+        bootstrap,
+        map: startup.map.clone(),
         nodes,
         shards: Vec::new(),
         timing: Timing {
@@ -59,9 +59,9 @@ pub fn node_config(config: &Config, beginning: &Beginning) -> Result<NodeConfig,
             election_min: config.raft.election_min,
             election_max: config.raft.election_max,
             clock_offset_max: config.raft.clock_offset_max,
-            lazy_follower_delay_max: config.raft.follower_rest_max,
-            cross_shard_batch_delay_max: config.raft.convoy_wait_max,
-            hibernate_after: config.raft.idle_close_after.unwrap_or_default(),
+            lazy_follower_delay_max: config.raft.lazy_follower_delay_max,
+            cross_shard_batch_delay_max: config.raft.cross_shard_batch_delay_max,
+            hibernate_after: config.raft.hibernate_after.unwrap_or_default(),
             gc_grace: config.leaderless.forget_after,
         },
         limits: SizeLimits {

@@ -11,22 +11,22 @@
 
 use crate::{
     admission::Admission,
-    beginning::{Beginning, Fatal, random_number},
-    cellar::Cellar,
+    beginning::{Fatal, StartupInfo, random_number},
+    cellar::Storage,
     config::{self, Config},
-    disk::DiskWatch,
+    disk::DiskMonitor,
     founding::node_config,
     frontend::forward::Forwarder,
     gossip::{self, Gossip, GossipConfig, Summary},
     identity::DataDirectory,
-    join::Applicant,
+    join::JoinRequest,
     query::Queries,
     router::Router,
-    routing_copy::{self, RoutingCopy},
+    routing_copy::{self, MapFile},
     rpc::{
-        door::Door,
-        join::{JoinDesk, LetIn},
-        status_out::Facts,
+        door::Frontend,
+        join::{AddNodeFn, JoinHandler},
+        status_out::AdminContext,
     },
     transport::TcpTransport,
 };
@@ -51,24 +51,24 @@ use tonic_health::{ServingStatus, server::HealthReporter};
 const BLOCKING_QUEUE_MAX: usize = 1_024;
 
 /// How often the node's verdicts and its readiness are looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long letting a node in may take, and how long until this node's copy of the map shows it.
-const JOIN_PATIENCE: Duration = Duration::from_secs(4);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How often a drain looks whether the last request is answered.
-const DRAIN_LOOK_EVERY: Duration = Duration::from_millis(10);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Everything a running process holds.
-pub struct House {
+pub struct Server {
     config: Config,
-    facts: Arc<Facts>,
+    context: Arc<AdminContext>,
     // These end with the house.
     _gossip: Gossip,
-    _chores: JoinSet<()>,
+    _tasks: JoinSet<()>,
 }
 
-impl House {
+impl Server {
     /// Opens the cellar, the node and the hall; the doors are somebody else's.
     ///
     /// # Errors
@@ -76,34 +76,34 @@ impl House {
     pub async fn build(
         config: Config,
         directory: &DataDirectory,
-        disk: Arc<DiskWatch>,
-        beginning: Beginning,
+        disk: Arc<DiskMonitor>,
+        startup: StartupInfo,
         gossip_port: UdpSocket,
         clock: Clock,
-    ) -> Result<House, Fatal> {
-        let identity = &beginning.identity;
+    ) -> Result<Server, Fatal> {
+        let identity = &startup.identity;
         let advertised =
-            gossip::resolve(&beginning.peer, config.node.listen_peer).await.unwrap_or(config.node.listen_peer);
-        if let Some(why) = beginning.map.as_ref().and_then(too_old) {
+            gossip::resolve(&startup.peer, config.node.listen_peer).await.unwrap_or(config.node.listen_peer);
+        if let Some(why) = startup.map.as_ref().and_then(too_old) {
             return Err(Fatal::of(why));
         }
-        let cellar = Cellar::open(&config, directory.path()).map_err(|error| Fatal::of(disk.explain(&error)))?;
-        let listed = config.founders.iter().map(|member| (member.id, member.peer.clone()));
-        let transport = TcpTransport::new(identity.cluster, listed.collect(), beginning.seeds.clone());
+        let storage = Storage::open(&config, directory.path()).map_err(|error| Fatal::of(disk.explain(&error)))?;
+        let listed = config.initial_members.iter().map(|member| (member.id, member.peer.clone()));
+        let transport = TcpTransport::new(identity.cluster, listed.collect(), startup.seeds.clone());
         let env = Env {
-            engine: cellar.engine,
-            journal: cellar.journal,
+            engine: storage.engine,
+            journal: storage.journal,
             transport: Arc::new(transport),
             clock,
             blocking: Blocking::pool(config.storage.blocking_threads, BLOCKING_QUEUE_MAX),
-            idle_probe: crate::processor::of_this_machine(),
+            idle_probe: crate::processor::idle_probe(),
             seed: random_number()? as u64,
         };
-        let node = Node::start(env.clone(), node_config(&config, &beginning)?).await.map_err(Fatal::of)?;
-        let held = node.clone();
-        let router = Router::new(identity.node, Arc::new(move |shard| held.replicator(shard)));
-        router.take_in(&node.map());
-        let door = Arc::new(Door {
+        let node = Node::start(env.clone(), node_config(&config, &startup)?).await.map_err(Fatal::of)?;
+        let local_node = node.clone();
+        let router = Router::new(identity.node, Arc::new(move |shard| local_node.replicator(shard)));
+        router.update(&node.map());
+        let frontend = Arc::new(Frontend {
             router,
             node,
             admission: Admission::new(
@@ -119,24 +119,28 @@ impl House {
             tasks: TaskTracker::new(),
             draining: watch::Sender::new(false),
         });
-        let gossip = gossip(&config, &beginning, advertised, &door.node, gossip_port);
-        let mut chores = JoinSet::new();
-        let copy = RoutingCopy::new(directory.path(), identity.cluster);
-        chores.spawn(routing_copy::keep(copy, door.node.watch_map(), env.blocking.clone()));
-        chores.spawn(keep_hall(door.clone()));
-        chores.spawn(crate::row_cache::follow_policies(
+        let gossip = gossip(&config, &startup, advertised, &frontend.node, gossip_port);
+        let mut tasks = JoinSet::new();
+        let map_file = MapFile::new(directory.path(), identity.cluster);
+        tasks.spawn(routing_copy::persist_updates(map_file, frontend.node.watch_map(), env.blocking.clone()));
+        tasks.spawn(update_routing_table(frontend.clone()));
+        tasks.spawn(crate::row_cache::follow_policies(
             env.engine.clone(),
             env.blocking.clone(),
-            door.node.watch_map(),
+            frontend.node.watch_map(),
         ));
         let queries = Arc::new(Queries::new(config.query, &env).map_err(Fatal::of)?);
-        chores.spawn(queries.clone().maintain_mirrors(door.clone()));
-        let facts = Arc::new(Facts {
+        tasks.spawn(queries.clone().maintain_mirrors(frontend.clone()));
+        let context = Arc::new(AdminContext {
             queries,
-            join_desk: Arc::new(JoinDesk::new(beginning.key.clone(), identity.cluster, let_in(door.node.clone()))),
-            gossip: gossip.board(),
-            watches: crate::watch::Watches::new(door.clone()),
-            door,
+            join_handler: Arc::new(JoinHandler::new(
+                startup.key.clone(),
+                identity.cluster,
+                add_node_fn(frontend.node.clone()),
+            )),
+            gossip: gossip.state(),
+            watches: crate::watch::Watches::new(frontend.clone()),
+            frontend,
             journal: env.journal.clone(),
             engine: env.engine.clone(),
             blocking: env.blocking.clone(),
@@ -144,77 +148,77 @@ impl House {
             started: Instant::now(),
         });
         // The first check comes before the first request: a node that starts on a full disk admits nothing.
-        disk.check(&env, &facts.door.node).await;
-        chores.spawn(disk.run(env, facts.door.node.clone()));
-        Ok(House { config, facts, _gossip: gossip, _chores: chores })
+        disk.check(&env, &context.frontend.node).await;
+        tasks.spawn(disk.run(env, context.frontend.node.clone()));
+        Ok(Server { config, context, _gossip: gossip, _tasks: tasks })
     }
 
     /// Looks at the node's verdicts, until one says that it must not go on.
-    pub async fn look_after(&self, health: &HealthReporter, recorder: &PrometheusHandle) -> String {
-        let mut is_compared = false;
+    pub async fn monitor(&self, health: &HealthReporter, recorder: &PrometheusHandle) -> String {
+        let mut drift_checked = false;
         loop {
-            let status = self.facts.door.node.status();
-            if let Some(why) = status.refused.clone().or_else(|| too_old(&self.facts.door.node.map())) {
+            let status = self.context.frontend.node.status();
+            if let Some(why) = status.refused.clone().or_else(|| too_old(&self.context.frontend.node.map())) {
                 return why;
             }
-            self.compare(&mut is_compared);
-            let reasons = self.facts.unready(&status);
-            say_serving(health, reasons.is_empty()).await;
+            self.warn_about_drift(&mut drift_checked);
+            let reasons = self.context.unready_reasons(&status);
+            set_serving_status(health, reasons.is_empty()).await;
             recorder.run_upkeep();
-            sleep(LOOK_EVERY).await;
+            sleep(MONITOR_INTERVAL).await;
         }
     }
 
     /// What is listed and is otherwise by the map is without effect: said once a start, as soon as there is a map.
-    fn compare(&self, is_compared: &mut bool) {
-        let map = self.facts.door.node.map();
-        if *is_compared || map.revision == 0 {
+    fn warn_about_drift(&self, drift_checked: &mut bool) {
+        let map = self.context.frontend.node.map();
+        if *drift_checked || map.revision == 0 {
             return;
         }
-        *is_compared = true;
+        *drift_checked = true;
         for why in config::differences(&self.config, &map) {
             tracing::warn!(%why, "[[keyspaces]] is not in force");
         }
     }
 
     /// An orderly stop.
-    pub async fn leave(
+    pub async fn shutdown(
         &self,
         health: &HealthReporter,
         stop: &watch::Sender<bool>,
-        mut doors: JoinSet<Result<(), String>>,
+        mut listeners: JoinSet<Result<(), String>>,
     ) {
-        let patience = self.config.limits.drain_timeout;
-        let until = Instant::now() + patience;
-        tracing::info!(patience_ms = patience.as_millis() as u64, "draining");
-        self.facts.door.drain();
-        say_serving(health, false).await;
+        let drain_timeout = self.config.limits.drain_timeout;
+        let deadline = Instant::now() + drain_timeout;
+        tracing::info!(patience_ms = drain_timeout.as_millis() as u64, "draining");
+        self.context.frontend.drain();
+        set_serving_status(health, false).await;
         // Writes in flight are done in milliseconds: finishing them first spares their clients an unknown outcome.
-        self.finish_requests(Instant::now() + patience / 4).await;
-        if self.facts.door.router.hall().map.nodes.len() > 1 {
+        self.finish_requests(Instant::now() + drain_timeout / 4).await;
+        if self.context.frontend.router.table().map.nodes.len() > 1 {
             // Whoever is up to date takes over within an election; where nobody is, waiting longer brings nobody.
-            let handing_over = (2 * self.config.raft.election_max).min(until.duration_since(Instant::now()));
-            self.facts.door.node.drain(handing_over).await;
+            let transfer_timeout = (2 * self.config.raft.election_max).min(deadline.duration_since(Instant::now()));
+            self.context.frontend.node.drain(transfer_timeout).await;
         }
-        self.finish_requests(until).await;
+        self.finish_requests(deadline).await;
         stop.send_replace(true);
-        let shut = async { while doors.join_next().await.is_some() {} };
-        if timeout(until.duration_since(Instant::now()), shut).await.is_err() {
+        let stopped = async { while listeners.join_next().await.is_some() {} };
+        if timeout(deadline.duration_since(Instant::now()), stopped).await.is_err() {
             tracing::warn!("requests were cut off: the drain took longer than limits.drain_timeout");
         }
-        self.facts.door.node.stop().await;
+        self.context.frontend.node.stop().await;
         tracing::info!("node stopped");
     }
 
     /// The end of a node that its peers decided against: it hands nothing over.
-    pub async fn stop_at_once(&self) {
-        self.facts.door.node.stop().await;
+    pub async fn stop_immediately(&self) {
+        self.context.frontend.node.stop().await;
     }
 
     /// What the doors serve from.
     #[must_use]
-    pub fn facts(&self) -> Arc<Facts> {
-        self.facts.clone()
+    pub fn context(&self) -> Arc<AdminContext> {
+        self.context.clone()
     }
 
     /// Numbers on what the doors admit.
@@ -223,10 +227,11 @@ impl House {
         self.config.limits
     }
 
-    async fn finish_requests(&self, until: Instant) {
-        let frontend = &self.facts.door;
-        while frontend.admission.in_flight().requests + frontend.forwarder.in_flight() > 0 && Instant::now() < until {
-            sleep(DRAIN_LOOK_EVERY).await;
+    async fn finish_requests(&self, deadline: Instant) {
+        let frontend = &self.context.frontend;
+        while frontend.admission.in_flight().requests + frontend.forwarder.in_flight() > 0 && Instant::now() < deadline
+        {
+            sleep(DRAIN_POLL_INTERVAL).await;
         }
     }
 }
@@ -236,18 +241,18 @@ fn too_old(map: &ClusterMap) -> Option<String> {
     build_too_old(map, ClusterVersion(FEATURE_VERSION))
 }
 
-async fn say_serving(health: &HealthReporter, is_ready: bool) {
+async fn set_serving_status(health: &HealthReporter, is_ready: bool) {
     let status = if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing };
     health.set_service_status("", status).await;
     health.set_service_status("kv.v1.Kv", status).await;
 }
 
 /// Keeps the hall as the newest map says.
-async fn keep_hall(door: Arc<Door>) {
-    let mut maps = door.node.watch_map();
+async fn update_routing_table(frontend: Arc<Frontend>) {
+    let mut maps = frontend.node.watch_map();
     loop {
         let map = Arc::clone(&maps.borrow_and_update());
-        door.router.take_in(&map);
+        frontend.router.update(&map);
         if maps.changed().await.is_err() {
             return;
         }
@@ -255,27 +260,27 @@ async fn keep_hall(door: Arc<Door>) {
 }
 
 /// Lets nodes in, through the metadata, and gives them the map that knows them.
-fn let_in(node: Arc<Node>) -> LetIn {
-    Box::new(move |applicant: Applicant| {
+fn add_node_fn(node: Arc<Node>) -> AddNodeFn {
+    Box::new(move |request: JoinRequest| {
         let node = node.clone();
         Box::pin(async move {
-            let Applicant { directory, client, peer, zone } = applicant;
+            let JoinRequest { directory, client, peer, zone } = request;
             let command = MetadataCommand::Join { directory, client, peer, zone };
-            let reply = node.change_metadata(command, JOIN_PATIENCE).await?;
+            let reply = node.change_metadata(command, JOIN_TIMEOUT).await?;
             let unknown = |why: &str| AdminError::Unavailable { why: why.to_owned(), effect: Effect::Unknown };
-            let given = reply.node.ok_or_else(|| unknown("the metadata named no node"))?;
+            let node_id = reply.node.ok_or_else(|| unknown("the metadata named no node"))?;
             let mut maps = node.watch_map();
-            let shown = timeout(JOIN_PATIENCE, maps.wait_for(|map| map.nodes.contains_key(&given))).await;
-            match shown {
-                Ok(Ok(map)) => Ok((given, map.encode())),
+            let updated = timeout(JOIN_TIMEOUT, maps.wait_for(|map| map.nodes.contains_key(&node_id))).await;
+            match updated {
+                Ok(Ok(map)) => Ok((node_id, map.encode())),
                 _ => Err(unknown("this node's copy of the map does not know the new node yet")),
             }
         })
     })
 }
 
-fn gossip(config: &Config, beginning: &Beginning, advertised: SocketAddr, node: &Arc<Node>, port: UdpSocket) -> Gossip {
-    let identity = &beginning.identity;
+fn gossip(config: &Config, startup: &StartupInfo, advertised: SocketAddr, node: &Arc<Node>, port: UdpSocket) -> Gossip {
+    let identity = &startup.identity;
     let gossip =
         GossipConfig { cluster: identity.cluster, node: identity.node, start: identity.start, advertised, round: None };
     let maps = node.watch_map();
@@ -289,5 +294,5 @@ fn gossip(config: &Config, beginning: &Beginning, advertised: SocketAddr, node: 
         let (map_revision, replicas) = status.unwrap_or_default();
         Summary { map_revision, build: crate::BUILD.into(), replicas, zone: zone.clone() }
     };
-    Gossip::start(gossip, &beginning.key, port, Box::new(nodes), Box::new(summary))
+    Gossip::start(gossip, &startup.key, port, Box::new(nodes), Box::new(summary))
 }

@@ -52,46 +52,46 @@ pub enum IdentityError {
     Locked(PathBuf),
     /// The file is damaged or from another build.
     #[error("{} cannot be understood ({why}): the other nodes, if there are any, still have their replicas", .file.display())]
-    Damaged {
+    Corrupt {
         /// The file.
         file: PathBuf,
         /// What is wrong.
         why: String,
     },
     /// The configuration names another cluster.
-    #[error("data directory {} belongs to cluster {found}, and the configuration says {wanted}: correct cluster.id or node.data", .directory.display())]
-    OtherCluster {
+    #[error("data directory {} belongs to cluster {found}, and the configuration says {expected}: correct cluster.id or node.data", .directory.display())]
+    ClusterMismatch {
         /// Which.
         directory: PathBuf,
         /// Whose it is.
         found: ClusterId,
         /// What the configuration says.
-        wanted: ClusterId,
+        expected: ClusterId,
     },
     /// The configuration names another node.
-    #[error("data directory {} belongs to node {found}, and the configuration says {wanted}: correct node.id or node.data", .directory.display())]
-    OtherNode {
+    #[error("data directory {} belongs to node {found}, and the configuration says {expected}: correct node.id or node.data", .directory.display())]
+    NodeMismatch {
         /// Which.
         directory: PathBuf,
         /// Whose it is.
         found: NodeId,
         /// What the configuration says.
-        wanted: NodeId,
+        expected: NodeId,
     },
     /// The configuration lists other nodes than those that founded the cluster.
     #[error(
         "data directory {} was founded with the nodes {}, and the configuration lists {}: the list of \
          founding nodes never changes, correct cluster.nodes (addresses may change, ids may not); further nodes start \
          with --join",
-        .directory.display(), list(.found), list(.wanted)
+        .directory.display(), list(.found), list(.expected)
     )]
-    OtherMembers {
+    MembersMismatch {
         /// Which.
         directory: PathBuf,
         /// Who founded it.
         found: BTreeSet<NodeId>,
         /// What the configuration says.
-        wanted: BTreeSet<NodeId>,
+        expected: BTreeSet<NodeId>,
     },
     /// A directory that began to join was started without being told where.
     #[error(
@@ -99,7 +99,7 @@ pub enum IdentityError {
          any node that is in",
         .0.display()
     )]
-    NotYetIn(PathBuf),
+    JoinIncomplete(PathBuf),
 }
 
 fn list(nodes: &BTreeSet<NodeId>) -> String {
@@ -126,7 +126,7 @@ pub struct Identity {
 
 /// What the file says, before anybody let the directory in or after.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Written {
+struct IdentityRecord {
     directory: Option<u128>,
     member: Option<(ClusterId, NodeId)>,
     start: StartCount,
@@ -136,11 +136,11 @@ struct Written {
 
 /// How far a directory has come.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum DirectoryState {
     /// Nobody started it yet.
     Empty,
     /// It asked to be let in, and nobody did yet.
-    Asking,
+    Joining,
     /// It is a node of a cluster.
     Member {
         /// Which.
@@ -148,15 +148,15 @@ pub enum Standing {
         /// Which node.
         node: NodeId,
         /// How many founded the cluster, if this is one of them, else 0.
-        founders: usize,
+        initial_member_count: usize,
     },
 }
 
 /// Who a directory is to be.
 #[derive(Clone, Debug)]
-pub enum Role {
+pub enum StartupRole {
     /// One of the nodes that found the cluster.
-    Founder {
+    InitialMember {
         /// The cluster's id if there is none yet: random.
         cluster_if_new: ClusterId,
         /// The node.
@@ -175,13 +175,13 @@ pub enum Role {
 
 /// What the configuration and chance say, for a directory that is new or to be checked.
 #[derive(Clone, Debug)]
-pub struct Claim {
+pub struct IdentityClaim {
     /// The cluster, if the configuration names one.
     pub cluster: Option<ClusterId>,
     /// The node, if the configuration names one.
     pub node: Option<NodeId>,
     /// Who it is to be, if it is nobody yet.
-    pub role: Role,
+    pub role: StartupRole,
     /// The directory's own number if it has none yet: random.
     pub directory_if_new: u128,
     /// Now, Unix milliseconds.
@@ -223,14 +223,16 @@ impl DataDirectory {
     ///
     /// # Errors
     /// Its identity is damaged or cannot be read.
-    pub fn standing(&self) -> Result<Standing, IdentityError> {
+    pub fn state(&self) -> Result<DirectoryState, IdentityError> {
         Ok(match self.read()? {
-            None => Standing::Empty,
-            Some(Written { member: None, .. }) => Standing::Asking,
+            None => DirectoryState::Empty,
+            Some(IdentityRecord { member: None, .. }) => DirectoryState::Joining,
             // Formats without a directory are of a time when nobody could join.
-            Some(Written { member: Some((cluster, node)), directory, members, .. }) => {
-                Standing::Member { cluster, node, founders: members.len().max(directory.is_none().into()) }
-            }
+            Some(IdentityRecord { member: Some((cluster, node)), directory, members, .. }) => DirectoryState::Member {
+                cluster,
+                node,
+                initial_member_count: members.len().max(directory.is_none().into()),
+            },
         })
     }
 
@@ -239,18 +241,18 @@ impl DataDirectory {
     /// # Errors
     /// Its identity is damaged, or cannot be read or written.
     pub fn directory_number(&self, if_new: u128, now_ms: u64) -> Result<u128, IdentityError> {
-        let mut written = self.read()?.unwrap_or(Written {
+        let mut record = self.read()?.unwrap_or(IdentityRecord {
             directory: None,
             member: None,
             start: StartCount(0),
             created_ms: now_ms,
             members: BTreeSet::new(),
         });
-        if let Some(directory) = written.directory {
+        if let Some(directory) = record.directory {
             return Ok(directory);
         }
-        written.directory = Some(if_new);
-        self.write(&written)?;
+        record.directory = Some(if_new);
+        self.write(&record)?;
         Ok(if_new)
     }
 
@@ -258,16 +260,16 @@ impl DataDirectory {
     ///
     /// # Errors
     /// The directory belongs to somebody else, is damaged, or cannot be written.
-    pub fn begin_life(&self, claim: &Claim) -> Result<Identity, IdentityError> {
+    pub fn record_start(&self, claim: &IdentityClaim) -> Result<Identity, IdentityError> {
         let found = self.read()?;
         let (cluster, node, members) = match &claim.role {
-            Role::Founder { cluster_if_new, node, members } if members.is_empty() => {
+            StartupRole::InitialMember { cluster_if_new, node, members } if members.is_empty() => {
                 (claim.cluster.unwrap_or(*cluster_if_new), *node, BTreeSet::from([*node]))
             }
-            Role::Founder { cluster_if_new, node, members } => {
+            StartupRole::InitialMember { cluster_if_new, node, members } => {
                 (claim.cluster.unwrap_or(*cluster_if_new), *node, members.clone())
             }
-            Role::Joined { cluster, node } => (*cluster, *node, BTreeSet::new()),
+            StartupRole::Joined { cluster, node } => (*cluster, *node, BTreeSet::new()),
         };
         let mut identity = Identity {
             directory: found.as_ref().and_then(|found| found.directory).unwrap_or(claim.directory_if_new),
@@ -277,17 +279,17 @@ impl DataDirectory {
             created_ms: found.as_ref().map_or(claim.now_ms, |found| found.created_ms),
             members,
         };
-        if let Some(Written { member: Some((cluster, node)), members, .. }) = found {
+        if let Some(IdentityRecord { member: Some((cluster, node)), members, .. }) = found {
             (identity.cluster, identity.node) = (cluster, node);
             if !members.is_empty() {
                 identity.members = members;
             }
-        } else if found.is_some() && matches!(claim.role, Role::Founder { .. }) {
-            return Err(IdentityError::NotYetIn(self.path.clone()));
+        } else if found.is_some() && matches!(claim.role, StartupRole::InitialMember { .. }) {
+            return Err(IdentityError::JoinIncomplete(self.path.clone()));
         }
         self.check(&identity, claim)?;
         identity.start = identity.start.next(claim.now_ms);
-        self.write(&Written {
+        self.write(&IdentityRecord {
             directory: Some(identity.directory),
             member: Some((identity.cluster, identity.node)),
             start: identity.start,
@@ -297,29 +299,29 @@ impl DataDirectory {
         Ok(identity)
     }
 
-    fn check(&self, identity: &Identity, claim: &Claim) -> Result<(), IdentityError> {
+    fn check(&self, identity: &Identity, claim: &IdentityClaim) -> Result<(), IdentityError> {
         let directory = self.path.clone();
-        let wanted = match &claim.role {
-            Role::Joined { cluster, .. } => Some(*cluster),
-            Role::Founder { .. } => claim.cluster,
+        let expected = match &claim.role {
+            StartupRole::Joined { cluster, .. } => Some(*cluster),
+            StartupRole::InitialMember { .. } => claim.cluster,
         };
-        let others = claim.cluster.into_iter().chain(wanted);
-        if let Some(wanted) = others.into_iter().find(|wanted| *wanted != identity.cluster) {
-            return Err(IdentityError::OtherCluster { directory, found: identity.cluster, wanted });
+        let others = claim.cluster.into_iter().chain(expected);
+        if let Some(expected) = others.into_iter().find(|expected| *expected != identity.cluster) {
+            return Err(IdentityError::ClusterMismatch { directory, found: identity.cluster, expected });
         }
         let given = match &claim.role {
-            Role::Joined { node, .. } => Some(*node),
-            Role::Founder { .. } => None,
+            StartupRole::Joined { node, .. } => Some(*node),
+            StartupRole::InitialMember { .. } => None,
         };
-        if let Some(wanted) = claim.node.or(given).filter(|wanted| *wanted != identity.node) {
-            return Err(IdentityError::OtherNode { directory, found: identity.node, wanted });
+        if let Some(expected) = claim.node.or(given).filter(|expected| *expected != identity.node) {
+            return Err(IdentityError::NodeMismatch { directory, found: identity.node, expected });
         }
-        if let Role::Founder { members, .. } = &claim.role
+        if let StartupRole::InitialMember { members, .. } = &claim.role
             && !members.is_empty()
             && *members != identity.members
         {
-            let (found, wanted) = (identity.members.clone(), members.clone());
-            return Err(IdentityError::OtherMembers { directory, found, wanted });
+            let (found, expected) = (identity.members.clone(), members.clone());
+            return Err(IdentityError::MembersMismatch { directory, found, expected });
         }
         Ok(())
     }
@@ -329,30 +331,30 @@ impl DataDirectory {
         move |why| IdentityError::Io { directory: directory.clone(), operation, why }
     }
 
-    fn read(&self) -> Result<Option<Written>, IdentityError> {
+    fn read(&self) -> Result<Option<IdentityRecord>, IdentityError> {
         let file = self.path.join(FILE);
         match fs::read(&file) {
-            Ok(bytes) => decode(&bytes).map(Some).map_err(|why| IdentityError::Damaged { file, why }),
+            Ok(bytes) => decode(&bytes).map(Some).map_err(|why| IdentityError::Corrupt { file, why }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(why) => Err(self.failed("read its identity")(why)),
         }
     }
 
-    fn write(&self, written: &Written) -> Result<(), IdentityError> {
-        durable::replace(&self.path, FILE, encode(written).as_bytes()).map_err(self.failed("write its identity"))
+    fn write(&self, record: &IdentityRecord) -> Result<(), IdentityError> {
+        durable::replace(&self.path, FILE, encode(record).as_bytes()).map_err(self.failed("write its identity"))
     }
 }
 
-fn encode(written: &Written) -> String {
+fn encode(record: &IdentityRecord) -> String {
     let mut text = format!("{HEADER}\n");
-    if let Some(directory) = written.directory {
+    if let Some(directory) = record.directory {
         text.push_str(&format!("directory {directory:032x}\n"));
     }
-    if let Some((cluster, node)) = written.member {
+    if let Some((cluster, node)) = record.member {
         text.push_str(&format!("cluster {cluster}\nnode {node}\n"));
     }
-    text.push_str(&format!("start {}\ncreated {}\n", written.start, written.created_ms));
-    for member in &written.members {
+    text.push_str(&format!("start {}\ncreated {}\n", record.start, record.created_ms));
+    for member in &record.members {
         text.push_str(&format!("member {member}\n"));
     }
     let crc = crc32fast::hash(text.as_bytes());
@@ -360,7 +362,7 @@ fn encode(written: &Written) -> String {
     text
 }
 
-fn decode(bytes: &[u8]) -> Result<Written, String> {
+fn decode(bytes: &[u8]) -> Result<IdentityRecord, String> {
     let text = std::str::from_utf8(bytes).map_err(|_| "it is no text")?;
     let first = text.lines().next().unwrap_or_default();
     if ![HEADER, HEADER_WITHOUT_DIRECTORY, HEADER_WITHOUT_MEMBERS].contains(&first) {
@@ -398,7 +400,13 @@ fn decode(bytes: &[u8]) -> Result<Written, String> {
     if directory.is_some() != (first == HEADER) {
         return Err(format!("its directory does not fit its format {first:?}"));
     }
-    Ok(Written { directory, member, start: StartCount(number("start")?), created_ms: number("created")?, members })
+    Ok(IdentityRecord {
+        directory,
+        member,
+        start: StartCount(number("start")?),
+        created_ms: number("created")?,
+        members,
+    })
 }
 
 #[cfg(test)]

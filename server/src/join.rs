@@ -21,18 +21,18 @@ use tonic::{Code, Status, transport::Endpoint};
 const PURPOSE: &str = "kvorum join 1";
 
 /// How long one node may take to answer: a change of the metadata, and a leader to be found for it.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Between two rounds over all addresses: the first pause, and the longest.
-const PAUSE_MIN: Duration = Duration::from_millis(200);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const BACKOFF_MIN: Duration = Duration::from_millis(200);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// Bytes of the largest map that is taken.
 const MAP_BYTES_MAX: usize = 64 << 20;
 
 /// What a joining node says of itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Applicant {
+pub struct JoinRequest {
     /// Its directory's number.
     pub directory: u128,
     /// Where clients reach it.
@@ -45,7 +45,7 @@ pub struct Applicant {
 
 /// What it is told.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Admission {
+pub struct JoinGrant {
     /// The cluster it is in now.
     pub cluster: ClusterId,
     /// Its id.
@@ -66,19 +66,19 @@ pub enum JoinError {
         why: String,
     },
     /// Nobody answered in time.
-    #[error("no node let this one in within {patience_s} s: {}", .answers.join("; "))]
-    Nobody {
+    #[error("no node let this one in within {timeout_s} s: {}", .failures.join("; "))]
+    TimedOut {
         /// How long it tried.
-        patience_s: u64,
+        timeout_s: u64,
         /// What each address said last.
-        answers: Vec<String>,
+        failures: Vec<String>,
     },
 }
 
-impl Applicant {
+impl JoinRequest {
     /// As it goes over the wire, with the proof.
     #[must_use]
-    pub fn request(&self, key: &ClusterKey) -> proto::JoinRequest {
+    pub fn to_proto(&self, key: &ClusterKey) -> proto::JoinRequest {
         proto::JoinRequest {
             directory: Bytes::copy_from_slice(&self.directory.to_be_bytes()),
             client: self.client.clone(),
@@ -90,15 +90,15 @@ impl Applicant {
 
     /// Whom a request is from, if its proof fits; `None` = it does not, or the request is none.
     #[must_use]
-    pub fn proven(request: proto::JoinRequest, key: &ClusterKey) -> Option<Self> {
+    pub fn verified(request: proto::JoinRequest, key: &ClusterKey) -> Option<Self> {
         let directory: [u8; 16] = request.directory.as_ref().try_into().ok()?;
-        let applicant = Applicant {
+        let joiner = JoinRequest {
             directory: u128::from_be_bytes(directory),
             client: request.client,
             peer: request.peer,
             zone: request.zone,
         };
-        key.has_proven(PURPOSE, &applicant.parts(&directory), &request.proof).then_some(applicant)
+        key.verify(PURPOSE, &joiner.parts(&directory), &request.proof).then_some(joiner)
     }
 
     fn parts<'a>(&'a self, directory: &'a [u8; 16]) -> [&'a [u8]; 4] {
@@ -110,79 +110,81 @@ impl Applicant {
 ///
 /// # Errors
 /// Who refused, or what each of them said last.
-pub async fn ask(
+pub async fn request_join(
     addresses: &[String],
-    applicant: &Applicant,
+    joiner: &JoinRequest,
     key: &ClusterKey,
-    patience: Duration,
-) -> Result<Admission, JoinError> {
-    let until = Instant::now() + patience;
-    let mut pause = PAUSE_MIN;
+    time_limit: Duration,
+) -> Result<JoinGrant, JoinError> {
+    let deadline = Instant::now() + time_limit;
+    let mut backoff = BACKOFF_MIN;
     loop {
-        let mut answers = Vec::new();
+        let mut failures = Vec::new();
         for address in addresses {
-            let left = until.saturating_duration_since(Instant::now()).clamp(CONNECT_TIMEOUT, ANSWER_TIMEOUT);
-            match ask_one(address, applicant, key, left).await {
-                Ok(admission) => return Ok(admission),
-                Err(Answer::Final(why)) => return Err(JoinError::Refused { address: address.clone(), why }),
-                Err(Answer::Later(why)) => {
+            let remaining = deadline.saturating_duration_since(Instant::now()).clamp(CONNECT_TIMEOUT, RESPONSE_TIMEOUT);
+            match try_join(address, joiner, key, remaining).await {
+                Ok(grant) => return Ok(grant),
+                Err(AttemptError::Permanent(why)) => return Err(JoinError::Refused { address: address.clone(), why }),
+                Err(AttemptError::Retryable(why)) => {
                     tracing::info!(%address, %why, "not let in yet");
-                    answers.push(format!("{address}: {why}"));
+                    failures.push(format!("{address}: {why}"));
                 }
             }
         }
-        if Instant::now() + pause >= until {
-            return Err(JoinError::Nobody { patience_s: patience.as_secs(), answers });
+        if Instant::now() + backoff >= deadline {
+            return Err(JoinError::TimedOut { timeout_s: time_limit.as_secs(), failures });
         }
-        sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        sleep(backoff).await;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
 
 /// Why one address did not let us in.
-enum Answer {
+enum AttemptError {
     /// Asking again gives the same.
-    Final(String),
+    Permanent(String),
     /// Asking again may help.
-    Later(String),
+    Retryable(String),
 }
 
-async fn ask_one(
+async fn try_join(
     address: &str,
-    applicant: &Applicant,
+    joiner: &JoinRequest,
     key: &ClusterKey,
-    patience: Duration,
-) -> Result<Admission, Answer> {
+    time_limit: Duration,
+) -> Result<JoinGrant, AttemptError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
-    let endpoint = endpoint.map_err(|_| Answer::Final("it is no host:port".to_owned()))?;
+    let endpoint = endpoint.map_err(|_| AttemptError::Permanent("it is no host:port".to_owned()))?;
     let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy();
     let mut peer = PeerClient::new(channel).max_decoding_message_size(MAP_BYTES_MAX);
-    let mut request = tonic::Request::new(applicant.request(key));
-    request.set_timeout(patience);
-    let reply = match timeout(patience, peer.join(request)).await {
+    let mut request = tonic::Request::new(joiner.to_proto(key));
+    request.set_timeout(time_limit);
+    let reply = match timeout(time_limit, peer.join(request)).await {
         Ok(Ok(reply)) => reply.into_inner(),
-        Ok(Err(status)) => return Err(judge(&status)),
-        Err(_) => return Err(Answer::Later(format!("no answer in {} ms", patience.as_millis()))),
+        Ok(Err(status)) => return Err(classify(&status)),
+        Err(_) => return Err(AttemptError::Retryable(format!("no answer in {} ms", time_limit.as_millis()))),
     };
     match <[u8; 16]>::try_from(reply.cluster.as_ref()) {
         Ok(cluster) if reply.node > 0 => {
-            Ok(Admission { cluster: ClusterId(cluster), node: NodeId(reply.node), map: reply.map })
+            Ok(JoinGrant { cluster: ClusterId(cluster), node: NodeId(reply.node), map: reply.map })
         }
-        _ => {
-            Err(Answer::Final("its answer names no cluster and no node: it is no Kvorum node of this build".to_owned()))
-        }
+        _ => Err(AttemptError::Permanent(
+            "its answer names no cluster and no node: it is no Kvorum node of this build".to_owned(),
+        )),
     }
 }
 
-fn judge(status: &Status) -> Answer {
+fn classify(status: &Status) -> AttemptError {
     let why = status.message().to_owned();
     match status.code() {
-        Code::PermissionDenied | Code::InvalidArgument | Code::AlreadyExists => Answer::Final(why),
-        Code::Unimplemented => Answer::Final("it has no door for joining nodes: give a peer address".to_owned()),
-        Code::Unavailable if why.contains("tcp connect error") || why.contains("transport error") => {
-            Answer::Later("nobody answers there".to_owned())
+        Code::PermissionDenied | Code::InvalidArgument | Code::AlreadyExists => AttemptError::Permanent(why),
+        Code::Unimplemented => {
+            AttemptError::Permanent("it has no door for joining nodes: give a peer address".to_owned())
         }
-        _ => Answer::Later(why),
+        Code::Unavailable if why.contains("tcp connect error") || why.contains("transport error") => {
+            AttemptError::Retryable("nobody answers there".to_owned())
+        }
+        _ => AttemptError::Retryable(why),
     }
 }
 
@@ -190,15 +192,15 @@ fn judge(status: &Status) -> Answer {
 mod tests {
     use super::*;
 
-    fn applicant() -> Applicant {
-        Applicant { directory: 7, client: "a:1".into(), peer: "a:2".into(), zone: "z".into() }
+    fn joiner() -> JoinRequest {
+        JoinRequest { directory: 7, client: "a:1".into(), peer: "a:2".into(), zone: "z".into() }
     }
 
     #[test]
-    fn a_request_is_believed_if_its_proof_fits_and_nothing_in_it_was_changed() {
+    fn request_verifies_only_with_right_key_and_unchanged_fields() {
         let key = ClusterKey::new([1; 32]);
-        assert_eq!(Applicant::proven(applicant().request(&key), &key), Some(applicant()));
-        assert_eq!(Applicant::proven(applicant().request(&ClusterKey::new([2; 32])), &key), None);
+        assert_eq!(JoinRequest::verified(joiner().to_proto(&key), &key), Some(joiner()));
+        assert_eq!(JoinRequest::verified(joiner().to_proto(&ClusterKey::new([2; 32])), &key), None);
         let changed: [fn(&mut proto::JoinRequest); 5] = [
             |request| request.directory = Bytes::from_static(&[0; 16]),
             |request| request.client = "b:1".into(),
@@ -207,28 +209,30 @@ mod tests {
             |request| request.proof = Bytes::new(),
         ];
         for change in changed {
-            let mut request = applicant().request(&key);
+            let mut request = joiner().to_proto(&key);
             change(&mut request);
-            assert_eq!(Applicant::proven(request, &key), None);
+            assert_eq!(JoinRequest::verified(request, &key), None);
         }
     }
 
     #[tokio::test]
-    async fn a_node_that_nobody_answers_says_whom_it_asked() {
+    async fn join_timeout_names_the_addresses_tried() {
         let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);
         let key = ClusterKey::new([1; 32]);
-        let error =
-            ask(std::slice::from_ref(&address), &applicant(), &key, Duration::from_millis(300)).await.unwrap_err();
+        let error = request_join(std::slice::from_ref(&address), &joiner(), &key, Duration::from_millis(300))
+            .await
+            .unwrap_err();
         let why = error.to_string();
         assert!(why.contains(&address) && why.contains("nobody answers there"), "{why}");
     }
 
     #[tokio::test]
-    async fn what_is_no_address_is_refused_at_once() {
+    async fn invalid_address_fails_immediately() {
         let key = ClusterKey::new([1; 32]);
-        let error = ask(&["no address".to_owned()], &applicant(), &key, Duration::from_secs(60)).await.unwrap_err();
+        let error =
+            request_join(&["no address".to_owned()], &joiner(), &key, Duration::from_secs(60)).await.unwrap_err();
         assert!(matches!(error, JoinError::Refused { .. }), "{error}");
     }
 }

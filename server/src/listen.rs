@@ -4,13 +4,13 @@
 
 use crate::{
     acceptor::{self, Acceptor, HTTP2_PREFACE_BYTES},
-    admin::{self, Admin},
+    admin::{self, HttpState},
     config::{Config, Limits},
     grpc::{keyspaces::KeyspacesService, query::QueryService, watch::WatchService},
     open_files::OpenFiles,
     rpc::{
         REQUEST_BYTES_MAX, admin::AdminService, kv::KvService, lane::FRAME_BYTES_MAX, peer::PeerService, porch,
-        status_out::Facts, stream::StreamService, undecodable::UndecodableLayer,
+        status_out::AdminContext, stream::StreamService, undecodable::DecodeErrorLayer,
     },
     transport::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
 };
@@ -73,7 +73,7 @@ fn server(streams_max: u32) -> Server {
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
 }
 
-async fn told(mut stop: watch::Receiver<bool>) {
+async fn wait_for_stop(mut stop: watch::Receiver<bool>) {
     // A sender that is gone means the process is going too.
     let _ = stop.wait_for(|stop| *stop).await;
 }
@@ -82,14 +82,14 @@ async fn told(mut stop: watch::Receiver<bool>) {
 ///
 /// # Errors
 /// The port cannot be served any more.
-pub async fn clients(
+pub async fn serve_clients(
     listener: TcpListener,
-    facts: Arc<Facts>,
+    context: Arc<AdminContext>,
     health: HealthReporter,
     limits: Limits,
     stop: watch::Receiver<bool>,
 ) -> Result<(), String> {
-    let kv = KvServer::new(KvService::new(facts.door.clone())).max_decoding_message_size(REQUEST_BYTES_MAX);
+    let kv = KvServer::new(KvService::new(context.frontend.clone())).max_decoding_message_size(REQUEST_BYTES_MAX);
     let health = tonic_health::pb::health_server::HealthServer::new(
         tonic_health::server::HealthService::from_health_reporter(health),
     );
@@ -98,24 +98,24 @@ pub async fn clients(
             .register_encoded_file_descriptor_set(proto::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    let watch = WatchService { frontend: facts.door.clone(), watches: facts.watches.clone() };
-    let words = |error: tonic_reflection::server::Error| format!("reflection: {error}");
+    let watch = WatchService { frontend: context.frontend.clone(), watches: context.watches.clone() };
+    let describe = |error: tonic_reflection::server::Error| format!("reflection: {error}");
     let acceptor = Acceptor::new(listener, "client", OpenFiles::of_process().clients, HTTP2_PREFACE_BYTES);
     let incoming =
         stream::unfold(acceptor, |mut acceptor| async { Some((io::Result::Ok(acceptor.next().await.0), acceptor)) });
     server(limits.streams_per_connection_max)
-        .layer(UndecodableLayer)
+        .layer(DecodeErrorLayer)
         .add_service(kv)
-        .add_service(StreamService::new(facts.door.clone()))
-        .add_service(proto::keyspaces_server::KeyspacesServer::new(KeyspacesService::new(facts.clone())))
-        .add_service(proto::query_server::QueryServer::new(QueryService::new(facts.clone())))
-        .add_service(AdminServer::new(AdminService::new(facts)))
+        .add_service(StreamService::new(context.frontend.clone()))
+        .add_service(proto::keyspaces_server::KeyspacesServer::new(KeyspacesService::new(context.clone())))
+        .add_service(proto::query_server::QueryServer::new(QueryService::new(context.clone())))
+        .add_service(AdminServer::new(AdminService::new(context)))
         .add_service(proto::watch_server::WatchServer::new(watch.clone()))
         .add_service(proto::shard_watch_server::ShardWatchServer::new(watch))
         .add_service(health)
-        .add_service(reflection().build_v1().map_err(words)?)
-        .add_service(reflection().build_v1alpha().map_err(words)?)
-        .serve_with_incoming_shutdown(incoming, told(stop))
+        .add_service(reflection().build_v1().map_err(describe)?)
+        .add_service(reflection().build_v1alpha().map_err(describe)?)
+        .serve_with_incoming_shutdown(incoming, wait_for_stop(stop))
         .await
         .map_err(|error| format!("client door: {error}"))
 }
@@ -124,20 +124,25 @@ pub async fn clients(
 ///
 /// # Errors
 /// The port cannot be served any more.
-pub async fn peers(listener: TcpListener, facts: Arc<Facts>, stop: watch::Receiver<bool>) -> Result<(), String> {
-    let peer = PeerServer::new(PeerService::new(facts.door.node.clone(), facts.join_desk.clone(), stop.clone()))
-        .max_decoding_message_size(FRAME_BYTES_MAX)
-        .max_encoding_message_size(FRAME_BYTES_MAX);
+pub async fn serve_peers(
+    listener: TcpListener,
+    context: Arc<AdminContext>,
+    stop: watch::Receiver<bool>,
+) -> Result<(), String> {
+    let peer =
+        PeerServer::new(PeerService::new(context.frontend.node.clone(), context.join_handler.clone(), stop.clone()))
+            .max_decoding_message_size(FRAME_BYTES_MAX)
+            .max_encoding_message_size(FRAME_BYTES_MAX);
     let handle = move |envelope| {
-        let node = facts.door.node.clone();
+        let node = context.frontend.node.clone();
         async move { node.handle(envelope).await }
     };
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true)).with_keepalive(Some(KEEPALIVE_INTERVAL));
     let incoming = incoming.filter_map(acceptor::or_back_off).map(Ok).boxed();
     server(PEER_STREAMS_MAX)
-        .layer(UndecodableLayer)
+        .layer(DecodeErrorLayer)
         .add_service(peer)
-        .serve_with_incoming_shutdown(porch::sort(incoming, handle, stop.clone()), told(stop))
+        .serve_with_incoming_shutdown(porch::demultiplex(incoming, handle, stop.clone()), wait_for_stop(stop))
         .await
         .map_err(|error| format!("peer door: {error}"))
 }
@@ -146,9 +151,9 @@ pub async fn peers(listener: TcpListener, facts: Arc<Facts>, stop: watch::Receiv
 ///
 /// # Errors
 /// The port cannot be served any more.
-pub async fn admins(listener: TcpListener, admin: Admin, stop: watch::Receiver<bool>) -> Result<(), String> {
-    axum::serve(Acceptor::new(listener, "admin", OpenFiles::of_process().admins, usize::MAX), admin::pages(admin))
-        .with_graceful_shutdown(told(stop))
+pub async fn serve_admin(listener: TcpListener, admin: HttpState, stop: watch::Receiver<bool>) -> Result<(), String> {
+    axum::serve(Acceptor::new(listener, "admin", OpenFiles::of_process().admins, usize::MAX), admin::routes(admin))
+        .with_graceful_shutdown(wait_for_stop(stop))
         .await
         .map_err(|error| format!("admin door: {error}"))
 }

@@ -6,7 +6,7 @@
 
 use crate::rpc::{
     describe,
-    status_out::{Facts, role},
+    status_out::{AdminContext, role_name},
 };
 use kvorum_api::frame::Outcome;
 use kvorum_consensus::replicator::ReplicaStatus;
@@ -81,53 +81,53 @@ fn builder(gauge_idle_max: Duration) -> Result<PrometheusBuilder, BuildError> {
 }
 
 /// Figures of whoever answers requests: looked up once, because requests are many and small.
-pub struct RequestFigures {
-    ops: [OpFigures; Op::ALL.len()],
+pub struct RequestMetrics {
+    ops: [OpMetrics; Op::ALL.len()],
 }
 
-struct OpFigures {
-    answered: Counter,
+struct OpMetrics {
+    succeeded: Counter,
     seconds: Histogram,
 }
 
-impl RequestFigures {
+impl RequestMetrics {
     /// Looks them up.
     #[must_use]
     pub fn new() -> Self {
-        let figures = |op: Op| OpFigures {
-            answered: counter!(REQUESTS, "op" => op.as_str(), "outcome" => "ok"),
+        let op_metrics = |op: Op| OpMetrics {
+            succeeded: counter!(REQUESTS, "op" => op.as_str(), "outcome" => "ok"),
             seconds: histogram!(REQUEST_SECONDS, "op" => op.as_str()),
         };
-        RequestFigures { ops: Op::ALL.map(figures) }
+        RequestMetrics { ops: Op::ALL.map(op_metrics) }
     }
 
     /// A unary request was answered.
-    pub fn request<T>(&self, op: Op, started: Instant, result: &Result<T, Status>) {
-        self.note(op, started.elapsed(), result.as_ref().map_or_else(Status::code, |_| Code::Ok));
+    pub fn record_unary<T>(&self, op: Op, started: Instant, result: &Result<T, Status>) {
+        self.record(op, started.elapsed(), result.as_ref().map_or_else(Status::code, |_| Code::Ok));
     }
 
     /// A call of a stream was answered, so long after its frame was read.
-    pub fn answered(&self, op: Op, after: Duration, outcome: &Outcome) {
+    pub fn record_stream_call(&self, op: Op, elapsed: Duration, outcome: &Outcome) {
         let code = match outcome {
             Outcome::Found { .. } | Outcome::Written { .. } => Code::Ok,
             Outcome::Failed(failure) => Code::from_i32(failure.code.into()),
         };
-        self.note(op, after, code);
+        self.record(op, elapsed, code);
     }
 
-    fn note(&self, op: Op, after: Duration, code: Code) {
-        let figures = &self.ops[op as usize];
-        figures.seconds.record(after.as_secs_f64());
+    fn record(&self, op: Op, elapsed: Duration, code: Code) {
+        let op_metrics = &self.ops[op as usize];
+        op_metrics.seconds.record(elapsed.as_secs_f64());
         match code {
-            Code::Ok => figures.answered.increment(1),
+            Code::Ok => op_metrics.succeeded.increment(1),
             code => counter!(REQUESTS, "op" => op.as_str(), "outcome" => outcome(code)).increment(1),
         }
     }
 }
 
-impl Default for RequestFigures {
+impl Default for RequestMetrics {
     fn default() -> Self {
-        RequestFigures::new()
+        RequestMetrics::new()
     }
 }
 
@@ -203,14 +203,14 @@ fn outcome(code: Code) -> &'static str {
 }
 
 /// Takes the figures other rooms keep, so that the next rendering shows them.
-pub fn take_readings(facts: &Facts, engine: &dyn Engine) {
-    let in_flight = facts.door.admission.in_flight();
+pub fn collect(context: &AdminContext, engine: &dyn Engine) {
+    let in_flight = context.frontend.admission.in_flight();
     gauge!("kv_server_in_flight_bytes").set(in_flight.bytes as f64);
     gauge!("kv_server_in_flight_requests").set(in_flight.requests as f64);
     gauge!("kv_server_in_flight_scans").set(in_flight.scans as f64);
-    gauge!("kv_server_uptime_seconds").set(facts.started.elapsed().as_secs_f64());
+    gauge!("kv_server_uptime_seconds").set(context.started.elapsed().as_secs_f64());
 
-    let journal = facts.journal.status();
+    let journal = context.journal.status();
     gauge!("kv_storage_journal_segments").set(journal.segments as f64);
     gauge!("kv_storage_journal_bytes").set(journal.bytes as f64);
     gauge!("kv_storage_journal_last_synced_batch").set(journal.last_synced.0 as f64);
@@ -224,28 +224,29 @@ pub fn take_readings(facts: &Facts, engine: &dyn Engine) {
     gauge!("kv_storage_engine_cache_bytes").set(engine.cache_bytes as f64);
     gauge!("kv_storage_engine_stalled_state").set(f64::from(engine.is_stalled));
 
-    crate::query::metrics::take_readings(&facts.queries);
-    take_readings_of_moves(facts);
-    take_readings_of_replicas(facts);
+    crate::query::metrics::take_readings(&context.queries);
+    collect_operator_metrics(context);
+    collect_replica_metrics(context);
 }
 
 /// What is done to replicas, by this node's copy of the map.
-fn take_readings_of_moves(facts: &Facts) {
-    let node = &facts.door.node;
+fn collect_operator_metrics(context: &AdminContext) {
+    let node = &context.frontend.node;
     let map = node.map();
     let open = map.operators.values().filter(|row| row.is_open()).count() as u64;
     gauge!("kv_consensus_operators_open").set(open as f64);
     // Every one that was ever made has a number of its own, and ends once.
-    let made = map.counters.next_operator.0.saturating_sub(1);
-    counter!("kv_consensus_operators_ended_total").absolute(made.saturating_sub(open));
+    let created = map.counters.next_operator.0.saturating_sub(1);
+    counter!("kv_consensus_operators_ended_total").absolute(created.saturating_sub(open));
     counter!("kv_consensus_move_bytes_total").absolute(node.move_bytes());
-    gauge!("kv_consensus_shards_short").set(describe::short_count(&facts.door.router.hall(), node) as f64);
+    gauge!("kv_consensus_shards_short")
+        .set(describe::under_replicated_count(&context.frontend.router.table(), node) as f64);
 }
 
-fn take_readings_of_replicas(facts: &Facts) {
-    let status = facts.door.node.status();
-    let heard = status.peers.iter().filter(|peer| peer.heard_ago.is_some_and(|ago| ago.as_secs() < 10)).count();
-    gauge!("kv_consensus_peers_heard").set(heard as f64);
+fn collect_replica_metrics(context: &AdminContext) {
+    let status = context.frontend.node.status();
+    let reachable = status.peers.iter().filter(|peer| peer.heard_ago.is_some_and(|ago| ago.as_secs() < 10)).count();
+    gauge!("kv_consensus_peers_heard").set(reachable as f64);
     gauge!("kv_consensus_peers_refused").set(status.peers.iter().filter(|peer| peer.refused.is_some()).count() as f64);
     gauge!("kv_consensus_degraded_causes").set(status.degraded.len() as f64);
     if let Some(offset) = status.clock_offset_ms {
@@ -264,15 +265,15 @@ fn replica(replica: &ReplicaStatus) {
     set("kv_consensus_raft_purged_index", replica.purged_index);
     set("kv_consensus_raft_applied_index", replica.state.applied.position.map_or(0, |at| at.index));
     for word in ["leader", "follower", "candidate", "learner", "replica", "stopped"] {
-        let is_it = f64::from(role(replica.role) == word);
-        gauge!("kv_consensus_raft_role_state", "shard" => shard.clone(), "role" => word).set(is_it);
+        let is_current = f64::from(role_name(replica.role) == word);
+        gauge!("kv_consensus_raft_role_state", "shard" => shard.clone(), "role" => word).set(is_current);
     }
-    if let Some(reconciling) = &replica.repair {
-        let others = &reconciling.peers;
+    if let Some(repair) = &replica.repair {
+        let others = &repair.peers;
         set("kv_consensus_owed_keys", others.iter().map(|other| other.hinted_keys).sum());
         set("kv_consensus_replicas_apart", others.iter().filter(|other| !other.is_in_sync).count() as u64);
         let total = |name: &'static str, value| counter!(name, "shard" => shard.clone()).absolute(value);
-        total("kv_consensus_lost_updates_total", reconciling.lost_updates);
+        total("kv_consensus_lost_updates_total", repair.lost_updates);
         total("kv_consensus_repair_bytes_total", others.iter().map(|other| other.sent_bytes).sum());
     }
 }
@@ -304,12 +305,12 @@ mod tests {
     }
 
     #[test]
-    fn gauges_of_a_dropped_shard_go_and_counters_stay() {
+    fn gauges_of_dropped_shard_expire_and_counters_remain() {
         let recorder = builder(Duration::ZERO).unwrap().build_recorder();
-        let figures = recorder.handle();
+        let handle = recorder.handle();
         let render = |shards: &[u64]| {
             metrics::with_local_recorder(&recorder, || shards.iter().for_each(|shard| replica(&status(*shard))));
-            figures.render()
+            handle.render()
         };
         metrics::with_local_recorder(&recorder, || scanned(3));
         let both = render(&[1, 2]);

@@ -11,12 +11,12 @@
 //! stopped.
 
 use crate::{
-    admin::Admin,
+    admin::HttpState,
     beginning::{self, Fatal, Options},
     config::Config,
-    disk::DiskWatch,
+    disk::DiskMonitor,
     gossip,
-    house::House,
+    house::Server,
     identity::{DataDirectory, Identity},
     listen::{self, Listeners},
 };
@@ -44,62 +44,68 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
     let listeners = Listeners::bind(&config).await.map_err(Fatal::of)?;
     let gossip_port = gossip::bind(config.node.listen_peer).await.map_err(Fatal::of)?;
     let clock = wall_clock(config.fault.clock_offset_ms);
-    let disk = disk_watch(&config, &directory);
+    let disk = disk_monitor(&config, &directory);
     // Space that cannot be asked for is said by the first look; nothing is lost by going on.
-    if let Err(error) = disk.make_room() {
+    if let Err(error) = disk.release_ballast_if_low() {
         tracing::warn!(%error, "nobody knows whether the ballast is needed");
     }
-    let beginning = tokio::select! {
+    let startup = tokio::select! {
         biased;
-        () = any(&mut terminate, &mut interrupt) => return Ok(()),
-        beginning = beginning::begin(&config, &options, &directory, &clock) => beginning?,
+        () = any_signal(&mut terminate, &mut interrupt) => return Ok(()),
+        startup = beginning::resolve(&config, &options, &directory, &clock) => startup?,
     };
-    announce(&config, &beginning.identity);
+    log_startup(&config, &startup.identity);
 
-    let house = House::build(config, &directory, disk, beginning, gossip_port, clock).await?;
+    let server = Server::build(config, &directory, disk, startup, gossip_port, clock).await?;
     let (health, _) = tonic_health::server::health_reporter();
     let (stop, stopped) = watch::channel(false);
-    let mut doors = JoinSet::new();
-    let admin = Admin { facts: house.facts(), recorder: recorder.clone() };
-    let limits = house.limits();
-    doors.spawn(listen::clients(listeners.client, house.facts(), health.clone(), limits, stopped.clone()));
-    doors.spawn(listen::peers(listeners.peer, house.facts(), stopped.clone()));
-    doors.spawn(listen::admins(listeners.admin, admin, stopped));
+    let mut listener_tasks = JoinSet::new();
+    let admin = HttpState { context: server.context(), recorder: recorder.clone() };
+    let limits = server.limits();
+    listener_tasks.spawn(listen::serve_clients(
+        listeners.client,
+        server.context(),
+        health.clone(),
+        limits,
+        stopped.clone(),
+    ));
+    listener_tasks.spawn(listen::serve_peers(listeners.peer, server.context(), stopped.clone()));
+    listener_tasks.spawn(listen::serve_admin(listeners.admin, admin, stopped));
 
     // A signal before a verdict: an order to stop is obeyed even by a node that could not go on.
-    let verdict = tokio::select! {
+    let failure = tokio::select! {
         biased;
-        () = any(&mut terminate, &mut interrupt) => None,
-        Some(ended) = doors.join_next() => Some(door_ended(ended)),
-        why = house.look_after(&health, &recorder) => Some(why),
+        () = any_signal(&mut terminate, &mut interrupt) => None,
+        Some(result) = listener_tasks.join_next() => Some(listener_exit_reason(result)),
+        why = server.monitor(&health, &recorder) => Some(why),
     };
-    if let Some(why) = verdict {
+    if let Some(why) = failure {
         tracing::error!(%why, "the node cannot go on");
         // The peers decided against this node: it hands nothing over, and what it has stays for whoever looks into it.
-        let _ = timeout(limits.drain_timeout, house.stop_at_once()).await;
+        let _ = timeout(limits.drain_timeout, server.stop_immediately()).await;
         return Err(Fatal::of(why));
     }
     tokio::select! {
         biased;
-        () = any(&mut terminate, &mut interrupt) => Err(Fatal::of("stopped at once by a second signal")),
-        () = house.leave(&health, &stop, doors) => Ok(()),
+        () = any_signal(&mut terminate, &mut interrupt) => Err(Fatal::of("stopped at once by a second signal")),
+        () = server.shutdown(&health, &stop, listener_tasks) => Ok(()),
     }
 }
 
-fn disk_watch(config: &Config, directory: &DataDirectory) -> Arc<DiskWatch> {
+fn disk_monitor(config: &Config, directory: &DataDirectory) -> Arc<DiskMonitor> {
     let (free_from, storage) = (config.fault.disk_free_from.clone(), &config.storage);
-    Arc::new(DiskWatch::new(directory.path(), free_from, storage.low_water, storage.ballast))
+    Arc::new(DiskMonitor::new(directory.path(), free_from, storage.low_water, storage.ballast))
 }
 
-async fn any(terminate: &mut Signal, interrupt: &mut Signal) {
+async fn any_signal(terminate: &mut Signal, interrupt: &mut Signal) {
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
 }
 
-fn door_ended(ended: Result<Result<(), String>, tokio::task::JoinError>) -> String {
-    match ended {
+fn listener_exit_reason(result: Result<Result<(), String>, tokio::task::JoinError>) -> String {
+    match result {
         Ok(Err(why)) => why,
         Ok(Ok(())) => "a door was shut while the node was open".to_owned(),
         Err(error) => format!("a door failed: {error}"),
@@ -115,7 +121,7 @@ fn wall_clock(offset_ms: i64) -> Clock {
     })
 }
 
-fn announce(config: &Config, identity: &Identity) {
+fn log_startup(config: &Config, identity: &Identity) {
     let node = &config.node;
     tracing::info!(
         build = crate::BUILD, cluster = %identity.cluster, node = %identity.node, start = identity.start.count(),
@@ -123,7 +129,7 @@ fn announce(config: &Config, identity: &Identity) {
         zone = %node.zone, "node starts"
     );
     tracing::info!(config = %config.to_toml(), "effective configuration");
-    for (field, address) in config.open_addresses() {
+    for (field, address) in config.non_loopback_addresses() {
         tracing::warn!(%address, field, "open to the network without encryption: node.insecure is set");
     }
     if config.fault.clock_offset_ms != 0 || config.fault.disk_free_from.is_some() {

@@ -13,28 +13,28 @@ use std::time::Duration;
 use tokio::{task::spawn_blocking, time::Instant};
 
 /// An offer that returns sooner was taken by nobody, or by somebody who only makes offers too.
-const DECLINED_WITHIN: Duration = Duration::from_micros(30);
+const FAST_YIELD_MAX: Duration = Duration::from_micros(30);
 
 /// Declined offers in a row that are a lull: a scheduler may pass the others over once.
-const DECLINED_MIN: u32 = 3;
+const FAST_YIELDS_MIN: u32 = 3;
 
 /// The processors of this machine.
-pub fn of_this_machine() -> IdleProbe {
-    IdleProbe::new(|patience| {
-        let until = Instant::now() + patience;
+pub fn idle_probe() -> IdleProbe {
+    IdleProbe::new(|wait_max| {
+        let deadline = Instant::now() + wait_max;
         // It ends by itself within the patience, and a node asks one question at a time.
-        let offers = spawn_blocking(move || until_declined(until, std::thread::yield_now));
-        Box::pin(async move { drop(offers.await) })
+        let probe = spawn_blocking(move || yield_until_idle(deadline, std::thread::yield_now));
+        Box::pin(async move { drop(probe.await) })
     })
 }
 
-fn until_declined(until: Instant, mut offer: impl FnMut()) {
-    let (mut declined, mut offered) = (0, Instant::now());
-    while declined < DECLINED_MIN && offered < until {
-        offer();
+fn yield_until_idle(deadline: Instant, mut yield_cpu: impl FnMut()) {
+    let (mut fast_yields, mut yielded_at) = (0, Instant::now());
+    while fast_yields < FAST_YIELDS_MIN && yielded_at < deadline {
+        yield_cpu();
         let now = Instant::now();
-        declined = if now - offered < DECLINED_WITHIN { declined + 1 } else { 0 };
-        offered = now;
+        fast_yields = if now - yielded_at < FAST_YIELD_MAX { fast_yields + 1 } else { 0 };
+        yielded_at = now;
     }
 }
 
@@ -44,20 +44,20 @@ mod tests {
     use futures::FutureExt as _;
 
     /// How many offers are made within 10 ms, if they return after so many microseconds.
-    fn offers(returns_us: &[u64]) -> usize {
-        let mut made = 0;
-        until_declined(Instant::now() + Duration::from_millis(10), || {
+    fn count_yields(durations_us: &[u64]) -> usize {
+        let mut count = 0;
+        yield_until_idle(Instant::now() + Duration::from_millis(10), || {
             // The clock has moved once this is polled.
-            let _ = tokio::time::advance(Duration::from_micros(returns_us[made])).now_or_never();
-            made += 1;
+            let _ = tokio::time::advance(Duration::from_micros(durations_us[count])).now_or_never();
+            count += 1;
         });
-        made
+        count
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_lull_is_three_offers_in_a_row_that_nobody_takes() {
-        assert_eq!(offers(&[1; 9]), 3);
-        assert_eq!(offers(&[900, 1, 1, 900, 1, 1, 1, 1, 1]), 7);
-        assert_eq!(offers(&[3_000; 9]), 4, "the patience has ended");
+    async fn idle_means_three_consecutive_fast_yields() {
+        assert_eq!(count_yields(&[1; 9]), 3);
+        assert_eq!(count_yields(&[900, 1, 1, 900, 1, 1, 1, 1, 1]), 7);
+        assert_eq!(count_yields(&[3_000; 9]), 4, "the patience has ended");
     }
 }

@@ -27,27 +27,27 @@ use std::{
 };
 
 /// Finds the replica of a shard on this node; `None` = it has not been made yet, or is gone.
-pub type ReplicatorOf = Arc<dyn Fn(ShardId) -> Option<Arc<dyn Replicator>> + Send + Sync>;
+pub type ReplicatorLookup = Arc<dyn Fn(ShardId) -> Option<Arc<dyn Replicator>> + Send + Sync>;
 
 /// Bytes of an unknown name that a refusal repeats.
-const NAME_BYTES_SAID_MAX: usize = 64;
+const NAME_CHARS_SHOWN_MAX: usize = 64;
 
 /// The way to one shard.
 pub struct ShardRoute {
     /// What the map says about it.
     pub row: ShardRow,
     /// `None` = no replica of it belongs here. Filled when the replica has been made.
-    here: Option<OnceLock<Arc<dyn Replicator>>>,
-    replicator_of: ReplicatorOf,
+    local: Option<OnceLock<Arc<dyn Replicator>>>,
+    replicator_of: ReplicatorLookup,
 }
 
 /// Why a shard is not served here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unserved {
+pub enum NotLocal {
     /// Its replicas are on other nodes.
     Elsewhere,
     /// Its replica on this node has not been made yet.
-    NotYet,
+    NotCreatedYet,
 }
 
 /// One keyspace, as requests meet it.
@@ -58,7 +58,7 @@ pub struct Keyspace {
 }
 
 /// Every keyspace, at one revision of the map.
-pub struct Hall {
+pub struct RoutingTable {
     /// The map it was made from.
     pub map: Arc<ClusterMap>,
     keyspaces: BTreeMap<String, Arc<Keyspace>>,
@@ -66,11 +66,11 @@ pub struct Hall {
 
 /// The newest hall.
 pub struct Router {
-    here: NodeId,
-    replicator_of: ReplicatorOf,
-    hall: ArcSwap<Hall>,
+    local_node: NodeId,
+    replicator_of: ReplicatorLookup,
+    table: ArcSwap<RoutingTable>,
     /// Held while a map is taken in: the newest wins, however many bring one.
-    taking: Mutex<()>,
+    update_lock: Mutex<()>,
 }
 
 impl ShardRoute {
@@ -78,19 +78,19 @@ impl ShardRoute {
     ///
     /// # Errors
     /// There is none, or not yet.
-    pub fn replicator(&self) -> Result<&Arc<dyn Replicator>, Unserved> {
-        let here = self.here.as_ref().ok_or(Unserved::Elsewhere)?;
-        if let Some(replicator) = here.get() {
+    pub fn replicator(&self) -> Result<&Arc<dyn Replicator>, NotLocal> {
+        let local = self.local.as_ref().ok_or(NotLocal::Elsewhere)?;
+        if let Some(replicator) = local.get() {
             return Ok(replicator);
         }
-        let made = (self.replicator_of)(self.row.shard).ok_or(Unserved::NotYet)?;
-        Ok(here.get_or_init(|| made))
+        let created = (self.replicator_of)(self.row.shard).ok_or(NotLocal::NotCreatedYet)?;
+        Ok(local.get_or_init(|| created))
     }
 
     /// Whether a replica of it belongs on this node.
     #[must_use]
-    pub fn is_here(&self) -> bool {
-        self.here.is_some()
+    pub fn is_local(&self) -> bool {
+        self.local.is_some()
     }
 
     /// Who leads it, as far as the replica on this node knows.
@@ -134,13 +134,13 @@ impl Keyspace {
     }
 }
 
-impl Hall {
-    fn new(map: Arc<ClusterMap>, here: NodeId, replicator_of: &ReplicatorOf) -> Self {
+impl RoutingTable {
+    fn new(map: Arc<ClusterMap>, local_node: NodeId, replicator_of: &ReplicatorLookup) -> Self {
         let mut shards: BTreeMap<_, Vec<Arc<ShardRoute>>> = BTreeMap::new();
         for row in map.shards.values() {
-            let is_here = map.replica_on(row.shard, here).is_some();
-            let here = is_here.then(|| replicator_of(row.shard).map_or_else(OnceLock::new, OnceLock::from));
-            let route = ShardRoute { row: row.clone(), here, replicator_of: replicator_of.clone() };
+            let is_local = map.replica_on(row.shard, local_node).is_some();
+            let local_node = is_local.then(|| replicator_of(row.shard).map_or_else(OnceLock::new, OnceLock::from));
+            let route = ShardRoute { row: row.clone(), local: local_node, replicator_of: replicator_of.clone() };
             shards.entry(row.keyspace).or_default().push(Arc::new(route));
         }
         let mut keyspaces = BTreeMap::new();
@@ -152,7 +152,7 @@ impl Hall {
                 keyspaces.insert(row.name.clone(), Arc::new(Keyspace { row: row.clone(), shards }));
             }
         }
-        Hall { map, keyspaces }
+        RoutingTable { map, keyspaces }
     }
 
     /// The keyspace of that name.
@@ -161,17 +161,17 @@ impl Hall {
     /// There is none; the refusal names those there are.
     pub fn keyspace(&self, name: &str) -> Result<&Arc<Keyspace>, Refused> {
         self.keyspaces.get(name).ok_or_else(|| Refused::UnknownKeyspace {
-            name: name.chars().take(NAME_BYTES_SAID_MAX).collect(),
-            known: self.known(),
+            name: name.chars().take(NAME_CHARS_SHOWN_MAX).collect(),
+            known: self.known_names(),
         })
     }
 
-    fn known(&self) -> String {
-        const NAMES_SAID_MAX: usize = 20;
-        let names: Vec<&str> = self.keyspaces.keys().map(String::as_str).take(NAMES_SAID_MAX).collect();
+    fn known_names(&self) -> String {
+        const NAMES_SHOWN_MAX: usize = 20;
+        let names: Vec<&str> = self.keyspaces.keys().map(String::as_str).take(NAMES_SHOWN_MAX).collect();
         match (names.len(), self.keyspaces.len()) {
             (0, _) => "none yet".to_owned(),
-            (said, all) if said < all => format!("{} and {} more", names.join(", "), all - said),
+            (shown, all) if shown < all => format!("{} and {} more", names.join(", "), all - shown),
             _ => names.join(", "),
         }
     }
@@ -199,24 +199,24 @@ impl Hall {
 impl Router {
     /// A hall for a node that has no map yet.
     #[must_use]
-    pub fn new(here: NodeId, replicator_of: ReplicatorOf) -> Self {
-        let empty = Hall { map: Arc::default(), keyspaces: BTreeMap::new() };
-        Router { here, replicator_of, hall: ArcSwap::from_pointee(empty), taking: Mutex::new(()) }
+    pub fn new(local_node: NodeId, replicator_of: ReplicatorLookup) -> Self {
+        let empty = RoutingTable { map: Arc::default(), keyspaces: BTreeMap::new() };
+        Router { local_node, replicator_of, table: ArcSwap::from_pointee(empty), update_lock: Mutex::new(()) }
     }
 
     /// Shows the way by this map from now on, unless it already does so by this or a newer one.
-    pub fn take_in(&self, map: &Arc<ClusterMap>) {
-        let _taking = self.taking.lock();
-        if map.revision <= self.hall.load().map.revision {
+    pub fn update(&self, map: &Arc<ClusterMap>) {
+        let _guard = self.update_lock.lock();
+        if map.revision <= self.table.load().map.revision {
             return;
         }
-        self.hall.store(Arc::new(Hall::new(map.clone(), self.here, &self.replicator_of)));
+        self.table.store(Arc::new(RoutingTable::new(map.clone(), self.local_node, &self.replicator_of)));
     }
 
     /// The newest hall: taken once by a request, and kept until it is answered.
     #[must_use]
-    pub fn hall(&self) -> Arc<Hall> {
-        self.hall.load_full()
+    pub fn table(&self) -> Arc<RoutingTable> {
+        self.table.load_full()
     }
 }
 

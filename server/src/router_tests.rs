@@ -15,11 +15,11 @@ use kvorum_storage::{WriteCommand, command::ChangeImages, shard::ScanRange};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// This node.
-pub(crate) const HERE: NodeId = NodeId(1);
+pub(crate) const LOCAL_NODE: NodeId = NodeId(1);
 
-struct Nobody;
+struct UnusedReplicator;
 
-impl Replicator for Nobody {
+impl Replicator for UnusedReplicator {
     fn write_many(
         &self,
         _: Vec<WriteCommand>,
@@ -78,16 +78,17 @@ pub(crate) fn add(map: &mut ClusterMap, name: &str, sharding: Sharding, shards: 
     map.keyspaces.insert(id, row);
     for (range, nodes) in shards {
         let shard = ShardId(map.shards.len() as u64 + 1);
-        let founders: Vec<_> = nodes.iter().map(|node| (ReplicaId(shard.0 * 10 + node), NodeId(*node))).collect();
+        let initial_members: Vec<_> =
+            nodes.iter().map(|node| (ReplicaId(shard.0 * 10 + node), NodeId(*node))).collect();
         let row = ShardRow {
             shard,
             keyspace: id,
             range,
             epoch: 2,
             incarnation: 0,
-            preferred_leader: founders[0].1,
-            replicas: ReplicaRow::members(&founders),
-            initial_members: founders,
+            preferred_leader: initial_members[0].1,
+            replicas: ReplicaRow::members(&initial_members),
+            initial_members,
             stage: ShardStage::Ready,
         };
         map.shards.insert(shard, row);
@@ -103,10 +104,10 @@ pub(crate) fn add_leaderless(map: &mut ClusterMap, name: &str, shards: Vec<(Plac
     map.shards.values_mut().filter(|row| row.keyspace == id).for_each(|row| row.preferred_leader = NO_NODE);
 }
 
-fn hall(map: ClusterMap) -> Arc<Hall> {
-    let router = Router::new(HERE, Arc::new(|_| Some(Arc::new(Nobody))));
-    router.take_in(&Arc::new(map));
-    router.hall()
+fn table(map: ClusterMap) -> Arc<RoutingTable> {
+    let router = Router::new(LOCAL_NODE, Arc::new(|_| Some(Arc::new(UnusedReplicator))));
+    router.update(&Arc::new(map));
+    router.table()
 }
 
 /// Three shards here: up to `g`, up to `p`, and the rest.
@@ -114,7 +115,7 @@ pub(crate) fn keyspace() -> Arc<Keyspace> {
     let mut map = map();
     let ranges = PlacementRange::cut(&[bytes("g"), bytes("p")]);
     add(&mut map, "default", Sharding::Range, ranges.into_iter().map(|range| (range, vec![1])).collect());
-    hall(map).keyspace("default").unwrap().clone()
+    table(map).keyspace("default").unwrap().clone()
 }
 
 /// So many shards here, by hash.
@@ -122,7 +123,7 @@ pub(crate) fn hashed(shards: u32) -> Arc<Keyspace> {
     let mut map = map();
     let ranges = PlacementRange::of_hashes(shards);
     add(&mut map, "default", Sharding::Hash, ranges.into_iter().map(|range| (range, vec![1])).collect());
-    hall(map).keyspace("default").unwrap().clone()
+    table(map).keyspace("default").unwrap().clone()
 }
 
 #[test]
@@ -139,7 +140,7 @@ fn every_key_has_one_shard() {
 }
 
 #[test]
-fn a_batch_across_shards_is_refused() {
+fn cross_shard_batch_is_rejected() {
     let keyspace = keyspace();
     let keys = |keys: &[&'static str]| keys.iter().map(|key| bytes(key)).collect::<Vec<_>>();
     assert_eq!(keyspace.shard_of_all(&keys(&["h", "i"])).unwrap().row.shard, ShardId(2));
@@ -148,60 +149,60 @@ fn a_batch_across_shards_is_refused() {
 }
 
 #[test]
-fn an_unknown_keyspace_is_refused_with_those_there_are() {
+fn unknown_keyspace_error_lists_known_ones() {
     let mut map = map();
     assert_eq!(
-        hall(map.clone()).keyspace("x").err().unwrap().to_string(),
+        table(map.clone()).keyspace("x").err().unwrap().to_string(),
         "unknown keyspace \"x\": this cluster has none yet"
     );
     for number in 0..22 {
         add(&mut map, &format!("k{number:02}"), Sharding::Range, vec![(PlacementRange::all(), vec![1])]);
     }
-    let refused = hall(map).keyspace("k99").err().unwrap().to_string();
+    let refused = table(map).keyspace("k99").err().unwrap().to_string();
     assert!(refused.contains("k00, k01") && refused.ends_with("and 2 more"), "{refused}");
 }
 
 #[test]
-fn a_shard_elsewhere_is_known_and_not_served() {
+fn remote_shard_has_route_but_no_replicator() {
     let mut map = map();
     add(&mut map, "far", Sharding::Range, vec![(PlacementRange::all(), vec![2, 3])]);
-    let hall = hall(map);
-    let route = hall.keyspace("far").unwrap().shard_of(b"k").clone();
-    assert_eq!(route.replicator().err(), Some(Unserved::Elsewhere));
-    assert!(!route.is_here());
-    assert_eq!(hall.route_to(route.row.shard).unwrap().row, route.row);
-    assert_eq!(hall.keyspace_of(route.row.shard).unwrap().name, "far");
+    let table = table(map);
+    let route = table.keyspace("far").unwrap().shard_of(b"k").clone();
+    assert_eq!(route.replicator().err(), Some(NotLocal::Elsewhere));
+    assert!(!route.is_local());
+    assert_eq!(table.route_to(route.row.shard).unwrap().row, route.row);
+    assert_eq!(table.keyspace_of(route.row.shard).unwrap().name, "far");
 }
 
 #[test]
-fn a_replica_that_is_made_later_is_found_then() {
-    let is_made = Arc::new(AtomicBool::new(false));
-    let seen = is_made.clone();
+fn replica_created_after_the_table_is_found() {
+    let is_created = Arc::new(AtomicBool::new(false));
+    let flag = is_created.clone();
     let router = Router::new(
-        HERE,
-        Arc::new(move |_| seen.load(Ordering::Relaxed).then(|| Arc::new(Nobody) as Arc<dyn Replicator>)),
+        LOCAL_NODE,
+        Arc::new(move |_| flag.load(Ordering::Relaxed).then(|| Arc::new(UnusedReplicator) as Arc<dyn Replicator>)),
     );
     let mut map = map();
     add(&mut map, "new", Sharding::Range, vec![(PlacementRange::all(), vec![1])]);
-    router.take_in(&Arc::new(map));
-    let hall = router.hall();
-    let route = hall.keyspace("new").unwrap().shard_of(b"k");
-    assert_eq!(route.replicator().err(), Some(Unserved::NotYet));
-    is_made.store(true, Ordering::Relaxed);
+    router.update(&Arc::new(map));
+    let table = router.table();
+    let route = table.keyspace("new").unwrap().shard_of(b"k");
+    assert_eq!(route.replicator().err(), Some(NotLocal::NotCreatedYet));
+    is_created.store(true, Ordering::Relaxed);
     assert!(route.replicator().is_ok());
 }
 
 #[test]
-fn a_newer_map_is_taken_in_whole_and_an_older_one_is_not() {
-    let router = Router::new(HERE, Arc::new(|_| Some(Arc::new(Nobody))));
+fn newer_map_replaces_table_and_older_is_ignored() {
+    let router = Router::new(LOCAL_NODE, Arc::new(|_| Some(Arc::new(UnusedReplicator))));
     let mut newer = map();
     add(&mut newer, "orders", Sharding::Range, vec![(PlacementRange::all(), vec![1])]);
     newer.revision = 7;
-    router.take_in(&Arc::new(newer));
-    let during = router.hall();
-    router.take_in(&Arc::new(ClusterMap { revision: 6, ..map() }));
-    assert!(router.hall().keyspace("orders").is_ok(), "an older map changes nothing");
-    router.take_in(&Arc::new(ClusterMap { revision: 8, ..map() }));
-    assert!(router.hall().keyspace("orders").is_err(), "a dropped keyspace is gone");
-    assert!(during.keyspace("orders").is_ok(), "a request keeps the hall that it entered");
+    router.update(&Arc::new(newer));
+    let pinned = router.table();
+    router.update(&Arc::new(ClusterMap { revision: 6, ..map() }));
+    assert!(router.table().keyspace("orders").is_ok(), "an older map changes nothing");
+    router.update(&Arc::new(ClusterMap { revision: 8, ..map() }));
+    assert!(router.table().keyspace("orders").is_err(), "a dropped keyspace is gone");
+    assert!(pinned.keyspace("orders").is_ok(), "a request keeps the hall that it entered");
 }

@@ -38,7 +38,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// One map as it lies on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Stored {
+struct StoredMap {
     cluster: ClusterId,
     revision: u64,
     map: Bytes,
@@ -46,23 +46,23 @@ struct Stored {
 
 /// The routing copies of one data directory.
 #[derive(Clone, Debug)]
-pub struct RoutingCopy {
+pub struct MapFile {
     directory: PathBuf,
     cluster: ClusterId,
 }
 
-impl RoutingCopy {
+impl MapFile {
     /// Those of this directory, which belongs to this cluster.
     #[must_use]
     pub fn new(directory: &Path, cluster: ClusterId) -> Self {
-        RoutingCopy { directory: directory.to_owned(), cluster }
+        MapFile { directory: directory.to_owned(), cluster }
     }
 
     /// The newest map there is; `None` = there is none. What cannot be read is warned about.
     #[must_use]
     pub fn load(&self) -> Option<ClusterMap> {
         [FILE, FILE_PREVIOUS].into_iter().find_map(|name| {
-            let found = self.read(name).and_then(|found| found.map(understand).transpose());
+            let found = self.read(name).and_then(|found| found.map(decode_map).transpose());
             found.unwrap_or_else(|why| {
                 let file = self.directory.join(name);
                 tracing::warn!(file = %file.display(), %why, "a copy of the cluster's map is passed over");
@@ -71,7 +71,7 @@ impl RoutingCopy {
         })
     }
 
-    fn read(&self, name: &str) -> Result<Option<Stored>, String> {
+    fn read(&self, name: &str) -> Result<Option<StoredMap>, String> {
         let bytes = match fs::read(self.directory.join(name)) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -93,21 +93,21 @@ impl RoutingCopy {
         if matches!(self.read(FILE), Ok(Some(_))) {
             durable::rename(&self.directory, FILE, FILE_PREVIOUS)?;
         }
-        let stored = Stored { cluster: self.cluster, revision: map.revision, map: map.encode() };
+        let stored = StoredMap { cluster: self.cluster, revision: map.revision, map: map.encode() };
         durable::replace(&self.directory, FILE, &encode(&stored))
     }
 }
 
 /// Keeps every newer map, until nobody changes it any more. Changes that come while one is written are written as one.
-pub async fn keep(copy: RoutingCopy, mut maps: watch::Receiver<Arc<ClusterMap>>, blocking: Blocking) {
-    let mut kept: Option<u64> = None;
+pub async fn persist_updates(map_file: MapFile, mut maps: watch::Receiver<Arc<ClusterMap>>, blocking: Blocking) {
+    let mut saved_revision: Option<u64> = None;
     loop {
         let map = Arc::clone(&maps.borrow_and_update());
         // What begins a cluster has no revision yet: it is in the configuration.
-        if map.revision > 0 && kept != Some(map.revision) {
-            let (copy, map_to_keep) = (copy.clone(), Arc::clone(&map));
-            match blocking.run(move || copy.save(&map_to_keep)).await {
-                Ok(()) => kept = Some(map.revision),
+        if map.revision > 0 && saved_revision != Some(map.revision) {
+            let (map_file, map_to_save) = (map_file.clone(), Arc::clone(&map));
+            match blocking.run(move || map_file.save(&map_to_save)).await {
+                Ok(()) => saved_revision = Some(map.revision),
                 Err(error) => {
                     tracing::warn!(%error, "the cluster's map cannot be kept, and this is tried again");
                     sleep(RETRY_PAUSE).await;
@@ -121,7 +121,7 @@ pub async fn keep(copy: RoutingCopy, mut maps: watch::Receiver<Arc<ClusterMap>>,
     }
 }
 
-fn understand(stored: Stored) -> Result<ClusterMap, String> {
+fn decode_map(stored: StoredMap) -> Result<ClusterMap, String> {
     let map = ClusterMap::decode(stored.map).map_err(|error| error.to_string())?;
     match map.revision == stored.revision {
         true => Ok(map),
@@ -129,7 +129,7 @@ fn understand(stored: Stored) -> Result<ClusterMap, String> {
     }
 }
 
-fn encode(stored: &Stored) -> Vec<u8> {
+fn encode(stored: &StoredMap) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + stored.map.len() + CRC_BYTES);
     bytes.put_slice(MAGIC);
     bytes.put_u8(FORMAT);
@@ -142,7 +142,7 @@ fn encode(stored: &Stored) -> Vec<u8> {
     bytes
 }
 
-fn decode(bytes: Bytes) -> Result<Stored, String> {
+fn decode(bytes: Bytes) -> Result<StoredMap, String> {
     if bytes.len() < HEADER_BYTES + CRC_BYTES {
         return Err(format!("it has {} bytes, too few for a map", bytes.len()));
     }
@@ -163,7 +163,7 @@ fn decode(bytes: Bytes) -> Result<Stored, String> {
     let revision = rest.get_u64();
     let length = rest.get_u32() as usize;
     match rest.len() == length {
-        true => Ok(Stored { cluster: ClusterId(cluster), revision, map: rest }),
+        true => Ok(StoredMap { cluster: ClusterId(cluster), revision, map: rest }),
         false => Err(format!("it says {length} bytes and has {}", rest.len())),
     }
 }
@@ -178,12 +178,12 @@ mod tests {
     /// Format 1, byte for byte.
     const FIXTURE: &[u8] = b"KVMP\x010123456789abcdef\0\0\0\0\0\0\0\x07\0\0\0\x03map\x81\xcb\x05\xb9";
 
-    fn stored() -> Stored {
-        Stored { cluster: CLUSTER, revision: 7, map: Bytes::from_static(b"map") }
+    fn stored() -> StoredMap {
+        StoredMap { cluster: CLUSTER, revision: 7, map: Bytes::from_static(b"map") }
     }
 
-    fn loaded(copy: &RoutingCopy) -> Option<u64> {
-        copy.load().map(|map| map.revision)
+    fn loaded(map_file: &MapFile) -> Option<u64> {
+        map_file.load().map(|map| map.revision)
     }
 
     fn map(revision: u64) -> ClusterMap {
@@ -191,13 +191,13 @@ mod tests {
     }
 
     #[test]
-    fn format_1_is_what_it_was() {
+    fn format_1_golden_bytes() {
         assert_eq!(encode(&stored()), FIXTURE);
         assert_eq!(decode(Bytes::from_static(FIXTURE)), Ok(stored()));
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
+    fn bit_flips_and_truncation_are_detected() {
         for index in 0..FIXTURE.len() {
             for bit in 0..8 {
                 let mut bytes = FIXTURE.to_vec();
@@ -210,15 +210,15 @@ mod tests {
 
     /// Also under a checksum that fits.
     #[test]
-    fn fuzz_any_bytes_are_refused_or_read_as_exactly_what_they_say() {
-        let whole = encode(&Stored { map: map(7).encode(), ..stored() });
+    fn fuzz_input_is_rejected_or_round_trips() {
+        let valid = encode(&StoredMap { map: map(7).encode(), ..stored() });
         bolero::check!().with_iterations(2_000).with_max_len(200).for_each(|input: &[u8]| {
             assert!(decode(Bytes::copy_from_slice(input)).is_err(), "a checksum does not fit by chance");
-            let body = mutate(&whole[..whole.len() - CRC_BYTES], input);
+            let body = mutate(&valid[..valid.len() - CRC_BYTES], input);
             let bytes = Bytes::from([&body[..], &crc32fast::hash(&body).to_be_bytes()].concat());
             if let Ok(stored) = decode(bytes.clone()) {
                 assert_eq!(encode(&stored), bytes);
-                if let Ok(map) = understand(stored) {
+                if let Ok(map) = decode_map(stored) {
                     assert_eq!(ClusterMap::decode(map.encode()).unwrap(), map);
                 }
             }
@@ -226,61 +226,61 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_map_is_given_back_and_a_rotten_one_is_passed_over() {
+    fn load_returns_newest_map_and_skips_corrupt_file() {
         let root = tempfile::tempdir().unwrap();
-        let copy = RoutingCopy::new(root.path(), CLUSTER);
-        assert_eq!(loaded(&copy), None);
-        copy.save(&map(1)).unwrap();
-        copy.save(&map(2)).unwrap();
-        assert_eq!(copy.load(), Some(map(2)));
+        let map_file = MapFile::new(root.path(), CLUSTER);
+        assert_eq!(loaded(&map_file), None);
+        map_file.save(&map(1)).unwrap();
+        map_file.save(&map(2)).unwrap();
+        assert_eq!(map_file.load(), Some(map(2)));
 
-        let mut rotten = fs::read(root.path().join(FILE)).unwrap();
-        rotten[30] ^= 1;
-        fs::write(root.path().join(FILE), &rotten).unwrap();
-        assert_eq!(loaded(&copy), Some(1));
-        copy.save(&map(3)).unwrap();
+        let mut corrupt = fs::read(root.path().join(FILE)).unwrap();
+        corrupt[30] ^= 1;
+        fs::write(root.path().join(FILE), &corrupt).unwrap();
+        assert_eq!(loaded(&map_file), Some(1));
+        map_file.save(&map(3)).unwrap();
         fs::remove_file(root.path().join(FILE)).unwrap();
-        assert_eq!(loaded(&copy), Some(1), "the rotten one replaced nothing");
+        assert_eq!(loaded(&map_file), Some(1), "the rotten one replaced nothing");
 
         fs::write(root.path().join(FILE_PREVIOUS), b"").unwrap();
-        assert_eq!(loaded(&copy), None);
+        assert_eq!(loaded(&map_file), None);
     }
 
     /// A crash between the two renames leaves only the previous one.
     #[test]
-    fn a_map_that_was_on_its_way_aside_is_found() {
+    fn previous_map_is_loaded_after_crash_between_renames() {
         let root = tempfile::tempdir().unwrap();
-        let copy = RoutingCopy::new(root.path(), CLUSTER);
-        copy.save(&map(1)).unwrap();
+        let map_file = MapFile::new(root.path(), CLUSTER);
+        map_file.save(&map(1)).unwrap();
         durable::rename(root.path(), FILE, FILE_PREVIOUS).unwrap();
-        assert_eq!(loaded(&copy), Some(1));
+        assert_eq!(loaded(&map_file), Some(1));
     }
 
     #[test]
-    fn a_map_of_another_cluster_or_one_nobody_understands_is_passed_over() {
+    fn foreign_or_undecodable_map_is_skipped() {
         let root = tempfile::tempdir().unwrap();
-        RoutingCopy::new(root.path(), ClusterId([1; 16])).save(&map(1)).unwrap();
-        let copy = RoutingCopy::new(root.path(), CLUSTER);
-        assert_eq!(loaded(&copy), None);
-        copy.save(&map(2)).unwrap();
-        copy.save(&map(3)).unwrap();
+        MapFile::new(root.path(), ClusterId([1; 16])).save(&map(1)).unwrap();
+        let map_file = MapFile::new(root.path(), CLUSTER);
+        assert_eq!(loaded(&map_file), None);
+        map_file.save(&map(2)).unwrap();
+        map_file.save(&map(3)).unwrap();
         fs::write(root.path().join(FILE), encode(&stored())).unwrap();
-        assert_eq!(loaded(&copy), Some(2));
+        assert_eq!(loaded(&map_file), Some(2));
     }
 
     #[tokio::test]
-    async fn every_newer_map_is_kept_until_nobody_changes_it() {
+    async fn latest_map_is_saved_before_the_task_ends() {
         let root = tempfile::tempdir().unwrap();
-        let copy = RoutingCopy::new(root.path(), CLUSTER);
+        let map_file = MapFile::new(root.path(), CLUSTER);
         let maps = watch::Sender::new(Arc::new(map(0)));
-        let mut keeping = tokio::task::JoinSet::new();
-        keeping.spawn(keep(copy.clone(), maps.subscribe(), Blocking::inline()));
+        let mut tasks = tokio::task::JoinSet::new();
+        tasks.spawn(persist_updates(map_file.clone(), maps.subscribe(), Blocking::inline()));
         for revision in 1..=20 {
             maps.send_replace(Arc::new(map(revision)));
             tokio::task::yield_now().await;
         }
         drop(maps);
-        keeping.join_next().await.unwrap().unwrap();
-        assert_eq!(loaded(&copy), Some(20));
+        tasks.join_next().await.unwrap().unwrap();
+        assert_eq!(loaded(&map_file), Some(20));
     }
 }

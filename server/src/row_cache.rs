@@ -1,6 +1,6 @@
 //! Applies each keyspace's row cache policy, and reports the cache's statistics and metrics.
 
-use crate::router::Hall;
+use crate::router::RoutingTable;
 use kvorum_api::proto;
 use kvorum_consensus::metadata::ClusterMap;
 use kvorum_storage::{Blocking, Engine, engine::ReadSource};
@@ -23,7 +23,7 @@ pub async fn follow_policies(engine: Arc<dyn Engine>, blocking: Blocking, mut ma
 }
 
 /// The statistics of every keyspace. Visits every entry, so it belongs on a blocking thread.
-pub fn stats(engine: &dyn Engine, table: &Hall) -> proto::RowCacheStatsReply {
+pub fn stats(engine: &dyn Engine, table: &RoutingTable) -> proto::RowCacheStatsReply {
     let Some(cache) = engine.row_cache() else { return proto::RowCacheStatsReply::default() };
     let usages = cache.usage_by_keyspace();
     let keyspaces = table.keyspaces().map(|keyspace| {
@@ -44,7 +44,7 @@ pub fn stats(engine: &dyn Engine, table: &Hall) -> proto::RowCacheStatsReply {
 }
 
 /// Updates the row cache's metrics.
-pub fn record_metrics(engine: &dyn Engine, table: &Hall) {
+pub fn record_metrics(engine: &dyn Engine, table: &RoutingTable) {
     let Some(cache) = engine.row_cache() else { return };
     gauge!("kv_storage_row_cache_bytes").set(cache.usage().bytes as f64);
     gauge!("kv_storage_row_cache_entries").set(cache.usage().entries as f64);

@@ -14,7 +14,7 @@ pub struct Correlation {
     pub(super) moments: Vec<f64>,
 }
 
-fn place(one: usize, other: usize) -> usize {
+fn triangle_index(one: usize, other: usize) -> usize {
     let (large, small) = (one.max(other), one.min(other));
     large * (large + 1) / 2 + small
 }
@@ -42,7 +42,7 @@ impl Correlation {
         let scale = (count - 1.0) / count;
         for large in 0..row.len() {
             for small in 0..=large {
-                self.moments[place(large, small)] += distances[large] * distances[small] * scale;
+                self.moments[triangle_index(large, small)] += distances[large] * distances[small] * scale;
             }
         }
     }
@@ -62,7 +62,7 @@ impl Correlation {
         for large in 0..self.means.len() {
             for small in 0..=large {
                 let between = distances[large] * distances[small] * (mine * theirs / all);
-                self.moments[place(large, small)] += later.moments[place(large, small)] + between;
+                self.moments[triangle_index(large, small)] += later.moments[triangle_index(large, small)] + between;
             }
         }
         self.means.iter_mut().zip(&distances).for_each(|(mean, distance)| *mean += distance * (theirs / all));
@@ -72,9 +72,9 @@ impl Correlation {
     /// The coefficient of two columns.
     #[must_use]
     pub fn coefficient(&self, one: usize, other: usize) -> Option<f64> {
-        let scale = self.moments[place(one, one)].sqrt() * self.moments[place(other, other)].sqrt();
+        let scale = self.moments[triangle_index(one, one)].sqrt() * self.moments[triangle_index(other, other)].sqrt();
         let is_defined = self.count > 1 && scale > 0.0 && scale.is_finite();
-        is_defined.then(|| (self.moments[place(one, other)] / scale).clamp(-1.0, 1.0))
+        is_defined.then(|| (self.moments[triangle_index(one, other)] / scale).clamp(-1.0, 1.0))
     }
 
     /// Every coefficient.

@@ -42,7 +42,7 @@ impl Distinct {
                     *self = Distinct::Registers(registers_of(hashes));
                 }
             }
-            Distinct::Registers(registers) => note(registers, hash),
+            Distinct::Registers(registers) => update_register(registers, hash),
         }
     }
 
@@ -55,7 +55,7 @@ impl Distinct {
             }
             (Distinct::Exact(hashes), Distinct::Registers(more)) => {
                 let mut registers = more.clone();
-                hashes.iter().for_each(|hash| note(&mut registers, *hash));
+                hashes.iter().for_each(|hash| update_register(&mut registers, *hash));
                 *self = Distinct::Registers(registers);
             }
         }
@@ -73,11 +73,11 @@ impl Distinct {
 
 fn registers_of(hashes: &BTreeSet<u64>) -> Vec<u8> {
     let mut registers = vec![0; REGISTERS];
-    hashes.iter().for_each(|hash| note(&mut registers, *hash));
+    hashes.iter().for_each(|hash| update_register(&mut registers, *hash));
     registers
 }
 
-fn note(registers: &mut [u8], hash: u64) {
+fn update_register(registers: &mut [u8], hash: u64) {
     let register = (hash >> (64 - REGISTER_BITS)) as usize;
     // A bit below the rest ends the run of zeros that would otherwise reach into the register's own bits.
     let rest = (hash << REGISTER_BITS) | (1 << (REGISTER_BITS - 1));
@@ -136,7 +136,7 @@ mod tests {
     use crate::intern::mix;
 
     #[test]
-    fn few_values_are_exact_and_many_within_the_bound() {
+    fn exact_for_few_values_and_within_bound_for_many() {
         for count in [0, 1, 1_024, 1_025, 5_000, 20_000, 60_000, 300_000_u64] {
             let mut distinct = Distinct::default();
             (0..count).chain(0..count / 2).for_each(|value| distinct.insert(mix(value)));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn the_state_depends_on_the_set_alone() {
+    fn state_depends_only_on_the_set_of_hashes() {
         let sketch = |values: std::ops::Range<u64>| {
             let mut distinct = Distinct::default();
             values.for_each(|value| distinct.insert(mix(value)));

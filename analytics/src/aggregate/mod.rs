@@ -34,7 +34,7 @@ use crate::{
     intern,
     limits::Limits,
     query::{Aggregate, Function, QueryError},
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 use std::collections::BTreeMap;
 
@@ -80,7 +80,7 @@ impl State {
         match &aggregate.function {
             Function::Count => State::Count(0),
             Function::CountDistinct => State::Distinct(Distinct::default()),
-            Function::Sum | Function::Average if aggregate.argument_kind() == Some(Kind::F64) => {
+            Function::Sum | Function::Average if aggregate.argument_kind() == Some(ValueType::F64) => {
                 State::Float(FloatSum::default())
             }
             Function::Sum | Function::Average => State::Whole { count: 0, sum: 0 },
@@ -188,7 +188,7 @@ impl State {
             (State::Quantile(quantile), Function::Quantile(rank)) => {
                 quantile.at(*rank).map_or(Value::Missing, Value::F64)
             }
-            (State::Top(counts), Function::Top(most)) => top(counts, *most),
+            (State::Top(counts), Function::Top(k)) => top(counts, *k),
             (State::Histogram(histogram), _) => histogram.finish(),
             (State::Correlation(correlation), Function::Correlation { is_matrix: true }) => correlation.matrix(),
             (State::Correlation(correlation), _) => correlation.coefficient(0, 1).map_or(Value::Missing, Value::F64),
@@ -220,10 +220,10 @@ pub fn add_top(counts: &mut BTreeMap<Value, u64>, value: Value, times: u64, limi
 }
 
 /// The most frequent first; of equally frequent ones the smaller value.
-fn top(counts: &BTreeMap<Value, u64>, most: usize) -> Value {
+fn top(counts: &BTreeMap<Value, u64>, k: usize) -> Value {
     let mut ranked: Vec<(&Value, u64)> = counts.iter().map(|(value, count)| (value, *count)).collect();
     ranked.sort_by(|left, right| right.1.cmp(&left.1).then_with(|| left.0.cmp(right.0)));
-    ranked.truncate(most);
+    ranked.truncate(k);
     let pair = |(value, count): (&Value, u64)| Value::List(vec![value.clone(), Value::I64(count as i64)]);
     Value::List(ranked.into_iter().map(pair).collect())
 }

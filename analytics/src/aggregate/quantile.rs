@@ -78,20 +78,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_answer_is_within_its_bound(
+        fn quantile_is_within_error_bound(
             mut numbers in proptest::collection::vec(-1e9..1e9_f64, 1..300),
             rank in 0.0..=1.0_f64,
         ) {
             let mut quantile = Quantile::default();
             numbers.iter().for_each(|number| quantile.add(*number, 1));
             numbers.sort_by(f64::total_cmp);
-            let place = ((rank * numbers.len() as f64).ceil() as usize).clamp(1, numbers.len()) - 1;
-            let (exact, got) = (numbers[place], quantile.at(rank).unwrap());
+            let index = ((rank * numbers.len() as f64).ceil() as usize).clamp(1, numbers.len()) - 1;
+            let (exact, got) = (numbers[index], quantile.at(rank).unwrap());
             prop_assert!((exact - got).abs() <= exact.abs() / 512.0, "{exact} {got}");
         }
 
         #[test]
-        fn cells_are_ordered_as_their_numbers(left: f64, right: f64) {
+        fn cell_order_follows_number_order(left: f64, right: f64) {
             if left <= right {
                 prop_assert!(cell_of(left) <= cell_of(right));
             }
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn small_whole_numbers_are_exact() {
+    fn small_integers_are_exact() {
         for number in -1_024..=1_024 {
             let mut quantile = Quantile::default();
             quantile.add(f64::from(number), 3);

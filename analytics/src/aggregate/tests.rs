@@ -48,7 +48,7 @@ fn rows() -> impl Strategy<Value = Vec<(Option<i64>, f64, f64)>> {
 
 proptest! {
     #[test]
-    fn parts_merge_into_the_whole(rows in rows(), one: prop::sample::Index, other: prop::sample::Index) {
+    fn merged_parts_equal_the_whole(rows in rows(), one: prop::sample::Index, other: prop::sample::Index) {
         let (a, b) = (one.index(rows.len() + 1), other.index(rows.len() + 1));
         let (first, last) = (a.min(b), a.max(b));
         for aggregate in aggregates() {
@@ -68,7 +68,7 @@ proptest! {
     }
 
     #[test]
-    fn answers_are_those_of_a_plain_reading(rows in rows()) {
+    fn results_match_naive_computation(rows in rows()) {
         let answer = |name: &str| {
             let aggregate = aggregates().into_iter().find(|aggregate| aggregate.name == name).unwrap();
             state(&aggregate, &rows).finish(&aggregate.function)
@@ -91,14 +91,14 @@ proptest! {
 }
 
 #[test]
-fn whole_sums_never_wrap() {
+fn integer_sums_do_not_overflow() {
     let aggregate = aggregates().into_iter().find(|aggregate| aggregate.name == "sum(n)").unwrap();
     let total = state(&aggregate, &[(Some(i64::MAX), 0.0, 0.0); 3]).finish(&aggregate.function);
     assert_eq!(total, Value::Wide(3 * i128::from(i64::MAX)));
 }
 
 #[test]
-fn a_sum_of_floats_keeps_what_plain_addition_loses() {
+fn float_sum_compensates_rounding_errors() {
     let mut sum = FloatSum::default();
     sum.add(1e16);
     (0..10).for_each(|_| sum.add(1.0));
@@ -111,7 +111,7 @@ fn a_sum_of_floats_keeps_what_plain_addition_loses() {
 }
 
 #[test]
-fn distinct_values_past_the_limit_are_refused_by_name() {
+fn too_many_distinct_values_error_names_the_limit() {
     let aggregate = aggregates().into_iter().find(|aggregate| aggregate.name.starts_with("top_k")).unwrap();
     let limits = Limits { top_values_max: 2, ..Limits::default() };
     let mut state = State::new(&aggregate);

@@ -12,13 +12,13 @@
 use super::{Distinct, Group, Partial, State, distinct::REGISTERS};
 use crate::{
     query::Query,
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 use thiserror::Error;
 
 const VERSION: u8 = 1;
 
-/// The tag of a missing value; the others are positions in [`Kind::ALL`].
+/// The tag of a missing value; the others are positions in [`ValueType::ALL`].
 const MISSING: u8 = 0xFF;
 
 /// Why bytes are not a partial aggregate.
@@ -65,11 +65,11 @@ fn put(out: &mut Vec<u8>, words: impl IntoIterator<Item = u64>) {
 
 fn put_value(out: &mut Vec<u8>, value: &Value) {
     let kind = match value {
-        Value::I64(_) => Kind::I64,
-        Value::F64(_) => Kind::F64,
-        Value::Bool(_) => Kind::Bool,
-        Value::Timestamp(_) => Kind::Timestamp,
-        Value::Text(_) => Kind::Text,
+        Value::I64(_) => ValueType::I64,
+        Value::F64(_) => ValueType::F64,
+        Value::Bool(_) => ValueType::Bool,
+        Value::Timestamp(_) => ValueType::Timestamp,
+        Value::Text(_) => ValueType::Text,
         Value::Missing => return out.push(MISSING),
         Value::Wide(_) | Value::List(_) => unreachable!("only finished aggregates are wide or lists"),
     };
@@ -168,9 +168,9 @@ impl<'a> Reader<'a> {
         if tag == MISSING {
             return Some(Value::Missing);
         }
-        let (kind, word) = (*Kind::ALL.get(usize::from(tag))?, self.word()?);
+        let (kind, word) = (*ValueType::ALL.get(usize::from(tag))?, self.word()?);
         Some(match kind {
-            Kind::Text => Value::Text(std::str::from_utf8(self.bytes(usize::try_from(word).ok()?)?).ok()?.into()),
+            ValueType::Text => Value::Text(std::str::from_utf8(self.bytes(usize::try_from(word).ok()?)?).ok()?.into()),
             kind => Value::of_pattern(kind, word),
         })
     }

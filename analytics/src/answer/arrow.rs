@@ -3,7 +3,7 @@
 //! **Invariant.** A column's type follows its values: Int64, Decimal128 where a sum exceeds 64 bits, Float64, Boolean,
 //! Timestamp in microseconds UTC, Utf8; lists are Utf8 holding JSON. A column without any value is Utf8.
 
-use super::{Answer, text_of};
+use super::{ResultSet, text_of};
 use crate::value::Value;
 use arrow_array::{
     ArrayRef, BooleanArray, Decimal128Array, Float64Array, Int64Array, RecordBatch, StringArray,
@@ -19,7 +19,7 @@ use thiserror::Error;
 #[error("writing arrow: {0}")]
 pub struct ArrowError(#[from] arrow_schema::ArrowError);
 
-impl Answer {
+impl ResultSet {
     /// Writes an Arrow IPC stream of one batch.
     ///
     /// # Errors
@@ -44,8 +44,8 @@ impl Answer {
 
     fn array(&self, column: usize) -> Result<ArrayRef, ArrowError> {
         let values = || self.rows.iter().map(|row| &row[column]);
-        let there = || values().filter(|value| !value.is_missing());
-        let is_all = |test: fn(&Value) -> bool| there().next().is_some() && there().all(test);
+        let present = || values().filter(|value| !value.is_missing());
+        let is_all = |test: fn(&Value) -> bool| present().next().is_some() && present().all(test);
         Ok(if is_all(|value| matches!(value, Value::I64(_))) {
             Arc::new(
                 values().map(|value| if let Value::I64(n) = value { Some(*n) } else { None }).collect::<Int64Array>(),
@@ -80,7 +80,7 @@ mod tests {
     use arrow_ipc::reader::StreamReader;
 
     #[test]
-    fn a_stream_is_read_back_with_its_types() {
+    fn arrow_stream_round_trips_with_types() {
         let names = ["t", "n", "wide", "x", "at", "none"].map(str::to_owned).to_vec();
         let row = vec![
             Value::Text("JFK".into()),
@@ -91,7 +91,7 @@ mod tests {
             Value::Missing,
         ];
         let mut bytes = Vec::new();
-        Answer::of_rows(names, vec![row, vec![Value::Missing; 6]]).write_arrow(&mut bytes).unwrap();
+        ResultSet::of_rows(names, vec![row, vec![Value::Missing; 6]]).write_arrow(&mut bytes).unwrap();
         let batch = StreamReader::try_new(&bytes[..], None).unwrap().next().unwrap().unwrap();
         let types: Vec<String> = batch.schema().fields().iter().map(|field| field.data_type().to_string()).collect();
         assert_eq!((batch.num_rows(), types.len()), (2, 6));

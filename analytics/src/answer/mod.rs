@@ -17,15 +17,15 @@ use std::io::Write;
 
 /// Rows of values under names.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Answer {
+pub struct ResultSet {
     names: Vec<String>,
     rows: Vec<Vec<Value>>,
 }
 
-impl Answer {
+impl ResultSet {
     /// What the groups of a query add up to.
     #[must_use]
-    pub fn new(query: &Query, schema: &Schema, partial: &Partial) -> Answer {
+    pub fn new(query: &Query, schema: &Schema, partial: &Partial) -> ResultSet {
         let groups = query.groups.iter().map(|column| schema.fields()[*column].name.clone());
         let names = groups.chain(query.aggregates.iter().map(|aggregate| aggregate.name.clone())).collect();
         let rows = partial.groups().iter().map(|group| {
@@ -33,7 +33,7 @@ impl Answer {
             let finished = finished.map(|(state, aggregate)| state.finish(&aggregate.function));
             group.key.iter().cloned().chain(finished).collect()
         });
-        Answer { names, rows: rows.collect() }
+        ResultSet { names, rows: rows.collect() }
     }
 
     /// Rows that were made elsewhere.
@@ -41,9 +41,9 @@ impl Answer {
     /// # Panics
     /// If a row has more or fewer values than there are names.
     #[must_use]
-    pub fn of_rows(names: Vec<String>, rows: Vec<Vec<Value>>) -> Answer {
+    pub fn of_rows(names: Vec<String>, rows: Vec<Vec<Value>>) -> ResultSet {
         assert!(rows.iter().all(|row| row.len() == names.len()), "one value a name");
-        Answer { names, rows }
+        ResultSet { names, rows }
     }
 
     /// The names of the columns.
@@ -122,26 +122,26 @@ pub(crate) fn json_of(value: &Value) -> Json {
 mod tests {
     use super::*;
 
-    fn answer() -> Answer {
+    fn sample_result() -> ResultSet {
         let names = ["name", "n", "wide", "x", "list"].map(str::to_owned).to_vec();
         let list = Value::List(vec![Value::Text("a,b".into()), Value::I64(3)]);
         let full = vec![Value::Text("JFK".into()), Value::I64(-1), Value::Wide(1 << 70), Value::F64(0.1), list];
         let gaps = vec![Value::Missing, Value::Missing, Value::Missing, Value::F64(f64::NAN), Value::Missing];
-        Answer::of_rows(names, vec![full, gaps])
+        ResultSet::of_rows(names, vec![full, gaps])
     }
 
     #[test]
     fn json_keeps_every_digit() {
-        let text = answer().json().to_string();
+        let text = sample_result().json().to_string();
         assert!(text.contains(r#""wide":"1180591620717411303424""#) && text.contains(r#""x":0.1"#), "{text}");
         assert!(text.contains(r#""list":["a,b",3]"#) && text.contains(r#""x":"NaN""#), "{text}");
         assert!(text.contains(r#""name":null"#), "{text}");
     }
 
     #[test]
-    fn csv_is_read_back() {
+    fn csv_output_is_quoted_correctly() {
         let mut bytes = Vec::new();
-        answer().write_csv(&mut bytes).unwrap();
+        sample_result().write_csv(&mut bytes).unwrap();
         let text = String::from_utf8(bytes).unwrap();
         assert_eq!(text, "name,n,wide,x,list\nJFK,-1,1180591620717411303424,0.1,\"[\"\"a,b\"\",3]\"\n,,,NaN,\n");
     }

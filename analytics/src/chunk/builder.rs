@@ -3,7 +3,7 @@
 //! **Invariant.** Between rows every column has the same length, at most [`CHUNK_ROWS`].
 
 use super::{Chunk, Column, Selection};
-use crate::{intern::TextInterner, limits::CHUNK_ROWS, value::Kind};
+use crate::{intern::TextInterner, limits::CHUNK_ROWS, value::ValueType};
 
 /// One cell on its way in.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -18,7 +18,7 @@ pub enum Cell<'a> {
 
 #[derive(Debug)]
 enum Pending {
-    Patterns { kind: Kind, patterns: Vec<u64>, present: Selection },
+    Patterns { kind: ValueType, patterns: Vec<u64>, present: Selection },
     Text { interner: TextInterner, codes: Vec<u32>, present: Selection },
 }
 
@@ -32,7 +32,7 @@ pub struct Builder {
 impl Builder {
     /// No rows, of these kinds.
     #[must_use]
-    pub fn new(kinds: impl IntoIterator<Item = Kind>) -> Builder {
+    pub fn new(kinds: impl IntoIterator<Item = ValueType>) -> Builder {
         Builder { columns: kinds.into_iter().map(Pending::new).collect(), rows: 0 }
     }
 
@@ -99,20 +99,20 @@ impl Builder {
 }
 
 impl Pending {
-    fn new(kind: Kind) -> Pending {
+    fn new(kind: ValueType) -> Pending {
         let present = Selection::none(0);
         match kind {
-            Kind::Text => Pending::Text { interner: TextInterner::default(), codes: Vec::new(), present },
-            Kind::I64 | Kind::F64 | Kind::Bool | Kind::Timestamp => {
+            ValueType::Text => Pending::Text { interner: TextInterner::default(), codes: Vec::new(), present },
+            ValueType::I64 | ValueType::F64 | ValueType::Bool | ValueType::Timestamp => {
                 Pending::Patterns { kind, patterns: Vec::new(), present }
             }
         }
     }
 
-    fn kind(&self) -> Kind {
+    fn kind(&self) -> ValueType {
         match self {
             Pending::Patterns { kind, .. } => *kind,
-            Pending::Text { .. } => Kind::Text,
+            Pending::Text { .. } => ValueType::Text,
         }
     }
 
@@ -147,7 +147,7 @@ mod tests {
     use crate::{chunk::Encoding, value::Value};
     use proptest::prelude::*;
 
-    fn sealed(kind: Kind, values: &[Value]) -> Chunk {
+    fn sealed(kind: ValueType, values: &[Value]) -> Chunk {
         let mut builder = Builder::new([kind]);
         for value in values {
             match value {
@@ -160,7 +160,7 @@ mod tests {
         builder.snapshot(8)
     }
 
-    fn check(kind: Kind, values: &[Value]) -> Column {
+    fn check(kind: ValueType, values: &[Value]) -> Column {
         let mut builder = Builder::new([kind]);
         for value in values {
             match value {
@@ -179,17 +179,18 @@ mod tests {
             let expected: Vec<u64> = (first..first + out.len()).map(|row| column.pattern(row)).collect();
             assert_eq!(out, expected);
         }
-        let is_sound = |value: &&Value| !value.is_missing() && !matches!(value, Value::F64(number) if number.is_nan());
-        assert_eq!(column.zone().min, values.iter().filter(is_sound).min().cloned().unwrap_or(Value::Missing));
-        assert_eq!(column.zone().max, values.iter().filter(is_sound).max().cloned().unwrap_or(Value::Missing));
+        let is_comparable =
+            |value: &&Value| !value.is_missing() && !matches!(value, Value::F64(number) if number.is_nan());
+        assert_eq!(column.zone().min, values.iter().filter(is_comparable).min().cloned().unwrap_or(Value::Missing));
+        assert_eq!(column.zone().max, values.iter().filter(is_comparable).max().cloned().unwrap_or(Value::Missing));
         assert_eq!(column.zone().missing as usize, values.iter().filter(|value| value.is_missing()).count());
         column
     }
 
     #[test]
-    fn the_layout_follows_the_values() {
+    fn smallest_encoding_is_chosen() {
         let numbers = |of: fn(i64) -> i64| (0..4_096).map(|row| Value::I64(of(row))).collect::<Vec<_>>();
-        let layout = |values: &[Value]| check(Kind::I64, values).encoding().clone();
+        let layout = |values: &[Value]| check(ValueType::I64, values).encoding().clone();
         assert!(matches!(layout(&numbers(|row| 1_000 + row % 16)), Encoding::Packed { base: 1_000, numbers }
             if numbers.bits() == 4));
         assert!(matches!(layout(&numbers(|row| row / 1_000)), Encoding::Runs { ends, .. } if ends.len() == 5));
@@ -197,37 +198,37 @@ mod tests {
             if values.len() == 3));
         assert!(matches!(layout(&numbers(|row| row.wrapping_mul(0x1234_5678_9ABC_DEF1))), Encoding::Words(_)));
         let floats: Vec<Value> = (0..4_096).map(|row| Value::F64(f64::from(row % 7) / 3.0)).collect();
-        assert!(matches!(check(Kind::F64, &floats).encoding(), Encoding::Distinct { .. }));
-        assert_eq!(sealed(Kind::I64, &[Value::I64(1)]).rows(), 0, "a sealed builder begins anew");
+        assert!(matches!(check(ValueType::F64, &floats).encoding(), Encoding::Distinct { .. }));
+        assert_eq!(sealed(ValueType::I64, &[Value::I64(1)]).rows(), 0, "a sealed builder begins anew");
     }
 
     #[test]
-    fn gaps_and_extremes_are_kept() {
-        check(Kind::I64, &[Value::I64(i64::MIN), Value::Missing, Value::I64(i64::MAX)]);
-        check(Kind::I64, &[Value::Missing, Value::Missing]);
-        check(Kind::Text, &[Value::Missing]);
-        check(Kind::F64, &[Value::F64(f64::NAN), Value::F64(f64::NEG_INFINITY), Value::Missing]);
-        check(Kind::Bool, &[Value::Bool(true), Value::Missing, Value::Bool(false)]);
-        for kind in Kind::ALL {
+    fn missing_and_extreme_values_round_trip() {
+        check(ValueType::I64, &[Value::I64(i64::MIN), Value::Missing, Value::I64(i64::MAX)]);
+        check(ValueType::I64, &[Value::Missing, Value::Missing]);
+        check(ValueType::Text, &[Value::Missing]);
+        check(ValueType::F64, &[Value::F64(f64::NAN), Value::F64(f64::NEG_INFINITY), Value::Missing]);
+        check(ValueType::Bool, &[Value::Bool(true), Value::Missing, Value::Bool(false)]);
+        for kind in ValueType::ALL {
             check(kind, &[]);
         }
     }
 
     proptest! {
         #[test]
-        fn what_went_in_comes_out(
+        fn values_round_trip(
             spread in prop_oneof![Just(1_i64), Just(14), Just(200), Just(60_000), Just(i64::MAX)],
             rows in proptest::collection::vec(proptest::option::of(any::<i64>()), 0..700),
         ) {
             let integers: Vec<Value> =
                 rows.iter().map(|row| row.map_or(Value::Missing, |n| Value::I64(n % spread))).collect();
-            check(Kind::I64, &integers);
+            check(ValueType::I64, &integers);
             let floats: Vec<Value> =
                 rows.iter().map(|row| row.map_or(Value::Missing, |n| Value::F64((n % spread) as f64))).collect();
-            check(Kind::F64, &floats);
+            check(ValueType::F64, &floats);
             let text = |n: i64| Value::Text((n % spread % 50).to_string().into());
             let texts: Vec<Value> = rows.iter().map(|row| row.map_or(Value::Missing, text)).collect();
-            check(Kind::Text, &texts);
+            check(ValueType::Text, &texts);
         }
     }
 }

@@ -11,11 +11,11 @@
 //!
 //! **Invariant.** Whatever bytes are read, the outcome is a chunk every reader can walk, or an error.
 
-use super::{Chunk, Column, Dictionary, Encoding, Packed, Selection, Zone};
+use super::{Chunk, Column, Dictionary, Encoding, Packed, Selection, ZoneMap};
 use crate::{
     limits::CHUNK_ROWS,
-    schema::{COLUMNS_MAX, Field, Origin, Schema, SchemaError},
-    value::{Kind, Value},
+    schema::{COLUMNS_MAX, ColumnSource, Field, Schema, SchemaError},
+    value::{Value, ValueType},
 };
 use std::{
     io::{self, Read, Write},
@@ -92,7 +92,7 @@ fn put_packed(out: &mut Vec<u8>, packed: &Packed) {
 }
 
 fn put_column(out: &mut Vec<u8>, column: &Column) {
-    let kind = Kind::ALL.iter().position(|kind| *kind == column.kind).expect("every kind is listed");
+    let kind = ValueType::ALL.iter().position(|kind| *kind == column.kind).expect("every kind is listed");
     out.push(kind as u8);
     out.extend(column.zone.missing.to_be_bytes());
     out.extend(column.zone.nans.to_be_bytes());
@@ -218,14 +218,14 @@ impl<'a> Reader<'a> {
 
     fn codes(&mut self, rows: usize, distinct: usize, present: Option<&Selection>) -> Result<Packed, DecodeError> {
         let codes = self.packed(rows)?;
-        let is_there = |row: usize| present.is_none_or(|present| present.contains(row));
+        let is_present = |row: usize| present.is_none_or(|present| present.contains(row));
         // A code nobody may look up is harmless; a column of numbers is looked up in every row.
-        let is_sound = |row: usize| (codes.get(row) as usize) < distinct || (distinct == 0 && !is_there(row));
-        if (0..rows).all(is_sound) { Ok(codes) } else { Err(DecodeError::Malformed("a code without a value")) }
+        let is_valid = |row: usize| (codes.get(row) as usize) < distinct || (distinct == 0 && !is_present(row));
+        if (0..rows).all(is_valid) { Ok(codes) } else { Err(DecodeError::Malformed("a code without a value")) }
     }
 
     fn column(&mut self, rows: usize) -> Result<Column, DecodeError> {
-        let kind = *Kind::ALL.get(usize::from(self.byte()?)).ok_or(DecodeError::Malformed("kind of a column"))?;
+        let kind = *ValueType::ALL.get(usize::from(self.byte()?)).ok_or(DecodeError::Malformed("kind of a column"))?;
         let (missing, nans) = (self.u32()?, self.u32()?);
         let ends = match self.byte()? {
             0 => None,
@@ -233,8 +233,8 @@ impl<'a> Reader<'a> {
             _ => return Err(DecodeError::Malformed("mark of a zone")),
         };
         let present = self.selection(rows)?;
-        let there = present.as_ref().map_or(rows as u64, Selection::count);
-        if u64::from(missing) + there != rows as u64 || u64::from(nans) > there {
+        let present_count = present.as_ref().map_or(rows as u64, Selection::count);
+        if u64::from(missing) + present_count != rows as u64 || u64::from(nans) > present_count {
             return Err(DecodeError::Malformed("counts of a zone"));
         }
         let encoding = self.encoding(kind, rows, present.as_ref())?;
@@ -244,23 +244,23 @@ impl<'a> Reader<'a> {
                 (value(dictionary.iter().next()), value(dictionary.iter().next_back()))
             }
             (Encoding::Text { .. }, Some(_)) => return Err(DecodeError::Malformed("zone of a text")),
-            (_, Some((min, max))) => (zone_end(kind, min)?, zone_end(kind, max)?),
-            (_, None) if there == u64::from(nans) => (Value::Missing, Value::Missing),
+            (_, Some((min, max))) => (zone_bound(kind, min)?, zone_bound(kind, max)?),
+            (_, None) if present_count == u64::from(nans) => (Value::Missing, Value::Missing),
             (_, None) => return Err(DecodeError::Malformed("a column without its zone")),
         };
-        Ok(Column { kind, rows, encoding, present, zone: Zone { min, max, missing, nans } })
+        Ok(Column { kind, rows, encoding, present, zone: ZoneMap { min, max, missing, nans } })
     }
 
-    fn encoding(&mut self, kind: Kind, rows: usize, present: Option<&Selection>) -> Result<Encoding, DecodeError> {
+    fn encoding(&mut self, kind: ValueType, rows: usize, present: Option<&Selection>) -> Result<Encoding, DecodeError> {
         let tag = self.byte()?;
-        if (tag == 4) != (kind == Kind::Text) || (tag == 1 && kind == Kind::F64) {
+        if (tag == 4) != (kind == ValueType::Text) || (tag == 1 && kind == ValueType::F64) {
             return Err(DecodeError::Malformed("layout of a column"));
         }
         match tag {
             0 => {
                 let words = self.words()?;
-                let is_whole = words.len() == rows.next_multiple_of(2);
-                if is_whole { Ok(Encoding::Words(words.into())) } else { Err(DecodeError::Malformed("words")) }
+                let has_expected_len = words.len() == rows.next_multiple_of(2);
+                if has_expected_len { Ok(Encoding::Words(words.into())) } else { Err(DecodeError::Malformed("words")) }
             }
             1 => {
                 let base = i64::from_be_bytes(self.array()?);
@@ -302,10 +302,10 @@ impl<'a> Reader<'a> {
 }
 
 /// One end of a zone: a pattern that a value of this kind has, NaN excepted.
-fn zone_end(kind: Kind, pattern: u64) -> Result<Value, DecodeError> {
+fn zone_bound(kind: ValueType, pattern: u64) -> Result<Value, DecodeError> {
     let value = Value::of_pattern(kind, pattern);
-    let is_sound = value.pattern() == Some(pattern) && !matches!(value, Value::F64(number) if number.is_nan());
-    if is_sound { Ok(value) } else { Err(DecodeError::Malformed("end of a zone")) }
+    let is_valid = value.pattern() == Some(pattern) && !matches!(value, Value::F64(number) if number.is_nan());
+    if is_valid { Ok(value) } else { Err(DecodeError::Malformed("end of a zone")) }
 }
 
 /// Writes a file of chunks.
@@ -313,25 +313,25 @@ fn zone_end(kind: Kind, pattern: u64) -> Result<Value, DecodeError> {
 /// # Errors
 /// If writing fails.
 pub fn write_chunks(out: &mut impl Write, schema: &Schema, chunks: &[Arc<Chunk>]) -> io::Result<()> {
-    let mut head = MAGIC.to_vec();
-    head.push(VERSION);
-    head.extend((schema.len() as u16).to_be_bytes());
+    let mut header = MAGIC.to_vec();
+    header.push(VERSION);
+    header.extend((schema.len() as u16).to_be_bytes());
     for field in schema.fields() {
-        let kind = Kind::ALL.iter().position(|kind| *kind == field.kind).expect("every kind is listed");
-        head.push(kind as u8);
+        let kind = ValueType::ALL.iter().position(|kind| *kind == field.kind).expect("every kind is listed");
+        header.push(kind as u8);
         let (tag, first, second) = match field.origin {
-            Origin::Field => (0, 0, 0),
-            Origin::KeyPart(part) => (1, u32::from(part), 0),
-            Origin::Bytes { offset, width } => (2, offset, width),
+            ColumnSource::Field => (0, 0, 0),
+            ColumnSource::KeyPart(part) => (1, u32::from(part), 0),
+            ColumnSource::Bytes { offset, width } => (2, offset, width),
         };
-        head.push(tag);
-        head.extend(first.to_be_bytes());
-        head.extend(second.to_be_bytes());
-        head.extend((field.name.len() as u32).to_be_bytes());
-        head.extend_from_slice(field.name.as_bytes());
+        header.push(tag);
+        header.extend(first.to_be_bytes());
+        header.extend(second.to_be_bytes());
+        header.extend((field.name.len() as u32).to_be_bytes());
+        header.extend_from_slice(field.name.as_bytes());
     }
-    head.extend(crc32fast::hash(&head).to_be_bytes());
-    out.write_all(&head)?;
+    header.extend(crc32fast::hash(&header).to_be_bytes());
+    out.write_all(&header)?;
     for chunk in chunks {
         let bytes = encode_chunk(chunk);
         out.write_all(&(bytes.len() as u64).to_be_bytes())?;
@@ -345,11 +345,11 @@ pub fn write_chunks(out: &mut impl Write, schema: &Schema, chunks: &[Arc<Chunk>]
 /// # Errors
 /// If it is none, or not whole, or its bytes have changed.
 pub fn read_chunks(mut input: impl Read) -> Result<(Schema, Vec<Arc<Chunk>>), DecodeError> {
-    let schema = read_head(&mut input)?;
+    let schema = read_header(&mut input)?;
     let mut chunks = Vec::new();
     loop {
         let mut length = [0; 8];
-        read_whole(&mut input, &mut length, "the list of chunks")?;
+        read_exact(&mut input, &mut length, "the list of chunks")?;
         let length = u64::from_be_bytes(length);
         if length == 0 {
             return Ok((schema, chunks));
@@ -372,48 +372,48 @@ pub fn read_chunks(mut input: impl Read) -> Result<(Schema, Vec<Arc<Chunk>>), De
     }
 }
 
-fn read_whole(input: &mut impl Read, bytes: &mut [u8], what: &'static str) -> Result<(), DecodeError> {
+fn read_exact(input: &mut impl Read, bytes: &mut [u8], what: &'static str) -> Result<(), DecodeError> {
     input.read_exact(bytes).map_err(|error| match error.kind() {
         io::ErrorKind::UnexpectedEof => DecodeError::Truncated(what),
         _ => DecodeError::Read(error),
     })
 }
 
-fn read_head(input: &mut impl Read) -> Result<Schema, DecodeError> {
-    let mut head = vec![0; 11];
-    read_whole(input, &mut head, "the beginning").map_err(|_| DecodeError::Foreign)?;
-    if &head[..8] != MAGIC {
+fn read_header(input: &mut impl Read) -> Result<Schema, DecodeError> {
+    let mut header = vec![0; 11];
+    read_exact(input, &mut header, "the beginning").map_err(|_| DecodeError::Foreign)?;
+    if &header[..8] != MAGIC {
         return Err(DecodeError::Foreign);
     }
-    if head[8] != VERSION {
-        return Err(DecodeError::Version(head[8]));
+    if header[8] != VERSION {
+        return Err(DecodeError::Version(header[8]));
     }
     let mut fields = Vec::new();
-    for _ in 0..u16::from_be_bytes([head[9], head[10]]) {
-        let start = head.len();
-        head.resize(start + 14, 0);
-        read_whole(input, &mut head[start..], "the schema")?;
-        let number = |at: usize| u32::from_be_bytes(head[start + at..start + at + 4].try_into().expect("four bytes"));
-        let (kind, tag, first, second, length) = (head[start], head[start + 1], number(2), number(6), number(10));
+    for _ in 0..u16::from_be_bytes([header[9], header[10]]) {
+        let start = header.len();
+        header.resize(start + 14, 0);
+        read_exact(input, &mut header[start..], "the schema")?;
+        let number = |at: usize| u32::from_be_bytes(header[start + at..start + at + 4].try_into().expect("four bytes"));
+        let (kind, tag, first, second, length) = (header[start], header[start + 1], number(2), number(6), number(10));
         if length > 1 << 16 || fields.len() >= COLUMNS_MAX {
             return Err(DecodeError::Checksum("the schema".to_owned()));
         }
-        let start = head.len();
-        head.resize(start + length as usize, 0);
-        read_whole(input, &mut head[start..], "the schema")?;
-        fields.push((kind, tag, first, second, head[start..].to_vec()));
+        let start = header.len();
+        header.resize(start + length as usize, 0);
+        read_exact(input, &mut header[start..], "the schema")?;
+        fields.push((kind, tag, first, second, header[start..].to_vec()));
     }
     let mut sum = [0; 4];
-    read_whole(input, &mut sum, "the schema")?;
-    if crc32fast::hash(&head) != u32::from_be_bytes(sum) {
+    read_exact(input, &mut sum, "the schema")?;
+    if crc32fast::hash(&header) != u32::from_be_bytes(sum) {
         return Err(DecodeError::Checksum("the schema".to_owned()));
     }
     let field = |(kind, tag, first, second, name): (u8, u8, u32, u32, Vec<u8>)| {
-        let kind = *Kind::ALL.get(usize::from(kind)).ok_or(DecodeError::Malformed("kind of a column"))?;
+        let kind = *ValueType::ALL.get(usize::from(kind)).ok_or(DecodeError::Malformed("kind of a column"))?;
         let origin = match tag {
-            0 => Origin::Field,
-            1 => Origin::KeyPart(u16::try_from(first).map_err(|_| DecodeError::Malformed("origin of a column"))?),
-            2 => Origin::Bytes { offset: first, width: second },
+            0 => ColumnSource::Field,
+            1 => ColumnSource::KeyPart(u16::try_from(first).map_err(|_| DecodeError::Malformed("origin of a column"))?),
+            2 => ColumnSource::Bytes { offset: first, width: second },
             _ => return Err(DecodeError::Malformed("origin of a column")),
         };
         let name = String::from_utf8(name).map_err(|_| DecodeError::Malformed("name of a column"))?;

@@ -3,8 +3,16 @@
 use super::*;
 use crate::chunk::{Builder, builder::Cell};
 
-fn whole_chunk() -> Chunk {
-    let kinds = [Kind::I64, Kind::I64, Kind::I64, Kind::F64, Kind::Bool, Kind::Timestamp, Kind::Text];
+fn sample_chunk() -> Chunk {
+    let kinds = [
+        ValueType::I64,
+        ValueType::I64,
+        ValueType::I64,
+        ValueType::F64,
+        ValueType::Bool,
+        ValueType::Timestamp,
+        ValueType::Text,
+    ];
     let mut builder = Builder::new(kinds);
     for row in 0..130_u64 {
         let cells = [
@@ -29,8 +37,8 @@ fn schema() -> Schema {
 }
 
 #[test]
-fn every_layout_comes_back() {
-    let chunk = whole_chunk();
+fn every_encoding_round_trips() {
+    let chunk = sample_chunk();
     let tags: Vec<u8> = chunk
         .columns()
         .iter()
@@ -53,26 +61,26 @@ fn every_layout_comes_back() {
 
 /// The bytes of version 1: if this changes, the version must.
 #[test]
-fn the_bytes_of_version_1_stay_what_they_are() {
-    let bytes = encode_chunk(&whole_chunk());
+fn format_1_golden_bytes() {
+    let bytes = encode_chunk(&sample_chunk());
     assert_eq!((bytes.len(), crc32fast::hash(&bytes)), FIXTURE);
 }
 
 const FIXTURE: (usize, u32) = (2_864, 1_829_758_302);
 
 #[test]
-fn a_flipped_bit_is_refused_wherever_it_is() {
+fn bit_flips_and_truncation_are_detected() {
     let mut file = Vec::new();
-    write_chunks(&mut file, &schema(), &[Arc::new(whole_chunk())]).unwrap();
+    write_chunks(&mut file, &schema(), &[Arc::new(sample_chunk())]).unwrap();
     for at in 0..file.len() {
-        let mut spoiled = file.clone();
-        spoiled[at] ^= 1 << (at % 8);
-        assert!(read_chunks(&spoiled[..]).is_err(), "byte {at} may change unnoticed");
+        let mut corrupted = file.clone();
+        corrupted[at] ^= 1 << (at % 8);
+        assert!(read_chunks(&corrupted[..]).is_err(), "byte {at} may change unnoticed");
     }
-    let mut spoiled = file.clone();
+    let mut corrupted = file.clone();
     let middle = file.len() - 200;
-    spoiled[middle] ^= 1;
-    let error = read_chunks(&spoiled[..]).unwrap_err().to_string();
+    corrupted[middle] ^= 1;
+    let error = read_chunks(&corrupted[..]).unwrap_err().to_string();
     assert!(error.starts_with("the checksum of chunk 3 does not match"), "{error}");
     for length in 0..file.len() {
         assert!(read_chunks(&file[..length]).is_err(), "{length} bytes pass for a whole file");
@@ -80,19 +88,19 @@ fn a_flipped_bit_is_refused_wherever_it_is() {
 }
 
 #[test]
-fn fuzz_any_bytes_are_refused_or_read_as_a_chunk_that_can_be_walked() {
-    let sound = encode_chunk(&whole_chunk());
+fn fuzz_decode_fails_or_yields_a_readable_chunk() {
+    let valid = encode_chunk(&sample_chunk());
     bolero::check!().with_iterations(2_000).with_max_len(300).for_each(|input: &[u8]| {
-        let _refused = read_chunks(input);
+        let _result = read_chunks(input);
         // Spoil a sound chunk and make its checksum right again, so that the fields behind it are reached.
-        let mut spoiled = sound[..sound.len() - 4].to_vec();
+        let mut corrupted = valid[..valid.len() - 4].to_vec();
         for triple in input.chunks_exact(3) {
-            let at = usize::from(u16::from_be_bytes([triple[0], triple[1]])) % spoiled.len();
-            spoiled[at] = triple[2];
+            let at = usize::from(u16::from_be_bytes([triple[0], triple[1]])) % corrupted.len();
+            corrupted[at] = triple[2];
         }
-        spoiled.extend(crc32fast::hash(&spoiled).to_be_bytes());
-        if let Ok(chunk) = decode_chunk(&spoiled) {
-            assert_eq!(encode_chunk(&chunk), spoiled);
+        corrupted.extend(crc32fast::hash(&corrupted).to_be_bytes());
+        if let Ok(chunk) = decode_chunk(&corrupted) {
+            assert_eq!(encode_chunk(&chunk), corrupted);
             for column in chunk.columns() {
                 (0..chunk.rows()).for_each(|row| drop(column.get(row)));
                 let mut patterns = vec![0; chunk.rows()];

@@ -12,7 +12,7 @@
 //! that is there lies outside it.
 
 use super::{Dictionary, Packed, Selection};
-use crate::value::{Kind, Value};
+use crate::value::{Value, ValueType};
 use std::sync::Arc;
 
 /// How the values are laid out.
@@ -52,7 +52,7 @@ pub enum Encoding {
 
 /// What is known without reading the values.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Zone {
+pub struct ZoneMap {
     /// The smallest value that is there and not NaN; `Missing` = none.
     pub min: Value,
     /// The largest.
@@ -66,17 +66,17 @@ pub struct Zone {
 /// One column of one chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {
-    pub(super) kind: Kind,
+    pub(super) kind: ValueType,
     pub(super) rows: usize,
     pub(super) encoding: Encoding,
     pub(super) present: Option<Selection>,
-    pub(super) zone: Zone,
+    pub(super) zone: ZoneMap,
 }
 
 impl Column {
     /// What it holds.
     #[must_use]
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> ValueType {
         self.kind
     }
 
@@ -100,7 +100,7 @@ impl Column {
 
     /// What is known without reading it.
     #[must_use]
-    pub fn zone(&self) -> &Zone {
+    pub fn zone(&self) -> &ZoneMap {
         &self.zone
     }
 
@@ -143,11 +143,11 @@ impl Column {
         match &self.encoding {
             Encoding::Words(words) => out.copy_from_slice(&words[first..first + out.len()]),
             Encoding::Packed { base, numbers } => {
-                in_pieces(numbers, first, out, |number| base.wrapping_add(i64::from(number)).cast_unsigned());
+                unpack_in_batches(numbers, first, out, |number| base.wrapping_add(i64::from(number)).cast_unsigned());
             }
-            Encoding::Distinct { values, codes } => in_pieces(codes, first, out, |code| values[code as usize]),
+            Encoding::Distinct { values, codes } => unpack_in_batches(codes, first, out, |code| values[code as usize]),
             Encoding::Runs { ends, values } => fill_runs(ends, values, first, out),
-            Encoding::Text { codes, .. } => in_pieces(codes, first, out, u64::from),
+            Encoding::Text { codes, .. } => unpack_in_batches(codes, first, out, u64::from),
         }
     }
 
@@ -174,12 +174,12 @@ impl Column {
 
 /// Unpacks a few numbers at a time, so that they are still in the cache when they are turned into patterns.
 #[inline(always)]
-fn in_pieces(numbers: &Packed, first: usize, out: &mut [u64], pattern: impl Fn(u32) -> u64) {
-    let mut piece = [0_u32; 256];
-    for (index, out) in out.chunks_mut(piece.len()).enumerate() {
-        let piece = &mut piece[..out.len()];
-        numbers.unpack(first + index * 256, piece);
-        for (to, from) in out.iter_mut().zip(piece) {
+fn unpack_in_batches(numbers: &Packed, first: usize, out: &mut [u64], pattern: impl Fn(u32) -> u64) {
+    let mut batch = [0_u32; 256];
+    for (index, out) in out.chunks_mut(batch.len()).enumerate() {
+        let batch = &mut batch[..out.len()];
+        numbers.unpack(first + index * 256, batch);
+        for (to, from) in out.iter_mut().zip(batch) {
             *to = pattern(*from);
         }
     }

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_compare_as_their_texts_do() {
+    fn dictionary_requires_strictly_ascending_strings() {
         let dictionary = Dictionary::of_sorted(["", "JFK", "LGA"]).unwrap();
         assert_eq!(dictionary.iter().collect::<Vec<_>>(), ["", "JFK", "LGA"]);
         assert_eq!(dictionary.get(1), "JFK");

@@ -3,10 +3,10 @@
 //! **Invariant.** The choice depends on the values alone: the same rows give the same bytes, wherever they are sealed.
 //! Runs are chosen only where they halve what the next best takes, because a run is found by searching.
 
-use super::{Column, Dictionary, Encoding, Packed, Selection, Zone, packed};
+use super::{Column, Dictionary, Encoding, Packed, Selection, ZoneMap, packed};
 use crate::{
     intern::{Texts, WordInterner},
-    value::{Kind, Value, compare_numbers},
+    value::{Value, ValueType, compare_numbers},
 };
 use std::cmp::Ordering;
 
@@ -15,9 +15,9 @@ const DISTINCT_MAX: usize = 4_096;
 
 impl Column {
     /// A column without any value.
-    pub(crate) fn nulls(kind: Kind, rows: usize) -> Column {
+    pub(crate) fn nulls(kind: ValueType, rows: usize) -> Column {
         match kind {
-            Kind::Text => Column::of_codes(&Texts::default(), &vec![0; rows], Selection::none(rows)),
+            ValueType::Text => Column::of_codes(&Texts::default(), &vec![0; rows], Selection::none(rows)),
             kind => Column::of_patterns(kind, vec![0; rows], Selection::none(rows)),
         }
     }
@@ -27,13 +27,13 @@ impl Column {
     /// # Panics
     /// If the two speak about different numbers of rows, or for text.
     #[must_use]
-    pub fn of_patterns(kind: Kind, mut patterns: Vec<u64>, present: Selection) -> Column {
+    pub fn of_patterns(kind: ValueType, mut patterns: Vec<u64>, present: Selection) -> Column {
         assert_eq!(patterns.len(), present.rows(), "one presence bit a value");
-        assert!(kind != Kind::Text, "text is encoded through its dictionary");
+        assert!(kind != ValueType::Text, "text is encoded through its dictionary");
         let rows = patterns.len();
         fill_gaps(&mut patterns, &present);
         let zone = zone_of(kind, &patterns, &present);
-        let encoding = if kind == Kind::F64 { encode_numbers(patterns) } else { encode_integers(patterns) };
+        let encoding = if kind == ValueType::F64 { encode_numbers(patterns) } else { encode_integers(patterns) };
         Column { kind, rows, encoding, present: some_if_gaps(present), zone }
     }
 
@@ -46,23 +46,23 @@ impl Column {
         assert_eq!(codes.len(), present.rows(), "one presence bit a value");
         let mut order: Vec<u32> = (0..u32::try_from(texts.len()).expect("codes have 32 bits")).collect();
         order.sort_unstable_by_key(|code| texts.get(*code as usize));
-        let mut place = vec![0_u32; texts.len()];
+        let mut rank_of = vec![0_u32; texts.len()];
         for (rank, code) in (0_u32..).zip(&order) {
-            place[*code as usize] = rank;
+            rank_of[*code as usize] = rank;
         }
         let sorted = order.iter().map(|code| texts.get(*code as usize));
         let dictionary = Dictionary::of_sorted(sorted).expect("distinct texts of one chunk");
         let bits = packed::width_for(texts.len().saturating_sub(1) as u64).expect("codes have 32 bits");
         let has = |row: usize| present.contains(row);
-        let ranks = codes.iter().enumerate().map(|(row, code)| if has(row) { place[*code as usize] } else { 0 });
+        let ranks = codes.iter().enumerate().map(|(row, code)| if has(row) { rank_of[*code as usize] } else { 0 });
         let codes = Packed::pack(bits, ranks, codes.len());
         let end = |text: Option<&str>| text.map_or(Value::Missing, |text| Value::Text(text.into()));
         let missing = (present.rows() as u64 - present.count()) as u32;
         let zone =
-            Zone { min: end(dictionary.iter().next()), max: end(dictionary.iter().next_back()), missing, nans: 0 };
+            ZoneMap { min: end(dictionary.iter().next()), max: end(dictionary.iter().next_back()), missing, nans: 0 };
         let rows = present.rows();
         let encoding = Encoding::Text { dictionary, codes };
-        Column { kind: Kind::Text, rows, encoding, present: some_if_gaps(present), zone }
+        Column { kind: ValueType::Text, rows, encoding, present: some_if_gaps(present), zone }
     }
 }
 
@@ -85,27 +85,27 @@ fn fill_gaps(patterns: &mut [u64], present: &Selection) {
     }
 }
 
-fn zone_of(kind: Kind, patterns: &[u64], present: &Selection) -> Zone {
+fn zone_of(kind: ValueType, patterns: &[u64], present: &Selection) -> ZoneMap {
     let missing = (present.rows() as u64 - present.count()) as u32;
-    let nothing = Zone { min: Value::Missing, max: Value::Missing, missing, nans: 0 };
+    let nothing = ZoneMap { min: Value::Missing, max: Value::Missing, missing, nans: 0 };
     // Gaps repeat a value that is there, so only a column without any value needs a second look.
     if present.count() == 0 {
         return nothing;
     }
-    if kind == Kind::F64 {
-        let is_there = |row: &usize| present.contains(*row);
-        let numbers = || (0..patterns.len()).filter(is_there).map(|row| f64::from_bits(patterns[row]));
+    if kind == ValueType::F64 {
+        let is_present = |row: &usize| present.contains(*row);
+        let numbers = || (0..patterns.len()).filter(is_present).map(|row| f64::from_bits(patterns[row]));
         let nans = numbers().filter(|number| number.is_nan()).count() as u32;
-        let sound = || numbers().filter(|number| !number.is_nan());
+        let non_nan = || numbers().filter(|number| !number.is_nan());
         let pick = |wanted: Ordering| {
             let better = |best: f64, next: f64| if compare_numbers(next, best) == wanted { next } else { best };
-            sound().reduce(better).map_or(Value::Missing, Value::F64)
+            non_nan().reduce(better).map_or(Value::Missing, Value::F64)
         };
-        return Zone { min: pick(Ordering::Less), max: pick(Ordering::Greater), missing, nans };
+        return ZoneMap { min: pick(Ordering::Less), max: pick(Ordering::Greater), missing, nans };
     }
     let (min, max) = integer_range(patterns);
     let value = |number: i64| Value::of_pattern(kind, number.cast_unsigned());
-    Zone { min: value(min), max: value(max), missing, nans: 0 }
+    ZoneMap { min: value(min), max: value(max), missing, nans: 0 }
 }
 
 fn integer_range(patterns: &[u64]) -> (i64, i64) {

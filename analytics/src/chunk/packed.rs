@@ -167,7 +167,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_packed_is_there(raw in proptest::collection::vec(any::<u32>(), 0..400), width in 0_usize..7) {
+        fn packed_numbers_round_trip(raw in proptest::collection::vec(any::<u32>(), 0..400), width in 0_usize..7) {
             let bits = WIDTHS[width];
             let numbers: Vec<u32> = raw.iter().map(|number| if bits == 0 { 0 } else { number & mask(bits) }).collect();
             let packed = Packed::pack(bits, numbers.iter().copied(), numbers.len());
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn the_narrowest_width_is_chosen() {
+    fn narrowest_width_is_chosen() {
         let widths =
             [(0, 0), (1, 1), (2, 2), (4, 4), (15, 4), (16, 8), (256, 16), (65_536, 32), (u64::from(u32::MAX), 32)];
         for (largest, bits) in widths {

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_taken_out_is_out_and_the_others_stay() {
+    fn remove_clears_only_that_row() {
         let mut selection = Selection::all(70);
         selection.remove(64);
         assert!(!selection.contains(64));
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "row 3 of 3")]
-    fn a_row_that_is_not_there_is_our_mistake() {
+    fn out_of_range_row_panics() {
         let _ = Selection::all(3).contains(3);
     }
 }

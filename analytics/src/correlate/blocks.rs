@@ -82,8 +82,8 @@ impl Centred {
         });
         let mut products = vec![0.0; count * count];
         for (band, sums) in done {
-            for (place, sum) in sums.iter().enumerate() {
-                let (one, other) = (band * LEFT + place % LEFT, place / LEFT);
+            for (index, sum) in sums.iter().enumerate() {
+                let (one, other) = (band * LEFT + index % LEFT, index / LEFT);
                 if one <= other && other < count {
                     products[one * count + other] = *sum;
                     products[other * count + one] = *sum;
@@ -99,9 +99,9 @@ impl Centred {
         let mut sums = vec![0.0; columns * LEFT];
         for start in (0..self.padded_rows).step_by(PANEL_ROWS) {
             let rows = start..(start + PANEL_ROWS).min(self.padded_rows);
-            let left = std::array::from_fn(|place| &self.column(first + place)[rows.clone()]);
+            let left = std::array::from_fn(|index| &self.column(first + index)[rows.clone()]);
             for other in (first / RIGHT * RIGHT..columns).step_by(RIGHT) {
-                let right = std::array::from_fn(|place| &self.column(other + place)[rows.clone()]);
+                let right = std::array::from_fn(|index| &self.column(other + index)[rows.clone()]);
                 let tile = run(level, Tile { left, right });
                 for (sum, more) in sums[other * LEFT..].iter_mut().zip(tile.as_flattened()) {
                     *sum += more;
@@ -172,7 +172,7 @@ impl Work for Tile<'_> {
         let right = right.map(|column| &column.as_chunks::<LANES>().0[..blocks]);
         let mut sums = [[[0.0_f64; LANES]; LEFT]; RIGHT];
         for block in 0..blocks {
-            let left: [[f64; LANES]; LEFT] = std::array::from_fn(|place| left[place][block]);
+            let left: [[f64; LANES]; LEFT] = std::array::from_fn(|index| left[index][block]);
             for j in 0..RIGHT {
                 let right = right[j][block];
                 for i in 0..LEFT {

@@ -8,7 +8,7 @@ use crate::kernel::cuda::{Cuda, open};
 
 /// Who multiplies.
 #[derive(Clone, Debug)]
-pub enum Computer {
+pub enum Backend {
     /// One pair after the other.
     Scalar,
     /// So many threads.
@@ -18,14 +18,14 @@ pub enum Computer {
     Device(Cuda, usize),
 }
 
-impl Computer {
+impl Backend {
     /// A GPU.
     ///
     /// # Errors
     /// Says why there is none.
     #[cfg(feature = "gpu")]
-    pub fn device(threads: usize) -> Result<Computer, String> {
-        Ok(Computer::Device(open()?, threads))
+    pub fn device(threads: usize) -> Result<Backend, String> {
+        Ok(Backend::Device(open()?, threads))
     }
 
     /// A GPU.
@@ -33,7 +33,7 @@ impl Computer {
     /// # Errors
     /// Always: this build has no kernel for one.
     #[cfg(not(feature = "gpu"))]
-    pub fn device(_: usize) -> Result<Computer, String> {
+    pub fn device(_: usize) -> Result<Backend, String> {
         Err("built without the feature `gpu`".to_owned())
     }
 
@@ -41,10 +41,10 @@ impl Computer {
     #[must_use]
     pub fn matrix(&self, series: &Series, first: usize, rows: usize) -> (Matrix, Option<String>) {
         match self {
-            Computer::Scalar => (matrix_by_loop(series, first, rows), None),
-            Computer::Cpu(threads) => (series.matrix(first, rows, *threads), None),
+            Backend::Scalar => (matrix_by_loop(series, first, rows), None),
+            Backend::Cpu(threads) => (series.matrix(first, rows, *threads), None),
             #[cfg(feature = "gpu")]
-            Computer::Device(device, threads) => match series.matrix_on(device, first, rows) {
+            Backend::Device(device, threads) => match series.matrix_on(device, first, rows) {
                 Ok(matrix) => (matrix, None),
                 Err(reason) => (series.matrix(first, rows, *threads), Some(reason)),
             },

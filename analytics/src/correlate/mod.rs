@@ -14,11 +14,11 @@
 mod blocks;
 mod computer;
 
-pub use computer::Computer;
+pub use computer::Backend;
 
 use crate::{
     chunk::Chunk,
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 use std::{convert::Infallible, sync::Arc};
 use thiserror::Error;
@@ -46,7 +46,7 @@ pub enum CorrelateError {
     TooMany(usize),
     /// Not numbers.
     #[error("the column `{0}` is {1}, not numbers")]
-    NotNumbers(String, Kind),
+    NotNumbers(String, ValueType),
     /// A window that does not fit.
     #[error("a window of {window} rows does not fit into {rows}")]
     Window {
@@ -125,7 +125,7 @@ impl Series {
         for chunk in chunks {
             for ((index, name), series) in columns.iter().zip(&mut series) {
                 let column = &chunk.columns()[*index];
-                if !matches!(column.kind(), Kind::I64 | Kind::F64) {
+                if !matches!(column.kind(), ValueType::I64 | ValueType::F64) {
                     return Err(CorrelateError::NotNumbers((*name).to_owned(), column.kind()));
                 }
                 let is_alive = |row: &usize| chunk.deleted().is_none_or(|deleted| !deleted.contains(*row));
@@ -261,17 +261,17 @@ mod tests {
 
     fn series(count: usize, rows: usize, gaps: bool) -> Series {
         let number = |column: usize, row: usize| {
-            let roll = mix((column * 1_000_003 + row) as u64);
-            if gaps && roll.is_multiple_of(13) {
+            let random = mix((column * 1_000_003 + row) as u64);
+            if gaps && random.is_multiple_of(13) {
                 return f64::NAN;
             }
-            (roll % 2_001) as f64 / 10.0 + (row % 17) as f64 * (column % 5) as f64
+            (random % 2_001) as f64 / 10.0 + (row % 17) as f64 * (column % 5) as f64
         };
         Series::new((0..count).map(|column| (0..rows).map(|row| number(column, row)).collect()).collect()).unwrap()
     }
 
     #[test]
-    fn blocks_agree_with_the_plain_loop_on_any_number_of_threads() {
+    fn blocked_matrix_matches_plain_loop_on_any_thread_count() {
         for (count, rows, gaps) in [(2, 2, false), (5, 64, false), (9, 100, true), (33, 257, false), (70, 31, true)] {
             let series = series(count, rows, gaps);
             let expected = matrix_by_loop(&series, 0, rows);
@@ -287,14 +287,14 @@ mod tests {
     }
 
     #[test]
-    fn a_series_that_does_not_move_correlates_with_nothing() {
+    fn constant_series_has_no_coefficient() {
         let series = Series::new(vec![vec![1.0; 10], (0..10).map(f64::from).collect()]).unwrap();
         assert_eq!(series.matrix(0, 10, 1).get(0, 1), None);
         assert_eq!(series.matrix(0, 10, 1).get(1, 1), Some(1.0));
     }
 
     #[test]
-    fn returns_are_changes_and_windows_end_with_the_data() {
+    fn returns_are_relative_changes_and_windows_align_to_the_end() {
         let series = Series::new(vec![vec![1.0, 2.0, 1.0, 0.0, 5.0], vec![1.0; 5]]).unwrap();
         let returns = series.clone().measured(Measure::Returns);
         assert_eq!(returns.rows(), 4);

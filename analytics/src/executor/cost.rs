@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_and_cold_scans_stay_on_the_processor() {
+    fn small_and_cold_scans_stay_on_the_cpu() {
         let rates = Rates::default();
         assert!(!rates.estimate(100_000, 0, 2).is_device_faster(), "the launch alone takes longer");
         assert!(rates.estimate(1 << 30, 0, 2).is_device_faster(), "resident");
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_follow_what_is_observed() {
+    fn rates_converge_to_measurements() {
         let mut rates = Rates::default();
         (0..40).for_each(|_| rates.observe("cpu", (1 << 30, 0), Duration::from_secs(1), 2));
         assert!((rates.thread / f64::from(1 << 29) - 1.0).abs() < 0.01, "{rates:?}");
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_that_had_to_be_moved_say_nothing_about_the_device_itself() {
+    fn scans_with_uploads_update_only_the_transfer_rate() {
         let mut rates = Rates::default();
         (0..40).for_each(|_| rates.observe("cuda", (1 << 30, 1 << 29), Duration::from_secs(1), 2));
         assert!((rates.transfer / f64::from(1 << 29) - 1.0).abs() < 0.01, "{rates:?}");

@@ -20,7 +20,7 @@ pub use cost::{Estimate, Rates};
 
 use crate::{
     aggregate::Partial,
-    answer::Answer,
+    answer::ResultSet,
     chunk::Chunk,
     kernel::{Cost, Cpu, Kernel, Scalar, ScanError, offload::Forecast, pruned},
     limits::Limits,
@@ -36,7 +36,7 @@ use thiserror::Error;
 
 /// Which kernel shall answer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Choice {
+pub enum KernelChoice {
     /// The cheapest that is there.
     #[default]
     Auto,
@@ -131,7 +131,7 @@ impl Executor {
         executor
     }
 
-    /// With a CPU and a device that `open` opens, at most once: for [`Choice::Cuda`], or when [`Choice::Auto`] expects
+    /// With a CPU and a device that `open` opens, at most once: for [`KernelChoice::Cuda`], or when [`KernelChoice::Auto`] expects
     /// it to repay opening, compiling and uploading. A process that runs one small query never loads the driver.
     ///
     /// ```
@@ -179,13 +179,13 @@ impl Executor {
         &self,
         (schema, chunks): (&Schema, &[Arc<Chunk>]),
         query: &Query,
-        choice: Choice,
+        choice: KernelChoice,
         limits: &Limits,
         clock: Clock<'_>,
-    ) -> Result<(Answer, Explain), ExecuteError> {
+    ) -> Result<(ResultSet, Explain), ExecuteError> {
         let (partial, mut explain) = self.execute_partial(chunks, query, choice, limits, clock)?;
         let scanned = clock();
-        let answer = Answer::new(query, schema, &partial);
+        let answer = ResultSet::new(query, schema, &partial);
         explain.stages.push(("finish", clock().saturating_sub(scanned)));
         Ok((answer, explain))
     }
@@ -200,7 +200,7 @@ impl Executor {
         &self,
         chunks: &[Arc<Chunk>],
         query: &Query,
-        choice: Choice,
+        choice: KernelChoice,
         limits: &Limits,
         clock: Clock<'_>,
     ) -> Result<(Partial, Explain), ExecuteError> {
@@ -222,12 +222,12 @@ impl Executor {
         Ok((partial, Explain { executor, reason, cost, stages, fallbacks }))
     }
 
-    fn choose(&self, query: &Query, chunks: &[Arc<Chunk>], choice: Choice) -> Result<Decision<'_>, ExecuteError> {
+    fn choose(&self, query: &Query, chunks: &[Arc<Chunk>], choice: KernelChoice) -> Result<Decision<'_>, ExecuteError> {
         let kernel: &dyn Kernel = match choice {
-            Choice::Auto => return Ok(self.choose_by_cost(query, chunks)),
-            Choice::Scalar => &Scalar,
-            Choice::Cpu => &self.cpu,
-            Choice::Cuda => self
+            KernelChoice::Auto => return Ok(self.choose_by_cost(query, chunks)),
+            KernelChoice::Scalar => &Scalar,
+            KernelChoice::Cpu => &self.cpu,
+            KernelChoice::Cuda => self
                 .device
                 .as_deref()
                 .map_err(|reason| ExecuteError::NotThere { name: "cuda", reason: reason.clone() })?,
@@ -361,7 +361,7 @@ mod tests {
         }
     }
 
-    fn ask(executor: &Executor, choice: Choice) -> Result<(Answer, Explain), ExecuteError> {
+    fn run_query(executor: &Executor, choice: KernelChoice) -> Result<(ResultSet, Explain), ExecuteError> {
         let (schema, chunks) = suite::chunks(1, &[3_000]);
         let text = Text { aggregates: "count(), sum(byte)", filter: None, groups: Some("name") };
         let query = Query::parse(text, &schema, &Limits::default()).unwrap();
@@ -369,30 +369,30 @@ mod tests {
     }
 
     #[test]
-    fn a_device_that_breaks_is_replaced_counted_and_changes_no_answer() {
+    fn failing_device_falls_back_with_same_result_and_is_counted() {
         let executor = Executor::new(Cpu::new(1), Ok(Arc::new(Broken)));
-        let (answer, explain) = ask(&executor, Choice::Cuda).unwrap();
+        let (answer, explain) = run_query(&executor, KernelChoice::Cuda).unwrap();
         assert_eq!((explain.executor, executor.fallbacks()), ("cpu", 1));
         assert_eq!(explain.fallbacks, ["cuda: the device was lost"]);
-        let (expected, _) = ask(&executor, Choice::Scalar).unwrap();
+        let (expected, _) = run_query(&executor, KernelChoice::Scalar).unwrap();
         assert_eq!(answer, expected);
     }
 
     #[test]
     fn auto_does_not_open_the_driver_for_one_query_and_cuda_does() {
         let executor = Executor::on_demand(Cpu::new(1), || Err("opened".to_owned()));
-        let (_, explain) = ask(&executor, Choice::Auto).unwrap();
+        let (_, explain) = run_query(&executor, KernelChoice::Auto).unwrap();
         assert!(explain.reason.starts_with("GPU not opened"), "{explain:?}");
         assert!(LazyLock::get(&executor.device).is_none());
-        assert_eq!(ask(&executor, Choice::Cuda).unwrap_err().to_string(), "--executor cuda: opened");
+        assert_eq!(run_query(&executor, KernelChoice::Cuda).unwrap_err().to_string(), "--executor cuda: opened");
     }
 
     #[test]
-    fn a_kernel_that_is_not_there_is_an_error_only_if_it_was_asked_for() {
+    fn unavailable_kernel_is_an_error_only_if_requested() {
         let executor = Executor::new(Cpu::new(1), Err("no driver".to_owned()));
-        let error = ask(&executor, Choice::Cuda).unwrap_err().to_string();
+        let error = run_query(&executor, KernelChoice::Cuda).unwrap_err().to_string();
         assert_eq!(error, "--executor cuda: no driver");
-        let (_, explain) = ask(&executor, Choice::Auto).unwrap();
+        let (_, explain) = run_query(&executor, KernelChoice::Auto).unwrap();
         assert_eq!((explain.executor, explain.reason.as_str()), ("cpu", "no GPU: no driver"));
     }
 }

@@ -27,7 +27,7 @@ use crate::{
     aggregate::Partial,
     chunk::Chunk,
     limits::Limits,
-    query::{Query, QueryError, Verdict, verdict},
+    query::{PruneResult, Query, QueryError, verdict},
 };
 use std::sync::Arc;
 use thiserror::Error;
@@ -86,15 +86,15 @@ pub fn pruned<'a>(query: &Query, chunks: &'a [Arc<Chunk>]) -> (Vec<(&'a Arc<Chun
     let mut cost = Cost::default();
     let mut read = Vec::new();
     for chunk in chunks.iter().filter(|chunk| chunk.rows_alive() > 0) {
-        let verdict = query.filter.as_ref().map_or(Verdict::Always, |filter| verdict(filter, chunk));
-        if verdict == Verdict::Never {
+        let verdict = query.filter.as_ref().map_or(PruneResult::Always, |filter| verdict(filter, chunk));
+        if verdict == PruneResult::Never {
             cost.chunks_skipped += 1;
             continue;
         }
         cost.chunks_read += 1;
         cost.rows += chunk.rows() as u64;
         cost.bytes += columns.iter().map(|column| chunk.columns()[*column].bytes() as u64).sum::<u64>();
-        read.push((chunk, verdict == Verdict::Always));
+        read.push((chunk, verdict == PruneResult::Always));
     }
     (read, cost)
 }

@@ -59,7 +59,7 @@ mod tests {
     use crate::kernel::suite;
 
     #[test]
-    fn the_scalar_kernel_passes_the_suite() {
+    fn scalar_kernel_passes_the_suite() {
         suite::check(&Scalar);
     }
 }

@@ -53,7 +53,7 @@ const GROUPS: [Option<&str>; 7] =
 pub fn chunks(seed: u64, sizes: &[usize]) -> (Schema, Vec<Arc<Chunk>>) {
     let schema = Schema::parse(SCHEMA).expect("it is one");
     let mut state = seed;
-    let mut roll = move || {
+    let mut rng = move || {
         state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
         mix(state)
     };
@@ -61,23 +61,23 @@ pub fn chunks(seed: u64, sizes: &[usize]) -> (Schema, Vec<Arc<Chunk>>) {
     for (id, rows) in (0_u64..).zip(sizes) {
         let mut builder = Builder::new(schema.fields().iter().map(|field| field.kind));
         for row in 0..*rows {
-            push_row(&mut builder, row, &mut roll);
+            push_row(&mut builder, row, &mut rng);
         }
         let mut chunk = builder.seal(id);
         for _ in 0..rows / 50 {
-            chunk = chunk.without(roll() as usize % rows).unwrap_or(chunk);
+            chunk = chunk.without(rng() as usize % rows).unwrap_or(chunk);
         }
         chunks.push(Arc::new(chunk));
     }
     (schema, chunks)
 }
 
-fn push_row(builder: &mut Builder, row: usize, roll: &mut impl FnMut() -> u64) {
+fn push_row(builder: &mut Builder, row: usize, rng: &mut impl FnMut() -> u64) {
     let number = |number: f64| Cell::Pattern(Value::canonical(number).to_bits());
     let names = ["JFK", "LGA", "EWR", "", "grüß"];
     let special = [f64::INFINITY, f64::NEG_INFINITY, -0.0];
-    let gap = |roll: u64, cell| if roll.is_multiple_of(11) { Cell::Missing } else { cell };
-    let (a, b, c, d) = (roll(), roll(), roll(), roll());
+    let gap = |rng: u64, cell| if rng.is_multiple_of(11) { Cell::Missing } else { cell };
+    let (a, b, c, d) = (rng(), rng(), rng(), rng());
     let x = if a.is_multiple_of(997) && row > 100 { special[b as usize % 3] } else { (b % 2_001) as f64 / 50.0 - 20.0 };
     let place = format!("place {}", c % 97);
     let cells = [
@@ -106,11 +106,11 @@ fn push_row(builder: &mut Builder, row: usize, roll: &mut impl FnMut() -> u64) {
 /// # Panics
 /// If the kernel disagrees.
 pub fn check(kernel: &dyn Kernel) {
-    a_plain_reading_agrees(kernel);
-    no_rows_add_up_to_nothing(kernel);
+    matches_naive_computation(kernel);
+    empty_input_gives_empty_aggregates(kernel);
     extremes_are_exact(kernel);
     overflows_and_limits_are_errors(kernel);
-    common_questions_over_whole_columns(kernel);
+    fused_paths_agree_with_scalar(kernel);
     for (seed, sizes) in [(1, &[2_100_usize, 1, 63, 64, 65, 2_049][..]), (2, &[300, 700]), (3, &[7])] {
         let (schema, chunks) = chunks(seed, sizes);
         for (which, filter) in FILTERS.into_iter().enumerate() {
@@ -128,8 +128,8 @@ pub fn check(kernel: &dyn Kernel) {
 /// # Panics
 /// If the kernel disagrees, or answers none of its queries.
 pub fn check_shapes(kernel: &dyn Kernel) {
-    a_plain_reading_agrees(kernel);
-    no_rows_add_up_to_nothing(kernel);
+    matches_naive_computation(kernel);
+    empty_input_gives_empty_aggregates(kernel);
     extremes_are_exact(kernel);
     overflows_and_limits_are_errors(kernel);
     let (schema, chunks) = chunks(7, &[2_100, 65, 9_000]);
@@ -138,18 +138,18 @@ pub fn check_shapes(kernel: &dyn Kernel) {
         "sum(byte + half), sum(byte * sorted), min(abs(byte)), max(x * 2 + y), min(at), max(flag), sum(far), avg(half)",
         "histogram(y, 0, 1000, 7), count(flag), count(place), min(half // 3), max(half % 7)",
     ];
-    let mut answered = 0;
+    let mut supported = 0;
     for (which, filter) in FILTERS.into_iter().enumerate() {
         let text = Text { aggregates: shapes[which % 3], filter, groups: GROUPS[which % 4] };
         let query = parse(text, &schema);
-        answered += usize::from(answer(kernel, &query, &chunks).is_some());
+        supported += usize::from(try_scan(kernel, &query, &chunks).is_some());
         agrees_with_scalar(kernel, &schema, &chunks, text);
     }
-    assert!(answered * 10 >= FILTERS.len() * 8, "{} answered {answered} of {}", kernel.name(), FILTERS.len());
+    assert!(supported * 10 >= FILTERS.len() * 8, "{} answered {supported} of {}", kernel.name(), FILTERS.len());
 }
 
 /// What kernels have short ways for: columns without gaps, nothing deleted.
-fn common_questions_over_whole_columns(kernel: &dyn Kernel) {
+fn fused_paths_agree_with_scalar(kernel: &dyn Kernel) {
     let (schema, chunks) = chunks(8, &[700, 49, 33]);
     // So few rows that none was deleted from the last ones; the first chunk takes the long way.
     for (filter, groups) in [
@@ -175,7 +175,7 @@ fn parse(text: Text<'_>, schema: &Schema) -> Query {
 }
 
 /// A kernel's answer. A kernel that is not able to answer a shape is left out: another one is asked then.
-fn answer(kernel: &dyn Kernel, query: &Query, chunks: &[Arc<Chunk>]) -> Option<Result<Partial, QueryError>> {
+fn try_scan(kernel: &dyn Kernel, query: &Query, chunks: &[Arc<Chunk>]) -> Option<Result<Partial, QueryError>> {
     match kernel.scan(query, chunks, &Limits::default()) {
         Ok((partial, _)) => Some(Ok(partial)),
         Err(ScanError::Query(error)) => Some(Err(error)),
@@ -185,18 +185,19 @@ fn answer(kernel: &dyn Kernel, query: &Query, chunks: &[Arc<Chunk>]) -> Option<R
 
 fn agrees_with_scalar(kernel: &dyn Kernel, schema: &Schema, chunks: &[Arc<Chunk>], text: Text<'_>) {
     let query = parse(text, schema);
-    let expected = answer(&Scalar, &query, chunks).expect("the scalar kernel answers everything").expect("no overflow");
-    let Some(got) = answer(kernel, &query, chunks) else { return };
+    let expected =
+        try_scan(&Scalar, &query, chunks).expect("the scalar kernel answers everything").expect("no overflow");
+    let Some(got) = try_scan(kernel, &query, chunks) else { return };
     let got = got.unwrap_or_else(|error| panic!("{} on {text:?}: {error}", kernel.name()));
     let case = format!("{} on {text:?}", kernel.name());
     assert_eq!(keys(&got), keys(&expected), "{case}: other groups");
     for (mine, theirs) in got.groups().iter().zip(expected.groups()) {
-        for (place, aggregate) in query.aggregates.iter().enumerate() {
-            let value = mine.states[place].finish(&aggregate.function);
-            let wanted = theirs.states[place].finish(&aggregate.function);
+        for (index, aggregate) in query.aggregates.iter().enumerate() {
+            let value = mine.states[index].finish(&aggregate.function);
+            let expected_value = theirs.states[index].finish(&aggregate.function);
             assert!(
-                is_near(&value, &wanted),
-                "{case}: {} of {:?}: {value:?}, not {wanted:?}",
+                is_near(&value, &expected_value),
+                "{case}: {} of {:?}: {value:?}, not {expected_value:?}",
                 aggregate.name,
                 mine.key
             );
@@ -231,13 +232,13 @@ pub fn check_repeats(one: &dyn Kernel, other: &dyn Kernel) {
     for (aggregates, groups) in [(AGGREGATES[0], None), (AGGREGATES[1], Some("name")), (AGGREGATES[3], Some("wide"))] {
         let query = parse(Text { aggregates, filter: Some("byte < 200"), groups }, &schema);
         let bits = |kernel: &dyn Kernel| {
-            answer(kernel, &query, &chunks).map(|partial| format!("{:?}", partial.expect("no overflow")))
+            try_scan(kernel, &query, &chunks).map(|partial| format!("{:?}", partial.expect("no overflow")))
         };
         assert_eq!(bits(one), bits(other), "{aggregates} by {groups:?}");
     }
 }
 
-fn a_plain_reading_agrees(kernel: &dyn Kernel) {
+fn matches_naive_computation(kernel: &dyn Kernel) {
     let (schema, chunks) = chunks(5, &[777, 2_500]);
     let mut rows: Vec<(Value, Value)> = Vec::new();
     for chunk in &chunks {
@@ -253,27 +254,27 @@ fn a_plain_reading_agrees(kernel: &dyn Kernel) {
         .collect();
     let aggregates = "sum(wide), count(wide), min(wide), max(wide)";
     let query = parse(Text { aggregates, filter: Some("byte < 40"), groups: None }, &schema);
-    let Some(got) = answer(kernel, &query, &chunks) else { return };
+    let Some(got) = try_scan(kernel, &query, &chunks) else { return };
     let got = got.expect("nothing overflows");
-    let value = |place: usize| got.groups()[0].states[place].finish(&query.aggregates[place].function);
+    let value = |index: usize| got.groups()[0].states[index].finish(&query.aggregates[index].function);
     assert_eq!(value(0), Value::Wide(passing.iter().sum()), "{}", kernel.name());
     assert_eq!(value(1), Value::I64(passing.len() as i64), "{}", kernel.name());
     let end = |number: Option<&i128>| Value::I64(i64::try_from(*number.expect("some pass")).expect("it was one"));
     assert_eq!((value(2), value(3)), (end(passing.iter().min()), end(passing.iter().max())), "{}", kernel.name());
 }
 
-fn no_rows_add_up_to_nothing(kernel: &dyn Kernel) {
+fn empty_input_gives_empty_aggregates(kernel: &dyn Kernel) {
     let (schema, chunks) = chunks(6, &[10]);
     for chunks in [&[][..], &chunks[..]] {
         let text = Text { aggregates: "count(), sum(byte), min(x)", filter: Some("byte > 1000"), groups: None };
         let query = parse(text, &schema);
-        let Some(got) = answer(kernel, &query, chunks) else { return };
+        let Some(got) = try_scan(kernel, &query, chunks) else { return };
         let got = got.expect("nothing overflows");
         let values: Vec<Value> =
             got.groups()[0].states.iter().zip(&query.aggregates).map(|(s, a)| s.finish(&a.function)).collect();
         assert_eq!(values, [Value::I64(0), Value::Missing, Value::Missing], "{}", kernel.name());
         let text = Text { groups: Some("name"), ..text };
-        let Some(got) = answer(kernel, &parse(text, &schema), chunks) else { return };
+        let Some(got) = try_scan(kernel, &parse(text, &schema), chunks) else { return };
         assert_eq!(got.expect("nothing overflows").groups().len(), 0, "{}", kernel.name());
     }
 }
@@ -281,7 +282,7 @@ fn no_rows_add_up_to_nothing(kernel: &dyn Kernel) {
 /// A chunk of one column of whole numbers.
 fn column(numbers: &[i64]) -> (Schema, Vec<Arc<Chunk>>) {
     let schema = Schema::parse("n:i64").expect("it is one");
-    let mut builder = Builder::new([crate::value::Kind::I64]);
+    let mut builder = Builder::new([crate::value::ValueType::I64]);
     for number in numbers {
         builder.push(0, Cell::Pattern(number.cast_unsigned()));
         builder.end_row();
@@ -294,9 +295,9 @@ fn extremes_are_exact(kernel: &dyn Kernel) {
         let (schema, chunks) = column(&numbers);
         let text = Text { aggregates: "sum(n), min(n), max(n)", filter: Some("n is not null"), groups: None };
         let query = parse(text, &schema);
-        let Some(got) = answer(kernel, &query, &chunks) else { continue };
+        let Some(got) = try_scan(kernel, &query, &chunks) else { continue };
         let got = got.expect("sums do not overflow");
-        let value = |place: usize| got.groups()[0].states[place].finish(&query.aggregates[place].function);
+        let value = |index: usize| got.groups()[0].states[index].finish(&query.aggregates[index].function);
         let sum: i128 = numbers.iter().map(|number| i128::from(*number)).sum();
         assert_eq!(value(0), Value::Wide(sum), "{}: {numbers:?}", kernel.name());
         assert_eq!(value(1), Value::I64(*numbers.iter().min().expect("some")), "{}", kernel.name());
@@ -306,14 +307,14 @@ fn extremes_are_exact(kernel: &dyn Kernel) {
 
 fn overflows_and_limits_are_errors(kernel: &dyn Kernel) {
     let (schema, chunks) = column(&[1, 2, i64::MAX]);
-    let ask = |aggregates, filter, groups| {
+    let scan = |aggregates, filter, groups| {
         kernel.scan(
             &parse(Text { aggregates, filter, groups }, &schema),
             &chunks,
             &Limits { groups_max: 2, ..Limits::default() },
         )
     };
-    let overflow = ask("sum(n + 1)", None, None);
+    let overflow = scan("sum(n + 1)", None, None);
     assert!(
         matches!(&overflow, Err(ScanError::Query(QueryError::Overflow { place })) if place.column == 5)
             || matches!(overflow, Err(ScanError::Unable(_))),
@@ -321,9 +322,9 @@ fn overflows_and_limits_are_errors(kernel: &dyn Kernel) {
         kernel.name()
     );
     // The row that would overflow is not wanted.
-    let unharmed = ask("sum(n + 1)", Some("n < 10"), None);
-    assert!(matches!(unharmed, Ok(_) | Err(ScanError::Unable(_))), "{}: {unharmed:?}", kernel.name());
-    let groups = ask("count()", None, Some("n"));
+    let filtered = scan("sum(n + 1)", Some("n < 10"), None);
+    assert!(matches!(filtered, Ok(_) | Err(ScanError::Unable(_))), "{}: {filtered:?}", kernel.name());
+    let groups = scan("count()", None, Some("n"));
     assert!(
         matches!(&groups, Err(ScanError::Query(QueryError::Limit { limit: "groups_max", .. })))
             || matches!(groups, Err(ScanError::Unable(_))),

@@ -11,8 +11,8 @@ use crate::{
     chunk::Cell,
     intern::{TextInterner, Texts},
     load::{cells, keyed},
-    schema::{Field, Origin},
-    value::{Kind, Value},
+    schema::{ColumnSource, Field},
+    value::{Value, ValueType},
 };
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
@@ -55,7 +55,7 @@ impl ColumnSpec {
     }
 
     pub fn reads_json(&self) -> bool {
-        !self.is_key() && !matches!(self, ColumnSpec::Declared(field) if field.origin != Origin::Field)
+        !self.is_key() && !matches!(self, ColumnSpec::Declared(field) if field.origin != ColumnSource::Field)
     }
 }
 
@@ -65,7 +65,7 @@ pub enum Datum<'a> {
     Null,
     /// An object, an array, or a value that does not convert to the declared type.
     Other,
-    Value(Kind, Cell<'a>),
+    Value(ValueType, Cell<'a>),
 }
 
 /// What to do with a field name.
@@ -328,19 +328,19 @@ fn convert(raw: &str, column: &ColumnSpec, emit: impl FnOnce(Datum<'_>)) {
     let unescaped;
     emit(match (raw.as_bytes()[0], declared) {
         (b'n', _) => Datum::Null,
-        (b'"', _) if !raw.contains('\\') => read(declared.unwrap_or(Kind::Text), &raw[1..raw.len() - 1]),
+        (b'"', _) if !raw.contains('\\') => read(declared.unwrap_or(ValueType::Text), &raw[1..raw.len() - 1]),
         (b'"', _) => {
             unescaped = serde_json::from_str::<String>(raw);
-            unescaped.as_ref().map_or(Datum::Other, |text| read(declared.unwrap_or(Kind::Text), text))
+            unescaped.as_ref().map_or(Datum::Other, |text| read(declared.unwrap_or(ValueType::Text), text))
         }
         (_, Some(kind)) => read(kind, raw),
         (b'{' | b'[', None) => Datum::Other,
-        (b't' | b'f', None) => read(Kind::Bool, raw),
+        (b't' | b'f', None) => read(ValueType::Bool, raw),
         (_, None) => match raw.parse::<i64>() {
-            Ok(number) => Datum::Value(Kind::I64, Cell::Pattern(number.cast_unsigned())),
+            Ok(number) => Datum::Value(ValueType::I64, Cell::Pattern(number.cast_unsigned())),
             // A long id would lose digits as a float.
-            Err(_) if !raw.contains(['.', 'e', 'E']) => read(Kind::Text, raw),
-            Err(_) => read(Kind::F64, raw),
+            Err(_) if !raw.contains(['.', 'e', 'E']) => read(ValueType::Text, raw),
+            Err(_) => read(ValueType::F64, raw),
         },
     });
 }
@@ -348,9 +348,9 @@ fn convert(raw: &str, column: &ColumnSpec, emit: impl FnOnce(Datum<'_>)) {
 fn positional<'a>(column: &ColumnSpec, key: &'a [u8], value: &'a [u8]) -> Datum<'a> {
     let ColumnSpec::Declared(field) = column else { return Datum::Null };
     let cell = match field.origin {
-        Origin::Field => Some(Cell::Missing),
-        Origin::KeyPart(part) => keyed::key_part(field, key, KEY_SEPARATOR, part),
-        Origin::Bytes { offset, width } => keyed::fixed(field, value, (offset, width)),
+        ColumnSource::Field => Some(Cell::Missing),
+        ColumnSource::KeyPart(part) => keyed::key_part(field, key, KEY_SEPARATOR, part),
+        ColumnSource::Bytes { offset, width } => keyed::fixed(field, value, (offset, width)),
     };
     match cell {
         None => Datum::Other,

@@ -10,11 +10,11 @@ use crate::{
     aggregate::{Group, State},
     limits::CHUNK_ROWS,
     query::{
-        CompileOptions, Place, Program, QueryError, Statement,
+        CompileOptions, Program, QueryError, SourceLocation, Statement,
         references::{self, Reference},
     },
     schema::{Schema, SchemaError},
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -63,7 +63,7 @@ pub struct Plan {
 #[non_exhaustive]
 pub struct BoundQuery {
     /// The type of each column of the plan.
-    pub kinds: Vec<Kind>,
+    pub kinds: Vec<ValueType>,
     /// The columns of the plan.
     pub schema: Schema,
     /// The type-checked query.
@@ -96,7 +96,7 @@ impl Plan {
         };
         let key_column = statement.selects_rows.then(|| {
             operands.iter().position(|operand| operand.name == KEY_COLUMN).unwrap_or_else(|| {
-                operands.push(label(KEY_COLUMN, Place { part: "query", line: 1, column: 1 }));
+                operands.push(label(KEY_COLUMN, SourceLocation { part: "query", line: 1, column: 1 }));
                 operands.len() - 1
             })
         });
@@ -107,7 +107,7 @@ impl Plan {
         let (mut selected, mut offset) = (Vec::new(), 1);
         for name in select {
             let index = columns.iter().position(|column| column.spec.name() == name).unwrap_or_else(|| {
-                let place = Place { part: "select", line: 1, column: offset };
+                let place = SourceLocation { part: "select", line: 1, column: offset };
                 columns.push(column(label(name, place), false));
                 columns.len() - 1
             });
@@ -195,12 +195,12 @@ impl Plan {
     /// The type of each column according to `profile`. Where `hints` has an entry, that is used instead. A column
     /// without any value gets the type that its use in the query suggests.
     #[must_use]
-    pub fn kinds(&self, profile: &Profile, hints: &[Option<Kind>]) -> Vec<Kind> {
+    pub fn kinds(&self, profile: &Profile, hints: &[Option<ValueType>]) -> Vec<ValueType> {
         let kind = |(index, column): (usize, &PlanColumn)| {
             let inferred =
                 || hints.get(index).copied().flatten().or_else(|| profile.column(index).kind(column.reference.usage));
             let known = fixed_kind(&column.spec).or_else(|| inferred().filter(|_| column.is_operand));
-            known.or(column.reference.expected).unwrap_or(Kind::I64)
+            known.or(column.reference.expected).unwrap_or(ValueType::I64)
         };
         self.columns.iter().enumerate().map(kind).collect()
     }
@@ -209,7 +209,7 @@ impl Plan {
     ///
     /// # Errors
     /// There are rows, and an undeclared column occurs in none of them.
-    pub fn resolve(&self, profile: &Profile) -> Result<Vec<Kind>, QueryError> {
+    pub fn resolve(&self, profile: &Profile) -> Result<Vec<ValueType>, QueryError> {
         let is_unknown = |index: usize| {
             fixed_kind(&self.columns[index].spec).is_none() && profile.rows > 0 && profile.column(index).total() == 0
         };
@@ -234,7 +234,7 @@ impl Plan {
     /// For each column that the query computes with: its name, its type, and how many values count as null because
     /// they have another type. Columns without such values are left out.
     #[must_use]
-    pub fn mismatches(&self, profile: &Profile, kinds: &[Kind]) -> Vec<(String, Kind, u64)> {
+    pub fn mismatches(&self, profile: &Profile, kinds: &[ValueType]) -> Vec<(String, ValueType, u64)> {
         let operands = self.columns.iter().zip(kinds).enumerate().filter(|(_, (column, _))| column.is_operand);
         let counted = operands.map(|(index, (column, kind))| (column, *kind, profile.column(index).mismatched(*kind)));
         counted
@@ -247,12 +247,12 @@ impl Plan {
     ///
     /// # Errors
     /// It does not fit these types.
-    pub fn bind(&self, kinds: &[Kind]) -> Result<Arc<BoundQuery>, QueryError> {
+    pub fn bind(&self, kinds: &[ValueType]) -> Result<Arc<BoundQuery>, QueryError> {
         if let Some(bound) = self.last_bound().as_ref().filter(|bound| bound.kinds == kinds) {
             return Ok(bound.clone());
         }
         // A schema cannot be empty, but `count()` names no column.
-        let placeholder = self.columns.is_empty().then_some((KEY_COLUMN, Kind::Text));
+        let placeholder = self.columns.is_empty().then_some((KEY_COLUMN, ValueType::Text));
         let schema = Schema::of(self.names().zip(kinds.iter().copied()).chain(placeholder));
         let schema = schema.expect("names are distinct and bounded in number");
         let program = self.statement.compile(&schema, self.options)?;
@@ -272,10 +272,10 @@ impl Plan {
     }
 }
 
-fn fixed_kind(spec: &ColumnSpec) -> Option<Kind> {
+fn fixed_kind(spec: &ColumnSpec) -> Option<ValueType> {
     match spec {
         ColumnSpec::Declared(field) => Some(field.kind),
-        ColumnSpec::Inferred(_) => spec.is_key().then_some(Kind::Text),
+        ColumnSpec::Inferred(_) => spec.is_key().then_some(ValueType::Text),
     }
 }
 

@@ -13,7 +13,7 @@ use crate::{
     intern::TextInterner,
     number::Number,
     timestamp,
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 use std::sync::{Mutex, OnceLock};
 
@@ -79,7 +79,7 @@ impl Keys {
 /// Values of one type, at ascending rows; the rows in between are missing.
 #[derive(Debug)]
 struct ColumnBuilder {
-    kind: Kind,
+    kind: ValueType,
     patterns: Vec<u64>,
     codes: Vec<u32>,
     texts: TextInterner,
@@ -87,7 +87,7 @@ struct ColumnBuilder {
 }
 
 impl ColumnBuilder {
-    fn new(kind: Kind) -> ColumnBuilder {
+    fn new(kind: ValueType) -> ColumnBuilder {
         let (patterns, codes, texts, present) = Default::default();
         ColumnBuilder { kind, patterns, codes, texts, present }
     }
@@ -132,7 +132,7 @@ impl ColumnBuilder {
 
     fn finish(mut self, rows: usize) -> Column {
         let present = self.present.into_selection(rows);
-        if self.kind == Kind::Text {
+        if self.kind == ValueType::Text {
             self.codes.resize(rows, 0);
             return Column::of_codes(self.texts.texts(), &self.codes, present);
         }
@@ -164,7 +164,7 @@ struct FieldBuilder {
 
 impl FieldBuilder {
     #[inline]
-    fn column(&mut self, kind: Kind) -> &mut ColumnBuilder {
+    fn column(&mut self, kind: ValueType) -> &mut ColumnBuilder {
         let index = self.columns.iter().position(|column| column.kind == kind).unwrap_or_else(|| {
             self.columns.push(ColumnBuilder::new(kind));
             self.columns.len() - 1
@@ -211,7 +211,7 @@ impl SegmentBuilder {
     }
 
     fn expiry(&mut self) -> &mut ColumnBuilder {
-        self.expiry.get_or_insert_with(|| ColumnBuilder::new(Kind::I64))
+        self.expiry.get_or_insert_with(|| ColumnBuilder::new(ValueType::I64))
     }
 
     #[inline]
@@ -286,21 +286,21 @@ struct StoredField {
 
 /// The values of `columns` as one column of `kind`; no two of them have a value in the same row. What does not convert
 /// is missing.
-pub fn convert(columns: &[Column], kind: Kind, rows: usize) -> Column {
+pub fn convert(columns: &[Column], kind: ValueType, rows: usize) -> Column {
     let (mut patterns, mut present, mut texts) = (vec![0; rows], Selection::none(rows), TextInterner::default());
     for column in columns {
         let mut from_text = |text: &str| match kind {
-            Kind::Text => Some(u64::from(texts.intern(text))),
-            Kind::Timestamp => timestamp::parse(text).map(i64::cast_unsigned),
+            ValueType::Text => Some(u64::from(texts.intern(text))),
+            ValueType::Timestamp => timestamp::parse(text).map(i64::cast_unsigned),
             _ => Number::parse(text)?.pattern(kind),
         };
         let entries = column.dictionary().into_iter().flat_map(|(dictionary, _)| dictionary.iter());
         let entries: Vec<Option<u64>> = entries.map(&mut from_text).collect();
         for (row, pattern) in column.present_patterns() {
             let converted = match (column.kind(), kind) {
-                (Kind::Text, _) => entries[pattern as usize],
-                (from, Kind::Text) => from_text(&text_of(&Value::of_pattern(from, pattern))),
-                (Kind::I64, Kind::F64) => Some((pattern.cast_signed() as f64).to_bits()),
+                (ValueType::Text, _) => entries[pattern as usize],
+                (from, ValueType::Text) => from_text(&text_of(&Value::of_pattern(from, pattern))),
+                (ValueType::I64, ValueType::F64) => Some((pattern.cast_signed() as f64).to_bits()),
                 (from, to) => (from == to).then_some(pattern),
             };
             if let Some(converted) = converted {
@@ -310,7 +310,7 @@ pub fn convert(columns: &[Column], kind: Kind, rows: usize) -> Column {
         }
     }
     match kind {
-        Kind::Text => {
+        ValueType::Text => {
             Column::of_codes(texts.texts(), &patterns.iter().map(|it| *it as u32).collect::<Vec<_>>(), present)
         }
         kind => Column::of_patterns(kind, patterns, present),
@@ -318,7 +318,7 @@ pub fn convert(columns: &[Column], kind: Kind, rows: usize) -> Column {
 }
 
 impl StoredField {
-    fn column(&self, kind: Kind) -> Option<&Column> {
+    fn column(&self, kind: ValueType) -> Option<&Column> {
         self.columns.iter().find(|column| column.kind() == kind)
     }
 
@@ -332,7 +332,7 @@ impl StoredField {
 /// A cached typed chunk.
 #[derive(Debug)]
 struct TypedChunk {
-    columns: Vec<(Source, Kind)>,
+    columns: Vec<(Source, ValueType)>,
     chunk: Chunk,
     /// Bytes that it does not share with the segment.
     memory: usize,
@@ -378,13 +378,13 @@ impl Segment {
         let Some(field) = field else { return TypeCounts::default() };
         let values = |kind| field.column(kind).map_or(0, |column| self.count(column.present(), deleted));
         let marked = |rows: &Option<Selection>| rows.as_ref().map_or(0, |rows| self.count(Some(rows), deleted));
-        let classes = field.classes.get_or_init(|| field.column(Kind::Text).map(classify).unwrap_or_default());
-        let texts = TypeCounts::of_texts(values(Kind::Text), classes, |rows| self.count(Some(rows), deleted));
+        let classes = field.classes.get_or_init(|| field.column(ValueType::Text).map(classify).unwrap_or_default());
+        let texts = TypeCounts::of_texts(values(ValueType::Text), classes, |rows| self.count(Some(rows), deleted));
         TypeCounts {
-            integers: values(Kind::I64),
-            floats: values(Kind::F64),
-            booleans: values(Kind::Bool),
-            timestamps: values(Kind::Timestamp) + texts.timestamps,
+            integers: values(ValueType::I64),
+            floats: values(ValueType::F64),
+            booleans: values(ValueType::Bool),
+            timestamps: values(ValueType::Timestamp) + texts.timestamps,
             others: marked(&field.others),
             nulls: marked(&field.nulls),
             ..texts
@@ -392,7 +392,7 @@ impl Segment {
     }
 
     /// These columns with these types. Values that do not convert are missing.
-    pub fn chunk(&self, wanted: &[(Source, Kind)]) -> Chunk {
+    pub fn chunk(&self, wanted: &[(Source, ValueType)]) -> Chunk {
         let cache = || self.projections.lock().expect("nothing panics under the lock");
         {
             let mut cache = cache();
@@ -416,7 +416,7 @@ impl Segment {
     }
 
     /// A typed column, and the bytes that it does not share with the segment.
-    fn column(&self, (source, kind): (Source, Kind)) -> (Column, usize) {
+    fn column(&self, (source, kind): (Source, ValueType)) -> (Column, usize) {
         let mut built = ColumnBuilder::new(kind);
         let column = match source {
             Source::Key => {

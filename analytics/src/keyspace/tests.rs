@@ -7,7 +7,7 @@ use crate::{
     limits::{CHUNK_ROWS, Limits},
     query::{Clauses, Statement},
     schema::Schema,
-    value::Kind,
+    value::ValueType,
 };
 use proptest::prelude::*;
 use serde_json::{Value as Json, json};
@@ -117,7 +117,7 @@ fn oversized_expressions_are_refused() {
     let doubling = (0..20).fold("x".to_owned(), |inner, _| format!("({inner} in (true, true, true))"));
     for (filter, limit) in [(chain, "terms_max"), (doubling, "steps_max")] {
         let statement = Statement::parse(&format!("select count(*) where {filter}"), &[]);
-        let error = statement.and_then(|statement| Plan::new(statement, &[], None)?.bind(&[Kind::Bool]));
+        let error = statement.and_then(|statement| Plan::new(statement, &[], None)?.bind(&[ValueType::Bool]));
         assert!(error.unwrap_err().to_string().contains(limit));
     }
 }
@@ -144,7 +144,7 @@ fn compaction_bounds_memory_and_old_views_stay_valid() {
     };
     fill(&mut table, 1);
     let (before, bytes) = (table.view(&plan).unwrap(), table.bytes());
-    assert_eq!(before.chunks(&[Kind::I64]).len(), 2);
+    assert_eq!(before.chunks(&[ValueType::I64]).len(), 2);
     fill(&mut table, 2);
     assert!(table.bytes() < bytes * 3 / 2, "{} after {bytes}", table.bytes());
     assert_eq!(answer(&plan, &before.split(1)), Ok(json!([[[rows, rows]], 0, []])));

@@ -6,7 +6,7 @@ use crate::{
     chunk::{Column, Selection},
     number::Number,
     timestamp,
-    value::Kind,
+    value::ValueType,
 };
 use std::collections::BTreeSet;
 
@@ -91,29 +91,29 @@ impl TypeCounts {
     /// The type that all values have. Where they differ it is text, which holds them all, unless the query needs
     /// numbers or booleans and at least half of the values read as such. `None` if there is no value.
     #[must_use]
-    pub fn kind(self, usage: Usage) -> Option<Kind> {
+    pub fn kind(self, usage: Usage) -> Option<ValueType> {
         let (all, numbers) = (self.scalars(), self.integers + self.floats);
         let needs_numbers = usage == Usage::Number || (usage == Usage::Order && self.codes == 0);
         Some(match () {
             () if all == 0 => return None,
             () if numbers == all || (needs_numbers && 2 * (numbers + self.numeric_texts) >= all) => {
-                if self.floats + self.float_texts > 0 { Kind::F64 } else { Kind::I64 }
+                if self.floats + self.float_texts > 0 { ValueType::F64 } else { ValueType::I64 }
             }
-            () if self.booleans == all || (usage == Usage::Condition && 2 * self.booleans >= all) => Kind::Bool,
-            () if self.timestamps == all => Kind::Timestamp,
-            () => Kind::Text,
+            () if self.booleans == all || (usage == Usage::Condition && 2 * self.booleans >= all) => ValueType::Bool,
+            () if self.timestamps == all => ValueType::Timestamp,
+            () => ValueType::Text,
         })
     }
 
     /// Values that a column of `kind` cannot hold, and that therefore count as null.
     #[must_use]
-    pub fn mismatched(self, kind: Kind) -> u64 {
+    pub fn mismatched(self, kind: ValueType) -> u64 {
         let held = match kind {
-            Kind::I64 => self.integers + self.numeric_texts.saturating_sub(self.float_texts),
-            Kind::F64 => self.integers + self.floats + self.numeric_texts,
-            Kind::Bool => self.booleans,
-            Kind::Timestamp => self.timestamps,
-            Kind::Text => self.scalars(),
+            ValueType::I64 => self.integers + self.numeric_texts.saturating_sub(self.float_texts),
+            ValueType::F64 => self.integers + self.floats + self.numeric_texts,
+            ValueType::Bool => self.booleans,
+            ValueType::Timestamp => self.timestamps,
+            ValueType::Text => self.scalars(),
         };
         (self.scalars() + self.others).saturating_sub(held)
     }

@@ -9,7 +9,7 @@ use crate::{
     chunk::{Chunk, Selection},
     intern::Texts,
     limits::CHUNK_ROWS,
-    value::Kind,
+    value::ValueType,
 };
 use std::sync::Arc;
 
@@ -44,8 +44,8 @@ impl View {
 
     /// The rows as chunks whose columns have these types, one for each column of the plan.
     #[must_use]
-    pub fn chunks(&self, kinds: &[Kind]) -> Vec<Arc<Chunk>> {
-        let wanted: Vec<(Source, Kind)> = self.sources.iter().copied().zip(kinds.iter().copied()).collect();
+    pub fn chunks(&self, kinds: &[ValueType]) -> Vec<Arc<Chunk>> {
+        let wanted: Vec<(Source, ValueType)> = self.sources.iter().copied().zip(kinds.iter().copied()).collect();
         let chunks = self.parts.iter().map(|(segment, deleted)| segment.chunk(&wanted).with_deleted(deleted.clone()));
         chunks.map(Arc::new).collect()
     }

@@ -8,7 +8,7 @@ use crate::{
     schema::Schema,
     text::escaped,
     timestamp,
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 
 /// What loading met.
@@ -59,18 +59,18 @@ impl Report {
 
 /// The cell of a text, if it reads as `kind`.
 #[must_use]
-pub fn read(kind: Kind, text: &str) -> Option<Cell<'_>> {
+pub fn read(kind: ValueType, text: &str) -> Option<Cell<'_>> {
     Some(match kind {
-        Kind::Text => Cell::Text(text),
-        Kind::I64 => Cell::Pattern(whole(text)?.cast_unsigned()),
-        Kind::F64 => Cell::Pattern(Value::canonical(text.trim().parse().ok()?).to_bits()),
-        Kind::Timestamp => Cell::Pattern(timestamp::parse(text.trim())?.cast_unsigned()),
-        Kind::Bool => Cell::Pattern(u64::from(flag(text)?)),
+        ValueType::Text => Cell::Text(text),
+        ValueType::I64 => Cell::Pattern(parse_integer(text)?.cast_unsigned()),
+        ValueType::F64 => Cell::Pattern(Value::canonical(text.trim().parse().ok()?).to_bits()),
+        ValueType::Timestamp => Cell::Pattern(timestamp::parse(text.trim())?.cast_unsigned()),
+        ValueType::Bool => Cell::Pattern(u64::from(parse_bool(text)?)),
     })
 }
 
 /// Digits with a sign; faster than the general reader for what columns are full of.
-fn whole(text: &str) -> Option<i64> {
+fn parse_integer(text: &str) -> Option<i64> {
     let bytes = text.as_bytes();
     if (1..=18).contains(&bytes.len()) && bytes.iter().all(u8::is_ascii_digit) {
         return Some(bytes.iter().fold(0, |sum, digit| sum * 10 + i64::from(digit - b'0')));
@@ -78,7 +78,7 @@ fn whole(text: &str) -> Option<i64> {
     text.trim().parse().ok()
 }
 
-fn flag(text: &str) -> Option<bool> {
+fn parse_bool(text: &str) -> Option<bool> {
     let text = text.trim();
     if text.eq_ignore_ascii_case("true") {
         Some(true)

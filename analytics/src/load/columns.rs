@@ -13,7 +13,7 @@ use crate::{
         profile::{BOOL, GIVEN_DATE, INTEGER_SHIFT, ISO, PLAIN, Profile},
     },
     schema::{COLUMNS_MAX, SchemaError},
-    value::Kind,
+    value::ValueType,
 };
 
 /// The cells of one column in one chunk.
@@ -92,7 +92,7 @@ impl Collected {
             false => None,
         };
         self.pieces.push(match integers {
-            Some(integers) => Piece::Integers(column_of(Kind::I64, &integers, &codes)),
+            Some(integers) => Piece::Integers(column_of(ValueType::I64, &integers, &codes)),
             None => {
                 let bits = width_for(texts.len() as u64).expect("codes have 32 bits");
                 Piece::Texts(texts.clone(), Packed::pack(bits, codes.into_iter(), rows))
@@ -105,7 +105,7 @@ impl Collected {
         let (kind, mut report) = (column.kind, ColumnReport::default());
         let convert_piece = |(piece, &rows): (Piece, &usize)| match piece {
             Piece::Nulls => Column::nulls(kind, rows),
-            Piece::Integers(integers) if kind == Kind::I64 => integers,
+            Piece::Integers(integers) if kind == ValueType::I64 => integers,
             Piece::Integers(integers) => convert(&[integers], kind, rows),
             Piece::Texts(texts, packed) => {
                 let mut codes = vec![0; rows];
@@ -121,7 +121,7 @@ impl Collected {
                 let entries: Vec<Option<u64>> = entries.collect();
                 let is_malformed = |code: &&u32| **code > 0 && cells[**code as usize - 1].is_none();
                 report.malformed += codes.iter().filter(is_malformed).count() as u64;
-                if kind != Kind::Text {
+                if kind != ValueType::Text {
                     return column_of(kind, &entries, &codes);
                 }
                 let (codes, present) = decode(&entries, &codes);
@@ -145,7 +145,7 @@ fn decode(entries: &[Option<u64>], codes: &[u32]) -> (Vec<u64>, Selection) {
     (codes.iter().enumerate().map(entry).collect(), present)
 }
 
-fn column_of(kind: Kind, entries: &[Option<u64>], codes: &[u32]) -> Column {
+fn column_of(kind: ValueType, entries: &[Option<u64>], codes: &[u32]) -> Column {
     let (patterns, present) = decode(entries, codes);
     Column::of_patterns(kind, patterns, present)
 }

@@ -9,10 +9,10 @@ use crate::{
     keyspace::{TypeCounts, Usage, classify, convert},
     number::without_separators,
     reader::{Format, ReadError, ReadOptions, Reader, Warning, profile::Profile, types::resolve},
-    schema::{Field, Origin, Schema},
+    schema::{ColumnSource, Field, Schema},
     store::Store,
     text::quoted,
-    value::Kind,
+    value::ValueType,
 };
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -100,7 +100,7 @@ impl Dataset {
             }
             pieces.iter_mut().zip(columns).for_each(|(chunk, column)| chunk.push(column));
             report.columns.push(counts);
-            fields.push(Field { name, kind, origin: Origin::Field });
+            fields.push(Field { name, kind, origin: ColumnSource::Field });
         }
         let schema = Schema::new(fields)?;
         report.check(&schema)?;
@@ -130,11 +130,11 @@ impl Dataset {
 
     /// Gives a text column the type that a query over a keyspace would give it for this usage: numbers, if the query
     /// needs them and at least half of the cells are. A column without any value gets the type `expected`.
-    pub fn adapt(&mut self, column: usize, usage: Usage, expected: Option<Kind>) {
+    pub fn adapt(&mut self, column: usize, usage: Usage, expected: Option<ValueType>) {
         let Some(counts) = self.text_counts(column, usage >= Usage::Order) else { return };
         let kind = match counts.kind(usage) {
-            None => expected.unwrap_or(Kind::I64),
-            Some(kind @ (Kind::I64 | Kind::F64)) => kind,
+            None => expected.unwrap_or(ValueType::I64),
+            Some(kind @ (ValueType::I64 | ValueType::F64)) => kind,
             Some(_) if usage == Usage::Order => return self.warn_of_text_order(column),
             Some(_) => return,
         };
@@ -146,9 +146,9 @@ impl Dataset {
             problems.push(format!("{} cells are no numbers and count as null{first}", counts.mismatched(kind)));
         }
         let code = profile.and_then(|profile| profile.first_code.as_ref());
-        if let Some(code) = code.filter(|_| kind == Kind::F64 || !self.has_one_width(column)) {
+        if let Some(code) = code.filter(|_| kind == ValueType::F64 || !self.has_one_width(column)) {
             problems.push(format!("codes like {code} are read as {kind}, because the query computes with them"));
-        } else if kind == Kind::F64 && profile.is_some_and(|profile| profile.has_large) {
+        } else if kind == ValueType::F64 && profile.is_some_and(|profile| profile.has_large) {
             problems.push("integers above 2^53 are rounded, because the query computes with them".to_owned());
         }
         let warning = |it| Warning { column: Some(name.clone()), message: format!("{}: {it}", quoted(&name)) };
@@ -160,7 +160,7 @@ impl Dataset {
     fn text_counts(&self, column: usize, classifies: bool) -> Option<TypeCounts> {
         let field = &self.store.schema().fields()[column];
         let is_declared = self.profiles.get(&field.name).is_some_and(|profile| profile.declared.is_some());
-        let mut counts = (field.kind == Kind::Text && !is_declared).then(TypeCounts::default)?;
+        let mut counts = (field.kind == ValueType::Text && !is_declared).then(TypeCounts::default)?;
         for chunk in self.store.chunks() {
             let texts = &chunk.columns()[column];
             let classes = if classifies { classify(texts) } else { Default::default() };
@@ -183,7 +183,7 @@ impl Dataset {
         let name = &self.store.schema().fields()[column].name;
         let (Some(counts), Some(profile)) = (self.text_counts(column, true), self.profiles.get(name)) else { return };
         let is_amount = |it: &str| it.trim_start_matches(['$', '€', '£', '(', '-', ' ']).starts_with(char::is_numeric);
-        let is_numeric = matches!(counts.kind(Usage::Number), Some(Kind::I64 | Kind::F64));
+        let is_numeric = matches!(counts.kind(Usage::Number), Some(ValueType::I64 | ValueType::F64));
         let is_explained = self.warnings.iter().any(|warning| warning.column.as_ref() == Some(name));
         let cell = match &profile.first_text {
             Some(cell) => Some(cell).filter(|cell| is_numeric || (is_amount(&cell.text) && !is_explained)),
@@ -199,7 +199,7 @@ impl Dataset {
         self.warnings.extend(cell.map(warning));
     }
 
-    fn retype(&mut self, column: usize, kind: Kind) {
+    fn retype(&mut self, column: usize, kind: ValueType) {
         let chunks = self.store.chunks();
         let mut fields = self.store.schema().fields().to_vec();
         fields[column].kind = kind;

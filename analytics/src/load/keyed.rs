@@ -11,9 +11,9 @@
 use super::cells;
 use crate::{
     chunk::Cell,
-    schema::{Field, Origin, Schema},
-    store::{RowPlace, Store},
-    value::{Kind, Value},
+    schema::{ColumnSource, Field, Schema},
+    store::{RowId, Store},
+    value::{Value, ValueType},
 };
 use serde_json::{Map, Value as Json};
 
@@ -21,7 +21,7 @@ use serde_json::{Map, Value as Json};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Appended {
     /// Where it is.
-    pub place: RowPlace,
+    pub place: RowId,
     /// How many of its cells were malformed.
     pub malformed: u32,
 }
@@ -39,13 +39,13 @@ pub fn append(store: &mut Store, separator: u8, key: &[u8], value: &[u8]) -> App
         .zip(&mut scratch)
         .map(|(field, scratch)| {
             let cell = match &field.origin {
-                Origin::Field if is_no_object => None,
-                Origin::Field => match object.as_ref().and_then(|object| object.get(&field.name)) {
+                ColumnSource::Field if is_no_object => None,
+                ColumnSource::Field => match object.as_ref().and_then(|object| object.get(&field.name)) {
                     None => Some(Cell::Missing),
                     Some(value) => json_cell(field.kind, value, scratch),
                 },
-                Origin::KeyPart(part) => key_part(field, key, separator, *part),
-                Origin::Bytes { offset, width } => fixed(field, value, (*offset, *width)),
+                ColumnSource::KeyPart(part) => key_part(field, key, separator, *part),
+                ColumnSource::Bytes { offset, width } => fixed(field, value, (*offset, *width)),
             };
             malformed += u32::from(cell.is_none());
             cell.unwrap_or(Cell::Missing)
@@ -55,7 +55,7 @@ pub fn append(store: &mut Store, separator: u8, key: &[u8], value: &[u8]) -> App
 }
 
 /// The cell of a JSON value in a column of `kind`; `None` = malformed. `scratch` holds texts that had to be written.
-fn json_cell<'a>(kind: Kind, value: &'a Json, scratch: &'a mut String) -> Option<Cell<'a>> {
+fn json_cell<'a>(kind: ValueType, value: &'a Json, scratch: &'a mut String) -> Option<Cell<'a>> {
     match value {
         Json::Null => Some(Cell::Missing),
         Json::String(text) => cells::read(kind, text),
@@ -67,7 +67,7 @@ fn json_cell<'a>(kind: Kind, value: &'a Json, scratch: &'a mut String) -> Option
 }
 
 fn needs_object(schema: &Schema) -> bool {
-    schema.fields().iter().any(|field| field.origin == Origin::Field)
+    schema.fields().iter().any(|field| field.origin == ColumnSource::Field)
 }
 
 /// One part of a key; `None` if it does not read as the field's kind.
@@ -82,7 +82,7 @@ pub(crate) fn key_part<'a>(field: &Field, key: &'a [u8], separator: u8, part: u1
 pub(crate) fn fixed<'a>(field: &Field, value: &'a [u8], (offset, width): (u32, u32)) -> Option<Cell<'a>> {
     let start = offset as usize;
     let Some(bytes) = value.get(start..start.saturating_add(width as usize)) else { return Some(Cell::Missing) };
-    let whole = || {
+    let integer = || {
         Some(match bytes {
             [one] => i64::from(one.cast_signed()),
             [a, b] => i64::from(i16::from_be_bytes([*a, *b])),
@@ -91,16 +91,16 @@ pub(crate) fn fixed<'a>(field: &Field, value: &'a [u8], (offset, width): (u32, u
         })
     };
     Some(match field.kind {
-        Kind::I64 | Kind::Timestamp => Cell::Pattern(whole()?.cast_unsigned()),
-        Kind::Bool => Cell::Pattern(u64::from(whole()? != 0)),
-        Kind::F64 => {
+        ValueType::I64 | ValueType::Timestamp => Cell::Pattern(integer()?.cast_unsigned()),
+        ValueType::Bool => Cell::Pattern(u64::from(integer()? != 0)),
+        ValueType::F64 => {
             let number = match bytes {
                 [a, b, c, d] => f64::from(f32::from_be_bytes([*a, *b, *c, *d])),
                 bytes => f64::from_be_bytes(bytes.try_into().ok()?),
             };
             Cell::Pattern(Value::canonical(number).to_bits())
         }
-        Kind::Text => Cell::Text(std::str::from_utf8(bytes).ok()?.trim_end_matches('\0')),
+        ValueType::Text => Cell::Text(std::str::from_utf8(bytes).ok()?.trim_end_matches('\0')),
     })
 }
 
@@ -115,16 +115,16 @@ mod tests {
     #[test]
     fn columns_come_from_fields_and_from_parts_of_the_key() {
         let mut store = Store::new(Schema::parse("day:timestamp=key[0],flight:i64=key[2],origin:text").unwrap());
-        let sound = append(&mut store, b'/', b"2013-07-04/UA/1545", br#"{"origin": "JFK"}"#);
-        let strange = append(&mut store, b'/', b"soon/UA", b"no object");
-        assert_eq!((sound.malformed, strange.malformed), (0, 2));
+        let valid = append(&mut store, b'/', b"2013-07-04/UA/1545", br#"{"origin": "JFK"}"#);
+        let invalid = append(&mut store, b'/', b"soon/UA", b"no object");
+        assert_eq!((valid.malformed, invalid.malformed), (0, 2));
         let day = Value::Timestamp(crate::timestamp::parse("2013-07-04").unwrap());
         assert_eq!(row(&store, 0), [day, Value::I64(1545), Value::Text("JFK".into())]);
         assert_eq!(row(&store, 1), [Value::Missing, Value::Missing, Value::Missing]);
     }
 
     #[test]
-    fn columns_come_from_bytes_at_fixed_places() {
+    fn columns_come_from_fixed_byte_ranges() {
         let mut store = Store::new(Schema::parse("a:i64=bytes[0..2],b:f64=bytes[2..10],c:text=bytes[10..14]").unwrap());
         let mut value = vec![0xFF, 0xFE];
         value.extend(2.5_f64.to_be_bytes());
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn fuzz_no_key_and_no_value_makes_it_panic() {
+    fn fuzz_append_never_panics() {
         let schema = Schema::parse("a:i64=bytes[0..3],b:f64=bytes[1..9],c:text=key[1],d:bool,e:text").unwrap();
         bolero::check!().with_iterations(500).with_max_len(40).for_each(|input: &[u8]| {
             let mut store = Store::new(schema.clone());

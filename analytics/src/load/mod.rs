@@ -23,7 +23,7 @@ use crate::{
     reader::{self, ReadError, ReadOptions},
     schema::Schema,
     store::Store,
-    value::Kind,
+    value::ValueType,
 };
 use std::{
     io,
@@ -81,7 +81,7 @@ pub enum LoadError {
         /// Which.
         column: String,
         /// What the schema says.
-        kind: Kind,
+        kind: ValueType,
         /// How many values are something else.
         malformed: u64,
         /// Of how many.
@@ -150,11 +150,11 @@ pub fn load(path: &Path, options: &Options) -> Result<(Store, Report), LoadError
     let Some(schema) = options.schema.clone().filter(|_| !report.columns.is_empty()) else {
         return Ok((store, report));
     };
-    let places: Vec<usize> = schema.fields().iter().filter_map(|field| store.schema().find(&field.name)).collect();
+    let indices: Vec<usize> = schema.fields().iter().filter_map(|field| store.schema().find(&field.name)).collect();
     let select = |chunk: &Arc<Chunk>| {
-        Arc::new(Chunk::new(chunk.id(), chunk.rows(), places.iter().map(|at| chunk.columns()[*at].clone()).collect()))
+        Arc::new(Chunk::new(chunk.id(), chunk.rows(), indices.iter().map(|at| chunk.columns()[*at].clone()).collect()))
     };
-    let report = Report { rows: report.rows, columns: places.iter().map(|at| report.columns[*at].clone()).collect() };
+    let report = Report { rows: report.rows, columns: indices.iter().map(|at| report.columns[*at].clone()).collect() };
     Ok((Store::of_chunks(schema, store.chunks().iter().map(select).collect()), report))
 }
 

@@ -3,13 +3,13 @@
 use super::Dataset;
 use crate::{
     aggregate::{Merger, Partial, State},
-    answer::Answer,
-    executor::{Choice, Clock, ExecuteError, Executor, Explain},
+    answer::ResultSet,
+    executor::{Clock, ExecuteError, Executor, Explain, KernelChoice},
     keyspace::Usage,
     limits::Limits,
     query::{CompileOptions, Program, QueryError, Statement, references},
     schema::COLUMNS_MAX,
-    value::Kind,
+    value::ValueType,
 };
 
 /// Chunks of one kernel call if its memory grows with the rows. It does not depend on the threads, so neither do sums.
@@ -23,7 +23,7 @@ const GROUP_BYTES_MAX: usize = 1 << 30;
 #[non_exhaustive]
 pub struct Outcome {
     /// The rows.
-    pub answer: Answer,
+    pub answer: ResultSet,
     /// How it was computed.
     pub explain: Explain,
     /// The aggregates that come from sketches because their exact values did not fit into memory.
@@ -44,8 +44,8 @@ impl Dataset {
                 self.warn_of_text_order(column);
             }
             let field = &self.store.schema().fields()[column];
-            let is_typed = reference.usage >= Usage::Condition || reference.expected == Some(Kind::Timestamp);
-            causes.extend(self.cause_of_text(&field.name).filter(|_| is_typed && field.kind == Kind::Text));
+            let is_typed = reference.usage >= Usage::Condition || reference.expected == Some(ValueType::Timestamp);
+            causes.extend(self.cause_of_text(&field.name).filter(|_| is_typed && field.kind == ValueType::Text));
         }
         match statement.compile(self.store.schema(), CompileOptions::default()) {
             Err(QueryError::Mismatch { message, place }) if message.contains("text") && !causes.is_empty() => {
@@ -63,7 +63,7 @@ impl Dataset {
     pub fn run(
         &self,
         statement: &Statement,
-        (executor, choice): (&Executor, Choice),
+        (executor, choice): (&Executor, KernelChoice),
         memory_max: usize,
         clock: Clock<'_>,
     ) -> Result<Outcome, ExecuteError> {
@@ -89,7 +89,7 @@ impl Dataset {
     fn scan(
         &self,
         program: &Program,
-        (executor, choice): (&Executor, Choice),
+        (executor, choice): (&Executor, KernelChoice),
         (chunks_per_call, memory_max): (usize, usize),
         clock: Clock<'_>,
     ) -> Result<(Partial, Explain), ExecuteError> {

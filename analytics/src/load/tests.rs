@@ -41,18 +41,18 @@ fn expected() -> Vec<Vec<Value>> {
 }
 
 #[test]
-fn kinds_are_found_in_csv_also_compressed() {
+fn types_are_inferred_from_plain_and_gzipped_csv() {
     for (name, bytes) in [("f.csv", CSV.to_vec()), ("f.csv.gz", gzip(CSV)), ("f", CSV.to_vec())] {
         let (store, report) = loaded(name, &bytes, &Options::default()).unwrap();
-        let kinds: Vec<Kind> = store.schema().fields().iter().map(|field| field.kind).collect();
-        assert_eq!(kinds, [Kind::I64, Kind::F64, Kind::Bool, Kind::Timestamp, Kind::Text]);
+        let kinds: Vec<ValueType> = store.schema().fields().iter().map(|field| field.kind).collect();
+        assert_eq!(kinds, [ValueType::I64, ValueType::F64, ValueType::Bool, ValueType::Timestamp, ValueType::Text]);
         assert_eq!(rows(&store), expected(), "{name}");
         assert_eq!((report.rows, report.malformed(), report.columns[0].missing), (3, 0, 1));
     }
 }
 
 #[test]
-fn kinds_are_found_in_json_lines() {
+fn types_are_inferred_from_json_lines() {
     let lines = br#"{"n": 1, "x": 0.5, "flag": true, "at": "2013-01-01T10:00:00Z", "name": "a, b"}
 {"x": 2, "flag": false, "at": "2013-01-02", "name": null}
 
@@ -60,8 +60,8 @@ fn kinds_are_found_in_json_lines() {
 "#;
     let (store, report) = loaded("f.jsonl", lines, &Options::default()).unwrap();
     let names: Vec<&str> = store.schema().fields().iter().map(|field| field.name.as_str()).collect();
-    let place = |name: &str| names.iter().position(|other| *other == name).unwrap();
-    let wanted = ["n", "x", "flag", "at", "name"].map(place);
+    let index_of = |name: &str| names.iter().position(|other| *other == name).unwrap();
+    let wanted = ["n", "x", "flag", "at", "name"].map(index_of);
     let got: Vec<Vec<Value>> =
         rows(&store).iter().map(|row| wanted.iter().map(|at| row[*at].clone()).collect()).collect();
     assert_eq!(got, expected());
@@ -69,7 +69,7 @@ fn kinds_are_found_in_json_lines() {
 }
 
 #[test]
-fn what_is_malformed_is_missing_and_counted() {
+fn malformed_cells_become_missing_and_are_counted() {
     let options = Options { schema: Some(Schema::parse("n:i64,name:text").unwrap()), ..Options::default() };
     let (store, report) = loaded("f.csv", b"name,n\na,1\nb,two\nc,3\nd,99999999999999999999\ne,5\n", &options).unwrap();
     assert_eq!(store.chunks()[0].columns()[0].zone().missing, 2);
@@ -81,7 +81,7 @@ fn what_is_malformed_is_missing_and_counted() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_by_its_place() {
+fn invalid_input_errors_name_the_location() {
     let declared = |schema: &str| Options { schema: Some(Schema::parse(schema).unwrap()), ..Options::default() };
     let compressed = gzip(&b"a,b\n1,2\n".repeat(10_000));
     for (name, bytes, options, expected) in [
@@ -113,7 +113,7 @@ fn what_makes_no_sense_is_refused_by_its_place() {
 }
 
 #[test]
-fn a_chunk_file_is_loaded_and_a_flipped_byte_is_refused_by_name() {
+fn chunk_file_loads_and_corruption_error_names_the_file() {
     let (store, _) = loaded("f.csv", CSV, &Options::default()).unwrap();
     let mut bytes = Vec::new();
     write_chunks(&mut bytes, store.schema(), &store.chunks()).unwrap();

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     aggregate::{FloatSum, State},
     limits::Limits,
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 use sqlparser::ast::{
     self, DuplicateTreatment, Expr as Syntax, FunctionArg, FunctionArgExpr, FunctionArguments, OrderBySort,
@@ -79,7 +79,7 @@ pub struct Call {
     pub arguments: Vec<Expr>,
     pub finish: Finish,
     /// The type of its value. Lists have none and count as text.
-    pub kind: Kind,
+    pub kind: ValueType,
     /// Whether it is exact only if memory allows, and comes from a sketch otherwise.
     pub has_sketch: bool,
 }
@@ -123,7 +123,7 @@ struct Reader<'a> {
     is_exact: bool,
 }
 
-fn plain(function: Function, arguments: Vec<Expr>, kind: Kind) -> Call {
+fn plain(function: Function, arguments: Vec<Expr>, kind: ValueType) -> Call {
     Call { function, arguments, finish: Finish::Plain, kind, has_sketch: false }
 }
 
@@ -140,16 +140,16 @@ impl Reader<'_> {
 
     fn read(&self) -> Result<Call, QueryError> {
         Ok(match self.name {
-            "count" if self.arguments.is_empty() => plain(Function::Count, Vec::new(), Kind::I64),
-            "count" => plain(Function::Count, vec![self.any(0, 1)?], Kind::I64),
+            "count" if self.arguments.is_empty() => plain(Function::Count, Vec::new(), ValueType::I64),
+            "count" => plain(Function::Count, vec![self.any(0, 1)?], ValueType::I64),
             "count_if" | "countif" => {
                 let (condition, one) = (self.it.condition(self.syntax_of(0, 1)?)?, Expr::Constant(Value::I64(1)));
-                plain(Function::Count, vec![choice(self.it, vec![condition], vec![one], self.syntax)?], Kind::I64)
+                plain(Function::Count, vec![choice(self.it, vec![condition], vec![one], self.syntax)?], ValueType::I64)
             }
             "count_distinct" => self.distinct()?,
-            "approx_count_distinct" => plain(Function::CountDistinct, vec![self.any(0, 1)?], Kind::I64),
+            "approx_count_distinct" => plain(Function::CountDistinct, vec![self.any(0, 1)?], ValueType::I64),
             "sum" => same_kind(Function::Sum, self.summand()?),
-            "avg" | "mean" => plain(Function::Average, vec![self.summand()?], Kind::F64),
+            "avg" | "mean" => plain(Function::Average, vec![self.summand()?], ValueType::F64),
             "min" | "any_value" => same_kind(Function::Min, self.any(0, 1)?),
             "max" => same_kind(Function::Max, self.any(0, 1)?),
             "bool_and" => same_kind(Function::Min, self.it.condition(self.syntax_of(0, 1)?)?),
@@ -158,24 +158,26 @@ impl Reader<'_> {
                 let is_root = self.name.starts_with("stddev");
                 let finish =
                     if self.name.ends_with("_pop") { Finish::PopulationVariance { is_root } } else { Finish::Plain };
-                Call { finish, ..plain(Function::Variance { is_root }, vec![self.float(0, 1)?], Kind::F64) }
+                Call { finish, ..plain(Function::Variance { is_root }, vec![self.float(0, 1)?], ValueType::F64) }
             }
             "median" => self.quantile(Finish::Continuous, 1)?,
             "quantile_cont" | "percentile_cont" => self.quantile(Finish::Continuous, 2)?,
             "quantile" | "quantile_disc" | "percentile_disc" => self.quantile(Finish::Discrete, 2)?,
-            "approx_median" => plain(Function::Quantile(0.5), vec![self.number(0, 1)?], Kind::F64),
-            "approx_quantile" => plain(Function::Quantile(self.rank()?), vec![self.number(0, 2)?], Kind::F64),
+            "approx_median" => plain(Function::Quantile(0.5), vec![self.number(0, 1)?], ValueType::F64),
+            "approx_quantile" => plain(Function::Quantile(self.rank()?), vec![self.number(0, 2)?], ValueType::F64),
             "mode" => Call { finish: Finish::Mode, ..same_kind(VALUE_COUNTS, self.any(0, 1)?) },
             "arg_max" | "argmax" | "max_by" => self.argument_at(Function::Max)?,
             "arg_min" | "argmin" | "min_by" => self.argument_at(Function::Min)?,
             "top_k" => {
                 let count = self.count(1, 2, "top_values_max", self.limits.top_values_max)?;
-                plain(Function::Top(count), vec![self.any(0, 2)?], Kind::Text)
+                plain(Function::Top(count), vec![self.any(0, 2)?], ValueType::Text)
             }
             "histogram" => self.histogram()?,
-            "corr" => {
-                plain(Function::Correlation { is_matrix: false }, vec![self.float(0, 2)?, self.float(1, 2)?], Kind::F64)
-            }
+            "corr" => plain(
+                Function::Correlation { is_matrix: false },
+                vec![self.float(0, 2)?, self.float(1, 2)?],
+                ValueType::F64,
+            ),
             "correlation" => self.correlation()?,
             other => {
                 let known = names().collect::<Vec<_>>().join(", ");
@@ -192,7 +194,7 @@ impl Reader<'_> {
                 } else {
                     (Function::CountDistinct, Finish::Plain)
                 };
-                Call { finish, has_sketch: true, ..plain(function, vec![self.any(0, 1)?], Kind::I64) }
+                Call { finish, has_sketch: true, ..plain(function, vec![self.any(0, 1)?], ValueType::I64) }
             }
             "sum" | "avg" | "mean" => {
                 let finish = Finish::DistinctSum { is_average: self.name != "sum" };
@@ -206,11 +208,11 @@ impl Reader<'_> {
     fn quantile(&self, finish: fn(f64) -> Finish, wanted: usize) -> Result<Call, QueryError> {
         let rank = if wanted == 1 { 0.5 } else { self.rank()? };
         let argument = self.any(0, wanted)?;
-        if argument.kind() == Kind::Timestamp {
+        if argument.kind() == ValueType::Timestamp {
             return Ok(Call { finish: finish(rank), ..same_kind(VALUE_COUNTS, argument) });
         }
         let argument = self.checked_number(argument, 0)?;
-        let kind = if self.is_exact && self.name.ends_with("_disc") { argument.kind() } else { Kind::F64 };
+        let kind = if self.is_exact && self.name.ends_with("_disc") { argument.kind() } else { ValueType::F64 };
         let (function, finish) =
             if self.is_exact { (VALUE_COUNTS, finish(rank)) } else { (Function::Quantile(rank), Finish::Plain) };
         Ok(Call { function, arguments: vec![argument], finish, kind, has_sketch: true })
@@ -224,7 +226,7 @@ impl Reader<'_> {
     fn argument_at(&self, extreme: Function) -> Result<Call, QueryError> {
         let arguments = vec![self.any(0, 2)?, self.any(1, 2)?];
         let kind = arguments[0].kind();
-        let key = self.it.computed(Operation::SortKey, arguments, Kind::Text, self.syntax)?;
+        let key = self.it.computed(Operation::SortKey, arguments, ValueType::Text, self.syntax)?;
         Ok(Call { finish: Finish::Carried, ..plain(extreme, vec![key], kind) })
     }
 
@@ -234,7 +236,7 @@ impl Reader<'_> {
         if !(low.is_finite() && high.is_finite() && low < high) {
             return Err(self.refuse("a histogram reaches from a number up to a larger one"));
         }
-        Ok(plain(Function::Histogram { low, high, bins }, vec![self.float(0, 4)?], Kind::Text))
+        Ok(plain(Function::Histogram { low, high, bins }, vec![self.float(0, 4)?], ValueType::Text))
     }
 
     fn correlation(&self) -> Result<Call, QueryError> {
@@ -247,7 +249,7 @@ impl Reader<'_> {
             return Err(QueryError::Limit { what: "the columns of a correlation", limit, limit_value });
         }
         let arguments = (0..columns).map(|place| self.float(place, columns)).collect::<Result<_, _>>()?;
-        Ok(plain(Function::Correlation { is_matrix: true }, arguments, Kind::Text))
+        Ok(plain(Function::Correlation { is_matrix: true }, arguments, ValueType::Text))
     }
 
     fn syntax_of(&self, place: usize, wanted: usize) -> Result<&Syntax, QueryError> {
@@ -266,7 +268,7 @@ impl Reader<'_> {
     /// The argument of `sum` or `avg`, where true counts as 1.
     fn summand(&self) -> Result<Expr, QueryError> {
         match self.any(0, 1)? {
-            flag if flag.kind() == Kind::Bool => self.it.as_integer(flag, self.syntax),
+            flag if flag.kind() == ValueType::Bool => self.it.as_integer(flag, self.syntax),
             other => self.checked_number(other, 0),
         }
     }
@@ -278,7 +280,7 @@ impl Reader<'_> {
     fn checked_number(&self, expr: Expr, place: usize) -> Result<Expr, QueryError> {
         let (syntax, kind) = (self.arguments[place], expr.kind());
         match kind {
-            Kind::I64 | Kind::F64 => Ok(expr),
+            ValueType::I64 | ValueType::F64 => Ok(expr),
             _ => Err(self.it.mismatch(format!("`{}` takes numbers, `{syntax}` is {kind}", self.name), syntax)),
         }
     }
@@ -331,7 +333,7 @@ impl Call {
                 let total = counts.values().sum::<u64>() as f64;
                 let position = (total - (total - rank * total).floor()).max(1.0) as u64 - 1;
                 nth(counts, position).map(|value| match self.kind {
-                    Kind::F64 => float_of(value).map_or(Value::Missing, Value::F64),
+                    ValueType::F64 => float_of(value).map_or(Value::Missing, Value::F64),
                     _ => value.clone(),
                 })
             }

@@ -5,8 +5,8 @@
 use crate::{
     timestamp,
     value::{
-        Kind::{self, Bool, F64, I64, Text, Timestamp},
         Value,
+        ValueType::{self, Bool, F64, I64, Text, Timestamp},
     },
 };
 use chrono::{DateTime, Datelike as _, Months, NaiveDate, NaiveDateTime, Timelike as _};
@@ -25,8 +25,8 @@ const GROWN_BYTES_MAX: usize = 64 << 10;
 pub struct Builtin {
     /// Its names, separated by spaces.
     names: &'static str,
-    pub parameters: &'static [Kind],
-    pub result: Kind,
+    pub parameters: &'static [ValueType],
+    pub result: ValueType,
     /// `None` if the function is not defined for these values.
     pub apply: fn(&[Value]) -> Option<Value>,
 }
@@ -40,7 +40,7 @@ pub fn names() -> impl Iterator<Item = &'static str> {
     BUILTINS.iter().flat_map(|builtin| builtin.names.split(' '))
 }
 
-const fn of(names: &'static str, parameters: &'static [Kind], result: Kind, apply: Apply) -> Builtin {
+const fn of(names: &'static str, parameters: &'static [ValueType], result: ValueType, apply: Apply) -> Builtin {
     Builtin { names, parameters, result, apply }
 }
 

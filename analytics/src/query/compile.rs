@@ -12,7 +12,7 @@ use super::{
 use crate::{
     limits::Limits,
     schema::Schema,
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 use sqlparser::ast::Expr as Syntax;
 use std::cell::RefCell;
@@ -66,7 +66,8 @@ impl<'a> Compiler<'a> {
         let filter =
             statement.filter.as_ref().map(|term| self.over_rows(term.part).filter(&term.syntax)).transpose()?;
         if statement.selects_rows {
-            let (index, kind) = self.options.key_column.map_or((ROW_NUMBER, Kind::I64), |index| (index, Kind::Text));
+            let (index, kind) =
+                self.options.key_column.map_or((ROW_NUMBER, ValueType::I64), |index| (index, ValueType::Text));
             self.key(Expr::Column { index, kind }, &statement.items[0].term)?;
         }
         for term in &statement.groups {
@@ -195,8 +196,8 @@ impl<'a> Compiler<'a> {
                 let mut call = aggregates::translate(&rows, syntax, &Limits::default(), !self.options.is_approximate)?;
                 // The kernels read text only from columns.
                 for argument in call.arguments.iter_mut().filter(|it| matches!(it, Expr::Constant(Value::Text(_)))) {
-                    let index = rows.push_column(Operation::Coalesce, vec![argument.clone()], Kind::Text, syntax);
-                    *argument = Expr::Column { index, kind: Kind::Text };
+                    let index = rows.push_column(Operation::Coalesce, vec![argument.clone()], ValueType::Text, syntax);
+                    *argument = Expr::Column { index, kind: ValueType::Text };
                 }
                 self.calls.borrow_mut().push((text, call));
                 self.calls.borrow().len() - 1

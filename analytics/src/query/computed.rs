@@ -6,13 +6,13 @@
 //! **Invariant.** A computed column refers only to earlier columns. Its arguments are evaluated on demand, so a `CASE`
 //! arm that is not taken cannot fail.
 
-use super::{Expr, Place, QueryError, builtins::Builtin, whole};
+use super::{Expr, QueryError, SourceLocation, builtins::Builtin, whole};
 use crate::{
     answer::text_of,
     chunk::Cell,
     load::cells,
     text::quoted,
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 
 /// The input column that holds the position of a row in its file.
@@ -47,8 +47,8 @@ pub enum Operation {
 pub struct Computed {
     pub operation: Operation,
     pub arguments: Vec<Expr>,
-    pub kind: Kind,
-    pub place: Place,
+    pub kind: ValueType,
+    pub place: SourceLocation,
 }
 
 /// Computed columns, numbered from `first`.
@@ -119,24 +119,24 @@ impl Computed {
 }
 
 /// `None` if the value does not convert.
-pub fn cast(value: &Value, kind: Kind) -> Option<Value> {
+pub fn cast(value: &Value, kind: ValueType) -> Option<Value> {
     Some(match (value, kind) {
-        (_, Kind::Text) => Value::Text(text_of(value).into()),
-        (Value::Text(text), Kind::Bool) if matches!(&**text, "t" | "1" | "f" | "0") => {
+        (_, ValueType::Text) => Value::Text(text_of(value).into()),
+        (Value::Text(text), ValueType::Bool) if matches!(&**text, "t" | "1" | "f" | "0") => {
             Value::Bool(matches!(&**text, "t" | "1"))
         }
         (Value::Text(text), _) => match cells::read(kind, text) {
             Some(Cell::Pattern(pattern)) => Value::of_pattern(kind, pattern),
-            _ if kind == Kind::I64 && text.contains(['.', 'e', 'E']) => {
+            _ if kind == ValueType::I64 && text.contains(['.', 'e', 'E']) => {
                 Value::I64(whole(text.trim().parse::<f64>().ok()?.round())?)
             }
             _ => return None,
         },
-        (Value::Bool(flag), Kind::I64) => Value::I64(i64::from(*flag)),
-        (Value::Bool(flag), Kind::F64) => Value::F64(f64::from(*flag)),
-        (Value::I64(number), Kind::Bool) => Value::Bool(*number != 0),
-        (Value::F64(number), Kind::Bool) => Value::Bool(*number != 0.0),
-        (Value::F64(number), Kind::I64) => Value::I64(whole(*number)?),
+        (Value::Bool(flag), ValueType::I64) => Value::I64(i64::from(*flag)),
+        (Value::Bool(flag), ValueType::F64) => Value::F64(f64::from(*flag)),
+        (Value::I64(number), ValueType::Bool) => Value::Bool(*number != 0),
+        (Value::F64(number), ValueType::Bool) => Value::Bool(*number != 0.0),
+        (Value::F64(number), ValueType::I64) => Value::I64(whole(*number)?),
         _ => return None,
     })
 }
@@ -155,7 +155,11 @@ fn sort_key(order: &Value, carried: &Value) -> String {
 }
 
 /// The value of type `kind` that a sort key carries.
-pub fn carried_by(key: &str, kind: Kind) -> Option<Value> {
+pub fn carried_by(key: &str, kind: ValueType) -> Option<Value> {
     let (_, carried) = key.split_once(KEY_END)?;
-    Some(if kind == Kind::Text { Value::Text(carried.into()) } else { Value::of_pattern(kind, carried.parse().ok()?) })
+    Some(if kind == ValueType::Text {
+        Value::Text(carried.into())
+    } else {
+        Value::of_pattern(kind, carried.parse().ok()?)
+    })
 }

@@ -9,10 +9,10 @@
 //! **Invariant.** Operands have the same kind: the translation put casts where they differed. [`Expr::value`] is the
 //! specification that every faster evaluation is held to.
 
-use super::{Place, QueryError, TextTest, computed::Input};
+use super::{QueryError, SourceLocation, StringPredicate, computed::Input};
 use crate::{
     chunk::Chunk,
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 use std::cmp::Ordering;
 
@@ -116,7 +116,7 @@ pub enum Expr {
         /// Which.
         index: usize,
         /// What it holds.
-        kind: Kind,
+        kind: ValueType,
     },
     /// The same value in every row.
     Constant(Value),
@@ -129,14 +129,14 @@ pub enum Expr {
         /// Right operand.
         right: Box<Expr>,
         /// For an overflow.
-        place: Place,
+        place: SourceLocation,
     },
     /// The distance from zero.
-    Absolute(Box<Expr>, Place),
+    Absolute(Box<Expr>, SourceLocation),
     /// An i64 or a timestamp as f64, rounded to nearest.
     ToFloat(Box<Expr>),
     /// An f64 as i64, rounded half to even; what does not fit is an overflow, NaN too.
-    ToWhole(Box<Expr>, Place),
+    ToWhole(Box<Expr>, SourceLocation),
     /// A timestamp as its microseconds.
     Micros(Box<Expr>),
     /// A part of a timestamp.
@@ -155,7 +155,7 @@ pub enum Expr {
         /// Which column.
         column: usize,
         /// Which test.
-        test: TextTest,
+        test: StringPredicate,
     },
     /// Two text columns.
     TextCompare {
@@ -179,27 +179,27 @@ pub enum Expr {
 impl Expr {
     /// What it yields.
     #[must_use]
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> ValueType {
         match self {
             Expr::Column { kind, .. } => *kind,
             Expr::Constant(value) => match value {
-                Value::F64(_) => Kind::F64,
-                Value::Bool(_) => Kind::Bool,
-                Value::Timestamp(_) => Kind::Timestamp,
-                Value::Text(_) => Kind::Text,
-                Value::I64(_) | Value::Wide(_) | Value::List(_) | Value::Missing => Kind::I64,
+                Value::F64(_) => ValueType::F64,
+                Value::Bool(_) => ValueType::Bool,
+                Value::Timestamp(_) => ValueType::Timestamp,
+                Value::Text(_) => ValueType::Text,
+                Value::I64(_) | Value::Wide(_) | Value::List(_) | Value::Missing => ValueType::I64,
             },
             Expr::Arithmetic { left, .. } => left.kind(),
             Expr::Absolute(inner, _) => inner.kind(),
-            Expr::ToFloat(_) => Kind::F64,
-            Expr::ToWhole(..) | Expr::Micros(_) | Expr::Part(..) => Kind::I64,
+            Expr::ToFloat(_) => ValueType::F64,
+            Expr::ToWhole(..) | Expr::Micros(_) | Expr::Part(..) => ValueType::I64,
             Expr::Compare { .. }
             | Expr::Text { .. }
             | Expr::TextCompare { .. }
             | Expr::And(..)
             | Expr::Or(..)
             | Expr::Not(_)
-            | Expr::IsMissing(_) => Kind::Bool,
+            | Expr::IsMissing(_) => ValueType::Bool,
         }
     }
 
@@ -277,15 +277,15 @@ impl Expr {
                 _ => Value::Missing,
             },
             Expr::TextCompare { operator, left, right } => compare(*operator, &input(*left)?, &input(*right)?),
-            Expr::And(left, right) => both(&left.evaluate(input)?, &right.evaluate(input)?),
-            Expr::Or(left, right) => not(&both(&not(&left.evaluate(input)?), &not(&right.evaluate(input)?))),
+            Expr::And(left, right) => and(&left.evaluate(input)?, &right.evaluate(input)?),
+            Expr::Or(left, right) => not(&and(&not(&left.evaluate(input)?), &not(&right.evaluate(input)?))),
             Expr::Not(inner) => not(&inner.evaluate(input)?),
             Expr::IsMissing(inner) => Value::Bool(inner.evaluate(input)?.is_missing()),
         })
     }
 }
 
-fn overflow(place: &Place) -> QueryError {
+fn overflow(place: &SourceLocation) -> QueryError {
     QueryError::Overflow { place: place.clone() }
 }
 
@@ -297,7 +297,7 @@ pub fn whole(number: f64) -> Option<i64> {
     (-9_223_372_036_854_775_808.0..9_223_372_036_854_775_808.0).contains(&rounded).then_some(rounded as i64)
 }
 
-fn arithmetic(operator: Arithmetic, left: &Value, right: &Value, place: &Place) -> Result<Value, QueryError> {
+fn arithmetic(operator: Arithmetic, left: &Value, right: &Value, place: &SourceLocation) -> Result<Value, QueryError> {
     Ok(match (left, right) {
         (Value::I64(left), Value::I64(right)) => {
             let (left, right) = (*left, *right);
@@ -328,7 +328,7 @@ fn compare(operator: Comparison, left: &Value, right: &Value) -> Value {
     if left.is_missing() || right.is_missing() { Value::Missing } else { Value::Bool(operator.holds(left.cmp(right))) }
 }
 
-fn both(left: &Value, right: &Value) -> Value {
+fn and(left: &Value, right: &Value) -> Value {
     match (left, right) {
         (Value::Bool(false), _) | (_, Value::Bool(false)) => Value::Bool(false),
         (Value::Bool(true), Value::Bool(true)) => Value::Bool(true),

@@ -7,7 +7,7 @@ use super::{
     syntax::{is_date, string_of},
     translate::{Translator, as_float, is_null, is_number, nearest},
 };
-use crate::value::{Kind, Value};
+use crate::value::{Value, ValueType};
 use sqlparser::ast::{
     CaseWhen, CastKind, DataType, ExactNumberInfo, Expr as Syntax, FunctionArguments, Interval, Spanned as _,
 };
@@ -35,8 +35,8 @@ pub fn call(it: &Translator<'_>, name: &str, arguments: &[&Syntax], syntax: &Syn
         let (operands, kind) = unify(it, all()?, syntax)?;
         it.computed(operation, operands, kind, syntax)
     };
-    let part = |part, argument| match coerce(it, it.expr(argument)?, Kind::Timestamp, argument)? {
-        inner if inner.kind() == Kind::Timestamp => Ok(Expr::Part(part, Box::new(inner))),
+    let part = |part, argument| match coerce(it, it.expr(argument)?, ValueType::Timestamp, argument)? {
+        inner if inner.kind() == ValueType::Timestamp => Ok(Expr::Part(part, Box::new(inner))),
         inner => Err(it.mismatch(format!("`{argument}` is {}, not a timestamp", inner.kind()), argument)),
     };
     match (name, arguments) {
@@ -61,7 +61,7 @@ pub fn call(it: &Translator<'_>, name: &str, arguments: &[&Syntax], syntax: &Syn
         ("mod", [left, right]) => it.arithmetic(Arithmetic::Remainder, left, right, syntax),
         ("coalesce" | "ifnull", [_, ..]) => unified(Operation::Coalesce),
         ("greatest" | "least", [_, ..]) => unified(Operation::Extreme { is_max: name == "greatest" }),
-        ("concat", [_, ..]) => it.computed(Operation::Concat { skips_nulls: true }, all()?, Kind::Text, syntax),
+        ("concat", [_, ..]) => it.computed(Operation::Concat { skips_nulls: true }, all()?, ValueType::Text, syntax),
         ("nullif", [value, other]) => {
             let is_equal = it.compare(Comparison::Equal, value, other, syntax)?;
             choice(it, vec![is_equal], vec![Expr::Constant(Value::Missing), it.expr(value)?], syntax)
@@ -74,11 +74,11 @@ pub fn call(it: &Translator<'_>, name: &str, arguments: &[&Syntax], syntax: &Syn
 }
 
 fn date_part(it: &Translator<'_>, part: &str, argument: &Syntax, syntax: &Syntax) -> Result<Expr, QueryError> {
-    let inner = coerce(it, it.expr(argument)?, Kind::Timestamp, argument)?;
+    let inner = coerce(it, it.expr(argument)?, ValueType::Timestamp, argument)?;
     let parts =
         [("year", DatePart::Year), ("month", DatePart::Month), ("day", DatePart::Day), ("hour", DatePart::Hour)];
     match parts.into_iter().find(|(name, _)| *name == part) {
-        _ if inner.kind() != Kind::Timestamp => {
+        _ if inner.kind() != ValueType::Timestamp => {
             Err(it.mismatch(format!("`{argument}` is {}, not a timestamp", inner.kind()), argument))
         }
         Some((_, part)) => Ok(Expr::Part(part, Box::new(inner))),
@@ -88,18 +88,19 @@ fn date_part(it: &Translator<'_>, part: &str, argument: &Syntax, syntax: &Syntax
 
 /// The first signature of a built-in function that takes these operands.
 pub fn builtin(it: &Translator<'_>, name: &str, operands: Vec<Expr>, syntax: &Syntax) -> Result<Expr, QueryError> {
-    let fits = |(operand, kind): (&Expr, &Kind)| match (operand.kind(), *kind) {
-        (Kind::I64, Kind::F64) => true,
-        (Kind::Text, Kind::Timestamp) => operand.constant().is_some(),
+    let fits = |(operand, kind): (&Expr, &ValueType)| match (operand.kind(), *kind) {
+        (ValueType::I64, ValueType::F64) => true,
+        (ValueType::Text, ValueType::Timestamp) => operand.constant().is_some(),
         (given, wanted) => given == wanted || is_null(operand),
     };
-    let takes = |kinds: &[Kind]| kinds.len() == operands.len() && operands.iter().zip(kinds).all(fits);
+    let takes = |kinds: &[ValueType]| kinds.len() == operands.len() && operands.iter().zip(kinds).all(fits);
     if let Some(builtin) = builtins::named(name).find(|builtin| takes(builtin.parameters)) {
         let operands = operands.into_iter().zip(builtin.parameters).map(|(expr, kind)| coerce(it, expr, *kind, syntax));
         let operands = operands.collect::<Result<_, _>>()?;
         return it.computed(Operation::Builtin(name.to_owned(), builtin), operands, builtin.result, syntax);
     }
-    let list = |kinds: &[Kind]| format!("({})", kinds.iter().map(|kind| kind.word()).collect::<Vec<_>>().join(", "));
+    let list =
+        |kinds: &[ValueType]| format!("({})", kinds.iter().map(|kind| kind.word()).collect::<Vec<_>>().join(", "));
     let signatures: Vec<String> = builtins::named(name).map(|builtin| list(builtin.parameters)).collect();
     let known: Vec<&str> = builtins::names().chain(SPECIAL.split(' ')).chain(aggregates::names()).collect();
     let message = match nearest(name, &known) {
@@ -115,19 +116,19 @@ pub fn builtin(it: &Translator<'_>, name: &str, operands: Vec<Expr>, syntax: &Sy
 }
 
 /// Applies the implicit conversions: integers to floats, and constant text to a timestamp.
-fn coerce(it: &Translator<'_>, expr: Expr, kind: Kind, syntax: &Syntax) -> Result<Expr, QueryError> {
+fn coerce(it: &Translator<'_>, expr: Expr, kind: ValueType, syntax: &Syntax) -> Result<Expr, QueryError> {
     match (&expr, kind) {
-        (Expr::Constant(Value::Text(text)), Kind::Timestamp) => it.moment(text, syntax),
-        (_, Kind::F64) if expr.kind() == Kind::I64 => Ok(as_float(expr)),
+        (Expr::Constant(Value::Text(text)), ValueType::Timestamp) => it.timestamp_literal(text, syntax),
+        (_, ValueType::F64) if expr.kind() == ValueType::I64 => Ok(as_float(expr)),
         _ => Ok(expr),
     }
 }
 
 /// Converts alternatives to one type.
-fn unify(it: &Translator<'_>, operands: Vec<Expr>, syntax: &Syntax) -> Result<(Vec<Expr>, Kind), QueryError> {
+fn unify(it: &Translator<'_>, operands: Vec<Expr>, syntax: &Syntax) -> Result<(Vec<Expr>, ValueType), QueryError> {
     let kinds = || operands.iter().filter(|expr| !is_null(expr)).map(Expr::kind);
-    let wider = kinds().find(|kind| matches!(kind, Kind::F64 | Kind::Timestamp));
-    let kind = wider.or(kinds().next()).unwrap_or(Kind::I64);
+    let wider = kinds().find(|kind| matches!(kind, ValueType::F64 | ValueType::Timestamp));
+    let kind = wider.or(kinds().next()).unwrap_or(ValueType::I64);
     let convert = |expr: Expr| match if is_null(&expr) { expr } else { coerce(it, expr, kind, syntax)? } {
         expr if is_null(&expr) || expr.kind() == kind => Ok(expr),
         expr => Err(it.mismatch(format!("`{syntax}` mixes {kind} and {}: cast one of them", expr.kind()), syntax)),
@@ -168,22 +169,24 @@ pub fn cast(
     let (inner, name) = (it.expr(expr)?, data_type.to_string().to_lowercase());
     let refuse = || it.mismatch(format!("there is no cast from {} to {data_type}", inner.kind()), syntax);
     let kind = match name.split(['(', ' ']).next().unwrap_or_default() {
-        "bigint" | "int" | "integer" | "smallint" | "tinyint" | "int8" | "int4" | "int64" | "i64" => Kind::I64,
-        "double" | "float" | "real" | "float8" | "float4" | "decimal" | "numeric" | "f64" => Kind::F64,
-        "varchar" | "text" | "string" | "char" => Kind::Text,
-        "boolean" | "bool" => Kind::Bool,
-        "timestamp" | "timestamptz" | "datetime" | "date" => Kind::Timestamp,
+        "bigint" | "int" | "integer" | "smallint" | "tinyint" | "int8" | "int4" | "int64" | "i64" => ValueType::I64,
+        "double" | "float" | "real" | "float8" | "float4" | "decimal" | "numeric" | "f64" => ValueType::F64,
+        "varchar" | "text" | "string" | "char" => ValueType::Text,
+        "boolean" | "bool" => ValueType::Bool,
+        "timestamp" | "timestamptz" | "datetime" | "date" => ValueType::Timestamp,
         _ => return Err(refuse()),
     };
     let is_try = matches!(cast_kind, CastKind::TryCast | CastKind::SafeCast);
     let converted = match (inner.kind(), kind) {
         _ if is_null(&inner) => it.computed(Operation::Coalesce, vec![inner], kind, syntax)?,
         (from, to) if from == to => inner,
-        (Kind::I64, Kind::F64) => as_float(inner),
-        (Kind::F64, Kind::I64) if !is_try => Expr::ToWhole(Box::new(inner), it.place(syntax.span().start)),
-        (Kind::Timestamp, Kind::Text) if is_date(expr) => builtin(it, "strftime", vec![inner, text("%F")], syntax)?,
-        (Kind::Timestamp, to) if to != Kind::Text => return Err(refuse()),
-        (from, Kind::Timestamp) if from != Kind::Text => return Err(refuse()),
+        (ValueType::I64, ValueType::F64) => as_float(inner),
+        (ValueType::F64, ValueType::I64) if !is_try => Expr::ToWhole(Box::new(inner), it.place(syntax.span().start)),
+        (ValueType::Timestamp, ValueType::Text) if is_date(expr) => {
+            builtin(it, "strftime", vec![inner, text("%F")], syntax)?
+        }
+        (ValueType::Timestamp, to) if to != ValueType::Text => return Err(refuse()),
+        (from, ValueType::Timestamp) if from != ValueType::Text => return Err(refuse()),
         _ => it.computed(Operation::Cast { is_try }, vec![inner], kind, syntax)?,
     };
     match data_type {
@@ -224,13 +227,13 @@ pub fn date_arithmetic(
             return Ok(Some(combine(Arithmetic::DivideWhole, micros, Expr::Constant(Value::I64(DAY_MICROS)))));
         }
         _ if is_date(left) => match it.expr(right)? {
-            days if days.kind() == Kind::I64 => (left, vec![(days, "day".to_owned())]),
+            days if days.kind() == ValueType::I64 => (left, vec![(days, "day".to_owned())]),
             _ => return Ok(None),
         },
         _ => return Ok(None),
     };
-    let mut moved = coerce(it, it.expr(time)?, Kind::Timestamp, time)?;
-    if moved.kind() != Kind::Timestamp {
+    let mut moved = coerce(it, it.expr(time)?, ValueType::Timestamp, time)?;
+    if moved.kind() != ValueType::Timestamp {
         return Err(it.mismatch(format!("`{time}` is {}, not a timestamp", moved.kind()), time));
     }
     for (count, unit) in steps {
@@ -252,7 +255,7 @@ fn steps_of(it: &Translator<'_>, interval: &Interval, syntax: &Syntax) -> Result
         }
         None => Some(vec![(it.expr(&interval.value)?, unit)]),
     };
-    let is_step = |(count, unit): &(Expr, String)| count.kind() == Kind::I64 && Unit::named(unit).is_some();
+    let is_step = |(count, unit): &(Expr, String)| count.kind() == ValueType::I64 && Unit::named(unit).is_some();
     let is_valid = |steps: &Vec<_>| (1..=10).contains(&steps.len()) && steps.iter().all(is_step);
     let steps = steps.filter(|steps| interval.last_field.is_none() && is_valid(steps));
     steps.ok_or_else(|| it.mismatch(format!("`{syntax}` is no whole number of units, like interval 7 day"), syntax))

@@ -32,17 +32,17 @@ pub use compile::CompileOptions;
 pub use expr::{Arithmetic, Comparison, DatePart, Expr, whole};
 pub use parse::Text;
 pub use program::Program;
-pub use prune::{Verdict, verdict};
+pub use prune::{PruneResult, verdict};
 pub use statement::{Clauses, Outline, Statement, Table};
-pub use text::TextTest;
+pub use text::StringPredicate;
 
-use crate::value::Kind;
+use crate::value::ValueType;
 use std::fmt;
 use thiserror::Error;
 
 /// Where in the text of a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct SourceLocation {
     /// Which part: `aggregates`, `where`, `group by`, `having`, `order by`, or `query` for a whole statement.
     pub part: &'static str,
     /// Line, from 1.
@@ -51,7 +51,7 @@ pub struct Place {
     pub column: u64,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for SourceLocation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}, line {}, column {}", self.part, self.line, self.column)
     }
@@ -66,7 +66,7 @@ pub enum QueryError {
         /// What was expected.
         message: String,
         /// Where.
-        place: Place,
+        place: SourceLocation,
     },
     /// No such column.
     #[error("{place}: there is no column `{name}`{hint}")]
@@ -76,7 +76,7 @@ pub enum QueryError {
         /// The columns there are, or the nearest one.
         hint: String,
         /// Where.
-        place: Place,
+        place: SourceLocation,
     },
     /// An operator or function does not take operands of these kinds.
     #[error("{place}: {message}")]
@@ -84,13 +84,13 @@ pub enum QueryError {
         /// Which, and what it takes.
         message: String,
         /// Where.
-        place: Place,
+        place: SourceLocation,
     },
     /// A result does not fit into 64 bits.
     #[error("{place}: a result exceeds 64 bits; cast an operand to double if an approximate result will do")]
     Overflow {
         /// The operator.
-        place: Place,
+        place: SourceLocation,
     },
     /// A limit is exceeded.
     #[error("{what} exceed the limit {limit} ({limit_value})")]
@@ -158,7 +158,7 @@ pub struct Aggregate {
 impl Aggregate {
     /// The kind of its first argument.
     #[must_use]
-    pub fn argument_kind(&self) -> Option<Kind> {
+    pub fn argument_kind(&self) -> Option<ValueType> {
         self.arguments.first().map(Expr::kind)
     }
 }

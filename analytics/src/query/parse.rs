@@ -3,7 +3,7 @@
 //! **Invariant.** No text makes it panic: its length and its depth are bounded before the parser sees them.
 
 use super::{
-    Aggregate, Expr, Place, Query, QueryError,
+    Aggregate, Expr, Query, QueryError, SourceLocation,
     aggregates::{self, Finish},
     translate::{Scope, Translator},
 };
@@ -76,17 +76,17 @@ fn parse_groups(text: &str, translator: &Translator<'_>, limits: &Limits) -> Res
     Ok(groups)
 }
 
-pub(super) fn place_of(part: &'static str, location: Location) -> Place {
-    Place { part, line: location.line.max(1), column: location.column.max(1) }
+pub(super) fn source_location(part: &'static str, location: Location) -> SourceLocation {
+    SourceLocation { part, line: location.line.max(1), column: location.column.max(1) }
 }
 
 /// A location in `text`; the end of the text has none of its own.
-fn place_in(part: &'static str, text: &str, location: Location) -> Place {
+fn location_in(part: &'static str, text: &str, location: Location) -> SourceLocation {
     if location.line > 0 {
-        return place_of(part, location);
+        return source_location(part, location);
     }
     let column = text.lines().last().map_or(0, |line| line.chars().count()) as u64 + 1;
-    Place { part, line: text.lines().count().max(1) as u64, column }
+    SourceLocation { part, line: text.lines().count().max(1) as u64, column }
 }
 
 pub(super) fn tokens(part: &'static str, text: &str, limits: &Limits) -> Result<Vec<TokenWithSpan>, QueryError> {
@@ -95,7 +95,8 @@ pub(super) fn tokens(part: &'static str, text: &str, limits: &Limits) -> Result<
         return Err(QueryError::Limit { what: "the bytes of a query", limit, limit_value });
     }
     let tokens = Tokenizer::new(&DuckDbDialect {}, text).tokenize_with_location();
-    tokens.map_err(|error| QueryError::Syntax { message: error.message, place: place_in(part, text, error.location) })
+    tokens
+        .map_err(|error| QueryError::Syntax { message: error.message, place: location_in(part, text, error.location) })
 }
 
 /// Lets the parser read all of `text`.
@@ -118,7 +119,7 @@ pub(super) fn parsed_tokens<T>(
     let mut parser = Parser::new(&dialect).with_recursion_limit(limits.depth_max).with_tokens_with_locations(tokens);
     let outcome = read(&mut parser);
     let next = parser.peek_token();
-    let place = || place_in(part, text, next.span.start);
+    let place = || location_in(part, text, next.span.start);
     match outcome {
         Ok(syntax) if next.token == Token::EOF => Ok(syntax),
         Ok(_) => Err(QueryError::Syntax { message: format!("`{}` does not belong here", next.token), place: place() }),
@@ -127,7 +128,7 @@ pub(super) fn parsed_tokens<T>(
 }
 
 /// The parser writes the place into its message; it is taken out again.
-fn syntax_error(error: ParserError, fallback: Place, part: &'static str, limits: &Limits) -> QueryError {
+fn syntax_error(error: ParserError, fallback: SourceLocation, part: &'static str, limits: &Limits) -> QueryError {
     let message = match error {
         ParserError::TokenizerError(message) | ParserError::ParserError(message) => message,
         ParserError::RecursionLimitExceeded => {
@@ -138,7 +139,7 @@ fn syntax_error(error: ParserError, fallback: Place, part: &'static str, limits:
     let (what, place) = message.split_once(" at Line: ").unwrap_or((&message, ""));
     let (line, column) = place.split_once(", Column: ").unwrap_or(("", ""));
     let place = match (line.parse(), column.trim().parse()) {
-        (Ok(line), Ok(column)) => Place { part, line, column },
+        (Ok(line), Ok(column)) => SourceLocation { part, line, column },
         _ => fallback,
     };
     let message = what.replacen("Expected: ", "expected ", 1).replace("found: EOF", "found the end");

@@ -17,7 +17,7 @@ fn filter_of(filter: &str) -> Expr {
 }
 
 /// The value of an expression in one row: JFK, BOS, 6, 10, 2.5, true, 2013-07-04T10:00:00Z; `None` = a row of gaps.
-fn value_in(filter: &str, is_there: bool) -> Value {
+fn value_in(filter: &str, is_present: bool) -> Value {
     let row = [
         Value::Text("JFK".into()),
         Value::Text("BOS".into()),
@@ -29,15 +29,15 @@ fn value_in(filter: &str, is_there: bool) -> Value {
     ];
     let mut builder = Builder::new(schema().fields().iter().map(|field| field.kind));
     for (column, value) in row.iter().enumerate() {
-        builder.push(column, if is_there { cell_of(value) } else { crate::chunk::Cell::Missing });
+        builder.push(column, if is_present { cell_of(value) } else { crate::chunk::Cell::Missing });
     }
     builder.end_row();
     filter_of(filter).value(&builder.seal(0), 0).unwrap()
 }
 
 #[test]
-fn expressions_mean_what_sql_says() {
-    for (filter, expected, of_gaps) in [
+fn expressions_follow_sql_semantics() {
+    for (filter, expected, if_missing) in [
         ("origin = 'JFK' and month <= 6", Some(true), None),
         ("'JFK' <> origin", Some(false), None),
         ("origin > dest", Some(true), None),
@@ -71,7 +71,7 @@ fn expressions_mean_what_sql_says() {
     ] {
         let as_value = |flag: Option<bool>| flag.map_or(Value::Missing, Value::Bool);
         assert_eq!(value_in(filter, true), as_value(expected), "{filter}");
-        assert_eq!(value_in(filter, false), as_value(of_gaps), "{filter}, of gaps");
+        assert_eq!(value_in(filter, false), as_value(if_missing), "{filter}, of gaps");
     }
 }
 
@@ -90,7 +90,7 @@ fn aggregates_are_named_and_typed() {
 }
 
 #[test]
-fn what_is_wrong_is_named_with_its_place() {
+fn errors_name_the_problem_and_its_location() {
     for (aggregates, filter, groups, expected) in [
         ("sum(delai)", None, None, "aggregates, line 1, column 5: there is no column `delai`; did you mean `delay`?"),
         ("count(", None, None, "aggregates, line 1, column 7: expected"),
@@ -122,7 +122,7 @@ fn what_is_wrong_is_named_with_its_place() {
 }
 
 #[test]
-fn an_overflow_is_an_error_and_names_its_operator() {
+fn overflow_error_locates_the_operator() {
     let filter = filter_of("late and delay * 9223372036854775807 > 0");
     let mut builder = Builder::new(schema().fields().iter().map(|field| field.kind));
     for column in 0..schema().len() {
@@ -135,7 +135,7 @@ fn an_overflow_is_an_error_and_names_its_operator() {
 
 proptest! {
     #[test]
-    fn fuzz_no_text_makes_it_panic(text in "[a-z0-9_ ().,'<>=*+%/-]{0,60}", any: String) {
+    fn fuzz_parse_never_panics(text in "[a-z0-9_ ().,'<>=*+%/-]{0,60}", any: String) {
         let _ = parse(&text, Some(&any), Some(&text));
         let _ = parse(&any, Some(&text), None);
     }

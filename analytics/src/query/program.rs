@@ -8,18 +8,18 @@
 //! row a group of its own, and with a limit each chunk contributes only its best rows.
 
 use super::{
-    Expr, Place, Query, QueryError,
+    Expr, Query, QueryError, SourceLocation,
     aggregates::Call,
     computed::{ComputedColumns, ROW_NUMBER},
 };
 use crate::{
     aggregate::Partial,
-    answer::Answer,
+    answer::ResultSet,
     chunk::{Builder, Chunk, Column, Selection},
     kernel::Cpu,
     limits::CHUNK_ROWS,
     store::cell_of,
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 use std::{cmp::Ordering, collections::BTreeSet, sync::Arc};
 
@@ -121,7 +121,7 @@ impl Program {
         rows.iter().for_each(|row| deleted.remove(*row));
         let (mut columns, mut bytes) = (chunk.columns().to_vec(), 0);
         columns.truncate(self.row_columns.first);
-        let unused = Column::nulls(Kind::I64, chunk.rows());
+        let unused = Column::nulls(ValueType::I64, chunk.rows());
         for (index, computed) in (self.row_columns.first..).zip(&self.row_columns.list) {
             if !needed.contains(&index) {
                 columns.push(unused.clone());
@@ -156,7 +156,7 @@ impl Program {
     ///
     /// # Errors
     /// An expression fails for one of the groups.
-    pub fn finish(&self, partial: &Partial) -> Result<Answer, QueryError> {
+    pub fn finish(&self, partial: &Partial) -> Result<ResultSet, QueryError> {
         let (mut rows, mut seen) = (Vec::new(), BTreeSet::new());
         for group in partial.groups() {
             let aggregates = self.calls.iter().map(|(_, call, state)| call.value(&group.states[*state]));
@@ -172,7 +172,7 @@ impl Program {
         }
         rows.sort_by(|one, other| self.compare(&one.0, &other.0));
         let rows = rows.into_iter().skip(self.offset).take(self.limit).map(|(_, row)| row).collect();
-        Ok(Answer::of_rows(self.names.clone(), rows))
+        Ok(ResultSet::of_rows(self.names.clone(), rows))
     }
 
     /// Lists and sums beyond 64 bits can be shown and sorted, but not computed with.
@@ -189,7 +189,7 @@ impl Program {
                 value => return Ok(value.clone()),
             };
             let message = format!("`{}` {problem}", self.calls[index - self.query.groups.len()].0);
-            Err(QueryError::Mismatch { message, place: Place { part: "aggregates", line: 1, column: 1 } })
+            Err(QueryError::Mismatch { message, place: SourceLocation { part: "aggregates", line: 1, column: 1 } })
         };
         expr.evaluate(&|index| self.output_columns.value(index, &input))
     }

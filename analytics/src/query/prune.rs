@@ -9,7 +9,7 @@ use crate::{chunk::Chunk, value::Value};
 
 /// What is known about a filter in a whole chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum PruneResult {
     /// No row passes.
     Never,
     /// It must be asked row by row.
@@ -20,38 +20,38 @@ pub enum Verdict {
 
 /// What the zones of `chunk` say about `filter`.
 #[must_use]
-pub fn verdict(filter: &Expr, chunk: &Chunk) -> Verdict {
+pub fn verdict(filter: &Expr, chunk: &Chunk) -> PruneResult {
     match filter {
         Expr::And(left, right) => match (verdict(left, chunk), verdict(right, chunk)) {
             // The other side is still asked for its overflows if it has any.
-            (Verdict::Never, _) if is_safe(right) => Verdict::Never,
-            (_, Verdict::Never) if is_safe(left) => Verdict::Never,
-            (Verdict::Always, Verdict::Always) => Verdict::Always,
-            _ => Verdict::Perhaps,
+            (PruneResult::Never, _) if cannot_overflow(right) => PruneResult::Never,
+            (_, PruneResult::Never) if cannot_overflow(left) => PruneResult::Never,
+            (PruneResult::Always, PruneResult::Always) => PruneResult::Always,
+            _ => PruneResult::Perhaps,
         },
         Expr::Or(left, right) => match (verdict(left, chunk), verdict(right, chunk)) {
-            (Verdict::Never, Verdict::Never) => Verdict::Never,
-            (Verdict::Always, _) if is_safe(right) => Verdict::Always,
-            (_, Verdict::Always) if is_safe(left) => Verdict::Always,
-            _ => Verdict::Perhaps,
+            (PruneResult::Never, PruneResult::Never) => PruneResult::Never,
+            (PruneResult::Always, _) if cannot_overflow(right) => PruneResult::Always,
+            (_, PruneResult::Always) if cannot_overflow(left) => PruneResult::Always,
+            _ => PruneResult::Perhaps,
         },
         Expr::Compare { operator, left, right } => match (left.as_ref(), right.as_ref()) {
             (Expr::Column { index, .. }, Expr::Constant(value)) => against_zone(*operator, chunk, *index, value),
             (Expr::Constant(value), Expr::Column { index, .. }) => {
                 against_zone(operator.mirrored(), chunk, *index, value)
             }
-            _ => Verdict::Perhaps,
+            _ => PruneResult::Perhaps,
         },
         Expr::Text { column, test } => {
             let column = &chunk.columns()[*column];
-            let Some((dictionary, _)) = column.dictionary() else { return Verdict::Perhaps };
+            let Some((dictionary, _)) = column.dictionary() else { return PruneResult::Perhaps };
             let passing = dictionary.iter().filter(|text| test.holds(text)).count();
             if passing == 0 {
-                Verdict::Never
+                PruneResult::Never
             } else if passing == dictionary.len() && column.zone().missing == 0 {
-                Verdict::Always
+                PruneResult::Always
             } else {
-                Verdict::Perhaps
+                PruneResult::Perhaps
             }
         }
         Expr::IsMissing(inner) => match inner.as_ref() {
@@ -59,61 +59,61 @@ pub fn verdict(filter: &Expr, chunk: &Chunk) -> Verdict {
                 let missing = chunk.columns()[*index].zone().missing as usize;
                 by_counts(missing, chunk.rows())
             }
-            _ => Verdict::Perhaps,
+            _ => PruneResult::Perhaps,
         },
         Expr::Not(inner) => match inner.as_ref() {
-            Expr::IsMissing(column) => opposite(verdict(&Expr::IsMissing(column.clone()), chunk)),
-            _ => Verdict::Perhaps,
+            Expr::IsMissing(column) => negate(verdict(&Expr::IsMissing(column.clone()), chunk)),
+            _ => PruneResult::Perhaps,
         },
-        Expr::Constant(Value::Bool(true)) => Verdict::Always,
-        Expr::Constant(_) => Verdict::Never,
-        _ => Verdict::Perhaps,
+        Expr::Constant(Value::Bool(true)) => PruneResult::Always,
+        Expr::Constant(_) => PruneResult::Never,
+        _ => PruneResult::Perhaps,
     }
 }
 
-fn by_counts(holding: usize, rows: usize) -> Verdict {
-    if holding == 0 {
-        Verdict::Never
-    } else if holding == rows {
-        Verdict::Always
+fn by_counts(matching: usize, rows: usize) -> PruneResult {
+    if matching == 0 {
+        PruneResult::Never
+    } else if matching == rows {
+        PruneResult::Always
     } else {
-        Verdict::Perhaps
+        PruneResult::Perhaps
     }
 }
 
-fn opposite(verdict: Verdict) -> Verdict {
+fn negate(verdict: PruneResult) -> PruneResult {
     match verdict {
-        Verdict::Never => Verdict::Always,
-        Verdict::Perhaps => Verdict::Perhaps,
-        Verdict::Always => Verdict::Never,
+        PruneResult::Never => PruneResult::Always,
+        PruneResult::Perhaps => PruneResult::Perhaps,
+        PruneResult::Always => PruneResult::Never,
     }
 }
 
-fn is_safe(expr: &Expr) -> bool {
+fn cannot_overflow(expr: &Expr) -> bool {
     let overflows = matches!(expr, Expr::Arithmetic { .. } | Expr::Absolute(..) | Expr::ToWhole(..));
-    !overflows && expr.operands().into_iter().all(is_safe)
+    !overflows && expr.operands().into_iter().all(cannot_overflow)
 }
 
-fn against_zone(operator: Comparison, chunk: &Chunk, column: usize, value: &Value) -> Verdict {
+fn against_zone(operator: Comparison, chunk: &Chunk, column: usize, value: &Value) -> PruneResult {
     let zone = chunk.columns()[column].zone();
     // NaN stands above every number, outside of the zone: leave it to the rows.
     let is_nan = |value: &Value| matches!(value, Value::F64(number) if number.is_nan());
     if value.is_missing() || zone.missing as usize == chunk.rows() {
-        return Verdict::Never;
+        return PruneResult::Never;
     }
     if zone.nans > 0 || is_nan(value) {
-        return Verdict::Perhaps;
+        return PruneResult::Perhaps;
     }
     let (of_min, of_max) = (zone.min.cmp(value), zone.max.cmp(value));
     let (holds_min, holds_max) = (operator.holds(of_min), operator.holds(of_max));
     let is_one_value = zone.min == zone.max;
     let verdict = match operator {
-        Comparison::Equal if of_min.is_gt() || of_max.is_lt() => Verdict::Never,
-        Comparison::NotEqual if of_min.is_gt() || of_max.is_lt() => Verdict::Always,
-        Comparison::Equal | Comparison::NotEqual if !is_one_value => Verdict::Perhaps,
-        _ if holds_min && holds_max => Verdict::Always,
-        _ if !holds_min && !holds_max => Verdict::Never,
-        _ => Verdict::Perhaps,
+        Comparison::Equal if of_min.is_gt() || of_max.is_lt() => PruneResult::Never,
+        Comparison::NotEqual if of_min.is_gt() || of_max.is_lt() => PruneResult::Always,
+        Comparison::Equal | Comparison::NotEqual if !is_one_value => PruneResult::Perhaps,
+        _ if holds_min && holds_max => PruneResult::Always,
+        _ if !holds_min && !holds_max => PruneResult::Never,
+        _ => PruneResult::Perhaps,
     };
-    if verdict == Verdict::Always && zone.missing > 0 { Verdict::Perhaps } else { verdict }
+    if verdict == PruneResult::Always && zone.missing > 0 { PruneResult::Perhaps } else { verdict }
 }

@@ -1,15 +1,15 @@
 //! References: the columns that a statement names and what it does with them, found before any type is known.
 
 use super::{
-    Place, QueryError, Statement,
+    QueryError, SourceLocation, Statement,
     aggregates::is_aggregate,
     builtins,
-    parse::place_of,
+    parse::source_location,
     statement::Term,
     syntax::{call_of, column_name, digits_of, operands, string_of},
     translate::nearest,
 };
-use crate::{keyspace::Usage, text::escaped, value::Kind};
+use crate::{keyspace::Usage, text::escaped, value::ValueType};
 use sqlparser::ast::{BinaryOperator, Expr as Syntax, UnaryOperator, Value as Literal};
 
 /// A column that a statement names.
@@ -17,9 +17,9 @@ use sqlparser::ast::{BinaryOperator, Expr as Syntax, UnaryOperator, Value as Lit
 pub struct Reference {
     pub name: String,
     /// Its first occurrence.
-    pub place: Place,
+    pub place: SourceLocation,
     /// The type that its use implies, if that is not a number.
-    pub expected: Option<Kind>,
+    pub expected: Option<ValueType>,
     /// The most demanding of its uses.
     pub usage: Usage,
     /// Whether the result is sorted by it.
@@ -27,14 +27,14 @@ pub struct Reference {
 }
 
 /// What an expression's context implies about it.
-type Context = (Option<Kind>, Usage);
+type Context = (Option<ValueType>, Usage);
 
 const ANY: Context = (None, Usage::Label);
 const NUMBER: Context = (None, Usage::Number);
 const ORDER: Context = (None, Usage::Order);
-const CONDITION: Context = (Some(Kind::Bool), Usage::Condition);
-const TEXT: Context = (Some(Kind::Text), Usage::Label);
-const TIME: Context = (Some(Kind::Timestamp), Usage::Label);
+const CONDITION: Context = (Some(ValueType::Bool), Usage::Condition);
+const TEXT: Context = (Some(ValueType::Text), Usage::Label);
+const TIME: Context = (Some(ValueType::Timestamp), Usage::Label);
 
 /// The distinct columns of a statement, in the order of their first occurrence.
 pub fn collect(statement: &Statement, columns_max: usize) -> Result<Vec<Reference>, QueryError> {
@@ -55,7 +55,7 @@ pub fn collect(statement: &Statement, columns_max: usize) -> Result<Vec<Referenc
 }
 
 /// The error for a column that is not among `known`, with the nearest name if one is close.
-pub fn unknown_column(name: &str, known: &[&str], place: &Place) -> QueryError {
+pub fn unknown_column(name: &str, known: &[&str], place: &SourceLocation) -> QueryError {
     let hint = match nearest(name, known) {
         Some(nearest) => format!("; did you mean `{nearest}`?"),
         None => format!("; there are {}", known[..known.len().min(30)].join(", ")),
@@ -83,10 +83,11 @@ impl Collector<'_> {
         let (expected, usage) = context;
         if let Some(known) = self.references.iter_mut().find(|known| known.name == name.value) {
             // A timestamp may also be compared with text.
-            known.expected = if expected == Some(Kind::Timestamp) { expected } else { known.expected.or(expected) };
+            known.expected =
+                if expected == Some(ValueType::Timestamp) { expected } else { known.expected.or(expected) };
             known.usage = known.usage.max(usage);
         } else if self.references.len() < self.columns_max {
-            let place = place_of(self.part, name.span.start);
+            let place = source_location(self.part, name.span.start);
             self.references.push(Reference { name: name.value, place, expected, usage, is_sort_key: false });
         } else {
             let (limit, limit_value) = ("columns_max", self.columns_max);
@@ -147,8 +148,8 @@ fn call_contexts(syntax: &Syntax, name: &str, arguments: &[&Syntax], alike: Cont
         ("count" | "count_distinct" | "approx_count_distinct" | "mode" | "top_k", _) => ANY,
         ("year" | "month" | "day" | "hour" | "date_part" | "datepart", _) => TIME,
         _ => match signature.and_then(|builtin| builtin.parameters.get(index)) {
-            Some(Kind::Text) => TEXT,
-            Some(Kind::Timestamp) => TIME,
+            Some(ValueType::Text) => TEXT,
+            Some(ValueType::Timestamp) => TIME,
             _ => NUMBER,
         },
     };

@@ -4,8 +4,8 @@
 //! here, without a schema, so that they mean the same for a file and for a keyspace.
 
 use super::{
-    Place, QueryError, aggregates,
-    parse::{parsed, parsed_tokens, place_of, tokens},
+    QueryError, SourceLocation, aggregates,
+    parse::{parsed, parsed_tokens, source_location, tokens},
     references,
     syntax::{bare, call_of, column_name, digits_of, find, normalized, unsupported},
 };
@@ -20,7 +20,7 @@ use sqlparser::{
     tokenizer::{Token, TokenWithSpan},
 };
 
-/// The part of [`Place`] for errors in SQL text.
+/// The part of [`SourceLocation`] for errors in SQL text.
 const QUERY: &str = "query";
 
 /// A query in separate clauses. An empty text is an absent clause.
@@ -133,7 +133,10 @@ impl Statement {
         let mut statement = Statement { items: items("aggregates", aggregates)?, limit, bytes, ..Statement::default() };
         if statement.items.is_empty() {
             let message = "expected an aggregate such as count(), found the end".to_owned();
-            return Err(QueryError::Syntax { message, place: Place { part: "aggregates", line: 1, column: 1 } });
+            return Err(QueryError::Syntax {
+                message,
+                place: SourceLocation { part: "aggregates", line: 1, column: 1 },
+            });
         }
         (statement.filter, statement.having) = (expression("where", filter)?, expression("having", having)?);
         let mut leading = Vec::new();
@@ -275,7 +278,7 @@ impl Statement {
     fn checked(self) -> Result<Statement, QueryError> {
         for term in self.terms() {
             if let Some((what, node)) = find(&term.syntax, &|node| Some((unsupported(node)?, node))) {
-                return Err(not_supported(what, place_of(term.part, node.span().start)));
+                return Err(not_supported(what, source_location(term.part, node.span().start)));
             }
         }
         Ok(self)
@@ -339,7 +342,10 @@ impl Term {
     }
 
     fn refuse(&self, message: &str) -> QueryError {
-        QueryError::Mismatch { message: message.to_owned(), place: place_of(self.part, self.syntax.span().start) }
+        QueryError::Mismatch {
+            message: message.to_owned(),
+            place: source_location(self.part, self.syntax.span().start),
+        }
     }
 }
 
@@ -374,7 +380,7 @@ fn check_terms(tokens: &[TokenWithSpan], part: &'static str, terms_max: usize) -
             Token::RParen => depth = depth.saturating_sub(1),
             Token::RBracket | Token::RBrace => (depth, terms) = (depth.saturating_sub(1), terms + 1),
             Token::Word(word) if matches!(word.keyword, Keyword::UNION | Keyword::INTERSECT) && part == QUERY => {
-                return Err(not_supported("UNION, INTERSECT and EXCEPT", place_of(part, token.span.start)));
+                return Err(not_supported("UNION, INTERSECT and EXCEPT", source_location(part, token.span.start)));
             }
             Token::Word(word) if word.keyword == Keyword::SELECT => (depth, terms) = (depth + terms.min(1), terms + 1),
             Token::Comma if depth == 0 => terms = 0,
@@ -389,7 +395,7 @@ fn check_terms(tokens: &[TokenWithSpan], part: &'static str, terms_max: usize) -
     Ok(())
 }
 
-fn not_supported(what: &str, place: Place) -> QueryError {
+fn not_supported(what: &str, place: SourceLocation) -> QueryError {
     let message = format!("{what} are not supported: a query reads one keyspace or file, row by row or in groups");
     QueryError::Syntax { message, place }
 }
@@ -402,7 +408,7 @@ fn item_of(item: SelectItem, part: &'static str) -> Result<Item, QueryError> {
         }
         other => {
             let message = format!("`{other}` is not understood here: name the columns");
-            Err(QueryError::Syntax { message, place: place_of(part, other.span().start) })
+            Err(QueryError::Syntax { message, place: source_location(part, other.span().start) })
         }
     }
 }
@@ -440,7 +446,7 @@ fn parse_select(text: &str) -> Result<(ast::Query, ast::Select, Option<Table>), 
 }
 
 fn select_of(query: &ast::Query) -> Result<&ast::Select, QueryError> {
-    let refuse = |what| Err(not_supported(what, place_of(QUERY, query.span().start)));
+    let refuse = |what| Err(not_supported(what, source_location(QUERY, query.span().start)));
     let select = match &*query.body {
         _ if query.with.is_some() => return refuse("WITH clauses and other subqueries"),
         SetExpr::Select(select) => select,
@@ -473,7 +479,7 @@ fn select_of(query: &ast::Query) -> Result<&ast::Select, QueryError> {
 /// The table and its alias.
 fn table_of(select: &ast::Select) -> Result<(Option<Table>, Option<String>), QueryError> {
     let Some(from) = select.from.first() else { return Ok((None, None)) };
-    let refuse = |what| Err(not_supported(what, place_of(QUERY, from.span().start)));
+    let refuse = |what| Err(not_supported(what, source_location(QUERY, from.span().start)));
     let (name, alias) = match &from.relation {
         _ if select.from.len() > 1 || !from.joins.is_empty() => return refuse("joins"),
         TableFactor::NestedJoin { .. } => return refuse("joins"),

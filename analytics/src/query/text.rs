@@ -7,7 +7,7 @@ use super::Comparison;
 
 /// A test of a text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TextTest {
+pub enum StringPredicate {
     /// Compares byte by byte.
     Compare(Comparison, String),
     /// Is one of these.
@@ -21,15 +21,17 @@ pub enum TextTest {
     },
 }
 
-impl TextTest {
+impl StringPredicate {
     /// Whether `text` passes.
     #[must_use]
     pub fn holds(&self, text: &str) -> bool {
         match self {
-            TextTest::Compare(operator, other) => operator.holds(text.cmp(other)),
-            TextTest::In(list) => list.iter().any(|other| other == text),
-            TextTest::Like { pattern, ignores_case: false } => matches(pattern, text),
-            TextTest::Like { pattern, ignores_case: true } => matches(&pattern.to_lowercase(), &text.to_lowercase()),
+            StringPredicate::Compare(operator, other) => operator.holds(text.cmp(other)),
+            StringPredicate::In(list) => list.iter().any(|other| other == text),
+            StringPredicate::Like { pattern, ignores_case: false } => matches(pattern, text),
+            StringPredicate::Like { pattern, ignores_case: true } => {
+                matches(&pattern.to_lowercase(), &text.to_lowercase())
+            }
         }
     }
 }
@@ -79,13 +81,13 @@ mod tests {
         ] {
             assert_eq!(matches(pattern, text), is_match, "{pattern} {text}");
         }
-        assert!(TextTest::Like { pattern: "jF%".to_owned(), ignores_case: true }.holds("JFK"));
-        assert!(TextTest::Compare(Comparison::Less, "K".to_owned()).holds("JFK"));
-        assert!(TextTest::In(vec!["A".to_owned(), "B".to_owned()]).holds("B"));
+        assert!(StringPredicate::Like { pattern: "jF%".to_owned(), ignores_case: true }.holds("JFK"));
+        assert!(StringPredicate::Compare(Comparison::Less, "K".to_owned()).holds("JFK"));
+        assert!(StringPredicate::In(vec!["A".to_owned(), "B".to_owned()]).holds("B"));
     }
 
     #[test]
-    fn a_pattern_made_to_be_slow_is_not() {
+    fn pathological_pattern_is_not_exponential() {
         assert!(!matches(&"%a".repeat(40), &"a".repeat(39)));
         assert!(!matches(&format!("{}b", "%a".repeat(40)), &"a".repeat(2_000)));
     }

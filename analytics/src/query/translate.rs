@@ -8,17 +8,17 @@
 //! **Invariant.** What it does not translate, it refuses by name and place.
 
 use super::{
-    Arithmetic, Comparison, Expr, Place, QueryError, TextTest,
+    Arithmetic, Comparison, Expr, QueryError, SourceLocation, StringPredicate,
     computed::{Computed, ComputedColumns, Operation, cast},
     functions,
-    parse::place_of,
+    parse::source_location,
     references::unknown_column,
     syntax::{call_of, column_name, digits_of, string_of},
 };
 use crate::{
     schema::Schema,
     timestamp,
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 use sqlparser::{
     ast::{BinaryOperator, DataType, Expr as Syntax, Ident, Spanned as _, UnaryOperator, Value as Literal},
@@ -72,8 +72,8 @@ pub struct Translator<'a> {
 }
 
 impl Translator<'_> {
-    pub fn place(&self, location: Location) -> Place {
-        place_of(self.part, location)
+    pub fn place(&self, location: Location) -> SourceLocation {
+        source_location(self.part, location)
     }
 
     pub fn mismatch(&self, message: String, syntax: &Syntax) -> QueryError {
@@ -99,9 +99,9 @@ impl Translator<'_> {
             Syntax::Value(value) => self.literal(&value.value, syntax),
             Syntax::TypedString(typed) => match &typed.value.value {
                 Literal::SingleQuotedString(text) if typed.data_type == DataType::Date => {
-                    functions::builtin(self, "date", vec![self.moment(text, syntax)?], syntax)
+                    functions::builtin(self, "date", vec![self.timestamp_literal(text, syntax)?], syntax)
                 }
-                Literal::SingleQuotedString(text) => self.moment(text, syntax),
+                Literal::SingleQuotedString(text) => self.timestamp_literal(text, syntax),
                 _ => Err(self.unknown(syntax)),
             },
             Syntax::UnaryOp { op, expr } => self.unary(*op, expr, syntax),
@@ -147,13 +147,13 @@ impl Translator<'_> {
 
     pub fn filter(&self, syntax: &Syntax) -> Result<Expr, QueryError> {
         match self.expr(syntax)? {
-            filter if filter.kind() == Kind::Bool => Ok(filter),
+            filter if filter.kind() == ValueType::Bool => Ok(filter),
             other => Err(self.mismatch(format!("a filter is true or false, this is {}", other.kind()), syntax)),
         }
     }
 
     /// Adds a computed column and returns its index.
-    pub fn push_column(&self, operation: Operation, arguments: Vec<Expr>, kind: Kind, syntax: &Syntax) -> usize {
+    pub fn push_column(&self, operation: Operation, arguments: Vec<Expr>, kind: ValueType, syntax: &Syntax) -> usize {
         let mut columns = self.scope.columns.borrow_mut();
         columns.list.push(Computed { operation, arguments, kind, place: self.place(syntax.span().start) });
         columns.first + columns.list.len() - 1
@@ -164,7 +164,7 @@ impl Translator<'_> {
         &self,
         operation: Operation,
         arguments: Vec<Expr>,
-        kind: Kind,
+        kind: ValueType,
         syntax: &Syntax,
     ) -> Result<Expr, QueryError> {
         // Each takes a bitmap in every chunk, and is far slower than a kernel operator.
@@ -185,20 +185,20 @@ impl Translator<'_> {
 
     /// True as 1, false as 0.
     pub fn as_integer(&self, flag: Expr, syntax: &Syntax) -> Result<Expr, QueryError> {
-        self.computed(Operation::Cast { is_try: false }, vec![flag], Kind::I64, syntax)
+        self.computed(Operation::Cast { is_try: false }, vec![flag], ValueType::I64, syntax)
     }
 
     /// `inner is true` or `inner is false`, which are never null.
     fn is(&self, inner: &Syntax, wanted: bool, syntax: &Syntax) -> Result<Expr, QueryError> {
         let arguments = vec![negated_if(!wanted, self.condition(inner)?), Expr::Constant(Value::Bool(false))];
-        self.computed(Operation::Coalesce, arguments, Kind::Bool, syntax)
+        self.computed(Operation::Coalesce, arguments, ValueType::Bool, syntax)
     }
 
     /// Equality in which null equals null.
     fn is_same(&self, left: &Syntax, right: &Syntax, syntax: &Syntax) -> Result<Expr, QueryError> {
         let [one, other] = [self.expr(left)?, self.expr(right)?].map(|side| Box::new(Expr::IsMissing(Box::new(side))));
         let arguments = vec![self.compare(Comparison::Equal, left, right, syntax)?, Expr::And(one, other)];
-        self.computed(Operation::Coalesce, arguments, Kind::Bool, syntax)
+        self.computed(Operation::Coalesce, arguments, ValueType::Bool, syntax)
     }
 
     pub fn unknown(&self, syntax: &Syntax) -> QueryError {
@@ -226,7 +226,7 @@ impl Translator<'_> {
         Ok(Expr::Constant(value))
     }
 
-    pub fn moment(&self, text: &str, syntax: &Syntax) -> Result<Expr, QueryError> {
+    pub fn timestamp_literal(&self, text: &str, syntax: &Syntax) -> Result<Expr, QueryError> {
         let micros = timestamp::parse(text)
             .ok_or_else(|| self.mismatch(format!("`{text}` is no timestamp like 2013-07-04T10:00:00Z"), syntax))?;
         Ok(Expr::Constant(Value::Timestamp(micros)))
@@ -236,8 +236,8 @@ impl Translator<'_> {
         // The smallest i64 has no positive counterpart, so the sign is read together with the digits.
         if let (UnaryOperator::Minus, Some(text)) = (operator, digits_of(inner)) {
             let negative = number(&format!("-{text}"));
-            let refuse = || self.mismatch(format!("`-{text}` is no number of 64 bits"), syntax);
-            return negative.map(Expr::Constant).ok_or_else(refuse);
+            let out_of_range = || self.mismatch(format!("`-{text}` is no number of 64 bits"), syntax);
+            return negative.map(Expr::Constant).ok_or_else(out_of_range);
         }
         let operand = self.expr(inner)?;
         match operator {
@@ -247,7 +247,7 @@ impl Translator<'_> {
             }
             UnaryOperator::Plus if is_number(operand.kind()) => Ok(operand),
             UnaryOperator::Minus if is_number(operand.kind()) => {
-                let zero = if operand.kind() == Kind::F64 { Value::F64(0.0) } else { Value::I64(0) };
+                let zero = if operand.kind() == ValueType::F64 { Value::F64(0.0) } else { Value::I64(0) };
                 let place = self.place(syntax.span().start);
                 let (left, right) = (Box::new(Expr::Constant(zero)), Box::new(operand));
                 Ok(Expr::Arithmetic { operator: Arithmetic::Subtract, left, right, place })
@@ -257,7 +257,7 @@ impl Translator<'_> {
     }
 
     fn must_be_bool(&self, expr: &Expr, syntax: &Syntax) -> Result<(), QueryError> {
-        if expr.kind() == Kind::Bool || is_null(expr) {
+        if expr.kind() == ValueType::Bool || is_null(expr) {
             return Ok(());
         }
         Err(self.mismatch(format!("`{syntax}` is {}, where true or false is needed", expr.kind()), syntax))
@@ -294,7 +294,7 @@ impl Translator<'_> {
             }
             BinaryOperator::StringConcat => {
                 let texts = vec![self.expr(left)?, self.expr(right)?];
-                return self.computed(Operation::Concat { skips_nulls: false }, texts, Kind::Text, syntax);
+                return self.computed(Operation::Concat { skips_nulls: false }, texts, ValueType::Text, syntax);
             }
             BinaryOperator::And | BinaryOperator::Or => {
                 let (one, other) = (Box::new(self.condition(left)?), Box::new(self.condition(right)?));
@@ -319,10 +319,10 @@ impl Translator<'_> {
         syntax: &Syntax,
     ) -> Result<Expr, QueryError> {
         let (mut one, mut other) = (self.expr(left)?, self.expr(right)?);
-        if (one.kind(), other.kind(), operator) == (Kind::Timestamp, Kind::Timestamp, Arithmetic::Subtract) {
+        if (one.kind(), other.kind(), operator) == (ValueType::Timestamp, ValueType::Timestamp, Arithmetic::Subtract) {
             (one, other) = (Expr::Micros(Box::new(one)), Expr::Micros(Box::new(other)));
         }
-        if (one.kind(), other.kind()) == (Kind::Timestamp, Kind::I64) {
+        if (one.kind(), other.kind()) == (ValueType::Timestamp, ValueType::I64) {
             let message = format!("`{left}` is timestamp, not a number: write `interval {right} day` to move it");
             return Err(self.mismatch(message, left));
         }
@@ -346,24 +346,26 @@ impl Translator<'_> {
         syntax: &Syntax,
     ) -> Result<Expr, QueryError> {
         let (mut one, mut other) = (self.expr(left)?, self.expr(right)?);
-        if one.constant().is_some() && (other.constant().is_none() || one.kind() == Kind::Text) {
+        if one.constant().is_some() && (other.constant().is_none() || one.kind() == ValueType::Text) {
             (operator, one, other, left, right) = (operator.mirrored(), other, one, right, left);
         }
         if is_null(&one) || is_null(&other) {
             return Ok(Expr::And(Box::new(Expr::Constant(Value::Missing)), Box::new(Expr::Constant(Value::Missing))));
         }
-        if let (Some(text @ Value::Text(digits)), Kind::I64 | Kind::F64 | Kind::Bool) = (other.constant(), one.kind()) {
-            let value = if one.kind() == Kind::Bool { cast(text, Kind::Bool) } else { number(digits.trim()) };
+        if let (Some(text @ Value::Text(digits)), ValueType::I64 | ValueType::F64 | ValueType::Bool) =
+            (other.constant(), one.kind())
+        {
+            let value = if one.kind() == ValueType::Bool { cast(text, ValueType::Bool) } else { number(digits.trim()) };
             other = value.map_or(other, Expr::Constant);
         }
         match (one.kind(), other.kind()) {
-            (Kind::Text, Kind::Text) => return self.compare_texts(operator, &one, &other, syntax),
-            (Kind::Timestamp, Kind::Text) => {
+            (ValueType::Text, ValueType::Text) => return self.compare_texts(operator, &one, &other, syntax),
+            (ValueType::Timestamp, ValueType::Text) => {
                 if let Some(Value::Text(text)) = other.constant() {
-                    other = self.moment(text, right)?;
+                    other = self.timestamp_literal(text, right)?;
                 }
             }
-            (Kind::Bool, Kind::Bool) => match (operator, other.constant()) {
+            (ValueType::Bool, ValueType::Bool) => match (operator, other.constant()) {
                 (Comparison::Equal, Some(Value::Bool(flag))) => return Ok(negated_if(!flag, one)),
                 (Comparison::NotEqual, Some(Value::Bool(flag))) => return Ok(negated_if(*flag, one)),
                 _ => (one, other) = (self.as_integer(one, left)?, self.as_integer(other, right)?),
@@ -389,7 +391,7 @@ impl Translator<'_> {
     ) -> Result<Expr, QueryError> {
         match (left, right) {
             (Expr::Column { index, .. }, Expr::Constant(Value::Text(text))) => {
-                Ok(Expr::Text { column: *index, test: TextTest::Compare(operator, text.to_string()) })
+                Ok(Expr::Text { column: *index, test: StringPredicate::Compare(operator, text.to_string()) })
             }
             (Expr::Column { index: left, .. }, Expr::Column { index: right, .. }) => {
                 Ok(Expr::TextCompare { operator, left: *left, right: *right })
@@ -403,8 +405,8 @@ impl Translator<'_> {
 
     fn in_list(&self, expr: &Syntax, list: &[Syntax], syntax: &Syntax) -> Result<Expr, QueryError> {
         let texts: Option<Vec<String>> = list.iter().map(|item| string_of(item).map(str::to_owned)).collect();
-        if let (Some(texts), Expr::Column { index, kind: Kind::Text }) = (texts, self.expr(expr)?) {
-            return Ok(Expr::Text { column: index, test: TextTest::In(texts) });
+        if let (Some(texts), Expr::Column { index, kind: ValueType::Text }) = (texts, self.expr(expr)?) {
+            return Ok(Expr::Text { column: index, test: StringPredicate::In(texts) });
         }
         let mut tests = Vec::new();
         for item in list {
@@ -416,9 +418,10 @@ impl Translator<'_> {
 
     fn like(&self, expr: &Syntax, pattern: &Syntax, ignores_case: bool) -> Result<Expr, QueryError> {
         match (self.expr(expr)?, self.expr(pattern)?) {
-            (Expr::Column { index, kind: Kind::Text }, Expr::Constant(Value::Text(pattern))) => {
-                Ok(Expr::Text { column: index, test: TextTest::Like { pattern: pattern.to_string(), ignores_case } })
-            }
+            (Expr::Column { index, kind: ValueType::Text }, Expr::Constant(Value::Text(pattern))) => Ok(Expr::Text {
+                column: index,
+                test: StringPredicate::Like { pattern: pattern.to_string(), ignores_case },
+            }),
             (other, Expr::Constant(Value::Text(_))) => {
                 Err(self.mismatch(format!("`like` takes a text column, `{expr}` is {}", other.kind()), expr))
             }
@@ -441,14 +444,14 @@ pub fn is_null(expr: &Expr) -> bool {
     expr.constant().is_some_and(Value::is_missing)
 }
 
-pub fn is_number(kind: Kind) -> bool {
-    matches!(kind, Kind::I64 | Kind::F64)
+pub fn is_number(kind: ValueType) -> bool {
+    matches!(kind, ValueType::I64 | ValueType::F64)
 }
 
 pub fn as_float(expr: Expr) -> Expr {
     match expr {
         Expr::Constant(Value::I64(number)) => Expr::Constant(Value::F64(number as f64)),
-        expr if expr.kind() == Kind::F64 => expr,
+        expr if expr.kind() == ValueType::F64 => expr,
         expr => Expr::ToFloat(Box::new(expr)),
     }
 }

@@ -283,7 +283,8 @@ impl Reader {
     pub(crate) fn profiles(&self) -> Result<Vec<Profile>, ReadError> {
         let is_there = |name: &str| self.columns().iter().any(|column| column.eq_ignore_ascii_case(name));
         let mut declared = self.options.schema.iter().flat_map(Schema::fields);
-        let absent = declared.find(|field| field.origin != crate::schema::Origin::Field || !is_there(&field.name));
+        let absent =
+            declared.find(|field| field.origin != crate::schema::ColumnSource::Field || !is_there(&field.name));
         if let (Some(field), Format::Delimited) = (absent, self.format()) {
             let there = escaped(&self.columns().join(", "), 2_000);
             return Err(LoadError::NoColumn { column: field.name.clone(), there }.into());

@@ -9,7 +9,7 @@ use crate::{
     number::{Number, without_separators},
     text::quoted,
     timestamp,
-    value::Kind,
+    value::ValueType,
 };
 use std::{fmt, sync::Arc};
 
@@ -82,7 +82,7 @@ pub struct Profile {
     pub options: Arc<ReadOptions>,
     /// `None` for JSON, whose values have types of their own.
     pub delimiter: Option<u8>,
-    pub declared: Option<Kind>,
+    pub declared: Option<ValueType>,
     pub fits: Readings,
     /// The first number that would lose digits as one.
     pub first_code: Option<Example>,
@@ -115,11 +115,11 @@ impl Profile {
         let dates = if options.date_format.is_some() { GIVEN_DATE } else { delimiter.map_or(0, |_| DATES) };
         let fits = match declared {
             None => numbers | numbers << INTEGER_SHIFT | BOOL | ISO | dates,
-            Some(Kind::I64) => numbers << INTEGER_SHIFT,
-            Some(Kind::F64) => numbers,
-            Some(Kind::Bool) => BOOL,
-            Some(Kind::Timestamp) => ISO | dates,
-            Some(Kind::Text) => 0,
+            Some(ValueType::I64) => numbers << INTEGER_SHIFT,
+            Some(ValueType::F64) => numbers,
+            Some(ValueType::Bool) => BOOL,
+            Some(ValueType::Timestamp) => ISO | dates,
+            Some(ValueType::Text) => 0,
         };
         let (first_code, has_comma, first_comma_style, has_large) = Default::default();
         let (first, first_text, first_separated, misfit, markers) = Default::default();
@@ -213,7 +213,7 @@ impl Profile {
                 self.first_separated = Example::new(line, cell);
             }
         }
-        for (reading, kind) in [(BOOL, Kind::Bool), (ISO, Kind::Timestamp)] {
+        for (reading, kind) in [(BOOL, ValueType::Bool), (ISO, ValueType::Timestamp)] {
             fits |= Readings::from(self.fits & reading != 0 && cells::read(kind, cell).is_some()) * reading;
         }
         // An ISO timestamp fits no other known format, but may stand among dates like 2024-1-6.

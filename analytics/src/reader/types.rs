@@ -11,14 +11,14 @@ use super::{
         Readings, parse_date, parse_number, plain_number,
     },
 };
-use crate::{chunk::Cell, load::cells, number::Number, text::quoted, timestamp, value::Kind};
+use crate::{chunk::Cell, load::cells, number::Number, text::quoted, timestamp, value::ValueType};
 use serde::de::IgnoredAny;
 use std::borrow::Cow;
 
 /// How the cells of one column are read.
 #[derive(Clone, Debug)]
 pub struct ColumnType {
-    pub(crate) kind: Kind,
+    pub(crate) kind: ValueType,
     /// How numbers are written.
     style: Readings,
     /// How dates are written, if not as in ISO 8601.
@@ -36,10 +36,10 @@ impl ColumnType {
             return Some(Cell::Missing);
         }
         match (self.kind, &self.date_format) {
-            (Kind::I64 | Kind::F64, _) if self.style != PLAIN => {
+            (ValueType::I64 | ValueType::F64, _) if self.style != PLAIN => {
                 parse_number(cell, self.style)?.pattern(self.kind).map(Cell::Pattern)
             }
-            (Kind::Timestamp, Some(format)) => parse_date(cell, format)
+            (ValueType::Timestamp, Some(format)) => parse_date(cell, format)
                 .map(|micros| Cell::Pattern(micros.cast_unsigned()))
                 .or_else(|| cells::read(self.kind, cell)),
             (kind, _) => cells::read(kind, cell),
@@ -48,7 +48,8 @@ impl ColumnType {
 
     /// In a file with decimal commas, a number among text is rewritten: a query may still compute with it.
     pub(crate) fn normalized<'a>(&self, cell: &'a str) -> Cow<'a, str> {
-        let applies = self.kind == Kind::Text && self.style == COMMA && !self.nulls.iter().any(|null| null == cell);
+        let applies =
+            self.kind == ValueType::Text && self.style == COMMA && !self.nulls.iter().any(|null| null == cell);
         let is_number = |plain: &String| Number::parse(plain).is_some_and(|number| !number.is_code);
         let plain = (applies && cell.contains(['.', ','])).then(|| plain_number(cell, COMMA)).flatten();
         plain.filter(is_number).map_or(cell.into(), Cow::Owned)
@@ -66,9 +67,9 @@ impl ColumnType {
         let mut text = Cow::Borrowed(cell);
         let literal = match self.kind {
             _ if cell.is_empty() || self.nulls.iter().any(|null| null == cell) => Some("null".into()),
-            Kind::I64 | Kind::F64 => self.json_number(cell),
-            Kind::Bool => cells::read(Kind::Bool, cell).map(|_| cell.trim().to_ascii_lowercase().into()),
-            Kind::Timestamp => {
+            ValueType::I64 | ValueType::F64 => self.json_number(cell),
+            ValueType::Bool => cells::read(ValueType::Bool, cell).map(|_| cell.trim().to_ascii_lowercase().into()),
+            ValueType::Timestamp => {
                 text = match (&self.date_format, self.read(cell)) {
                     (Some(_), Some(Cell::Pattern(micros))) => {
                         timestamp::format(micros.cast_signed()).replace("T00:00:00Z", "").into()
@@ -78,7 +79,7 @@ impl ColumnType {
                 None
             }
             // A query that reads the column as text writes such a number in the same way.
-            Kind::Text => {
+            ValueType::Text => {
                 let is_same = |it: &Number| !it.is_large() && it.float.is_finite() && it.canonical() == cell;
                 Number::parse(cell).filter(|number| !self.is_declared && is_same(number)).map(|_| cell.into())
             }
@@ -112,7 +113,7 @@ pub fn resolve(profiles: &[Profile]) -> (Vec<ColumnType>, Vec<Warning>) {
     let has_point = profiles.iter().any(|it| styles(it) != 0 && styles(it) & COMMA == 0);
     let mut types: Vec<ColumnType> = profiles.iter().map(|it| column_type(it, has_comma, has_point)).collect();
     let is_typed = |profile: &Profile, column: &ColumnType| {
-        column.kind != Kind::Text || (styles(profile) != 0 && profile.declared.is_none())
+        column.kind != ValueType::Text || (styles(profile) != 0 && profile.declared.is_none())
     };
     let is_file_wide = |marker: usize| {
         let uses =
@@ -129,7 +130,7 @@ pub fn resolve(profiles: &[Profile]) -> (Vec<ColumnType>, Vec<Warning>) {
         let is_typed = is_typed(profile, column);
         let detects_nulls = profile.options.nulls.is_empty() && profile.delimiter.is_some();
         for (index, marker) in NULL_MARKERS.into_iter().enumerate().filter(|_| detects_nulls) {
-            let is_float = profile.declared == Some(Kind::F64) && marker.eq_ignore_ascii_case("nan");
+            let is_float = profile.declared == Some(ValueType::F64) && marker.eq_ignore_ascii_case("nan");
             let (is_null, (line, count)) = ((is_typed && !is_float) || file_wide[index], profile.markers[index]);
             column.nulls.extend(is_null.then(|| marker.to_owned()));
             let cells = format!("{count} × `{marker}` (first in line {line})");
@@ -170,14 +171,14 @@ fn column_type(profile: &Profile, has_comma: bool, has_point: bool) -> ColumnTyp
     let is_iso = profile.fits & (ISO | GIVEN_DATE) == ISO;
     let date_format = (formats.len() == 1 && !is_iso && profile.first.is_some()).then(|| formats[0].to_owned());
     let inferred = match () {
-        () if profile.first.is_none() => Kind::Text,
-        () if date_format.is_some() || is_iso => Kind::Timestamp,
-        () if styles == 0 && profile.fits & BOOL == 0 => Kind::Text,
-        () if styles != 0 && profile.first_code.is_some() => Kind::Text,
-        () if profile.fits & style << INTEGER_SHIFT != 0 => Kind::I64,
-        () if styles != 0 && !profile.has_large => Kind::F64,
-        () if profile.fits & BOOL != 0 => Kind::Bool,
-        () => Kind::Text,
+        () if profile.first.is_none() => ValueType::Text,
+        () if date_format.is_some() || is_iso => ValueType::Timestamp,
+        () if styles == 0 && profile.fits & BOOL == 0 => ValueType::Text,
+        () if styles != 0 && profile.first_code.is_some() => ValueType::Text,
+        () if profile.fits & style << INTEGER_SHIFT != 0 => ValueType::I64,
+        () if styles != 0 && !profile.has_large => ValueType::F64,
+        () if profile.fits & BOOL != 0 => ValueType::Bool,
+        () => ValueType::Text,
     };
     let is_empty = profile.first.is_none() && profile.markers.iter().all(|(_, count)| *count == 0);
     ColumnType {
@@ -197,27 +198,29 @@ fn conversion_warning(profile: &Profile, column: &ColumnType, has_comma: bool) -
         format!("--schema {} keeps it as written", quoted(&format!("{}:text", profile.name)).replace('`', "'"));
     let formats: Vec<&str> = profile.date_formats(profile.fits).map(|(_, format)| format).collect();
     match (column.kind, &column.date_format) {
-        (Kind::I64 | Kind::F64, _) if column.style != PLAIN && !profile.options.decimal_comma => {
+        (ValueType::I64 | ValueType::F64, _) if column.style != PLAIN && !profile.options.decimal_comma => {
             let example = profile.first_separated.as_ref()?;
             let other = if column.style == COMMA { "" } else { "--decimal-comma reads a comma as the point, and " };
             Some(format!("{example} is read as {}; {other}{as_text}", plain_number(&example.text, column.style)?))
         }
-        (Kind::F64, _) if has_comma && column.style == PLAIN && profile.fits & COMMA != 0 => Some(format!(
+        (ValueType::F64, _) if has_comma && column.style == PLAIN && profile.fits & COMMA != 0 => Some(format!(
             "{} is read with a decimal point, though the file has decimal commas; --decimal-comma reads it as thousands",
             profile.first_separated.as_ref()?
         )),
-        (Kind::Text, _) if column.style == COMMA && !profile.options.decimal_comma => {
+        (ValueType::Text, _) if column.style == COMMA && !profile.options.decimal_comma => {
             let example = profile.first_comma_style.as_ref()?;
             Some(format!("{example} is read as {}; {as_text}", plain_number(&example.text, COMMA)?))
         }
-        (Kind::Timestamp, Some(format)) if profile.options.date_format.is_none() => {
+        (ValueType::Timestamp, Some(format)) if profile.options.date_format.is_none() => {
             Some(format!("{first} is read as a date in the format {format}; {as_text}"))
         }
-        (Kind::Text | Kind::Timestamp, None) if formats.len() > 1 && profile.fits & ISO == 0 => Some(format!(
-            "{first} may be day first or month first, so it is compared as text: pass --date-format '{}' or '{}'",
-            formats[0], formats[1]
-        )),
-        (Kind::Text, _) if profile.declared.is_none() && looks_like_date(&first.text) => Some(format!(
+        (ValueType::Text | ValueType::Timestamp, None) if formats.len() > 1 && profile.fits & ISO == 0 => {
+            Some(format!(
+                "{first} may be day first or month first, so it is compared as text: pass --date-format '{}' or '{}'",
+                formats[0], formats[1]
+            ))
+        }
+        (ValueType::Text, _) if profile.declared.is_none() && looks_like_date(&first.text) => Some(format!(
             "{} is not read as a date, so the column is compared as text; --date-format names the format, \
              and --null TEXT makes such cells null",
             profile.misfit.as_ref()?

@@ -8,7 +8,7 @@
 //! 2^-9.
 
 use kvorum_analytics::{
-    executor::{Choice, Executor},
+    executor::{Executor, KernelChoice},
     kernel::Cpu,
     limits::Limits,
     load::{Options, load},
@@ -23,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-fn here() -> PathBuf {
+fn test_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/flights")
 }
 
@@ -54,11 +54,11 @@ fn list(json: &Json) -> &[Json] {
     json.as_array().expect("a list")
 }
 
-fn check(store: &Store, expected: &Json, choices: &[Choice]) {
-    let questions = json(&here().join("questions.json"));
+fn check(store: &Store, expected: &Json, choices: &[KernelChoice]) {
+    let queries = json(&test_dir().join("questions.json"));
     let executor = Executor::new(Cpu::new(2), Err("not asked for".to_owned()));
-    for (question, expected) in list(&questions).iter().zip(list(expected)) {
-        let part = |name: &str| question[name].as_str();
+    for (spec, expected) in list(&queries).iter().zip(list(expected)) {
+        let part = |name: &str| spec[name].as_str();
         let text = Text {
             aggregates: part("aggregates").expect("every question has some"),
             filter: part("where"),
@@ -88,14 +88,18 @@ fn check(store: &Store, expected: &Json, choices: &[Choice]) {
 }
 
 #[test]
-fn every_answer_about_the_sample_is_what_duckdb_said() {
+fn results_match_recorded_duckdb_results() {
     let (store, report) = load(&sample(), &Options::default()).unwrap();
     assert_eq!(report.malformed(), 0);
-    check(&store, &json(&here().join("expected.json")), &[Choice::Scalar, Choice::Cpu, Choice::Auto]);
+    check(
+        &store,
+        &json(&test_dir().join("expected.json")),
+        &[KernelChoice::Scalar, KernelChoice::Cpu, KernelChoice::Auto],
+    );
 }
 
 #[test]
-fn every_answer_is_what_duckdb_says_where_it_can_be_asked() {
+fn results_match_live_duckdb_if_installed() {
     let python = std::env::var("KVORUM_PYTHON").unwrap_or_else(|_| "python3".to_owned());
     let has_duckdb = Command::new(&python).args(["-c", "import duckdb"]).output().is_ok_and(|out| out.status.success());
     if !has_duckdb {
@@ -103,8 +107,8 @@ fn every_answer_is_what_duckdb_says_where_it_can_be_asked() {
         return;
     }
     let file = std::env::var("KVORUM_FLIGHTS").map_or_else(|_| sample(), PathBuf::from);
-    let out = Command::new(&python).arg(here().join("ask.py")).arg(&file).output().unwrap();
+    let out = Command::new(&python).arg(test_dir().join("ask.py")).arg(&file).output().unwrap();
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     let (store, _) = load(&file, &Options::default()).unwrap();
-    check(&store, &serde_json::from_slice(&out.stdout).unwrap(), &[Choice::Scalar, Choice::Cpu]);
+    check(&store, &serde_json::from_slice(&out.stdout).unwrap(), &[KernelChoice::Scalar, KernelChoice::Cpu]);
 }

@@ -7,13 +7,13 @@ use crate::{
     output::{Output, Stdout},
 };
 use kvorum_analytics::{
-    answer::Answer,
-    correlate::{Computer, Matrix, Measure as Of, Series},
+    answer::ResultSet,
+    correlate::{Backend, Matrix, Measure as Of, Series},
     keyspace::Usage,
     load::Dataset,
     schema::Schema,
     store::Store,
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 use std::{path::Path, process::ExitCode};
 
@@ -78,7 +78,7 @@ pub async fn run(globals: &Globals, output: &Output, correlate: &Correlate) -> a
     let mut names: Vec<String> = correlate.step.map(|_| "until".to_owned()).into_iter().collect();
     names.push("series".to_owned());
     names.extend(named);
-    let answer = Answer::of_rows(names, rows);
+    let answer = ResultSet::of_rows(names, rows);
     match globals.output {
         Form::Json => output.json(&answer.json())?,
         Form::Table | Form::Raw => {
@@ -90,20 +90,21 @@ pub async fn run(globals: &Globals, output: &Output, correlate: &Correlate) -> a
     Ok(ExitCode::SUCCESS)
 }
 
-fn computer(correlate: &Correlate) -> anyhow::Result<Computer> {
+fn computer(correlate: &Correlate) -> anyhow::Result<Backend> {
     let threads = correlate.threads.map(usize::from);
     let threads = threads.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
     match correlate.executor {
         // A matrix of files is small: what a GPU gains is less than waking it up.
-        Kernel::Auto | Kernel::Cpu => Ok(Computer::Cpu(threads)),
-        Kernel::Scalar => Ok(Computer::Scalar),
-        Kernel::Cuda => Computer::device(threads).map_err(|reason| usage(format!("--executor cuda: {reason}"))),
+        Kernel::Auto | Kernel::Cpu => Ok(Backend::Cpu(threads)),
+        Kernel::Scalar => Ok(Backend::Scalar),
+        Kernel::Cuda => Backend::device(threads).map_err(|reason| usage(format!("--executor cuda: {reason}"))),
     }
 }
 
 /// The columns to correlate: those named; else those declared as numbers, if they are several; else all of numbers.
 fn columns(dataset: &mut Dataset, correlate: &Correlate) -> anyhow::Result<Vec<(usize, String)>> {
-    let (schema, is_number) = (dataset.store().schema().clone(), |kind| matches!(kind, Kind::I64 | Kind::F64));
+    let (schema, is_number) =
+        (dataset.store().schema().clone(), |kind| matches!(kind, ValueType::I64 | ValueType::F64));
     let named = correlate
         .columns
         .iter()
@@ -116,9 +117,9 @@ fn columns(dataset: &mut Dataset, correlate: &Correlate) -> anyhow::Result<Vec<(
     let candidates = [named, declared].into_iter().find(|it| it.len() > usize::from(!is_chosen));
     let mut columns = Vec::new();
     for index in candidates.unwrap_or_else(|| (0..schema.len()).collect()) {
-        dataset.adapt(index, Usage::Number, Some(Kind::Text));
+        dataset.adapt(index, Usage::Number, Some(ValueType::Text));
         let field = &dataset.store().schema().fields()[index];
-        match dataset.cause_of_text(&field.name).filter(|_| field.kind == Kind::Text) {
+        match dataset.cause_of_text(&field.name).filter(|_| field.kind == ValueType::Text) {
             Some(cause) if is_chosen => return Err(usage(format!("--columns: {cause}"))),
             // The first column usually names the rows.
             Some(cause) if index > 0 => warn(&format!("left out: {cause}")),
@@ -131,7 +132,7 @@ fn columns(dataset: &mut Dataset, correlate: &Correlate) -> anyhow::Result<Vec<(
 
 /// The name and values of the first column of timestamps, which says when a row is.
 fn labels(store: &Store) -> Option<(String, Vec<Value>)> {
-    let column = store.schema().fields().iter().position(|field| field.kind == Kind::Timestamp)?;
+    let column = store.schema().fields().iter().position(|field| field.kind == ValueType::Timestamp)?;
     let chunks = store.chunks();
     let values = chunks.iter().flat_map(|chunk| (0..chunk.rows()).map(|row| chunk.columns()[column].get(row)));
     Some((crate::output::escaped(store.schema().fields()[column].name.as_bytes()), values.collect()))
@@ -146,11 +147,11 @@ fn rows_of(matrix: &Matrix, named: &[String], label: Option<Value>) -> Vec<Vec<V
 }
 
 /// Four digits are what people compare; JSON keeps all.
-fn rounded(answer: &Answer) -> Answer {
+fn rounded(answer: &ResultSet) -> ResultSet {
     let round = |value: &Value| match value {
         Value::F64(number) => Value::Text(format!("{number:.4}").into()),
         other => other.clone(),
     };
     let rows = answer.rows().iter().map(|row| row.iter().map(round).collect()).collect();
-    Answer::of_rows(answer.names().to_vec(), rows)
+    ResultSet::of_rows(answer.names().to_vec(), rows)
 }

@@ -10,7 +10,7 @@ use crate::{
 use anyhow::Context as _;
 use kvorum_analytics::{
     chunk::write_chunks,
-    executor::{Choice, Executor, Explain, open_device},
+    executor::{Executor, Explain, KernelChoice, open_device},
     kernel::Cpu,
     load::Dataset,
     query::{Clauses, Statement},
@@ -97,12 +97,12 @@ fn load(path: &Path, reading: &Reading, request: Request<'_>, needs_all: bool) -
     Ok((statement, read(path, reading, Some(&columns[..]).filter(|_| !needs_all))?))
 }
 
-fn choice(kernel: Kernel) -> Choice {
+fn choice(kernel: Kernel) -> KernelChoice {
     match kernel {
-        Kernel::Auto => Choice::Auto,
-        Kernel::Cuda => Choice::Cuda,
-        Kernel::Cpu => Choice::Cpu,
-        Kernel::Scalar => Choice::Scalar,
+        Kernel::Auto => KernelChoice::Auto,
+        Kernel::Cuda => KernelChoice::Cuda,
+        Kernel::Cpu => KernelChoice::Cpu,
+        Kernel::Scalar => KernelChoice::Scalar,
     }
 }
 

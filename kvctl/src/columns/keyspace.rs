@@ -9,7 +9,7 @@ use crate::{
     table::{table, text_or_dash},
 };
 use kvorum_analytics::{
-    answer::Answer,
+    answer::ResultSet,
     correlate::{SERIES_MAX, Series},
     reader::for_each_field,
     value::Value,
@@ -93,7 +93,7 @@ pub async fn run(
     let Aggregated { columns, rows, estimates, shards, skipped, .. } = access.keeping(request.await)?;
     let elapsed = started.elapsed();
     let rows = rows.into_iter().map(|row| row.into_iter().map(value).collect()).collect();
-    print(globals, output, flags.form, &Answer::of_rows(columns, rows))?;
+    print(globals, output, flags.form, &ResultSet::of_rows(columns, rows))?;
     warn_of_estimates(&estimates, "query.memory_max");
     warn_of_skipped(&skipped);
     if flags.executor == Kernel::Cuda {

@@ -7,12 +7,12 @@ use crate::{
 };
 use comfy_table::{CellAlignment, Table, presets};
 use kvorum_analytics::{
-    answer::{Answer, text_of},
+    answer::{ResultSet, text_of},
     value::Value,
 };
 use std::{collections::BTreeSet, io::IsTerminal as _};
 
-pub fn print(globals: &Globals, output: &Output, form: Option<AnswerForm>, answer: &Answer) -> anyhow::Result<()> {
+pub fn print(globals: &Globals, output: &Output, form: Option<AnswerForm>, answer: &ResultSet) -> anyhow::Result<()> {
     match (form, globals.output) {
         (Some(AnswerForm::Csv), _) => output.raw(&csv(answer, std::io::stdout().is_terminal())?),
         (Some(AnswerForm::Arrow), _) if std::io::stdout().is_terminal() => {
@@ -42,7 +42,7 @@ pub fn print(globals: &Globals, output: &Output, form: Option<AnswerForm>, answe
 }
 
 /// Text that a spreadsheet would run as a formula gets a leading apostrophe. A terminal gets no control characters.
-fn csv(answer: &Answer, is_terminal: bool) -> anyhow::Result<Vec<u8>> {
+fn csv(answer: &ResultSet, is_terminal: bool) -> anyhow::Result<Vec<u8>> {
     let inert = |text: &str| {
         let is_formula = text.starts_with(['\t', '\r', '\n']) || text.trim_start().starts_with(['=', '+', '-', '@']);
         let is_number = text.parse::<f64>().is_ok_and(f64::is_finite);
@@ -62,7 +62,7 @@ fn csv(answer: &Answer, is_terminal: bool) -> anyhow::Result<Vec<u8>> {
 }
 
 /// Numbers to the right, under names.
-pub fn table(answer: &Answer) -> String {
+pub fn table(answer: &ResultSet) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
     let safe = |text: String| if text.contains(char::is_control) { escaped(text.as_bytes()) } else { text };
@@ -87,7 +87,7 @@ mod tests {
     fn a_missing_value_is_a_dash_and_numbers_stand_to_the_right() {
         let names = vec!["carrier".to_owned(), "n".to_owned()];
         let rows = vec![vec![Value::Text("UA".into()), Value::I64(5)], vec![Value::Missing, Value::I64(1_000)]];
-        let text = table(&Answer::of_rows(names, rows));
+        let text = table(&ResultSet::of_rows(names, rows));
         let lines: Vec<&str> = text.lines().map(str::trim).collect();
         assert_eq!(lines.len(), 3);
         assert!(lines[1].starts_with("UA") && lines[1].ends_with("   5"), "{text}");

@@ -48,11 +48,11 @@ pub struct Keyspace {
     /// What its requests are checked against.
     pub limits: limits::Limits,
     /// All of it, as the metadata is asked for it.
-    pub wish: KeyspaceSpec,
+    pub spec: KeyspaceSpec,
 }
 
 /// The cluster's id and its founding nodes; none listed = none.
-pub(super) fn founders(table: &Table, node: &Node) -> Result<(Option<ClusterId>, Vec<Member>), ConfigError> {
+pub(super) fn initial_members(table: &Table, node: &Node) -> Result<(Option<ClusterId>, Vec<Member>), ConfigError> {
     let cluster = table.get("cluster").and_then(Value::as_table);
     let id = match cluster.and_then(|cluster| cluster.get("id")).and_then(Value::as_str) {
         None => None,
@@ -79,16 +79,16 @@ pub(super) fn founders(table: &Table, node: &Node) -> Result<(Option<ClusterId>,
             return Err(ConfigError::invalid("cluster.nodes", format!("uses the address {address} twice")));
         }
     }
-    if let Some(here) = members.iter().find(|member| Some(member.id) == node.id)
-        && !here.zone.is_empty()
-        && here.zone != node.zone
+    if let Some(local) = members.iter().find(|member| Some(member.id) == node.id)
+        && !local.zone.is_empty()
+        && local.zone != node.zone
     {
-        let problem = format!("is {:?}, and {:?} in [[cluster.nodes]]: write the same", node.zone, here.zone);
+        let problem = format!("is {:?}, and {:?} in [[cluster.nodes]]: write the same", node.zone, local.zone);
         return Err(ConfigError::invalid("node.zone", problem));
     }
-    let id_here = node.id.unwrap_or(FIRST_NODE);
-    if !members.iter().any(|member| member.id == id_here) {
-        let problem = format!("is {id_here}, which is not among [[cluster.nodes]]");
+    let local_id = node.id.unwrap_or(FIRST_NODE);
+    if !members.iter().any(|member| member.id == local_id) {
+        let problem = format!("is {local_id}, which is not among [[cluster.nodes]]");
         return Err(ConfigError::invalid("node.id", problem));
     }
     Ok((id, members))
@@ -122,19 +122,19 @@ pub(super) fn keyspaces(table: &Table) -> Result<Vec<Keyspace>, ConfigError> {
             id: KeyspaceId(1),
             name: DEFAULT_KEYSPACE.to_owned(),
             limits: limits::Limits::default(),
-            wish: KeyspaceSpec::default(),
+            spec: KeyspaceSpec::default(),
         }]);
     };
     let keyspaces =
-        entries.iter().enumerate().map(|(place, entry)| keyspace(place, entry)).collect::<Result<Vec<_>, _>>()?;
+        entries.iter().enumerate().map(|(index, entry)| keyspace(index, entry)).collect::<Result<Vec<_>, _>>()?;
     let mut names = BTreeSet::new();
-    if let Some(twice) = keyspaces.iter().find(|keyspace| !names.insert(keyspace.name.clone())) {
-        return Err(ConfigError::invalid("keyspaces.name", format!("{:?} is given twice", twice.name)));
+    if let Some(duplicate) = keyspaces.iter().find(|keyspace| !names.insert(keyspace.name.clone())) {
+        return Err(ConfigError::invalid("keyspaces.name", format!("{:?} is given twice", duplicate.name)));
     }
     Ok(keyspaces)
 }
 
-fn keyspace(place: usize, entry: &Value) -> Result<Keyspace, ConfigError> {
+fn keyspace(index: usize, entry: &Value) -> Result<Keyspace, ConfigError> {
     let text = |name: &str| entry.get(name).and_then(Value::as_str);
     let name =
         text("name").ok_or_else(|| ConfigError::invalid("keyspaces.name", "is missing: every entry needs it"))?;
@@ -176,10 +176,10 @@ fn keyspace(place: usize, entry: &Value) -> Result<Keyspace, ConfigError> {
         _ => ChangeImages::Keys,
     });
     Ok(Keyspace {
-        id: KeyspaceId(place as u32 + 1),
+        id: KeyspaceId(index as u32 + 1),
         name: name.to_owned(),
         limits: limits::Limits { value_bytes_max: value_bytes_max as usize, ..limits::Limits::default() },
-        wish: KeyspaceSpec {
+        spec: KeyspaceSpec {
             mode: Some(mode),
             sharding: Some(sharding),
             shards,

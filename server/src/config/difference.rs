@@ -26,37 +26,37 @@ fn difference(keyspace: &Keyspace, map: &ClusterMap) -> Option<String> {
 }
 
 fn fields(keyspace: &Keyspace, row: &KeyspaceRow, map: &ClusterMap) -> Vec<String> {
-    let wish = &keyspace.wish;
+    let spec = &keyspace.spec;
     let mut fields = Vec::new();
-    let mut compare = |field: &str, listed: Option<String>, is: String| {
-        if let Some(listed) = listed.filter(|listed| *listed != is) {
-            fields.push(format!("{field} is {is}, listed {listed}"));
+    let mut compare = |field: &str, listed: Option<String>, actual: String| {
+        if let Some(listed) = listed.filter(|listed| *listed != actual) {
+            fields.push(format!("{field} is {actual}, listed {listed}"));
         }
     };
     let ranges: Vec<&PlacementRange> = map.shards_of(row.id).into_iter().map(|shard| &shard.range).collect();
-    compare("shard_by", wish.sharding.map(|sharding| sharding.to_string()), row.sharding.to_string());
-    compare("shards", wish.shards.map(|shards| shards.to_string()), ranges.len().to_string());
-    if wish.sharding == Some(Sharding::Range) && row.sharding == Sharding::Range {
+    compare("shard_by", spec.sharding.map(|sharding| sharding.to_string()), row.sharding.to_string());
+    compare("shards", spec.shards.map(|shards| shards.to_string()), ranges.len().to_string());
+    if spec.sharding == Some(Sharding::Range) && row.sharding == Sharding::Range {
         let starts = ranges.iter().skip(1).map(|range| &range.start);
         let show = |keys: &mut dyn Iterator<Item = &bytes::Bytes>| {
             let keys: Vec<String> = keys.map(|key| format!("{:?}", String::from_utf8_lossy(key))).collect();
             format!("[{}]", keys.join(", "))
         };
-        let (listed, is) = (show(&mut wish.split_at.iter()), show(&mut { starts }));
-        compare("split_at", Some(listed), is);
+        let (listed, actual) = (show(&mut spec.split_at.iter()), show(&mut { starts }));
+        compare("split_at", Some(listed), actual);
     }
-    compare("replicas", wish.replicas.map(|count| count.to_string()), row.replicas.to_string());
-    compare("read_level", wish.read_level.map(|level| level.to_string()), row.read_level.to_string());
-    compare("write_ack", wish.write_ack.map(|ack| ack.to_string()), row.write_ack.to_string());
-    compare("durability", wish.interval_ms.map(durability), durability(row.interval_ms));
-    compare("merge", wish.merge.map(|rule| rule.to_string()), row.merge.to_string());
+    compare("replicas", spec.replicas.map(|count| count.to_string()), row.replicas.to_string());
+    compare("read_level", spec.read_level.map(|level| level.to_string()), row.read_level.to_string());
+    compare("write_ack", spec.write_ack.map(|ack| ack.to_string()), row.write_ack.to_string());
+    compare("durability", spec.interval_ms.map(durability), durability(row.interval_ms));
+    compare("merge", spec.merge.map(|rule| rule.to_string()), row.merge.to_string());
     let bytes_max = row.limits.value_bytes_max;
-    compare("value_bytes_max", wish.value_bytes_max.map(|bytes| format!("{bytes}B")), format!("{bytes_max}B"));
+    compare("value_bytes_max", spec.value_bytes_max.map(|bytes| format!("{bytes}B")), format!("{bytes_max}B"));
     let has_changelog = row.mode == kvorum_api::Mode::Cp || row.options.ap_changelog;
-    compare("changes", wish.images.map(changes), if has_changelog { changes(row.images) } else { "off".to_owned() });
-    compare("columnar", wish.options.columnar.map(|is_on| is_on.to_string()), row.options.columnar.to_string());
-    compare("row_cache", wish.options.row_cache.map(|policy| policy.to_string()), row.options.row_cache.to_string());
-    compare("leases", wish.has_leases.map(|leases| leases.to_string()), row.has_leases.to_string());
+    compare("changes", spec.images.map(changes), if has_changelog { changes(row.images) } else { "off".to_owned() });
+    compare("columnar", spec.options.columnar.map(|is_on| is_on.to_string()), row.options.columnar.to_string());
+    compare("row_cache", spec.options.row_cache.map(|policy| policy.to_string()), row.options.row_cache.to_string());
+    compare("leases", spec.has_leases.map(|leases| leases.to_string()), row.has_leases.to_string());
     fields
 }
 
@@ -96,40 +96,40 @@ shard_by = "hash:4"
     }
 
     /// The map as the founding made it.
-    fn founded(config: &Config) -> ClusterMap {
+    fn bootstrap_map(config: &Config) -> ClusterMap {
         let (client, peer) = ("127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned());
         let node = NodeRow::of_this_build(NodeId(1), client, peer, String::new(), 0);
-        let keyspaces = config.keyspaces.iter().map(|keyspace| (keyspace.name.clone(), keyspace.wish.clone()));
-        let founding = BootstrapConfig { nodes: vec![node], keyspaces: keyspaces.collect() };
+        let keyspaces = config.keyspaces.iter().map(|keyspace| (keyspace.name.clone(), keyspace.spec.clone()));
+        let bootstrap = BootstrapConfig { nodes: vec![node], keyspaces: keyspaces.collect() };
         let mut map = ClusterMap::default();
-        plan_bootstrap(&founding, 0).unwrap().edits.into_iter().for_each(|edit| map.apply(edit));
+        plan_bootstrap(&bootstrap, 0).unwrap().edits.into_iter().for_each(|edit| map.apply(edit));
         map
     }
 
     #[test]
-    fn what_was_founded_as_listed_is_no_difference() {
+    fn freshly_bootstrapped_map_has_no_drift() {
         let config = config(LISTED);
-        assert_eq!(differences(&config, &founded(&config)), Vec::<String>::new());
+        assert_eq!(differences(&config, &bootstrap_map(&config)), Vec::<String>::new());
     }
 
     #[test]
-    fn every_field_that_differs_is_named_with_both_values() {
-        let map = founded(&config(LISTED));
+    fn drift_names_each_field_with_both_values() {
+        let map = bootstrap_map(&config(LISTED));
         let other = LISTED.replace("[\"g\", \"p\"]", "[\"g\", \"q\"]\nread_level = \"local\"\nchanges = \"new\"");
-        let said = differences(&config(&other), &map);
-        assert_eq!(said.len(), 1);
+        let messages = differences(&config(&other), &map);
+        assert_eq!(messages.len(), 1);
         for words in ["split_at is [\"g\", \"p\"], listed [\"g\", \"q\"]", "read_level is linearizable, listed local"] {
-            assert!(said[0].contains(words), "{said:?}");
+            assert!(messages[0].contains(words), "{messages:?}");
         }
-        assert!(said[0].contains("changes is keys, listed new"), "{said:?}");
+        assert!(messages[0].contains("changes is keys, listed new"), "{messages:?}");
         let other = LISTED.replace("hash:4", "hash:8").replace("orders", "others");
-        let said = differences(&config(&other), &map);
-        assert!(said[0].contains("\"others\" is listed and not there"), "{said:?}");
-        assert!(said[1].contains("shards is 4, listed 8"), "{said:?}");
+        let messages = differences(&config(&other), &map);
+        assert!(messages[0].contains("\"others\" is listed and not there"), "{messages:?}");
+        assert!(messages[1].contains("shards is 4, listed 8"), "{messages:?}");
     }
 
     #[test]
-    fn a_configuration_that_lists_nothing_contradicts_nothing() {
+    fn configuration_without_keyspaces_has_no_drift() {
         assert_eq!(differences(&config(""), &ClusterMap::default()), Vec::<String>::new());
     }
 }

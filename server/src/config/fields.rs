@@ -38,7 +38,7 @@ pub struct Field {
     /// What it is unless written, as written; `None` = it may be absent.
     pub default: Option<&'static str>,
     /// What it means, for the reference.
-    pub meaning: &'static str,
+    pub description: &'static str,
 }
 
 /// Sections that are lists of tables: their fields cannot be set from the environment.
@@ -49,9 +49,9 @@ const fn field(
     name: &'static str,
     kind: Kind,
     default: Option<&'static str>,
-    meaning: &'static str,
+    description: &'static str,
 ) -> Field {
-    Field { section, name, kind, default, meaning }
+    Field { section, name, kind, default, description }
 }
 
 /// The largest number a founding node may be given; those that join get numbers above the founders'.
@@ -251,11 +251,11 @@ pub fn sections() -> Vec<&'static str> {
 /// The known name nearest to an unknown one: fewest edits, ties to the earlier.
 #[must_use]
 pub fn nearest<'a>(unknown: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    known.into_iter().min_by_key(|name| edits(unknown, name))
+    known.into_iter().min_by_key(|name| edit_distance(unknown, name))
 }
 
 /// Levenshtein's distance, ignoring case.
-fn edits(left: &str, right: &str) -> usize {
+fn edit_distance(left: &str, right: &str) -> usize {
     let left: Vec<char> = left.to_lowercase().chars().collect();
     let right: Vec<char> = right.to_lowercase().chars().collect();
     let mut row: Vec<usize> = (0..=right.len()).collect();
@@ -347,14 +347,14 @@ mod tests {
     }
 
     #[test]
-    fn the_nearest_name_has_the_fewest_edits() {
+    fn nearest_name_has_smallest_edit_distance() {
         let names = ["listen_client", "listen_peer", "insecure"];
         assert_eq!(nearest("listen_clinet", names), Some("listen_client"));
         assert_eq!(nearest("inscure", names), Some("insecure"));
     }
 
     #[test]
-    fn the_reference_lists_every_field_with_its_default() {
+    fn reference_lists_every_field_with_its_default() {
         let reference = include_str!("../../../docs/operations.md");
         for field in FIELDS {
             let default = match field.default {
@@ -362,7 +362,7 @@ mod tests {
                 Some("") => "empty".to_owned(),
                 Some(text) => format!("`{text}`"),
             };
-            let row = format!("| `{}` | {default} | {} |", field.name, field.meaning);
+            let row = format!("| `{}` | {default} | {} |", field.name, field.description);
             assert!(reference.contains(&row), "docs/operations.md lacks this row of [{}]:\n{row}", field.section);
         }
     }

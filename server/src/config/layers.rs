@@ -95,7 +95,7 @@ pub fn effective(
             override_field(&mut table, &name, path, &text)?;
         }
     }
-    fill(&mut table);
+    fill_defaults(&mut table);
     Ok(table)
 }
 
@@ -163,7 +163,7 @@ fn override_field(table: &mut Table, variable: &str, path: &str, text: &str) -> 
 }
 
 /// Writes every default that is not there.
-fn fill(table: &mut Table) {
+fn fill_defaults(table: &mut Table) {
     for field in FIELDS {
         let Some(default) = field.default else { continue };
         let value = || field.read(default).expect("defaults are valid: a test reads each");
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_wins_over_the_file_and_the_file_over_the_default() {
+    fn environment_overrides_file_and_file_overrides_default() {
         let file = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"700ms\"\n";
         let table = effective(Some(file), variable("KV__RAFT__HEARTBEAT", "50ms")).unwrap();
         assert_eq!(table["raft"]["heartbeat"].as_str(), Some("50ms"));
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_field_is_refused_with_the_nearest_known_one() {
+    fn unknown_field_is_rejected_with_suggestion() {
         let error = effective(Some("[node]\nlisten_clinet = \"x\"\n"), []).unwrap_err();
         assert_eq!(error.to_string(), "unknown field node.listen_clinet: did you mean node.listen_client?");
         let error = effective(Some("[[keyspaces]]\nnme = \"x\"\n"), []).unwrap_err();
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_section_or_variable_is_refused_with_the_nearest_known_one() {
+    fn unknown_section_or_variable_is_rejected_with_suggestion() {
         let error = effective(Some("[nodes]\nid = 1\n"), []).unwrap_err();
         assert_eq!(error.to_string(), "unknown section [nodes]: did you mean [node]?");
         let error = effective(None, variable("KV__NODE__INSECUR", "true")).unwrap_err();
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_value_names_the_field_and_the_fix() {
+    fn invalid_value_error_names_field_and_fix() {
         let error = effective(Some("[raft]\nheartbeat = \"250\"\n"), []).unwrap_err().to_string();
         assert!(error.starts_with("raft.heartbeat \"250\" has no unit") && error.contains("\"250ms\""), "{error}");
         let error = effective(Some("[storage]\nlow_water = 5\n"), []).unwrap_err().to_string();
@@ -235,13 +235,13 @@ mod tests {
     }
 
     #[test]
-    fn text_that_is_no_toml_names_its_line() {
+    fn syntax_error_names_its_line() {
         let error = effective(Some("[node]\nid = \n"), []).unwrap_err();
         assert!(matches!(error, ConfigError::Syntax { line: 2, .. }), "{error}");
     }
 
     #[test]
-    fn a_list_written_as_a_section_says_how() {
+    fn list_written_as_section_is_rejected_with_fix() {
         let error = effective(Some("[keyspaces]\nname = \"x\"\n"), []).unwrap_err().to_string();
         assert!(error.contains("write [[keyspaces]]"), "{error}");
     }

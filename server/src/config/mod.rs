@@ -45,7 +45,7 @@ pub struct Config {
     /// The file with its key; `None` = where the data directory keeps it.
     pub key_file: Option<PathBuf>,
     /// The nodes that found the cluster, by id; empty = none listed.
-    pub founders: Vec<Member>,
+    pub initial_members: Vec<Member>,
     /// Whether keyspaces are listed.
     pub lists_keyspaces: bool,
     /// The keyspaces it is founded with; none listed = one called `default`.
@@ -154,11 +154,11 @@ pub struct Raft {
     /// Longest election timeout.
     pub election_max: Duration,
     /// A group without requests for this long is closed; `None` = never.
-    pub idle_close_after: Option<Duration>,
+    pub hibernate_after: Option<Duration>,
     /// How long entries gather for a follower that a majority does not need; zero = not at all.
-    pub follower_rest_max: Duration,
+    pub lazy_follower_delay_max: Duration,
     /// How long an entry may wait for those of other shards; zero = not at all.
-    pub convoy_wait_max: Duration,
+    pub cross_shard_batch_delay_max: Duration,
     /// Log kept for a follower that is behind.
     pub follower_log_bytes_max: u64,
     /// One piece of a snapshot.
@@ -250,12 +250,12 @@ impl Config {
         let effective = layers::effective(text, environment)?;
         let read = Reader(&effective);
         let node = node(&read)?;
-        let (cluster, founders) = cluster::founders(&effective, &node)?;
+        let (cluster, initial_members) = cluster::initial_members(&effective, &node)?;
         let path = |section, name| Some(read.text(section, name)).filter(|text| !text.is_empty()).map(PathBuf::from);
         let config = Config {
             cluster,
             key_file: path("cluster", "key_file"),
-            founders,
+            initial_members,
             lists_keyspaces: effective.contains_key("keyspaces"),
             keyspaces: cluster::keyspaces(&effective)?,
             node,
@@ -307,7 +307,7 @@ impl Config {
 
     /// Addresses that anybody on the network can reach without encryption.
     #[must_use]
-    pub fn open_addresses(&self) -> Vec<(&'static str, SocketAddr)> {
+    pub fn non_loopback_addresses(&self) -> Vec<(&'static str, SocketAddr)> {
         let node = &self.node;
         let all = [
             ("node.listen_client", node.listen_client),
@@ -320,7 +320,7 @@ impl Config {
     /// What no field can say by itself.
     fn check(&self) -> Result<(), ConfigError> {
         let invalid = |field: &str, problem: String| Err(ConfigError::invalid(field, problem));
-        if let (false, Some((field, address))) = (self.node.insecure, self.open_addresses().first()) {
+        if let (false, Some((field, address))) = (self.node.insecure, self.non_loopback_addresses().first()) {
             return invalid(
                 field,
                 format!(
@@ -333,8 +333,10 @@ impl Config {
         if raft.heartbeat.is_zero() || raft.heartbeat * 2 > raft.election_min {
             return invalid("raft.heartbeat", "must be above 0 and at most half of raft.election_min".into());
         }
-        let waits =
-            [("raft.follower_rest_max", raft.follower_rest_max), ("raft.convoy_wait_max", raft.convoy_wait_max)];
+        let waits = [
+            ("raft.follower_rest_max", raft.lazy_follower_delay_max),
+            ("raft.convoy_wait_max", raft.cross_shard_batch_delay_max),
+        ];
         if let Some((field, _)) = waits.into_iter().find(|(_, wait)| *wait > raft.election_min / 2) {
             return invalid(field, "must be at most half of raft.election_min".into());
         }
@@ -371,8 +373,8 @@ impl Config {
         if self.query.replica_timeout.is_zero() {
             return invalid("query.replica_timeout", "must be above 0".into());
         }
-        let pace = self.balance.move_bytes_per_second;
-        if pace > 0 && pace < self.raft.snapshot_chunk {
+        let move_rate = self.balance.move_bytes_per_second;
+        if move_rate > 0 && move_rate < self.raft.snapshot_chunk {
             let problem = "must be at least raft.snapshot_chunk, or 0B for no limit".to_owned();
             return invalid("balance.move_bytes_per_second", problem);
         }
@@ -395,7 +397,7 @@ impl Config {
 
 fn node(read: &Reader<'_>) -> Result<Node, ConfigError> {
     Ok(Node {
-        id: read.given("node", "id").and_then(|id| id.as_integer()).map(|id| NodeId(id as u64)),
+        id: read.optional("node", "id").and_then(|id| id.as_integer()).map(|id| NodeId(id as u64)),
         data: PathBuf::from(read.text("node", "data")),
         listen_client: read.address("node", "listen_client")?,
         listen_peer: read.address("node", "listen_peer")?,
@@ -427,7 +429,7 @@ fn storage(read: &Reader<'_>) -> Storage {
         low_water: read.size("storage", "low_water"),
         ballast: read.size("storage", "ballast"),
         engine_memory: read.size("storage", "engine_memory"),
-        row_cache: read.given("storage", "row_cache").map(|_| read.size("storage", "row_cache")),
+        row_cache: read.optional("storage", "row_cache").map(|_| read.size("storage", "row_cache")),
         journal_cache: read.size("storage", "journal_cache"),
         journal_segment: read.size("storage", "journal_segment"),
         journal_bytes_max: read.size("storage", "journal_bytes_max"),
@@ -442,9 +444,9 @@ fn raft(read: &Reader<'_>) -> Raft {
         heartbeat: read.duration("raft", "heartbeat"),
         election_min: read.duration("raft", "election_min"),
         election_max: read.duration("raft", "election_max"),
-        follower_rest_max: read.duration("raft", "follower_rest_max"),
-        convoy_wait_max: read.duration("raft", "convoy_wait_max"),
-        idle_close_after: Some(read.duration("raft", "idle_close_after")).filter(|after| !after.is_zero()),
+        lazy_follower_delay_max: read.duration("raft", "follower_rest_max"),
+        cross_shard_batch_delay_max: read.duration("raft", "convoy_wait_max"),
+        hibernate_after: Some(read.duration("raft", "idle_close_after")).filter(|after| !after.is_zero()),
         follower_log_bytes_max: read.size("raft", "follower_log_bytes_max"),
         snapshot_chunk: read.size("raft", "snapshot_chunk"),
         clock_offset_max: read.duration("raft", "clock_offset_max"),
@@ -496,7 +498,7 @@ impl<'a> Reader<'a> {
     }
 
     /// A field without a default, if it was written.
-    fn given(&self, section: &str, name: &str) -> Option<&'a toml::Value> {
+    fn optional(&self, section: &str, name: &str) -> Option<&'a toml::Value> {
         self.0.get(section).and_then(|table| table.get(name))
     }
 

@@ -77,7 +77,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn reads_what_people_write() {
+    fn parses_durations_and_sizes() {
         assert_eq!(duration("250ms"), Ok(Duration::from_millis(250)));
         assert_eq!(duration("2 h"), Ok(Duration::from_secs(7_200)));
         assert_eq!(size("64MiB"), Ok(64 << 20));
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_a_missing_or_unknown_unit_and_says_how_to_write_it() {
+    fn missing_or_unknown_unit_is_rejected_with_example() {
         let missing = duration("30").unwrap_err();
         assert!(missing.contains("has no unit") && missing.contains("\"250ms\""), "{missing}");
         let unknown = size("64mb").unwrap_err();
@@ -99,7 +99,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(text in ".{0,20}") {
+        fn arbitrary_text_does_not_panic(text in ".{0,20}") {
             let _ = (duration(&text), size(&text), signed_duration_ms(&text));
         }
     }

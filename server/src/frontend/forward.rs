@@ -9,10 +9,10 @@ use crate::{
     admission::{Admission, Permit},
     config::Limits,
     metrics::Op,
-    router::Hall,
+    router::RoutingTable,
     rpc::{
-        calls::{self, Patience},
-        door::Entered,
+        calls::{self, Deadline},
+        door::ResolvedRequest,
         status,
     },
 };
@@ -76,7 +76,7 @@ impl Forwarder {
     ///
     /// # Errors
     /// The routing table has no node, or an address that is not `host:port`.
-    pub fn client(&self, table: &Hall) -> Result<&Client, ClientError> {
+    pub fn client(&self, table: &RoutingTable) -> Result<&Client, ClientError> {
         if let Some(client) = self.client.get() {
             return Ok(client);
         }
@@ -98,14 +98,14 @@ impl Forwarder {
     /// No node acknowledged it in time, or one refused it.
     pub async fn write(
         &self,
-        entered: &Entered,
+        entered: &ResolvedRequest,
         (op, bytes): (Op, usize),
         terms: (Option<proto::RequestId>, Option<WriteAck>),
         operations: Vec<proto::Operation>,
-        patience: Patience,
+        wait_timeout: Deadline,
     ) -> Result<Reply<proto::WriteReply>, Failure> {
         let (client, _permit) = self.admit(entered, op, bytes)?;
-        let reply = client.forward_write(&header(entered, None), terms, operations, time_left(patience)).await;
+        let reply = client.forward_write(&header(entered, None), terms, operations, time_left(wait_timeout)).await;
         reply.map_err(|failure| status::forwarded(&failure))
     }
 
@@ -115,13 +115,13 @@ impl Forwarder {
     /// No node answered in time, or one refused it.
     pub async fn get(
         &self,
-        entered: &Entered,
+        entered: &ResolvedRequest,
         (shard, key): (ShardId, Bytes),
         level: ReadLevel,
-        patience: Patience,
+        wait_timeout: Deadline,
     ) -> Result<Reply<proto::GetReply>, Failure> {
         let (client, _permit) = self.admit(entered, Op::Get, key.len())?;
-        let reply = client.forward_get(&header(entered, Some(shard)), key, level, time_left(patience)).await;
+        let reply = client.forward_get(&header(entered, Some(shard)), key, level, time_left(wait_timeout)).await;
         reply.map_err(|failure| status::forwarded(&failure))
     }
 
@@ -131,7 +131,7 @@ impl Forwarder {
     /// No node opened it in time, or one refused it.
     pub async fn scan(
         &self,
-        entered: &Entered,
+        entered: &ResolvedRequest,
         (placement, level): (Bytes, ReadLevel),
         request: proto::ScanRequest,
         within: Duration,
@@ -142,16 +142,16 @@ impl Forwarder {
         opened.map_err(|failure| status::forwarded(&failure))
     }
 
-    fn admit(&self, entered: &Entered, op: Op, bytes: usize) -> Result<(&Client, Permit), Failure> {
+    fn admit(&self, entered: &ResolvedRequest, op: Op, bytes: usize) -> Result<(&Client, Permit), Failure> {
         let permit = self.admission.request(bytes as u64).map_err(|refused| status::refusal(&refused))?;
-        let client = self.client(&entered.hall).map_err(|error| status::not_forwarded(&error))?;
+        let client = self.client(&entered.table).map_err(|error| status::not_forwarded(&error))?;
         metrics::counter!("kv_server_forwarded_total", "op" => op.as_str()).increment(1);
         Ok((client, permit))
     }
 }
 
 /// `read_from` is the shard whose part of the session token a read needs.
-fn header(entered: &Entered, read_from: Option<ShardId>) -> Header {
+fn header(entered: &ResolvedRequest, read_from: Option<ShardId>) -> Header {
     let token = entered.session.as_ref().zip(read_from).map(|(token, shard)| token.of_shard(shard).encode());
     Header {
         keyspace: entered.keyspace.row.name.as_str().into(),
@@ -162,6 +162,6 @@ fn header(entered: &Entered, read_from: Option<ShardId>) -> Header {
     }
 }
 
-fn time_left(patience: Patience) -> Duration {
-    patience.shard.min(patience.until.saturating_duration_since(Instant::now()))
+fn time_left(wait_timeout: Deadline) -> Duration {
+    wait_timeout.shard_timeout.min(wait_timeout.expires_at.saturating_duration_since(Instant::now()))
 }

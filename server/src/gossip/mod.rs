@@ -19,7 +19,7 @@ pub mod seal;
 mod transport;
 mod view;
 
-pub use transport::SealedTransport;
+pub use transport::EncryptedTransport;
 pub use view::{GossipPeer, GossipView, Summary};
 
 use crate::cluster_key::ClusterKey;
@@ -37,13 +37,13 @@ use tokio::{
 const ROUND: Duration = Duration::from_secs(1);
 
 /// How often a changed summary is told, and nodes that are not heard are called on: each change travels to every node.
-const TELL_EVERY: Duration = Duration::from_secs(1);
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Silence of this many mean intervals between heartbeats is death.
 const PHI_MAX: f64 = 8.0;
 
 /// How long the dead are remembered.
-const DEAD_REMEMBERED: Duration = Duration::from_secs(3_600);
+const DEAD_NODE_GRACE_PERIOD: Duration = Duration::from_secs(3_600);
 
 /// Before chitchat is started again after it ended by itself.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
@@ -66,16 +66,16 @@ pub struct GossipConfig {
 }
 
 /// Peer addresses of the nodes of the map, by node; asked again and again.
-pub type Nodes = Box<dyn Fn() -> BTreeMap<NodeId, String> + Send + Sync>;
+pub type PeerAddressesFn = Box<dyn Fn() -> BTreeMap<NodeId, String> + Send + Sync>;
 
 /// What this node says of itself; asked again and again.
-pub type SummaryNow = Box<dyn Fn() -> Summary + Send + Sync>;
+pub type SummaryFn = Box<dyn Fn() -> Summary + Send + Sync>;
 
 /// Where the newest view hangs. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct GossipBoard(Arc<ArcSwap<GossipView>>);
+pub struct GossipState(Arc<ArcSwap<GossipView>>);
 
-impl GossipBoard {
+impl GossipState {
     /// What gossip says now.
     #[must_use]
     pub fn view(&self) -> Arc<GossipView> {
@@ -85,7 +85,7 @@ impl GossipBoard {
 
 /// Gossips until dropped.
 pub struct Gossip {
-    board: GossipBoard,
+    state: GossipState,
     // Aborted when dropped, and the chitchat it holds with it.
     _task: JoinSet<()>,
 }
@@ -93,46 +93,52 @@ pub struct Gossip {
 impl Gossip {
     /// Begins.
     #[must_use]
-    pub fn start(config: GossipConfig, key: &ClusterKey, socket: UdpSocket, nodes: Nodes, summary: SummaryNow) -> Self {
-        let transport = SealedTransport::new(Arc::new(socket), seal::Seal::new(key, config.cluster));
-        let board = GossipBoard::default();
-        let keeper = Keeper { config, transport, nodes, summary, board: board.clone() };
+    pub fn start(
+        config: GossipConfig,
+        key: &ClusterKey,
+        socket: UdpSocket,
+        nodes: PeerAddressesFn,
+        summary: SummaryFn,
+    ) -> Self {
+        let transport = EncryptedTransport::new(Arc::new(socket), seal::GossipCipher::new(key, config.cluster));
+        let state = GossipState::default();
+        let supervisor = Supervisor { config, transport, nodes, summary, state: state.clone() };
         let mut task = JoinSet::new();
-        task.spawn(keeper.run());
-        Gossip { board, _task: task }
+        task.spawn(supervisor.run());
+        Gossip { state, _task: task }
     }
 
     /// Where its view hangs.
     #[must_use]
-    pub fn board(&self) -> GossipBoard {
-        self.board.clone()
+    pub fn state(&self) -> GossipState {
+        self.state.clone()
     }
 }
 
 /// Looks after chitchat.
-struct Keeper {
+struct Supervisor {
     config: GossipConfig,
-    transport: SealedTransport,
-    nodes: Nodes,
-    summary: SummaryNow,
-    board: GossipBoard,
+    transport: EncryptedTransport,
+    nodes: PeerAddressesFn,
+    summary: SummaryFn,
+    state: GossipState,
 }
 
 /// Stops chitchat's task when it is let go.
-struct Running(ChitchatHandle);
+struct ChitchatGuard(ChitchatHandle);
 
-impl Drop for Running {
+impl Drop for ChitchatGuard {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-impl Keeper {
+impl Supervisor {
     async fn run(self) {
         for restart in 0.. {
             match chitchat::spawn_chitchat(self.settings(restart), Vec::new(), &self.transport).await {
                 Ok(handle) => {
-                    let why = self.look_after(Running(handle)).await;
+                    let why = self.supervise(ChitchatGuard(handle)).await;
                     tracing::warn!(%why, "gossip ended by itself and is started again");
                 }
                 Err(error) => tracing::warn!(%error, "gossip cannot start and tries again"),
@@ -145,9 +151,9 @@ impl Keeper {
         let GossipConfig { cluster, node, start, advertised, .. } = &self.config;
         let round = self.config.round.unwrap_or(ROUND);
         // A restarted chitchat counts its heartbeats from 0: without a number of its own it would be taken for dead.
-        let life = start.0 * RESTARTS_MAX + restart.min(RESTARTS_MAX - 1);
+        let generation = start.0 * RESTARTS_MAX + restart.min(RESTARTS_MAX - 1);
         ChitchatConfig {
-            chitchat_id: ChitchatId::new(node.to_string(), life, *advertised),
+            chitchat_id: ChitchatId::new(node.to_string(), generation, *advertised),
             cluster_id: cluster.to_string(),
             gossip_interval: round,
             listen_addr: *advertised,
@@ -157,9 +163,9 @@ impl Keeper {
                 sampling_window_size: 1_000,
                 max_interval: 10 * round,
                 initial_interval: 2 * round,
-                dead_node_grace_period: DEAD_REMEMBERED,
+                dead_node_grace_period: DEAD_NODE_GRACE_PERIOD,
             },
-            marked_for_deletion_grace_period: DEAD_REMEMBERED,
+            marked_for_deletion_grace_period: DEAD_NODE_GRACE_PERIOD,
             catchup_callback: None,
             extra_liveness_predicate: None,
             protocol_version: ProtocolVersion::V1,
@@ -167,14 +173,14 @@ impl Keeper {
     }
 
     /// Until chitchat ends, which it does not do in order.
-    async fn look_after(&self, running: Running) -> String {
+    async fn supervise(&self, running: ChitchatGuard) -> String {
         let ended = running.0.termination_watcher();
         tokio::pin!(ended);
         let round = self.config.round.unwrap_or(ROUND);
         let mut rounds = interval(round);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut told: Option<(Summary, Instant)> = None;
-        let mut called: Option<Instant> = None;
+        let mut published: Option<(Summary, Instant)> = None;
+        let mut last_contact: Option<Instant> = None;
         loop {
             // The end first: a chitchat that is gone shows nothing new.
             tokio::select! {
@@ -183,39 +189,39 @@ impl Keeper {
                 _ = rounds.tick() => {}
             }
             let summary = (self.summary)();
-            let is_due = |at: Instant| at.elapsed() >= TELL_EVERY.min(4 * round);
-            let is_news = told.as_ref().is_none_or(|(before, at)| *before != summary && is_due(*at));
+            let is_due = |at: Instant| at.elapsed() >= PUBLISH_INTERVAL.min(4 * round);
+            let should_publish = published.as_ref().is_none_or(|(before, at)| *before != summary && is_due(*at));
             let mut chitchat = running.0.chitchat().lock_owned().await;
-            if is_news {
+            if should_publish {
                 summary.write(|name, value| chitchat.self_node_state().set(name, value));
-                told = Some((summary, Instant::now()));
+                published = Some((summary, Instant::now()));
             }
             let nodes = (self.nodes)();
-            let view = self.look(&chitchat, &nodes);
+            let view = self.build_view(&chitchat, &nodes);
             drop(chitchat);
-            if called.is_none_or(is_due) {
-                called = Some(Instant::now());
-                self.call_on(&running.0, &nodes, &view).await;
+            if last_contact.is_none_or(is_due) {
+                last_contact = Some(Instant::now());
+                self.contact_silent_nodes(&running.0, &nodes, &view).await;
             }
-            self.board.0.store(Arc::new(view));
+            self.state.0.store(Arc::new(view));
         }
     }
 
-    fn look(&self, chitchat: &Chitchat, nodes: &BTreeMap<NodeId, String>) -> GossipView {
+    fn build_view(&self, chitchat: &Chitchat, nodes: &BTreeMap<NodeId, String>) -> GossipView {
         let live: std::collections::BTreeSet<&ChitchatId> = chitchat.live_nodes().collect();
-        let said = chitchat.node_states().iter().filter_map(|(id, state)| {
+        let states = chitchat.node_states().iter().filter_map(|(id, state)| {
             let node = NodeId(id.node_id.parse().ok()?);
             let is_alive = live.contains(id);
             let start = StartCount(id.generation_id / RESTARTS_MAX);
             let summary = Summary::read(|name| state.get(name).map(str::to_owned));
             Some((node, id.generation_id, GossipPeer { is_alive, start, summary }))
         });
-        GossipView::of(said, nodes.keys().copied())
+        GossipView::of(states, nodes.keys().copied())
     }
 
     /// Calls on every node of the map that is not heard: that is how the first contact is made, and how a node is found
     /// again that has another address now.
-    async fn call_on(&self, handle: &ChitchatHandle, nodes: &BTreeMap<NodeId, String>, view: &GossipView) {
+    async fn contact_silent_nodes(&self, handle: &ChitchatHandle, nodes: &BTreeMap<NodeId, String>, view: &GossipView) {
         let silent = |node: &NodeId| view.peers.get(node).is_none_or(|peer| !peer.is_alive);
         for (_, address) in nodes.iter().filter(|(node, _)| **node != self.config.node && silent(node)) {
             if let Some(address) = resolve(address, self.config.advertised).await

@@ -28,36 +28,36 @@ const PURPOSE: &str = "kvorum gossip 1";
 pub const OVERHEAD_BYTES: usize = 1 + NONCE_BYTES + TAG_BYTES;
 
 /// Seals and opens datagrams of one cluster.
-pub struct Seal {
+pub struct GossipCipher {
     cipher: XChaCha20Poly1305,
-    bound_to: Vec<u8>,
+    associated_data: Vec<u8>,
 }
 
-impl Seal {
+impl GossipCipher {
     /// With the cluster's key, for the cluster.
     #[must_use]
     pub fn new(key: &ClusterKey, cluster: ClusterId) -> Self {
         let key: [u8; KEY_BYTES] = key.derive(PURPOSE);
-        let bound_to = [&[FORMAT], cluster.0.as_slice()].concat();
-        Seal { cipher: XChaCha20Poly1305::new(&key.into()), bound_to }
+        let associated_data = [&[FORMAT], cluster.0.as_slice()].concat();
+        GossipCipher { cipher: XChaCha20Poly1305::new(&key.into()), associated_data }
     }
 
     /// Seals a message; `None` = the system gives no random numbers.
     #[must_use]
-    pub fn close(&self, message: &[u8]) -> Option<Vec<u8>> {
+    pub fn encrypt(&self, message: &[u8]) -> Option<Vec<u8>> {
         let mut nonce = [0; NONCE_BYTES];
         OsRng.try_fill_bytes(&mut nonce).ok()?;
-        let payload = Payload { msg: message, aad: &self.bound_to };
-        let sealed = self.cipher.encrypt(XNonce::from_slice(&nonce), payload).ok()?;
-        Some([&[FORMAT], nonce.as_slice(), &sealed].concat())
+        let payload = Payload { msg: message, aad: &self.associated_data };
+        let encrypted = self.cipher.encrypt(XNonce::from_slice(&nonce), payload).ok()?;
+        Some([&[FORMAT], nonce.as_slice(), &encrypted].concat())
     }
 
     /// Opens a datagram; `None` = it was not sealed with this key for this cluster.
     #[must_use]
-    pub fn open(&self, datagram: &[u8]) -> Option<Vec<u8>> {
+    pub fn decrypt(&self, datagram: &[u8]) -> Option<Vec<u8>> {
         let (format, rest) = datagram.split_first()?;
-        let (nonce, sealed) = rest.split_at_checked(NONCE_BYTES).filter(|_| *format == FORMAT)?;
-        self.cipher.decrypt(XNonce::from_slice(nonce), Payload { msg: sealed, aad: &self.bound_to }).ok()
+        let (nonce, encrypted) = rest.split_at_checked(NONCE_BYTES).filter(|_| *format == FORMAT)?;
+        self.cipher.decrypt(XNonce::from_slice(nonce), Payload { msg: encrypted, aad: &self.associated_data }).ok()
     }
 }
 
@@ -67,41 +67,41 @@ mod tests {
     use kvorum_storage::spoil::mutate;
     use std::panic::AssertUnwindSafe;
 
-    fn seal(key: u8, cluster: u8) -> Seal {
-        Seal::new(&ClusterKey::new([key; KEY_BYTES]), ClusterId([cluster; 16]))
+    fn cipher(key: u8, cluster: u8) -> GossipCipher {
+        GossipCipher::new(&ClusterKey::new([key; KEY_BYTES]), ClusterId([cluster; 16]))
     }
 
     #[test]
-    fn what_is_sealed_opens_with_the_same_key_for_the_same_cluster_only() {
-        let sealed = seal(1, 1).close(b"message").unwrap();
-        assert_eq!(sealed.len(), b"message".len() + OVERHEAD_BYTES);
-        assert!(!sealed.windows(7).any(|part| part == b"message"));
-        assert_eq!(seal(1, 1).open(&sealed).as_deref(), Some(&b"message"[..]));
-        assert_eq!(seal(2, 1).open(&sealed), None);
-        assert_eq!(seal(1, 2).open(&sealed), None);
-        assert_ne!(seal(1, 1).close(b"message").unwrap(), sealed, "every datagram has a nonce of its own");
+    fn datagram_decrypts_only_with_same_key_and_cluster() {
+        let encrypted = cipher(1, 1).encrypt(b"message").unwrap();
+        assert_eq!(encrypted.len(), b"message".len() + OVERHEAD_BYTES);
+        assert!(!encrypted.windows(7).any(|part| part == b"message"));
+        assert_eq!(cipher(1, 1).decrypt(&encrypted).as_deref(), Some(&b"message"[..]));
+        assert_eq!(cipher(2, 1).decrypt(&encrypted), None);
+        assert_eq!(cipher(1, 2).decrypt(&encrypted), None);
+        assert_ne!(cipher(1, 1).encrypt(b"message").unwrap(), encrypted, "every datagram has a nonce of its own");
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
-        let sealed = seal(1, 1).close(b"message").unwrap();
-        for index in 0..sealed.len() {
+    fn bit_flips_and_truncation_are_detected() {
+        let encrypted = cipher(1, 1).encrypt(b"message").unwrap();
+        for index in 0..encrypted.len() {
             for bit in 0..8 {
-                let mut bytes = sealed.clone();
+                let mut bytes = encrypted.clone();
                 bytes[index] ^= 1 << bit;
-                assert_eq!(seal(1, 1).open(&bytes), None, "bit {bit} of byte {index}");
+                assert_eq!(cipher(1, 1).decrypt(&bytes), None, "bit {bit} of byte {index}");
             }
-            assert_eq!(seal(1, 1).open(&sealed[..index]), None, "cut at {index}");
+            assert_eq!(cipher(1, 1).decrypt(&encrypted[..index]), None, "cut at {index}");
         }
     }
 
     #[test]
-    fn fuzz_no_bytes_open_but_those_that_were_sealed() {
-        let (seal, sealed) = (AssertUnwindSafe(seal(1, 1)), seal(1, 1).close(b"message").unwrap());
+    fn fuzz_only_unmodified_datagrams_decrypt() {
+        let (cipher, encrypted) = (AssertUnwindSafe(cipher(1, 1)), cipher(1, 1).encrypt(b"message").unwrap());
         bolero::check!().with_iterations(2_000).with_max_len(200).for_each(|input: &[u8]| {
-            assert_eq!(seal.open(input), None);
-            let spoiled = mutate(&sealed, input);
-            assert_eq!(seal.open(&spoiled).is_some(), spoiled == sealed);
+            assert_eq!(cipher.decrypt(input), None);
+            let corrupted = mutate(&encrypted, input);
+            assert_eq!(cipher.decrypt(&corrupted).is_some(), corrupted == encrypted);
         });
     }
 }

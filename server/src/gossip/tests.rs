@@ -7,13 +7,13 @@ use std::net::Ipv4Addr;
 const ROUND_IN_TESTS: Duration = Duration::from_millis(50);
 
 /// What only a broken gossip needs longer for.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Addresses = Arc<Mutex<BTreeMap<NodeId, String>>>;
 
 /// A cluster's nodes, each told of all.
 #[derive(Default)]
-struct Town {
+struct TestCluster {
     addresses: Addresses,
     nodes: BTreeMap<u64, Gossip>,
 }
@@ -22,12 +22,12 @@ fn key(byte: u8) -> ClusterKey {
     ClusterKey::new([byte; 32])
 }
 
-impl Town {
-    /// Starts a node; `knows` = whether the others have it in their map.
-    async fn start(&mut self, node: u64, start: u64, key: &ClusterKey, knows: bool) {
+impl TestCluster {
+    /// Starts a node; `in_map` = whether the others have it in their map.
+    async fn start(&mut self, node: u64, start: u64, key: &ClusterKey, in_map: bool) {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let advertised = socket.local_addr().unwrap();
-        if knows {
+        if in_map {
             self.addresses.lock().insert(NodeId(node), advertised.to_string());
         }
         let config = GossipConfig {
@@ -43,67 +43,75 @@ impl Town {
         self.nodes.insert(node, Gossip::start(config, key, socket, nodes, summary));
     }
 
-    fn sees(&self, node: u64, other: u64) -> Option<GossipPeer> {
-        self.nodes[&node].board().view().peers.get(&NodeId(other)).cloned()
+    fn peer_state(&self, node: u64, other: u64) -> Option<GossipPeer> {
+        self.nodes[&node].state().view().peers.get(&NodeId(other)).cloned()
     }
 
-    fn hears(&self, node: u64, other: u64) -> bool {
-        self.sees(node, other).is_some_and(|peer| peer.is_alive && peer.summary.zone == format!("zone-{other}"))
+    fn sees_alive(&self, node: u64, other: u64) -> bool {
+        self.peer_state(node, other).is_some_and(|peer| peer.is_alive && peer.summary.zone == format!("zone-{other}"))
     }
 }
 
-async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !is_so() {
+async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while !condition() {
         assert!(Instant::now() < deadline, "waited in vain: {what}");
         sleep(Duration::from_millis(10)).await;
     }
 }
 
-async fn three() -> Town {
-    let mut town = Town::default();
+async fn three_nodes() -> TestCluster {
+    let mut cluster = TestCluster::default();
     for node in 1..=3 {
-        town.start(node, 1, &key(1), true).await;
+        cluster.start(node, 1, &key(1), true).await;
     }
-    until("all hear all", || (1..=3).all(|node| (1..=3).all(|other| town.hears(node, other)))).await;
-    town
+    wait_until("all hear all", || (1..=3).all(|node| (1..=3).all(|other| cluster.sees_alive(node, other)))).await;
+    cluster
 }
 
 #[tokio::test]
-async fn three_nodes_hear_each_other() {
-    three().await;
+async fn three_nodes_see_each_other() {
+    three_nodes().await;
 }
 
 #[tokio::test]
-async fn a_death_is_noticed_and_the_next_life_is_heard() {
-    let mut town = three().await;
-    town.nodes.remove(&3);
-    until("the death", || [1, 2].iter().all(|node| town.sees(*node, 3).is_some_and(|peer| !peer.is_alive))).await;
-    town.start(3, 2, &key(1), true).await;
-    until("the next life", || {
-        [1, 2].iter().all(|node| town.hears(*node, 3) && town.sees(*node, 3).unwrap().start == StartCount(2))
+async fn dead_node_is_detected_and_seen_again_after_restart() {
+    let mut cluster = three_nodes().await;
+    cluster.nodes.remove(&3);
+    wait_until("the death", || {
+        [1, 2].iter().all(|node| cluster.peer_state(*node, 3).is_some_and(|peer| !peer.is_alive))
+    })
+    .await;
+    cluster.start(3, 2, &key(1), true).await;
+    wait_until("the next life", || {
+        [1, 2]
+            .iter()
+            .all(|node| cluster.sees_alive(*node, 3) && cluster.peer_state(*node, 3).unwrap().start == StartCount(2))
     })
     .await;
 }
 
 /// A node that knows the cluster's id and its addresses but not its key learns nothing and is not seen.
 #[tokio::test]
-async fn a_node_with_another_key_learns_nothing_and_is_not_seen() {
-    let mut town = three().await;
-    town.start(4, 1, &key(2), true).await;
+async fn node_with_wrong_key_is_isolated() {
+    let mut cluster = three_nodes().await;
+    cluster.start(4, 1, &key(2), true).await;
     // Everybody called on everybody meanwhile: a node that started later, with the key, is heard by all.
-    town.start(5, 1, &key(1), true).await;
-    until("the fifth", || [1, 2, 3].iter().all(|node| town.hears(*node, 5) && town.hears(5, *node))).await;
-    assert!([1, 2, 3, 5].iter().all(|node| town.sees(*node, 4).is_none()));
-    assert!([1, 2, 3, 5].iter().all(|node| town.sees(4, *node).is_none()));
+    cluster.start(5, 1, &key(1), true).await;
+    wait_until("the fifth", || {
+        [1, 2, 3].iter().all(|node| cluster.sees_alive(*node, 5) && cluster.sees_alive(5, *node))
+    })
+    .await;
+    assert!([1, 2, 3, 5].iter().all(|node| cluster.peer_state(*node, 4).is_none()));
+    assert!([1, 2, 3, 5].iter().all(|node| cluster.peer_state(4, *node).is_none()));
 }
 
 /// The same with chitchat as it comes: in the clear, with the right cluster id.
 #[tokio::test]
-async fn a_node_without_a_key_learns_nothing_and_is_not_seen() {
-    let mut town = three().await;
+async fn node_without_encryption_is_isolated() {
+    let mut cluster = three_nodes().await;
     let port = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap().local_addr().unwrap();
-    town.addresses.lock().insert(NodeId(4), port.to_string());
+    cluster.addresses.lock().insert(NodeId(4), port.to_string());
     let config = GossipConfig {
         cluster: ClusterId([7; 16]),
         node: NodeId(4),
@@ -112,42 +120,42 @@ async fn a_node_without_a_key_learns_nothing_and_is_not_seen() {
         round: Some(ROUND_IN_TESTS),
     };
     let socket = Arc::new(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap());
-    let transport = SealedTransport::new(socket, seal::Seal::new(&key(1), config.cluster));
-    let nodes: Nodes = Box::new(BTreeMap::new);
-    let keeper =
-        Keeper { config, transport, nodes, summary: Box::new(Summary::default), board: GossipBoard::default() };
-    let mut settings = keeper.settings(0);
-    settings.seed_nodes = town.addresses.lock().values().cloned().collect();
+    let transport = EncryptedTransport::new(socket, seal::GossipCipher::new(&key(1), config.cluster));
+    let nodes: PeerAddressesFn = Box::new(BTreeMap::new);
+    let supervisor =
+        Supervisor { config, transport, nodes, summary: Box::new(Summary::default), state: GossipState::default() };
+    let mut settings = supervisor.settings(0);
+    settings.seed_nodes = cluster.addresses.lock().values().cloned().collect();
     let handle = chitchat::spawn_chitchat(settings, Vec::new(), &chitchat::transport::UdpTransport).await.unwrap();
-    let stranger = Running(handle);
-    town.start(5, 1, &key(1), true).await;
-    until("the fifth", || [1, 2, 3].iter().all(|node| town.hears(*node, 5))).await;
-    assert!([1, 2, 3, 5].iter().all(|node| town.sees(*node, 4).is_none()));
-    let known = stranger.0.with_chitchat(|chitchat| chitchat.node_states().len()).await;
+    let outsider = ChitchatGuard(handle);
+    cluster.start(5, 1, &key(1), true).await;
+    wait_until("the fifth", || [1, 2, 3].iter().all(|node| cluster.sees_alive(*node, 5))).await;
+    assert!([1, 2, 3, 5].iter().all(|node| cluster.peer_state(*node, 4).is_none()));
+    let known = outsider.0.with_chitchat(|chitchat| chitchat.node_states().len()).await;
     assert_eq!(known, 1, "it knows itself alone");
 }
 
 /// A node that joined later is found through the map.
 #[tokio::test]
-async fn a_node_that_comes_into_the_map_is_heard() {
-    let mut town = three().await;
-    town.start(4, 1, &key(1), false).await;
-    assert_eq!(town.sees(1, 4), None);
-    let address = town.nodes[&1].board();
+async fn node_added_to_the_map_becomes_visible() {
+    let mut cluster = three_nodes().await;
+    cluster.start(4, 1, &key(1), false).await;
+    assert_eq!(cluster.peer_state(1, 4), None);
+    let address = cluster.nodes[&1].state();
     assert!(!address.view().peers.contains_key(&NodeId(4)), "a node that is not of the map is not shown");
     let port = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap().local_addr().unwrap();
     // Under whatever address the map has it: the fourth calls on the others, and gossip carries its own address.
-    town.addresses.lock().insert(NodeId(4), port.to_string());
-    until("the fourth", || [1, 2, 3].iter().all(|node| town.hears(*node, 4))).await;
+    cluster.addresses.lock().insert(NodeId(4), port.to_string());
+    wait_until("the fourth", || [1, 2, 3].iter().all(|node| cluster.sees_alive(*node, 4))).await;
 }
 
 /// Chitchat's own task may end: it is noticed, and the node is heard again.
 #[tokio::test]
-async fn a_chitchat_that_ended_is_started_again() {
-    let town = three().await;
+async fn node_is_visible_again_after_chitchat_restart() {
+    let cluster = three_nodes().await;
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let advertised = socket.local_addr().unwrap();
-    town.addresses.lock().insert(NodeId(4), advertised.to_string());
+    cluster.addresses.lock().insert(NodeId(4), advertised.to_string());
     let config = GossipConfig {
         cluster: ClusterId([7; 16]),
         node: NodeId(4),
@@ -155,25 +163,25 @@ async fn a_chitchat_that_ended_is_started_again() {
         advertised,
         round: Some(ROUND_IN_TESTS),
     };
-    let addresses = town.addresses.clone();
-    let keeper = Keeper {
-        transport: SealedTransport::new(Arc::new(socket), seal::Seal::new(&key(1), config.cluster)),
+    let addresses = cluster.addresses.clone();
+    let supervisor = Supervisor {
+        transport: EncryptedTransport::new(Arc::new(socket), seal::GossipCipher::new(&key(1), config.cluster)),
         config,
         nodes: Box::new(move || addresses.lock().clone()),
         summary: Box::new(|| Summary { zone: "zone-4".into(), ..Summary::default() }),
-        board: GossipBoard::default(),
+        state: GossipState::default(),
     };
-    let spawn = |restart| chitchat::spawn_chitchat(keeper.settings(restart), Vec::new(), &keeper.transport);
-    let first = Running(spawn(0).await.unwrap());
+    let spawn = |restart| chitchat::spawn_chitchat(supervisor.settings(restart), Vec::new(), &supervisor.transport);
+    let first = ChitchatGuard(spawn(0).await.unwrap());
     // Aborting its task is the harshest end: nothing says goodbye.
     first.0.abort();
-    let why = keeper.look_after(first).await;
+    let why = supervisor.supervise(first).await;
     assert!(!why.is_empty());
-    let second = Running(spawn(1).await.unwrap());
-    let after = async { keeper.look_after(second).await };
-    let heard = until("the fourth again", || [1, 2, 3].iter().all(|node| town.hears(*node, 4)));
+    let second = ChitchatGuard(spawn(1).await.unwrap());
+    let supervised = async { supervisor.supervise(second).await };
+    let visible = wait_until("the fourth again", || [1, 2, 3].iter().all(|node| cluster.sees_alive(*node, 4)));
     tokio::select! {
-        why = after => panic!("ended again: {why}"),
-        () = heard => {}
+        why = supervised => panic!("ended again: {why}"),
+        () = visible => {}
     }
 }

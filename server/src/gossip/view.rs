@@ -41,23 +41,23 @@ pub struct GossipView {
 
 impl Summary {
     /// Says it, name by name.
-    pub fn write(&self, mut say: impl FnMut(&str, String)) {
-        say("map", self.map_revision.to_string());
-        say("build", cut(&self.build));
-        say("replicas", self.replicas.to_string());
-        say("zone", cut(&self.zone));
+    pub fn write(&self, mut set: impl FnMut(&str, String)) {
+        set("map", self.map_revision.to_string());
+        set("build", truncate(&self.build));
+        set("replicas", self.replicas.to_string());
+        set("zone", truncate(&self.zone));
     }
 
     /// Hears it; what was not said, or not so that it can be understood, is empty.
     #[must_use]
-    pub fn read(hear: impl Fn(&str) -> Option<String>) -> Self {
-        let number = |name| hear(name).and_then(|text| text.parse().ok()).unwrap_or_default();
-        let text = |name| hear(name).map(|text| cut(&text)).unwrap_or_default();
+    pub fn read(get: impl Fn(&str) -> Option<String>) -> Self {
+        let number = |name| get(name).and_then(|text| text.parse().ok()).unwrap_or_default();
+        let text = |name| get(name).map(|text| truncate(&text)).unwrap_or_default();
         Summary { map_revision: number("map"), build: text("build"), replicas: number("replicas"), zone: text("zone") }
     }
 }
 
-fn cut(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
 }
 
@@ -65,17 +65,17 @@ impl GossipView {
     /// Of what was said of lives (node, life, what), only of nodes of the map.
     #[must_use]
     pub fn of(
-        said: impl IntoIterator<Item = (NodeId, u64, GossipPeer)>,
+        states: impl IntoIterator<Item = (NodeId, u64, GossipPeer)>,
         nodes: impl IntoIterator<Item = NodeId>,
     ) -> Self {
         let mut newest: BTreeMap<NodeId, (u64, GossipPeer)> = BTreeMap::new();
-        for (node, life, peer) in said {
-            if newest.get(&node).is_none_or(|(before, _)| *before < life) {
-                newest.insert(node, (life, peer));
+        for (node, generation, peer) in states {
+            if newest.get(&node).is_none_or(|(before, _)| *before < generation) {
+                newest.insert(node, (generation, peer));
             }
         }
-        let of_the_map = nodes.into_iter().filter_map(|node| Some((node, newest.remove(&node)?.1)));
-        GossipView { peers: of_the_map.collect() }
+        let in_map = nodes.into_iter().filter_map(|node| Some((node, newest.remove(&node)?.1)));
+        GossipView { peers: in_map.collect() }
     }
 }
 
@@ -89,28 +89,28 @@ mod tests {
     }
 
     #[test]
-    fn an_old_life_is_not_believed_even_if_it_seems_alive() {
-        let said = [(NodeId(1), 7, peer(true, 7)), (NodeId(1), 9, peer(false, 9)), (NodeId(1), 8, peer(true, 8))];
-        let view = GossipView::of(said, [NodeId(1)]);
+    fn older_generation_is_ignored_even_if_alive() {
+        let states = [(NodeId(1), 7, peer(true, 7)), (NodeId(1), 9, peer(false, 9)), (NodeId(1), 8, peer(true, 8))];
+        let view = GossipView::of(states, [NodeId(1)]);
         assert_eq!(view.peers[&NodeId(1)], peer(false, 9));
     }
 
     #[test]
-    fn a_node_that_is_not_of_the_map_is_not_seen() {
-        let said = [(NodeId(1), 1, peer(true, 1)), (NodeId(9), 1, peer(true, 1))];
-        let view = GossipView::of(said, [NodeId(1), NodeId(2)]);
+    fn node_outside_the_map_is_omitted() {
+        let states = [(NodeId(1), 1, peer(true, 1)), (NodeId(9), 1, peer(true, 1))];
+        let view = GossipView::of(states, [NodeId(1), NodeId(2)]);
         assert_eq!(view.peers.keys().copied().collect::<Vec<_>>(), [NodeId(1)]);
     }
 
     proptest! {
         #[test]
-        fn a_summary_is_heard_as_it_was_said_and_stays_small(
+        fn summary_round_trips_and_is_bounded(
             map_revision: u64, replicas: u64, build in ".{0,30}", zone in ".{0,16}", longer in ".{0,2000}",
         ) {
-            let mut said = BTreeMap::new();
+            let mut states = BTreeMap::new();
             let summary = Summary { map_revision, build, replicas, zone };
-            summary.write(|name, value| drop(said.insert(name.to_owned(), value)));
-            prop_assert_eq!(Summary::read(|name| said.get(name).cloned()), summary.clone());
+            summary.write(|name, value| drop(states.insert(name.to_owned(), value)));
+            prop_assert_eq!(Summary::read(|name| states.get(name).cloned()), summary.clone());
             let mut bytes = 0;
             let wide = Summary { zone: longer.clone(), build: longer, ..summary };
             wide.write(|name, value| bytes += name.len() + value.len());

@@ -4,8 +4,8 @@ use crate::{
     query::shard::check_merge_rule,
     row_cache,
     rpc::{
-        admin::{AdminService, answer},
-        status_out::Facts,
+        admin::{AdminService, to_response},
+        status_out::AdminContext,
         wish,
     },
 };
@@ -17,13 +17,13 @@ use tonic::{Request, Response, Status};
 
 /// Serves `kv.v1.Keyspaces`.
 pub struct KeyspacesService {
-    facts: Arc<Facts>,
+    facts: Arc<AdminContext>,
 }
 
 impl KeyspacesService {
     /// The service of this node.
     #[must_use]
-    pub fn new(facts: Arc<Facts>) -> Self {
+    pub fn new(facts: Arc<AdminContext>) -> Self {
         KeyspacesService { facts }
     }
 
@@ -33,14 +33,15 @@ impl KeyspacesService {
         command: fn(String, KeyspaceSpec) -> MetadataCommand,
     ) -> Result<proto::KeyspaceDescription, AdminError> {
         let (metadata, _, request) = request.into_parts();
-        let (mut spec, options) = (wish::read(request.spec.unwrap_or_default())?, request.options.unwrap_or_default());
+        let (mut spec, options) =
+            (wish::parsed(request.spec.unwrap_or_default())?, request.options.unwrap_or_default());
         if let Some(schema) = &options.schema {
             parse_schema(schema)
                 .map_err(|error| AdminError::Invalid { field: "schema", problem: error.to_string() })?;
         }
         if options.columnar == Some(true) {
             let existing =
-                self.facts.door.router.hall().keyspace(&request.name).map(|keyspace| keyspace.row.merge).ok();
+                self.facts.frontend.router.table().keyspace(&request.name).map(|keyspace| keyspace.row.merge).ok();
             let checked = spec.merge.or(existing).map_or(Ok(()), check_merge_rule);
             checked.map_err(|problem| AdminError::Invalid { field: "columnar", problem })?;
         }
@@ -67,21 +68,21 @@ impl proto::keyspaces_server::Keyspaces for KeyspacesService {
         &self,
         request: Request<proto::ChangeKeyspaceRequest>,
     ) -> Result<Response<proto::KeyspaceDescription>, Status> {
-        answer(self.change(request, |name, wish| MetadataCommand::CreateKeyspace { name, spec: wish }).await)
+        to_response(self.change(request, |name, spec| MetadataCommand::CreateKeyspace { name, spec }).await)
     }
 
     async fn alter(
         &self,
         request: Request<proto::ChangeKeyspaceRequest>,
     ) -> Result<Response<proto::KeyspaceDescription>, Status> {
-        answer(self.change(request, |name, wish| MetadataCommand::AlterKeyspace { name, spec: wish }).await)
+        to_response(self.change(request, |name, spec| MetadataCommand::AlterKeyspace { name, spec }).await)
     }
 
     async fn list_options(
         &self,
         _: Request<proto::ListOptionsRequest>,
     ) -> Result<Response<proto::ListOptionsReply>, Status> {
-        let table = self.facts.door.router.hall();
+        let table = self.facts.frontend.router.table();
         let keyspaces = table.keyspaces().map(|keyspace| {
             let options = &keyspace.row.options;
             let options = proto::KeyspaceOptions {
@@ -98,8 +99,8 @@ impl proto::keyspaces_server::Keyspaces for KeyspacesService {
         &self,
         _: Request<proto::RowCacheStatsRequest>,
     ) -> Result<Response<proto::RowCacheStatsReply>, Status> {
-        let (engine, table) = (self.facts.engine.clone(), self.facts.door.router.hall());
+        let (engine, table) = (self.facts.engine.clone(), self.facts.frontend.router.table());
         let stats = self.facts.blocking.run(move || row_cache::stats(&*engine, &table)).await;
-        Ok(Response::new(proto::RowCacheStatsReply { node: self.facts.door.id.0, ..stats }))
+        Ok(Response::new(proto::RowCacheStatsReply { node: self.facts.frontend.id.0, ..stats }))
     }
 }

@@ -11,7 +11,7 @@ use crate::{
         shard::Task,
         wire,
     },
-    rpc::{deadline, status, status_out::Facts},
+    rpc::{deadline, status, status_out::AdminContext},
 };
 use futures::{StreamExt as _, stream::BoxStream};
 use kvorum_api::{
@@ -40,13 +40,13 @@ type Replies<T> = BoxStream<'static, Result<T, Status>>;
 
 /// Serves `kv.v1.Query`.
 pub struct QueryService {
-    facts: Arc<Facts>,
+    facts: Arc<AdminContext>,
 }
 
 impl QueryService {
     /// The service of this node.
     #[must_use]
-    pub fn new(facts: Arc<Facts>) -> Self {
+    pub fn new(facts: Arc<AdminContext>) -> Self {
         QueryService { facts }
     }
 
@@ -66,18 +66,18 @@ impl QueryService {
         &self,
         op: Option<&'static str>,
         metadata: &MetadataMap,
-        work: impl FnOnce(Arc<Facts>, Sender<T>) -> F,
+        work: impl FnOnce(Arc<AdminContext>, Sender<T>) -> F,
     ) -> Result<Response<Replies<T>>, Status>
     where
         T: Default + Send + 'static,
         F: Future<Output = Result<(), QueryFailure>> + Send + 'static,
     {
-        let (door, started) = (&self.facts.door, Instant::now());
-        let timeout = deadline::scan(metadata, &door.limits).map_err(|refused| status::refused(&refused))?;
+        let (frontend, started) = (&self.facts.frontend, Instant::now());
+        let timeout = deadline::scan(metadata, &frontend.limits).map_err(|refused| status::refused(&refused))?;
         let permit = op.map(|op| self.admit(op)).transpose()?;
-        let ((sender, receiver), mut draining) = (mpsc::channel(2), door.draining.subscribe());
+        let ((sender, receiver), mut draining) = (mpsc::channel(2), frontend.draining.subscribe());
         let work = work(self.facts.clone(), sender.clone());
-        let task = door.tasks.spawn(async move {
+        let task = frontend.tasks.spawn(async move {
             let (_permit, mut work) = (permit, pin!(work));
             let result = loop {
                 tokio::select! {
@@ -116,7 +116,7 @@ fn to_status(failure: QueryFailure) -> Status {
     };
     let details = details.into_iter().chain([("effect", "none".to_owned()), ("retry", retry.to_owned())]);
     let metadata = details.map(|(name, value)| (name.to_owned(), value)).collect();
-    status::of(Failure { code: code as u8, reason: reason.to_owned(), message: failure.to_string(), metadata })
+    status::to_status(Failure { code: code as u8, reason: reason.to_owned(), message: failure.to_string(), metadata })
 }
 
 /// A closed channel means that the client is gone, which cancels the query at its next await.
@@ -125,7 +125,7 @@ async fn send<T>(sender: &Sender<T>, message: T) {
 }
 
 async fn aggregate(
-    facts: Arc<Facts>,
+    facts: Arc<AdminContext>,
     request: proto::AggregateRequest,
     sender: Sender<proto::AggregateReply>,
 ) -> Result<(), QueryFailure> {
@@ -160,7 +160,7 @@ async fn aggregate(
 }
 
 async fn filter(
-    facts: Arc<Facts>,
+    facts: Arc<AdminContext>,
     request: proto::FilterRequest,
     sender: Sender<proto::FilterReply>,
 ) -> Result<(), QueryFailure> {
@@ -193,7 +193,7 @@ async fn filter(
 }
 
 async fn run_shard(
-    facts: Arc<Facts>,
+    facts: Arc<AdminContext>,
     request: proto::ShardQueryRequest,
     sender: Sender<proto::ShardQueryReply>,
 ) -> Result<(), QueryFailure> {
@@ -239,11 +239,11 @@ impl proto::query_server::Query for QueryService {
     }
 
     async fn mirrors(&self, request: Request<proto::MirrorsRequest>) -> Result<Response<proto::MirrorsReply>, Status> {
-        let table = self.facts.door.router.hall();
+        let table = self.facts.frontend.router.table();
         let keyspace = table.keyspace(&request.get_ref().keyspace).map_err(|refused| status::refused(&refused))?;
         let mirrors = keyspace.shards().iter().filter_map(|route| {
             Some(wire::mirror_status(route.row.shard, &self.facts.queries.mirrors.get(route.row.shard)?.status()))
         });
-        Ok(Response::new(proto::MirrorsReply { node: self.facts.door.id.0, mirrors: mirrors.collect() }))
+        Ok(Response::new(proto::MirrorsReply { node: self.facts.frontend.id.0, mirrors: mirrors.collect() }))
     }
 }

@@ -3,7 +3,7 @@
 //! `Watch` is the client library's watch, run inside the node for clients that do not route by themselves.
 
 use crate::{
-    rpc::{convert::proto_out, door::Door, status},
+    rpc::{convert::proto_out, door::Frontend, status},
     watch::Watches,
 };
 use futures::{
@@ -31,7 +31,7 @@ const REPLY_BYTES: usize = 256 << 10;
 #[derive(Clone)]
 pub struct WatchService {
     /// The node's request frontend.
-    pub frontend: Arc<Door>,
+    pub frontend: Arc<Frontend>,
     /// Its subscriptions.
     pub watches: Arc<Watches>,
 }
@@ -79,7 +79,7 @@ impl WatchService {
     async fn open(&self, request: proto::WatchRequest) -> Result<WatchStream, WatchError> {
         let start: Start = if request.from.is_empty() { Start::Now } else { request.from.parse()? };
         let (frontend, timeout) = (&self.frontend, self.frontend.limits.request_timeout_default);
-        let table = frontend.hall_for(&request.keyspace, request.encoded_len(), timeout).await;
+        let table = frontend.table_for(&request.keyspace, request.encoded_len(), timeout).await;
         let table = table.and_then(|table| table.keyspace(&request.keyspace).map(drop).map(|()| table));
         let keyspace = self.frontend.forwarder.client(&*table.map_err(ClientError::from)?)?.keyspace(&request.keyspace);
         let watch = if request.prefix { keyspace.watch_prefix(request.key) } else { keyspace.watch(request.key) };
@@ -155,7 +155,12 @@ fn last_reply(error: WatchError) -> Result<proto::WatchReply, Status> {
             let metadata =
                 [("effect", "none"), ("retry", retry)].map(|(name, word)| (name.to_owned(), word.to_owned()));
             let message = failure.to_string();
-            Err(status::of(Failure { code: code as u8, reason: failure.reason, message, metadata: metadata.into() }))
+            Err(status::to_status(Failure {
+                code: code as u8,
+                reason: failure.reason,
+                message,
+                metadata: metadata.into(),
+            }))
         }
         error => Err(status::refused(&Refused::Malformed { field: "from", problem: error.to_string() })),
     }

@@ -14,9 +14,9 @@ use super::{
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_analytics::{
-    Kind,
+    ValueType,
     aggregate::{Merger, Partial},
-    answer::Answer,
+    answer::ResultSet,
     keyspace::{Plan, Profile, Usage},
 };
 use kvorum_api::{KeyspaceId, Receipt, proto};
@@ -44,11 +44,11 @@ pub struct Skipped {
     /// Rows whose value is not JSON.
     pub not_json: u64,
     /// A column, its type, and how many of its values have another type.
-    pub mismatches: Vec<(String, Kind, u64)>,
+    pub mismatches: Vec<(String, ValueType, u64)>,
 }
 
 impl Skipped {
-    fn new(plan: &Plan, profile: &Profile, kinds: &[Kind]) -> Skipped {
+    fn new(plan: &Plan, profile: &Profile, kinds: &[ValueType]) -> Skipped {
         let not_json = if plan.reads_json() { profile.not_json } else { 0 };
         Skipped { not_json, mismatches: plan.mismatches(profile, kinds) }
     }
@@ -58,7 +58,7 @@ impl Skipped {
 #[derive(Debug)]
 pub struct Aggregated {
     /// The rows.
-    pub answer: Answer,
+    pub answer: ResultSet,
     /// The aggregates that come from sketches although exact ones were asked for.
     pub estimates: Vec<String>,
     /// For each shard: its receipt, how it answered, and its live rows.
@@ -66,7 +66,7 @@ pub struct Aggregated {
     /// What could not be read.
     pub skipped: Skipped,
     /// The types of the plan's columns.
-    pub kinds: Vec<Kind>,
+    pub kinds: Vec<ValueType>,
     /// Accounts for the rows until they are sent.
     _memory: super::budget::Reservation,
 }
@@ -109,8 +109,8 @@ pub async fn aggregate(
         if pending.is_empty() {
             let is_heavy =
                 plan.is_long() || outputs.len() > FAN_OUT || outputs.values().any(|it| it.payload.is_large());
-            let merging = runner.clone();
-            return runner.pool().run_if(is_heavy, move || merge(&merging, &plan, outputs, &profile, kinds)).await;
+            let ap_replica = runner.clone();
+            return runner.pool().run_if(is_heavy, move || merge(&ap_replica, &plan, outputs, &profile, kinds)).await;
         }
         check_types(runner, &plan, &kinds).await?;
         task.kinds = kinds.into_iter().map(Some).collect();
@@ -119,7 +119,7 @@ pub async fn aggregate(
     Err(QueryFailure::Invalid(message.to_owned()))
 }
 
-async fn check_types(runner: &ShardRunner, plan: &Arc<Plan>, kinds: &[Kind]) -> Result<(), QueryFailure> {
+async fn check_types(runner: &ShardRunner, plan: &Arc<Plan>, kinds: &[ValueType]) -> Result<(), QueryFailure> {
     let (plan, kinds) = (plan.clone(), kinds.to_vec());
     Ok(runner.pool().run_if(plan.is_long(), move || plan.bind(&kinds).map(drop)).await?)
 }
@@ -129,7 +129,7 @@ fn merge(
     plan: &Plan,
     outputs: BTreeMap<usize, ShardOutput>,
     profile: &Profile,
-    kinds: Vec<Kind>,
+    kinds: Vec<ValueType>,
 ) -> Result<Aggregated, QueryFailure> {
     let bound = plan.bind(&kinds)?;
     let (limits, mut merger, mut shards) = (runner.limits(&bound), Merger::default(), Vec::new());
@@ -158,7 +158,7 @@ fn merge(
 pub struct FilterCursor<'a, S> {
     shards: &'a S,
     task: Task,
-    kinds: Vec<Kind>,
+    kinds: Vec<ValueType>,
     /// The shard of the next page.
     index: usize,
     examined: Profile,
@@ -215,17 +215,17 @@ impl<'a, S: Shards> FilterCursor<'a, S> {
 
 /// The types that columns had in earlier queries. Only a guess: a wrong one costs a round.
 #[derive(Debug, Default)]
-pub struct TypeCache(Mutex<BTreeMap<(KeyspaceId, String, Usage), Kind>>);
+pub struct TypeCache(Mutex<BTreeMap<(KeyspaceId, String, Usage), ValueType>>);
 
 impl TypeCache {
     /// The guess for [`Task::kinds`].
-    pub fn guess(&self, keyspace: KeyspaceId, plan: &Plan) -> Vec<Option<Kind>> {
+    pub fn guess(&self, keyspace: KeyspaceId, plan: &Plan) -> Vec<Option<ValueType>> {
         let types = self.0.lock();
         plan.usages().map(|(name, usage)| types.get(&(keyspace, name.to_owned(), usage)).copied()).collect()
     }
 
     /// Remembers the types of a query that was answered.
-    pub fn remember(&self, keyspace: KeyspaceId, plan: &Plan, kinds: &[Kind]) {
+    pub fn remember(&self, keyspace: KeyspaceId, plan: &Plan, kinds: &[ValueType]) {
         let mut types = self.0.lock();
         if types.len() > CACHED_TYPES_MAX {
             types.clear();

@@ -12,9 +12,9 @@ use crate::{
     router::ShardRoute,
     rpc::{
         convert::{asked, command},
-        door::{Asked, Entered},
-        scan_plan::{self, Wanted},
-        status_out::Facts,
+        door::{RequestHeader, ResolvedRequest},
+        scan_plan::{self, ScanSpec},
+        status_out::AdminContext,
     },
 };
 use kvorum_analytics::{
@@ -31,8 +31,8 @@ use std::sync::Arc;
 
 /// A request that was checked against its keyspace and parsed.
 pub struct Prepared {
-    facts: Arc<Facts>,
-    pub entered: Entered,
+    facts: Arc<AdminContext>,
+    pub entered: ResolvedRequest,
     /// With the level and the schema that are in force.
     request: proto::ShardQueryRequest,
     pub task: Task,
@@ -40,15 +40,19 @@ pub struct Prepared {
 
 impl Prepared {
     /// All three query methods are expressed as a shard request; for a coordinator its shard is 0.
-    pub async fn new(facts: Arc<Facts>, mut request: proto::ShardQueryRequest) -> Result<Prepared, QueryFailure> {
-        let (door, bytes) = (&facts.door, request.encoded_len());
+    pub async fn new(
+        facts: Arc<AdminContext>,
+        mut request: proto::ShardQueryRequest,
+    ) -> Result<Prepared, QueryFailure> {
+        let (frontend, bytes) = (&facts.frontend, request.encoded_len());
         let job = shard_query_request::Job::try_from(request.job).map_err(|_| wire::unknown("job", request.job))?;
         let executor = wire::choice(request.executor)?;
         let rows = request.rows.get_or_insert_default();
         let scan = rows.scan.get_or_insert_default();
-        let (header, terms) = Asked::of(scan.header.clone())?;
-        terms.of_read()?;
-        let entered = door.enter_surely(header, bytes, &mut door.limits.request_timeout_default.clone()).await?;
+        let (header, terms) = RequestHeader::from_proto(scan.header.clone())?;
+        terms.read_epoch()?;
+        let entered =
+            frontend.resolve_or_refresh(header, bytes, &mut frontend.limits.request_timeout_default.clone()).await?;
         let keyspace = &entered.keyspace.row;
         check_merge_rule(keyspace.merge).map_err(QueryFailure::Invalid)?;
         let level = match asked::read_level(scan.level)? {
@@ -106,10 +110,10 @@ impl Prepared {
 
     async fn run_local(&self, id: ShardId, epoch: u64, task: Task) -> Result<ShardOutput, QueryFailure> {
         let (keyspace, scan, runner) = (&self.entered.keyspace, self.scan_of(id, &task), &self.queries().runner);
-        let wanted = Wanted::of(&scan, &keyspace.row)?;
+        let wanted = ScanSpec::from_request(&scan, &keyspace.row)?;
         let part = scan_plan::plan(keyspace, &wanted, id)?.swap_remove(0);
         // Any replica can prove any level with a read barrier, so this does not ask for the leader.
-        let replicator = self.facts.door.open_for_scan(&self.entered, &part.route, ReadLevel::Local, epoch)?;
+        let replicator = self.facts.frontend.open_for_scan(&self.entered, &part.route, ReadLevel::Local, epoch)?;
         let shard = LocalShard {
             id,
             replicator,
@@ -117,7 +121,7 @@ impl Prepared {
             mode: keyspace.row.mode,
             sharding: keyspace.row.sharding,
             range: part.range,
-            keys: (!wanted.takes_all()).then(|| Arc::new(move |key: &_| wanted.takes(key)) as KeyFilter),
+            keys: (!wanted.is_unfiltered()).then(|| Arc::new(move |key: &_| wanted.matches(key)) as KeyFilter),
             context: self.entered.context(&part.route, part.route.row.epoch, runner.config().replica_timeout / 2),
         };
         runner.run(shard, task).await
@@ -129,7 +133,7 @@ impl Prepared {
         node: Option<NodeId>,
         task: &Task,
     ) -> Result<ShardOutput, QueryFailure> {
-        let (table, shard, runner) = (&self.entered.hall, route.row.shard, &self.queries().runner);
+        let (table, shard, runner) = (&self.entered.table, route.row.shard, &self.queries().runner);
         let unavailable = |why: String| QueryFailure::ShardUnavailable { shard, why };
         let mut request = self.request.clone();
         request.rows.get_or_insert_default().scan = Some(self.scan_of(shard, task));
@@ -139,7 +143,7 @@ impl Prepared {
             Job::Profile => shard_query_request::Job::Profile,
             Job::Filter { .. } => shard_query_request::Job::Filter,
         });
-        let client = self.facts.door.forwarder.client(table).map_err(|error| unavailable(error.to_string()))?;
+        let client = self.facts.frontend.forwarder.client(table).map_err(|error| unavailable(error.to_string()))?;
         let preferred = node.and_then(|node| table.map.nodes.get(&node)).map(|row| row.client.as_str());
         let (keyspace, start) = (&self.entered.keyspace.row.name, route.row.range.start.clone());
         let replies =
@@ -156,13 +160,13 @@ impl Prepared {
 
     /// The shards within the bounds, each with the replica to ask first.
     pub fn shards(&self, distribution: QueryDistribution) -> Result<RoutedShards<'_>, Refused> {
-        let (keyspace, door) = (&self.entered.keyspace, &self.facts.door);
+        let (keyspace, frontend) = (&self.entered.keyspace, &self.facts.frontend);
         let unresumed = proto::ScanRequest { after: bytes::Bytes::new(), ..self.scan().clone() };
-        let parts = scan_plan::plan(keyspace, &Wanted::of(&unresumed, &keyspace.row)?, ShardId(0))?;
+        let parts = scan_plan::plan(keyspace, &ScanSpec::from_request(&unresumed, &keyspace.row)?, ShardId(0))?;
         let candidates = |route: &ShardRoute| {
             let nodes = route.row.replicas.iter().filter(|replica| replica.is_member()).map(|replica| replica.node);
             let mut nodes: Vec<NodeId> =
-                nodes.filter(|node| *node == door.id || door.node.liveness().is_alive(*node)).collect();
+                nodes.filter(|node| *node == frontend.id || frontend.node.liveness().is_alive(*node)).collect();
             nodes.sort_unstable();
             let status = self.queries().mirrors.get(route.row.shard).map(|mirror| mirror.status());
             Candidates {
@@ -171,7 +175,7 @@ impl Prepared {
             }
         };
         let candidates: Vec<Candidates> = parts.iter().map(|part| candidates(&part.route)).collect();
-        let nodes = self.queries().balancer.assign(distribution, door.id, &candidates);
+        let nodes = self.queries().balancer.assign(distribution, frontend.id, &candidates);
         Ok(RoutedShards { prepared: self, shards: parts.into_iter().map(|part| part.route).zip(nodes).collect() })
     }
 }
@@ -211,7 +215,7 @@ impl Shards for RoutedShards<'_> {
     async fn run(&self, index: usize, task: Task) -> Result<ShardOutput, QueryFailure> {
         let (prepared, (route, mut node)) = (self.prepared, self.shards[index].clone());
         let _in_flight = node.map(|node| prepared.queries().balancer.begin(node));
-        if node.take_if(|node| *node == prepared.facts.door.id).is_some() {
+        if node.take_if(|node| *node == prepared.facts.frontend.id).is_some() {
             match prepared.run_local(route.row.shard, 0, task.clone()).await {
                 Err(failure) if failure.is_transient() => {
                     tracing::debug!(shard = %route.row.shard, %failure, "local replica failed a query; trying others");

@@ -12,7 +12,7 @@
 use super::{
     budget::{Budget, Reservation},
     metrics,
-    shard::{PORTION_BYTES, PORTION_ROWS, shown_value, user_key},
+    shard::{PAGE_BYTES, PAGE_ROWS, shown_value, user_key},
 };
 use futures::FutureExt as _;
 use kvorum_analytics::{
@@ -232,7 +232,7 @@ impl Mirror {
         loop {
             let sharding = self.spec.sharding;
             let load = move |table: &mut Table| {
-                let rows = snapshot.next(PORTION_BYTES, PORTION_ROWS);
+                let rows = snapshot.next(PAGE_BYTES, PAGE_ROWS);
                 rows.iter().flatten().for_each(|row| put(table, user_key(sharding, &row.key), &row.entry));
                 (snapshot, rows.map(|rows| rows.is_empty()))
             };
@@ -294,7 +294,7 @@ impl Follower<'_> {
         let (started, head, sharding) = (Instant::now(), self.subscription.head().next_seq, self.mirror.spec.sharding);
         let before = self.point.next_seq;
         loop {
-            let changes = self.subscription.read_live(PORTION_BYTES)?;
+            let changes = self.subscription.read_live(PAGE_BYTES)?;
             self.point = changes.end.clone();
             if !changes.batches.is_empty() {
                 self.mirror.status.lock().behind_since.get_or_insert(self.caught_up.max(started - BATCH_DELAY));

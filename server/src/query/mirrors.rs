@@ -4,7 +4,7 @@ use super::{
     mirror::{Mirror, MirrorEnv, MirrorSpec, MirrorStatus},
     shard::check_merge_rule,
 };
-use crate::rpc::door::Door;
+use crate::rpc::door::Frontend;
 use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::ShardId;
 use parking_lot::Mutex;
@@ -35,12 +35,12 @@ impl Mirrors {
         self.running.lock().iter().map(|(shard, (mirror, _))| (*shard, mirror.status())).collect()
     }
 
-    pub async fn maintain(&self, door: &Door) {
-        let (mut maps, mut tasks) = (door.node.watch_map(), JoinSet::new());
+    pub async fn maintain(&self, frontend: &Frontend) {
+        let (mut maps, mut tasks) = (frontend.node.watch_map(), JoinSet::new());
         loop {
             let map = Arc::clone(&maps.borrow_and_update());
-            door.router.take_in(&map);
-            let has_columnar = self.reconcile(door, &mut tasks);
+            frontend.router.update(&map);
+            let has_columnar = self.reconcile(frontend, &mut tasks);
             tokio::select! {
                 biased;
                 changed = maps.changed() => if changed.is_err() { return },
@@ -51,9 +51,9 @@ impl Mirrors {
     }
 
     /// Starts and stops mirrors. Returns whether any keyspace is columnar.
-    fn reconcile(&self, door: &Door, tasks: &mut JoinSet<()>) -> bool {
+    fn reconcile(&self, frontend: &Frontend, tasks: &mut JoinSet<()>) -> bool {
         while tasks.try_join_next().is_some() {}
-        let (table, mut running) = (door.router.hall(), self.running.lock());
+        let (table, mut running) = (frontend.router.table(), self.running.lock());
         let (mut previous, mut has_columnar) = (std::mem::take(&mut *running), false);
         for keyspace in table.keyspaces().filter(|keyspace| keyspace.row.options.columnar) {
             let row = &keyspace.row;
@@ -63,8 +63,8 @@ impl Mirrors {
             };
             let spec = MirrorSpec { mode: row.mode, sharding: row.sharding, schema };
             has_columnar = true;
-            for shard in keyspace.shards().iter().filter(|route| route.is_here()).map(|route| route.row.shard) {
-                let Some(replicator) = door.node.replicator(shard) else { continue };
+            for shard in keyspace.shards().iter().filter(|route| route.is_local()).map(|route| route.row.shard) {
+                let Some(replicator) = frontend.node.replicator(shard) else { continue };
                 let is_current = |(mirror, task): &(Arc<Mirror>, AbortHandle)| {
                     mirror.is_of(&replicator, &spec) && !task.is_finished()
                 };

@@ -27,7 +27,7 @@ pub use budget::Budget;
 pub use error::QueryFailure;
 pub use pool::Pool;
 
-use crate::rpc::door::Door;
+use crate::rpc::door::Frontend;
 use coordinator::TypeCache;
 use distribution::Balancer;
 use kvorum_analytics::{
@@ -90,7 +90,7 @@ impl Queries {
     }
 
     /// Runs a mirror for each local replica of a columnar keyspace, until the future is dropped.
-    pub async fn maintain_mirrors(self: Arc<Self>, door: Arc<Door>) {
-        self.mirrors.maintain(&door).await;
+    pub async fn maintain_mirrors(self: Arc<Self>, frontend: Arc<Frontend>) {
+        self.mirrors.maintain(&frontend).await;
     }
 }

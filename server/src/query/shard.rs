@@ -12,9 +12,9 @@ use super::{
 };
 use bytes::Bytes;
 use kvorum_analytics::{
-    Kind,
+    ValueType,
     aggregate::Partial,
-    executor::{Choice, Executor},
+    executor::{Executor, KernelChoice},
     keyspace::{BoundQuery, Plan, Profile},
     limits::Limits,
     query::QueryError,
@@ -32,8 +32,8 @@ use std::{borrow::Cow, sync::Arc, time::Duration};
 use tokio::{sync::Semaphore, time::Instant};
 
 /// Rows and bytes that one job reads and decodes: a few milliseconds of work.
-pub(super) const PORTION_ROWS: usize = 2_048;
-pub(super) const PORTION_BYTES: usize = 1 << 20;
+pub(super) const PAGE_ROWS: usize = 2_048;
+pub(super) const PAGE_BYTES: usize = 1 << 20;
 
 /// Shards of one query that are in flight at once.
 pub(super) const FAN_OUT: usize = 64;
@@ -64,9 +64,9 @@ pub struct Task {
     /// What to compute.
     pub job: Job,
     /// The type of each column of the plan. Where there is none, the shard infers it from its first rows.
-    pub kinds: Vec<Option<Kind>>,
+    pub kinds: Vec<Option<ValueType>>,
     /// Which kernels compute an aggregate.
-    pub executor: Choice,
+    pub executor: KernelChoice,
     /// How fresh the rows must be.
     pub level: ReadLevel,
 }
@@ -156,7 +156,7 @@ pub struct ShardOutput {
     /// Their type counts.
     pub profile: Profile,
     /// The types that the payload was computed with.
-    pub kinds: Vec<Kind>,
+    pub kinds: Vec<ValueType>,
     /// The result.
     pub payload: Payload,
     /// How it came about.
@@ -294,14 +294,14 @@ impl ShardRunner {
             (source, sink, is_done) = match source {
                 RowSource::Snapshot(mut snapshot) => {
                     let job = move || {
-                        let rows = snapshot.next(PORTION_BYTES, PORTION_ROWS);
+                        let rows = snapshot.next(PAGE_BYTES, PAGE_ROWS);
                         let rows = rows.map_err(|error| ReadError::Storage { shard: id, why: error.to_string() })?;
                         sink.accept(rows).map(|is_done| (RowSource::Snapshot(snapshot), sink, is_done))
                     };
                     self.pool.run(job).await?
                 }
                 RowSource::Repairing(mut source) => {
-                    let rows = source.next(PORTION_BYTES, PORTION_ROWS).await?;
+                    let rows = source.next(PAGE_BYTES, PAGE_ROWS).await?;
                     let (is_done, sink) = self.pool.run(move || (sink.accept(rows), sink)).await;
                     (RowSource::Repairing(source), sink, is_done?)
                 }

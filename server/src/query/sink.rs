@@ -5,16 +5,16 @@ use super::{
     QueryFailure,
     budget::Reservation,
     shard::{
-        Job, KeyFilter, LocalShard, PORTION_ROWS, Payload, ShardOutput, ShardRunner, ShardStats, Task, shown_value,
+        Job, KeyFilter, LocalShard, PAGE_ROWS, Payload, ShardOutput, ShardRunner, ShardStats, Task, shown_value,
         user_key,
     },
 };
 use crate::rpc::convert::proto_out;
 use bytes::Bytes;
 use kvorum_analytics::{
-    Kind,
+    ValueType,
     aggregate::Merger,
-    executor::{Choice, ExecuteError},
+    executor::{ExecuteError, KernelChoice},
     keyspace::{Batch, Profile, Projection, View},
     limits::{CHUNK_ROWS, Limits},
     query::QueryError,
@@ -52,7 +52,7 @@ pub struct Fold {
     batch: Option<Box<Batch>>,
     profile: Profile,
     /// Fixed by the first rows. The coordinator asks again if they turn out to be wrong.
-    kinds: Vec<Kind>,
+    kinds: Vec<ValueType>,
     limits: Limits,
     merger: Merger,
     /// After an error only types are counted: the error may be due to wrong types.
@@ -95,7 +95,7 @@ impl Fold {
                 Err(ExecuteError::Query(error)) => return Err(error),
                 Err(ExecuteError::NotThere { name, reason }) => {
                     note(&mut self.stats.fallbacks, format!("{name}: {reason}"));
-                    choice = Choice::Cpu;
+                    choice = KernelChoice::Cpu;
                 }
             }
         };
@@ -125,7 +125,7 @@ impl Sink for Fold {
             }
         }
         let only_types = self.task.job == Job::Profile;
-        let is_full = batch.rows() + PORTION_ROWS > CHUNK_ROWS || batch.bytes() > BATCH_BYTES_MAX;
+        let is_full = batch.rows() + PAGE_ROWS > CHUNK_ROWS || batch.bytes() > BATCH_BYTES_MAX;
         if rows.is_empty() || is_full || only_types {
             let view = batch.take();
             self.add(&view)?;

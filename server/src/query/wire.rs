@@ -9,8 +9,8 @@ use super::{
 use crate::rpc::convert::proto_out;
 use bytes::Bytes;
 use kvorum_analytics::{
-    Kind, Value,
-    executor::Choice,
+    Value, ValueType,
+    executor::KernelChoice,
     keyspace::{Profile, TypeCounts},
 };
 use kvorum_api::{
@@ -30,18 +30,18 @@ pub fn unknown(field: &'static str, value: impl std::fmt::Debug) -> Refused {
     Refused::Malformed { field, problem: format!("is {value:?}, which this build does not know") }
 }
 
-pub fn choice(executor: i32) -> Result<Choice, Refused> {
+pub fn choice(executor: i32) -> Result<KernelChoice, Refused> {
     Ok(match proto::QueryExecutor::try_from(executor).map_err(|_| unknown("executor", executor))? {
-        proto::QueryExecutor::Auto => Choice::Auto,
-        proto::QueryExecutor::Cuda => Choice::Cuda,
-        proto::QueryExecutor::Cpu => Choice::Cpu,
-        proto::QueryExecutor::Scalar => Choice::Scalar,
+        proto::QueryExecutor::Auto => KernelChoice::Auto,
+        proto::QueryExecutor::Cuda => KernelChoice::Cuda,
+        proto::QueryExecutor::Cpu => KernelChoice::Cpu,
+        proto::QueryExecutor::Scalar => KernelChoice::Scalar,
     })
 }
 
 /// An empty word is `None`.
-pub fn kinds(words: &[String]) -> Result<Vec<Option<Kind>>, Refused> {
-    let kind = |word: &String| match Kind::ALL.into_iter().find(|kind| kind.word() == word) {
+pub fn kinds(words: &[String]) -> Result<Vec<Option<ValueType>>, Refused> {
+    let kind = |word: &String| match ValueType::ALL.into_iter().find(|kind| kind.word() == word) {
         None if !word.is_empty() => Err(unknown("types", word.chars().take(32).collect::<String>())),
         kind => Ok(kind),
     };
@@ -59,7 +59,7 @@ fn report(receipt: proto::Receipt, stats: ShardStats, rows: u64) -> proto::Shard
 }
 
 pub fn summary(skipped: &Skipped) -> proto::QuerySummary {
-    let mismatch = |(column, kind, values): &(String, Kind, u64)| proto::TypeMismatch {
+    let mismatch = |(column, kind, values): &(String, ValueType, u64)| proto::TypeMismatch {
         column: column.clone(),
         r#type: kind.word().to_owned(),
         values: *values,

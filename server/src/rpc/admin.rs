@@ -13,12 +13,12 @@
 
 use super::{
     deadline, describe,
-    door::Door,
+    door::Frontend,
     operate, recover, repair, status,
-    status_out::{self, Facts},
+    status_out::{self, AdminContext},
     upgrade, wish,
 };
-use crate::router::Hall;
+use crate::router::RoutingTable;
 use kvorum_api::{AdminError, Effect, KeyspaceId, Mode, OperatorId, capabilities::CAPABILITIES, proto};
 use kvorum_consensus::metadata::{ClusterMap, MetadataCommand, MetadataReply, check_feature_version};
 use std::sync::Arc;
@@ -27,18 +27,18 @@ use tonic::{Request, Response, Status, metadata::MetadataMap};
 
 /// Serves `kv.v1.Admin`.
 pub struct AdminService {
-    facts: Arc<Facts>,
+    context: Arc<AdminContext>,
 }
 
 impl AdminService {
     /// About this node, and through it.
     #[must_use]
-    pub fn new(facts: Arc<Facts>) -> Self {
-        AdminService { facts }
+    pub fn new(context: Arc<AdminContext>) -> Self {
+        AdminService { context }
     }
 
-    fn door(&self) -> &Door {
-        &self.facts.door
+    fn frontend(&self) -> &Frontend {
+        &self.context.frontend
     }
 
     /// Asks for a change, and waits until the hall here is that of a map that has it.
@@ -46,16 +46,16 @@ impl AdminService {
         &self,
         metadata: &MetadataMap,
         command: MetadataCommand,
-    ) -> Result<(MetadataReply, Arc<Hall>), AdminError> {
-        let door = self.door();
-        if door.is_draining() {
+    ) -> Result<(MetadataReply, Arc<RoutingTable>), AdminError> {
+        let frontend = self.frontend();
+        if frontend.is_draining() {
             return Err(kvorum_api::Refused::Draining.into());
         }
-        let budget = deadline::unary(metadata, &door.limits, 0)?;
-        let until = Instant::now() + budget.door;
-        let reply = door.node.change_metadata(command, budget.shard).await?;
-        let mut watch = door.node.watch_map();
-        let newer = timeout_at(until, watch.wait_for(|map| map.revision >= reply.revision)).await;
+        let timeouts = deadline::unary(metadata, &frontend.limits, 0)?;
+        let deadline_at = Instant::now() + timeouts.frontend;
+        let reply = frontend.node.change_metadata(command, timeouts.shard).await?;
+        let mut watch = frontend.node.watch_map();
+        let newer = timeout_at(deadline_at, watch.wait_for(|map| map.revision >= reply.revision)).await;
         let map = match newer {
             Ok(Ok(map)) => Arc::clone(&map),
             Ok(Err(_)) | Err(_) => {
@@ -63,28 +63,28 @@ impl AdminService {
                 return Err(AdminError::Unavailable { why, effect: Effect::Unknown });
             }
         };
-        door.router.take_in(&map);
-        Ok((reply, door.router.hall()))
+        frontend.router.update(&map);
+        Ok((reply, frontend.router.table()))
     }
 
     /// Makes a change of shards or nodes, or says what it would lead to.
-    async fn change_or_foresee(
+    async fn change_or_dry_run(
         &self,
         metadata: &MetadataMap,
         command: MetadataCommand,
         is_dry_run: bool,
     ) -> Result<proto::ChangeReply, AdminError> {
-        let door = self.door();
+        let frontend = self.frontend();
         if is_dry_run {
-            let budget = deadline::unary(metadata, &door.limits, 0)?;
-            let forecast = door.node.dry_run(command, budget.shard).await?;
-            return Ok(operate::foreseen(&door.router.hall(), forecast));
+            let timeouts = deadline::unary(metadata, &frontend.limits, 0)?;
+            let dry_run = frontend.node.dry_run(command, timeouts.shard).await?;
+            return Ok(operate::dry_run_reply(&frontend.router.table(), dry_run));
         }
-        let (reply, hall) = self.change(metadata, command).await?;
-        let operator = reply.operator.and_then(|id| hall.map.operators.get(&id));
-        let nodes = describe::node_descriptions(&hall, &door.node, (door.id, self.facts.start.count()));
+        let (reply, table) = self.change(metadata, command).await?;
+        let operator = reply.operator.and_then(|id| table.map.operators.get(&id));
+        let nodes = describe::node_descriptions(&table, &frontend.node, (frontend.id, self.context.start.count()));
         Ok(proto::ChangeReply {
-            operator: operator.map(|row| operate::operator(door, &hall, row)),
+            operator: operator.map(|row| operate::operator(frontend, &table, row)),
             node: nodes.into_iter().find(|node| reply.node.is_some_and(|changed| changed.0 == node.id)),
             map_revision: reply.revision,
             ..proto::ChangeReply::default()
@@ -98,29 +98,28 @@ impl AdminService {
         command: MetadataCommand,
     ) -> Result<proto::KeyspaceDescription, AdminError> {
         // The metadata leader checks this too, but one of an older build could not even decode the command.
-        if let MetadataCommand::CreateKeyspace { name, spec: wish }
-        | MetadataCommand::AlterKeyspace { name, spec: wish } = &command
+        if let MetadataCommand::CreateKeyspace { name, spec } | MetadataCommand::AlterKeyspace { name, spec } = &command
         {
             let check = |map: &ClusterMap| {
-                let mode = map.keyspace(name).map(|row| row.mode).or(wish.mode).unwrap_or(Mode::Cp);
-                check_feature_version(map, wish, mode)
+                let mode = map.keyspace(name).map(|row| row.mode).or(spec.mode).unwrap_or(Mode::Cp);
+                check_feature_version(map, spec, mode)
             };
-            let (node, limits) = (&self.door().node, &self.door().limits);
+            let (node, limits) = (&self.frontend().node, &self.frontend().limits);
             if check(&node.map()).is_err() {
                 // The upgrade may have been finalized a moment ago.
                 let _ = node.catch_up_with_map(limits.request_timeout_default / 2).await;
                 check(&node.map())?;
             }
         }
-        let (reply, hall) = self.change(metadata, command).await?;
-        let is_it = |id: KeyspaceId| Some(id) == reply.keyspace;
-        let keyspace = hall.keyspaces().find(|keyspace| is_it(keyspace.row.id));
+        let (reply, table) = self.change(metadata, command).await?;
+        let is_changed = |id: KeyspaceId| Some(id) == reply.keyspace;
+        let keyspace = table.keyspaces().find(|keyspace| is_changed(keyspace.row.id));
         let gone = || AdminError::NotFound { what: "such keyspace any more: it was dropped meanwhile".to_owned() };
-        Ok(describe::description(&hall, keyspace.ok_or_else(gone)?))
+        Ok(describe::description(&table, keyspace.ok_or_else(gone)?))
     }
 }
 
-pub(crate) fn answer<T>(result: Result<T, AdminError>) -> Result<Response<T>, Status> {
+pub(crate) fn to_response<T>(result: Result<T, AdminError>) -> Result<Response<T>, Status> {
     result.map(Response::new).map_err(|error| status::admin_error(&error))
 }
 
@@ -130,31 +129,35 @@ impl proto::admin_server::Admin for AdminService {
         &self,
         _: Request<proto::NodeStatusRequest>,
     ) -> Result<Response<proto::NodeStatusReply>, Status> {
-        Ok(Response::new(status_out::node(&self.facts).await))
+        Ok(Response::new(status_out::node_status(&self.context).await))
     }
 
     async fn list_keyspaces(
         &self,
         request: Request<proto::ListKeyspacesRequest>,
     ) -> Result<Response<proto::ListKeyspacesReply>, Status> {
-        let mut hall = self.door().router.hall();
+        let mut table = self.frontend().router.table();
         let names = request.into_inner().names;
-        if let Some(unknown) = names.iter().find(|name| hall.keyspace(name).is_err()) {
-            let patience = self.door().limits.request_timeout_default;
-            let sure = self.door().hall_for(unknown, unknown.len(), patience).await;
-            hall = sure.map_err(|refused| status::admin_error(&refused.into()))?;
+        if let Some(unknown) = names.iter().find(|name| table.keyspace(name).is_err()) {
+            let timeout = self.frontend().limits.request_timeout_default;
+            let refreshed = self.frontend().table_for(unknown, unknown.len(), timeout).await;
+            table = refreshed.map_err(|refused| status::admin_error(&refused.into()))?;
         }
-        if let Some(name) = names.iter().find(|name| hall.keyspace(name).is_err()) {
+        if let Some(name) = names.iter().find(|name| table.keyspace(name).is_err()) {
             return Err(status::admin_error(&AdminError::NotFound { what: format!("keyspace {name:?}") }));
         }
-        let keyspaces = describe::descriptions(&hall, &names);
-        Ok(Response::new(proto::ListKeyspacesReply { keyspaces, map_revision: hall.map.revision }))
+        let keyspaces = describe::descriptions(&table, &names);
+        Ok(Response::new(proto::ListKeyspacesReply { keyspaces, map_revision: table.map.revision }))
     }
 
     async fn list_nodes(&self, _: Request<proto::ListNodesRequest>) -> Result<Response<proto::ListNodesReply>, Status> {
-        let hall = self.door().router.hall();
-        let nodes = describe::node_descriptions(&hall, &self.door().node, (self.door().id, self.facts.start.count()));
-        Ok(Response::new(proto::ListNodesReply { nodes, map_revision: hall.map.revision }))
+        let table = self.frontend().router.table();
+        let nodes = describe::node_descriptions(
+            &table,
+            &self.frontend().node,
+            (self.frontend().id, self.context.start.count()),
+        );
+        Ok(Response::new(proto::ListNodesReply { nodes, map_revision: table.map.revision }))
     }
 
     async fn capabilities(
@@ -174,12 +177,12 @@ impl proto::admin_server::Admin for AdminService {
         request: Request<proto::CreateKeyspaceRequest>,
     ) -> Result<Response<proto::KeyspaceDescription>, Status> {
         let (metadata, _, request) = request.into_parts();
-        let made = async {
-            let wish = wish::read(request.wish.unwrap_or_default())?;
-            let command = MetadataCommand::CreateKeyspace { name: request.name, spec: wish };
+        let result = async {
+            let spec = wish::parsed(request.wish.unwrap_or_default())?;
+            let command = MetadataCommand::CreateKeyspace { name: request.name, spec };
             self.change_keyspace(&metadata, command).await
         };
-        answer(made.await)
+        to_response(result.await)
     }
 
     async fn alter_keyspace(
@@ -187,12 +190,12 @@ impl proto::admin_server::Admin for AdminService {
         request: Request<proto::AlterKeyspaceRequest>,
     ) -> Result<Response<proto::KeyspaceDescription>, Status> {
         let (metadata, _, request) = request.into_parts();
-        let made = async {
-            let wish = wish::read(request.wish.unwrap_or_default())?;
-            let command = MetadataCommand::AlterKeyspace { name: request.name, spec: wish };
+        let result = async {
+            let spec = wish::parsed(request.wish.unwrap_or_default())?;
+            let command = MetadataCommand::AlterKeyspace { name: request.name, spec };
             self.change_keyspace(&metadata, command).await
         };
-        answer(made.await)
+        to_response(result.await)
     }
 
     async fn drop_keyspace(
@@ -201,7 +204,7 @@ impl proto::admin_server::Admin for AdminService {
     ) -> Result<Response<proto::DropKeyspaceReply>, Status> {
         let (metadata, _, request) = request.into_parts();
         let dropped = self.change(&metadata, MetadataCommand::DropKeyspace { name: request.name }).await;
-        answer(dropped.map(|(reply, _)| proto::DropKeyspaceReply {
+        to_response(dropped.map(|(reply, _)| proto::DropKeyspaceReply {
             id: reply.keyspace.map_or(0, |id| id.0),
             map_revision: reply.revision,
         }))
@@ -211,9 +214,11 @@ impl proto::admin_server::Admin for AdminService {
         &self,
         request: Request<proto::ListOperatorsRequest>,
     ) -> Result<Response<proto::ListOperatorsReply>, Status> {
-        let hall = self.door().router.hall();
-        let operators = operate::operators(self.door(), &hall, request.get_ref());
-        answer(operators.map(|operators| proto::ListOperatorsReply { operators, map_revision: hall.map.revision }))
+        let table = self.frontend().router.table();
+        let operators = operate::operators(self.frontend(), &table, request.get_ref());
+        to_response(
+            operators.map(|operators| proto::ListOperatorsReply { operators, map_revision: table.map.revision }),
+        )
     }
 
     async fn move_replica(
@@ -222,10 +227,10 @@ impl proto::admin_server::Admin for AdminService {
     ) -> Result<Response<proto::ChangeReply>, Status> {
         let (metadata, _, request) = request.into_parts();
         let changed = async {
-            let command = operate::move_replica(&self.door().router.hall(), &request)?;
-            self.change_or_foresee(&metadata, command, request.dry_run).await
+            let command = operate::move_replica(&self.frontend().router.table(), &request)?;
+            self.change_or_dry_run(&metadata, command, request.dry_run).await
         };
-        answer(changed.await)
+        to_response(changed.await)
     }
 
     async fn transfer_leader(
@@ -234,17 +239,17 @@ impl proto::admin_server::Admin for AdminService {
     ) -> Result<Response<proto::ChangeReply>, Status> {
         let (metadata, _, request) = request.into_parts();
         let changed = async {
-            let command = operate::transfer_leader(self.door(), &self.door().router.hall(), &request)?;
-            self.change_or_foresee(&metadata, command, request.dry_run).await
+            let command = operate::transfer_leader(self.frontend(), &self.frontend().router.table(), &request)?;
+            self.change_or_dry_run(&metadata, command, request.dry_run).await
         };
-        answer(changed.await)
+        to_response(changed.await)
     }
 
     async fn upgrade_status(
         &self,
         _: Request<proto::UpgradeStatusRequest>,
     ) -> Result<Response<proto::UpgradeReply>, Status> {
-        Ok(Response::new(upgrade::reply(self.door(), &self.door().router.hall(), self.facts.start)))
+        Ok(Response::new(upgrade::reply(self.frontend(), &self.frontend().router.table(), self.context.start)))
     }
 
     async fn finalize_upgrade(
@@ -253,21 +258,21 @@ impl proto::admin_server::Admin for AdminService {
     ) -> Result<Response<proto::UpgradeReply>, Status> {
         let raised =
             self.change(request.metadata(), MetadataCommand::RaiseFeatureVersion { feature_version: None }).await;
-        answer(raised.map(|(_, hall)| upgrade::reply(self.door(), &hall, self.facts.start)))
+        to_response(raised.map(|(_, table)| upgrade::reply(self.frontend(), &table, self.context.start)))
     }
 
     async fn start_repair(
         &self,
         request: Request<proto::StartRepairRequest>,
     ) -> Result<Response<proto::StartRepairReply>, Status> {
-        answer(repair::start(self.door(), request.get_ref()).await)
+        to_response(repair::start(self.frontend(), request.get_ref()).await)
     }
 
     async fn foresee_recovery(
         &self,
         request: Request<proto::ForeseeRecoveryRequest>,
     ) -> Result<Response<proto::RecoveryForecast>, Status> {
-        answer(recover::foresee(self.door(), &request.get_ref().lost).await)
+        to_response(recover::plan(self.frontend(), &request.get_ref().lost).await)
     }
 
     async fn recover(
@@ -275,14 +280,14 @@ impl proto::admin_server::Admin for AdminService {
         request: Request<proto::RecoverRequest>,
     ) -> Result<Response<proto::RecoveryDescription>, Status> {
         let (metadata, _, request) = request.into_parts();
-        answer(recover::recover(self.door(), &metadata, &request).await)
+        to_response(recover::recover(self.frontend(), &metadata, &request).await)
     }
 
     async fn list_recoveries(
         &self,
         _: Request<proto::ListRecoveriesRequest>,
     ) -> Result<Response<proto::ListRecoveriesReply>, Status> {
-        Ok(Response::new(recover::list(&self.door().router.hall())))
+        Ok(Response::new(recover::list(&self.frontend().router.table())))
     }
 
     async fn cancel_operator(
@@ -291,7 +296,7 @@ impl proto::admin_server::Admin for AdminService {
     ) -> Result<Response<proto::ChangeReply>, Status> {
         let (metadata, _, request) = request.into_parts();
         let command = MetadataCommand::CancelOperator { operator: OperatorId(request.id) };
-        answer(self.change_or_foresee(&metadata, command, request.dry_run).await)
+        to_response(self.change_or_dry_run(&metadata, command, request.dry_run).await)
     }
 
     async fn change_node(
@@ -301,8 +306,8 @@ impl proto::admin_server::Admin for AdminService {
         let (metadata, _, request) = request.into_parts();
         let changed = async {
             let command = operate::change_node(&request)?;
-            self.change_or_foresee(&metadata, command, request.dry_run).await
+            self.change_or_dry_run(&metadata, command, request.dry_run).await
         };
-        answer(changed.await)
+        to_response(changed.await)
     }
 }

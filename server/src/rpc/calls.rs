@@ -5,10 +5,10 @@
 //! elsewhere.
 
 use super::{
-    convert::{answer, asked::AskedId, command},
-    door::{Door, Entered, Terms},
+    convert::{answer, asked::FullRequestId, command},
+    door::{CallOptions, Frontend, ResolvedRequest},
 };
-use crate::router::{ShardRoute, Unserved};
+use crate::router::{NotLocal, ShardRoute};
 use bytes::Bytes;
 use kvorum_api::{
     Effect, NodeId, ReadError, ReadLevel, ShardId, WriteAck, WriteError,
@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout_at};
 pub const REPLICA_NOT_READY: &str = "its replica on this node is being made";
 
 /// Where a read goes.
-pub struct Way<'a> {
+pub struct RoutedGet<'a> {
     /// Its shard.
     pub route: &'a Arc<ShardRoute>,
     /// The replica here.
@@ -64,58 +64,58 @@ pub struct Write {
 }
 
 /// A write as it is asked for.
-pub struct AskedWrite {
+pub struct WriteRequest {
     /// What makes it safe to repeat.
-    pub id: Option<AskedId>,
+    pub id: Option<FullRequestId>,
     /// What it does.
-    pub changes: Changes,
+    pub mutations: Mutations,
     /// The asker's epoch, and what it wants acknowledged.
-    pub terms: Terms,
+    pub options: CallOptions,
 }
 
 /// When a call is given up.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
+pub struct Deadline {
     /// What the shard is given.
-    pub shard: Duration,
+    pub shard_timeout: Duration,
     /// When the door answers in its place.
-    pub until: Instant,
+    pub expires_at: Instant,
 }
 
 /// Why a shard cannot be asked here.
-enum Barred {
+enum RouteError {
     Elsewhere(Option<LeaderHint>),
-    NotYet,
-    Stale { why: String },
+    NotCreatedYet,
+    StaleEpoch { why: String },
 }
 
 /// The one change of a single write, or those of a batch.
-pub enum Changes {
+pub enum Mutations {
     /// One.
     Single(Operation),
     /// Several, atomically.
     Batch(Vec<Operation>),
 }
 
-impl Door {
+impl Frontend {
     /// Shows a read the way to its shard.
     ///
     /// # Errors
     /// Why it cannot be answered here.
     pub fn prepare_get<'a>(
         &self,
-        entered: &'a Entered,
+        resolved: &'a ResolvedRequest,
         key: &Bytes,
         level: Option<ReadLevel>,
         epoch: u64,
-    ) -> Result<Way<'a>, ReadError> {
-        let row = &entered.keyspace.row;
+    ) -> Result<RoutedGet<'a>, ReadError> {
+        let row = &resolved.keyspace.row;
         let key = command::placement(key, &row.limits, row.sharding)?;
         let level = command::read_level(level, row)?;
-        let route = entered.keyspace.shard_of(&key);
-        match self.open(entered, route, epoch) {
-            Ok(replicator) => Ok(Way { route, replicator, key, level }),
-            Err(barred) => Err(barred.for_read(route.row.shard, route.row.epoch)),
+        let route = resolved.keyspace.shard_of(&key);
+        match self.local_replica(resolved, route, epoch) {
+            Ok(replicator) => Ok(RoutedGet { route, replicator, key, level }),
+            Err(error) => Err(error.for_read(route.row.shard, route.row.epoch)),
         }
     }
 
@@ -123,38 +123,38 @@ impl Door {
     ///
     /// # Errors
     /// Why it cannot be decided here.
-    pub fn prepare_write(&self, entered: &Entered, asked: AskedWrite) -> Result<Write, WriteError> {
-        let row = &entered.keyspace.row;
-        let AskedWrite { id, changes, terms: Terms { epoch, ack } } = asked;
+    pub fn prepare_write(&self, resolved: &ResolvedRequest, request: WriteRequest) -> Result<Write, WriteError> {
+        let row = &resolved.keyspace.row;
+        let WriteRequest { id, mutations, options: CallOptions { epoch, ack } } = request;
         let ack = command::write_ack(ack, row)?;
-        let command = match changes {
-            Changes::Single(operation) => command::single(id, operation, row)?,
-            Changes::Batch(operations) => command::batch(id, operations, row)?,
+        let command = match mutations {
+            Mutations::Single(operation) => command::single(id, operation, row)?,
+            Mutations::Batch(operations) => command::batch(id, operations, row)?,
         };
-        command::offered_write(&command, row)?;
-        let route = entered.keyspace.shard_of_all(command.operations.iter().map(kvorum_storage::Operation::key))?;
-        let (shard, at) = (route.row.shard, route.row.epoch);
-        match self.open(entered, route, epoch) {
+        command::check_write_supported(&command, row)?;
+        let route = resolved.keyspace.shard_of_all(command.operations.iter().map(kvorum_storage::Operation::key))?;
+        let (shard, shard_epoch) = (route.row.shard, route.row.epoch);
+        match self.local_replica(resolved, route, epoch) {
             Ok(replicator) => Ok(Write { replicator: replicator.clone(), route: route.clone(), command, epoch, ack }),
-            Err(barred) => Err(barred.for_write(shard, at)),
+            Err(error) => Err(error.for_write(shard, shard_epoch)),
         }
     }
 
     /// The replica of a shard here, for an asker of that epoch (rule C3): an older one is told the newer map, a newer
     /// one is believed, and the replica decides by its own range.
-    fn open<'a>(
+    fn local_replica<'a>(
         &self,
-        entered: &Entered,
+        resolved: &ResolvedRequest,
         route: &'a ShardRoute,
         epoch: u64,
-    ) -> Result<&'a Arc<dyn Replicator>, Barred> {
+    ) -> Result<&'a Arc<dyn Replicator>, RouteError> {
         if epoch > 0 && epoch < route.row.epoch {
-            return Err(Barred::Stale { why: format!("the request is for epoch {epoch}") });
+            return Err(RouteError::StaleEpoch { why: format!("the request is for epoch {epoch}") });
         }
         match route.replicator() {
             Ok(replicator) => Ok(replicator),
-            Err(Unserved::NotYet) => Err(Barred::NotYet),
-            Err(Unserved::Elsewhere) => Err(Barred::Elsewhere(self.hint(&entered.hall, &route.row))),
+            Err(NotLocal::NotCreatedYet) => Err(RouteError::NotCreatedYet),
+            Err(NotLocal::Elsewhere) => Err(RouteError::Elsewhere(self.redirect_hint(&resolved.table, &route.row))),
         }
     }
 
@@ -164,51 +164,51 @@ impl Door {
     /// There is none here, or its leader is elsewhere and the level needs it.
     pub fn open_for_scan(
         &self,
-        entered: &Entered,
+        resolved: &ResolvedRequest,
         route: &ShardRoute,
         level: ReadLevel,
         epoch: u64,
     ) -> Result<Arc<dyn Replicator>, ReadError> {
         let shard = route.row.shard;
-        let opened = self.open(entered, route, epoch);
-        let replicator = opened.map_err(|barred| barred.for_read(shard, route.row.epoch))?;
+        let replica = self.local_replica(resolved, route, epoch);
+        let replicator = replica.map_err(|error| error.for_read(shard, route.row.epoch))?;
         // Later shards of a long scan would be refused when their turn comes: better now.
         if level == ReadLevel::Linearizable
             && let Some(leader) = replicator.status().leader.filter(|leader| *leader != self.id)
         {
-            return Err(ReadError::NotLeader { shard, leader: self.address_of(entered, leader) });
+            return Err(ReadError::NotLeader { shard, leader: self.address_of(resolved, leader) });
         }
         Ok(replicator.clone())
     }
 
-    fn address_of(&self, entered: &Entered, node: NodeId) -> Option<LeaderHint> {
-        let address = entered.hall.map.nodes.get(&node)?.client.clone();
+    fn address_of(&self, resolved: &ResolvedRequest, node: NodeId) -> Option<LeaderHint> {
+        let address = resolved.table.map.nodes.get(&node)?.client.clone();
         Some(LeaderHint { node, address })
     }
 }
 
-impl Barred {
+impl RouteError {
     fn for_read(self, shard: ShardId, epoch: u64) -> ReadError {
         match self {
-            Barred::Elsewhere(leader) => ReadError::NotLeader { shard, leader },
-            Barred::NotYet => ReadError::NoQuorum { shard, why: REPLICA_NOT_READY.to_owned() },
-            Barred::Stale { why } => ReadError::StaleEpoch { shard, epoch, why },
+            RouteError::Elsewhere(leader) => ReadError::NotLeader { shard, leader },
+            RouteError::NotCreatedYet => ReadError::NoQuorum { shard, why: REPLICA_NOT_READY.to_owned() },
+            RouteError::StaleEpoch { why } => ReadError::StaleEpoch { shard, epoch, why },
         }
     }
 
     fn for_write(self, shard: ShardId, epoch: u64) -> WriteError {
         match self {
-            Barred::Elsewhere(leader) => WriteError::NotLeader { shard, leader },
-            Barred::NotYet => WriteError::NoQuorum { shard, why: REPLICA_NOT_READY.to_owned() },
-            Barred::Stale { why } => WriteError::StaleEpoch { shard, epoch, why },
+            RouteError::Elsewhere(leader) => WriteError::NotLeader { shard, leader },
+            RouteError::NotCreatedYet => WriteError::NoQuorum { shard, why: REPLICA_NOT_READY.to_owned() },
+            RouteError::StaleEpoch { why } => WriteError::StaleEpoch { shard, epoch, why },
         }
     }
 }
 
-impl Way<'_> {
+impl RoutedGet<'_> {
     /// What outlives the look at the map; `epoch`: the asker's.
-    pub fn taken(self, epoch: u64) -> Get {
-        let Way { route, replicator, key, level } = self;
+    pub fn into_owned(self, epoch: u64) -> Get {
+        let RoutedGet { route, replicator, key, level } = self;
         Get { route: route.clone(), replicator: replicator.clone(), key, level, epoch }
     }
 }
@@ -218,15 +218,15 @@ impl Get {
     ///
     /// # Errors
     /// The shard's, or it did not answer at all.
-    pub async fn run(self, entered: &Entered, patience: Patience) -> Result<Outcome, ReadError> {
+    pub async fn run(self, resolved: &ResolvedRequest, deadline: Deadline) -> Result<Outcome, ReadError> {
         let shard = self.route.row.shard;
-        let context = entered.context(&self.route, self.epoch, patience.shard);
+        let context = resolved.context(&self.route, self.epoch, deadline.shard_timeout);
         let reading = self.replicator.get(self.key.clone(), self.level, context);
         // The shard keeps its own deadline; this is for one that does not answer at all.
-        let found = timeout_at(patience.until, reading)
+        let found = timeout_at(deadline.expires_at, reading)
             .await
-            .unwrap_or(Err(ReadError::DeadlineExceeded { shard, deadline: patience.shard }))?;
-        Ok(answer::found(found, &self.key, &entered.keyspace.row))
+            .unwrap_or(Err(ReadError::DeadlineExceeded { shard, deadline: deadline.shard_timeout }))?;
+        Ok(answer::found(found, &self.key, &resolved.keyspace.row))
     }
 }
 
@@ -235,18 +235,21 @@ impl Write {
     ///
     /// # Errors
     /// The shard's, or it did not answer at all.
-    pub async fn run(self, entered: &Entered, patience: Patience) -> Result<Outcome, WriteError> {
+    pub async fn run(self, resolved: &ResolvedRequest, deadline: Deadline) -> Result<Outcome, WriteError> {
         let shard = self.route.row.shard;
-        let context = RequestContext { ack: self.ack, ..entered.context(&self.route, self.epoch, patience.shard) };
+        let context =
+            RequestContext { ack: self.ack, ..resolved.context(&self.route, self.epoch, deadline.shard_timeout) };
         let writing = self.replicator.write(self.command, context);
         // The shard keeps its own deadline and knows the true effect; this is for one that does not answer at all.
-        let written = timeout_at(patience.until, writing).await.unwrap_or_else(|_| Err(no_answer(shard, patience)))?;
-        answer::written(written, entered.keyspace_id())
+        let written = timeout_at(deadline.expires_at, writing)
+            .await
+            .unwrap_or_else(|_| Err(write_timeout_error(shard, deadline)))?;
+        answer::written(written, resolved.keyspace_id())
     }
 }
 
 /// What is known of a write whose shard says nothing.
 #[must_use]
-pub fn no_answer(shard: ShardId, patience: Patience) -> WriteError {
-    WriteError::DeadlineExceeded { shard, deadline: patience.shard, effect: Effect::Unknown }
+pub fn write_timeout_error(shard: ShardId, deadline: Deadline) -> WriteError {
+    WriteError::DeadlineExceeded { shard, deadline: deadline.shard_timeout, effect: Effect::Unknown }
 }

@@ -14,22 +14,22 @@ use std::time::Duration;
 use tonic::metadata::MetadataMap;
 
 /// What the way back takes at most of a budget, and at most at all.
-const WAY_BACK_SHARE: u32 = 10;
-const WAY_BACK_MAX: Duration = Duration::from_millis(50);
+const RESPONSE_MARGIN_DIVISOR: u32 = 10;
+const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(50);
 
 /// How long one request may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Budget {
+pub struct RequestTimeout {
     /// What the shard is given.
     pub shard: Duration,
     /// When the door answers in the shard's place.
-    pub door: Duration,
+    pub frontend: Duration,
 }
 
-impl Budget {
-    fn new(whole: Duration) -> Self {
-        let way_back = (whole / WAY_BACK_SHARE).min(WAY_BACK_MAX);
-        Budget { shard: whole - way_back, door: whole - way_back / 2 }
+impl RequestTimeout {
+    fn new(total: Duration) -> Self {
+        let margin = (total / RESPONSE_MARGIN_DIVISOR).min(RESPONSE_MARGIN_MAX);
+        RequestTimeout { shard: total - margin, frontend: total - margin / 2 }
     }
 }
 
@@ -37,19 +37,19 @@ impl Budget {
 ///
 /// # Errors
 /// A `grpc-timeout` that cannot be read.
-pub fn unary(metadata: &MetadataMap, limits: &Limits, bytes: usize) -> Result<Budget, Refused> {
-    let asked = grpc_timeout(metadata)?.unwrap_or(limits.request_timeout_default + transfer_time(bytes));
-    Ok(Budget::new(asked.min(limits.request_timeout_max)))
+pub fn unary(metadata: &MetadataMap, limits: &Limits, bytes: usize) -> Result<RequestTimeout, Refused> {
+    let requested = grpc_timeout(metadata)?.unwrap_or(limits.request_timeout_default + transfer_time(bytes));
+    Ok(RequestTimeout::new(requested.min(limits.request_timeout_max)))
 }
 
 /// The budget of a call within a frame; 0 = it names none.
 #[must_use]
-pub fn call(deadline_ms: u32, limits: &Limits) -> Budget {
-    let asked = match deadline_ms {
+pub fn call(deadline_ms: u32, limits: &Limits) -> RequestTimeout {
+    let requested = match deadline_ms {
         0 => limits.request_timeout_default,
         ms => Duration::from_millis(ms.into()),
     };
-    Budget::new(asked.min(limits.request_timeout_max))
+    RequestTimeout::new(requested.min(limits.request_timeout_max))
 }
 
 /// How long a scan may hold its view.
@@ -57,8 +57,8 @@ pub fn call(deadline_ms: u32, limits: &Limits) -> Budget {
 /// # Errors
 /// A `grpc-timeout` that cannot be read.
 pub fn scan(metadata: &MetadataMap, limits: &Limits) -> Result<Duration, Refused> {
-    let asked = grpc_timeout(metadata)?.unwrap_or(limits.scan_timeout_max);
-    Ok(asked.min(limits.scan_timeout_max))
+    let requested = grpc_timeout(metadata)?.unwrap_or(limits.scan_timeout_max);
+    Ok(requested.min(limits.scan_timeout_max))
 }
 
 /// At most eight digits and a unit, as the gRPC protocol has it.
@@ -103,21 +103,21 @@ mod tests {
     }
 
     #[test]
-    fn the_client_chooses_within_the_maximum() {
-        let budget = unary(&header("100m"), &limits(), 0).unwrap();
-        assert_eq!(budget, Budget { shard: Duration::from_millis(90), door: Duration::from_millis(95) });
+    fn client_timeout_is_capped_at_maximum() {
+        let timeout = unary(&header("100m"), &limits(), 0).unwrap();
+        assert_eq!(timeout, RequestTimeout { shard: Duration::from_millis(90), frontend: Duration::from_millis(95) });
         let longest = unary(&header("9H"), &limits(), 0).unwrap();
-        assert_eq!(longest.shard, limits().request_timeout_max - WAY_BACK_MAX);
+        assert_eq!(longest.shard, limits().request_timeout_max - RESPONSE_MARGIN_MAX);
         let default = unary(&MetadataMap::new(), &limits(), 0).unwrap();
-        assert_eq!(default.shard, limits().request_timeout_default - WAY_BACK_MAX);
+        assert_eq!(default.shard, limits().request_timeout_default - RESPONSE_MARGIN_MAX);
         assert_eq!(scan(&MetadataMap::new(), &limits()).unwrap(), limits().scan_timeout_max);
-        assert_eq!(call(100, &limits()), budget);
+        assert_eq!(call(100, &limits()), timeout);
         assert_eq!(call(0, &limits()), default);
         assert_eq!(call(u32::MAX, &limits()), longest);
     }
 
     #[test]
-    fn a_timeout_that_cannot_be_read_is_refused() {
+    fn malformed_timeout_is_rejected() {
         for text in ["", "S", "5", "5x", "123456789S", "-1S"] {
             let refused = unary(&header(text), &limits(), 0);
             assert!(matches!(refused, Err(Refused::Malformed { field: "grpc-timeout", .. })), "{text:?}");

@@ -1,7 +1,7 @@
 //! The map, for the wire: nodes, keyspaces, shards; for clients that look for the way and for operators.
 
 use super::neighbours;
-use crate::router::{Hall, Keyspace, ShardRoute};
+use crate::router::{Keyspace, RoutingTable, ShardRoute};
 use kvorum_api::{Mode, NodeId, ReadLevel, proto};
 use kvorum_consensus::{
     Node,
@@ -11,55 +11,55 @@ use kvorum_storage::command::ChangeImages;
 use std::sync::Arc;
 
 /// Shards that are named when something is wrong with many.
-const SHORT_MAX: usize = 20;
+const UNDER_REPLICATED_SHOWN_MAX: usize = 20;
 
 /// Every node, for clients.
 #[must_use]
-pub fn nodes(hall: &Hall) -> Vec<proto::Node> {
+pub fn nodes(table: &RoutingTable) -> Vec<proto::Node> {
     let node = |row: &kvorum_consensus::metadata::NodeRow| proto::Node {
         id: row.node.0,
         address: row.client.clone(),
         zone: row.zone.clone(),
     };
-    hall.map.nodes.values().map(node).collect()
+    table.map.nodes.values().map(node).collect()
 }
 
 /// The keyspaces of these names, or all of them, for clients.
 #[must_use]
-pub fn keyspaces(hall: &Hall, names: &[String]) -> Vec<proto::Keyspace> {
-    wanted(hall, names).map(|keyspace| self::keyspace(hall, keyspace)).collect()
+pub fn keyspaces(table: &RoutingTable, names: &[String]) -> Vec<proto::Keyspace> {
+    selected(table, names).map(|keyspace| self::keyspace(table, keyspace)).collect()
 }
 
-fn wanted<'a>(hall: &'a Hall, names: &'a [String]) -> impl Iterator<Item = &'a Arc<Keyspace>> {
-    hall.keyspaces().filter(move |keyspace| names.is_empty() || names.contains(&keyspace.row.name))
+fn selected<'a>(table: &'a RoutingTable, names: &'a [String]) -> impl Iterator<Item = &'a Arc<Keyspace>> {
+    table.keyspaces().filter(move |keyspace| names.is_empty() || names.contains(&keyspace.row.name))
 }
 
-fn keyspace(hall: &Hall, keyspace: &Keyspace) -> proto::Keyspace {
+fn keyspace(table: &RoutingTable, keyspace: &Keyspace) -> proto::Keyspace {
     let row = &keyspace.row;
     proto::Keyspace {
         name: row.name.clone(),
         id: row.id.0,
         mode: row.mode.to_string(),
         value_bytes_max: row.limits.value_bytes_max as u64,
-        shards: keyspace.shards().iter().map(|route| shard(hall, route)).collect(),
+        shards: keyspace.shards().iter().map(|route| shard(table, route)).collect(),
         shard_by: row.sharding.to_string(),
         read_level: row.read_level.to_string(),
         write_ack: match row.mode {
             Mode::Cp => "majority".to_owned(),
             Mode::Ap => row.write_ack.to_string(),
         },
-        merge: merge_word(row),
+        merge: merge_name(row),
     }
 }
 
 /// A shard, for clients.
 #[must_use]
-pub fn shard(hall: &Hall, route: &ShardRoute) -> proto::Shard {
+pub fn shard(table: &RoutingTable, route: &ShardRoute) -> proto::Shard {
     let row = &route.row;
     let replica = |replica: &ReplicaRow| proto::Replica {
         id: replica.replica.0,
         node: replica.node.0,
-        address: hall.map.nodes.get(&replica.node).map_or_else(String::new, |node| node.client.clone()),
+        address: table.map.nodes.get(&replica.node).map_or_else(String::new, |node| node.client.clone()),
     };
     proto::Shard {
         id: row.shard.0,
@@ -75,7 +75,7 @@ pub fn shard(hall: &Hall, route: &ShardRoute) -> proto::Shard {
 
 /// Who leads: what the replica here knows, else whom the map wants.
 fn leader(route: &ShardRoute) -> Option<NodeId> {
-    match route.is_here() {
+    match route.is_local() {
         true => route.leader(),
         false => Some(route.row.preferred_leader).filter(|node| *node != NO_NODE),
     }
@@ -83,35 +83,35 @@ fn leader(route: &ShardRoute) -> Option<NodeId> {
 
 /// The keyspaces of these names, or all of them, for operators.
 #[must_use]
-pub fn descriptions(hall: &Hall, names: &[String]) -> Vec<proto::KeyspaceDescription> {
-    wanted(hall, names).map(|keyspace| description(hall, keyspace)).collect()
+pub fn descriptions(table: &RoutingTable, names: &[String]) -> Vec<proto::KeyspaceDescription> {
+    selected(table, names).map(|keyspace| description(table, keyspace)).collect()
 }
 
 /// A keyspace, for operators.
 #[must_use]
-pub fn description(hall: &Hall, keyspace: &Keyspace) -> proto::KeyspaceDescription {
+pub fn description(table: &RoutingTable, keyspace: &Keyspace) -> proto::KeyspaceDescription {
     proto::KeyspaceDescription {
         name: keyspace.row.name.clone(),
         id: keyspace.row.id.0,
-        wish: Some(wish(keyspace)),
+        wish: Some(spec(keyspace)),
         created_ms: keyspace.row.created_ms,
         shards: keyspace.shards().iter().map(|route| shard_description(route)).collect(),
-        map_revision: hall.map.revision,
+        map_revision: table.map.revision,
     }
 }
 
-fn wish(keyspace: &Keyspace) -> proto::KeyspaceWish {
+fn spec(keyspace: &Keyspace) -> proto::KeyspaceWish {
     let KeyspaceRow {
         mode, sharding, replicas, read_level, write_ack, limits, images, has_leases, interval_ms, ..
     } = &keyspace.row;
     let is_cp = *mode == Mode::Cp;
-    let cuts = keyspace.shards().iter().skip(1).map(|route| route.row.range.start.clone());
+    let split_keys = keyspace.shards().iter().skip(1).map(|route| route.row.range.start.clone());
     proto::KeyspaceWish {
         mode: mode.to_string(),
         shard_by: sharding.to_string(),
         shards: keyspace.shards().len() as u32,
         split_at: match sharding {
-            kvorum_api::Sharding::Range => cuts.collect(),
+            kvorum_api::Sharding::Range => split_keys.collect(),
             kvorum_api::Sharding::Hash => Vec::new(),
         },
         replicas: *replicas,
@@ -122,25 +122,25 @@ fn wish(keyspace: &Keyspace) -> proto::KeyspaceWish {
         },
         value_bytes_max: limits.value_bytes_max as u64,
         changes: if is_cp || keyspace.row.options.ap_changelog {
-            images_word(*images).to_owned()
+            images_name(*images).to_owned()
         } else {
             String::new()
         },
         leases: is_cp.then_some(*has_leases),
         write_ack: if is_cp { String::new() } else { write_ack.to_string() },
-        merge: merge_word(&keyspace.row),
+        merge: merge_name(&keyspace.row),
         interval_ms: (!is_cp).then_some(*interval_ms),
     }
 }
 
 /// In CP there is nothing to merge.
-fn merge_word(row: &KeyspaceRow) -> String {
+fn merge_name(row: &KeyspaceRow) -> String {
     if row.mode == Mode::Cp { String::new() } else { row.merge.to_string() }
 }
 
 /// The word for the images of a change record.
 #[must_use]
-pub const fn images_word(images: ChangeImages) -> &'static str {
+pub const fn images_name(images: ChangeImages) -> &'static str {
     match images {
         ChangeImages::Keys => "keys",
         ChangeImages::New => "new",
@@ -168,18 +168,18 @@ fn shard_description(route: &ShardRoute) -> proto::ShardDescription {
 }
 
 fn shard_replica(row: &ReplicaRow) -> proto::ShardReplica {
-    let standing = match row.state {
+    let state = match row.state {
         ReplicaState::Member => "member",
         ReplicaState::Joining => "joining",
         ReplicaState::Leaving => "leaving",
     };
-    proto::ShardReplica { id: row.replica.0, node: row.node.0, standing: standing.to_owned() }
+    proto::ShardReplica { id: row.replica.0, node: row.node.0, standing: state.to_owned() }
 }
 
 /// Every node, for operators; `start` says which one this is, and in which of its lives.
 #[must_use]
-pub fn node_descriptions(hall: &Hall, here: &Node, start: (NodeId, u64)) -> Vec<proto::NodeDescription> {
-    let status = here.status();
+pub fn node_descriptions(table: &RoutingTable, local_node: &Node, start: (NodeId, u64)) -> Vec<proto::NodeDescription> {
+    let status = local_node.status();
     let describe = |row: &kvorum_consensus::metadata::NodeRow| {
         let peer = status.peers.iter().find(|peer| peer.node == row.node);
         proto::NodeDescription {
@@ -187,24 +187,24 @@ pub fn node_descriptions(hall: &Hall, here: &Node, start: (NodeId, u64)) -> Vec<
             client: row.client.clone(),
             peer: row.peer.clone(),
             zone: row.zone.clone(),
-            metadata_voter: hall.map.metadata.iter().any(|replica| replica.node == row.node && replica.is_member()),
-            liveness: neighbours::liveness(here, row.node).to_owned(),
+            metadata_voter: table.map.metadata.iter().any(|replica| replica.node == row.node && replica.is_member()),
+            liveness: neighbours::liveness(local_node, row.node).to_owned(),
             heard_ms_ago: peer.and_then(|peer| peer.heard_ago).map(|ago| ago.as_millis() as u64),
-            replicas: replicas_on(hall, row.node),
+            replicas: replicas_on(table, row.node),
             start_count: match row.node == start.0 {
                 true => Some(start.1),
                 false => peer.and_then(|peer| peer.start).map(|start| start.count()),
             },
-            state: node_state_word(row.state).to_owned(),
+            state: node_state_name(row.state).to_owned(),
             behaviour: row.feature_version.0,
             build: row.build.clone(),
         }
     };
-    hall.map.nodes.values().map(describe).collect()
+    table.map.nodes.values().map(describe).collect()
 }
 
 /// What is to become of a node.
-pub fn node_state_word(state: NodeState) -> &'static str {
+pub fn node_state_name(state: NodeState) -> &'static str {
     match state {
         NodeState::Active => "active",
         NodeState::Draining => "draining",
@@ -212,44 +212,44 @@ pub fn node_state_word(state: NodeState) -> &'static str {
     }
 }
 
-fn replicas_on(hall: &Hall, node: NodeId) -> u64 {
+fn replicas_on(table: &RoutingTable, node: NodeId) -> u64 {
     let holds = |row: &&kvorum_consensus::metadata::ShardRow| row.replicas.iter().any(|replica| replica.node == node);
-    hall.map.shards.values().filter(holds).count() as u64
+    table.map.shards.values().filter(holds).count() as u64
 }
 
 /// How many shards have fewer living replicas than they should, as this node sees it.
 #[must_use]
-pub fn short_count(hall: &Hall, here: &Node) -> usize {
-    let shards = hall.keyspaces().flat_map(|keyspace| keyspace.shards().iter().map(move |route| (keyspace, route)));
-    shards.filter(|(keyspace, route)| living(&route.row, here) < keyspace.row.replicas as usize).count()
+pub fn under_replicated_count(table: &RoutingTable, local_node: &Node) -> usize {
+    let shards = table.keyspaces().flat_map(|keyspace| keyspace.shards().iter().map(move |route| (keyspace, route)));
+    shards.filter(|(keyspace, route)| live_replicas(&route.row, local_node) < keyspace.row.replicas as usize).count()
 }
 
-/// The same in words: one sentence each, and at most [`SHORT_MAX`] of them.
+/// The same in words: one sentence each, and at most [`UNDER_REPLICATED_SHOWN_MAX`] of them.
 #[must_use]
-pub fn short(hall: &Hall, here: &Node) -> Vec<String> {
-    let shards = hall.keyspaces().flat_map(|keyspace| keyspace.shards().iter().map(move |route| (keyspace, route)));
-    let is_short = |(keyspace, route): &(&Arc<Keyspace>, &Arc<ShardRoute>)| {
-        living(&route.row, here) < keyspace.row.replicas as usize
+pub fn under_replicated(table: &RoutingTable, local_node: &Node) -> Vec<String> {
+    let shards = table.keyspaces().flat_map(|keyspace| keyspace.shards().iter().map(move |route| (keyspace, route)));
+    let is_under_replicated = |(keyspace, route): &(&Arc<Keyspace>, &Arc<ShardRoute>)| {
+        live_replicas(&route.row, local_node) < keyspace.row.replicas as usize
     };
-    let sentence = |(keyspace, route): (&Arc<Keyspace>, &Arc<ShardRoute>)| {
-        let (row, wished) = (&route.row, keyspace.row.replicas);
-        let lost = row.replicas.iter().filter(|replica| here.liveness().is_lost(replica.node));
+    let message = |(keyspace, route): (&Arc<Keyspace>, &Arc<ShardRoute>)| {
+        let (row, desired) = (&route.row, keyspace.row.replicas);
+        let lost = row.replicas.iter().filter(|replica| local_node.liveness().is_lost(replica.node));
         let lost: Vec<String> = lost.map(|replica| replica.node.to_string()).collect();
         let why = if lost.is_empty() { String::new() } else { format!(" (lost: node {})", lost.join(", ")) };
-        let (shard, name, living) = (row.shard, &keyspace.row.name, living(row, here));
-        format!("shard {shard} of {name} has {living} of {wished} replicas{why}")
+        let (shard, name, live_replicas) = (row.shard, &keyspace.row.name, live_replicas(row, local_node));
+        format!("shard {shard} of {name} has {live_replicas} of {desired} replicas{why}")
     };
     // One pass: liveness may change between two.
-    let mut short = shards.filter(is_short);
-    let mut sentences: Vec<String> = short.by_ref().take(SHORT_MAX).map(sentence).collect();
-    let more = short.count();
+    let mut under_replicated = shards.filter(is_under_replicated);
+    let mut messages: Vec<String> = under_replicated.by_ref().take(UNDER_REPLICATED_SHOWN_MAX).map(message).collect();
+    let more = under_replicated.count();
     if more > 0 {
-        sentences.push(format!("and {more} shards more"));
+        messages.push(format!("and {more} shards more"));
     }
-    sentences
+    messages
 }
 
 /// Replicas of a shard that are in, on nodes that are not lost.
-fn living(row: &ShardRow, here: &Node) -> usize {
-    row.replicas.iter().filter(|replica| replica.is_member() && !here.liveness().is_lost(replica.node)).count()
+fn live_replicas(row: &ShardRow, local_node: &Node) -> usize {
+    row.replicas.iter().filter(|replica| replica.is_member() && !local_node.liveness().is_lost(replica.node)).count()
 }

@@ -11,7 +11,7 @@ use crate::{
     admission::{Admission, Permit},
     config::Limits,
     frontend::forward::Forwarder,
-    router::{Hall, Keyspace, Router, ShardRoute},
+    router::{Keyspace, Router, RoutingTable, ShardRoute},
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -26,7 +26,7 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::task::TaskTracker;
 
 /// What every handler shares.
-pub struct Door {
+pub struct Frontend {
     /// The node behind the doors.
     pub node: Arc<Node>,
     /// The hall.
@@ -51,7 +51,7 @@ pub struct Door {
 
 /// What a header says, whatever it came in.
 #[derive(Clone, Debug, Default)]
-pub struct Asked {
+pub struct RequestHeader {
     /// The keyspace, by name.
     pub keyspace: String,
     /// The highest stamp in the request.
@@ -64,7 +64,7 @@ pub struct Asked {
 
 /// What the header of a unary request says about its one call.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Terms {
+pub struct CallOptions {
     /// The asker's epoch of the shard, 0 = it knows none.
     pub epoch: u64,
     /// On how many replicas a write must be.
@@ -73,9 +73,9 @@ pub struct Terms {
 
 /// A header that was let in.
 #[derive(Clone)]
-pub struct Entered {
+pub struct ResolvedRequest {
     /// The hall as it is for this request.
-    pub hall: Arc<Hall>,
+    pub table: Arc<RoutingTable>,
     /// Its keyspace.
     pub keyspace: Arc<Keyspace>,
     /// Its stamp.
@@ -86,33 +86,33 @@ pub struct Entered {
     pub session: Option<Arc<SessionToken>>,
 }
 
-impl Asked {
+impl RequestHeader {
     /// The header of a unary request.
     ///
     /// # Errors
     /// It is missing, or names an acknowledgement that is none.
-    pub fn of(header: Option<proto::RequestHeader>) -> Result<(Self, Terms), Refused> {
+    pub fn from_proto(header: Option<proto::RequestHeader>) -> Result<(Self, CallOptions), Refused> {
         let header = header.ok_or_else(|| Refused::Malformed {
             field: "header",
             problem: "is missing: it names the keyspace".into(),
         })?;
-        let terms = Terms { epoch: header.epoch, ack: asked::write_ack(&header.write_ack)? };
-        let asked = Asked {
+        let options = CallOptions { epoch: header.epoch, ack: asked::write_ack(&header.write_ack)? };
+        let request = RequestHeader {
             keyspace: header.keyspace,
             stamp: Stamp(header.stamp),
             trace: header.traceparent,
             session_token: header.session_token,
         };
-        Ok((asked, terms))
+        Ok((request, options))
     }
 }
 
-impl Terms {
+impl CallOptions {
     /// The epoch of a read.
     ///
     /// # Errors
     /// It asks for an acknowledgement, which reads have none of.
-    pub fn of_read(self) -> Result<u64, Refused> {
+    pub fn read_epoch(self) -> Result<u64, Refused> {
         match self.ack {
             None => Ok(self.epoch),
             Some(ack) => Err(Refused::Malformed {
@@ -123,62 +123,72 @@ impl Terms {
     }
 }
 
-impl Door {
+impl Frontend {
     /// The hall, for a request of that many bytes about that keyspace. A node hears of changes a moment after they were
-    /// made: before it denies a keyspace, it asks the metadata whether there is one by now, for at most `patience`.
+    /// made: before it denies a keyspace, it asks the metadata whether there is one by now, for at most `timeout`.
     ///
     /// # Errors
     /// The keyspace is not known, and the node is draining or at a limit: nothing may wait here.
-    pub async fn hall_for(&self, keyspace: &str, bytes: usize, patience: Duration) -> Result<Arc<Hall>, Refused> {
-        let hall = self.router.hall();
-        if hall.keyspace(keyspace).is_ok() {
-            return Ok(hall);
+    pub async fn table_for(
+        &self,
+        keyspace: &str,
+        bytes: usize,
+        timeout: Duration,
+    ) -> Result<Arc<RoutingTable>, Refused> {
+        let table = self.router.table();
+        if table.keyspace(keyspace).is_ok() {
+            return Ok(table);
         }
         if self.is_draining() {
             return Err(Refused::Draining);
         }
-        let _waiting = self.admit(bytes)?;
+        let _permit = self.admit(bytes)?;
         // In a box: hardly any request comes here, and every one would carry the room for it.
-        if let Err(why) = Box::pin(self.node.catch_up_with_map(patience)).await {
+        if let Err(why) = Box::pin(self.node.catch_up_with_map(timeout)).await {
             tracing::debug!(keyspace, why, "denied by a map that may not be the newest");
         }
-        self.router.take_in(&self.node.map());
-        Ok(self.router.hall())
+        self.router.update(&self.node.map());
+        Ok(self.router.table())
     }
 
     /// Lets the header of a request of that many bytes in, which may wait for news of its keyspace: that is taken from
-    /// its `budget`.
+    /// its `remaining`.
     ///
     /// # Errors
     /// Why not.
-    pub async fn enter_surely(&self, asked: Asked, bytes: usize, budget: &mut Duration) -> Result<Entered, Refused> {
-        if self.router.hall().keyspace(&asked.keyspace).is_err() {
-            let begun = Instant::now();
-            self.hall_for(&asked.keyspace, bytes, *budget).await?;
-            *budget = budget.saturating_sub(begun.elapsed());
+    pub async fn resolve_or_refresh(
+        &self,
+        request: RequestHeader,
+        bytes: usize,
+        remaining: &mut Duration,
+    ) -> Result<ResolvedRequest, Refused> {
+        if self.router.table().keyspace(&request.keyspace).is_err() {
+            let started = Instant::now();
+            self.table_for(&request.keyspace, bytes, *remaining).await?;
+            *remaining = remaining.saturating_sub(started.elapsed());
         }
-        self.enter(asked)
+        self.resolve(request)
     }
 
     /// Lets a header in.
     ///
     /// # Errors
     /// Why not.
-    pub fn enter(&self, asked: Asked) -> Result<Entered, Refused> {
-        if asked.trace.len() > limits::TRACEPARENT_BYTES_MAX {
+    pub fn resolve(&self, request: RequestHeader) -> Result<ResolvedRequest, Refused> {
+        if request.trace.len() > limits::TRACEPARENT_BYTES_MAX {
             return Err(Refused::OverLimit {
                 field: "header.traceparent",
-                actual: asked.trace.len() as u64,
+                actual: request.trace.len() as u64,
                 limit: "traceparent_bytes_max",
                 max: limits::TRACEPARENT_BYTES_MAX as u64,
                 fix: "a W3C trace context has 55 bytes",
             });
         }
-        self.observe(asked.stamp)?;
-        let hall = self.router.hall();
-        let keyspace = hall.keyspace(&asked.keyspace)?.clone();
-        let session = session(&asked.session_token, &hall, &keyspace)?;
-        Ok(Entered { hall, keyspace, stamp: asked.stamp, trace: asked.trace, session })
+        self.observe(request.stamp)?;
+        let table = self.router.table();
+        let keyspace = table.keyspace(&request.keyspace)?.clone();
+        let session = session(&request.session_token, &table, &keyspace)?;
+        Ok(ResolvedRequest { table, keyspace, stamp: request.stamp, trace: request.trace, session })
     }
 
     /// Adopts a stamp a client brought (rule T1); 0 = it has none yet.
@@ -219,18 +229,18 @@ impl Door {
     /// Where to go with a request for a shard that has no replica here: to the node that should lead it, or to one that
     /// lives.
     #[must_use]
-    pub fn hint(&self, hall: &Hall, row: &ShardRow) -> Option<LeaderHint> {
+    pub fn redirect_hint(&self, table: &RoutingTable, row: &ShardRow) -> Option<LeaderHint> {
         let holders = row.replicas.iter().filter(|replica| replica.is_member()).map(|replica| replica.node);
         let mut candidates: Vec<NodeId> = std::iter::once(row.preferred_leader).chain(holders).collect();
         candidates.retain(|node| ![self.id, NO_NODE].contains(node));
         let liveness = self.node.liveness();
         let best = candidates.iter().find(|node| liveness.is_alive(**node)).or(candidates.first())?;
-        let address = hall.map.nodes.get(best)?.client.clone();
+        let address = table.map.nodes.get(best)?.client.clone();
         Some(LeaderHint { node: *best, address })
     }
 }
 
-impl Entered {
+impl ResolvedRequest {
     /// What a shard is told about a request.
     #[must_use]
     pub fn context(&self, route: &ShardRoute, epoch: u64, timeout: Duration) -> RequestContext {
@@ -252,25 +262,25 @@ impl Entered {
 }
 
 /// A token is of this keyspace or of no use.
-fn session(token: &Bytes, hall: &Hall, keyspace: &Keyspace) -> Result<Option<Arc<SessionToken>>, Refused> {
+fn session(token: &Bytes, table: &RoutingTable, keyspace: &Keyspace) -> Result<Option<Arc<SessionToken>>, Refused> {
     if token.is_empty() {
         return Ok(None);
     }
     let malformed = |problem: String| Refused::Malformed { field: "session_token", problem };
     let token = SessionToken::decode(token).map_err(|error| malformed(error.0))?;
-    let own = &keyspace.row;
-    if token.keyspace == own.id {
+    let requested = &keyspace.row;
+    if token.keyspace == requested.id {
         return Ok(Some(Arc::new(token)));
     }
     let fix = "begin a new session, or hand over a token that a reply of this keyspace carried";
-    Err(malformed(match hall.map.keyspaces.get(&token.keyspace) {
+    Err(malformed(match table.map.keyspaces.get(&token.keyspace) {
         Some(other) => format!(
             "is of keyspace {} (number {}), this request is for {} (number {}): {fix}",
-            other.name, other.id, own.name, own.id
+            other.name, other.id, requested.name, requested.id
         ),
         None => format!(
             "is of a keyspace that was dropped (number {}), this request is for {} (number {}): {fix}",
-            token.keyspace, own.name, own.id
+            token.keyspace, requested.name, requested.id
         ),
     }))
 }

@@ -1,7 +1,7 @@
 //! A door over shards that are a map in memory, for tests of the doors alone.
 
-use super::door::Door;
-use crate::{admission::Admission, config::Config, router::Router, router::tests::HERE};
+use super::door::Frontend;
+use crate::{admission::Admission, config::Config, router::Router, router::tests::LOCAL_NODE};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{
@@ -43,7 +43,7 @@ pub struct FakeShard {
     /// What it holds.
     pub entries: Mutex<BTreeMap<Bytes, Bytes>>,
     /// How many commands each call of `write_many` brought, and in which context.
-    pub handed: Mutex<Vec<(usize, RequestContext)>>,
+    pub write_calls: Mutex<Vec<(usize, RequestContext)>>,
     /// Writes wait for a permit each call.
     pub gate: Semaphore,
     index: AtomicU64,
@@ -55,14 +55,14 @@ impl FakeShard {
             shard,
             mode,
             entries: Mutex::default(),
-            handed: Mutex::default(),
+            write_calls: Mutex::default(),
             gate: Semaphore::new(Semaphore::MAX_PERMITS),
             index: AtomicU64::new(0),
         })
     }
 
     /// Lets nothing be decided until permits are added.
-    pub fn shut(&self) {
+    pub fn block_writes(&self) {
         self.gate.forget_permits(Semaphore::MAX_PERMITS);
     }
 
@@ -73,7 +73,7 @@ impl FakeShard {
             shard: self.shard,
             epoch: 2,
             incarnation: 0,
-            node: HERE,
+            node: LOCAL_NODE,
             version: None,
             position: LogPosition { term: 1, index: self.index.load(Ordering::Relaxed) },
             staleness: None,
@@ -106,7 +106,7 @@ impl Replicator for FakeShard {
         context: RequestContext,
     ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>> {
         let ack = context.ack;
-        self.handed.lock().push((commands.len(), context));
+        self.write_calls.lock().push((commands.len(), context));
         Box::pin(async move {
             self.gate.acquire().await.expect("the gate stays").forget();
             commands.into_iter().map(|command| Ok(self.apply(command, ack))).collect()
@@ -137,9 +137,9 @@ impl Replicator for FakeShard {
 }
 
 /// Nobody is there.
-struct NoWire;
+struct NoTransport;
 
-impl Transport for NoWire {
+impl Transport for NoTransport {
     fn call(
         &self,
         node: kvorum_api::NodeId,
@@ -154,27 +154,27 @@ impl Transport for NoWire {
 }
 
 /// A door over the shards of a map.
-pub struct World {
+pub struct Fixture {
     /// The door.
-    pub door: Arc<Door>,
+    pub frontend: Arc<Frontend>,
     /// The shards that the map places here.
     pub shards: BTreeMap<ShardId, Arc<FakeShard>>,
 }
 
-impl World {
+impl Fixture {
     /// Behind the door lies what the map says; `[limits]` is in its words.
-    pub fn new(map: ClusterMap, limits: &str) -> World {
-        let here = map.shards.keys().filter(|shard| map.replica_on(**shard, HERE).is_some());
-        let shards: BTreeMap<_, _> = here.map(|shard| (*shard, FakeShard::new(*shard, map.mode_of(*shard)))).collect();
+    pub fn new(map: ClusterMap, limits: &str) -> Fixture {
+        let local = map.shards.keys().filter(|shard| map.replica_on(**shard, LOCAL_NODE).is_some());
+        let shards: BTreeMap<_, _> = local.map(|shard| (*shard, FakeShard::new(*shard, map.mode_of(*shard)))).collect();
         let config = Config::parse(Some(&format!("[limits]\n{limits}")), []).unwrap();
         let known = shards.clone();
         let router = Router::new(
-            HERE,
+            LOCAL_NODE,
             Arc::new(move |shard| known.get(&shard).map(|shard| shard.clone() as Arc<dyn Replicator>)),
         );
-        router.take_in(&Arc::new(map.clone()));
+        router.update(&Arc::new(map.clone()));
         let limits = config.limits;
-        let door = Door {
+        let frontend = Frontend {
             node: node(map),
             router,
             admission: Admission::new(
@@ -182,15 +182,15 @@ impl World {
                 limits.requests_in_flight_max,
                 limits.scans_max,
             ),
-            forwarder: crate::frontend::forward::Forwarder::new(HERE, &limits),
+            forwarder: crate::frontend::forward::Forwarder::new(LOCAL_NODE, &limits),
             cluster: ClusterId::default(),
-            id: HERE,
+            id: LOCAL_NODE,
             limits,
             clock_offset_max: Duration::from_millis(500),
             tasks: TaskTracker::new(),
             draining: watch::Sender::new(false),
         };
-        World { door: Arc::new(door), shards }
+        Fixture { frontend: Arc::new(frontend), shards }
     }
 
     /// A shard that is here.
@@ -205,7 +205,7 @@ fn node(map: ClusterMap) -> Arc<Node> {
     let env = Env {
         engine: engine::mem::MemDisk::new().open(),
         journal,
-        transport: Arc::new(NoWire),
+        transport: Arc::new(NoTransport),
         clock: Clock::new(|| NOW_MS),
         blocking: Blocking::inline(),
         idle_probe: IdleProbe::idle(),
@@ -213,7 +213,7 @@ fn node(map: ClusterMap) -> Arc<Node> {
     };
     let config = NodeConfig {
         cluster: ClusterId::default(),
-        node: HERE,
+        node: LOCAL_NODE,
         start: StartCount(1),
         boot_nonce: 1,
         bootstrap: BootstrapConfig::default(),

@@ -3,27 +3,27 @@
 //! **Invariant.** Whoever cannot prove that it knows the cluster's key learns nothing and changes nothing.
 
 use super::status;
-use crate::{cluster_key::ClusterKey, config, join::Applicant};
+use crate::{cluster_key::ClusterKey, config, join::JoinRequest};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{AdminError, ClusterId, NodeId, Refused, proto};
 use tonic::{Request, Response, Status};
 
 /// Has the metadata give an id to a directory, and gives the map that knows it.
-pub type LetIn = Box<dyn Fn(Applicant) -> BoxFuture<'static, Result<(NodeId, Bytes), AdminError>> + Send + Sync>;
+pub type AddNodeFn = Box<dyn Fn(JoinRequest) -> BoxFuture<'static, Result<(NodeId, Bytes), AdminError>> + Send + Sync>;
 
 /// Answers nodes that ask to be let in.
-pub struct JoinDesk {
+pub struct JoinHandler {
     key: ClusterKey,
     cluster: ClusterId,
-    let_in: LetIn,
+    add_node: AddNodeFn,
 }
 
-impl JoinDesk {
+impl JoinHandler {
     /// For this cluster.
     #[must_use]
-    pub fn new(key: ClusterKey, cluster: ClusterId, let_in: LetIn) -> Self {
-        JoinDesk { key, cluster, let_in }
+    pub fn new(key: ClusterKey, cluster: ClusterId, add_node: AddNodeFn) -> Self {
+        JoinHandler { key, cluster, add_node }
     }
 
     /// Answers one request.
@@ -32,25 +32,25 @@ impl JoinDesk {
     /// A proof that does not fit, addresses that nobody can use, or metadata that cannot decide.
     pub async fn join(&self, request: Request<proto::JoinRequest>) -> Result<Response<proto::JoinReply>, Status> {
         let from = request.remote_addr();
-        let Some(applicant) = Applicant::proven(request.into_inner(), &self.key) else {
+        let Some(joiner) = JoinRequest::verified(request.into_inner(), &self.key) else {
             tracing::warn!(?from, "a node without the cluster's key asked to be let in");
             return Err(status::admin_error(&AdminError::WrongKey));
         };
-        check(&applicant).map_err(|refused| status::refused(&refused))?;
-        let (node, map) = (self.let_in)(applicant).await.map_err(|error| status::admin_error(&error))?;
+        check(&joiner).map_err(|refused| status::refused(&refused))?;
+        let (node, map) = (self.add_node)(joiner).await.map_err(|error| status::admin_error(&error))?;
         tracing::info!(%node, ?from, "a node was let in");
         Ok(Response::new(proto::JoinReply { cluster: Bytes::copy_from_slice(&self.cluster.0), node: node.0, map }))
     }
 }
 
-fn check(applicant: &Applicant) -> Result<(), Refused> {
-    for (field, address) in [("client", &applicant.client), ("peer", &applicant.peer)] {
+fn check(joiner: &JoinRequest) -> Result<(), Refused> {
+    for (field, address) in [("client", &joiner.client), ("peer", &joiner.peer)] {
         if !config::is_host_and_port(address) {
             return Err(Refused::Malformed { field, problem: format!("{address:?} is no host:port") });
         }
     }
-    if applicant.zone.len() > config::ZONE_BYTES_MAX {
-        let problem = format!("has {} bytes: use at most {}", applicant.zone.len(), config::ZONE_BYTES_MAX);
+    if joiner.zone.len() > config::ZONE_BYTES_MAX {
+        let problem = format!("has {} bytes: use at most {}", joiner.zone.len(), config::ZONE_BYTES_MAX);
         return Err(Refused::Malformed { field: "zone", problem });
     }
     Ok(())
@@ -62,39 +62,39 @@ mod tests {
     use tonic::Code;
     use tonic_types::StatusExt as _;
 
-    fn desk() -> JoinDesk {
-        let let_in = |applicant: Applicant| -> BoxFuture<'static, Result<(NodeId, Bytes), AdminError>> {
-            Box::pin(async move { Ok((NodeId(applicant.directory as u64), Bytes::from_static(b"map"))) })
+    fn handler() -> JoinHandler {
+        let add_node = |joiner: JoinRequest| -> BoxFuture<'static, Result<(NodeId, Bytes), AdminError>> {
+            Box::pin(async move { Ok((NodeId(joiner.directory as u64), Bytes::from_static(b"map"))) })
         };
-        JoinDesk::new(ClusterKey::new([1; 32]), ClusterId([9; 16]), Box::new(let_in))
+        JoinHandler::new(ClusterKey::new([1; 32]), ClusterId([9; 16]), Box::new(add_node))
     }
 
-    fn applicant(client: &str, zone: &str) -> Applicant {
-        Applicant { directory: 4, client: client.into(), peer: "a:2".into(), zone: zone.into() }
+    fn joiner(client: &str, zone: &str) -> JoinRequest {
+        JoinRequest { directory: 4, client: client.into(), peer: "a:2".into(), zone: zone.into() }
     }
 
     #[tokio::test]
-    async fn a_node_with_the_key_is_let_in() {
-        let request = applicant("a:1", "").request(&ClusterKey::new([1; 32]));
-        let reply = desk().join(Request::new(request)).await.unwrap().into_inner();
+    async fn node_with_cluster_key_joins() {
+        let request = joiner("a:1", "").to_proto(&ClusterKey::new([1; 32]));
+        let reply = handler().join(Request::new(request)).await.unwrap().into_inner();
         assert_eq!((reply.node, reply.map.as_ref(), reply.cluster.as_ref()), (4, &b"map"[..], &[9; 16][..]));
     }
 
     #[tokio::test]
-    async fn a_node_with_another_key_or_a_request_that_is_none_is_refused() {
-        let other = applicant("a:1", "").request(&ClusterKey::new([2; 32]));
+    async fn wrong_key_or_empty_request_is_rejected() {
+        let other = joiner("a:1", "").to_proto(&ClusterKey::new([2; 32]));
         for request in [other, proto::JoinRequest::default()] {
-            let status = desk().join(Request::new(request)).await.unwrap_err();
+            let status = handler().join(Request::new(request)).await.unwrap_err();
             assert_eq!(status.code(), Code::PermissionDenied);
             assert_eq!(status.get_details_error_info().unwrap().reason, "WRONG_KEY");
         }
     }
 
     #[tokio::test]
-    async fn addresses_that_nobody_can_use_are_refused() {
+    async fn invalid_address_or_zone_is_rejected() {
         let key = ClusterKey::new([1; 32]);
-        for applicant in [applicant("here", ""), applicant("a:0", ""), applicant("a:1", &"z".repeat(65))] {
-            let status = desk().join(Request::new(applicant.request(&key))).await.unwrap_err();
+        for joiner in [joiner("here", ""), joiner("a:0", ""), joiner("a:1", &"z".repeat(65))] {
+            let status = handler().join(Request::new(joiner.to_proto(&key))).await.unwrap_err();
             assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
         }
     }

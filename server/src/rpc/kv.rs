@@ -4,15 +4,15 @@
 //! answered with what is known of it, never by silence.
 
 use super::{
-    calls::{AskedWrite, Changes, Patience},
+    calls::{Deadline, Mutations, WriteRequest},
     convert::{asked, command, proto_out},
     deadline, describe,
-    door::{Asked, Door},
+    door::{Frontend, RequestHeader},
     scan, status,
 };
 use crate::{
     frontend::forward::{can_forward_read, can_forward_write},
-    metrics::{Op, RequestFigures},
+    metrics::{Op, RequestMetrics},
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -29,8 +29,8 @@ use tracing::Instrument as _;
 
 /// Serves `kv.v1.Kv`.
 pub struct KvService {
-    door: Arc<Door>,
-    figures: RequestFigures,
+    frontend: Arc<Frontend>,
+    metrics: RequestMetrics,
 }
 
 /// A write of any shape.
@@ -46,61 +46,72 @@ struct Write {
 impl KvService {
     /// Behind this door.
     #[must_use]
-    pub fn new(door: Arc<Door>) -> Self {
-        KvService { door, figures: RequestFigures::new() }
+    pub fn new(frontend: Arc<Frontend>) -> Self {
+        KvService { frontend, metrics: RequestMetrics::new() }
     }
 
-    fn patience(&self, metadata: &MetadataMap, bytes: usize) -> Result<Patience, kvorum_api::Refused> {
-        let budget = deadline::unary(metadata, &self.door.limits, bytes)?;
-        Ok(Patience { shard: budget.shard, until: Instant::now() + budget.door })
+    fn deadline(&self, metadata: &MetadataMap, bytes: usize) -> Result<Deadline, kvorum_api::Refused> {
+        let timeouts = deadline::unary(metadata, &self.frontend.limits, bytes)?;
+        Ok(Deadline { shard_timeout: timeouts.shard, expires_at: Instant::now() + timeouts.frontend })
     }
 
     async fn write(&self, write: Write) -> Result<Response<proto::WriteReply>, Status> {
         let (started, op) = (Instant::now(), write.op);
-        let result = self.try_write(write).await.map_err(status::of);
-        self.figures.request(op, started, &result);
+        let result = self.try_write(write).await.map_err(status::to_status);
+        self.metrics.record_unary(op, started, &result);
         result.map(Response::new)
     }
 
     async fn try_write(&self, write: Write) -> Result<proto::WriteReply, Failure> {
         let refused = |error| status::refusal(&error);
-        let (mut header, terms) = Asked::of(write.header).map_err(refused)?;
+        let (mut header, options) = RequestHeader::from_proto(write.header).map_err(refused)?;
         let id = write.request_id.as_ref().map(asked::request_id).transpose().map_err(refused)?;
         // The first attempt's stamp is a stamp like any other: one from the future would outlive the window of its id.
         header.stamp = header.stamp.max(id.map_or(Stamp::default(), |id| id.parts.first_sent));
-        let mut patience = self.patience(&write.metadata, write.bytes).map_err(refused)?;
-        let entered = &self.door.enter_surely(header, write.bytes, &mut patience.shard).await.map_err(refused)?;
-        let permit = self.door.admit(write.bytes).map_err(refused)?;
+        let mut deadline = self.deadline(&write.metadata, write.bytes).map_err(refused)?;
+        let resolved = &self
+            .frontend
+            .resolve_or_refresh(header, write.bytes, &mut deadline.shard_timeout)
+            .await
+            .map_err(refused)?;
+        let permit = self.frontend.admit(write.bytes).map_err(refused)?;
         let operations = write.operations.iter().cloned().map(asked::operation);
         let operations: Vec<Operation> = operations.collect::<Result<_, _>>().map_err(refused)?;
         let keys: Vec<Bytes> = operations.iter().map(|operation| operation.key().clone()).collect();
         let local = async {
-            let call =
-                self.door.prepare_write(entered, AskedWrite { id, changes: Changes::Batch(operations), terms })?;
+            let call = self
+                .frontend
+                .prepare_write(resolved, WriteRequest { id, mutations: Mutations::Batch(operations), options })?;
             let span = tracing::debug_span!(
-                "write", op = write.op.as_str(), keyspace = %entered.keyspace.row.name, shard = %call.route.row.shard,
-                trace = %entered.trace
+                "write", op = write.op.as_str(), keyspace = %resolved.keyspace.row.name, shard = %call.route.row.shard,
+                trace = %resolved.trace
             );
-            call.run(entered, patience).instrument(span).await
+            call.run(resolved, deadline).instrument(span).await
         };
         let local = local.await;
         drop(permit);
         let reply = match local {
             Ok(outcome) => Reply::Framed(outcome),
-            Err(error) if terms.epoch == 0 && can_forward_write(&error) => {
-                let (size, terms) = ((write.op, write.bytes), (write.request_id, terms.ack));
-                Box::pin(self.door.forwarder.write(entered, size, terms, write.operations, patience)).await?
+            Err(error) if options.epoch == 0 && can_forward_write(&error) => {
+                let (size, options) = ((write.op, write.bytes), (write.request_id, options.ack));
+                Box::pin(self.frontend.forwarder.write(resolved, size, options, write.operations, deadline)).await?
             }
-            Err(error) => return Err(status::write_failure(&error, Some(&entered.hall))),
+            Err(error) => return Err(status::write_failure(&error, Some(&resolved.table))),
         };
         match reply {
             Reply::Unary(reply) => Ok(reply),
-            Reply::Framed(Outcome::Written { delivered, applied, repeated, results }) => Ok(proto::WriteReply {
-                receipt: Some(proto_out::receipt(&delivered)),
-                applied,
-                results: keys.into_iter().zip(results).map(|(key, result)| proto_out::result(key, result)).collect(),
-                repeated_request: repeated,
-            }),
+            Reply::Framed(Outcome::Written { delivered: wire_receipt, applied, repeated, results }) => {
+                Ok(proto::WriteReply {
+                    receipt: Some(proto_out::receipt(&wire_receipt)),
+                    applied,
+                    results: keys
+                        .into_iter()
+                        .zip(results)
+                        .map(|(key, result)| proto_out::result(key, result))
+                        .collect(),
+                    repeated_request: repeated,
+                })
+            }
             Reply::Framed(_) => unreachable!("a write is answered as one"),
         }
     }
@@ -109,19 +120,20 @@ impl KvService {
         let refused = |error| status::refusal(&error);
         let (metadata, _, request) = request.into_parts();
         let bytes = request.encoded_len();
-        let (header, terms) = Asked::of(request.header).map_err(refused)?;
-        let mut patience = self.patience(&metadata, bytes).map_err(refused)?;
-        let entered = &self.door.enter_surely(header, bytes, &mut patience.shard).await.map_err(refused)?;
-        let permit = self.door.admit(bytes).map_err(refused)?;
+        let (header, options) = RequestHeader::from_proto(request.header).map_err(refused)?;
+        let mut deadline = self.deadline(&metadata, bytes).map_err(refused)?;
+        let resolved =
+            &self.frontend.resolve_or_refresh(header, bytes, &mut deadline.shard_timeout).await.map_err(refused)?;
+        let permit = self.frontend.admit(bytes).map_err(refused)?;
         let level = asked::read_level(request.level).map_err(refused)?;
-        let (epoch, key, keyspace) = (terms.of_read().map_err(refused)?, request.key, &entered.keyspace);
+        let (epoch, key, keyspace) = (options.read_epoch().map_err(refused)?, request.key, &resolved.keyspace);
         let local = async {
-            let call = self.door.prepare_get(entered, &key, level, epoch)?.taken(epoch);
+            let call = self.frontend.prepare_get(resolved, &key, level, epoch)?.into_owned(epoch);
             let span = tracing::debug_span!(
                 "get", keyspace = %keyspace.row.name, shard = %call.route.row.shard, level = %call.level,
-                trace = %entered.trace
+                trace = %resolved.trace
             );
-            call.run(entered, patience).instrument(span).await
+            call.run(resolved, deadline).instrument(span).await
         };
         let local = local.await;
         drop(permit);
@@ -130,14 +142,14 @@ impl KvService {
             Err(error) if epoch == 0 && can_forward_read(&error) => {
                 let level = command::read_level(level, &keyspace.row).map_err(refused)?;
                 let shard = keyspace.shard_of(&keyspace.row.sharding.placement_key(&key)).row.shard;
-                Box::pin(self.door.forwarder.get(entered, (shard, key.clone()), level, patience)).await?
+                Box::pin(self.frontend.forwarder.get(resolved, (shard, key.clone()), level, deadline)).await?
             }
-            Err(error) => return Err(status::read_failure(&error, Some(&entered.hall))),
+            Err(error) => return Err(status::read_failure(&error, Some(&resolved.table))),
         };
         match reply {
             Reply::Unary(reply) => Ok(reply),
-            Reply::Framed(Outcome::Found { delivered, entry, context }) => Ok(proto::GetReply {
-                receipt: Some(proto_out::receipt(&delivered)),
+            Reply::Framed(Outcome::Found { delivered: wire_receipt, entry, context }) => Ok(proto::GetReply {
+                receipt: Some(proto_out::receipt(&wire_receipt)),
                 entry: entry.map(|entry| proto_out::entry(key, entry)),
                 context,
             }),
@@ -146,25 +158,25 @@ impl KvService {
     }
 
     async fn try_handshake(&self, request: &proto::HandshakeRequest) -> Result<proto::HandshakeReply, ReadError> {
-        self.door.observe(Stamp(request.stamp))?;
-        let mut hall = self.door.router.hall();
-        if let Some(unknown) = request.keyspaces.iter().find(|name| hall.keyspace(name).is_err()) {
-            let patience = self.door.limits.request_timeout_default;
-            hall = self.door.hall_for(unknown, request.encoded_len(), patience).await?;
+        self.frontend.observe(Stamp(request.stamp))?;
+        let mut table = self.frontend.router.table();
+        if let Some(unknown) = request.keyspaces.iter().find(|name| table.keyspace(name).is_err()) {
+            let timeout = self.frontend.limits.request_timeout_default;
+            table = self.frontend.table_for(unknown, request.encoded_len(), timeout).await?;
         }
         Ok(proto::HandshakeReply {
-            cluster: self.door.cluster.to_string(),
-            node: self.door.id.0,
-            stamp: self.door.node.stamp().0,
-            keyspaces: describe::keyspaces(&hall, &request.keyspaces),
+            cluster: self.frontend.cluster.to_string(),
+            node: self.frontend.id.0,
+            stamp: self.frontend.node.stamp().0,
+            keyspaces: describe::keyspaces(&table, &request.keyspaces),
             build: crate::BUILD.to_owned(),
-            nodes: describe::nodes(&hall),
-            map_revision: hall.map.revision,
+            nodes: describe::nodes(&table),
+            map_revision: table.map.revision,
         })
     }
 }
 
-fn one(kind: proto::operation::Kind) -> Vec<proto::Operation> {
+fn single_operation(kind: proto::operation::Kind) -> Vec<proto::Operation> {
     vec![proto::Operation { kind: Some(kind) }]
 }
 
@@ -176,21 +188,21 @@ impl proto::kv_server::Kv for KvService {
     ) -> Result<Response<proto::HandshakeReply>, Status> {
         let started = Instant::now();
         let result = self.try_handshake(request.get_ref()).await.map_err(|error| status::read_error(&error));
-        self.figures.request(Op::Handshake, started, &result);
+        self.metrics.record_unary(Op::Handshake, started, &result);
         result.map(Response::new)
     }
 
     async fn get(&self, request: Request<proto::GetRequest>) -> Result<Response<proto::GetReply>, Status> {
         let started = Instant::now();
-        let result = self.try_get(request).await.map_err(status::of);
-        self.figures.request(Op::Get, started, &result);
+        let result = self.try_get(request).await.map_err(status::to_status);
+        self.metrics.record_unary(Op::Get, started, &result);
         result.map(Response::new)
     }
 
     async fn put(&self, request: Request<proto::PutRequest>) -> Result<Response<proto::WriteReply>, Status> {
         let (metadata, _, request) = request.into_parts();
         let bytes = request.encoded_len();
-        let operations = one(proto::operation::Kind::Put(request.put.unwrap_or_default()));
+        let operations = single_operation(proto::operation::Kind::Put(request.put.unwrap_or_default()));
         let (header, request_id) = (request.header, request.request_id);
         self.write(Write { op: Op::Put, metadata, bytes, header, request_id, operations }).await
     }
@@ -198,7 +210,7 @@ impl proto::kv_server::Kv for KvService {
     async fn delete(&self, request: Request<proto::DeleteRequest>) -> Result<Response<proto::WriteReply>, Status> {
         let (metadata, _, request) = request.into_parts();
         let bytes = request.encoded_len();
-        let operations = one(proto::operation::Kind::Delete(request.delete.unwrap_or_default()));
+        let operations = single_operation(proto::operation::Kind::Delete(request.delete.unwrap_or_default()));
         let (header, request_id) = (request.header, request.request_id);
         self.write(Write { op: Op::Delete, metadata, bytes, header, request_id, operations }).await
     }
@@ -209,7 +221,7 @@ impl proto::kv_server::Kv for KvService {
     ) -> Result<Response<proto::WriteReply>, Status> {
         let (metadata, _, request) = request.into_parts();
         let bytes = request.encoded_len();
-        let operations = one(proto::operation::Kind::Increment(request.increment.unwrap_or_default()));
+        let operations = single_operation(proto::operation::Kind::Increment(request.increment.unwrap_or_default()));
         let (header, request_id) = (request.header, request.request_id);
         self.write(Write { op: Op::Increment, metadata, bytes, header, request_id, operations }).await
     }
@@ -225,8 +237,8 @@ impl proto::kv_server::Kv for KvService {
 
     async fn scan(&self, request: Request<proto::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
         let started = Instant::now();
-        let result = scan::open(&self.door, request).await;
-        self.figures.request(Op::Scan, started, &result);
+        let result = scan::open(&self.frontend, request).await;
+        self.metrics.record_unary(Op::Scan, started, &result);
         result.map(Response::new)
     }
 }

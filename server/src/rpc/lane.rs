@@ -35,10 +35,10 @@ pub const ENVELOPES_BYTES_PER_FRAME: usize = 1 << 20;
 pub const FRAME_BYTES_MAX: usize = ENVELOPE_BYTES_MAX + (1 << 20);
 
 /// Bytes of calls under way on one lane before it is read no further.
-const UNDER_WAY_BYTES_MAX: usize = 32 << 20;
+const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
 
 /// What a call under way costs besides its envelope.
-const CALL_BYTES: usize = 1 << 10;
+const CALL_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// Whether a frame that holds `bytes` takes an envelope of `more`.
 #[must_use]
@@ -47,13 +47,13 @@ pub fn fits_frame(bytes: usize, more: usize) -> bool {
 }
 
 /// The answers of one lane, for as long as somebody takes them.
-pub struct Answers {
+pub struct ResponseStream {
     frames: mpsc::Receiver<Result<LaneFrame, Status>>,
     /// Handles the calls; ends with the lane.
-    _attendant: JoinSet<()>,
+    _task: JoinSet<()>,
 }
 
-impl Stream for Answers {
+impl Stream for ResponseStream {
     type Item = Result<LaneFrame, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -66,19 +66,19 @@ pub fn serve<H, F>(
     calls: impl Stream<Item = Result<LaneFrame, Status>> + Send + 'static,
     handle: H,
     stop: watch::Receiver<bool>,
-) -> Answers
+) -> ResponseStream
 where
     H: Fn(Bytes) -> F + Send + Sync + 'static,
     F: Future<Output = Bytes> + Send + 'static,
 {
     // One frame waits while the one before is on its way: what is done meanwhile rides the next.
     let (out, frames) = mpsc::channel(1);
-    let mut attendant = JoinSet::new();
-    attendant.spawn(attend(calls, handle, out, stop));
-    Answers { frames, _attendant: attendant }
+    let mut task = JoinSet::new();
+    task.spawn(run(calls, handle, out, stop));
+    ResponseStream { frames, _task: task }
 }
 
-async fn attend<H, F>(
+async fn run<H, F>(
     calls: impl Stream<Item = Result<LaneFrame, Status>>,
     handle: H,
     out: mpsc::Sender<Result<LaneFrame, Status>>,
@@ -92,34 +92,34 @@ async fn attend<H, F>(
         // A sender that is gone means the process is going too.
         let _ = stop.wait_for(|stop| *stop).await;
     });
-    let mut under_way = FuturesUnordered::new();
-    let mut under_way_bytes = 0;
-    let mut done = Done::default();
-    let (mut has_ended, mut gather) = (false, BatchDelay::default());
-    while !(has_ended && under_way.is_empty() && done.calls.is_empty()) {
-        let waits = !done.is_full() && gather.should_yield(done.calls.len());
+    let mut in_flight = FuturesUnordered::new();
+    let mut in_flight_bytes = 0;
+    let mut responses = ResponseBuffer::default();
+    let (mut has_ended, mut batch_delay) = (false, BatchDelay::default());
+    while !(has_ended && in_flight.is_empty() && responses.calls.is_empty()) {
+        let should_wait = !responses.is_full() && batch_delay.should_yield(responses.calls.len());
         tokio::select! {
             // The door shuts first of all. Then answers are gathered before they are sent, so that many share a frame,
             // and both come before new calls, so that a busy lane finishes what it has begun.
             biased;
             () = &mut stopped => return,
-            Some((id, bytes, envelope)) = under_way.next(), if !done.is_full() => {
-                under_way_bytes -= bytes;
-                done.add(LaneCall { id, envelope });
+            Some((id, bytes, envelope)) = in_flight.next(), if !responses.is_full() => {
+                in_flight_bytes -= bytes;
+                responses.add(LaneCall { id, envelope });
             }
-            () = yield_now(), if waits => {}
-            permit = out.reserve(), if !waits && !done.calls.is_empty() => {
+            () = yield_now(), if should_wait => {}
+            permit = out.reserve(), if !should_wait && !responses.calls.is_empty() => {
                 let Ok(permit) = permit else { return };
-                let frame = done.frame();
-                gather.record_batch(frame.calls.len());
+                let frame = responses.take_frame();
+                batch_delay.record_batch(frame.calls.len());
                 permit.send(Ok(frame));
             }
-            frame = calls.next(), if !has_ended && under_way_bytes < UNDER_WAY_BYTES_MAX => {
+            frame = calls.next(), if !has_ended && in_flight_bytes < IN_FLIGHT_BYTES_MAX => {
                 let frame = match frame.transpose() {
                     Ok(frame) => frame,
-                    Err(broken) => {
+                    Err(error) => {
                         // Of a broken connection nobody hears; bytes that are no frame get a sentence.
-                        let _ = out.send(Err(undecodable(&broken))).await;
+                        let _ = out.send(Err(undecodable(&error))).await;
                         return;
                     }
                 };
@@ -127,11 +127,11 @@ async fn attend<H, F>(
                 metrics::peer_frame_received();
                 for call in frame.into_iter().flat_map(|frame| frame.calls) {
                     metrics::peer_received(call.envelope.len());
-                    let bytes = call.envelope.len() + CALL_BYTES;
-                    under_way_bytes += bytes;
-                    let answer = handle(call.envelope);
+                    let bytes = call.envelope.len() + CALL_OVERHEAD_BYTES;
+                    in_flight_bytes += bytes;
+                    let response = handle(call.envelope);
                     // New ones are polled in the order in which they are added: that starts them.
-                    under_way.push(async move { (call.id, bytes, answer.await) });
+                    in_flight.push(async move { (call.id, bytes, response.await) });
                 }
             }
         }
@@ -139,38 +139,38 @@ async fn attend<H, F>(
 }
 
 /// What is said to bytes that are no frame: tonic's codes for them mean something else, as at the other doors.
-fn undecodable(broken: &Status) -> Status {
-    if matches!(broken.code(), Code::Internal | Code::OutOfRange) {
+fn undecodable(error: &Status) -> Status {
+    if matches!(error.code(), Code::Internal | Code::OutOfRange) {
         metrics::undecodable();
     }
-    status::undecodable(broken)
+    status::undecodable(error)
 }
 
 /// Answers that have not left.
 #[derive(Default)]
-struct Done {
+struct ResponseBuffer {
     calls: VecDeque<LaneCall>,
     bytes: usize,
 }
 
-impl Done {
+impl ResponseBuffer {
     fn is_full(&self) -> bool {
         self.bytes >= ENVELOPES_BYTES_PER_FRAME
     }
 
     fn add(&mut self, call: LaneCall) {
-        self.bytes += call.envelope.len() + CALL_BYTES;
+        self.bytes += call.envelope.len() + CALL_OVERHEAD_BYTES;
         metrics::peer_sent(call.envelope.len());
         self.calls.push_back(call);
     }
 
     /// The next frame.
-    fn frame(&mut self) -> LaneFrame {
+    fn take_frame(&mut self) -> LaneFrame {
         let mut frame = LaneFrame { calls: Vec::new() };
         let mut bytes = 0;
         while let Some(call) = self.calls.pop_front_if(|call| fits_frame(bytes, call.envelope.len())) {
             bytes += call.envelope.len();
-            self.bytes -= call.envelope.len() + CALL_BYTES;
+            self.bytes -= call.envelope.len() + CALL_OVERHEAD_BYTES;
             frame.calls.push(call);
         }
         metrics::peer_frame_sent();

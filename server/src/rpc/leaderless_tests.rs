@@ -1,6 +1,6 @@
 //! The doors of AP keyspaces: what they ask of a replica, and what they refuse by name.
 
-use super::{fake::World, kv::KvService, stream::tests as stream};
+use super::{fake::Fixture, kv::KvService, stream::tests as stream};
 use crate::router::tests::{add, add_leaderless, map};
 use bytes::Bytes;
 use kvorum_api::{
@@ -12,12 +12,12 @@ use tonic::{Request, Status};
 use tonic_types::StatusExt as _;
 
 /// Keyspaces: `cp` of shard 1, `ap` of shard 2 here, `far` of shard 3 on nodes 2 and 3.
-fn world() -> World {
+fn fixture() -> Fixture {
     let mut map = map();
     add(&mut map, "cp", Sharding::Range, vec![(PlacementRange::all(), vec![1])]);
     add_leaderless(&mut map, "ap", vec![(PlacementRange::all(), vec![2, 1, 3])]);
     add_leaderless(&mut map, "far", vec![(PlacementRange::all(), vec![3, 2])]);
-    World::new(map, "")
+    Fixture::new(map, "")
 }
 
 fn header(keyspace: &str, write_ack: &str) -> Option<proto::RequestHeader> {
@@ -43,52 +43,52 @@ fn refused<T: std::fmt::Debug>(result: Result<T, Status>) -> (String, String) {
 }
 
 #[tokio::test]
-async fn a_write_waits_for_what_it_names_or_for_what_its_keyspace_does() {
-    let world = world();
-    let kv = KvService::new(world.door.clone());
-    for (asked, expected) in [("", "quorum"), ("one", "one"), ("local_quorum", "local_quorum"), ("all", "all")] {
-        let reply = kv.put(put("ap", asked, proto::Put::default())).await.unwrap().into_inner();
+async fn write_uses_requested_ack_or_keyspace_default() {
+    let fixture = fixture();
+    let kv = KvService::new(fixture.frontend.clone());
+    for (requested, expected) in [("", "quorum"), ("one", "one"), ("local_quorum", "local_quorum"), ("all", "all")] {
+        let reply = kv.put(put("ap", requested, proto::Put::default())).await.unwrap().into_inner();
         let receipt = reply.receipt.unwrap();
         assert_eq!((receipt.mode.as_str(), receipt.ack.as_str(), receipt.position), ("ap", expected, None));
-        assert_eq!(world.shard(2).handed.lock().last().unwrap().1.ack.to_string(), expected);
+        assert_eq!(fixture.shard(2).write_calls.lock().last().unwrap().1.ack.to_string(), expected);
     }
     let reply = kv.put(put("cp", "", proto::Put::default())).await.unwrap().into_inner();
     assert_eq!(reply.receipt.unwrap().ack, "majority");
-    let (reason, said) = refused(kv.put(put("cp", "one", proto::Put::default())).await);
+    let (reason, message) = refused(kv.put(put("cp", "one", proto::Put::default())).await);
     assert_eq!(reason, "MALFORMED");
-    assert!(said.contains("acknowledges by a majority, always: leave it out"), "{said}");
-    let (_, said) = refused(kv.put(put("ap", "two", proto::Put::default())).await);
-    assert!(said.contains("is \"two\", which is none: use one, local_quorum, quorum or all"), "{said}");
-    let (_, said) = refused(kv.get(get("ap", "one", Kind::Default)).await);
-    assert!(said.contains("this is a read"), "{said}");
+    assert!(message.contains("acknowledges by a majority, always: leave it out"), "{message}");
+    let (_, message) = refused(kv.put(put("ap", "two", proto::Put::default())).await);
+    assert!(message.contains("is \"two\", which is none: use one, local_quorum, quorum or all"), "{message}");
+    let (_, message) = refused(kv.get(get("ap", "one", Kind::Default)).await);
+    assert!(message.contains("this is a read"), "{message}");
 }
 
 #[tokio::test]
-async fn levels_are_those_of_the_mode() {
-    let world = world();
-    let kv = KvService::new(world.door.clone());
+async fn read_levels_depend_on_the_mode() {
+    let fixture = fixture();
+    let kv = KvService::new(fixture.frontend.clone());
     for kind in [Kind::Default, Kind::Session, Kind::One, Kind::Quorum, Kind::All] {
         let receipt = kv.get(get("ap", "", kind)).await.unwrap().into_inner().receipt.unwrap();
         let expected = if kind == Kind::Default { "session".to_owned() } else { format!("{kind:?}").to_lowercase() };
         assert_eq!(receipt.level, expected);
     }
-    for (keyspace, kind, works) in [
+    for (keyspace, kind, supported) in [
         ("ap", Kind::Linearizable, "session, bounded, one, quorum or all"),
         ("ap", Kind::Local, "session, bounded, one, quorum or all"),
         ("cp", Kind::Quorum, "linearizable, session, bounded or local"),
     ] {
-        let (reason, said) = refused(kv.get(get(keyspace, "", kind)).await);
-        assert!(reason == "LEVEL_NOT_OFFERED" && said.contains(works), "{said}");
+        let (reason, message) = refused(kv.get(get(keyspace, "", kind)).await);
+        assert!(reason == "LEVEL_NOT_OFFERED" && message.contains(supported), "{message}");
     }
-    let (_, said) = refused(kv.get(get("ap", "", Kind::Bounded)).await);
-    assert!(said.contains("ask for all"), "{said}");
+    let (_, message) = refused(kv.get(get("ap", "", Kind::Bounded)).await);
+    assert!(message.contains("ask for all"), "{message}");
 }
 
 /// Every replica answers; a node without one names one that does, and there is no leader to name.
 #[tokio::test]
-async fn who_holds_no_replica_names_one() {
-    let world = world();
-    let kv = KvService::new(world.door.clone());
+async fn node_without_replica_redirects_to_one() {
+    let fixture = fixture();
+    let kv = KvService::new(fixture.frontend.clone());
     let mut routed = put("far", "", proto::Put::default());
     routed.get_mut().header.as_mut().unwrap().epoch = 2;
     let status = kv.put(routed).await.unwrap_err();
@@ -98,8 +98,8 @@ async fn who_holds_no_replica_names_one() {
 
 /// Nothing in AP can depend on what is there: what would is refused by its name, before a replica hears of it.
 #[tokio::test]
-async fn what_needs_an_agreement_is_refused_by_name() {
-    let world = world();
+async fn writes_that_need_consensus_are_rejected_by_field() {
+    let fixture = fixture();
     let plain = |key: &'static str| Operation::Put {
         key: Bytes::from_static(key.as_bytes()),
         value: "v".into(),
@@ -117,37 +117,37 @@ async fn what_needs_an_agreement_is_refused_by_name() {
         (Body::Batch { request: None, operations: vec![plain("a"), plain("b")] }, "operations"),
         (Body::Single { request: Some(parts), operation: plain("k") }, "request_id"),
     ];
-    let fine = Body::Batch { request: None, operations: vec![plain("alone")] };
+    let accepted = Body::Batch { request: None, operations: vec![plain("alone")] };
     let mut calls: Vec<Call> = Vec::new();
-    for (id, body) in (1..).zip(refusals.iter().map(|(body, _)| body.clone()).chain([fine])) {
+    for (id, body) in (1..).zip(refusals.iter().map(|(body, _)| body.clone()).chain([accepted])) {
         calls.push(Call { id, deadline_ms: 0, epoch: 0, ack: None, body });
     }
-    let mut client = stream::open(&world);
-    client.send(stream::of("ap", calls)).await;
-    let (answers, _) = client.answers(6).await;
+    let mut client = stream::open(&fixture);
+    client.send(stream::request_frame("ap", calls)).await;
+    let (responses, _) = client.responses(6).await;
     for (id, (_, field)) in (1..).zip(&refusals) {
-        let failure = stream::failure(&answers[&id]);
+        let failure = stream::failure(&responses[&id]);
         assert_eq!((failure.reason.as_str(), failure.metadata["field"].as_str()), ("MALFORMED", *field));
         assert!(failure.message.contains("use a cp keyspace"), "{}", failure.message);
     }
-    assert!(matches!(&answers[&6], Outcome::Written { applied: true, .. }), "a batch of one is no batch");
-    assert_eq!(world.shard(2).handed.lock().len(), 1);
+    assert!(matches!(&responses[&6], Outcome::Written { applied: true, .. }), "a batch of one is no batch");
+    assert_eq!(fixture.shard(2).write_calls.lock().len(), 1);
 }
 
 #[tokio::test]
-async fn writes_of_a_frame_are_handed_over_by_what_they_wait_for() {
-    let world = world();
+async fn writes_of_a_frame_are_grouped_by_ack_level() {
+    let fixture = fixture();
     let acks = [None, Some(WriteAck::One), Some(WriteAck::Quorum), Some(WriteAck::One), Some(WriteAck::All)];
     let calls = (1..).zip(acks).map(|(id, ack)| Call { ack, ..stream::put(id, "k") });
-    let mut client = stream::open(&world);
-    client.send(stream::of("ap", calls.collect())).await;
-    let (answers, _) = client.answers(5).await;
+    let mut client = stream::open(&fixture);
+    client.send(stream::request_frame("ap", calls.collect())).await;
+    let (responses, _) = client.responses(5).await;
     for (id, ack) in (1..).zip(acks) {
-        let Outcome::Written { delivered, .. } = &answers[&id] else { panic!("{:?}", answers[&id]) };
-        assert_eq!(delivered.receipt.ack, Some(ack.unwrap_or(WriteAck::Quorum)));
+        let Outcome::Written { delivered: wire_receipt, .. } = &responses[&id] else { panic!("{:?}", responses[&id]) };
+        assert_eq!(wire_receipt.receipt.ack, Some(ack.unwrap_or(WriteAck::Quorum)));
     }
-    let mut handed: Vec<_> =
-        world.shard(2).handed.lock().iter().map(|(count, context)| (context.ack, *count)).collect();
-    handed.sort_unstable();
-    assert_eq!(handed, [(WriteAck::One, 2), (WriteAck::Quorum, 2), (WriteAck::All, 1)]);
+    let mut write_calls: Vec<_> =
+        fixture.shard(2).write_calls.lock().iter().map(|(count, context)| (context.ack, *count)).collect();
+    write_calls.sort_unstable();
+    assert_eq!(write_calls, [(WriteAck::One, 2), (WriteAck::Quorum, 2), (WriteAck::All, 1)]);
 }

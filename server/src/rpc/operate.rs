@@ -2,8 +2,8 @@
 //!
 //! **Invariant.** What an operator is, is the map's to say; what it waits for, only whoever leads its shard knows.
 
-use super::door::Door;
-use crate::router::Hall;
+use super::door::Frontend;
+use crate::router::RoutingTable;
 use kvorum_api::{AdminError, NodeId, OperatorId, ShardId, proto};
 use kvorum_consensus::metadata::{
     DryRun, METADATA_SHARD, MetadataCommand, NodeState, OperatorRow, OperatorSpec, OperatorState, Origin, PlannedMove,
@@ -12,7 +12,7 @@ use kvorum_consensus::metadata::{
 use std::collections::BTreeMap;
 
 /// Why a person's change is made, where a sentence is kept.
-const ASKED: &str = "asked for";
+const USER_CAUSE: &str = "asked for";
 
 /// What the metadata is called where keyspaces are named; no keyspace can have this name.
 pub const METADATA_NAME: &str = "(metadata)";
@@ -25,52 +25,52 @@ const STATES: [&str; 5] = ["running", "cancelling", "done", "cancelled", "failed
 /// # Errors
 /// A state that is none, or an operator that there is not.
 pub fn operators(
-    door: &Door,
-    hall: &Hall,
+    frontend: &Frontend,
+    table: &RoutingTable,
     request: &proto::ListOperatorsRequest,
 ) -> Result<Vec<proto::OperatorDescription>, AdminError> {
     if !request.state.is_empty() && !STATES.contains(&request.state.as_str()) {
         let problem = format!("{:?}: use one of {}", request.state, STATES.join(", "));
         return Err(AdminError::Invalid { field: "state", problem });
     }
-    if let Some(shard) = request.shard.map(ShardId).filter(|shard| !is_there(hall, *shard)) {
-        return Err(unknown_shard(hall, shard));
+    if let Some(shard) = request.shard.map(ShardId).filter(|shard| !shard_exists(table, *shard)) {
+        return Err(unknown_shard(table, shard));
     }
     for id in &request.ids {
-        if !hall.map.operators.contains_key(&OperatorId(*id)) {
-            return Err(unknown_operator(hall, *id));
+        if !table.map.operators.contains_key(&OperatorId(*id)) {
+            return Err(unknown_operator(table, *id));
         }
     }
     let is_named = |row: &&OperatorRow| request.ids.is_empty() || request.ids.contains(&row.id.0);
     // Who names an operator or a state wants it, be it over or not.
-    let is_wide = request.all || !request.ids.is_empty() || !request.state.is_empty();
-    let is_meant = |row: &&OperatorRow| {
+    let includes_finished = request.all || !request.ids.is_empty() || !request.state.is_empty();
+    let matches_filter = |row: &&OperatorRow| {
         let is_of_shard = request.shard.is_none_or(|shard| shard == row.shard.0);
-        let is_of_state = request.state.is_empty() || request.state == state_word(&row.state);
-        is_of_shard && is_of_state && (is_wide || row.is_open())
+        let is_of_state = request.state.is_empty() || request.state == state_name(&row.state);
+        is_of_shard && is_of_state && (includes_finished || row.is_open())
     };
-    let rows = hall.map.operators.values().filter(is_named).filter(is_meant);
-    Ok(rows.map(|row| operator(door, hall, row)).collect())
+    let rows = table.map.operators.values().filter(is_named).filter(matches_filter);
+    Ok(rows.map(|row| operator(frontend, table, row)).collect())
 }
 
 /// One operator.
 #[must_use]
-pub fn operator(door: &Door, hall: &Hall, row: &OperatorRow) -> proto::OperatorDescription {
-    let (task, from, to) = task_words(row.task);
-    let is_over = !row.is_open();
-    let now_ms = door.node.stamp().ms();
-    let until_ms = if is_over { row.ended_ms } else { now_ms };
-    let waits_for = door.node.operator_blocked_reason(row.shard).filter(|_| !is_over);
+pub fn operator(frontend: &Frontend, table: &RoutingTable, row: &OperatorRow) -> proto::OperatorDescription {
+    let (task, from, to) = task_fields(row.task);
+    let is_finished = !row.is_open();
+    let now_ms = frontend.node.stamp().ms();
+    let until_ms = if is_finished { row.ended_ms } else { now_ms };
+    let waits_for = frontend.node.operator_blocked_reason(row.shard).filter(|_| !is_finished);
     proto::OperatorDescription {
         id: row.id.0,
         shard: row.shard.0,
-        keyspace: keyspace_of(hall, row.shard),
+        keyspace: keyspace_of(table, row.shard),
         task: task.to_owned(),
         from_node: from.map(|node| node.0),
         to_node: to.map(|node| node.0),
         origin: row.origin.to_string(),
         cause: row.cause.clone(),
-        state: state_word(&row.state).to_owned(),
+        state: state_name(&row.state).to_owned(),
         failure: match &row.state {
             OperatorState::Failed(why) => why.clone(),
             OperatorState::Running | OperatorState::Cancelling | OperatorState::Done | OperatorState::Cancelled => {
@@ -78,7 +78,7 @@ pub fn operator(door: &Door, hall: &Hall, row: &OperatorRow) -> proto::OperatorD
             }
         },
         created_ms: row.created_ms,
-        ended_ms: is_over.then_some(row.ended_ms),
+        ended_ms: is_finished.then_some(row.ended_ms),
         age_ms: until_ms.saturating_sub(row.created_ms),
         waits_for: waits_for.unwrap_or_default(),
     }
@@ -86,29 +86,29 @@ pub fn operator(door: &Door, hall: &Hall, row: &OperatorRow) -> proto::OperatorD
 
 /// What is foreseen.
 #[must_use]
-pub fn foreseen(hall: &Hall, forecast: DryRun) -> proto::ChangeReply {
-    let one = |foreseen: &PlannedMove| {
-        let (task, from, to) = match foreseen.spec {
+pub fn dry_run_reply(table: &RoutingTable, dry_run: DryRun) -> proto::ChangeReply {
+    let to_proto = |planned: &PlannedMove| {
+        let (task, from, to) = match planned.spec {
             OperatorSpec::Move { from, to } => ("move", Some(from), Some(to)),
             OperatorSpec::Add(to) => ("add", None, Some(to)),
             OperatorSpec::Remove(from) => ("remove", Some(from), None),
             OperatorSpec::Lead(to) => ("lead", None, Some(to)),
         };
         proto::ForeseenMove {
-            shard: foreseen.shard.0,
-            keyspace: keyspace_of(hall, foreseen.shard),
+            shard: planned.shard.0,
+            keyspace: keyspace_of(table, planned.shard),
             task: task.to_owned(),
             from_node: from.map(|node| node.0),
             to_node: to.map(|node| node.0),
-            bytes: foreseen.bytes,
-            spare_before: foreseen.tolerance_before,
-            spare_meanwhile: foreseen.tolerance_during,
+            bytes: planned.bytes,
+            spare_before: planned.tolerance_before,
+            spare_meanwhile: planned.tolerance_during,
         }
     };
     proto::ChangeReply {
-        moves: forecast.moves.iter().map(one).collect(),
-        held_up: forecast.blocked,
-        map_revision: hall.map.revision,
+        moves: dry_run.moves.iter().map(to_proto).collect(),
+        held_up: dry_run.blocked,
+        map_revision: table.map.revision,
         ..proto::ChangeReply::default()
     }
 }
@@ -117,10 +117,10 @@ pub fn foreseen(hall: &Hall, forecast: DryRun) -> proto::ChangeReply {
 ///
 /// # Errors
 /// A shard that there is not.
-pub fn move_replica(hall: &Hall, request: &proto::MoveReplicaRequest) -> Result<MetadataCommand, AdminError> {
-    let shard = known_shard(hall, request.shard)?;
-    let wish = OperatorSpec::Move { from: NodeId(request.from_node), to: NodeId(request.to_node) };
-    Ok(asked_for(shard, wish))
+pub fn move_replica(table: &RoutingTable, request: &proto::MoveReplicaRequest) -> Result<MetadataCommand, AdminError> {
+    let shard = known_shard(table, request.shard)?;
+    let spec = OperatorSpec::Move { from: NodeId(request.from_node), to: NodeId(request.to_node) };
+    Ok(user_operator(shard, spec))
 }
 
 /// Another replica leads because a person wants it: the named one, or whichever is best.
@@ -128,16 +128,16 @@ pub fn move_replica(hall: &Hall, request: &proto::MoveReplicaRequest) -> Result<
 /// # Errors
 /// A shard that there is not, or nobody who could lead instead.
 pub fn transfer_leader(
-    door: &Door,
-    hall: &Hall,
+    frontend: &Frontend,
+    table: &RoutingTable,
     request: &proto::TransferLeaderRequest,
 ) -> Result<MetadataCommand, AdminError> {
-    let shard = known_shard(hall, request.shard)?;
+    let shard = known_shard(table, request.shard)?;
     let to = match request.to_node {
-        0 => best_heir(door, hall, shard)?,
+        0 => best_transferee(frontend, table, shard)?,
         node => NodeId(node),
     };
-    Ok(asked_for(shard, OperatorSpec::Lead(to)))
+    Ok(user_operator(shard, OperatorSpec::Lead(to)))
 }
 
 /// A node is drained, taken back or forgotten because a person wants it.
@@ -157,21 +157,21 @@ pub fn change_node(request: &proto::ChangeNodeRequest) -> Result<MetadataCommand
     Ok(MetadataCommand::SetNodeState { node: NodeId(request.node), state })
 }
 
-fn asked_for(shard: ShardId, wish: OperatorSpec) -> MetadataCommand {
-    MetadataCommand::Operate { shard, spec: wish, origin: Origin::User, cause: ASKED.to_owned() }
+fn user_operator(shard: ShardId, spec: OperatorSpec) -> MetadataCommand {
+    MetadataCommand::Operate { shard, spec, origin: Origin::User, cause: USER_CAUSE.to_owned() }
 }
 
 /// Whoever leads fewest of those that could lead instead of whoever leads now.
-fn best_heir(door: &Door, hall: &Hall, shard: ShardId) -> Result<NodeId, AdminError> {
-    let wish = hall.map.shards.get(&shard).map(|row| row.preferred_leader);
-    let leader = door.node.replicator(shard).and_then(|replica| replica.status().leader).or(wish);
-    let mut leads: BTreeMap<NodeId, usize> = BTreeMap::new();
-    hall.map.shards.values().for_each(|row| *leads.entry(row.preferred_leader).or_default() += 1);
-    let members = hall.map.replicas_of(shard).iter().filter(|replica| replica.state == ReplicaState::Member);
+fn best_transferee(frontend: &Frontend, table: &RoutingTable, shard: ShardId) -> Result<NodeId, AdminError> {
+    let preferred = table.map.shards.get(&shard).map(|row| row.preferred_leader);
+    let leader = frontend.node.replicator(shard).and_then(|replica| replica.status().leader).or(preferred);
+    let mut leader_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
+    table.map.shards.values().for_each(|row| *leader_counts.entry(row.preferred_leader).or_default() += 1);
+    let members = table.map.replicas_of(shard).iter().filter(|replica| replica.state == ReplicaState::Member);
     let others = members.map(|replica| replica.node).filter(|node| Some(*node) != leader);
-    let heirs = others.filter(|node| *node == door.id || door.node.liveness().is_alive(*node));
-    heirs.min_by_key(|node| (leads.get(node).copied().unwrap_or(0), *node)).ok_or_else(|| {
-        let holders: Vec<String> = hall.map.replicas_of(shard).iter().map(|row| row.node.to_string()).collect();
+    let candidates = others.filter(|node| *node == frontend.id || frontend.node.liveness().is_alive(*node));
+    candidates.min_by_key(|node| (leader_counts.get(node).copied().unwrap_or(0), *node)).ok_or_else(|| {
+        let holders: Vec<String> = table.map.replicas_of(shard).iter().map(|row| row.node.to_string()).collect();
         let problem = format!(
             "no other replica of shard {shard} is alive that could lead it (it is on nodes {}): start one, or move a \
              replica to another node",
@@ -181,23 +181,23 @@ fn best_heir(door: &Door, hall: &Hall, shard: ShardId) -> Result<NodeId, AdminEr
     })
 }
 
-fn known_shard(hall: &Hall, shard: u64) -> Result<ShardId, AdminError> {
+fn known_shard(table: &RoutingTable, shard: u64) -> Result<ShardId, AdminError> {
     let shard = ShardId(shard);
-    if is_there(hall, shard) { Ok(shard) } else { Err(unknown_shard(hall, shard)) }
+    if shard_exists(table, shard) { Ok(shard) } else { Err(unknown_shard(table, shard)) }
 }
 
-fn is_there(hall: &Hall, shard: ShardId) -> bool {
-    shard == METADATA_SHARD || hall.map.shards.contains_key(&shard)
+fn shard_exists(table: &RoutingTable, shard: ShardId) -> bool {
+    shard == METADATA_SHARD || table.map.shards.contains_key(&shard)
 }
 
-fn unknown_shard(hall: &Hall, shard: ShardId) -> AdminError {
-    let nearest = hall.map.shards.keys().min_by_key(|known| known.0.abs_diff(shard.0));
+fn unknown_shard(table: &RoutingTable, shard: ShardId) -> AdminError {
+    let nearest = table.map.shards.keys().min_by_key(|known| known.0.abs_diff(shard.0));
     let near = nearest.map_or_else(String::new, |nearest| format!(", the nearest is {nearest}"));
     AdminError::NotFound { what: format!("shard {shard}{near}: kvctl shard list shows them") }
 }
 
-fn unknown_operator(hall: &Hall, id: u64) -> AdminError {
-    let what = match hall.map.operators.keys().min_by_key(|known| known.0.abs_diff(id)) {
+fn unknown_operator(table: &RoutingTable, id: u64) -> AdminError {
+    let what = match table.map.operators.keys().min_by_key(|known| known.0.abs_diff(id)) {
         None => format!("operator {id}: there is none at all"),
         Some(nearest) => format!("operator {id}, the nearest is {nearest}: kvctl operator list --all shows them"),
     };
@@ -206,29 +206,29 @@ fn unknown_operator(hall: &Hall, id: u64) -> AdminError {
 
 /// The name of a shard's keyspace.
 #[must_use]
-pub fn keyspace_of(hall: &Hall, shard: ShardId) -> String {
+pub fn keyspace_of(table: &RoutingTable, shard: ShardId) -> String {
     match shard {
         METADATA_SHARD => METADATA_NAME.to_owned(),
-        shard => hall.keyspace_of(shard).map_or_else(String::new, |row| row.name.clone()),
+        shard => table.keyspace_of(shard).map_or_else(String::new, |row| row.name.clone()),
     }
 }
 
-fn task_words(task: Task) -> (&'static str, Option<NodeId>, Option<NodeId>) {
+fn task_fields(task: Task) -> (&'static str, Option<NodeId>, Option<NodeId>) {
     match task {
         Task::Change { add, remove } => {
             let (from, to) = (remove.map(|(_, node)| node), add.map(|(_, node)| node));
-            let word = match (from, to) {
+            let name = match (from, to) {
                 (Some(_), None) => "remove",
                 (None, _) => "add",
                 (Some(_), Some(_)) => "move",
             };
-            (word, from, to)
+            (name, from, to)
         }
         Task::Lead(to) => ("lead", None, Some(to)),
     }
 }
 
-fn state_word(state: &OperatorState) -> &'static str {
+fn state_name(state: &OperatorState) -> &'static str {
     match state {
         OperatorState::Running => "running",
         OperatorState::Cancelling => "cancelling",

@@ -6,8 +6,8 @@
 //! **Deliberately absent.** Knowledge of what is inside: that is `consensus`'s own codec.
 
 use super::{
-    join::JoinDesk,
-    lane::{self, Answers},
+    join::JoinHandler,
+    lane::{self, ResponseStream},
 };
 use bytes::Bytes;
 use kvorum_api::proto;
@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 /// Serves `kv.v1.Peer`.
 pub struct PeerService {
     node: Arc<Node>,
-    join_desk: Arc<JoinDesk>,
+    join_handler: Arc<JoinHandler>,
     stop: watch::Receiver<bool>,
 }
 
@@ -27,16 +27,16 @@ impl PeerService {
     /// For this node, and the desk where others are let in. Lanes end when `stop` is told, for they would hold the door
     /// open.
     #[must_use]
-    pub fn new(node: Arc<Node>, join_desk: Arc<JoinDesk>, stop: watch::Receiver<bool>) -> Self {
-        PeerService { node, join_desk, stop }
+    pub fn new(node: Arc<Node>, join_handler: Arc<JoinHandler>, stop: watch::Receiver<bool>) -> Self {
+        PeerService { node, join_handler, stop }
     }
 }
 
 #[tonic::async_trait]
 impl proto::peer_server::Peer for PeerService {
-    type LaneStream = Answers;
+    type LaneStream = ResponseStream;
 
-    async fn lane(&self, request: Request<Streaming<proto::LaneFrame>>) -> Result<Response<Answers>, Status> {
+    async fn lane(&self, request: Request<Streaming<proto::LaneFrame>>) -> Result<Response<ResponseStream>, Status> {
         let node = Arc::clone(&self.node);
         let handle = move |envelope: Bytes| {
             let node = Arc::clone(&node);
@@ -46,6 +46,6 @@ impl proto::peer_server::Peer for PeerService {
     }
 
     async fn join(&self, request: Request<proto::JoinRequest>) -> Result<Response<proto::JoinReply>, Status> {
-        self.join_desk.join(request).await
+        self.join_handler.join(request).await
     }
 }

@@ -12,7 +12,7 @@ use tokio::{net::TcpStream, sync::watch, task::JoinSet, time::timeout};
 use tonic::Status;
 
 /// Those of `connections` that want gRPC. The calls of the others are answered by `handle`, until `stop` is told.
-pub fn sort<H, F>(
+pub fn demultiplex<H, F>(
     connections: impl Stream<Item = io::Result<TcpStream>> + Unpin,
     handle: H,
     stop: watch::Receiver<bool>,
@@ -22,48 +22,48 @@ where
     F: Future<Output = Bytes> + Send + 'static,
 {
     let connections_max = OpenFiles::of_process().peers;
-    stream::unfold((connections, JoinSet::new()), move |(mut connections, mut visits)| {
+    stream::unfold((connections, JoinSet::new()), move |(mut connections, mut tasks)| {
         let (handle, stop) = (handle.clone(), stop.clone());
         async move {
             let next = loop {
                 tokio::select! {
                     // Those that have come already go first.
                     biased;
-                    Some(visited) = visits.join_next() => if let Ok(Some(connection)) = visited {
+                    Some(result) = tasks.join_next() => if let Ok(Some(connection)) = result {
                         break Ok(connection);
                     },
                     connection = connections.next() => match connection? {
-                        Ok(_) if visits.len() >= connections_max => acceptor::count_refusal("peer"),
-                        Ok(connection) => drop(visits.spawn(visit(connection, handle.clone(), stop.clone()))),
-                        Err(why) => break Err(why),
+                        Ok(_) if tasks.len() >= connections_max => acceptor::count_refusal("peer"),
+                        Ok(connection) => drop(tasks.spawn(serve_connection(connection, handle.clone(), stop.clone()))),
+                        Err(error) => break Err(error),
                     },
                 }
             };
-            Some((next, (connections, visits)))
+            Some((next, (connections, tasks)))
         }
     })
 }
 
 /// Serves a plain lane to its end, or gives the connection back.
-async fn visit<H, F>(mut connection: TcpStream, handle: H, stop: watch::Receiver<bool>) -> Option<TcpStream>
+async fn serve_connection<H, F>(mut connection: TcpStream, handle: H, stop: watch::Receiver<bool>) -> Option<TcpStream>
 where
     H: Fn(Bytes) -> F + Send + Sync + 'static,
     F: Future<Output = Bytes> + Send + 'static,
 {
-    if !timeout(plain::SILENCE_MAX, plain::is_wanted(&connection)).await.ok()?.ok()? {
+    if !timeout(plain::SILENCE_MAX, plain::is_raw_tcp(&connection)).await.ok()?.ok()? {
         return Some(connection);
     }
-    if !timeout(plain::SILENCE_MAX, plain::greet(&mut connection)).await.ok()? {
+    if !timeout(plain::SILENCE_MAX, plain::handshake(&mut connection)).await.ok()? {
         metrics::undecodable();
         return None;
     }
-    let (inward, outward) = connection.into_split();
-    let calls = plain::receive(inward).map_err(|why| match why.kind() {
+    let (reader, writer) = connection.into_split();
+    let calls = plain::receive(reader).map_err(|why| match why.kind() {
         io::ErrorKind::InvalidData => Status::internal(why.to_string()),
         _ => Status::unavailable(why.to_string()),
     });
-    let answers = lane::serve(calls, handle, stop).filter_map(|frame| ready(frame.ok()));
-    if let Err(error) = plain::send(answers, outward).await {
+    let responses = lane::serve(calls, handle, stop).filter_map(|frame| ready(frame.ok()));
+    if let Err(error) = plain::send(responses, writer).await {
         tracing::debug!(%error, "a lane broke");
     }
     None

@@ -2,8 +2,8 @@
 //!
 //! **Invariant.** Nothing is brought back unless the request itself says that data may be missing afterwards.
 
-use super::{deadline, door::Door, operate::keyspace_of};
-use crate::router::Hall;
+use super::{deadline, door::Frontend, operate::keyspace_of};
+use crate::router::RoutingTable;
 use kvorum_api::{AdminError, Effect, NodeId, proto};
 use kvorum_consensus::{
     metadata::{RecoveredShard, RecoveryRow},
@@ -17,14 +17,14 @@ use tonic::metadata::MetadataMap;
 ///
 /// # Errors
 /// Nodes that are none.
-pub async fn foresee(door: &Door, lost: &[u64]) -> Result<proto::RecoveryForecast, AdminError> {
-    let prognosis = door.node.plan_recovery(&nodes(lost)).await?;
-    let hall = door.router.hall();
+pub async fn plan(frontend: &Frontend, lost: &[u64]) -> Result<proto::RecoveryForecast, AdminError> {
+    let recovery_plan = frontend.node.plan_recovery(&nodes(lost)).await?;
+    let table = frontend.router.table();
     Ok(proto::RecoveryForecast {
-        survivors: prognosis.survivors.iter().map(|node| node.0).collect(),
-        in_the_way: prognosis.blockers,
-        shards: prognosis.assessments.iter().map(|finding| forecast(&hall, finding)).collect(),
-        silence_ms: door.node.recover_after().as_millis() as u64,
+        survivors: recovery_plan.survivors.iter().map(|node| node.0).collect(),
+        in_the_way: recovery_plan.blockers,
+        shards: recovery_plan.assessments.iter().map(|assessment| shard_plan(&table, assessment)).collect(),
+        silence_ms: frontend.node.recover_after().as_millis() as u64,
     })
 }
 
@@ -33,7 +33,7 @@ pub async fn foresee(door: &Door, lost: &[u64]) -> Result<proto::RecoveryForecas
 /// # Errors
 /// That the request does not accept the loss of data; what is in the way; or that the metadata did not answer in time.
 pub async fn recover(
-    door: &Door,
+    frontend: &Frontend,
     metadata: &MetadataMap,
     request: &proto::RecoverRequest,
 ) -> Result<proto::RecoveryDescription, AdminError> {
@@ -44,56 +44,56 @@ pub async fn recover(
                 .to_owned();
         return Err(AdminError::Invalid { field: "accept_data_loss", problem });
     }
-    let budget = deadline::unary(metadata, &door.limits, 0)?;
-    let until = Instant::now() + budget.door;
-    let id = door.node.recover(&nodes(&request.lost), request.begin_empty, budget.shard).await?;
-    let mut maps = door.node.watch_map();
-    let told = timeout_at(until, maps.wait_for(|map| map.recoveries.contains_key(&id))).await;
-    let Ok(Ok(map)) = told.map(|told| told.map(|map| Arc::clone(&map))) else {
+    let timeouts = deadline::unary(metadata, &frontend.limits, 0)?;
+    let expires_at = Instant::now() + timeouts.frontend;
+    let id = frontend.node.recover(&nodes(&request.lost), request.begin_empty, timeouts.shard).await?;
+    let mut maps = frontend.node.watch_map();
+    let updated = timeout_at(expires_at, maps.wait_for(|map| map.recoveries.contains_key(&id))).await;
+    let Ok(Ok(map)) = updated.map(|updated| updated.map(|map| Arc::clone(&map))) else {
         let why = "it was done, and is not known here yet: see kvctl recover report".to_owned();
         return Err(AdminError::Unavailable { why, effect: Effect::Unknown });
     };
-    door.router.take_in(&map);
-    Ok(description(&door.router.hall(), &map.recoveries[&id]))
+    frontend.router.update(&map);
+    Ok(description(&frontend.router.table(), &map.recoveries[&id]))
 }
 
 /// Every recovery there was, the oldest first.
 #[must_use]
-pub fn list(hall: &Hall) -> proto::ListRecoveriesReply {
-    let recoveries = hall.map.recoveries.values().map(|row| description(hall, row)).collect();
-    proto::ListRecoveriesReply { recoveries, map_revision: hall.map.revision }
+pub fn list(table: &RoutingTable) -> proto::ListRecoveriesReply {
+    let recoveries = table.map.recoveries.values().map(|row| description(table, row)).collect();
+    proto::ListRecoveriesReply { recoveries, map_revision: table.map.revision }
 }
 
 fn nodes(ids: &[u64]) -> BTreeSet<NodeId> {
     ids.iter().copied().map(NodeId).collect()
 }
 
-fn forecast(hall: &Hall, finding: &ShardAssessment) -> proto::ShardForecast {
-    let chosen = finding.chosen().map(|(node, _)| node);
-    let survivors = finding.survivors.iter().map(|(node, holding)| {
-        let last = holding.last.unwrap_or_default();
+fn shard_plan(table: &RoutingTable, assessment: &ShardAssessment) -> proto::ShardForecast {
+    let chosen = assessment.chosen().map(|(node, _)| node);
+    let survivors = assessment.survivors.iter().map(|(node, report)| {
+        let last = report.last.unwrap_or_default();
         proto::SurvivingReplica {
             node: node.0,
-            replica: holding.replica.0,
+            replica: report.replica.0,
             term: last.term,
             index: last.index,
-            committed: holding.committed,
-            written_ms: holding.written_ms,
+            committed: report.committed,
+            written_ms: report.written_ms,
             chosen: chosen == Some(*node),
         }
     });
     proto::ShardForecast {
-        shard: finding.shard.0,
-        keyspace: keyspace_of(hall, finding.shard),
-        fate: fate_word(&finding.recoverability).to_owned(),
-        voters: finding.voters.len() as u32,
-        lost: finding.missing.len() as u32,
+        shard: assessment.shard.0,
+        keyspace: keyspace_of(table, assessment.shard),
+        fate: outcome_name(&assessment.recoverability).to_owned(),
+        voters: assessment.voters.len() as u32,
+        lost: assessment.missing.len() as u32,
         survivors: survivors.collect(),
     }
 }
 
-fn fate_word(fate: &ShardRecoverability) -> &'static str {
-    match fate {
+fn outcome_name(recoverability: &ShardRecoverability) -> &'static str {
+    match recoverability {
         ShardRecoverability::HasMajority => "kept",
         ShardRecoverability::AwaitingTakeover => "inherited",
         ShardRecoverability::MajorityLost(_) => "lost",
@@ -101,19 +101,19 @@ fn fate_word(fate: &ShardRecoverability) -> &'static str {
     }
 }
 
-fn description(hall: &Hall, row: &RecoveryRow) -> proto::RecoveryDescription {
-    let shard = |rescue: &RecoveredShard| proto::RescuedShard {
-        shard: rescue.shard.0,
-        keyspace: keyspace_of(hall, rescue.shard),
-        from_node: rescue.source.map(|(_, node)| node.0),
-        from_replica: rescue.source.map_or(0, |(replica, _)| replica.0),
-        replica: rescue.successor.0,
-        term: rescue.last.term,
-        index: rescue.last.index,
-        committed: rescue.committed,
-        written_ms: rescue.written_ms,
-        voters: rescue.voters,
-        lost: rescue.lost,
+fn description(table: &RoutingTable, row: &RecoveryRow) -> proto::RecoveryDescription {
+    let shard = |recovered: &RecoveredShard| proto::RescuedShard {
+        shard: recovered.shard.0,
+        keyspace: keyspace_of(table, recovered.shard),
+        from_node: recovered.source.map(|(_, node)| node.0),
+        from_replica: recovered.source.map_or(0, |(replica, _)| replica.0),
+        replica: recovered.successor.0,
+        term: recovered.last.term,
+        index: recovered.last.index,
+        committed: recovered.committed,
+        written_ms: recovered.written_ms,
+        voters: recovered.voters,
+        lost: recovered.lost,
     };
     proto::RecoveryDescription {
         id: row.id.to_string(),

@@ -18,8 +18,8 @@
 use super::{
     convert::{answer, asked, command, proto_out},
     deadline,
-    door::{Asked, Door, Entered},
-    scan_plan::{self, Part, Wanted},
+    door::{Frontend, RequestHeader, ResolvedRequest},
+    scan_plan::{self, ScanSpec, ShardScan},
     status,
 };
 use crate::{admission::Permit, frontend::forward::can_forward_read, metrics};
@@ -42,10 +42,10 @@ use tokio_stream::Stream;
 use tonic::{Request, Status};
 
 /// Bytes of the first portion.
-const FIRST_PORTION_BYTES: usize = 16 << 10;
+const FIRST_PAGE_BYTES: usize = 16 << 10;
 
 /// Rows of one portion: many tiny rows are bounded too.
-const PORTION_ROWS_MAX: usize = 4_096;
+const PAGE_ROWS_MAX: usize = 4_096;
 
 /// The longest that a scan says nothing while it walks rows that nobody wants.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
@@ -54,7 +54,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(1);
 const FORWARDED_SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// What the feeder hands over.
-enum Portion {
+enum ScanMessage {
     Message(Box<proto::ScanReply>),
     Failed(Status),
     End,
@@ -62,10 +62,10 @@ enum Portion {
 
 /// The messages of one scan.
 pub struct ScanStream {
-    portions: mpsc::Receiver<Portion>,
+    receiver: mpsc::Receiver<ScanMessage>,
     shard: ShardId,
-    patience: Duration,
-    is_over: bool,
+    time_limit: Duration,
+    is_finished: bool,
 }
 
 /// Where the rows of one shard come from.
@@ -75,80 +75,83 @@ enum Source {
     Forwarded(Box<(Option<proto::ScanReply>, ForwardedRows)>),
 }
 
-struct Feeder {
-    frontend: Arc<Door>,
-    entered: Entered,
+struct ScanProducer {
+    frontend: Arc<Frontend>,
+    resolved: ResolvedRequest,
     /// Without its header.
     request: proto::ScanRequest,
     /// The caller's; 0 allows forwarding.
     epoch: u64,
-    parts: VecDeque<Part>,
-    wanted: Wanted,
+    parts: VecDeque<ShardScan>,
+    spec: ScanSpec,
     level: ReadLevel,
     /// What a shard is given to open its part.
     timeout: Duration,
     deadline: Instant,
     /// `None` = no limit.
     rows_left: Option<u64>,
-    portion_bytes: usize,
+    page_bytes: usize,
 }
 
 /// Lets a scan in, opens its first shard, and feeds the rest from a task of the door's.
 ///
 /// # Errors
 /// Refused at the door, or the first shard does not answer at that level.
-pub async fn open(door: &Arc<Door>, request: Request<proto::ScanRequest>) -> Result<ScanStream, Status> {
-    let (mut feeder, patience) = plan(door, request).await.map_err(|refused| status::refused(&refused))?;
-    if feeder.epoch > 0 {
+pub async fn open(frontend: &Arc<Frontend>, request: Request<proto::ScanRequest>) -> Result<ScanStream, Status> {
+    let (mut producer, time_limit) = plan(frontend, request).await.map_err(|refused| status::refused(&refused))?;
+    if producer.epoch > 0 {
         // The caller is redirected before it gets any row.
-        for part in &feeder.parts {
-            let opened = door.open_for_scan(&feeder.entered, &part.route, feeder.level, feeder.epoch);
-            opened.map_err(|error| status::of(feeder.failure(&error)))?;
+        for part in &producer.parts {
+            let opened = frontend.open_for_scan(&producer.resolved, &part.route, producer.level, producer.epoch);
+            opened.map_err(|error| status::to_status(producer.failure(&error)))?;
         }
     }
     // One message on the wire, one waiting.
-    let permit = door.admission.scan(2 * limits::SCAN_MESSAGE_BYTES_MAX as u64);
+    let permit = frontend.admission.scan(2 * limits::SCAN_MESSAGE_BYTES_MAX as u64);
     let permit = permit.map_err(|refused| status::refused(&refused))?;
-    let first = feeder.parts.pop_front().expect("every range lies in at least one shard");
-    let source = feeder.open_part(&first).await.map_err(status::of)?;
-    let (sender, portions) = mpsc::channel(1);
-    door.tasks.spawn(feeder.run(source, sender, permit));
-    Ok(ScanStream { portions, shard: first.route.row.shard, patience, is_over: false })
+    let first = producer.parts.pop_front().expect("every range lies in at least one shard");
+    let source = producer.open_part(&first).await.map_err(status::to_status)?;
+    let (sender, receiver) = mpsc::channel(1);
+    frontend.tasks.spawn(producer.run(source, sender, permit));
+    Ok(ScanStream { receiver, shard: first.route.row.shard, time_limit, is_finished: false })
 }
 
 /// Validates a request. Also returns how long the scan may take.
-async fn plan(door: &Arc<Door>, request: Request<proto::ScanRequest>) -> Result<(Feeder, Duration), Refused> {
+async fn plan(
+    frontend: &Arc<Frontend>,
+    request: Request<proto::ScanRequest>,
+) -> Result<(ScanProducer, Duration), Refused> {
     let (metadata, _, mut request) = request.into_parts();
     let bytes = request.encoded_len();
-    let (header, terms) = Asked::of(request.header.take())?;
-    let epoch = terms.of_read()?;
-    let mut patience = deadline::scan(&metadata, &door.limits)?;
-    let entered = door.enter_surely(header, bytes, &mut patience).await?;
-    let row = &entered.keyspace.row;
+    let (header, options) = RequestHeader::from_proto(request.header.take())?;
+    let epoch = options.read_epoch()?;
+    let mut time_limit = deadline::scan(&metadata, &frontend.limits)?;
+    let resolved = frontend.resolve_or_refresh(header, bytes, &mut time_limit).await?;
+    let row = &resolved.keyspace.row;
     let level = command::read_level(asked::read_level(request.level)?, row)?;
-    let wanted = Wanted::of(&request, row)?;
-    let feeder = Feeder {
-        frontend: door.clone(),
-        parts: scan_plan::plan(&entered.keyspace, &wanted, ShardId(request.shard))?.into(),
-        wanted,
+    let spec = ScanSpec::from_request(&request, row)?;
+    let producer = ScanProducer {
+        frontend: frontend.clone(),
+        parts: scan_plan::plan(&resolved.keyspace, &spec, ShardId(request.shard))?.into(),
+        spec,
         level,
-        timeout: patience.min(door.limits.request_timeout_max),
-        deadline: Instant::now() + patience,
+        timeout: time_limit.min(frontend.limits.request_timeout_max),
+        deadline: Instant::now() + time_limit,
         rows_left: (request.limit > 0).then_some(request.limit),
-        portion_bytes: FIRST_PORTION_BYTES,
-        entered,
+        page_bytes: FIRST_PAGE_BYTES,
+        resolved,
         request,
         epoch,
     };
-    Ok((feeder, patience))
+    Ok((producer, time_limit))
 }
 
-impl Feeder {
+impl ScanProducer {
     fn failure(&self, error: &ReadError) -> Failure {
-        status::read_failure(error, Some(&self.entered.hall))
+        status::read_failure(error, Some(&self.resolved.table))
     }
 
-    async fn open_part(&self, part: &Part) -> Result<Source, Failure> {
+    async fn open_part(&self, part: &ShardScan) -> Result<Source, Failure> {
         match self.open_local(part).await {
             Ok(rows) => Ok(Source::Local(rows)),
             Err(error) if self.epoch == 0 && can_forward_read(&error) => {
@@ -161,16 +164,16 @@ impl Feeder {
                 let left = self.deadline.saturating_duration_since(Instant::now());
                 let within = left.min(self.frontend.limits.request_timeout_default);
                 let forwarder = &self.frontend.forwarder;
-                let opening = forwarder.scan(&self.entered, (row.range.start.clone(), self.level), request, within);
+                let opening = forwarder.scan(&self.resolved, (row.range.start.clone(), self.level), request, within);
                 Ok(Source::Forwarded(Box::new(Box::pin(opening).await?)))
             }
             Err(error) => Err(self.failure(&error)),
         }
     }
 
-    async fn open_local(&self, part: &Part) -> Result<Box<dyn Rows>, ReadError> {
-        let replicator = self.frontend.open_for_scan(&self.entered, &part.route, self.level, self.epoch)?;
-        let context = self.entered.context(&part.route, part.route.row.epoch, self.timeout);
+    async fn open_local(&self, part: &ShardScan) -> Result<Box<dyn Rows>, ReadError> {
+        let replicator = self.frontend.open_for_scan(&self.resolved, &part.route, self.level, self.epoch)?;
+        let context = self.resolved.context(&part.route, part.route.row.epoch, self.timeout);
         let opening = replicator.scan(part.range.clone(), self.level, context);
         match timeout_at(self.deadline, opening).await {
             Ok(rows) => rows,
@@ -178,21 +181,27 @@ impl Feeder {
         }
     }
 
-    async fn run(mut self, first: Source, sender: mpsc::Sender<Portion>, _permit: Permit) {
-        let last = match self.feed_all(first, &sender).await {
-            Ok(true) => Portion::End,
+    async fn run(mut self, first: Source, sender: mpsc::Sender<ScanMessage>, _permit: Permit) {
+        let last = match self.send_all_shards(first, &sender).await {
+            Ok(true) => ScanMessage::End,
             // Nobody listens any more, or the deadline has passed: the stream notices the missing end.
             Ok(false) => return,
-            Err(failure) => Portion::Failed(status::of(failure)),
+            Err(failure) => ScanMessage::Failed(status::to_status(failure)),
         };
         self.send(&sender, last).await.unwrap_or(());
     }
 
     /// Sends the rows of all shards; false = the other side is gone or too slow.
-    async fn feed_all(&mut self, mut source: Source, sender: &mpsc::Sender<Portion>) -> Result<bool, Failure> {
+    async fn send_all_shards(
+        &mut self,
+        mut source: Source,
+        sender: &mpsc::Sender<ScanMessage>,
+    ) -> Result<bool, Failure> {
         loop {
             let is_complete = match source {
-                Source::Local(rows) => self.feed(rows, sender).await.map_err(|error| self.failure(&error))?,
+                Source::Local(rows) => {
+                    self.send_local_rows(rows, sender).await.map_err(|error| self.failure(&error))?
+                }
                 Source::Forwarded(opened) => self.relay(opened.0, opened.1, sender).await?,
             };
             match self.parts.pop_front().filter(|_| is_complete && self.rows_left != Some(0)) {
@@ -202,16 +211,16 @@ impl Feeder {
         }
     }
 
-    /// As [`Feeder::feed`], for a shard on another node.
+    /// As [`ScanProducer::send_local_rows`], for a shard on another node.
     async fn relay(
         &mut self,
         mut next: Option<proto::ScanReply>,
         mut rest: ForwardedRows,
-        sender: &mpsc::Sender<Portion>,
+        sender: &mpsc::Sender<ScanMessage>,
     ) -> Result<bool, Failure> {
         while let Some(message) = next {
             self.rows_left = self.rows_left.map(|left| left.saturating_sub(message.entries.len() as u64));
-            if self.send(sender, Portion::Message(Box::new(message))).await.is_err() {
+            if self.send(sender, ScanMessage::Message(Box::new(message))).await.is_err() {
                 return Ok(false);
             }
             next = rest.next(FORWARDED_SILENCE_MAX).await.map_err(|failure| status::forwarded(&failure))?;
@@ -220,39 +229,43 @@ impl Feeder {
     }
 
     /// Sends all rows of one shard; false = the other side is gone or too slow.
-    async fn feed(&mut self, mut rows: Box<dyn Rows>, sender: &mpsc::Sender<Portion>) -> Result<bool, ReadError> {
-        let row = &self.entered.keyspace.row;
+    async fn send_local_rows(
+        &mut self,
+        mut rows: Box<dyn Rows>,
+        sender: &mpsc::Sender<ScanMessage>,
+    ) -> Result<bool, ReadError> {
+        let row = &self.resolved.keyspace.row;
         let (sharding, keyspace) = (row.sharding, row.id);
-        let mut receipt = Some(proto_out::receipt(&answer::delivered(rows.receipt(), keyspace)));
-        let mut said = Instant::now();
+        let mut receipt = Some(proto_out::receipt(&answer::wire_receipt(rows.receipt(), keyspace)));
+        let mut last_sent = Instant::now();
         loop {
             // Of those that are walked for a few that are wanted, many at a time.
-            let most = match self.rows_left {
+            let rows_max = match self.rows_left {
                 Some(0) => 0,
-                Some(left) if self.wanted.takes_all() => left.min(PORTION_ROWS_MAX as u64) as usize,
-                Some(_) | None => PORTION_ROWS_MAX,
+                Some(left) if self.spec.is_unfiltered() => left.min(PAGE_ROWS_MAX as u64) as usize,
+                Some(_) | None => PAGE_ROWS_MAX,
             };
-            let portion = match most {
+            let page = match rows_max {
                 0 => Vec::new(),
-                _ => rows.next(self.portion_bytes, most).await?,
+                _ => rows.next(self.page_bytes, rows_max).await?,
             };
-            self.portion_bytes = limits::SCAN_MESSAGE_BYTES_MAX;
-            let is_end = portion.is_empty();
-            let mut entries: Vec<_> = portion.into_iter().map(|row| proto_out::row(row, sharding)).collect();
-            entries.retain(|entry| self.wanted.takes(&entry.key));
+            self.page_bytes = limits::SCAN_MESSAGE_BYTES_MAX;
+            let is_end = page.is_empty();
+            let mut entries: Vec<_> = page.into_iter().map(|row| proto_out::row(row, sharding)).collect();
+            entries.retain(|entry| self.spec.matches(&entry.key));
             if let Some(left) = &mut self.rows_left {
                 entries.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
                 *left -= entries.len() as u64;
             }
             metrics::scanned(entries.len());
             // A client that hears nothing for long takes the node for dead.
-            let says_nothing = entries.is_empty() && receipt.is_none() && said.elapsed() < SILENCE_MAX;
+            let skip_message = entries.is_empty() && receipt.is_none() && last_sent.elapsed() < SILENCE_MAX;
             let message = proto::ScanReply { receipt: receipt.take(), entries };
-            if !says_nothing {
-                if self.send(sender, Portion::Message(Box::new(message))).await.is_err() {
+            if !skip_message {
+                if self.send(sender, ScanMessage::Message(Box::new(message))).await.is_err() {
                     return Ok(false);
                 }
-                said = Instant::now();
+                last_sent = Instant::now();
             }
             if is_end {
                 return Ok(true);
@@ -260,8 +273,8 @@ impl Feeder {
         }
     }
 
-    async fn send(&self, sender: &mpsc::Sender<Portion>, portion: Portion) -> Result<(), ()> {
-        match timeout_at(self.deadline, sender.send(portion)).await {
+    async fn send(&self, sender: &mpsc::Sender<ScanMessage>, item: ScanMessage) -> Result<(), ()> {
+        match timeout_at(self.deadline, sender.send(item)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) | Err(_) => Err(()),
         }
@@ -272,20 +285,20 @@ impl Stream for ScanStream {
     type Item = Result<proto::ScanReply, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.is_over {
+        if self.is_finished {
             return Poll::Ready(None);
         }
-        let Poll::Ready(portion) = self.portions.poll_recv(context) else { return Poll::Pending };
-        let failed = match portion {
-            Some(Portion::Message(message)) => return Poll::Ready(Some(Ok(*message))),
-            Some(Portion::End) => {
-                self.is_over = true;
+        let Poll::Ready(item) = self.receiver.poll_recv(context) else { return Poll::Pending };
+        let failed = match item {
+            Some(ScanMessage::Message(message)) => return Poll::Ready(Some(Ok(*message))),
+            Some(ScanMessage::End) => {
+                self.is_finished = true;
                 return Poll::Ready(None);
             }
-            Some(Portion::Failed(failed)) => failed,
-            None => status::read_error(&ReadError::DeadlineExceeded { shard: self.shard, deadline: self.patience }),
+            Some(ScanMessage::Failed(failed)) => failed,
+            None => status::read_error(&ReadError::DeadlineExceeded { shard: self.shard, deadline: self.time_limit }),
         };
-        self.is_over = true;
+        self.is_finished = true;
         Poll::Ready(Some(Err(failed)))
     }
 }
@@ -295,7 +308,7 @@ mod tests {
     use super::*;
     use crate::{
         router::tests::{add, map},
-        rpc::fake::World,
+        rpc::fake::Fixture,
     };
     use bytes::Bytes;
     use futures::future::BoxFuture;
@@ -303,12 +316,12 @@ mod tests {
     use kvorum_storage::{Entry, shard::Row};
 
     /// Rows that nobody wants, one a portion, each after a while.
-    struct Slow {
+    struct SlowRows {
         receipt: Receipt,
-        portions_left: u32,
+        pages_left: u32,
     }
 
-    impl Rows for Slow {
+    impl Rows for SlowRows {
         fn receipt(&self) -> &Receipt {
             &self.receipt
         }
@@ -316,8 +329,8 @@ mod tests {
         fn next(&mut self, _: usize, _: usize) -> BoxFuture<'_, Result<Vec<Row>, ReadError>> {
             Box::pin(async move {
                 tokio::time::sleep(Duration::from_millis(600)).await;
-                let Some(left) = self.portions_left.checked_sub(1) else { return Ok(Vec::new()) };
-                self.portions_left = left;
+                let Some(left) = self.pages_left.checked_sub(1) else { return Ok(Vec::new()) };
+                self.pages_left = left;
                 let entry = Entry {
                     version: Version::default(),
                     value: Some(Bytes::new()),
@@ -351,49 +364,50 @@ mod tests {
 
     /// A client that hears nothing for long takes the node for dead.
     #[tokio::test(start_paused = true)]
-    async fn a_scan_that_walks_long_for_nothing_is_heard_of() {
+    async fn filtered_scan_sends_keepalive_messages() {
         let mut map = map();
         let hashed = PlacementRange::of_hashes(1).into_iter().map(|range| (range, vec![1]));
         add(&mut map, "hashed", Sharding::Hash, hashed.collect());
-        let world = World::new(map, "");
-        let entered = world.door.enter(Asked { keyspace: "hashed".into(), ..Asked::default() }).unwrap();
+        let fixture = Fixture::new(map, "");
+        let resolved =
+            fixture.frontend.resolve(RequestHeader { keyspace: "hashed".into(), ..RequestHeader::default() }).unwrap();
         let request = proto::ScanRequest { start: "x".into(), full_scan: true, ..proto::ScanRequest::default() };
-        let mut feeder = Feeder {
-            frontend: world.door.clone(),
+        let mut producer = ScanProducer {
+            frontend: fixture.frontend.clone(),
             epoch: 0,
             parts: VecDeque::new(),
-            wanted: Wanted::of(&request, &entered.keyspace.row).unwrap(),
+            spec: ScanSpec::from_request(&request, &resolved.keyspace.row).unwrap(),
             request,
             level: ReadLevel::Local,
             timeout: Duration::from_secs(5),
             deadline: Instant::now() + Duration::from_secs(60),
             rows_left: Some(1),
-            portion_bytes: FIRST_PORTION_BYTES,
-            entered,
+            page_bytes: FIRST_PAGE_BYTES,
+            resolved,
         };
-        let (sender, mut portions) = mpsc::channel(1);
-        let walking = world.door.tasks.spawn(async move {
-            let rows = Box::new(Slow { receipt: receipt(), portions_left: 10 });
-            feeder.feed(rows, &sender).await.unwrap()
+        let (sender, mut receiver) = mpsc::channel(1);
+        let scanning = fixture.frontend.tasks.spawn(async move {
+            let rows = Box::new(SlowRows { receipt: receipt(), pages_left: 10 });
+            producer.send_local_rows(rows, &sender).await.unwrap()
         });
-        let mut heard = Instant::now();
+        let mut last_received = Instant::now();
         let mut messages = 0;
-        while let Some(portion) = portions.recv().await {
-            assert!(heard.elapsed() <= 2 * SILENCE_MAX, "nothing for {:?}", heard.elapsed());
-            heard = Instant::now();
+        while let Some(item) = receiver.recv().await {
+            assert!(last_received.elapsed() <= 2 * SILENCE_MAX, "nothing for {:?}", last_received.elapsed());
+            last_received = Instant::now();
             messages += 1;
-            let Portion::Message(message) = portion else { panic!("a message") };
+            let ScanMessage::Message(message) = item else { panic!("a message") };
             assert!(message.entries.is_empty());
         }
-        assert!(messages >= 4 && walking.await.unwrap(), "{messages} messages in 6.6 s");
+        assert!(messages >= 4 && scanning.await.unwrap(), "{messages} messages in 6.6 s");
     }
 
     #[tokio::test]
-    async fn a_feeder_that_disappears_never_looks_like_the_end() {
+    async fn lost_producer_ends_the_stream_with_an_error() {
         use tokio_stream::StreamExt as _;
-        let (sender, portions) = mpsc::channel(1);
-        let stream = ScanStream { portions, shard: ShardId(1), patience: Duration::from_secs(1), is_over: false };
-        sender.send(Portion::Message(Box::default())).await.unwrap();
+        let (sender, receiver) = mpsc::channel(1);
+        let stream = ScanStream { receiver, shard: ShardId(1), time_limit: Duration::from_secs(1), is_finished: false };
+        sender.send(ScanMessage::Message(Box::default())).await.unwrap();
         drop(sender);
         let seen: Vec<_> = stream.collect().await;
         assert_eq!(seen.len(), 2);

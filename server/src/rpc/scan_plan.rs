@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 /// What a scan asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct ScanSpec {
     /// In placement keys, over all shards.
     range: ScanRange,
     /// Bounds on keys that say nothing about placement: start, and end if there is one.
@@ -17,19 +17,19 @@ pub struct Wanted {
 }
 
 /// One shard's part of a scan.
-pub struct Part {
+pub struct ShardScan {
     /// Its shard.
     pub route: Arc<ShardRoute>,
     /// In placement keys.
     pub range: ScanRange,
 }
 
-impl Wanted {
+impl ScanSpec {
     /// Reads a request.
     ///
     /// # Errors
     /// A bound is too long, the range is upside down, or bounds are no range of this keyspace.
-    pub fn of(request: &proto::ScanRequest, keyspace: &KeyspaceRow) -> Result<Self, Refused> {
+    pub fn from_request(request: &proto::ScanRequest, keyspace: &KeyspaceRow) -> Result<Self, Refused> {
         let key_bytes_max = keyspace.limits.key_bytes_max;
         for (field, bound) in [("start", &request.start), ("end", &request.end), ("after", &request.after)] {
             // One byte more than a key may have: the first bound after the longest key.
@@ -50,8 +50,8 @@ impl Wanted {
         let (start, end) = (request.start.clone(), (!request.end.is_empty()).then(|| request.end.clone()));
         let whole = ScanRange { reverse: request.reverse, keys_only: request.keys_only, ..ScanRange::default() };
         let has_bounds = !start.is_empty() || end.is_some();
-        let mut wanted = match keyspace.sharding {
-            Sharding::Range => Wanted { range: ScanRange { start, end, ..whole }, filter: None },
+        let mut spec = match keyspace.sharding {
+            Sharding::Range => ScanSpec { range: ScanRange { start, end, ..whole }, filter: None },
             Sharding::Hash if has_bounds && !request.full_scan => {
                 return malformed(
                     "full_scan",
@@ -59,15 +59,15 @@ impl Wanted {
                      or say full_scan",
                 );
             }
-            Sharding::Hash => Wanted { range: whole, filter: has_bounds.then_some((start, end)) },
+            Sharding::Hash => ScanSpec { range: whole, filter: has_bounds.then_some((start, end)) },
         };
         if !request.after.is_empty() {
-            wanted.go_on_behind(keyspace.sharding.placement_key(&request.after));
+            spec.resume_after(keyspace.sharding.placement_key(&request.after));
         }
-        Ok(wanted)
+        Ok(spec)
     }
 
-    fn go_on_behind(&mut self, placement: Bytes) {
+    fn resume_after(&mut self, placement: Bytes) {
         if self.range.reverse {
             let end = self.range.end.take();
             self.range.end = Some(end.map_or_else(|| placement.clone(), |end| end.min(placement.clone())));
@@ -81,13 +81,13 @@ impl Wanted {
 
     /// Whether every row that is walked is wanted.
     #[must_use]
-    pub fn takes_all(&self) -> bool {
+    pub fn is_unfiltered(&self) -> bool {
         self.filter.is_none()
     }
 
     /// Whether a row under that key is wanted.
     #[must_use]
-    pub fn takes(&self, key: &Bytes) -> bool {
+    pub fn matches(&self, key: &Bytes) -> bool {
         let within = |(start, end): &(Bytes, Option<Bytes>)| start <= key && end.as_ref().is_none_or(|end| key < end);
         self.filter.as_ref().is_none_or(within)
     }
@@ -97,28 +97,29 @@ impl Wanted {
 ///
 /// # Errors
 /// It names a shard that is not the keyspace's.
-pub fn plan(keyspace: &Keyspace, wanted: &Wanted, only: ShardId) -> Result<Vec<Part>, Refused> {
-    let range = &wanted.range;
+pub fn plan(keyspace: &Keyspace, spec: &ScanSpec, only: ShardId) -> Result<Vec<ShardScan>, Refused> {
+    let range = &spec.range;
     let mut parts = Vec::new();
-    for (place, route) in keyspace.shards().iter().enumerate() {
+    for (index, route) in keyspace.shards().iter().enumerate() {
         if only != ShardId(0) && route.row.shard != only {
             continue;
         }
-        let own = &route.row.range;
-        let ends_before = range.end.as_ref().is_some_and(|end| *end <= own.start) && place > 0;
-        let starts_after = own.end.as_ref().is_some_and(|end| *end <= range.start);
+        let shard_range = &route.row.range;
+        let ends_before = range.end.as_ref().is_some_and(|end| *end <= shard_range.start) && index > 0;
+        let starts_after = shard_range.end.as_ref().is_some_and(|end| *end <= range.start);
         if only == ShardId(0) && (ends_before || starts_after) {
             continue;
         }
-        let start = range.start.clone().max(own.start.clone());
-        let end = match (&range.end, &own.end) {
+        let start = range.start.clone().max(shard_range.start.clone());
+        let end = match (&range.end, &shard_range.end) {
             (Some(end), Some(next)) => Some(end.clone().min(next.clone())),
             (end, next) => end.clone().or_else(|| next.clone()),
         };
         // A shard that is named and lies outside the bounds has nothing to say: its part is empty, not upside down.
         let is_empty = end.as_ref().is_some_and(|end| *end <= start);
-        let (start, end) = if is_empty { (own.start.clone(), Some(own.start.clone())) } else { (start, end) };
-        parts.push(Part { route: route.clone(), range: ScanRange { start, end, ..range.clone() } });
+        let (start, end) =
+            if is_empty { (shard_range.start.clone(), Some(shard_range.start.clone())) } else { (start, end) };
+        parts.push(ShardScan { route: route.clone(), range: ScanRange { start, end, ..range.clone() } });
     }
     if parts.is_empty() {
         return Err(Refused::Malformed {
@@ -148,10 +149,10 @@ mod tests {
     fn parts(request: &proto::ScanRequest) -> Vec<(u64, String, Option<String>)> {
         let keyspace = keyspace();
         let text = |bytes: Bytes| String::from_utf8(bytes.to_vec()).unwrap();
-        let wanted = Wanted::of(request, &keyspace.row).unwrap();
-        let parts = plan(&keyspace, &wanted, ShardId(request.shard)).unwrap();
-        let say = |part: Part| (part.route.row.shard.0, text(part.range.start), part.range.end.map(text));
-        parts.into_iter().map(say).collect()
+        let spec = ScanSpec::from_request(request, &keyspace.row).unwrap();
+        let parts = plan(&keyspace, &spec, ShardId(request.shard)).unwrap();
+        let describe = |part: ShardScan| (part.route.row.shard.0, text(part.range.start), part.range.end.map(text));
+        parts.into_iter().map(describe).collect()
     }
 
     fn part(shard: u64, start: &str, end: Option<&str>) -> (u64, String, Option<String>) {
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_visits_the_shards_it_touches_in_walking_order() {
+    fn scan_visits_overlapping_shards_in_order() {
         assert_eq!(parts(&request("", "")), [part(1, "", Some("g")), part(2, "g", Some("p")), part(3, "p", None)]);
         assert_eq!(parts(&request("h", "i")), [part(2, "h", Some("i"))]);
         assert_eq!(parts(&request("a", "g")), [part(1, "a", Some("g"))]);
@@ -168,19 +169,19 @@ mod tests {
     }
 
     #[test]
-    fn a_named_shard_is_walked_alone_and_another_keyspaces_is_refused() {
+    fn named_shard_is_scanned_alone_and_unknown_one_is_rejected() {
         let second = proto::ScanRequest { shard: 2, ..request("h", "z") };
         assert_eq!(parts(&second), [part(2, "h", Some("p"))]);
         let outside = proto::ScanRequest { shard: 1, ..request("h", "z") };
         assert_eq!(parts(&outside), [part(1, "", Some(""))], "nothing, within its own range");
         let keyspace = keyspace();
-        let wanted = Wanted::of(&request("", ""), &keyspace.row).unwrap();
-        let refused = plan(&keyspace, &wanted, ShardId(99)).err().unwrap();
+        let spec = ScanSpec::from_request(&request("", ""), &keyspace.row).unwrap();
+        let refused = plan(&keyspace, &spec, ShardId(99)).err().unwrap();
         assert!(matches!(refused, Refused::Malformed { field: "shard", .. }));
     }
 
     #[test]
-    fn a_scan_goes_on_behind_the_last_key_in_its_own_direction() {
+    fn scan_resumes_after_last_key_in_either_direction() {
         let onwards = proto::ScanRequest { after: "h".into(), ..request("", "") };
         assert_eq!(parts(&onwards), [part(2, "h\0", Some("p")), part(3, "p", None)]);
         let back = proto::ScanRequest { after: "h".into(), reverse: true, ..request("", "") };
@@ -188,27 +189,27 @@ mod tests {
     }
 
     #[test]
-    fn bounds_on_hashes_need_a_full_scan_and_pick_rows_then() {
+    fn bounds_on_hash_keyspace_need_full_scan_and_filter_rows() {
         let row = hashed(4).row.clone();
-        let refused = Wanted::of(&request("a", "b"), &row).unwrap_err();
+        let refused = ScanSpec::from_request(&request("a", "b"), &row).unwrap_err();
         assert!(matches!(refused, Refused::Malformed { field: "full_scan", .. }), "{refused}");
-        assert!(Wanted::of(&request("", ""), &row).is_ok());
+        assert!(ScanSpec::from_request(&request("", ""), &row).is_ok());
         let full = proto::ScanRequest { full_scan: true, ..request("a", "b") };
-        let wanted = Wanted::of(&full, &row).unwrap();
-        let takes = |key: &'static str| wanted.takes(&Bytes::from_static(key.as_bytes()));
-        assert!(takes("a") && takes("az") && !takes("b") && !takes("A"));
-        assert_eq!(plan(&hashed(4), &wanted, ShardId(0)).unwrap().len(), 4);
+        let spec = ScanSpec::from_request(&full, &row).unwrap();
+        let matches = |key: &'static str| spec.matches(&Bytes::from_static(key.as_bytes()));
+        assert!(matches("a") && matches("az") && !matches("b") && !matches("A"));
+        assert_eq!(plan(&hashed(4), &spec, ShardId(0)).unwrap().len(), 4);
     }
 
     #[test]
-    fn a_scan_upside_down_is_refused_and_an_open_one_is_open() {
+    fn inverted_or_oversized_bounds_are_rejected() {
         let row = keyspace().row.clone();
-        assert_eq!(Wanted::of(&request("a", ""), &row).unwrap().range.end, None);
-        let refused = Wanted::of(&request("b", "a"), &row).unwrap_err();
+        assert_eq!(ScanSpec::from_request(&request("a", ""), &row).unwrap().range.end, None);
+        let refused = ScanSpec::from_request(&request("b", "a"), &row).unwrap_err();
         assert!(matches!(refused, Refused::Malformed { field: "end", .. }));
         let bound = |bytes: usize| proto::ScanRequest { start: vec![b'k'; bytes].into(), ..request("", "") };
         let longest = row.limits.key_bytes_max;
-        assert!(Wanted::of(&bound(longest + 1), &row).is_ok(), "the bound after the longest key");
-        assert!(Wanted::of(&bound(longest + 2), &row).is_err());
+        assert!(ScanSpec::from_request(&bound(longest + 1), &row).is_ok(), "the bound after the longest key");
+        assert!(ScanSpec::from_request(&bound(longest + 2), &row).is_err());
     }
 }

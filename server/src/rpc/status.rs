@@ -19,7 +19,7 @@
 //! **Invariant.** Every status that leaves a handler says its effect; whoever finds a status without one takes it as
 //! unknown.
 
-use crate::router::Hall;
+use crate::router::RoutingTable;
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use kvorum_api::{
     AdminError, Effect, ReadError, Refused, Retry, ShardId, WriteError,
@@ -37,15 +37,15 @@ pub const DOMAIN: &str = "kvorum";
 const RETRY_SOON: Retry = Retry::Later(std::time::Duration::from_millis(100));
 
 /// What goes into a status besides its sentence.
-struct Shape {
+struct ErrorDetails {
     code: Code,
     reason: &'static str,
     metadata: BTreeMap<&'static str, String>,
 }
 
-impl Shape {
+impl ErrorDetails {
     fn new(code: Code, reason: &'static str) -> Self {
-        Shape { code, reason, metadata: BTreeMap::new() }
+        ErrorDetails { code, reason, metadata: BTreeMap::new() }
     }
 
     fn with(mut self, name: &'static str, value: impl ToString) -> Self {
@@ -66,16 +66,16 @@ impl Shape {
             Effect::Unknown => "unknown",
         };
         self.metadata.insert("effect", effect.to_owned());
-        let word = match retry {
+        let retry_name = match retry {
             Retry::Never => "never",
             Retry::Elsewhere => "elsewhere",
-            Retry::Later(pause) => {
-                self.metadata.insert("retry_after_ms", pause.as_millis().to_string());
+            Retry::Later(delay) => {
+                self.metadata.insert("retry_after_ms", delay.as_millis().to_string());
                 "later"
             }
             Retry::SameRequestId => "same_request_id",
         };
-        self.metadata.insert("retry", word.to_owned());
+        self.metadata.insert("retry", retry_name.to_owned());
         Failure {
             code: self.code as i32 as u8,
             reason: self.reason.to_owned(),
@@ -87,7 +87,7 @@ impl Shape {
 
 /// A failure as the status of a unary call, or of a whole stream.
 #[must_use]
-pub fn of(failure: Failure) -> Status {
+pub fn to_status(failure: Failure) -> Status {
     let metadata = failure.metadata.into_iter().collect();
     let info = ErrorInfo { reason: failure.reason, domain: DOMAIN.to_owned(), metadata };
     let code = Code::from_i32(failure.code.into());
@@ -95,27 +95,27 @@ pub fn of(failure: Failure) -> Status {
 }
 
 /// What the map says about a shard, for an asker whose map is older (rule C3).
-fn shard_entry(hall: &Hall, shard: ShardId) -> Option<String> {
-    let route = hall.route_to(shard)?;
-    Some(BASE64.encode(super::describe::shard(hall, route).encode_to_vec()))
+fn shard_entry(table: &RoutingTable, shard: ShardId) -> Option<String> {
+    let route = table.route_to(shard)?;
+    Some(BASE64.encode(super::describe::shard(table, route).encode_to_vec()))
 }
 
 /// A write that was not acknowledged, with the map's row where the asker's is older.
 #[must_use]
-pub fn write_failure(error: &WriteError, hall: Option<&Hall>) -> Failure {
-    let mut failure = of_write(error);
-    if let (WriteError::StaleEpoch { shard, .. }, Some(hall)) = (error, hall) {
-        failure.metadata.extend(shard_entry(hall, *shard).map(|entry| ("shard_entry".to_owned(), entry)));
+pub fn write_failure(error: &WriteError, table: Option<&RoutingTable>) -> Failure {
+    let mut failure = from_write_error(error);
+    if let (WriteError::StaleEpoch { shard, .. }, Some(table)) = (error, table) {
+        failure.metadata.extend(shard_entry(table, *shard).map(|entry| ("shard_entry".to_owned(), entry)));
     }
     failure
 }
 
 /// A read that was not answered, with the map's row where the asker's is older.
 #[must_use]
-pub fn read_failure(error: &ReadError, hall: Option<&Hall>) -> Failure {
-    let mut failure = of_read(error);
-    if let (ReadError::StaleEpoch { shard, .. }, Some(hall)) = (error, hall) {
-        failure.metadata.extend(shard_entry(hall, *shard).map(|entry| ("shard_entry".to_owned(), entry)));
+pub fn read_failure(error: &ReadError, table: Option<&RoutingTable>) -> Failure {
+    let mut failure = from_read_error(error);
+    if let (ReadError::StaleEpoch { shard, .. }, Some(table)) = (error, table) {
+        failure.metadata.extend(shard_entry(table, *shard).map(|entry| ("shard_entry".to_owned(), entry)));
     }
     failure
 }
@@ -126,177 +126,187 @@ pub fn forwarded(failure: &kvorum_client::Failure) -> Failure {
     let is_redirect = ["NOT_LEADER", "STALE_EPOCH"].contains(&failure.reason.as_str());
     let (message, effect) = (format!("forwarded: {failure}"), failure.effect);
     if let Some((code, metadata)) = failure.details().filter(|_| !is_redirect) {
-        let mut passed = Shape::new(*code, "").finish(message, effect, failure.retry);
+        let mut relayed = ErrorDetails::new(*code, "").finish(message, effect, failure.retry);
         for (name, value) in metadata.iter().filter(|(name, _)| !name.starts_with("leader")) {
-            passed.metadata.entry(name.clone()).or_insert_with(|| value.clone());
+            relayed.metadata.entry(name.clone()).or_insert_with(|| value.clone());
         }
-        return Failure { reason: failure.reason.clone(), ..passed };
+        return Failure { reason: failure.reason.clone(), ..relayed };
     }
     match (effect, &failure.limit) {
         (Effect::Unknown, _) => forward_failed(message),
-        (Effect::None, Some(limit)) => {
-            Shape::new(Code::ResourceExhausted, "OVERLOADED").with("limit", limit).finish(message, effect, RETRY_SOON)
-        }
-        (Effect::None, None) => Shape::new(Code::Unavailable, "NO_QUORUM").finish(message, effect, RETRY_SOON),
+        (Effect::None, Some(limit)) => ErrorDetails::new(Code::ResourceExhausted, "OVERLOADED")
+            .with("limit", limit)
+            .finish(message, effect, RETRY_SOON),
+        (Effect::None, None) => ErrorDetails::new(Code::Unavailable, "NO_QUORUM").finish(message, effect, RETRY_SOON),
     }
 }
 
 fn forward_failed(message: String) -> Failure {
-    Shape::new(Code::Unavailable, "FORWARD_FAILED").finish(message, Effect::Unknown, Retry::SameRequestId)
+    ErrorDetails::new(Code::Unavailable, "FORWARD_FAILED").finish(message, Effect::Unknown, Retry::SameRequestId)
 }
 
 /// A request that could not be forwarded, because the map has no usable address.
 #[must_use]
 pub fn not_forwarded(error: &kvorum_client::ClientError) -> Failure {
-    Shape::new(Code::Unavailable, "NO_QUORUM").finish(format!("not forwarded: {error}"), Effect::None, RETRY_SOON)
+    ErrorDetails::new(Code::Unavailable, "NO_QUORUM").finish(
+        format!("not forwarded: {error}"),
+        Effect::None,
+        RETRY_SOON,
+    )
 }
 
 /// Refused before its shard was known.
 #[must_use]
 pub fn refusal(error: &Refused) -> Failure {
-    refused_shape(error).finish(error.to_string(), Effect::None, error.retry())
+    refused_details(error).finish(error.to_string(), Effect::None, error.retry())
 }
 
 /// A write that was not acknowledged.
 #[must_use]
 pub fn write_error(error: &WriteError) -> Status {
-    of(of_write(error))
+    to_status(from_write_error(error))
 }
 
 /// A read that was not answered. Reads have no effect.
 #[must_use]
 pub fn read_error(error: &ReadError) -> Status {
-    of(of_read(error))
+    to_status(from_read_error(error))
 }
 
 /// Refused at the door.
 #[must_use]
 pub fn refused(error: &Refused) -> Status {
-    of(refusal(error))
+    to_status(refusal(error))
 }
 
-fn refused_shape(error: &Refused) -> Shape {
+fn refused_details(error: &Refused) -> ErrorDetails {
     match error {
-        Refused::Malformed { field, .. } => Shape::new(Code::InvalidArgument, "MALFORMED").with("field", field),
+        Refused::Malformed { field, .. } => ErrorDetails::new(Code::InvalidArgument, "MALFORMED").with("field", field),
         Refused::OverLimit { field, limit, max, .. } => {
-            let shape = Shape::new(Code::InvalidArgument, "OVER_LIMIT").with("field", field);
-            shape.with("limit", limit).with("limit_max", max)
+            let details = ErrorDetails::new(Code::InvalidArgument, "OVER_LIMIT").with("field", field);
+            details.with("limit", limit).with("limit_max", max)
         }
-        Refused::KeyEmpty => Shape::new(Code::InvalidArgument, "KEY_EMPTY").with("field", "key"),
-        Refused::UnknownKeyspace { .. } => Shape::new(Code::NotFound, "UNKNOWN_KEYSPACE"),
+        Refused::KeyEmpty => ErrorDetails::new(Code::InvalidArgument, "KEY_EMPTY").with("field", "key"),
+        Refused::UnknownKeyspace { .. } => ErrorDetails::new(Code::NotFound, "UNKNOWN_KEYSPACE"),
         Refused::LevelNotOffered { .. } => {
-            Shape::new(Code::InvalidArgument, "LEVEL_NOT_OFFERED").with("field", "level")
+            ErrorDetails::new(Code::InvalidArgument, "LEVEL_NOT_OFFERED").with("field", "level")
         }
         Refused::Overloaded { limit, max } => {
-            Shape::new(Code::ResourceExhausted, "OVERLOADED").with("limit", limit).with("limit_max", max)
+            ErrorDetails::new(Code::ResourceExhausted, "OVERLOADED").with("limit", limit).with("limit_max", max)
         }
-        Refused::Draining => Shape::new(Code::Unavailable, "DRAINING"),
+        Refused::Draining => ErrorDetails::new(Code::Unavailable, "DRAINING"),
         Refused::StampAhead { max_ms, .. } => {
-            let shape = Shape::new(Code::InvalidArgument, "STAMP_AHEAD").with("field", "stamp");
-            shape.with("limit", "max_clock_offset").with("limit_max", max_ms)
+            let details = ErrorDetails::new(Code::InvalidArgument, "STAMP_AHEAD").with("field", "stamp");
+            details.with("limit", "max_clock_offset").with("limit_max", max_ms)
         }
     }
 }
 
-fn of_write(error: &WriteError) -> Failure {
-    let shape = match error {
-        WriteError::Refused(refused) => refused_shape(refused),
+fn from_write_error(error: &WriteError) -> Failure {
+    let details = match error {
+        WriteError::Refused(refused) => refused_details(refused),
         WriteError::NotLeader { shard, leader } => {
-            Shape::new(Code::FailedPrecondition, "NOT_LEADER").with("shard", shard).with_leader(leader.as_ref())
+            ErrorDetails::new(Code::FailedPrecondition, "NOT_LEADER").with("shard", shard).with_leader(leader.as_ref())
         }
         WriteError::NoQuorum { shard, .. } | WriteError::TooFewReplicas { shard, .. } => {
-            Shape::new(Code::Unavailable, "NO_QUORUM").with("shard", shard)
+            ErrorDetails::new(Code::Unavailable, "NO_QUORUM").with("shard", shard)
         }
         WriteError::NotAcknowledged { shard, .. } => {
-            Shape::new(Code::Unavailable, "NOT_ACKNOWLEDGED").with("shard", shard)
+            ErrorDetails::new(Code::Unavailable, "NOT_ACKNOWLEDGED").with("shard", shard)
         }
-        WriteError::DiskFull { .. } => Shape::new(Code::ResourceExhausted, "DISK_FULL").with("limit", "low_water"),
+        WriteError::DiskFull { .. } => {
+            ErrorDetails::new(Code::ResourceExhausted, "DISK_FULL").with("limit", "low_water")
+        }
         WriteError::ClockSuspect { .. } => {
-            Shape::new(Code::Unavailable, "CLOCK_SUSPECT").with("limit", "max_clock_offset")
+            ErrorDetails::new(Code::Unavailable, "CLOCK_SUSPECT").with("limit", "max_clock_offset")
         }
-        WriteError::Poisoned { .. } => Shape::new(Code::Unavailable, "POISONED"),
-        WriteError::RequestIdExpired { .. } => Shape::new(Code::FailedPrecondition, "REQUEST_ID_EXPIRED"),
-        WriteError::Installing { shard } => Shape::new(Code::Unavailable, "INSTALLING").with("shard", shard),
+        WriteError::Poisoned { .. } => ErrorDetails::new(Code::Unavailable, "POISONED"),
+        WriteError::RequestIdExpired { .. } => ErrorDetails::new(Code::FailedPrecondition, "REQUEST_ID_EXPIRED"),
+        WriteError::Installing { shard } => ErrorDetails::new(Code::Unavailable, "INSTALLING").with("shard", shard),
         WriteError::DeadlineExceeded { shard, .. } => {
-            Shape::new(Code::DeadlineExceeded, "DEADLINE_EXCEEDED").with("shard", shard)
+            ErrorDetails::new(Code::DeadlineExceeded, "DEADLINE_EXCEEDED").with("shard", shard)
         }
         WriteError::StaleEpoch { shard, epoch, .. } => {
-            Shape::new(Code::FailedPrecondition, "STALE_EPOCH").with("shard", shard).with("epoch", epoch)
+            ErrorDetails::new(Code::FailedPrecondition, "STALE_EPOCH").with("shard", shard).with("epoch", epoch)
         }
-        WriteError::LeadershipLost { shard, .. } => Shape::new(Code::Aborted, "LEADERSHIP_LOST").with("shard", shard),
-        WriteError::Stopped { shard, .. } => Shape::new(Code::Unavailable, "STOPPED").with("shard", shard),
+        WriteError::LeadershipLost { shard, .. } => {
+            ErrorDetails::new(Code::Aborted, "LEADERSHIP_LOST").with("shard", shard)
+        }
+        WriteError::Stopped { shard, .. } => ErrorDetails::new(Code::Unavailable, "STOPPED").with("shard", shard),
     };
-    shape.finish(error.to_string(), error.effect(), error.retry())
+    details.finish(error.to_string(), error.effect(), error.retry())
 }
 
-fn of_read(error: &ReadError) -> Failure {
-    let shape = match error {
-        ReadError::Refused(refused) => refused_shape(refused),
+fn from_read_error(error: &ReadError) -> Failure {
+    let details = match error {
+        ReadError::Refused(refused) => refused_details(refused),
         ReadError::NotLeader { shard, leader } => {
-            Shape::new(Code::FailedPrecondition, "NOT_LEADER").with("shard", shard).with_leader(leader.as_ref())
+            ErrorDetails::new(Code::FailedPrecondition, "NOT_LEADER").with("shard", shard).with_leader(leader.as_ref())
         }
-        ReadError::NoQuorum { shard, .. } => Shape::new(Code::Unavailable, "NO_QUORUM").with("shard", shard),
-        ReadError::Installing { shard } => Shape::new(Code::Unavailable, "INSTALLING").with("shard", shard),
+        ReadError::NoQuorum { shard, .. } => ErrorDetails::new(Code::Unavailable, "NO_QUORUM").with("shard", shard),
+        ReadError::Installing { shard } => ErrorDetails::new(Code::Unavailable, "INSTALLING").with("shard", shard),
         ReadError::DeadlineExceeded { shard, .. } => {
-            Shape::new(Code::DeadlineExceeded, "DEADLINE_EXCEEDED").with("shard", shard)
+            ErrorDetails::new(Code::DeadlineExceeded, "DEADLINE_EXCEEDED").with("shard", shard)
         }
         ReadError::ClockSuspect { .. } => {
-            Shape::new(Code::Unavailable, "CLOCK_SUSPECT").with("limit", "max_clock_offset")
+            ErrorDetails::new(Code::Unavailable, "CLOCK_SUSPECT").with("limit", "max_clock_offset")
         }
         ReadError::StaleEpoch { shard, epoch, .. } => {
-            Shape::new(Code::FailedPrecondition, "STALE_EPOCH").with("shard", shard).with("epoch", epoch)
+            ErrorDetails::new(Code::FailedPrecondition, "STALE_EPOCH").with("shard", shard).with("epoch", epoch)
         }
         ReadError::SessionNotMet { shard, leader, .. } => {
-            Shape::new(Code::FailedPrecondition, "SESSION_NOT_MET").with("shard", shard).with_leader(leader.as_ref())
+            ErrorDetails::new(Code::FailedPrecondition, "SESSION_NOT_MET")
+                .with("shard", shard)
+                .with_leader(leader.as_ref())
         }
         ReadError::SessionNotCovered { shard, .. } => {
-            Shape::new(Code::FailedPrecondition, "SESSION_NOT_MET").with("shard", shard)
+            ErrorDetails::new(Code::FailedPrecondition, "SESSION_NOT_MET").with("shard", shard)
         }
         ReadError::TooStale { shard, leader, .. } => {
-            Shape::new(Code::FailedPrecondition, "TOO_STALE").with("shard", shard).with_leader(leader.as_ref())
+            ErrorDetails::new(Code::FailedPrecondition, "TOO_STALE").with("shard", shard).with_leader(leader.as_ref())
         }
-        ReadError::Storage { shard, .. } => Shape::new(Code::Internal, "STORAGE").with("shard", shard),
-        ReadError::Stopped { shard, .. } => Shape::new(Code::Unavailable, "STOPPED").with("shard", shard),
+        ReadError::Storage { shard, .. } => ErrorDetails::new(Code::Internal, "STORAGE").with("shard", shard),
+        ReadError::Stopped { shard, .. } => ErrorDetails::new(Code::Unavailable, "STOPPED").with("shard", shard),
     };
-    shape.finish(error.to_string(), Effect::None, error.retry())
+    details.finish(error.to_string(), Effect::None, error.retry())
 }
 
 /// A change of the cluster that was not made.
 #[must_use]
 pub fn admin_error(error: &AdminError) -> Status {
-    let shape = match error {
-        AdminError::Refused(refused) => refused_shape(refused),
-        AdminError::Invalid { field, .. } => Shape::new(Code::InvalidArgument, "INVALID").with("field", field),
-        AdminError::Exists { .. } => Shape::new(Code::AlreadyExists, "EXISTS"),
-        AdminError::NotFound { .. } => Shape::new(Code::NotFound, "NOT_FOUND"),
-        AdminError::WrongKey => Shape::new(Code::PermissionDenied, "WRONG_KEY").with("field", "proof"),
-        AdminError::Unavailable { .. } => Shape::new(Code::Unavailable, "METADATA_UNAVAILABLE"),
+    let details = match error {
+        AdminError::Refused(refused) => refused_details(refused),
+        AdminError::Invalid { field, .. } => ErrorDetails::new(Code::InvalidArgument, "INVALID").with("field", field),
+        AdminError::Exists { .. } => ErrorDetails::new(Code::AlreadyExists, "EXISTS"),
+        AdminError::NotFound { .. } => ErrorDetails::new(Code::NotFound, "NOT_FOUND"),
+        AdminError::WrongKey => ErrorDetails::new(Code::PermissionDenied, "WRONG_KEY").with("field", "proof"),
+        AdminError::Unavailable { .. } => ErrorDetails::new(Code::Unavailable, "METADATA_UNAVAILABLE"),
     };
-    of(shape.finish(error.to_string(), error.effect(), error.retry()))
+    to_status(details.finish(error.to_string(), error.effect(), error.retry()))
 }
 
 /// What tonic refused before a handler saw it: no protobuf, or a message beyond the decode limit.
 #[must_use]
 pub fn undecodable(status: &Status) -> Status {
-    let shape = match status.code() {
-        Code::OutOfRange => Shape::new(Code::InvalidArgument, "OVER_LIMIT")
+    let details = match status.code() {
+        Code::OutOfRange => ErrorDetails::new(Code::InvalidArgument, "OVER_LIMIT")
             .with("field", "request")
             .with("limit", "request_bytes_max")
             .with("limit_max", super::REQUEST_BYTES_MAX),
-        _ => Shape::new(Code::InvalidArgument, "MALFORMED").with("field", "request"),
+        _ => ErrorDetails::new(Code::InvalidArgument, "MALFORMED").with("field", "request"),
     };
     let message = match status.code() {
         Code::OutOfRange => format!("request is over the limit request_bytes_max: {}", status.message()),
         _ => format!("request: no message of this method: {}", status.message()),
     };
-    of(shape.finish(message, Effect::None, Retry::Never))
+    to_status(details.finish(message, Effect::None, Retry::Never))
 }
 
 /// Bytes within a stream that are no frame: everything before them was answered, nothing from them on was tried.
 #[must_use]
 pub fn unreadable_frame(error: &FrameDecodeError) -> Status {
-    let shape = Shape::new(Code::InvalidArgument, "MALFORMED").with("field", "frame");
-    of(shape.finish(error.to_string(), Effect::None, Retry::Never))
+    let details = ErrorDetails::new(Code::InvalidArgument, "MALFORMED").with("field", "frame");
+    to_status(details.finish(error.to_string(), Effect::None, Retry::Never))
 }
 
 #[cfg(test)]

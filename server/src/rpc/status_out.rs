@@ -5,14 +5,14 @@
 //! that it could serve.
 
 use super::{
-    describe::{self, images_word},
-    door::Door,
-    join::JoinDesk,
+    describe::{self, images_name},
+    door::Frontend,
+    join::JoinHandler,
     operate,
 };
 use crate::{
-    gossip::{GossipBoard, GossipView},
-    router::Hall,
+    gossip::{GossipState, GossipView},
+    router::RoutingTable,
 };
 use kvorum_api::{Mode, ShardId, StartCount, proto};
 use kvorum_consensus::{
@@ -25,9 +25,9 @@ use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::Instant;
 
 /// Everything there is to say about a node.
-pub struct Facts {
+pub struct AdminContext {
     /// The door, and the node behind it.
-    pub door: Arc<Door>,
+    pub frontend: Arc<Frontend>,
     /// Its log.
     pub journal: Arc<dyn Journal>,
     /// Its storage engine.
@@ -43,35 +43,37 @@ pub struct Facts {
     /// When it began.
     pub started: Instant,
     /// Lets nodes in.
-    pub join_desk: Arc<JoinDesk>,
+    pub join_handler: Arc<JoinHandler>,
     /// What gossip says of the nodes: a hint.
-    pub gossip: GossipBoard,
+    pub gossip: GossipState,
 }
 
-impl Facts {
+impl AdminContext {
     /// Why the node is not ready; empty = it is.
     #[must_use]
-    pub fn unready(&self, status: &NodeStatus) -> Vec<String> {
+    pub fn unready_reasons(&self, status: &NodeStatus) -> Vec<String> {
         let mut reasons = Vec::new();
-        if self.door.is_draining() {
+        if self.frontend.is_draining() {
             reasons.push("draining: the process is stopping".to_owned());
         }
         reasons.extend(status.refused.clone());
-        let forbids = |why: &&String| why.starts_with("poisoned") || why.starts_with("cut_off");
-        reasons.extend(status.degraded.iter().filter(forbids).cloned());
-        if !self.door.router.hall().map.is_bootstrapped() {
+        let blocks_readiness = |why: &&String| why.starts_with("poisoned") || why.starts_with("cut_off");
+        reasons.extend(status.degraded.iter().filter(blocks_readiness).cloned());
+        if !self.frontend.router.table().map.is_bootstrapped() {
             reasons.push("the cluster is not founded yet: its map is not known".to_owned());
         }
-        let hall = self.door.router.hall();
-        let map = &hall.map;
-        let is_here = |row: &&ShardRow| row.replicas.iter().any(|row| row.node == self.door.id && row.is_member());
+        let table = self.frontend.router.table();
+        let map = &table.map;
+        let is_local = |row: &&ShardRow| row.replicas.iter().any(|row| row.node == self.frontend.id && row.is_member());
         // One that is closed and knows of no leader has not been founded yet, unless others hold that up.
-        let is_made = |replica: &&ReplicaStatus| {
+        let is_bootstrapped = |replica: &&ReplicaStatus| {
             replica.role != Role::Closed || replica.leader.is_some() || replica.blocked_reason.is_some()
         };
-        let made: BTreeSet<ShardId> = status.replicas.iter().filter(is_made).map(|replica| replica.shard).collect();
+        let bootstrapped: BTreeSet<ShardId> =
+            status.replicas.iter().filter(is_bootstrapped).map(|replica| replica.shard).collect();
         let is_new = |row: &&ShardRow| row.stage == ShardStage::Creating;
-        let missing = map.shards.values().filter(is_here).filter(is_new).filter(|row| !made.contains(&row.shard));
+        let missing =
+            map.shards.values().filter(is_local).filter(is_new).filter(|row| !bootstrapped.contains(&row.shard));
         reasons.extend(missing.map(|row| format!("shard {}: the replica here is not founded yet", row.shard)));
         for replica in &status.replicas {
             if replica.state.is_installing {
@@ -95,28 +97,28 @@ impl Facts {
 }
 
 /// The whole status.
-pub async fn node(facts: &Facts) -> proto::NodeStatusReply {
-    let bytes = facts.door.node.local_shard_sizes().await;
-    let status = facts.door.node.status();
-    let journal = facts.journal.status();
-    let hall = facts.door.router.hall();
+pub async fn node_status(context: &AdminContext) -> proto::NodeStatusReply {
+    let bytes = context.frontend.node.local_shard_sizes().await;
+    let status = context.frontend.node.status();
+    let journal = context.journal.status();
+    let table = context.frontend.router.table();
     proto::NodeStatusReply {
-        cluster: facts.door.cluster.to_string(),
-        node: facts.door.id.0,
-        start_count: facts.start.count(),
+        cluster: context.frontend.cluster.to_string(),
+        node: context.frontend.id.0,
+        start_count: context.start.count(),
         build: crate::BUILD.to_owned(),
-        uptime_ms: facts.started.elapsed().as_millis() as u64,
-        ready: facts.unready(&status).is_empty(),
+        uptime_ms: context.started.elapsed().as_millis() as u64,
+        ready: context.unready_reasons(&status).is_empty(),
         replicas: status
             .replicas
             .iter()
-            .map(|one| proto::ReplicaStatus {
-                bytes: bytes.get(&one.shard).copied(),
-                waits_for: waits_for(facts, one),
-                ..replica(one, &hall)
+            .map(|entry| proto::ReplicaStatus {
+                bytes: bytes.get(&entry.shard).copied(),
+                waits_for: waits_for(context, entry),
+                ..replica(entry, &table)
             })
             .collect(),
-        peers: status.peers.iter().map(|one| peer(one, &hall)).collect(),
+        peers: status.peers.iter().map(|entry| peer(entry, &table)).collect(),
         workers: status
             .workers
             .iter()
@@ -139,28 +141,33 @@ pub async fn node(facts: &Facts) -> proto::NodeStatusReply {
             poisoned: journal.poisoned.unwrap_or_default(),
         }),
         clock_offset_ms: status.clock_offset_ms,
-        map_revision: hall.map.revision,
-        zone: hall.map.nodes.get(&facts.door.id).map_or_else(String::new, |row| row.zone.clone()),
-        state: hall.map.nodes.get(&facts.door.id).map_or("", |row| describe::node_state_word(row.state)).to_owned(),
-        short: describe::short(&hall, &facts.door.node),
-        held_up: facts.door.node.blocked_moves(),
+        map_revision: table.map.revision,
+        zone: table.map.nodes.get(&context.frontend.id).map_or_else(String::new, |row| row.zone.clone()),
+        state: table
+            .map
+            .nodes
+            .get(&context.frontend.id)
+            .map_or("", |row| describe::node_state_name(row.state))
+            .to_owned(),
+        short: describe::under_replicated(&table, &context.frontend.node),
+        held_up: context.frontend.node.blocked_moves(),
     }
 }
 
 /// What a change of the shard waits for, by its leader's word.
-fn waits_for(facts: &Facts, replica: &ReplicaStatus) -> String {
-    let has_a_say = matches!(replica.role, Role::Leader | Role::Replica);
-    facts.door.node.operator_blocked_reason(replica.shard).filter(|_| has_a_say).unwrap_or_default()
+fn waits_for(context: &AdminContext, replica: &ReplicaStatus) -> String {
+    let is_authoritative = matches!(replica.role, Role::Leader | Role::Replica);
+    context.frontend.node.operator_blocked_reason(replica.shard).filter(|_| is_authoritative).unwrap_or_default()
 }
 
-fn replica(replica: &ReplicaStatus, hall: &Hall) -> proto::ReplicaStatus {
+fn replica(replica: &ReplicaStatus, table: &RoutingTable) -> proto::ReplicaStatus {
     let state = &replica.state;
     let settings = state.settings.as_ref();
     proto::ReplicaStatus {
-        keyspace: operate::keyspace_of(hall, replica.shard),
+        keyspace: operate::keyspace_of(table, replica.shard),
         shard: replica.shard.0,
         replica: replica.replica.0,
-        role: role(replica.role).to_owned(),
+        role: role_name(replica.role).to_owned(),
         term: replica.term,
         leader_node: replica.leader.map(|node| node.0),
         last_log_index: replica.last_log_index,
@@ -175,16 +182,16 @@ fn replica(replica: &ReplicaStatus, hall: &Hall) -> proto::ReplicaStatus {
         change_next_seq: state.change_next_seq,
         installing: state.is_installing,
         epoch: settings.map_or(0, |settings| settings.epoch),
-        changes: settings.map_or("", |settings| images_word(settings.images)).to_owned(),
+        changes: settings.map_or("", |settings| images_name(settings.images)).to_owned(),
         leases: settings.is_some_and(|settings| settings.has_leases),
         behaviour: settings.map_or(0, |settings| settings.feature_version),
         bytes: None,
         waits_for: String::new(),
-        reconciling: replica.repair.as_ref().map(reconciling),
+        reconciling: replica.repair.as_ref().map(repair_status),
     }
 }
 
-fn reconciling(reconciling: &RepairStatus) -> proto::ReconcilingStatus {
+fn repair_status(repair_status: &RepairStatus) -> proto::ReconcilingStatus {
     let other = |other: &PeerRepairStatus| proto::ApartStatus {
         replica: other.replica.0,
         node: other.node.0,
@@ -196,15 +203,15 @@ fn reconciling(reconciling: &RepairStatus) -> proto::ReconcilingStatus {
         failure: other.failure.clone().unwrap_or_default(),
     };
     proto::ReconcilingStatus {
-        lost_updates: reconciling.lost_updates,
-        others: reconciling.peers.iter().map(other).collect(),
+        lost_updates: repair_status.lost_updates,
+        others: repair_status.peers.iter().map(other).collect(),
     }
 }
 
 /// The word for a part.
 #[must_use]
-pub fn role(role: Role) -> &'static str {
-    match role {
+pub fn role_name(role_name: Role) -> &'static str {
+    match role_name {
         Role::Leader => "leader",
         Role::Follower => "follower",
         Role::Candidate => "candidate",
@@ -215,10 +222,10 @@ pub fn role(role: Role) -> &'static str {
     }
 }
 
-fn peer(peer: &PeerStatus, hall: &Hall) -> proto::PeerStatus {
+fn peer(peer: &PeerStatus, table: &RoutingTable) -> proto::PeerStatus {
     proto::PeerStatus {
         node: peer.node.0,
-        address: hall.map.nodes.get(&peer.node).map_or_else(String::new, |row| row.peer.clone()),
+        address: table.map.nodes.get(&peer.node).map_or_else(String::new, |row| row.peer.clone()),
         heard_ms_ago: peer.heard_ago.map(|ago| ago.as_millis() as u64),
         clock_offset_ms: peer.clock_offset_ms,
         refused: peer.refused.clone().unwrap_or_default(),

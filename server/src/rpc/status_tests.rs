@@ -11,7 +11,7 @@ fn info(status: &Status) -> (String, BTreeMap<String, String>) {
 }
 
 #[test]
-fn a_leader_hint_travels_with_not_leader() {
+fn not_leader_carries_leader_hint() {
     let leader = Some(LeaderHint { node: NodeId(2), address: "127.0.0.1:7102".into() });
     let status = write_error(&WriteError::NotLeader { shard: ShardId(1), leader });
     assert_eq!(status.code(), Code::FailedPrecondition);
@@ -25,19 +25,20 @@ fn a_leader_hint_travels_with_not_leader() {
 }
 
 #[test]
-fn a_deadline_tells_its_true_effect() {
-    for (effect, word, retry) in [(Effect::None, "none", "elsewhere"), (Effect::Unknown, "unknown", "same_request_id")]
+fn deadline_exceeded_reports_its_effect() {
+    for (effect, effect_name, retry) in
+        [(Effect::None, "none", "elsewhere"), (Effect::Unknown, "unknown", "same_request_id")]
     {
         let error = WriteError::DeadlineExceeded { shard: ShardId(1), deadline: Duration::from_secs(1), effect };
         let status = write_error(&error);
         assert_eq!(status.code(), Code::DeadlineExceeded);
         let (_, metadata) = info(&status);
-        assert_eq!((metadata["effect"].as_str(), metadata["retry"].as_str()), (word, retry));
+        assert_eq!((metadata["effect"].as_str(), metadata["retry"].as_str()), (effect_name, retry));
     }
 }
 
 #[test]
-fn a_limit_is_named_and_a_pause_is_given() {
+fn limit_errors_carry_limit_name_and_retry_delay() {
     let over = Refused::OverLimit { field: "value", actual: 9, limit: "value_bytes_max", max: 8, fix: "split it" };
     let (reason, metadata) = info(&refused(&over));
     assert_eq!((reason.as_str(), metadata["limit"].as_str()), ("OVER_LIMIT", "value_bytes_max"));
@@ -173,15 +174,15 @@ fn every_admin_error() -> Vec<AdminError> {
 }
 
 /// `InvalidArgument` as the gRPC documents spell it.
-fn code_words(code: Code) -> String {
-    let mut words = String::new();
+fn code_name(code: Code) -> String {
+    let mut name = String::new();
     for letter in format!("{code:?}").chars() {
-        if letter.is_uppercase() && !words.is_empty() {
-            words.push('_');
+        if letter.is_uppercase() && !name.is_empty() {
+            name.push('_');
         }
-        words.extend(letter.to_uppercase());
+        name.extend(letter.to_uppercase());
     }
-    words
+    name
 }
 
 #[test]
@@ -200,10 +201,10 @@ fn every_error_is_documented_with_its_code_effect_and_retry() {
     let statuses = statuses.chain(every_read_error().iter().map(read_error).collect::<Vec<_>>());
     let statuses = statuses.chain(every_admin_error().iter().map(admin_error).collect::<Vec<_>>());
     let mut seen = std::collections::BTreeSet::new();
-    for status in statuses.chain([of(forward_failed(String::new()))]) {
+    for status in statuses.chain([to_status(forward_failed(String::new()))]) {
         let (reason, metadata) = info(&status);
         let row = rows.get(&reason).unwrap_or_else(|| panic!("docs/errors.md does not describe {reason}"));
-        assert_eq!(row[0], code_words(status.code()), "code of {reason}");
+        assert_eq!(row[0], code_name(status.code()), "code of {reason}");
         assert!(row[1].contains(&metadata["effect"]), "effect {} of {reason}", metadata["effect"]);
         assert!(row[2].contains(&metadata["retry"]), "retry {} of {reason}", metadata["retry"]);
         seen.insert(reason);

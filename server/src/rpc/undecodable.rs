@@ -16,25 +16,25 @@ use std::{
 use tonic::{Code, Status, body::Body, codegen::http};
 use tower::{Layer, Service};
 
-/// Puts [`Undecodable`] around a service.
+/// Puts [`DecodeErrorService`] around a service.
 #[derive(Clone, Copy, Debug)]
-pub struct UndecodableLayer;
+pub struct DecodeErrorLayer;
 
 /// Reshapes bare refusals of the service within.
 #[derive(Clone, Debug)]
-pub struct Undecodable<S> {
+pub struct DecodeErrorService<S> {
     inner: S,
 }
 
-impl<S> Layer<S> for UndecodableLayer {
-    type Service = Undecodable<S>;
+impl<S> Layer<S> for DecodeErrorLayer {
+    type Service = DecodeErrorService<S>;
 
     fn layer(&self, inner: S) -> Self::Service {
-        Undecodable { inner }
+        DecodeErrorService { inner }
     }
 }
 
-impl<S, B> Service<http::Request<B>> for Undecodable<S>
+impl<S, B> Service<http::Request<B>> for DecodeErrorService<S>
 where
     S: Service<http::Request<B>, Response = http::Response<Body>>,
     S::Future: Send + 'static,
@@ -49,27 +49,27 @@ where
     }
 
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        let answer = self.inner.call(request);
-        Box::pin(async move { answer.await.map(reshape) })
+        let future = self.inner.call(request);
+        Box::pin(async move { future.await.map(rewrite_response) })
     }
 }
 
 /// A refusal without a body has its status in the head of the response.
-fn reshape(response: http::Response<Body>) -> http::Response<Body> {
+fn rewrite_response(response: http::Response<Body>) -> http::Response<Body> {
     let Some(found) = Status::from_header_map(response.headers()) else { return response };
-    if is_bare_refusal(&found) { reshaped(found).into_http() } else { response }
+    if is_decode_error(&found) { rewrite_status(found).into_http() } else { response }
 }
 
 /// What tonic says of a message that it cannot read, in the shape of every other refusal; any other status as it is.
-pub(super) fn reshaped(status: Status) -> Status {
-    if !is_bare_refusal(&status) {
+pub(super) fn rewrite_status(status: Status) -> Status {
+    if !is_decode_error(&status) {
         return status;
     }
     metrics::undecodable();
     status::undecodable(&status)
 }
 
-fn is_bare_refusal(status: &Status) -> bool {
+fn is_decode_error(status: &Status) -> bool {
     matches!(status.code(), Code::Internal | Code::OutOfRange) && status.details().is_empty()
 }
 
@@ -80,11 +80,11 @@ mod tests {
     use tonic_types::StatusExt as _;
 
     fn through(status: Status) -> Status {
-        Status::from_header_map(reshape(status.into_http()).headers()).unwrap()
+        Status::from_header_map(rewrite_response(status.into_http()).headers()).unwrap()
     }
 
     #[test]
-    fn bytes_that_are_no_message_are_the_senders_fault_and_had_no_effect() {
+    fn invalid_protobuf_is_invalid_argument_with_no_effect() {
         let status = through(Status::internal("failed to decode Protobuf message"));
         assert_eq!(status.code(), Code::InvalidArgument);
         let info = status.get_details_error_info().unwrap();
@@ -92,15 +92,15 @@ mod tests {
     }
 
     #[test]
-    fn a_message_over_the_limit_names_the_limit() {
+    fn oversized_message_names_the_limit() {
         let info = through(Status::out_of_range("too large")).get_details_error_info().unwrap();
         assert_eq!(info.metadata["limit"], "request_bytes_max");
     }
 
     #[test]
-    fn what_a_handler_said_stays() {
-        let said = status::refused(&Refused::Draining);
-        assert_eq!(through(said.clone()).message(), said.message());
+    fn handler_status_is_unchanged() {
+        let original = status::refused(&Refused::Draining);
+        assert_eq!(through(original.clone()).message(), original.message());
         assert_eq!(through(Status::unimplemented("x")).code(), Code::Unimplemented);
     }
 }

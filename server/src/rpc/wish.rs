@@ -12,17 +12,17 @@ fn invalid(field: &'static str, problem: String) -> AdminError {
 }
 
 /// `None` = nothing was said.
-fn word<T>(
+fn parse_name<T>(
     field: &'static str,
-    said: &str,
+    text: &str,
     read: impl Fn(&str) -> Option<T>,
-    works: &str,
+    valid: &str,
 ) -> Result<Option<T>, AdminError> {
-    match said {
+    match text {
         "" => Ok(None),
-        said => read(said).map(Some).ok_or_else(|| {
-            let shown: String = said.chars().take(64).collect();
-            invalid(field, format!("{shown:?} is none: use {works}"))
+        text => read(text).map(Some).ok_or_else(|| {
+            let shown: String = text.chars().take(64).collect();
+            invalid(field, format!("{shown:?} is none: use {valid}"))
         }),
     }
 }
@@ -31,38 +31,38 @@ fn word<T>(
 ///
 /// # Errors
 /// A word that means nothing, or a bound without a bounded level.
-pub fn read(wish: proto::KeyspaceWish) -> Result<KeyspaceSpec, AdminError> {
+pub fn parsed(spec: proto::KeyspaceWish) -> Result<KeyspaceSpec, AdminError> {
     let number = |number: u32| (number > 0).then_some(number);
-    let drop_changelog = wish.changes == "off";
-    let changes = if drop_changelog { "" } else { &wish.changes };
+    let drop_changelog = spec.changes == "off";
+    let changes = if drop_changelog { "" } else { &spec.changes };
     Ok(KeyspaceSpec {
         options: OptionsSpec { drop_changelog, ..OptionsSpec::default() },
-        mode: word("mode", &wish.mode, Mode::parse, "cp or ap")?,
-        sharding: word("shard_by", &wish.shard_by, Sharding::parse, "range or hash")?,
-        shards: number(wish.shards),
-        replicas: number(wish.replicas),
-        read_level: read_level(&wish.read_level, wish.staleness_ms_max)?,
-        value_bytes_max: (wish.value_bytes_max > 0).then_some(wish.value_bytes_max),
-        images: word("changes", changes, images, "keys, new or new_and_old; in ap also off")?,
-        has_leases: wish.leases,
-        write_ack: word("write_ack", &wish.write_ack, WriteAck::parse, "one, local_quorum, quorum or all")?,
-        interval_ms: wish.interval_ms,
-        merge: word("merge", &wish.merge, MergeRule::parse, "lww, siblings, counter or set")?,
-        split_at: wish.split_at,
+        mode: parse_name("mode", &spec.mode, Mode::parse, "cp or ap")?,
+        sharding: parse_name("shard_by", &spec.shard_by, Sharding::parse, "range or hash")?,
+        shards: number(spec.shards),
+        replicas: number(spec.replicas),
+        read_level: read_level(&spec.read_level, spec.staleness_ms_max)?,
+        value_bytes_max: (spec.value_bytes_max > 0).then_some(spec.value_bytes_max),
+        images: parse_name("changes", changes, images, "keys, new or new_and_old; in ap also off")?,
+        has_leases: spec.leases,
+        write_ack: parse_name("write_ack", &spec.write_ack, WriteAck::parse, "one, local_quorum, quorum or all")?,
+        interval_ms: spec.interval_ms,
+        merge: parse_name("merge", &spec.merge, MergeRule::parse, "lww, siblings, counter or set")?,
+        split_at: spec.split_at,
     })
 }
 
-fn images(word: &str) -> Option<ChangeImages> {
+fn images(name: &str) -> Option<ChangeImages> {
     let all = [ChangeImages::Keys, ChangeImages::New, ChangeImages::NewAndOld];
-    all.into_iter().find(|images| super::describe::images_word(*images) == word)
+    all.into_iter().find(|images| super::describe::images_name(*images) == name)
 }
 
-fn read_level(said: &str, staleness_ms_max: u32) -> Result<Option<ReadLevel>, AdminError> {
+fn read_level(text: &str, staleness_ms_max: u32) -> Result<Option<ReadLevel>, AdminError> {
     let levels = kvorum_api::capabilities::LEVELS;
-    let named = |said: &str| levels.iter().copied().find(|level| level.as_str() == said);
-    let level = word(
+    let named = |text: &str| levels.iter().copied().find(|level| level.as_str() == text);
+    let level = parse_name(
         "read_level",
-        said,
+        text,
         named,
         "linearizable, session, bounded or local; in ap session, bounded, one, quorum or all",
     )?;
@@ -83,21 +83,21 @@ fn read_level(said: &str, staleness_ms_max: u32) -> Result<Option<ReadLevel>, Ad
 mod tests {
     use super::*;
 
-    fn field(wish: proto::KeyspaceWish) -> (&'static str, String) {
-        match read(wish).unwrap_err() {
+    fn field(spec: proto::KeyspaceWish) -> (&'static str, String) {
+        match parsed(spec).unwrap_err() {
             AdminError::Invalid { field, problem } => (field, problem),
             other => panic!("expected a field, got {other}"),
         }
     }
 
     #[test]
-    fn what_is_not_said_is_left_to_the_default() {
-        assert_eq!(read(proto::KeyspaceWish::default()).unwrap(), KeyspaceSpec::default());
+    fn empty_fields_are_left_unset() {
+        assert_eq!(parsed(proto::KeyspaceWish::default()).unwrap(), KeyspaceSpec::default());
     }
 
     #[test]
-    fn words_mean_what_they_say() {
-        let wish = proto::KeyspaceWish {
+    fn spec_fields_are_parsed() {
+        let spec = proto::KeyspaceWish {
             mode: "cp".into(),
             shard_by: "hash".into(),
             shards: 8,
@@ -108,20 +108,20 @@ mod tests {
             leases: Some(true),
             ..proto::KeyspaceWish::default()
         };
-        let read = read(wish).unwrap();
-        assert_eq!((read.mode, read.sharding, read.shards), (Some(Mode::Cp), Some(Sharding::Hash), Some(8)));
-        assert_eq!(read.read_level, Some(ReadLevel::Bounded(Duration::from_millis(200))));
-        assert_eq!((read.images, read.has_leases), (Some(ChangeImages::NewAndOld), Some(true)));
+        let parsed = parsed(spec).unwrap();
+        assert_eq!((parsed.mode, parsed.sharding, parsed.shards), (Some(Mode::Cp), Some(Sharding::Hash), Some(8)));
+        assert_eq!(parsed.read_level, Some(ReadLevel::Bounded(Duration::from_millis(200))));
+        assert_eq!((parsed.images, parsed.has_leases), (Some(ChangeImages::NewAndOld), Some(true)));
     }
 
     #[test]
-    fn a_word_that_means_nothing_is_refused_with_what_works() {
+    fn invalid_field_is_rejected_with_valid_choices() {
         let (field_name, problem) = field(proto::KeyspaceWish { mode: "eventual".into(), ..Default::default() });
         assert_eq!((field_name, problem.as_str()), ("mode", "\"eventual\" is none: use cp or ap"));
         let level = field(proto::KeyspaceWish { read_level: "fresh".into(), ..Default::default() });
         assert_eq!(level.0, "read_level");
-        let boundless = field(proto::KeyspaceWish { read_level: "bounded".into(), ..Default::default() });
-        assert_eq!(boundless.0, "staleness_ms_max");
+        let without_bound = field(proto::KeyspaceWish { read_level: "bounded".into(), ..Default::default() });
+        assert_eq!(without_bound.0, "staleness_ms_max");
         let bound = field(proto::KeyspaceWish { staleness_ms_max: 5, ..Default::default() });
         assert_eq!(bound.0, "staleness_ms_max");
     }

@@ -37,17 +37,17 @@ use tokio::{
 pub(super) const QUEUE_BYTES_MAX: usize = 64 << 20;
 
 /// What a waiting call costs besides its envelope.
-const CALL_BYTES: usize = 128;
+const CALL_OVERHEAD_BYTES: usize = 128;
 
 /// An answer, or why there is none.
-type Told = Result<Bytes, String>;
+type CallResult = Result<Bytes, String>;
 
 /// The calls of one lane.
-pub(super) struct Calls {
+pub(super) struct CallQueue {
     state: Mutex<State>,
     has_queued: Notify,
     /// Whether frames wait a few turns for company; heartbeats and votes do not.
-    gathers: bool,
+    is_batching: bool,
 }
 
 #[derive(Default)]
@@ -57,18 +57,18 @@ struct State {
     queued_bytes: usize,
     /// Of all calls that are neither answered nor given up, sent or not.
     unanswered_bytes: usize,
-    waiting: BTreeMap<u64, oneshot::Sender<Told>>,
+    waiting: BTreeMap<u64, oneshot::Sender<CallResult>>,
     /// Which connection calls leave on: frames of a former one end.
     connection: u64,
     /// Of the connection that found nothing queued.
-    taker: Option<Waker>,
+    waker: Option<Waker>,
     /// Until when nobody tries to connect, and why.
-    resting: Option<(Instant, String)>,
+    backoff: Option<(Instant, String)>,
 }
 
-impl Calls {
-    pub(super) fn new(gathers: bool) -> Self {
-        Calls { state: Mutex::default(), has_queued: Notify::new(), gathers }
+impl CallQueue {
+    pub(super) fn new(is_batching: bool) -> Self {
+        CallQueue { state: Mutex::default(), has_queued: Notify::new(), is_batching }
     }
 
     /// Queues one envelope.
@@ -77,129 +77,129 @@ impl Calls {
             return Err(format!("{} bytes are more than an envelope has ({ENVELOPE_BYTES_MAX})", envelope.len()));
         }
         let mut state = self.state.lock();
-        if let Some((until, why)) = &state.resting
+        if let Some((until, why)) = &state.backoff
             && Instant::now() < *until
         {
             return Err(why.clone());
         }
-        let bytes = envelope.len() + CALL_BYTES;
+        let bytes = envelope.len() + CALL_OVERHEAD_BYTES;
         if state.queued_bytes > 0 && state.queued_bytes + bytes > QUEUE_BYTES_MAX {
             return Err(format!("it does not read: {} bytes wait for it", state.queued_bytes));
         }
-        let (told, answer) = oneshot::channel();
+        let (sender, response) = oneshot::channel();
         state.last_id += 1;
         let id = state.last_id;
         state.queued_bytes += bytes;
         state.unanswered_bytes += bytes;
         let backlog_bytes = state.unanswered_bytes;
         state.queued.insert(id, envelope);
-        state.waiting.insert(id, told);
-        let taker = state.taker.take();
+        state.waiting.insert(id, sender);
+        let waker = state.waker.take();
         drop(state);
-        match taker {
-            Some(taker) => taker.wake(),
+        match waker {
+            Some(waker) => waker.wake(),
             None => self.has_queued.notify_one(),
         }
-        Ok(Call { calls: Arc::clone(self), id, answer, bytes, backlog_bytes })
+        Ok(Call { calls: Arc::clone(self), id, response, bytes, backlog_bytes })
     }
 
     /// Waits until a connection is worth making.
-    pub(super) async fn wanted(&self) {
+    pub(super) async fn wait_for_calls(&self) {
         while self.state.lock().queued.is_empty() {
             self.has_queued.notified().await;
         }
     }
 
     /// What a new connection sends.
-    pub(super) fn frames(self: &Arc<Self>) -> Frames {
+    pub(super) fn frames(self: &Arc<Self>) -> FrameStream {
         let mut state = self.state.lock();
         state.connection += 1;
-        Frames { calls: Arc::clone(self), connection: state.connection, gather: BatchDelay::default() }
+        FrameStream { calls: Arc::clone(self), connection: state.connection, batch_delay: BatchDelay::default() }
     }
 
     /// Tells whoever waits for these answers.
     pub(super) fn complete(&self, frame: LaneFrame) {
         metrics::peer_frame_received();
         let mut state = self.state.lock();
-        let told: Vec<_> = frame.calls.iter().map(|answer| state.waiting.remove(&answer.id)).collect();
+        let senders: Vec<_> = frame.calls.iter().map(|response| state.waiting.remove(&response.id)).collect();
         drop(state);
-        for (answer, told) in frame.calls.into_iter().zip(told) {
-            metrics::peer_received(answer.envelope.len());
-            if let Some(told) = told {
+        for (response, senders) in frame.calls.into_iter().zip(senders) {
+            metrics::peer_received(response.envelope.len());
+            if let Some(senders) = senders {
                 // It may be giving up this very moment.
-                let _ = told.send(Ok(answer.envelope));
+                let _ = senders.send(Ok(response.envelope));
             }
         }
     }
 
-    /// Tells everybody that there is no connection any more, and whoever comes before `rest_until`.
-    pub(super) fn fail(&self, why: &str, rest_until: Option<Instant>) {
+    /// Tells everybody that there is no connection any more, and whoever comes before `backoff_until`.
+    pub(super) fn fail(&self, why: &str, backoff_until: Option<Instant>) {
         let mut state = self.state.lock();
         state.connection += 1;
         state.queued.clear();
         state.queued_bytes = 0;
-        state.resting = rest_until.map(|until| (until, why.to_owned()));
+        state.backoff = backoff_until.map(|until| (until, why.to_owned()));
         let waiting = std::mem::take(&mut state.waiting);
-        let taker = state.taker.take();
+        let waker = state.waker.take();
         drop(state);
-        if let Some(taker) = taker {
-            taker.wake();
+        if let Some(waker) = waker {
+            waker.wake();
         }
-        for told in waiting.into_values() {
-            let _ = told.send(Err(why.to_owned()));
+        for sender in waiting.into_values() {
+            let _ = sender.send(Err(why.to_owned()));
         }
     }
 
-    fn forget(&self, id: u64, bytes: usize) {
+    fn remove(&self, id: u64, bytes: usize) {
         let mut state = self.state.lock();
         state.unanswered_bytes -= bytes;
         state.waiting.remove(&id);
         if let Some(envelope) = state.queued.remove(&id) {
-            state.queued_bytes -= envelope.len() + CALL_BYTES;
+            state.queued_bytes -= envelope.len() + CALL_OVERHEAD_BYTES;
         }
     }
 }
 
 /// One call, until it is answered or dropped.
 pub(super) struct Call {
-    calls: Arc<Calls>,
+    calls: Arc<CallQueue>,
     id: u64,
-    answer: oneshot::Receiver<Told>,
+    response: oneshot::Receiver<CallResult>,
     bytes: usize,
     /// What may have to cross the link before it is answered: its own bytes and those of the calls before it.
     pub(super) backlog_bytes: usize,
 }
 
 impl Call {
-    pub(super) async fn answer(&mut self) -> Told {
-        (&mut self.answer).await.unwrap_or_else(|_| Err("the lane is gone".to_owned()))
+    pub(super) async fn response(&mut self) -> CallResult {
+        (&mut self.response).await.unwrap_or_else(|_| Err("the lane is gone".to_owned()))
     }
 }
 
 impl Drop for Call {
     fn drop(&mut self) {
-        self.calls.forget(self.id, self.bytes);
+        self.calls.remove(self.id, self.bytes);
     }
 }
 
 /// What one connection sends: whatever is queued when it asks.
-pub(super) struct Frames {
-    calls: Arc<Calls>,
+pub(super) struct FrameStream {
+    calls: Arc<CallQueue>,
     connection: u64,
-    gather: BatchDelay,
+    batch_delay: BatchDelay,
 }
 
-impl Stream for Frames {
+impl Stream for FrameStream {
     type Item = LaneFrame;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<LaneFrame>> {
-        let me = self.get_mut();
-        let mut state = me.calls.state.lock();
-        if state.connection != me.connection {
+        let this = self.get_mut();
+        let mut state = this.calls.state.lock();
+        if state.connection != this.connection {
             return Poll::Ready(None);
         }
         let is_full = state.queued_bytes >= ENVELOPES_BYTES_PER_FRAME;
-        if me.calls.gathers && !is_full && me.gather.should_yield(state.queued.len()) {
+        if this.calls.is_batching && !is_full && this.batch_delay.should_yield(state.queued.len()) {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -211,7 +211,7 @@ impl Stream for Frames {
                 break;
             }
             bytes += envelope.len();
-            state.queued_bytes -= envelope.len() + CALL_BYTES;
+            state.queued_bytes -= envelope.len() + CALL_OVERHEAD_BYTES;
             metrics::peer_sent(envelope.len());
             frame.calls.push(LaneCall { id, envelope });
             if bytes >= ENVELOPES_BYTES_PER_FRAME {
@@ -219,10 +219,10 @@ impl Stream for Frames {
             }
         }
         if frame.calls.is_empty() {
-            state.taker = Some(context.waker().clone());
+            state.waker = Some(context.waker().clone());
             return Poll::Pending;
         }
-        me.gather.record_batch(frame.calls.len());
+        this.batch_delay.record_batch(frame.calls.len());
         metrics::peer_frame_sent();
         Poll::Ready(Some(frame))
     }
@@ -238,15 +238,15 @@ mod tests {
     use tokio::time::timeout;
 
     /// The next frame, woken as often as it asks for it.
-    async fn next(frames: &mut Frames) -> Option<Vec<u64>> {
+    async fn next(frames: &mut FrameStream) -> Option<Vec<u64>> {
         let frame = timeout(Duration::from_millis(50), frames.next()).await.ok()?;
         Some(frame.expect("the connection goes on").calls.iter().map(|call| call.id).collect())
     }
 
     /// Natural batching: what queues while a frame is on the wire rides the next.
     #[tokio::test]
-    async fn what_queues_between_two_frames_shares_one() {
-        let calls = Arc::new(Calls::new(true));
+    async fn calls_queued_between_frames_share_one_frame() {
+        let calls = Arc::new(CallQueue::new(true));
         let mut frames = calls.frames();
         let _first = calls.add(Bytes::from_static(b"a")).unwrap();
         assert_eq!(next(&mut frames).await, Some(vec![1]));
@@ -256,8 +256,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_frame_holds_a_mebibyte_and_a_larger_envelope_travels_alone() {
-        let calls = Arc::new(Calls::new(true));
+    async fn frames_hold_one_mib_and_larger_envelopes_go_alone() {
+        let calls = Arc::new(CallQueue::new(true));
         let mut frames = calls.frames();
         let sizes = [10, 600 << 10, 600 << 10, 5 << 20, 10, 10];
         let _kept: Vec<_> = sizes.map(|bytes| calls.add(Bytes::from(vec![0; bytes])).unwrap()).into();
@@ -267,8 +267,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_that_is_given_up_is_not_sent() {
-        let calls = Arc::new(Calls::new(true));
+    async fn dropped_call_is_not_sent() {
+        let calls = Arc::new(CallQueue::new(true));
         let mut frames = calls.frames();
         let kept = calls.add(Bytes::from_static(b"kept")).unwrap();
         drop(calls.add(Bytes::from_static(b"given up")).unwrap());
@@ -279,12 +279,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_broken_connection_sends_nothing_of_what_comes_after_it() {
-        let calls = Arc::new(Calls::new(true));
+    async fn failed_connection_does_not_send_later_calls() {
+        let calls = Arc::new(CallQueue::new(true));
         let mut old = calls.frames();
         let mut lost = calls.add(Bytes::from_static(b"lost")).unwrap();
         calls.fail("it broke", None);
-        assert_eq!(lost.answer().await, Err("it broke".to_owned()));
+        assert_eq!(lost.response().await, Err("it broke".to_owned()));
         let _kept = calls.add(Bytes::from_static(b"later")).unwrap();
         assert!(old.next().now_or_never().unwrap().is_none(), "the old one ends");
         assert_eq!(next(&mut calls.frames()).await, Some(vec![2]));
@@ -292,28 +292,28 @@ mod tests {
 
     /// A frame from the wire tells those who wait what it says, once, and nobody else.
     #[test]
-    fn fuzz_any_frame_is_refused_or_tells_those_it_names() {
-        let answers = [(1, &b"one"[..]), (3, b"three"), (3, b"again"), (9, b"nobody")];
-        let answers = answers.map(|(id, envelope)| LaneCall { id, envelope: Bytes::from_static(envelope) });
-        let sound = LaneFrame { calls: answers.into() }.encode_to_vec();
+    fn fuzz_frame_is_rejected_or_completes_only_named_calls() {
+        let responses = [(1, &b"one"[..]), (3, b"three"), (3, b"again"), (9, b"nobody")];
+        let responses = responses.map(|(id, envelope)| LaneCall { id, envelope: Bytes::from_static(envelope) });
+        let valid = LaneFrame { calls: responses.into() }.encode_to_vec();
         bolero::check!().with_iterations(2_000).with_max_len(100).for_each(|input: &[u8]| {
-            for bytes in raw_and_mutated(&sound, input) {
+            for bytes in raw_and_mutated(&valid, input) {
                 let Ok(frame) = LaneFrame::decode(bytes) else { continue };
-                let calls = Arc::new(Calls::new(true));
+                let calls = Arc::new(CallQueue::new(true));
                 let mut waiting: Vec<Call> = (0..4).map(|_| calls.add(Bytes::new()).unwrap()).collect();
                 calls.complete(frame.clone());
                 for call in &mut waiting {
-                    let told = call.answer().now_or_never();
-                    let named = frame.calls.iter().find(|answer| answer.id == call.id);
-                    assert_eq!(told, named.map(|answer| Ok(answer.envelope.clone())), "call {}", call.id);
+                    let result = call.response().now_or_never();
+                    let named = frame.calls.iter().find(|response| response.id == call.id);
+                    assert_eq!(result, named.map(|response| Ok(response.envelope.clone())), "call {}", call.id);
                 }
             }
         });
     }
 
     #[tokio::test]
-    async fn while_a_lane_rests_calls_fail_at_once() {
-        let calls = Arc::new(Calls::new(true));
+    async fn calls_fail_immediately_during_backoff() {
+        let calls = Arc::new(CallQueue::new(true));
         calls.fail("refused", Some(Instant::now() + Duration::from_secs(3_600)));
         assert_eq!(calls.add(Bytes::new()).err(), Some("refused".to_owned()));
         calls.fail("refused", Some(Instant::now()));

@@ -23,7 +23,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{ClusterId, NodeId};
 use kvorum_consensus::{Lane, Transport, TransportError};
-use lane::LaneEnd;
+use lane::PeerConnection;
 use parking_lot::RwLock;
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::timeout;
@@ -49,7 +49,7 @@ pub struct TcpTransport {
 /// One other node.
 struct Peer {
     address: String,
-    lanes: BTreeMap<Lane, LaneEnd>,
+    lanes: BTreeMap<Lane, PeerConnection>,
 }
 
 impl TcpTransport {
@@ -77,7 +77,7 @@ impl Transport for TcpTransport {
         to: NodeId,
         lane: Lane,
         envelope: Bytes,
-        patience: Duration,
+        time_limit: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         // Queued before anybody waits: calls travel in the order in which they were made.
         let queued = match self.peers.read().get(&to) {
@@ -85,16 +85,16 @@ impl Transport for TcpTransport {
             None => Err("it is no node of this cluster".to_owned()),
         };
         Box::pin(async move {
-            let answered = match queued {
+            let result = match queued {
                 Ok(mut call) => {
                     // On a slow link, a call that timed out would be sent again behind its own bytes.
-                    let patience = patience + kvorum_api::limits::transfer_time(call.backlog_bytes);
-                    let waited = timeout(patience, call.answer()).await;
-                    waited.map_err(|_| TransportError::Timeout { node: to, after: patience })?
+                    let time_limit = time_limit + kvorum_api::limits::transfer_time(call.backlog_bytes);
+                    let waited = timeout(time_limit, call.response()).await;
+                    waited.map_err(|_| TransportError::Timeout { node: to, after: time_limit })?
                 }
                 Err(why) => Err(why),
             };
-            answered.map_err(|why| TransportError::Unreachable { node: to, why })
+            result.map_err(|why| TransportError::Unreachable { node: to, why })
         })
     }
 
@@ -104,8 +104,9 @@ impl Transport for TcpTransport {
         self.addresses.set_mapped(peers);
         for (node, address) in peers {
             known.entry(*node).or_insert_with(|| {
-                let open =
-                    |lane| (lane, LaneEnd::to(*node, address.clone(), self.addresses.clone(), lane != Lane::Control));
+                let open = |lane| {
+                    (lane, PeerConnection::new(*node, address.clone(), self.addresses.clone(), lane != Lane::Control))
+                };
                 Peer { address: address.clone(), lanes: [Lane::Control, Lane::Data, Lane::Bulk].map(open).into() }
             });
         }

@@ -25,7 +25,7 @@ use tokio::{
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
 /// What both ends say first. HTTP/2 begins with a `P`.
-const GREETING: [u8; 8] = *b"kvlane1\n";
+const PREAMBLE: [u8; 8] = *b"kvlane1\n";
 
 /// After how long an end that has nothing to say says that.
 const KEEPALIVE: Duration = Duration::from_secs(4);
@@ -34,7 +34,7 @@ const KEEPALIVE: Duration = Duration::from_secs(4);
 pub const SILENCE_MAX: Duration = Duration::from_secs(8);
 
 /// How long the other end may take to read [`WRITE_BYTES`]. It stops reading while it has much to do.
-const UNREAD_MAX: Duration = Duration::from_secs(40);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Bytes that are written at once.
 const WRITE_BYTES: usize = 1 << 20;
@@ -46,25 +46,25 @@ const READ_BYTES: usize = 32 << 10;
 ///
 /// # Errors
 /// It broke.
-pub async fn is_wanted(connection: &TcpStream) -> io::Result<bool> {
+pub async fn is_raw_tcp(connection: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     connection.peek(&mut first).await?;
-    Ok(first[0] == GREETING[0])
+    Ok(first[0] == PREAMBLE[0])
 }
 
 /// Greets, and says whether the other end does. One that knows only HTTP/2 answers something else or hangs up.
-pub async fn greet(connection: &mut TcpStream) -> bool {
-    let mut heard = [0; GREETING.len()];
-    connection.write_all(&GREETING).await.is_ok()
-        && connection.read_exact(&mut heard).await.is_ok()
-        && heard == GREETING
+pub async fn handshake(connection: &mut TcpStream) -> bool {
+    let mut received = [0; PREAMBLE.len()];
+    connection.write_all(&PREAMBLE).await.is_ok()
+        && connection.read_exact(&mut received).await.is_ok()
+        && received == PREAMBLE
 }
 
 /// Sends frames until there are no more.
 ///
 /// # Errors
 /// The connection broke, or is not read.
-pub async fn send(frames: impl Stream<Item = LaneFrame>, mut wire: impl AsyncWrite + Unpin) -> io::Result<()> {
+pub async fn send(frames: impl Stream<Item = LaneFrame>, mut socket: impl AsyncWrite + Unpin) -> io::Result<()> {
     let mut frames = pin!(frames);
     while let Some(frame) = timeout(KEEPALIVE, frames.next()).await.unwrap_or_else(|_| Some(LaneFrame::default())) {
         let length = frame.encoded_len();
@@ -72,20 +72,20 @@ pub async fn send(frames: impl Stream<Item = LaneFrame>, mut wire: impl AsyncWri
         bytes.extend((length as u32).to_be_bytes());
         frame.encode(&mut bytes).expect("a vector grows");
         for piece in bytes.chunks(WRITE_BYTES) {
-            timeout(UNREAD_MAX, wire.write_all(piece)).await??;
+            timeout(WRITE_TIMEOUT, socket.write_all(piece)).await??;
         }
     }
     Ok(())
 }
 
 /// The frames that arrive, without the empty ones. Bytes that are no frame, or too many, are `InvalidData`.
-pub fn receive(wire: impl AsyncRead + Unpin) -> impl Stream<Item = io::Result<LaneFrame>> {
+pub fn receive(socket: impl AsyncRead + Unpin) -> impl Stream<Item = io::Result<LaneFrame>> {
     let codec = LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_codec();
-    stream::try_unfold(FramedRead::with_capacity(wire, codec, READ_BYTES), |mut wire| async move {
-        while let Some(bytes) = next_of(&mut wire).await? {
+    stream::try_unfold(FramedRead::with_capacity(socket, codec, READ_BYTES), |mut socket| async move {
+        while let Some(bytes) = next_frame(&mut socket).await? {
             if !bytes.is_empty() {
                 let frame = LaneFrame::decode(bytes.freeze());
-                return Ok(Some((frame.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?, wire)));
+                return Ok(Some((frame.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?, socket)));
             }
         }
         Ok(None)
@@ -93,12 +93,14 @@ pub fn receive(wire: impl AsyncRead + Unpin) -> impl Stream<Item = io::Result<La
 }
 
 /// The bytes of the next frame, for as long as some of them keep coming.
-async fn next_of(wire: &mut FramedRead<impl AsyncRead + Unpin, LengthDelimitedCodec>) -> io::Result<Option<BytesMut>> {
+async fn next_frame(
+    socket: &mut FramedRead<impl AsyncRead + Unpin, LengthDelimitedCodec>,
+) -> io::Result<Option<BytesMut>> {
     loop {
-        let had = wire.read_buffer().len();
-        match timeout(SILENCE_MAX, wire.next()).await {
+        let buffered = socket.read_buffer().len();
+        match timeout(SILENCE_MAX, socket.next()).await {
             Ok(bytes) => return bytes.transpose(),
-            Err(_) if wire.read_buffer().len() != had => {}
+            Err(_) if socket.read_buffer().len() != buffered => {}
             Err(_) => {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, format!("it said nothing for {SILENCE_MAX:?}")));
             }
@@ -120,7 +122,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_bytes_of_a_frame_stay_what_they_are() {
+    async fn frame_golden_bytes() {
         let mut bytes = Vec::new();
         send(stream::iter([frame()]), &mut bytes).await.unwrap();
         assert_eq!(bytes, b"\0\0\0\x08\x0a\x06\x08\x07\x12\x02hi");
@@ -128,7 +130,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_frame_or_too_long_ends_the_lane() {
+    async fn malformed_or_oversized_frame_ends_the_connection() {
         for bytes in [&b"\0\0\0\x02\xff\xff"[..], b"\xff\xff\xff\xff"] {
             let kinds: Vec<_> = receive(bytes).map(|frame| frame.unwrap_err().kind()).collect().await;
             assert_eq!(kinds, [io::ErrorKind::InvalidData]);
@@ -136,31 +138,31 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_lane_that_is_not_read_ends() {
-        let (here, _there) = duplex(4);
-        assert_eq!(send(stream::iter([frame()]), here).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    async fn send_times_out_if_peer_does_not_read() {
+        let (local, _remote) = duplex(4);
+        assert_eq!(send(stream::iter([frame()]), local).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_frame_may_take_as_long_as_its_bytes_keep_coming() {
-        let (mut here, there) = duplex(64);
-        let dripping = async move {
-            here.write_u32(frame().encoded_len() as u32).await.unwrap();
+    async fn slow_frame_is_received_while_bytes_keep_arriving() {
+        let (mut local, remote) = duplex(64);
+        let slow_sender = async move {
+            local.write_u32(frame().encoded_len() as u32).await.unwrap();
             for byte in frame().encode_to_vec() {
                 sleep(SILENCE_MAX / 3).await;
-                here.write_u8(byte).await.unwrap();
+                local.write_u8(byte).await.unwrap();
             }
         };
-        assert_eq!(tokio::join!(dripping, receive(there).map(Result::unwrap).collect::<Vec<_>>()).1, [frame()]);
+        assert_eq!(tokio::join!(slow_sender, receive(remote).map(Result::unwrap).collect::<Vec<_>>()).1, [frame()]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_idle_lane_lives_and_a_silent_one_ends() {
-        let ((mut here, there), began) = (duplex(64), Instant::now());
+    async fn idle_connection_stays_open_and_silent_one_times_out() {
+        let ((mut local, remote), started) = (duplex(64), Instant::now());
         let late = stream::once(sleep(10 * SILENCE_MAX)).map(|()| frame());
-        let (sent, heard) = tokio::join!(send(late, &mut here), receive(there).collect::<Vec<_>>());
+        let (sent, received) = tokio::join!(send(late, &mut local), receive(remote).collect::<Vec<_>>());
         sent.unwrap();
-        assert!(matches!(&heard[..], [Ok(_), Err(why)] if why.kind() == io::ErrorKind::TimedOut), "{heard:?}");
-        assert_eq!(began.elapsed(), 11 * SILENCE_MAX);
+        assert!(matches!(&received[..], [Ok(_), Err(why)] if why.kind() == io::ErrorKind::TimedOut), "{received:?}");
+        assert_eq!(started.elapsed(), 11 * SILENCE_MAX);
     }
 }

@@ -6,7 +6,7 @@
 //! **Invariant.** A subscription is moved ahead only over changes that were examined and did not match.
 
 use super::subscription::{Control, check_changelog};
-use crate::rpc::door::Door;
+use crate::rpc::door::Frontend;
 use bytes::Bytes;
 use kvorum_api::{KeyFilter, ReadError, ShardId, Sharding};
 use kvorum_consensus::{
@@ -73,7 +73,7 @@ impl Dispatchers {
     /// Has `control` woken whenever a change matches `filter`.
     pub(super) async fn register(
         &self,
-        frontend: &Arc<Door>,
+        frontend: &Arc<Frontend>,
         (shard, sharding): (ShardId, Sharding),
         replicator: &Arc<dyn Replicator>,
         filter: KeyFilter,
@@ -107,7 +107,7 @@ impl Dispatcher {
     async fn run(
         self: Arc<Self>,
         mut subscription: Subscription,
-        frontend: Arc<Door>,
+        frontend: Arc<Frontend>,
         shard: ShardId,
         all: Dispatchers,
     ) {
@@ -120,7 +120,7 @@ impl Dispatcher {
             };
             let mut failure = self.examine(&mut subscription).err();
             if is_check {
-                let table = frontend.router.hall();
+                let table = frontend.router.table();
                 let checked =
                     self.replicator.check_feed().and(table.keyspace_of(shard).map_or(Ok(()), check_changelog));
                 failed_checks = if checked.is_ok() { 0 } else { failed_checks + 1 };

@@ -14,7 +14,7 @@ mod subscription;
 
 pub use subscription::open_watch;
 
-use crate::rpc::{door::Door, status};
+use crate::rpc::{door::Frontend, status};
 use dispatcher::Dispatchers;
 use kvorum_api::{
     Refused,
@@ -38,7 +38,7 @@ type Updates = mpsc::Sender<Result<proto::ShardUpdate, Status>>;
 
 /// What all watch streams of a node share.
 pub struct Watches {
-    frontend: Arc<Door>,
+    frontend: Arc<Frontend>,
     dispatchers: Dispatchers,
     /// One permit for each subscription.
     subscriptions: Arc<Semaphore>,
@@ -49,7 +49,7 @@ pub struct Watches {
 impl Watches {
     /// No watches yet.
     #[must_use]
-    pub fn new(frontend: Arc<Door>) -> Arc<Self> {
+    pub fn new(frontend: Arc<Frontend>) -> Arc<Self> {
         Arc::new(Watches {
             dispatchers: Dispatchers::default(),
             subscriptions: Arc::new(Semaphore::new(frontend.limits.watches_max as usize)),

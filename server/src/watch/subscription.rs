@@ -1,7 +1,7 @@
 //! One subscription of a watch stream: opens a watch on the local replica, and sends its updates within the window.
 
 use super::{STALL_MAX, Updates, Watches, dispatcher::Registration};
-use crate::rpc::{convert::proto_out, door::Asked, status};
+use crate::rpc::{convert::proto_out, door::RequestHeader, status};
 use bytes::Bytes;
 use kvorum_api::{
     KeyFilter, Mode, ReadError, ReadLevel, Refused, ShardId, WatchPosition, frame::Failure, proto,
@@ -146,7 +146,7 @@ pub(super) async fn run(
             proto::ShardUpdate { id, position, truncated: true, ..Default::default() }
         }
         End::Feed(FeedError::Unavailable(error)) => {
-            failed(id, status::read_failure(&error, Some(&watches.frontend.router.hall())))
+            failed(id, status::read_failure(&error, Some(&watches.frontend.router.table())))
         }
         End::Feed(FeedError::Behind) => unreachable!("a watch that is behind reads the stored changelog"),
     };
@@ -201,9 +201,10 @@ async fn open(
         caught_up
             .map_err(|why| ReadError::NoQuorum { shard, why: format!("the cluster map is out of date: {why}") })?;
     }
-    frontend.router.take_in(&frontend.node.map());
-    let resolved =
-        frontend.enter(Asked { keyspace: request.keyspace.clone(), ..Asked::default() }).map_err(ReadError::from)?;
+    frontend.router.update(&frontend.node.map());
+    let resolved = frontend
+        .resolve(RequestHeader { keyspace: request.keyspace.clone(), ..RequestHeader::default() })
+        .map_err(ReadError::from)?;
     let (row, start) = (&resolved.keyspace.row, start_of(&request)?);
     *mode = row.mode;
     check_changelog(row)?;
@@ -212,7 +213,7 @@ async fn open(
     if !filter.is_prefix || !filter.key.is_empty() {
         crate::rpc::convert::command::placement(&filter.key, &row.limits, row.sharding).map_err(ReadError::from)?;
     }
-    let route = resolved.hall.route_to(shard).filter(|route| route.row.keyspace == row.id);
+    let route = resolved.table.route_to(shard).filter(|route| route.row.keyspace == row.id);
     let Some(route) = route.filter(|route| route.row.incarnation == request.incarnation) else {
         let why = format!("keyspace {} has no such shard in incarnation {}", row.name, request.incarnation);
         return Err(ReadError::StaleEpoch { shard, epoch: 0, why }.into());
@@ -250,7 +251,7 @@ async fn relay(
     updates: &Updates,
 ) -> Result<Infallible, End> {
     let end = |failure| End::Relayed(Box::new(failed(id, failure)));
-    let (table, shard) = (watches.frontend.router.hall(), ShardId(request.shard));
+    let (table, shard) = (watches.frontend.router.table(), ShardId(request.shard));
     let row = &table.route_to(shard).ok_or(ReadError::NotLeader { shard, leader: None })?.row;
     let client = watches.frontend.forwarder.client(&table).map_err(|error| end(status::not_forwarded(&error)))?;
     let (marks, relayed_marks) = watch::channel(0);

@@ -13,7 +13,7 @@ mod write_behind;
 #[allow(dead_code, reason = "its `main` is not called")]
 mod write_through;
 
-use crate::cluster::{Cluster, PATIENCE, until};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, wait_until};
 use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_client::{
@@ -29,7 +29,7 @@ const QUICK: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nel
 const BOUND: Duration = Duration::from_millis(300);
 
 async fn connect(cluster: &Cluster) -> Client {
-    Client::connect(cluster.endpoints(), Options { timeout: PATIENCE, ..Options::default() }).await.unwrap()
+    Client::connect(cluster.endpoints(), Options { timeout: WAIT_TIMEOUT, ..Options::default() }).await.unwrap()
 }
 
 async fn start(nodes: u64) -> (Cluster, Client) {
@@ -59,7 +59,7 @@ async fn open(keyspace: &Keyspace<Cp>, strategy: Strategy) -> NearCache {
 async fn until_proven_by_marks(cache: &NearCache, key: &str) -> Option<Bytes> {
     let (began, mut loaded) = (Instant::now(), Instant::now());
     loop {
-        assert!(began.elapsed() < PATIENCE, "no lasting hit: {:?}", cache.stats());
+        assert!(began.elapsed() < WAIT_TIMEOUT, "no lasting hit: {:?}", cache.stats());
         match cache.get(key).await {
             Ok(reply) if reply.source == Source::Cache && loaded.elapsed() > 2 * BOUND => return reply.value,
             Ok(reply) if reply.source == Source::Cache => {}
@@ -129,7 +129,7 @@ async fn no_hit_outlives_the_bound_while_nodes_are_paused_or_killed() {
     writer.put("a", "1").await.unwrap();
     let reader = connect(&cluster).await.keyspace("k").with_timeout(Duration::from_secs(1));
     let options = CacheOptions::new(Strategy::ReadThrough, BOUND);
-    let cache = until("a cache", || async { reader.near_cache(options.clone()).await.ok() }).await;
+    let cache = wait_until("a cache", || async { reader.near_cache(options.clone()).await.ok() }).await;
     assert_eq!(until_proven_by_marks(&cache, "a").await, Some("1".into()));
 
     cluster.nodes.iter().for_each(|node| node.signal(Signal::STOP));
@@ -144,7 +144,7 @@ async fn no_hit_outlives_the_bound_while_nodes_are_paused_or_killed() {
         let value = Bytes::from(format!("without node {node}"));
         writer.put("a", &value).await.unwrap();
         sleep(BOUND).await;
-        assert_eq!(until("a read", || async { cache.get("a").await.ok() }).await.value, Some(value));
+        assert_eq!(wait_until("a read", || async { cache.get("a").await.ok() }).await.value, Some(value));
         cluster.node(node).start();
         cluster.node(node).ready().await;
     }
@@ -156,7 +156,7 @@ async fn entries_expire_and_a_recreated_keyspace_starts_empty() {
     let (_cluster, client) = start(1).await;
     let expire = async |name: &str, spec| {
         let (keyspace, ttl) = (create(&client, name, spec).await, Duration::from_millis(1_500));
-        let cache = keyspace.near_cache(CacheOptions::new(Strategy::WriteThrough, PATIENCE)).await.unwrap();
+        let cache = keyspace.near_cache(CacheOptions::new(Strategy::WriteThrough, WAIT_TIMEOUT)).await.unwrap();
         keyspace.put("loaded", "1").ttl(ttl).await.unwrap();
         cache.put_with_ttl("written", "1", ttl).await.unwrap();
         let expired = Instant::now() + ttl + Duration::from_millis(5);
@@ -180,7 +180,7 @@ async fn entries_expire_and_a_recreated_keyspace_starts_empty() {
     until_proven_by_marks(&cache, "a").await;
     assert_eq!(cache.stats().invalidations, 1, "only the delete evicts, and no echo of an own write");
     client.admin().drop_keyspace("cp").await.unwrap();
-    until("the reset", || async { (cache.stats().resets > 0).then_some(()) }).await;
+    wait_until("the reset", || async { (cache.stats().resets > 0).then_some(()) }).await;
     assert_refused(cache.get("a").await, "cp");
     create(&client, "cp", ap()).await;
     assert_eq!(until_proven_by_marks(&cache, "a").await, None);
@@ -190,7 +190,7 @@ async fn entries_expire_and_a_recreated_keyspace_starts_empty() {
 async fn write_behind_survives_a_restart_and_hands_back_what_an_outage_refuses() {
     let (mut cluster, client) = start(1).await;
     let keyspace = create(&client, "k", cp()).await;
-    let patient = open(&keyspace, Strategy::WriteBehind(WriteBehind::default().flush_timeout(PATIENCE))).await;
+    let patient = open(&keyspace, Strategy::WriteBehind(WriteBehind::default().flush_timeout(WAIT_TIMEOUT))).await;
     let short = WriteBehind::default().flush_timeout(Duration::from_millis(300)).buffer_timeout(Duration::ZERO);
     let hasty = open(&keyspace, Strategy::WriteBehind(short.buffer_bytes_max(1 << 10))).await;
 

@@ -8,7 +8,7 @@ mod released_program;
 use crate::cluster::{
     CLUSTER, Cluster, Kvd, http, kvd,
     program::{self, kvctl},
-    until,
+    wait_until,
 };
 use kvorum_api::proto;
 use kvorum_client::{FailureKind, Options, Transport};
@@ -44,15 +44,15 @@ async fn released_configuration_starts_a_node_with_the_released_metrics() {
     node.start();
     node.ready().await;
     for keyspace in ["orders", "carts"] {
-        program::at(&[node.address()], &["-k", keyspace, "put", "boat", "blue"]).await.ok();
-        program::at(&[node.address()], &["-k", keyspace, "scan"]).await.ok();
+        program::kvctl_at(&[node.address()], &["-k", keyspace, "put", "boat", "blue"]).await.ok();
+        program::kvctl_at(&[node.address()], &["-k", keyspace, "scan"]).await.ok();
     }
     let names = released_text("metrics");
     let missing = || {
         let (_, page) = http(node.ports.admin, "/metrics").unwrap();
         names.lines().filter(|name| !page.contains(&format!("# TYPE {name}"))).collect::<Vec<_>>()
     };
-    let all = until("the released metrics", || async { missing().is_empty().then_some(()) });
+    let all = wait_until("the released metrics", || async { missing().is_empty().then_some(()) });
     assert!(tokio::time::timeout(Duration::from_secs(20), all).await.is_ok(), "{:?}", missing());
 }
 
@@ -142,7 +142,7 @@ async fn released_data_directories_open_whole() {
     cluster.nodes.iter_mut().for_each(Kvd::start);
     let read = async |command: &str| {
         let arguments: Vec<&str> = command.split(' ').collect();
-        until(command, || async { Some(kvctl(&cluster, &arguments).await).filter(|run| run.code == 0) }).await
+        wait_until(command, || async { Some(kvctl(&cluster, &arguments).await).filter(|run| run.code == 0) }).await
     };
     let sorted = |run: program::Run| {
         let mut lines: Vec<&str> = run.out.split_inclusive('\n').collect();

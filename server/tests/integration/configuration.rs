@@ -14,59 +14,59 @@ fn print_config(text: &str, environment: &[(&str, &str)]) -> Output {
 }
 
 /// The sentence a refused configuration is answered with.
-fn refusal(text: &str, environment: &[(&str, &str)]) -> String {
+fn config_error(text: &str, environment: &[(&str, &str)]) -> String {
     let output = print_config(text, environment);
-    let words = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(2), "{words}");
+    let message = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(2), "{message}");
     assert!(output.stdout.is_empty());
-    assert!(words.starts_with("kvd: ") && words.matches('\n').count() == 1, "not one sentence: {words:?}");
-    words
+    assert!(message.starts_with("kvd: ") && message.matches('\n').count() == 1, "not one sentence: {message:?}");
+    message
 }
 
 #[test]
-fn an_unknown_field_is_refused_with_the_nearest_known_one() {
-    let words = refusal("[node]\nlisten_clinet = \"127.0.0.1:1\"\n", &[]);
-    assert!(words.contains("unknown field node.listen_clinet: did you mean node.listen_client?"), "{words}");
+fn unknown_field_is_rejected_with_suggestion() {
+    let message = config_error("[node]\nlisten_clinet = \"127.0.0.1:1\"\n", &[]);
+    assert!(message.contains("unknown field node.listen_clinet: did you mean node.listen_client?"), "{message}");
 }
 
 #[test]
-fn a_bad_unit_is_refused_with_the_field_and_the_fix() {
-    let words = refusal("[storage]\nlow_water = \"5 megs\"\n", &[]);
-    assert!(words.contains("storage.low_water \"5 megs\" has the unknown unit \"megs\""), "{words}");
-    assert!(words.contains("write \"64MiB\""), "{words}");
+fn unknown_unit_is_rejected_with_field_and_fix() {
+    let message = config_error("[storage]\nlow_water = \"5 megs\"\n", &[]);
+    assert!(message.contains("storage.low_water \"5 megs\" has the unknown unit \"megs\""), "{message}");
+    assert!(message.contains("write \"64MiB\""), "{message}");
 }
 
 #[test]
-fn an_unknown_override_is_refused_with_the_nearest_known_one() {
-    let words = refusal("", &[("KV__RAFT__HEARTBEET", "1s")]);
-    assert!(words.contains("KV__RAFT__HEARTBEET names no field: did you mean KV__RAFT__HEARTBEAT?"), "{words}");
+fn unknown_environment_override_is_rejected_with_suggestion() {
+    let message = config_error("", &[("KV__RAFT__HEARTBEET", "1s")]);
+    assert!(message.contains("KV__RAFT__HEARTBEET names no field: did you mean KV__RAFT__HEARTBEAT?"), "{message}");
 }
 
 #[test]
-fn an_address_on_the_network_is_refused_without_insecure() {
-    let words = refusal("[node]\nlisten_peer = \"0.0.0.0:7201\"\n", &[]);
-    assert!(words.contains("node.listen_peer 0.0.0.0:7201 is not a loopback address"), "{words}");
+fn non_loopback_address_is_rejected_without_insecure() {
+    let message = config_error("[node]\nlisten_peer = \"0.0.0.0:7201\"\n", &[]);
+    assert!(message.contains("node.listen_peer 0.0.0.0:7201 is not a loopback address"), "{message}");
     assert!(print_config("[node]\nlisten_peer = \"0.0.0.0:7201\"\ninsecure = true\n", &[]).status.success());
 }
 
 #[test]
-fn a_level_that_the_mode_does_not_have_is_refused_plainly() {
+fn read_level_of_the_other_mode_is_rejected() {
     let carts = "[[keyspaces]]\nname = \"carts\"\nmode = \"ap\"\nread_level = \"linearizable\"\n";
-    let words = refusal(carts, &[]);
-    assert!(words.contains("which ap keyspaces do not have"), "{words}");
+    let message = config_error(carts, &[]);
+    assert!(message.contains("which ap keyspaces do not have"), "{message}");
 }
 
 #[test]
-fn a_file_that_is_not_there_and_a_flag_nobody_knows_are_refused() {
+fn missing_file_and_unknown_flag_are_rejected() {
     let output = kvd().args(["--config", "/nowhere/node.toml"]).output().unwrap();
     assert_eq!(output.status.code(), Some(2));
-    let words = String::from_utf8(output.stderr).unwrap();
-    assert!(words.contains("cannot read the configuration file /nowhere/node.toml"), "{words}");
+    let message = String::from_utf8(output.stderr).unwrap();
+    assert!(message.contains("cannot read the configuration file /nowhere/node.toml"), "{message}");
     assert_eq!(kvd().arg("--confg").output().unwrap().status.code(), Some(2));
 }
 
 #[test]
-fn the_effective_configuration_is_printed_with_every_default_and_override() {
+fn print_config_shows_defaults_and_overrides() {
     let output = print_config("[raft]\nelection_min = \"900ms\"\n", &[("KV__RAFT__HEARTBEAT", "123ms")]);
     assert!(output.status.success());
     let printed = String::from_utf8(output.stdout).unwrap();
@@ -80,8 +80,8 @@ fn the_effective_configuration_is_printed_with_every_default_and_override() {
 
 /// What is told on the command line and cannot be meant is refused before anything is touched.
 #[test]
-fn flags_that_cannot_be_meant_are_refused() {
-    for (arguments, words) in [
+fn invalid_flags_are_rejected() {
+    for (arguments, message) in [
         (&["--join", "here"][..], "write host:port"),
         (&["--join", "127.0.0.1:0"], "write host:port"),
         (&["--new-cluster-key", "key", "--join", "a:1"], "cannot be used with"),
@@ -89,16 +89,16 @@ fn flags_that_cannot_be_meant_are_refused() {
     ] {
         let root = tempfile::tempdir().unwrap();
         let output = kvd().current_dir(root.path()).args(arguments).output().unwrap();
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(2), "{said}");
-        assert!(said.contains(words), "{said}");
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(2), "{stderr}");
+        assert!(stderr.contains(message), "{stderr}");
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0, "{arguments:?} left something");
     }
 }
 
 /// A cluster key is made once, for its owner alone, and never overwritten or shown.
 #[test]
-fn a_cluster_key_is_made_once() {
+fn new_cluster_key_is_owner_only_and_never_overwritten() {
     let root = tempfile::tempdir().unwrap();
     let file = root.path().join("key");
     let make = || kvd().arg("--new-cluster-key").arg(&file).output().unwrap();

@@ -3,8 +3,8 @@
 use crate::cluster;
 use crate::cluster::{
     Kvd,
-    calls::{self, Said, refusal, value},
-    http, small,
+    calls::{self, ErrorDetails, refusal, value},
+    http, small_config,
 };
 use axum::body::HttpBody as _;
 use kvorum_api::{limits, proto};
@@ -26,7 +26,7 @@ async fn node() -> (TempDir, Kvd) {
 async fn node_with(more: &str) -> (TempDir, Kvd) {
     let root = tempfile::tempdir().unwrap();
     let mut node = Kvd::new(1, root.path());
-    node.configure(&format!("{}\n{more}", small()));
+    node.configure(&format!("{}\n{more}", small_config()));
     node.start();
     node.ready().await;
     (root, node)
@@ -60,7 +60,7 @@ async fn writes_and_reads_carry_receipts() {
 }
 
 #[tokio::test]
-async fn a_condition_that_does_not_hold_is_an_answer_and_nothing_happens() {
+async fn failed_condition_is_a_normal_response_with_no_effect() {
     let (_root, node) = node().await;
     let mut kv = node.kv();
     let mut request = calls::put("k", "first");
@@ -74,7 +74,7 @@ async fn a_condition_that_does_not_hold_is_an_answer_and_nothing_happens() {
 }
 
 #[tokio::test]
-async fn a_batch_happens_wholly_or_not_at_all() {
+async fn batch_is_atomic() {
     let (_root, node) = node().await;
     let mut kv = node.kv();
     kv.put(calls::put("word", "no number")).await.unwrap();
@@ -99,7 +99,7 @@ async fn a_batch_happens_wholly_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn a_repeated_request_id_is_applied_once() {
+async fn repeated_request_id_is_applied_once() {
     let (_root, node) = node().await;
     let mut kv = node.kv();
     let stamp = kv.handshake(proto::HandshakeRequest::default()).await.unwrap().into_inner().stamp;
@@ -113,12 +113,12 @@ async fn a_repeated_request_id_is_applied_once() {
 }
 
 #[tokio::test]
-async fn every_limit_is_refused_by_name_with_no_effect() {
+async fn exceeded_limits_are_named_and_have_no_effect() {
     let (_root, node) = node().await;
     let mut kv = node.kv();
-    let over = |said: Said, limit: &str| {
-        assert_eq!((said.code, said.reason.as_str(), said.effect()), (Code::InvalidArgument, "OVER_LIMIT", "none"));
-        assert_eq!(said.metadata["limit"], limit, "{}", said.message);
+    let over = |error: ErrorDetails, limit: &str| {
+        assert_eq!((error.code, error.reason.as_str(), error.effect()), (Code::InvalidArgument, "OVER_LIMIT", "none"));
+        assert_eq!(error.metadata["limit"], limit, "{}", error.message);
     };
     over(refusal(kv.put(calls::put([b'k'; limits::KEY_BYTES_MAX + 1], "")).await), "key_bytes_max");
     over(refusal(kv.put(calls::put("k", vec![0; limits::VALUE_BYTES_DEFAULT + 1])).await), "value_bytes_max");
@@ -130,23 +130,23 @@ async fn every_limit_is_refused_by_name_with_no_effect() {
 }
 
 #[tokio::test]
-async fn what_is_asked_wrongly_is_refused_with_the_field() {
+async fn invalid_request_error_names_the_field() {
     let (_root, node) = node().await;
     let mut kv = node.kv();
     let unknown = proto::PutRequest { header: calls::header_of("carts"), ..calls::put("k", "v") };
-    let said = refusal(kv.put(unknown).await);
-    assert_eq!((said.code, said.reason.as_str(), said.effect()), (Code::NotFound, "UNKNOWN_KEYSPACE", "none"));
-    assert!(said.message.contains("this cluster has default"), "{}", said.message);
+    let error = refusal(kv.put(unknown).await);
+    assert_eq!((error.code, error.reason.as_str(), error.effect()), (Code::NotFound, "UNKNOWN_KEYSPACE", "none"));
+    assert!(error.message.contains("this cluster has default"), "{}", error.message);
 
-    let headless = proto::PutRequest { header: None, ..calls::put("k", "v") };
-    assert_eq!(refusal(kv.put(headless).await).metadata["field"], "header");
+    let without_header = proto::PutRequest { header: None, ..calls::put("k", "v") };
+    assert_eq!(refusal(kv.put(without_header).await).metadata["field"], "header");
     let quorum = kv.get(calls::get_at("k", proto::read_level::Kind::Quorum)).await;
     assert_eq!(refusal(quorum).reason, "LEVEL_NOT_OFFERED");
     let short = proto::RequestId { client: vec![7; 3].into(), sequence: 1, first_sent: 1, lowest_unanswered: 1 };
     let request = proto::PutRequest { request_id: Some(short), ..calls::put("k", "v") };
     assert_eq!(refusal(kv.put(request).await).metadata["field"], "request_id.client");
-    let upside_down = proto::ScanRequest { start: "b".into(), end: "a".into(), ..calls::scan() };
-    assert_eq!(refusal(kv.scan(upside_down).await).metadata["field"], "end");
+    let inverted = proto::ScanRequest { start: "b".into(), end: "a".into(), ..calls::scan() };
+    assert_eq!(refusal(kv.scan(inverted).await).metadata["field"], "end");
     let mut request = Request::new(calls::put("k", "v"));
     request.metadata_mut().insert("grpc-timeout", "soon".parse().unwrap());
     assert_eq!(refusal(kv.put(request).await).metadata["field"], "grpc-timeout");
@@ -154,7 +154,7 @@ async fn what_is_asked_wrongly_is_refused_with_the_field() {
 
 /// Rule T1: a stamp from the future is refused, one within the bound is adopted and what follows is ordered after it.
 #[tokio::test]
-async fn a_stamp_too_far_ahead_is_refused_and_a_near_one_is_adopted() {
+async fn stamp_too_far_ahead_is_rejected_and_near_one_is_adopted() {
     let (_root, node) = node().await;
     let mut kv = node.kv();
     let stamp = kv.handshake(proto::HandshakeRequest::default()).await.unwrap().into_inner().stamp;
@@ -163,8 +163,8 @@ async fn a_stamp_too_far_ahead_is_refused_and_a_near_one_is_adopted() {
             proto::RequestHeader { keyspace: "default".into(), stamp: stamp + (ms << 16), ..Default::default() };
         proto::PutRequest { header: Some(header), ..calls::put("k", "v") }
     };
-    let said = refusal(kv.put(ahead(60_000)).await);
-    assert_eq!((said.reason.as_str(), said.metadata["limit"].as_str()), ("STAMP_AHEAD", "max_clock_offset"));
+    let error = refusal(kv.put(ahead(60_000)).await);
+    assert_eq!((error.reason.as_str(), error.metadata["limit"].as_str()), ("STAMP_AHEAD", "max_clock_offset"));
     let near = kv.put(ahead(300)).await.unwrap().into_inner();
     assert!(result(&near).version.unwrap().stamp > stamp + (300 << 16));
     let future = proto::HandshakeRequest { stamp: stamp + (60_000 << 16), ..proto::HandshakeRequest::default() };
@@ -181,7 +181,7 @@ async fn a_stamp_too_far_ahead_is_refused_and_a_near_one_is_adopted() {
 }
 
 #[tokio::test]
-async fn a_scan_streams_everything_in_order_in_bounded_messages() {
+async fn scan_streams_rows_in_order_in_bounded_messages() {
     let (_root, node) = node().await;
     let mut kv = node.kv();
     let value = vec![b'v'; 100 << 10];
@@ -213,7 +213,7 @@ async fn a_scan_streams_everything_in_order_in_bounded_messages() {
 }
 
 #[tokio::test]
-async fn a_scan_that_nobody_takes_is_cut_off_with_an_error_and_frees_its_place() {
+async fn unread_scan_times_out_with_error_and_releases_its_permit() {
     let (_root, node) = node_with("[limits]\nscans_max = 1\n").await;
     let mut kv = node.kv();
     for number in 0..200 {
@@ -223,10 +223,10 @@ async fn a_scan_that_nobody_takes_is_cut_off_with_an_error_and_frees_its_place()
     let mut request = Request::new(calls::scan());
     request.set_timeout(Duration::from_secs(3));
     let mut idle = kv.scan(request).await.unwrap().into_inner();
-    let said = refusal(kv.scan(calls::scan()).await.map(drop));
-    assert_eq!((said.reason.as_str(), said.metadata["limit"].as_str()), ("OVERLOADED", "scans_max"));
+    let error = refusal(kv.scan(calls::scan()).await.map(drop));
+    assert_eq!((error.reason.as_str(), error.metadata["limit"].as_str()), ("OVERLOADED", "scans_max"));
     let mut second =
-        cluster::until("the place of the first scan", || async { node.kv().scan(calls::scan()).await.ok() })
+        cluster::wait_until("the place of the first scan", || async { node.kv().scan(calls::scan()).await.ok() })
             .await
             .into_inner();
     let cut = loop {
@@ -281,7 +281,7 @@ fn framed(message: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn bytes_that_are_no_message_get_a_sentence_and_change_nothing() {
+async fn malformed_messages_are_rejected_with_no_effect() {
     let (_root, node) = node().await;
     let garbage = [0xff; 64];
     let mut cut = framed(b"a longer message than what follows");
@@ -297,8 +297,11 @@ async fn bytes_that_are_no_message_get_a_sentence_and_change_nothing() {
                 assert_ne!(status.code(), Code::Ok, "{method} took {body:?}");
                 assert!(!status.message().is_empty(), "{method} says nothing to {body:?}");
             }
-            let said = Said::of(&call(port, method, framed(&garbage)).await);
-            assert_eq!((said.code, said.reason.as_str(), said.effect()), (Code::InvalidArgument, "MALFORMED", "none"));
+            let error = ErrorDetails::of(&call(port, method, framed(&garbage)).await);
+            assert_eq!(
+                (error.code, error.reason.as_str(), error.effect()),
+                (Code::InvalidArgument, "MALFORMED", "none")
+            );
         }
     }
     let compressed = call_encoded(node.ports.client, "KvStream/Exchange", "gzip", framed(b"")).await;
@@ -308,27 +311,27 @@ async fn bytes_that_are_no_message_get_a_sentence_and_change_nothing() {
         assert_eq!(call(node.ports.client, method, framed(b"")).await.code(), Code::Unimplemented);
     }
     assert!(node.kv().put(calls::put("k", "v")).await.is_ok());
-    let (_, figures) = http(node.ports.admin, "/metrics").unwrap();
-    let counted = figures.lines().find(|line| line.starts_with("kv_server_undecodable_requests_total"));
+    let (_, metrics) = http(node.ports.admin, "/metrics").unwrap();
+    let counted = metrics.lines().find(|line| line.starts_with("kv_server_undecodable_requests_total"));
     assert!(counted.is_some_and(|line| !line.ends_with(" 0")), "{counted:?}");
 }
 
 /// An envelope is bytes inside a message: those too may be anything.
 #[tokio::test]
-async fn bytes_that_are_no_envelope_are_answered_with_one() {
+async fn malformed_envelope_gets_an_envelope_in_response() {
     let (_root, node) = node().await;
     let mut peer = proto::peer_client::PeerClient::new(cluster::channel(node.ports.peer));
     for envelope in [vec![], vec![0xff; 3], vec![0; 4_096], b"GET / HTTP/1.1\r\n\r\n".to_vec()] {
         let call = proto::LaneCall { id: 7, envelope: envelope.into() };
         let calls = tokio_stream::once(proto::LaneFrame { calls: vec![call] });
-        let answers = peer.lane(calls).await.unwrap().into_inner().message().await.unwrap().unwrap();
-        assert!(answers.calls.len() == 1 && answers.calls[0].id == 7 && !answers.calls[0].envelope.is_empty());
+        let responses = peer.lane(calls).await.unwrap().into_inner().message().await.unwrap().unwrap();
+        assert!(responses.calls.len() == 1 && responses.calls[0].id == 7 && !responses.calls[0].envelope.is_empty());
     }
     assert!(node.kv().put(calls::put("k", "v")).await.is_ok());
 }
 
 #[tokio::test]
-async fn raw_garbage_and_cut_connections_on_every_port_change_nothing() {
+async fn node_survives_garbage_and_truncated_input_on_every_port() {
     let (_root, node) = node().await;
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     for port in [node.ports.client, node.ports.peer, node.ports.admin] {
@@ -354,38 +357,39 @@ async fn raw_garbage_and_cut_connections_on_every_port_change_nothing() {
 
 /// Rule S5: on a full disk new data is refused, deletes and reads are served, and it ends by itself.
 #[tokio::test]
-async fn a_full_disk_refuses_new_data_serves_the_rest_and_recovers_by_itself() {
+async fn full_disk_rejects_new_data_and_recovers_automatically() {
     let root = tempfile::tempdir().unwrap();
     let free = root.path().join("free");
     std::fs::write(&free, "1000000000").unwrap();
     let mut node = Kvd::new(1, root.path());
-    node.configure(&format!("{}\n[fault]\ndisk_free_from = \"{}\"\n", small(), free.display()));
+    node.configure(&format!("{}\n[fault]\ndisk_free_from = \"{}\"\n", small_config(), free.display()));
     node.start();
     node.ready().await;
     let mut kv = node.kv();
     kv.put(calls::put("k", "v")).await.unwrap();
 
     std::fs::write(&free, "1000").unwrap();
-    let refused = cluster::until("the refusal", || async { node.kv().put(calls::put("more", "v")).await.err() }).await;
-    let said = Said::of(&refused);
-    assert_eq!((said.code, said.reason.as_str(), said.effect()), (Code::ResourceExhausted, "DISK_FULL", "none"));
+    let refused =
+        cluster::wait_until("the refusal", || async { node.kv().put(calls::put("more", "v")).await.err() }).await;
+    let error = ErrorDetails::of(&refused);
+    assert_eq!((error.code, error.reason.as_str(), error.effect()), (Code::ResourceExhausted, "DISK_FULL", "none"));
     assert_eq!(value(&mut kv, "k").await.unwrap().as_deref(), Some(&b"v"[..]));
     assert!(kv.delete(calls::delete("k")).await.unwrap().into_inner().applied);
     let status = node.status().await;
     assert!(status.degraded.iter().any(|why| why.starts_with("disk_full")), "{:?}", status.degraded);
 
     std::fs::write(&free, "1000000000").unwrap();
-    cluster::until("the recovery", || async { node.kv().put(calls::put("more", "v")).await.ok() }).await;
+    cluster::wait_until("the recovery", || async { node.kv().put(calls::put("more", "v")).await.ok() }).await;
     assert!(node.status().await.degraded.is_empty());
 }
 
 #[tokio::test]
-async fn figures_and_status_tell_what_happened() {
+async fn metrics_and_status_reflect_requests() {
     let (_root, node) = node().await;
     let mut kv = node.kv();
     kv.put(calls::put("k", "v")).await.unwrap();
     let _ = kv.put(calls::put("", "v")).await;
-    let (_, figures) = http(node.ports.admin, "/metrics").unwrap();
+    let (_, metrics) = http(node.ports.admin, "/metrics").unwrap();
     for line in [
         "kv_server_requests_total{op=\"put\",outcome=\"ok\"} 1",
         "kv_server_requests_total{op=\"put\",outcome=\"invalid_argument\"} 1",
@@ -393,7 +397,7 @@ async fn figures_and_status_tell_what_happened() {
         "kv_server_request_seconds_bucket{op=\"put\",le=\"0.0001\"}",
         "kv_server_in_flight_requests 0",
     ] {
-        assert!(figures.contains(line), "{line} is missing in:\n{figures}");
+        assert!(metrics.contains(line), "{line} is missing in:\n{metrics}");
     }
     let status = node.status().await;
     assert!(status.ready && status.degraded.is_empty());
@@ -408,7 +412,7 @@ async fn figures_and_status_tell_what_happened() {
 }
 
 #[tokio::test]
-async fn health_is_asked_and_every_service_is_listed_by_reflection() {
+async fn health_check_and_reflection_work() {
     use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
     use tonic_reflection::pb::v1::{
         ServerReflectionRequest, server_reflection_client::ServerReflectionClient,
@@ -416,33 +420,34 @@ async fn health_is_asked_and_every_service_is_listed_by_reflection() {
     };
     let (_root, node) = node().await;
     for service in ["", "kv.v1.Kv"] {
-        cluster::until("health", || async {
-            let asked = HealthCheckRequest { service: service.to_owned() };
-            let answer = HealthClient::new(node.channel()).check(asked).await.ok()?.into_inner();
-            (answer.status() == ServingStatus::Serving).then_some(())
+        cluster::wait_until("health", || async {
+            let reflect = HealthCheckRequest { service: service.to_owned() };
+            let response = HealthClient::new(node.channel()).check(reflect).await.ok()?.into_inner();
+            (response.status() == ServingStatus::Serving).then_some(())
         })
         .await;
     }
-    let asked = async |request: MessageRequest| {
+    let reflect = async |request: MessageRequest| {
         let request = ServerReflectionRequest { host: String::new(), message_request: Some(request) };
         let mut client = ServerReflectionClient::new(node.channel());
-        let mut answers = client.server_reflection_info(tokio_stream::iter([request])).await.unwrap().into_inner();
-        answers.message().await.unwrap().unwrap().message_response.unwrap()
+        let mut responses = client.server_reflection_info(tokio_stream::iter([request])).await.unwrap().into_inner();
+        responses.message().await.unwrap().unwrap().message_response.unwrap()
     };
-    let MessageResponse::ListServicesResponse(listed) = asked(MessageRequest::ListServices(String::new())).await else {
+    let MessageResponse::ListServicesResponse(listed) = reflect(MessageRequest::ListServices(String::new())).await
+    else {
         panic!("no list of services")
     };
     let listed: Vec<String> = listed.service.into_iter().map(|service| service.name).collect();
     for service in ["kv.v1.Kv", "kv.v1.KvStream", "kv.v1.Admin", "grpc.health.v1.Health"] {
         assert!(listed.iter().any(|name| name == service), "{service} is not among {listed:?}");
     }
-    let found = asked(MessageRequest::FileContainingSymbol("kv.v1.KvStream".to_owned())).await;
+    let found = reflect(MessageRequest::FileContainingSymbol("kv.v1.KvStream".to_owned())).await;
     assert!(matches!(found, MessageResponse::FileDescriptorResponse(file) if !file.file_descriptor_proto.is_empty()));
 }
 
 /// Invariant 12: what the table says is refused is refused by name, and what it offers is served.
 #[tokio::test]
-async fn the_table_of_capabilities_is_what_the_doors_do() {
+async fn capability_table_matches_server_behavior() {
     use kvorum_api::{
         Mode, ReadLevel,
         capabilities::{CAPABILITIES, LEVELS, offer_of_level},
@@ -452,9 +457,9 @@ async fn the_table_of_capabilities_is_what_the_doors_do() {
     let mut admin = AdminClient::new(node.channel());
     let rows = admin.capabilities(proto::CapabilitiesRequest {}).await.unwrap().into_inner().rows;
     assert_eq!(rows.len(), CAPABILITIES.len());
-    for (told, row) in rows.iter().zip(CAPABILITIES) {
+    for (listed_row, row) in rows.iter().zip(CAPABILITIES) {
         let expected = (row.feature, row.cp.as_str(), row.ap.as_str());
-        assert_eq!((told.feature.as_str(), told.cp.as_str(), told.ap.as_str()), expected);
+        assert_eq!((listed_row.feature.as_str(), listed_row.cp.as_str(), listed_row.ap.as_str()), expected);
     }
     let mut kv = node.kv();
     kv.put(calls::put("k", "v")).await.unwrap();
@@ -468,18 +473,18 @@ async fn the_table_of_capabilities_is_what_the_doors_do() {
             ReadLevel::Quorum => Kind::Quorum,
             ReadLevel::All => Kind::All,
         };
-        let level_asked = Some(proto::ReadLevel { kind: kind.into(), staleness_ms_max: 200 });
-        let answer = kv.get(proto::GetRequest { level: level_asked, ..calls::get("k") }).await;
+        let requested_level = Some(proto::ReadLevel { kind: kind.into(), staleness_ms_max: 200 });
+        let response = kv.get(proto::GetRequest { level: requested_level, ..calls::get("k") }).await;
         match offer_of_level(*level, Mode::Cp).is_served() {
-            true => assert_eq!(answer.unwrap().into_inner().receipt.unwrap().level, level.to_string()),
-            false => assert_eq!(refusal(answer).reason, "LEVEL_NOT_OFFERED", "{level}"),
+            true => assert_eq!(response.unwrap().into_inner().receipt.unwrap().level, level.to_string()),
+            false => assert_eq!(refusal(response).reason, "LEVEL_NOT_OFFERED", "{level}"),
         }
     }
     let served = |feature: &str, mode| kvorum_api::capabilities::offer(feature, mode).is_served();
     let cp = |feature: &str| served(feature, Mode::Cp);
-    let mut lasting = calls::put("lasting", "v");
-    lasting.put.as_mut().unwrap().ttl_ms = Some(60_000);
-    assert_eq!(kv.put(lasting).await.is_ok(), cp("time to live"));
+    let mut with_ttl = calls::put("lasting", "v");
+    with_ttl.put.as_mut().unwrap().ttl_ms = Some(60_000);
+    assert_eq!(kv.put(with_ttl).await.is_ok(), cp("time to live"));
     assert_eq!(kv.increment(calls::increment("n", 1)).await.is_ok(), cp("increments"));
     let mut guarded = calls::put("new", "v");
     let absent = proto::condition::Kind::Absent(proto::condition::Absent {});
@@ -493,12 +498,13 @@ async fn the_table_of_capabilities_is_what_the_doors_do() {
         .map(|key| proto::Operation { kind: Some(proto::operation::Kind::Put(calls::put(key, "v").put.unwrap())) });
     let batch = proto::BatchRequest { header: calls::header(), request_id: None, operations: operations.into() };
     assert_eq!(kv.batch(batch).await.is_ok(), cp("atomic batches within a shard"));
-    for (mode, word) in [(Mode::Cp, "cp"), (Mode::Ap, "ap")] {
-        let wish = Some(proto::KeyspaceWish { mode: word.to_owned(), ..proto::KeyspaceWish::default() });
-        let made = admin.create_keyspace(proto::CreateKeyspaceRequest { name: format!("of-{word}"), wish }).await;
-        assert_eq!(made.is_ok(), served("keyspaces of this mode", mode), "{made:?}");
+    for (mode, mode_name) in [(Mode::Cp, "cp"), (Mode::Ap, "ap")] {
+        let spec = Some(proto::KeyspaceWish { mode: mode_name.to_owned(), ..proto::KeyspaceWish::default() });
+        let created =
+            admin.create_keyspace(proto::CreateKeyspaceRequest { name: format!("of-{mode_name}"), wish: spec }).await;
+        assert_eq!(created.is_ok(), served("keyspaces of this mode", mode), "{created:?}");
     }
-    let wish = Some(proto::KeyspaceWish { leases: Some(true), ..proto::KeyspaceWish::default() });
-    let leased = admin.create_keyspace(proto::CreateKeyspaceRequest { name: "leased".to_owned(), wish }).await;
+    let spec = Some(proto::KeyspaceWish { leases: Some(true), ..proto::KeyspaceWish::default() });
+    let leased = admin.create_keyspace(proto::CreateKeyspaceRequest { name: "leased".to_owned(), wish: spec }).await;
     assert_eq!(leased.is_ok(), cp("lease reads"));
 }

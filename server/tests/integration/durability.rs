@@ -4,7 +4,7 @@
 //! was unknown is asked again under its id and counts once.
 
 use crate::cluster;
-use crate::cluster::{Cluster, PATIENCE, calls, until};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, calls, wait_until};
 use kvorum_api::{
     Effect,
     proto::{self, read_level::Kind},
@@ -25,11 +25,11 @@ const WRITERS: usize = 64;
 const KILLS: usize = 20;
 
 /// Short elections: the test is about what survives them, not about how long they take.
-const QUICK: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
+const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 /// What one writer knows.
 #[derive(Default)]
-struct Account {
+struct WriterLog {
     number: usize,
     acknowledged: Vec<String>,
     /// Told `Effect::None`: must not be there.
@@ -41,30 +41,26 @@ struct Account {
 }
 
 /// Writes until told to stop; every unknown outcome is asked for again under its id until it is known.
-async fn writer(number: usize, keyspace: Keyspace<Cp>, stop: Arc<AtomicBool>, progress: Arc<AtomicU64>) -> Account {
-    let mut account = Account { number, ..Account::default() };
+async fn writer(number: usize, keyspace: Keyspace<Cp>, stop: Arc<AtomicBool>, progress: Arc<AtomicU64>) -> WriterLog {
+    let mut log = WriterLog { number, ..WriterLog::default() };
     let mut round = 0;
     while !stop.load(Ordering::Acquire) {
         round += 1;
         let key = format!("{number}/{round}");
         let put = keyspace.put(key.clone(), key.clone()).await;
-        match settle(put, &mut account).await {
-            Some(_) => account.acknowledged.push(key),
-            None => account.not_done.push(key),
+        match resolve_outcome(put, &mut log).await {
+            Some(_) => log.acknowledged.push(key),
+            None => log.not_done.push(key),
         }
         let increment = keyspace.increment(format!("count/{number}"), 1).await;
-        let increment = settle(increment.map(|counted| counted.written), &mut account).await;
+        let increment = resolve_outcome(increment.map(|counted| counted.written), &mut log).await;
         if let Some(written) = increment {
-            account.counted += 1;
-            assert_eq!(
-                written.results[0].number,
-                Some(account.counted),
-                "an increment of writer {number} counted twice"
-            );
+            log.counted += 1;
+            assert_eq!(written.results[0].number, Some(log.counted), "an increment of writer {number} counted twice");
         }
         progress.fetch_add(1, Ordering::AcqRel);
     }
-    account
+    log
 }
 
 /// A keyspace as a new client sees it.
@@ -73,17 +69,17 @@ fn keyspace_of(cluster: &Cluster, name: &str, timeout: Duration) -> Keyspace<Cp>
 }
 
 /// How long a writer waits before it asks again.
-const WRITER_PATIENCE: Duration = Duration::from_secs(3);
+const WRITER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The outcome once it is known: `None` = it provably did not happen.
-async fn settle(mut result: Result<Written, ClientError>, account: &mut Account) -> Option<Written> {
-    let until = tokio::time::Instant::now() + 2 * PATIENCE;
+async fn resolve_outcome(mut result: Result<Written, ClientError>, log: &mut WriterLog) -> Option<Written> {
+    let deadline = tokio::time::Instant::now() + 2 * WAIT_TIMEOUT;
     loop {
         match result {
             Ok(written) => return Some(written),
             Err(ClientError::Unknown(unknown)) => {
-                account.unknown += 1;
-                assert!(tokio::time::Instant::now() < until, "still unknown: {unknown}");
+                log.unknown += 1;
+                assert!(tokio::time::Instant::now() < deadline, "still unknown: {unknown}");
                 result = unknown.retry().await;
             }
             Err(error) => {
@@ -95,18 +91,18 @@ async fn settle(mut result: Result<Written, ClientError>, account: &mut Account)
 }
 
 /// Waits until the writers got `more` rounds further.
-async fn progress_of(progress: &AtomicU64, more: u64) {
+async fn wait_for_progress(progress: &AtomicU64, more: u64) {
     let goal = progress.load(Ordering::Acquire) + more;
-    until("writes to go on", || async { (progress.load(Ordering::Acquire) >= goal).then_some(()) }).await;
+    wait_until("writes to go on", || async { (progress.load(Ordering::Acquire) >= goal).then_some(()) }).await;
 }
 
 /// Waits until every node stands at the same index, and checks that they hold the same.
-async fn converged(cluster: &Cluster) {
-    let hashes = until("the replicas to stand at one index", || async {
+async fn wait_for_convergence(cluster: &Cluster) {
+    let hashes = wait_until("the replicas to stand at one index", || async {
         let mut seen = BTreeMap::new();
         for node in &cluster.nodes {
             let status = node.try_status().await?;
-            let replica = cluster::first(&status).unwrap();
+            let replica = cluster::first_data_replica(&status).unwrap();
             seen.insert(node.id, (replica.applied_index, replica.rolling_hash.clone()));
         }
         let first = seen.values().next()?.0;
@@ -127,58 +123,58 @@ async fn kill_and_start_all(cluster: &mut Cluster) {
 
 /// The leader dies twenty times under 64 writers, then all three nodes at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_acknowledged_write_is_lost_when_leaders_and_then_all_nodes_are_killed() {
-    let mut cluster = Cluster::start_with(3, |_| QUICK.to_owned()).await;
+async fn acknowledged_writes_survive_leader_and_cluster_kills() {
+    let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     let (stop, progress) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let mut writers = JoinSet::new();
     for number in 0..WRITERS {
-        let keyspace = keyspace_of(&cluster, "default", WRITER_PATIENCE);
+        let keyspace = keyspace_of(&cluster, "default", WRITER_TIMEOUT);
         writers.spawn(writer(number, keyspace, stop.clone(), progress.clone()));
     }
     for _ in 0..KILLS {
-        progress_of(&progress, WRITERS as u64 / 2).await;
+        wait_for_progress(&progress, WRITERS as u64 / 2).await;
         let leader = cluster.leader().await;
         cluster.node(leader).kill();
-        progress_of(&progress, WRITERS as u64 / 2).await;
+        wait_for_progress(&progress, WRITERS as u64 / 2).await;
         cluster.node(leader).start();
         cluster.node(leader).ready().await;
     }
-    progress_of(&progress, WRITERS as u64).await;
+    wait_for_progress(&progress, WRITERS as u64).await;
     kill_and_start_all(&mut cluster).await;
-    progress_of(&progress, WRITERS as u64).await;
+    wait_for_progress(&progress, WRITERS as u64).await;
     stop.store(true, Ordering::Release);
-    let accounts = writers.join_all().await;
-    converged(&cluster).await;
-    check(&keyspace_of(&cluster, "default", PATIENCE), &accounts, WRITERS * KILLS / 4).await;
+    let logs = writers.join_all().await;
+    wait_for_convergence(&cluster).await;
+    check(&keyspace_of(&cluster, "default", WAIT_TIMEOUT), &logs, WRITERS * KILLS / 4).await;
 }
 
 /// Leaders of different shards die under writers that share one client, then all nodes at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_acknowledged_write_of_a_shared_client_is_lost_when_leaders_of_its_shards_are_killed() {
+async fn shared_client_writes_survive_shard_leader_kills() {
     kill_leaders_of_shards(8, 24).await;
 }
 
 /// Rule G23: the same with so many shards and writers that their entries leave together.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_acknowledged_write_is_lost_when_leaders_are_killed_while_entries_leave_in_convoys() {
+async fn cross_shard_batched_writes_survive_leader_kills() {
     let cluster = kill_leaders_of_shards(16, WRITERS).await;
     let pages = cluster.nodes.iter().filter_map(|node| cluster::http(node.ports.admin, "/metrics"));
     let count = |page: &str| -> Option<u64> {
         page.lines().find_map(|line| line.strip_prefix("kv_consensus_convoys_total ")?.parse().ok())
     };
-    let convoys: u64 = pages.filter_map(|(_, page)| count(&page)).sum();
-    assert!(convoys > 0, "no convoy has left");
+    let batches: u64 = pages.filter_map(|(_, page)| count(&page)).sum();
+    assert!(batches > 0, "no convoy has left");
 }
 
 async fn kill_leaders_of_shards(shards: u32, writer_count: usize) -> Cluster {
-    let mut cluster = Cluster::start_with(3, |_| QUICK.to_owned()).await;
-    let keyspace = keyspace_of(&cluster, "spread", WRITER_PATIENCE);
+    let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
+    let keyspace = keyspace_of(&cluster, "spread", WRITER_TIMEOUT);
     let admin = Client::new(cluster.endpoints(), Options::default()).unwrap().admin();
-    let wish = KeyspaceWish { shard_by: "hash".to_owned(), shards, replicas: 3, ..KeyspaceWish::default() };
-    until("the keyspace to be made", || async {
-        let made = admin.create_keyspace("spread", wish.clone()).await;
+    let spec = KeyspaceWish { shard_by: "hash".to_owned(), shards, replicas: 3, ..KeyspaceWish::default() };
+    wait_until("the keyspace to be made", || async {
+        let created = admin.create_keyspace("spread", spec.clone()).await;
         // Asked again after a doubtful answer it may be there already.
-        (made.is_ok() || admin.keyspaces(&["spread"]).await.is_ok_and(|found| !found.is_empty())).then_some(())
+        (created.is_ok() || admin.keyspaces(&["spread"]).await.is_ok_and(|found| !found.is_empty())).then_some(())
     })
     .await;
     let (stop, progress) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
@@ -187,46 +183,46 @@ async fn kill_leaders_of_shards(shards: u32, writer_count: usize) -> Cluster {
         writers.spawn(writer(number, keyspace.clone(), stop.clone(), progress.clone()));
     }
     for shard in [0, 3, 6] {
-        progress_of(&progress, writer_count as u64).await;
-        let leader = until("the shard to be led", || async {
+        wait_for_progress(&progress, writer_count as u64).await;
+        let leader = wait_until("the shard to be led", || async {
             admin.keyspaces(&["spread"]).await.ok()?.first()?.shards.get(shard)?.leader
         })
         .await;
         cluster.node(leader).kill();
-        progress_of(&progress, writer_count as u64).await;
+        wait_for_progress(&progress, writer_count as u64).await;
         cluster.node(leader).start();
         cluster.node(leader).ready().await;
     }
-    progress_of(&progress, writer_count as u64).await;
+    wait_for_progress(&progress, writer_count as u64).await;
     kill_and_start_all(&mut cluster).await;
-    progress_of(&progress, 20 * writer_count as u64).await;
+    wait_for_progress(&progress, 20 * writer_count as u64).await;
     stop.store(true, Ordering::Release);
-    let accounts = writers.join_all().await;
-    check(&keyspace_of(&cluster, "spread", PATIENCE), &accounts, writer_count * 4).await;
+    let logs = writers.join_all().await;
+    check(&keyspace_of(&cluster, "spread", WAIT_TIMEOUT), &logs, writer_count * 4).await;
     cluster
 }
 
-async fn check(keyspace: &Keyspace<Cp>, accounts: &[Account], acknowledged_min: usize) {
-    let mut there: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
+async fn check(keyspace: &Keyspace<Cp>, logs: &[WriterLog], acknowledged_min: usize) {
+    let mut stored: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
     let mut scan = keyspace.scan().await.unwrap();
     while let Some(entry) = scan.next().await.unwrap() {
-        there.insert(entry.key.to_vec(), entry.value.to_vec());
+        stored.insert(entry.key.to_vec(), entry.value.to_vec());
     }
     let (mut acknowledged, mut unknown) = (0, 0);
-    for account in accounts {
-        for key in &account.acknowledged {
-            assert_eq!(there.get(key.as_bytes()).map(Vec::as_slice), Some(key.as_bytes()), "{key} was acknowledged");
+    for log in logs {
+        for key in &log.acknowledged {
+            assert_eq!(stored.get(key.as_bytes()).map(Vec::as_slice), Some(key.as_bytes()), "{key} was acknowledged");
         }
-        for key in &account.not_done {
-            assert!(!there.contains_key(key.as_bytes()), "{key} was reported as not done, and is there");
+        for key in &log.not_done {
+            assert!(!stored.contains_key(key.as_bytes()), "{key} was reported as not done, and is there");
         }
-        acknowledged += account.acknowledged.len();
-        unknown += account.unknown;
+        acknowledged += log.acknowledged.len();
+        unknown += log.unknown;
     }
-    for account in accounts {
-        let number = account.number;
-        let counted = there.get(format!("count/{number}").as_bytes()).cloned().unwrap_or(b"0".to_vec());
-        assert_eq!(String::from_utf8(counted).unwrap(), account.counted.to_string(), "increments of writer {number}");
+    for log in logs {
+        let number = log.number;
+        let counted = stored.get(format!("count/{number}").as_bytes()).cloned().unwrap_or(b"0".to_vec());
+        assert_eq!(String::from_utf8(counted).unwrap(), log.counted.to_string(), "increments of writer {number}");
     }
     println!("{acknowledged} acknowledged writes are there; {unknown} outcomes were unknown at first");
     assert!(acknowledged > acknowledged_min, "too little was written to mean anything: {acknowledged}");
@@ -235,11 +231,11 @@ async fn check(keyspace: &Keyspace<Cp>, accounts: &[Account], acknowledged_min: 
 /// Two of three nodes are down: what needs a majority is refused truthfully, `local` answers, and it recovers by
 /// itself.
 #[tokio::test]
-async fn without_a_majority_nothing_is_promised_and_local_reads_answer() {
-    let mut cluster = Cluster::start_with(3, |_| QUICK.to_owned()).await;
+async fn without_quorum_only_local_reads_succeed() {
+    let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     let leader = cluster.leader().await;
     cluster.node(leader).kv().put(calls::put("k", "v")).await.unwrap();
-    converged(&cluster).await;
+    wait_for_convergence(&cluster).await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     for other in &others {
         cluster.node(*other).kill();
@@ -250,21 +246,21 @@ async fn without_a_majority_nothing_is_promised_and_local_reads_answer() {
         request.set_timeout(Duration::from_secs(2));
         request
     };
-    let said = calls::refusal(node.kv().put(within(calls::put("lonely", "v"))).await);
-    let truthful = match said.effect() {
-        "none" => ["NO_QUORUM", "NOT_LEADER", "DEADLINE_EXCEEDED"].contains(&said.reason.as_str()),
-        _ => ["DEADLINE_EXCEEDED", "LEADERSHIP_LOST", "FORWARD_FAILED"].contains(&said.reason.as_str()),
+    let error = calls::refusal(node.kv().put(within(calls::put("lonely", "v"))).await);
+    let is_consistent = match error.effect() {
+        "none" => ["NO_QUORUM", "NOT_LEADER", "DEADLINE_EXCEEDED"].contains(&error.reason.as_str()),
+        _ => ["DEADLINE_EXCEEDED", "LEADERSHIP_LOST", "FORWARD_FAILED"].contains(&error.reason.as_str()),
     };
-    assert!(truthful, "{said:?}");
+    assert!(is_consistent, "{error:?}");
     let mut request = tonic::Request::new(calls::get("k"));
     request.set_timeout(Duration::from_secs(2));
-    let said = calls::refusal(node.kv().get(request).await);
-    assert!(["NO_QUORUM", "NOT_LEADER", "DEADLINE_EXCEEDED"].contains(&said.reason.as_str()), "{said:?}");
+    let error = calls::refusal(node.kv().get(request).await);
+    assert!(["NO_QUORUM", "NOT_LEADER", "DEADLINE_EXCEEDED"].contains(&error.reason.as_str()), "{error:?}");
     let local = node.kv().get(calls::get_at("k", Kind::Local)).await.unwrap().into_inner();
     assert_eq!(local.entry.unwrap().value, "v");
     let first = local.receipt.unwrap().staleness_ms;
     // Rule R2: it grows while nobody confirms anything, or is unknown; it never says fresh.
-    until("the staleness to grow", || async {
+    wait_until("the staleness to grow", || async {
         let reply = node.kv().get(calls::get_at("k", Kind::Local)).await.unwrap().into_inner();
         let now = reply.receipt.unwrap().staleness_ms;
         (now.is_none() || now > first).then_some(())
@@ -273,7 +269,7 @@ async fn without_a_majority_nothing_is_promised_and_local_reads_answer() {
     for other in &others {
         cluster.node(*other).start();
     }
-    until("the recovery", || async {
+    wait_until("the recovery", || async {
         for node in &cluster.nodes {
             if node.kv().put(calls::put("together", "v")).await.is_ok() {
                 return Some(());
@@ -282,22 +278,22 @@ async fn without_a_majority_nothing_is_promised_and_local_reads_answer() {
         None
     })
     .await;
-    converged(&cluster).await;
+    wait_for_convergence(&cluster).await;
 }
 
 /// Rule T3: a key with a time to live goes by the log, on every node, without any other traffic, though its leader
 /// died.
 #[tokio::test]
-async fn a_key_expires_everywhere_though_its_leader_died_in_silence() {
-    let mut cluster = Cluster::start_with(3, |_| QUICK.to_owned()).await;
+async fn key_expires_on_all_nodes_after_leader_is_killed() {
+    let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     let leader = cluster.leader().await;
     let mut request = calls::put("fleeting", "v");
     request.put.as_mut().unwrap().ttl_ms = Some(2_000);
     cluster.node(leader).kv().put(request).await.unwrap();
-    converged(&cluster).await;
+    wait_for_convergence(&cluster).await;
     cluster.node(leader).kill();
     for node in cluster.nodes.iter().filter(|node| node.id != leader) {
-        until("the key to be gone", || async {
+        wait_until("the key to be gone", || async {
             let reply = node.kv().get(calls::get_at("fleeting", Kind::Local)).await.ok()?.into_inner();
             reply.entry.is_none().then_some(())
         })
@@ -305,13 +301,13 @@ async fn a_key_expires_everywhere_though_its_leader_died_in_silence() {
     }
     cluster.node(leader).start();
     cluster.node(leader).ready().await;
-    converged(&cluster).await;
+    wait_for_convergence(&cluster).await;
     let local = cluster.node(leader).kv().get(calls::get_at("fleeting", Kind::Local)).await.unwrap().into_inner();
     assert!(local.entry.is_none());
 }
 
 /// The journal's newest segment, and where in it a text was written last.
-fn place_in_journal(node: &cluster::Kvd, text: &str) -> (std::path::PathBuf, usize) {
+fn find_in_journal(node: &cluster::Kvd, text: &str) -> (std::path::PathBuf, usize) {
     let files = fs::read_dir(node.data().join("journal")).unwrap().map(|entry| entry.unwrap().path());
     for file in files.filter(|path| path.is_file()) {
         let bytes = fs::read(&file).unwrap();
@@ -325,7 +321,7 @@ fn place_in_journal(node: &cluster::Kvd, text: &str) -> (std::path::PathBuf, usi
 
 /// One byte flipped in the middle of what was synced: the node refuses to start and names the place.
 #[tokio::test]
-async fn a_flipped_byte_in_the_middle_of_the_journal_is_refused_with_its_place() {
+async fn corruption_in_synced_journal_prevents_startup() {
     let mut cluster = Cluster::start(1).await;
     let mut kv = cluster.node(1).kv();
     kv.put(calls::put("early", "the needle in the journal")).await.unwrap();
@@ -334,20 +330,20 @@ async fn a_flipped_byte_in_the_middle_of_the_journal_is_refused_with_its_place()
     }
     let node = cluster.node(1);
     node.kill();
-    let (file, at) = place_in_journal(node, "the needle in the journal");
+    let (file, at) = find_in_journal(node, "the needle in the journal");
     let mut bytes = fs::read(&file).unwrap();
     bytes[at] ^= 1;
     fs::write(&file, bytes).unwrap();
     node.start();
     assert_eq!(node.exit().await.code(), Some(1));
-    let words = node.last_words();
+    let message = node.exit_message();
     let name = file.file_name().unwrap().to_str().unwrap();
-    assert!(words.contains("corruption in") && words.contains(name) && words.contains("at byte"), "{words}");
+    assert!(message.contains("corruption in") && message.contains(name) && message.contains("at byte"), "{message}");
 }
 
 /// A torn tail was never acknowledged: it is cut, and the node starts with everything that was.
 #[tokio::test]
-async fn a_torn_tail_of_the_journal_is_cut_and_the_node_starts() {
+async fn torn_journal_tail_is_truncated_at_startup() {
     let mut cluster = Cluster::start(1).await;
     let mut kv = cluster.node(1).kv();
     for number in 0..50 {
@@ -355,7 +351,7 @@ async fn a_torn_tail_of_the_journal_is_cut_and_the_node_starts() {
     }
     let node = cluster.node(1);
     node.kill();
-    let (file, _) = place_in_journal(node, "some value");
+    let (file, _) = find_in_journal(node, "some value");
     let mut bytes = fs::read(&file).unwrap();
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
     // The next record begins on an 8-byte boundary: half of one, as a loss of power leaves it.
@@ -373,19 +369,19 @@ async fn a_torn_tail_of_the_journal_is_cut_and_the_node_starts() {
 /// A node that was away for longer than the log reaches comes back through a snapshot while writes go on. It is killed
 /// while the snapshot arrives, and (rule S4) while it is being installed: the next start finishes that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_away_too_long_rejoins_through_a_snapshot_also_when_killed_in_it() {
-    let mut cluster = with_little_log().await;
+async fn lagging_node_catches_up_by_snapshot_despite_kills() {
+    let mut cluster = cluster_with_short_log().await;
     cluster.node(3).kill();
     let mut purged = write_until_purged(&cluster).await;
 
     let stop = Arc::new(AtomicBool::new(false));
     let mut writers = JoinSet::new();
     let progress = Arc::new(AtomicU64::new(0));
-    let keyspace = keyspace_of(&cluster, "default", WRITER_PATIENCE);
+    let keyspace = keyspace_of(&cluster, "default", WRITER_TIMEOUT);
     writers.spawn(writer(0, keyspace, stop.clone(), progress.clone()));
     let node = cluster.node(3);
     node.start();
-    until("the snapshot to arrive", || async { has_begun_to_receive(node).then_some(()) }).await;
+    wait_until("the snapshot to arrive", || async { has_begun_to_receive(node).then_some(()) }).await;
     node.kill();
     for attempt in 1.. {
         assert!(attempt <= INSTALL_KILLS_MAX, "no kill hit an installation:\n{}", cluster.node(3).log_tail());
@@ -401,13 +397,13 @@ async fn a_node_that_was_away_too_long_rejoins_through_a_snapshot_also_when_kill
         purged = write_until_purged(&cluster).await;
     }
     assert!(cluster.node(3).log_count("the interrupted installation is finished") > 0);
-    progress_of(&progress, 20).await;
+    wait_for_progress(&progress, 20).await;
     stop.store(true, Ordering::Release);
-    let accounts = writers.join_all().await;
-    converged(&cluster).await;
+    let logs = writers.join_all().await;
+    wait_for_convergence(&cluster).await;
     let status = cluster.node(3).status().await;
-    assert!(cluster::first(&status).unwrap().applied_index > purged);
-    assert!(accounts[0].acknowledged.len() >= 20);
+    assert!(cluster::first_data_replica(&status).unwrap().applied_index > purged);
+    assert!(logs[0].acknowledged.len() >= 20);
     let last = cluster.node(3).kv().get(calls::get_at(format!("row {:05}", ROWS - 1), Kind::Local)).await.unwrap();
     assert_eq!(last.into_inner().entry.map(|entry| entry.value.len()), Some(ROW_BYTES));
 }
@@ -420,12 +416,12 @@ const ROW_BYTES: usize = 64 << 10;
 const INSTALL_KILLS_MAX: usize = 5;
 
 /// Three nodes that keep little of the log for one that is away.
-async fn with_little_log() -> Cluster {
-    let keep_little = format!("{QUICK}follower_log_bytes_max = \"1MiB\"\n");
+async fn cluster_with_short_log() -> Cluster {
+    let short_log = format!("{FAST_ELECTIONS}follower_log_bytes_max = \"1MiB\"\n");
     let storage = "journal_segment = \"34MiB\"\njournal_bytes_max = \"68MiB\"";
-    let mut cluster = Cluster::start_with(3, |_| keep_little.clone()).await;
+    let mut cluster = Cluster::start_with(3, |_| short_log.clone()).await;
     for id in 1..=3 {
-        let more = cluster.configuration(&keep_little).replace("journal_segment = \"34MiB\"", storage);
+        let more = cluster.configuration(&short_log).replace("journal_segment = \"34MiB\"", storage);
         let node = cluster.node(id);
         assert!(node.stop().await.success());
         node.configure(&more);
@@ -438,17 +434,18 @@ async fn with_little_log() -> Cluster {
 
 /// Writes every row while node 3 is away, until a log that was kept for it is gone; gives how far it is gone.
 async fn write_until_purged(cluster: &Cluster) -> u64 {
-    let purged_of = |status: proto::NodeStatusReply| cluster::first(&status).unwrap().purged_index;
+    let purged_of = |status: proto::NodeStatusReply| cluster::first_data_replica(&status).unwrap().purged_index;
     let leader = cluster.leader().await;
-    let last_log = cluster::first(&cluster.nodes[leader as usize - 1].status().await).unwrap().last_log_index;
+    let last_log =
+        cluster::first_data_replica(&cluster.nodes[leader as usize - 1].status().await).unwrap().last_log_index;
     let client = Client::new(cluster.endpoints(), Options::default()).unwrap();
-    let keyspace = client.keyspace("default").with_timeout(PATIENCE);
+    let keyspace = client.keyspace("default").with_timeout(WAIT_TIMEOUT);
     let value = vec![b'v'; ROW_BYTES];
     for row in 0..ROWS {
         keyspace.put(format!("row {row:05}"), value.clone()).await.unwrap();
     }
     let leader = cluster.leader().await;
-    until("the log to be purged", || async {
+    wait_until("the log to be purged", || async {
         let purged = purged_of(cluster.nodes[leader as usize - 1].try_status().await?);
         (purged > last_log).then_some(purged)
     })
@@ -462,15 +459,15 @@ fn has_begun_to_receive(node: &cluster::Kvd) -> bool {
 
 /// Starts a node, and kills it as soon as its log says that it installs a snapshot.
 async fn kill_while_installing(node: &mut cluster::Kvd) {
-    const LOOK_EVERY: Duration = Duration::from_millis(1);
-    const BEGUN: &str = "installing a snapshot";
-    let before = node.log_count(BEGUN);
-    let deadline = tokio::time::Instant::now() + 2 * PATIENCE;
+    const POLL_INTERVAL: Duration = Duration::from_millis(1);
+    const INSTALL_LOG_LINE: &str = "installing a snapshot";
+    let before = node.log_count(INSTALL_LOG_LINE);
+    let deadline = tokio::time::Instant::now() + 2 * WAIT_TIMEOUT;
     node.start();
     // The kill before may have hit one already; then this start finishes it, and no other one comes.
-    while node.log_count(BEGUN) == before && node.log_count("finishing an interrupted installation") == 0 {
+    while node.log_count(INSTALL_LOG_LINE) == before && node.log_count("finishing an interrupted installation") == 0 {
         assert!(tokio::time::Instant::now() < deadline, "no snapshot is installed:\n{}", node.log_tail());
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     node.kill();
 }

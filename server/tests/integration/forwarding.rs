@@ -1,11 +1,11 @@
 //! Any node answers any request: plain gRPC clients that know one address, and the library behind a NAT.
 
 use crate::cluster::{
-    Cluster, PATIENCE,
-    calls::{self, Said},
+    Cluster, WAIT_TIMEOUT,
+    calls::{self, ErrorDetails},
     http,
     program::kvctl,
-    until,
+    wait_until,
 };
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -78,7 +78,7 @@ async fn forwarded_writes_keep_their_request_id_and_report_a_true_effect() {
         while acknowledged < 40 {
             match kv.increment(calls::increment("n", 1)).await {
                 Ok(_) => acknowledged += 1,
-                Err(status) => unknown += i64::from(Said::of(&status).effect() == "unknown"),
+                Err(status) => unknown += i64::from(ErrorDetails::of(&status).effect() == "unknown"),
             }
         }
         (acknowledged, unknown)
@@ -86,11 +86,11 @@ async fn forwarded_writes_keep_their_request_id_and_report_a_true_effect() {
     let counters: tokio::task::JoinSet<_> = (0..16).map(|_| count(kv.clone())).collect();
     let number =
         |mut kv| async move { String::from_utf8(calls::value(&mut kv, "n").await.ok()??).ok()?.parse::<i64>().ok() };
-    until("the first increments", || async { number(kv.clone()).await.filter(|number| *number > 20) }).await;
+    wait_until("the first increments", || async { number(kv.clone()).await.filter(|number| *number > 20) }).await;
     cluster.node(leader).kill();
-    let counted = timeout(PATIENCE, counters.join_all()).await.unwrap();
+    let counted = timeout(WAIT_TIMEOUT, counters.join_all()).await.unwrap();
     let (acknowledged, unknown) = counted.iter().fold((1, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
-    let total = until("the count", || number(kv.clone())).await;
+    let total = wait_until("the count", || number(kv.clone())).await;
     assert!((acknowledged..=acknowledged + unknown).contains(&total), "{total}: {acknowledged} and {unknown} unknown");
 }
 
@@ -128,7 +128,7 @@ async fn watch_through_one_endpoint_follows_shards_on_other_nodes() {
         client.keyspace("far").put(key.clone(), "blue").await.unwrap();
     }
     while !keys.is_empty() {
-        if let Event::Change(change) = timeout(PATIENCE, watch.try_next()).await.unwrap().unwrap().unwrap() {
+        if let Event::Change(change) = timeout(WAIT_TIMEOUT, watch.try_next()).await.unwrap().unwrap().unwrap() {
             keys.remove(keys.iter().position(|key| *key == change.key).expect("each change arrives once"));
         }
     }

@@ -4,7 +4,7 @@
 use crate::cluster::{
     Cluster, Kvd, calls,
     program::{self, kvctl},
-    until,
+    wait_until,
 };
 use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
 use std::{
@@ -47,13 +47,13 @@ impl SmallDisk {
     }
 
     /// Where a node lives whose data directory it is.
-    fn home(&self) -> &Path {
+    fn node_directory(&self) -> &Path {
         self.root.path()
     }
 
     /// Takes every byte there is.
     fn fill(&self) -> PathBuf {
-        let path = self.home().join("data/filler");
+        let path = self.node_directory().join("data/filler");
         let mut filler = File::create(&path).unwrap();
         for bytes in [MIB as usize, 4096, 1] {
             while filler.write(&vec![1; bytes]).is_ok_and(|written| written > 0) {}
@@ -65,7 +65,7 @@ impl SmallDisk {
 impl Drop for SmallDisk {
     fn drop(&mut self) {
         // The mount goes when nobody uses it any more; the directory under it is removed afterwards.
-        let _ = Command::new("umount").arg("-l").arg(self.home().join("data")).status();
+        let _ = Command::new("umount").arg("-l").arg(self.node_directory().join("data")).status();
     }
 }
 
@@ -76,16 +76,16 @@ async fn value(node: &Kvd, key: &str) -> Option<Vec<u8>> {
 /// Rule S5: killed on a full disk, with every spare segment used up, a node starts again: it gives its ballast up
 /// before it opens anything, needs no whole segment for the journal, serves reads and takes deletes.
 #[tokio::test]
-async fn a_node_starts_on_a_full_disk_and_serves_what_needs_no_room() {
+async fn node_starts_on_full_disk_and_serves_reads_and_deletes() {
     let Some(disk) = SmallDisk::mount(160) else { return };
-    let mut node = Kvd::new(1, disk.home());
+    let mut node = Kvd::new(1, disk.node_directory());
     node.configure(
         "[storage]\njournal_segment = \"34MiB\"\nballast = \"8MiB\"\nlow_water = \"8MiB\"\n[log]\nformat = \"text\"\n",
     );
     node.start();
     node.ready().await;
     let ballast = node.data().join("ballast");
-    until("the ballast", || async { ballast.exists().then_some(()) }).await;
+    wait_until("the ballast", || async { ballast.exists().then_some(()) }).await;
     for key in ["kept", "deleted"] {
         node.kv().put(calls::put(key, "v")).await.unwrap();
     }
@@ -113,21 +113,21 @@ async fn a_node_starts_on_a_full_disk_and_serves_what_needs_no_room() {
     let filler = disk.fill();
     node.start();
     assert_eq!(node.exit().await.code(), Some(1));
-    assert!(node.last_words().contains("No space left on device"), "{}", node.last_words());
-    assert!(node.last_words().contains(&node.data().display().to_string()), "{}", node.last_words());
+    assert!(node.exit_message().contains("No space left on device"), "{}", node.exit_message());
+    assert!(node.exit_message().contains(&node.data().display().to_string()), "{}", node.exit_message());
 
     fs::remove_file(filler).unwrap();
     node.start();
     node.ready().await;
-    until("the recovery", || async { node.kv().put(calls::put("more", "v")).await.ok() }).await;
+    wait_until("the recovery", || async { node.kv().put(calls::put("more", "v")).await.ok() }).await;
     assert_eq!(value(&node, "kept").await.as_deref(), Some(&b"v"[..]));
 }
 
 /// Rule S5: the node's own data fills its disk.
 #[tokio::test]
-async fn deletes_free_a_disk_that_the_node_filled_itself() {
+async fn deletes_free_a_disk_filled_by_the_nodes_own_data() {
     let Some(disk) = SmallDisk::mount(640) else { return };
-    let mut node = Kvd::new(1, disk.home());
+    let mut node = Kvd::new(1, disk.node_directory());
     let storage =
         "journal_segment = \"34MiB\"\njournal_bytes_max = \"68MiB\"\nengine_memory = \"64MiB\"\nballast = \"8MiB\"";
     node.configure(&format!("[storage]\n{storage}\nlow_water = \"160MiB\"\n[log]\nformat = \"text\"\n"));
@@ -141,23 +141,23 @@ async fn deletes_free_a_disk_that_the_node_filled_itself() {
         match kv.put(calls::put(format!("row{written}"), &value)).await {
             Ok(_) => (written, refused_since) = (written + 1, None),
             Err(status) => {
-                assert_eq!(calls::Said::of(&status).reason, "DISK_FULL", "{status:?}");
+                assert_eq!(calls::ErrorDetails::of(&status).reason, "DISK_FULL", "{status:?}");
                 refused_since.get_or_insert_with(Instant::now);
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
     }
     assert!(self::value(&node, "row0").await.is_some());
-    program::at(&[node.address()], &["del", "--prefix", "row"]).await.ok();
+    program::kvctl_at(&[node.address()], &["del", "--prefix", "row"]).await.ok();
     for row in 0..written / 2 {
         let put = calls::put(format!("new{row}"), &value);
-        until("writes to resume", || async { kv.clone().put(put.clone()).await.ok() }).await;
+        wait_until("writes to resume", || async { kv.clone().put(put.clone()).await.ok() }).await;
     }
 }
 
 /// Rule S5: deletes and drops commit although no majority has room.
 #[tokio::test]
-async fn cluster_whose_disks_are_full_takes_deletes_and_drops() {
+async fn cluster_with_full_disks_accepts_deletes_and_drops() {
     let root = tempfile::tempdir().unwrap();
     let set_free = |id: u64, bytes: u64| {
         fs::write(root.path().join("next"), bytes.to_string()).unwrap();
@@ -168,9 +168,9 @@ async fn cluster_whose_disks_are_full_takes_deletes_and_drops() {
     let mut cluster = Cluster::start_with(3, free_from).await;
     kvctl(&cluster, &["keyspace", "create", "spare"]).await.ok();
     for (key, full) in [("two", 1..=2), ("three", 1..=3)] {
-        until("a write", || async { (kvctl(&cluster, &["put", key, "v"]).await.code == 0).then_some(()) }).await;
+        wait_until("a write", || async { (kvctl(&cluster, &["put", key, "v"]).await.code == 0).then_some(()) }).await;
         full.for_each(|id| set_free(id, 1));
-        until("the refusal", || async {
+        wait_until("the refusal", || async {
             let refused = kvctl(&cluster, &["put", "more", "v", "--timeout", "1s"]).await;
             (refused.code == 6 && refused.err.contains("disk")).then_some(())
         })
@@ -187,9 +187,9 @@ async fn cluster_whose_disks_are_full_takes_deletes_and_drops() {
     let (full, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     set_free(full, 1);
     let node = &cluster.nodes[full as usize - 1];
-    until("the full disk", || async { node.status().await.degraded.concat().contains("disk_full").then_some(()) })
+    wait_until("the full disk", || async { node.status().await.degraded.concat().contains("disk_full").then_some(()) })
         .await;
-    until("a forwarded write", || async { node.kv().put(calls::put("late", "v")).await.ok() }).await;
+    wait_until("a forwarded write", || async { node.kv().put(calls::put("late", "v")).await.ok() }).await;
     cluster.node(other).kill();
     kvctl(&cluster, &["del", "late", "--timeout", "30s"]).await.ok();
 }

@@ -5,8 +5,8 @@
 
 use crate::cluster::{
     Cluster,
-    program::{at, kvctl, program, told},
-    until,
+    program::{kvctl, kvctl_at, kvctl_json, program},
+    wait_until,
 };
 use serde_json::{Value, json};
 use std::{
@@ -17,13 +17,13 @@ use std::{
 };
 
 /// Short elections: an election is not what these tests wait for.
-const QUICK: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
+const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 /// The key of a flight, as `dev up` makes it.
 const FLIGHT: &str = "{time_hour}/{carrier}{flight}/{origin}";
 
-async fn three() -> Cluster {
-    let cluster = Cluster::start_with(3, |_| QUICK.to_owned()).await;
+async fn three_nodes() -> Cluster {
+    let cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     cluster.leader().await;
     cluster
 }
@@ -35,15 +35,15 @@ async fn keys(cluster: &Cluster, arguments: &[&str]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn what_is_put_is_got_with_a_receipt_and_what_is_deleted_is_not_found() {
-    let cluster = three().await;
-    let put = told(&cluster, &["put", "greeting", "hello"]).await;
+async fn put_get_delete_and_ttl_work_with_receipts() {
+    let cluster = three_nodes().await;
+    let put = kvctl_json(&cluster, &["put", "greeting", "hello"]).await;
     assert_eq!((&put["applied"], &put["repeated"]), (&json!(true), &json!(false)));
     let receipt = &put["receipt"];
     assert_eq!((&receipt["mode"], &receipt["ack"]), (&json!("cp"), &json!("majority")), "{put}");
     assert!((2..=3).contains(&receipt["durable_replicas"].as_u64().unwrap()), "{put}");
 
-    let got = told(&cluster, &["get", "greeting"]).await;
+    let got = kvctl_json(&cluster, &["get", "greeting"]).await;
     assert_eq!((&got["found"], &got["value"]), (&json!(true), &json!({ "utf8": "hello" })), "{got}");
     assert_eq!(got["version"], put["version"]);
     let receipt = &got["receipt"];
@@ -59,7 +59,7 @@ async fn what_is_put_is_got_with_a_receipt_and_what_is_deleted_is_not_found() {
     assert_eq!(kvctl(&cluster, &["get", "never there"]).await.code, 3);
     // Rule T3: it goes by the log, without anybody asking for it to go.
     kvctl(&cluster, &["put", "fleeting", "v", "--ttl", "500ms"]).await.ok();
-    until("the key to be gone", || async {
+    wait_until("the key to be gone", || async {
         let run = kvctl(&cluster, &["get", "fleeting"]).await;
         assert!([0, 3].contains(&run.code), "{run:?}");
         (run.code == 3).then_some(())
@@ -68,8 +68,8 @@ async fn what_is_put_is_got_with_a_receipt_and_what_is_deleted_is_not_found() {
 }
 
 #[tokio::test]
-async fn conditions_numbers_batches_and_scans_do_what_they_say() {
-    let cluster = three().await;
+async fn conditions_increments_batches_and_scans_work() {
+    let cluster = three_nodes().await;
     kvctl(&cluster, &["put", "state", "a"]).await.ok();
     kvctl(&cluster, &["cas", "state", "a", "b"]).await.ok();
     let failed = kvctl(&cluster, &["cas", "state", "a", "c"]).await;
@@ -77,9 +77,9 @@ async fn conditions_numbers_batches_and_scans_do_what_they_say() {
     assert_eq!(kvctl(&cluster, &["put", "state", "c", "--if-absent"]).await.code, 4);
     assert_eq!(kvctl(&cluster, &["get", "state"]).await.ok().out, "b\n");
 
-    assert_eq!(told(&cluster, &["incr", "visits"]).await["number"], json!(1));
-    assert_eq!(told(&cluster, &["incr", "visits", "41"]).await["number"], json!(42));
-    assert_eq!(told(&cluster, &["incr", "visits", "-50"]).await["number"], json!(-8));
+    assert_eq!(kvctl_json(&cluster, &["incr", "visits"]).await["number"], json!(1));
+    assert_eq!(kvctl_json(&cluster, &["incr", "visits", "41"]).await["number"], json!(42));
+    assert_eq!(kvctl_json(&cluster, &["incr", "visits", "-50"]).await["number"], json!(-8));
     let not_a_number = kvctl(&cluster, &["incr", "state"]).await;
     assert_eq!(not_a_number.code, 4, "{not_a_number:?}");
 
@@ -97,7 +97,7 @@ async fn conditions_numbers_batches_and_scans_do_what_they_say() {
     assert_eq!(keys(&cluster, &[]).await, ["state", "visits"], "of a batch all happen or none");
     assert_eq!(kvctl(&cluster, &["get", "visits"]).await.ok().out, "-8\n");
     fs::write(&file, batch("b")).unwrap();
-    let applied = told(&cluster, &["batch", path]).await;
+    let applied = kvctl_json(&cluster, &["batch", path]).await;
     assert_eq!(applied["results"].as_array().unwrap().len(), 4, "{applied}");
 
     kvctl(&cluster, &["put", "m/1", "1"]).await.ok();
@@ -108,17 +108,17 @@ async fn conditions_numbers_batches_and_scans_do_what_they_say() {
 
 #[tokio::test]
 async fn status_shows_every_node_one_leader_and_equal_replicas() {
-    let cluster = three().await;
+    let cluster = three_nodes().await;
     kvctl(&cluster, &["put", "k", "v"]).await.ok();
     // One endpoint suffices: the others are found through it.
     let one = &cluster.endpoints()[..1];
-    let nodes = until("the replicas to stand at one index", || async {
-        let status = at(one, &["cluster", "status", "-o", "json"]).await.ok().json();
+    let nodes = wait_until("the replicas to stand at one index", || async {
+        let status = kvctl_at(one, &["cluster", "status", "-o", "json"]).await.ok().json();
         let nodes = status["nodes"].as_array().unwrap().clone();
         let applied: BTreeSet<u64> =
             nodes.iter().filter_map(|node| node["replicas"][0]["applied_index"].as_u64()).collect();
-        let all_answer = nodes.len() == 3 && nodes.iter().all(|node| node["reachable"] == json!(true));
-        (all_answer && applied.len() == 1).then_some(nodes)
+        let all_reachable = nodes.len() == 3 && nodes.iter().all(|node| node["reachable"] == json!(true));
+        (all_reachable && applied.len() == 1).then_some(nodes)
     })
     .await;
     let ids: BTreeSet<u64> = nodes.iter().filter_map(|node| node["node"].as_u64()).collect();
@@ -127,36 +127,36 @@ async fn status_shows_every_node_one_leader_and_equal_replicas() {
     assert_eq!(roles.iter().filter(|role| **role == "leader").count(), 1, "{roles:?}");
     let hashes: BTreeSet<&str> = nodes.iter().filter_map(|node| node["replicas"][0]["rolling_hash"].as_str()).collect();
     assert_eq!(hashes.len(), 1, "replicas at one index hold the same: {hashes:?}");
-    let table = at(one, &["status"]).await.ok();
+    let table = kvctl_at(one, &["status"]).await.ok();
     assert_eq!(table.out.lines().count(), 4, "a header and three rows: {}", table.out);
     assert!(cluster.endpoints().iter().all(|address| table.out.contains(address)), "{}", table.out);
 }
 
 #[tokio::test]
-async fn the_sample_is_imported_and_all_of_it_is_read_back() {
-    let cluster = three().await;
+async fn sample_is_imported_and_read_back() {
+    let cluster = three_nodes().await;
     let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("../data/flights-sample.csv.gz");
     let import = ["import", sample.to_str().unwrap(), "--key", FLIGHT, "--null", "NA"];
-    let summary = told(&cluster, &import).await;
+    let summary = kvctl_json(&cluster, &import).await;
     let rows = summary["rows"].as_u64().unwrap();
     assert!(rows > 5_000 && summary["imported"] == json!(rows) && summary["rejected"] == json!(0), "{summary}");
     let found = keys(&cluster, &[]).await;
     assert_eq!(found.len() as u64, rows);
     assert!(found.is_sorted(), "a scan is in key order");
-    let first = told(&cluster, &["get", "2013-01-01T10:00:00Z/UA1545/EWR"]).await;
+    let first = kvctl_json(&cluster, &["get", "2013-01-01T10:00:00Z/UA1545/EWR"]).await;
     let flight: Value = serde_json::from_str(first["value"]["utf8"].as_str().unwrap()).unwrap();
     assert_eq!(
         (&flight["dest"], &flight["dep_time"], &flight["tailnum"]),
         (&json!("IAH"), &json!(517), &json!("N14228"))
     );
     // The same again makes the same keys.
-    assert_eq!(told(&cluster, &import).await["imported"], json!(rows));
+    assert_eq!(kvctl_json(&cluster, &import).await["imported"], json!(rows));
     assert_eq!(keys(&cluster, &[]).await.len() as u64, rows);
 }
 
 #[tokio::test]
-async fn rows_that_cannot_be_read_are_named_by_their_line_and_the_rest_is_imported() {
-    let cluster = three().await;
+async fn import_reports_bad_rows_by_line_and_imports_the_rest() {
+    let cluster = three_nodes().await;
     let file = cluster.root().join("rows.jsonl");
     fs::write(&file, "{\"id\":1}\nnonsense\n{\"id\":3}\n{\"name\":\"no id\"}\n{\"id\":5}\n").unwrap();
     let import = kvctl(&cluster, &["import", file.to_str().unwrap(), "--key", "row/{id}"]).await;
@@ -169,8 +169,8 @@ async fn rows_that_cannot_be_read_are_named_by_their_line_and_the_rest_is_import
 
 /// Invariant 12: what cannot be honoured is refused by a sentence that names it.
 #[tokio::test]
-async fn what_is_wrong_in_itself_ends_with_2_and_says_what() {
-    let cluster = three().await;
+async fn invalid_request_exits_with_2_and_names_the_problem() {
+    let cluster = three_nodes().await;
     kvctl(&cluster, &["-k", "nowhere", "get", "k"]).await.refused(&["unknown keyspace", "nowhere", "default"]);
     kvctl(&cluster, &["get", "k", "--fast"]).await.refused(&["--fast"]);
     kvctl(&cluster, &["get", "k", "--request-id", "1.1.1"]).await.refused(&["request-id"]);
@@ -193,8 +193,8 @@ async fn what_is_wrong_in_itself_ends_with_2_and_says_what() {
 
 /// Two of three nodes are gone: the exit codes are the truth, `local` answers, and it recovers by itself.
 #[tokio::test]
-async fn without_a_majority_the_exit_codes_are_true_and_it_recovers() {
-    let mut cluster = three().await;
+async fn exit_codes_are_accurate_without_quorum() {
+    let mut cluster = three_nodes().await;
     kvctl(&cluster, &["put", "k", "v"]).await.ok();
     let alive = cluster.leader().await;
     for id in (1..=3).filter(|id| *id != alive) {
@@ -205,11 +205,11 @@ async fn without_a_majority_the_exit_codes_are_true_and_it_recovers() {
     assert_eq!(put.code == 7, put.err.contains("--request-id"), "unknown says how it is settled: {put:?}");
     let get = kvctl(&cluster, &["get", "k", "--timeout", "2s"]).await;
     assert_eq!(get.code, 6, "{get:?}");
-    let local = told(&cluster, &["get", "k", "--level", "local"]).await;
+    let local = kvctl_json(&cluster, &["get", "k", "--level", "local"]).await;
     assert_eq!(local["value"], json!({ "utf8": "v" }));
     assert_eq!(local["receipt"]["level"], json!("local"), "{local}");
     assert!(local["receipt"]["staleness_ms"].is_u64(), "a leader of a while ago knows how long ago: {local}");
-    let status = told(&cluster, &["cluster", "status"]).await;
+    let status = kvctl_json(&cluster, &["cluster", "status"]).await;
     let reachable: Vec<bool> =
         status["nodes"].as_array().unwrap().iter().map(|node| node["reachable"] == json!(true)).collect();
     assert_eq!((reachable.len(), reachable.iter().filter(|reachable| **reachable).count()), (3, 1), "{status}");
@@ -217,7 +217,7 @@ async fn without_a_majority_the_exit_codes_are_true_and_it_recovers() {
     for id in (1..=3).filter(|id| *id != alive) {
         cluster.node(id).start();
     }
-    until("a put to succeed again", || async {
+    wait_until("a put to succeed again", || async {
         (kvctl(&cluster, &["put", "together", "v"]).await.code == 0).then_some(())
     })
     .await;
@@ -230,25 +230,25 @@ fn file(cluster: &Cluster, name: &str) -> String {
 }
 
 #[tokio::test]
-async fn what_is_exported_and_imported_elsewhere_is_exported_the_same() {
-    let cluster = three().await;
+async fn export_import_export_round_trips() {
+    let cluster = three_nodes().await;
     let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("../data/flights-sample.csv.gz");
     for name in ["one", "two"] {
-        let created = told(&cluster, &["keyspace", "create", name, "--shard-by", "hash:8"]).await;
+        let created = kvctl_json(&cluster, &["keyspace", "create", name, "--shard-by", "hash:8"]).await;
         let shards = created["shards"].as_array().unwrap();
         assert_eq!(shards.len(), 8, "{created}");
         assert!(shards.iter().all(|shard| shard["state"] == json!("ready")), "{created}");
     }
     let import = ["-k", "one", "import", sample.to_str().unwrap(), "--key", FLIGHT, "--null", "NA"];
-    let rows = told(&cluster, &import).await["imported"].as_u64().unwrap();
+    let rows = kvctl_json(&cluster, &import).await["imported"].as_u64().unwrap();
     let binary = cluster.root().join("binary.jsonl");
     fs::write(&binary, "{\"key_base64\":\"/wA=\",\"value_base64\":\"gA==\"}\n").unwrap();
     kvctl(&cluster, &["-k", "one", "import", binary.to_str().unwrap()]).await.ok();
 
     let (first, second) = (file(&cluster, "one.jsonl"), file(&cluster, "two.jsonl"));
-    assert_eq!(told(&cluster, &["-k", "one", "export", &first]).await["rows"], json!(rows + 1));
-    let taken = told(&cluster, &["-k", "two", "import", &first]).await;
-    assert_eq!((&taken["imported"], &taken["rejected"]), (&json!(rows + 1), &json!(0)), "{taken}");
+    assert_eq!(kvctl_json(&cluster, &["-k", "one", "export", &first]).await["rows"], json!(rows + 1));
+    let imported = kvctl_json(&cluster, &["-k", "two", "import", &first]).await;
+    assert_eq!((&imported["imported"], &imported["rejected"]), (&json!(rows + 1), &json!(0)), "{imported}");
     kvctl(&cluster, &["-k", "two", "export", &second]).await.ok();
     assert!(fs::read(&first).unwrap() == fs::read(&second).unwrap(), "the exports are identical");
     let text = fs::read_to_string(&second).unwrap();
@@ -266,8 +266,8 @@ async fn what_is_exported_and_imported_elsewhere_is_exported_the_same() {
 /// Killed in the middle, an export goes on behind what is certain: its bytes are those of one at once, gzipped or not,
 /// and expiry comes along. What is whole is replaced only by who says so.
 #[tokio::test]
-async fn an_export_that_was_killed_is_gone_on_with() {
-    let cluster = three().await;
+async fn killed_export_resumes() {
+    let cluster = three_nodes().await;
     let rows = file(&cluster, "rows.jsonl");
     let filler = "x".repeat(1_000);
     let text: String = (0..9_000).map(|row| format!("{{\"id\":\"{row:05}\",\"f\":\"{filler}\"}}\n")).collect();
@@ -276,7 +276,7 @@ async fn an_export_that_was_killed_is_gone_on_with() {
     kvctl(&cluster, &["put", "00000-fleeting", "v", "--ttl", "1h"]).await.ok();
     for name in ["export.jsonl", "export.jsonl.gz"] {
         let (once, path) = (file(&cluster, &format!("once-{name}")), file(&cluster, name));
-        assert_eq!(told(&cluster, &["export", &once]).await["rows"], json!(9_001));
+        assert_eq!(kvctl_json(&cluster, &["export", &once]).await["rows"], json!(9_001));
         interrupt_export(&cluster, &path).await;
         kvctl(&cluster, &["export", &path]).await.refused(&["--resume", "--overwrite"]);
         let resumed = kvctl(&cluster, &["export", &path, "--resume", "-o", "json"]).await.ok();
@@ -291,42 +291,42 @@ async fn an_export_that_was_killed_is_gone_on_with() {
         assert!(fs::read(&once).unwrap() == fs::read(&path).unwrap());
     }
     let plain = fs::read_to_string(file(&cluster, "export.jsonl")).unwrap();
-    let fleeting = plain.lines().find(|line| line.contains("fleeting")).unwrap();
-    assert!(fleeting.contains("\"expires_ms\":"), "{fleeting}");
+    let expiring = plain.lines().find(|line| line.contains("fleeting")).unwrap();
+    assert!(expiring.contains("\"expires_ms\":"), "{expiring}");
     kvctl(&cluster, &["keyspace", "create", "copy"]).await.ok();
-    let taken = told(&cluster, &["-k", "copy", "import", &file(&cluster, "export.jsonl.gz")]).await;
-    assert_eq!((&taken["imported"], &taken["rejected"]), (&json!(9_001), &json!(0)), "{taken}");
+    let imported = kvctl_json(&cluster, &["-k", "copy", "import", &file(&cluster, "export.jsonl.gz")]).await;
+    assert_eq!((&imported["imported"], &imported["rejected"]), (&json!(9_001), &json!(0)), "{imported}");
     let copied = kvctl(&cluster, &["-k", "copy", "export", "--prefix", "00000-"]).await.ok();
     assert!(copied.out.contains("\"expires_ms\":"), "{copied:?}");
 }
 
 /// Kills exports into `path` until one dies with some rows certain and others missing.
 async fn interrupt_export(cluster: &Cluster, path: &str) {
-    let note = PathBuf::from(format!("{path}.resume"));
-    let certain = || {
-        let note: Value = serde_json::from_slice(&fs::read(&note).ok()?).ok()?;
-        note["rows"].as_u64().filter(|rows| *rows > 0)
+    let checkpoint = PathBuf::from(format!("{path}.resume"));
+    let checkpointed_rows = || {
+        let checkpoint: Value = serde_json::from_slice(&fs::read(&checkpoint).ok()?).ok()?;
+        checkpoint["rows"].as_u64().filter(|rows| *rows > 0)
     };
-    until("a kill to hit an export in the middle", || async {
+    wait_until("a kill to hit an export in the middle", || async {
         let mut command = Command::new(program());
         command.env_clear().env("KVCTL_ENDPOINTS", cluster.endpoints().join(","));
         command.args(["export", path, "--overwrite", "-q"]).stdin(Stdio::null()).stderr(Stdio::null());
         let mut child = command.spawn().unwrap();
-        while certain().is_none() && child.try_wait().unwrap().is_none() {
+        while checkpointed_rows().is_none() && child.try_wait().unwrap().is_none() {
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         }
         // It may have been faster than the kill.
         drop(child.kill());
         child.wait().unwrap();
-        certain().map(drop)
+        checkpointed_rows().map(drop)
     })
     .await;
 }
 
 /// Killed in the middle, an import goes on where every outcome is known, and nothing is missing.
 #[tokio::test]
-async fn an_import_that_was_killed_is_gone_on_with() {
-    let cluster = three().await;
+async fn killed_import_resumes() {
+    let cluster = three_nodes().await;
     let path = file(&cluster, "rows.csv");
     let rows: String = (0..6_000).map(|row| format!("{row},{}\n", row * 7)).collect();
     fs::write(&path, format!("id,n\n{rows}")).unwrap();
@@ -334,8 +334,8 @@ async fn an_import_that_was_killed_is_gone_on_with() {
     let mut command = Command::new(program());
     command.env_clear().env("KVCTL_ENDPOINTS", cluster.endpoints().join(",")).args(import);
     let mut child = command.stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    let note = cluster.root().join("rows.csv.default.import");
-    until("the import to note how far it is", || async { note.exists().then_some(()) }).await;
+    let checkpoint = cluster.root().join("rows.csv.default.import");
+    wait_until("the import to note how far it is", || async { checkpoint.exists().then_some(()) }).await;
     child.kill().unwrap();
     assert!(!child.wait().unwrap().success(), "it was in the middle");
 
@@ -348,36 +348,36 @@ async fn an_import_that_was_killed_is_gone_on_with() {
     let resumed = kvctl(&cluster, &["import", &path, "--key", "{id}", "--resume", "-o", "json"]).await.ok();
     let sent = resumed.json()["imported"].as_u64().unwrap();
     assert!(sent > 0 && sent < 6_000 && resumed.err.contains("going on after"), "{resumed:?}");
-    assert!(!note.exists(), "what is whole has no note");
+    assert!(!checkpoint.exists(), "what is whole has no note");
     assert_eq!(keys(&cluster, &[]).await.len(), 6_000);
     assert_eq!(kvctl(&cluster, &["get", "5999"]).await.ok().out, "{\"id\":5999,\"n\":41993}\n");
 }
 
 #[tokio::test]
-async fn an_operator_sees_nodes_shards_and_workers_and_moves_a_leader() {
-    let cluster = three().await;
+async fn admin_commands_show_the_cluster_and_transfer_a_leader() {
+    let cluster = three_nodes().await;
     kvctl(&cluster, &["keyspace", "create", "names", "--split-at", "g", "--split-at", "p"]).await.ok();
-    let nodes = told(&cluster, &["node", "list"]).await;
+    let nodes = kvctl_json(&cluster, &["node", "list"]).await;
     assert_eq!(nodes["nodes"].as_array().unwrap().len(), 3, "{nodes}");
     let starts = nodes["nodes"].as_array().unwrap().iter().map(|node| &node["start_count"]);
     assert!(starts.clone().all(|starts| *starts == json!(1)), "a node tells what it has seen of the others: {nodes}");
-    let shards = told(&cluster, &["shard", "list", "-k", "names"]).await;
+    let shards = kvctl_json(&cluster, &["shard", "list", "-k", "names"]).await;
     let shards = shards["shards"].as_array().unwrap();
     assert_eq!(shards.len(), 3, "{shards:?}");
     assert_eq!((&shards[0]["end"], &shards[1]["start"]), (&json!({ "utf8": "g" }), &json!({ "utf8": "g" })));
     let shard = shards[1]["id"].as_u64().unwrap().to_string();
     let leader = shards[1]["leader"].as_u64().unwrap();
     let other = (1..=3).find(|node| *node != leader).unwrap().to_string();
-    let moved = told(&cluster, &["shard", "transfer-leader", &shard, "--to", &other]).await;
+    let moved = kvctl_json(&cluster, &["shard", "transfer-leader", &shard, "--to", &other]).await;
     assert_eq!(moved["leader"].to_string(), other, "{moved}");
-    let described = told(&cluster, &["shard", "describe", &shard]).await;
+    let described = kvctl_json(&cluster, &["shard", "describe", &shard]).await;
     assert_eq!(described["fact"].as_array().unwrap().len(), 3, "{described}");
     assert!(kvctl(&cluster, &["keyspace", "describe", "names"]).await.ok().out.contains("g..p"));
     assert!(kvctl(&cluster, &["workers", "--node", "1"]).await.ok().out.contains("WORKER"));
-    assert_eq!(told(&cluster, &["node", "status", "2"]).await["nodes"][0]["node"], json!(2));
+    assert_eq!(kvctl_json(&cluster, &["node", "status", "2"]).await["nodes"][0]["node"], json!(2));
     kvctl(&cluster, &["node", "status", "9"]).await.code_is(3);
     kvctl(&cluster, &["shard", "describe", "999"]).await.code_is(3);
-    let capabilities = told(&cluster, &["keyspace", "capabilities"]).await;
+    let capabilities = kvctl_json(&cluster, &["keyspace", "capabilities"]).await;
     assert!(capabilities["capabilities"].as_array().unwrap().len() > 5, "{capabilities}");
 
     let refused = |flags: &'static [&str]| [&["keyspace", "create", "odd"], flags].concat();
@@ -389,15 +389,15 @@ async fn an_operator_sees_nodes_shards_and_workers_and_moves_a_leader() {
 
 /// A token from one node is honoured on another, and one of a dropped keyspace is refused.
 #[tokio::test]
-async fn a_session_goes_on_in_another_process_on_another_node() {
-    let cluster = three().await;
+async fn session_continues_across_processes_and_nodes() {
+    let cluster = three_nodes().await;
     let session = file(&cluster, "session");
     let endpoints = cluster.endpoints();
     for round in 0..10 {
         let (one, other) = (&endpoints[round % 3..=round % 3], &endpoints[(round + 1) % 3..=(round + 1) % 3]);
         let value = round.to_string();
-        at(one, &["put", "k", &value, "--session", &session]).await.ok();
-        let read = at(other, &["get", "k", "--session", &session, "-o", "json"]).await.ok().json();
+        kvctl_at(one, &["put", "k", &value, "--session", &session]).await.ok();
+        let read = kvctl_at(other, &["get", "k", "--session", &session, "-o", "json"]).await.ok().json();
         assert_eq!(read["value"], json!({ "utf8": value }), "{read}");
         assert_eq!(read["receipt"]["level"], json!("session"), "{read}");
     }
@@ -412,7 +412,7 @@ async fn a_session_goes_on_in_another_process_on_another_node() {
 }
 
 #[test]
-fn completions_are_scripts_that_the_shell_reads() {
+fn bash_completions_are_valid_syntax() {
     let output = Command::new(program()).args(["completions", "bash"]).output().unwrap();
     assert!(output.status.success());
     let folder = tempfile::tempdir().unwrap();

@@ -2,19 +2,19 @@
 
 use crate::cluster::{
     Cluster,
-    program::{Run, at, kvctl, told},
-    until,
+    program::{Run, kvctl, kvctl_at, kvctl_json},
+    wait_until,
 };
 use kvorum_api::{ReadLevel, WriteAck};
 use kvorum_client::{Client, Options};
 use serde_json::{Value, json};
 
 /// Short elections: an election is not what these tests wait for.
-const QUICK: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
+const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 /// Three nodes with the ap keyspace `carts`.
-async fn three() -> Cluster {
-    let cluster = Cluster::start_with(3, |_| QUICK.to_owned()).await;
+async fn three_nodes() -> Cluster {
+    let cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     cluster.leader().await;
     let created = kvctl(&cluster, &["keyspace", "create", "carts", "--mode", "ap", "--shard-by", "hash:4"]).await.ok();
     assert!(created.out.contains("4 shards, ready"), "{created:?}");
@@ -22,9 +22,9 @@ async fn three() -> Cluster {
 }
 
 /// kvctl, about `carts`, asking this node alone.
-async fn node(cluster: &mut Cluster, id: u64, arguments: &[&str]) -> Run {
+async fn carts_on_node(cluster: &mut Cluster, id: u64, arguments: &[&str]) -> Run {
     let endpoint = [cluster.node(id).address()];
-    at(&endpoint, &[&["-k", "carts"], arguments].concat()).await
+    kvctl_at(&endpoint, &[&["-k", "carts"], arguments].concat()).await
 }
 
 async fn carts(cluster: &Cluster, arguments: &[&str]) -> Run {
@@ -32,33 +32,33 @@ async fn carts(cluster: &Cluster, arguments: &[&str]) -> Run {
 }
 
 /// Waits until this node by itself answers so for a key; `None` = it is not there.
-async fn holds(cluster: &mut Cluster, id: u64, key: &str, value: Option<&str>) {
+async fn wait_until_stored(cluster: &mut Cluster, id: u64, key: &str, value: Option<&str>) {
     let endpoint = [cluster.node(id).address()];
-    until(&format!("node {id} to hold {value:?} under {key}"), || async {
-        let run = at(&endpoint, &["-k", "carts", "get", key, "--level", "one", "-o", "json"]).await;
-        let answer: Value = serde_json::from_str(&run.out).ok()?;
+    wait_until(&format!("node {id} to hold {value:?} under {key}"), || async {
+        let run = kvctl_at(&endpoint, &["-k", "carts", "get", key, "--level", "one", "-o", "json"]).await;
+        let response: Value = serde_json::from_str(&run.out).ok()?;
         // Another replica answers for one that does not yet: only its own word counts.
-        let is_its_own = answer["receipt"]["node"] == json!(id);
-        let held = answer["value"]["utf8"].as_str();
-        (is_its_own && held == value).then_some(())
+        let is_local = response["receipt"]["node"] == json!(id);
+        let held = response["value"]["utf8"].as_str();
+        (is_local && held == value).then_some(())
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_write_is_where_its_acknowledgement_says() {
-    let cluster = three().await;
+async fn write_reaches_as_many_replicas_as_its_ack_level() {
+    let cluster = three_nodes().await;
     for (ack, replicas) in [("one", 1), ("quorum", 2), ("all", 3)] {
-        let put = told(&cluster, &["-k", "carts", "put", ack, "v", "--ack", ack]).await;
+        let put = kvctl_json(&cluster, &["-k", "carts", "put", ack, "v", "--ack", ack]).await;
         let receipt = &put["receipt"];
         assert_eq!((&receipt["mode"], &receipt["ack"]), (&json!("ap"), &json!(ack)), "{put}");
         assert!(receipt["durable_replicas"].as_u64().unwrap() >= replicas, "{put}");
         assert_eq!((receipt.get("position"), &put["request_id"]), (None, &Value::Null), "{put}");
     }
-    let put = told(&cluster, &["-k", "carts", "put", "plain", "v"]).await;
+    let put = kvctl_json(&cluster, &["-k", "carts", "put", "plain", "v"]).await;
     assert_eq!(put["receipt"]["ack"], "quorum", "what the keyspace says: {put}");
     for level in ["one", "quorum", "all", "bounded:5s"] {
-        let got = told(&cluster, &["-k", "carts", "get", "all", "--level", level]).await;
+        let got = kvctl_json(&cluster, &["-k", "carts", "get", "all", "--level", level]).await;
         assert_eq!(got["value"], json!({ "utf8": "v" }), "{got}");
         assert!(got["receipt"]["level"].as_str().unwrap().starts_with(&level[..3]), "{got}");
     }
@@ -67,19 +67,19 @@ async fn a_write_is_where_its_acknowledgement_says() {
     keys.sort_unstable();
     assert_eq!(keys, ["all", "one", "plain", "quorum"]);
 
-    let described = told(&cluster, &["keyspace", "describe", "carts"]).await;
+    let described = kvctl_json(&cluster, &["keyspace", "describe", "carts"]).await;
     assert_eq!((&described["wish"]["mode"], &described["wish"]["write_ack"]), (&json!("ap"), &json!("quorum")));
-    let fact = kvctl(&cluster, &["keyspace", "describe", "carts"]).await.ok();
-    assert!(fact.out.contains("fact: as wished"), "nobody leads, and nobody should: {fact:?}");
-    let status = told(&cluster, &["cluster", "status"]).await;
+    let description = kvctl(&cluster, &["keyspace", "describe", "carts"]).await.ok();
+    assert!(description.out.contains("fact: as wished"), "nobody leads, and nobody should: {description:?}");
+    let status = kvctl_json(&cluster, &["cluster", "status"]).await;
     for node in status["nodes"].as_array().unwrap() {
         assert_eq!((&node["ready"], &node["degraded"]), (&json!(true), &json!([])), "{node}");
     }
 }
 
 #[tokio::test]
-async fn what_ap_does_not_have_is_refused_with_what_works() {
-    let cluster = three().await;
+async fn unsupported_ap_operations_are_rejected_with_alternatives() {
+    let cluster = three_nodes().await;
     carts(&cluster, &["put", "n", "1"]).await.ok();
     carts(&cluster, &["cas", "n", "1", "2"]).await.refused(&["condition", "cp keyspace"]);
     carts(&cluster, &["put", "n", "2", "--if-absent"]).await.refused(&["condition", "cp keyspace"]);
@@ -96,7 +96,7 @@ async fn what_ap_does_not_have_is_refused_with_what_works() {
     create(&["--leases"]).await.refused(&["leases", "no leader"]);
     assert_eq!(carts(&cluster, &["get", "n"]).await.ok().out, "1\n", "nothing was done");
 
-    let shards = told(&cluster, &["shard", "list", "-k", "carts"]).await;
+    let shards = kvctl_json(&cluster, &["shard", "list", "-k", "carts"]).await;
     let shard = shards["shards"][0]["id"].to_string();
     kvctl(&cluster, &["shard", "transfer-leader", &shard]).await.refused(&["ap keyspace", "none leads"]);
     kvctl(&cluster, &["node", "drain", "2"]).await.refused(&["without node 2", "add a node first"]);
@@ -105,12 +105,12 @@ async fn what_ap_does_not_have_is_refused_with_what_works() {
 /// The minority side: `one` goes on, a quorum is refused before anything is written, and what was written meanwhile
 /// reaches the others without anybody asking.
 #[tokio::test]
-async fn one_of_three_goes_on_and_the_others_catch_up_by_themselves() {
-    let mut cluster = three().await;
+async fn single_replica_keeps_serving_and_others_catch_up() {
+    let mut cluster = three_nodes().await;
     carts(&cluster, &["put", "before", "1", "--ack", "all"]).await.ok();
     cluster.node(2).kill();
     cluster.node(3).kill();
-    until("writes to one replica to go on", || async {
+    wait_until("writes to one replica to go on", || async {
         let run = carts(&cluster, &["put", "alone", "1", "--ack", "one"]).await;
         (run.code == 0).then_some(())
     })
@@ -120,7 +120,7 @@ async fn one_of_three_goes_on_and_the_others_catch_up_by_themselves() {
     }
     assert_eq!(carts(&cluster, &["get", "before", "--level", "one"]).await.ok().out, "1\n");
     assert_eq!(carts(&cluster, &["get", "alone", "--level", "one"]).await.ok().out, "1\n");
-    until("a quorum to be known as out of reach", || async {
+    wait_until("a quorum to be known as out of reach", || async {
         let run = carts(&cluster, &["put", "never", "1", "--ack", "quorum", "--timeout", "2s"]).await;
         // Until the silent are known to be lost, the outcome is unknown and says so.
         assert!([6, 7].contains(&run.code), "{run:?}");
@@ -135,49 +135,49 @@ async fn one_of_three_goes_on_and_the_others_catch_up_by_themselves() {
     cluster.node(3).ready().await;
     for id in 1..=3 {
         for key in ["alone", "alone-0", "alone-19"] {
-            holds(&mut cluster, id, key, Some(if key == "alone" { "1" } else { "2" })).await;
+            wait_until_stored(&mut cluster, id, key, Some(if key == "alone" { "1" } else { "2" })).await;
         }
     }
     carts(&cluster, &["put", "after", "1", "--ack", "all"]).await.ok();
 }
 
 #[tokio::test]
-async fn what_was_deleted_while_a_replica_was_away_stays_deleted() {
-    let mut cluster = three().await;
+async fn delete_during_replica_downtime_is_not_resurrected() {
+    let mut cluster = three_nodes().await;
     carts(&cluster, &["put", "gone", "1", "--ack", "all"]).await.ok();
     carts(&cluster, &["put", "changed", "1", "--ack", "all"]).await.ok();
     cluster.node(3).kill();
-    until("a quorum of two", || async { (carts(&cluster, &["del", "gone"]).await.code == 0).then_some(()) }).await;
+    wait_until("a quorum of two", || async { (carts(&cluster, &["del", "gone"]).await.code == 0).then_some(()) }).await;
     carts(&cluster, &["put", "changed", "2"]).await.ok();
     cluster.node(3).start();
     cluster.node(3).ready().await;
     for id in 1..=3 {
-        holds(&mut cluster, id, "changed", Some("2")).await;
-        holds(&mut cluster, id, "gone", None).await;
+        wait_until_stored(&mut cluster, id, "changed", Some("2")).await;
+        wait_until_stored(&mut cluster, id, "gone", None).await;
     }
     // Nor does the replica that was away bring it back to the others.
-    assert_eq!(node(&mut cluster, 3, &["get", "gone", "--level", "all"]).await.code, 3);
+    assert_eq!(carts_on_node(&mut cluster, 3, &["get", "gone", "--level", "all"]).await.code, 3);
     assert_eq!(carts(&cluster, &["get", "gone", "--level", "all"]).await.code, 3);
 }
 
 /// A session reads what it wrote, whichever node it asks next.
 #[tokio::test]
-async fn a_session_sees_its_own_writes_on_every_node() {
-    let mut cluster = three().await;
+async fn session_reads_its_own_writes_on_every_node() {
+    let mut cluster = three_nodes().await;
     let file = cluster.root().join("session").display().to_string();
     for round in 0..10 {
         let (writer, value) = (1 + round % 3, round.to_string());
-        node(&mut cluster, writer, &["put", "k", &value, "--ack", "one", "--session", &file]).await.ok();
+        carts_on_node(&mut cluster, writer, &["put", "k", &value, "--ack", "one", "--session", &file]).await.ok();
         let reader = 1 + (round + 1) % 3;
-        let read = node(&mut cluster, reader, &["get", "k", "--session", &file]).await.ok();
+        let read = carts_on_node(&mut cluster, reader, &["get", "k", "--session", &file]).await.ok();
         assert_eq!(read.out, format!("{value}\n"), "written on node {writer}, read on {reader}");
     }
 }
 
 /// Gets of one frame share a receipt on their way: none gets the value or the version of its neighbour.
 #[tokio::test]
-async fn gets_that_travel_together_have_answers_of_their_own() {
-    let cluster = three().await;
+async fn batched_gets_return_their_own_values_and_versions() {
+    let cluster = three_nodes().await;
     let client = Client::connect(cluster.endpoints(), Options::default()).await.unwrap();
     let carts = client.keyspace("carts").leaderless().with_level(ReadLevel::One);
     let keys: Vec<String> = (0..60).map(|number| format!("cart-{number}")).collect();

@@ -2,22 +2,22 @@
 
 use crate::cluster::{
     Cluster,
-    program::{Run, at, kvctl, told},
-    until,
+    program::{Run, kvctl, kvctl_at, kvctl_json},
+    wait_until,
 };
 use kvorum_client::{Client, ClientError, Effect, Options, WriteAck};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 /// Short elections: an election is not what these tests wait for.
-const QUICK: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
+const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 /// Flights, a row a line.
 const SAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/flights-sample.csv.gz");
 
 /// Three nodes with an ap keyspace of each rule, called by it.
-async fn three() -> Cluster {
-    let cluster = Cluster::start_with(3, |_| QUICK.to_owned()).await;
+async fn three_nodes() -> Cluster {
+    let cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     cluster.leader().await;
     for rule in ["siblings", "counter", "set"] {
         let line = ["keyspace", "create", rule, "--mode", "ap", "--merge", rule, "--shard-by", "hash:2"];
@@ -34,18 +34,18 @@ async fn values(cluster: &Cluster, keyspace: &str, key: &str) -> Vec<String> {
 /// Callers count through every node while one is killed and comes back. An increment whose outcome is unknown may have
 /// counted or not, and is never sent twice.
 #[tokio::test]
-async fn every_acknowledged_increment_counts_while_a_node_is_killed() {
-    let mut cluster = three().await;
+async fn acknowledged_increments_survive_a_node_kill() {
+    let mut cluster = three_nodes().await;
     let addresses = [1, 2, 3].map(|id| cluster.node(id).address());
     let mut callers = JoinSet::new();
     for address in addresses.clone() {
         let client = Client::connect([address], Options::default()).await.unwrap();
         callers.spawn(async move {
             let likes = client.keyspace("counter").counters();
-            let (mut certain, mut unknown) = (0, 0);
+            let (mut acknowledged, mut unknown) = (0, 0);
             for _ in 0..400 {
                 match likes.increment("n", 1).ack(WriteAck::One).await {
-                    Ok(_) => certain += 1,
+                    Ok(_) => acknowledged += 1,
                     Err(ClientError::Unknown(_)) => unknown += 1,
                     Err(error) if error.failure().is_some_and(|failure| failure.effect == Effect::Unknown) => {
                         unknown += 1
@@ -53,45 +53,50 @@ async fn every_acknowledged_increment_counts_while_a_node_is_killed() {
                     Err(_) => {}
                 }
             }
-            (certain, unknown)
+            (acknowledged, unknown)
         });
     }
     cluster.node(2).kill();
     cluster.node(2).start();
-    let (mut certain, mut unknown) = (0, 0);
-    while let Some(told) = callers.join_next().await {
-        let (more, doubtful) = told.unwrap();
-        (certain, unknown) = (certain + more, unknown + doubtful);
+    let (mut acknowledged, mut unknown) = (0, 0);
+    while let Some(result) = callers.join_next().await {
+        let (more, more_unknown) = result.unwrap();
+        (acknowledged, unknown) = (acknowledged + more, unknown + more_unknown);
     }
     cluster.node(2).ready().await;
-    assert!(certain >= 400, "{certain} certain, {unknown} unknown");
+    assert!(acknowledged >= 400, "{acknowledged} certain, {unknown} unknown");
     let mut sums = Vec::new();
-    until("all nodes to say the same", || {
+    wait_until("all nodes to say the same", || {
         let addresses = addresses.clone();
         async move {
-            let mut said = Vec::new();
+            let mut readings = Vec::new();
             for address in &addresses {
-                let run =
-                    at(std::slice::from_ref(address), &["-k", "counter", "get", "n", "--level", "one", "-o", "json"])
-                        .await;
-                let answer: Value = serde_json::from_str(&run.out).ok()?;
-                said.push((
-                    answer["receipt"]["node"].as_u64()?,
-                    answer["value"]["utf8"].as_str()?.parse::<i64>().ok()?,
+                let run = kvctl_at(
+                    std::slice::from_ref(address),
+                    &["-k", "counter", "get", "n", "--level", "one", "-o", "json"],
+                )
+                .await;
+                let response: Value = serde_json::from_str(&run.out).ok()?;
+                readings.push((
+                    response["receipt"]["node"].as_u64()?,
+                    response["value"]["utf8"].as_str()?.parse::<i64>().ok()?,
                 ));
             }
-            let is_own = said.iter().zip(1..).all(|((node, _), id)| *node == id);
-            (is_own && said.iter().all(|(_, sum)| *sum == said[0].1)).then_some(said[0].1)
+            let is_own = readings.iter().zip(1..).all(|((node, _), id)| *node == id);
+            (is_own && readings.iter().all(|(_, sum)| *sum == readings[0].1)).then_some(readings[0].1)
         }
     })
     .await;
     sums.push(values(&cluster, "counter", "n").await[0].parse::<i64>().unwrap());
-    assert!((certain..=certain + unknown).contains(&sums[0]), "{sums:?}: {certain} certain, {unknown} unknown");
+    assert!(
+        (acknowledged..=acknowledged + unknown).contains(&sums[0]),
+        "{sums:?}: {acknowledged} certain, {unknown} unknown"
+    );
 }
 
 #[tokio::test]
-async fn a_set_keeps_every_element_until_it_is_removed() {
-    let cluster = three().await;
+async fn set_keeps_elements_until_removed() {
+    let cluster = three_nodes().await;
     let set = |line: &'static [&'static str]| {
         let cluster = &cluster;
         async move { kvctl(cluster, &[&["-k", "set", "set"], line].concat()).await }
@@ -110,9 +115,9 @@ async fn a_set_keeps_every_element_until_it_is_removed() {
 }
 
 #[tokio::test]
-async fn siblings_are_shown_and_replaced_by_who_has_read_them() {
-    let cluster = three().await;
-    let read = told_any(&cluster, &["-k", "siblings", "get", "cart"]).await;
+async fn siblings_are_returned_and_replaced_by_context() {
+    let cluster = three_nodes().await;
+    let read = kvctl_json_unchecked(&cluster, &["-k", "siblings", "get", "cart"]).await;
     assert_eq!((&read["found"], &read["values"]), (&json!(false), &json!([])));
     let nothing = read["context"].as_str().unwrap().to_owned();
     for value in ["milk", "eggs"] {
@@ -122,7 +127,7 @@ async fn siblings_are_shown_and_replaced_by_who_has_read_them() {
     let single = kvctl(&cluster, &["-k", "siblings", "get", "cart", "--single"]).await;
     assert_eq!((single.code, single.out.as_str()), (5, ""), "{single:?}");
     assert!(single.err.contains("eggs") && single.err.contains("--context"), "{single:?}");
-    let read = told(&cluster, &["-k", "siblings", "get", "cart", "--level", "all"]).await;
+    let read = kvctl_json(&cluster, &["-k", "siblings", "get", "cart", "--level", "all"]).await;
     let both = read["context"].as_str().unwrap();
     kvctl(&cluster, &["-k", "siblings", "put", "cart", "eggs, milk", "--context", both]).await.ok();
     assert_eq!(values(&cluster, "siblings", "cart").await, ["eggs, milk"]);
@@ -135,8 +140,8 @@ async fn siblings_are_shown_and_replaced_by_who_has_read_them() {
 }
 
 #[tokio::test]
-async fn each_rule_refuses_the_writes_of_the_others() {
-    let cluster = three().await;
+async fn each_merge_rule_rejects_operations_of_the_others() {
+    let cluster = three_nodes().await;
     let refusals: &[(&str, &[&str], &[&str])] = &[
         ("counter", &["put", "k", "5"], &["merges by counter", "increment the key"]),
         ("counter", &["set", "add", "k", "a"], &["merges by counter", "merges by set"]),
@@ -149,16 +154,16 @@ async fn each_rule_refuses_the_writes_of_the_others() {
         ("set", &["import", SAMPLE, "--key", "{carrier}"], &["merges by set"]),
         ("set", &["export"], &["merges by set", "kvctl scan -o json"]),
     ];
-    for (keyspace, line, said) in refusals {
-        kvctl(&cluster, &[&["-k", keyspace], *line].concat()).await.refused(said);
+    for (keyspace, line, expected) in refusals {
+        kvctl(&cluster, &[&["-k", keyspace], *line].concat()).await.refused(expected);
     }
     kvctl(&cluster, &["keyspace", "create", "x", "--merge", "set"]).await.refused(&["--mode ap"]);
-    let described = told(&cluster, &["keyspace", "describe", "set"]).await;
+    let described = kvctl_json(&cluster, &["keyspace", "describe", "set"]).await;
     assert_eq!(described["wish"]["merge"], "set");
 }
 
 /// The answer, also if nothing was found.
-async fn told_any(cluster: &Cluster, arguments: &[&str]) -> Value {
+async fn kvctl_json_unchecked(cluster: &Cluster, arguments: &[&str]) -> Value {
     let run: Run = kvctl(cluster, &[arguments, &["-o", "json"]].concat()).await;
     serde_json::from_str(&run.out).unwrap()
 }

@@ -1,7 +1,7 @@
 //! The map under real processes: restarts, a lost majority of the metadata, a long absence, a dropped keyspace.
 
 use crate::cluster;
-use crate::cluster::{Cluster, calls, calls::Said, until};
+use crate::cluster::{Cluster, calls, calls::ErrorDetails, wait_until};
 use bytes::Bytes;
 use kvorum_api::{GroupId, KeyspaceId, PlacementRange, ShardId, Sharding, proto};
 use kvorum_storage::{
@@ -24,21 +24,21 @@ use std::{
 use tokio::{task::JoinSet, time::timeout};
 
 /// No call may take longer, whatever happened to the nodes.
-const CALL_MAX: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Rows of a keyspace that has some.
 const ROWS: usize = 24;
 
 /// Lives in which a node has erased what it must.
-const LIVES_MAX: usize = 5;
+const RESTARTS_MAX: usize = 5;
 
 async fn create(
     cluster: &mut Cluster,
     node: u64,
     name: &str,
-    wish: Option<proto::KeyspaceWish>,
+    spec: Option<proto::KeyspaceWish>,
 ) -> proto::KeyspaceDescription {
-    let request = proto::CreateKeyspaceRequest { name: name.into(), wish };
+    let request = proto::CreateKeyspaceRequest { name: name.into(), wish: spec };
     cluster.node(node).admin().create_keyspace(request).await.unwrap().into_inner()
 }
 
@@ -72,24 +72,25 @@ async fn get_at(cluster: &Cluster, nodes: &[u64], keyspace: &str, key: &str) -> 
 fn keys_in(shards: &[&proto::ShardDescription], count: usize) -> Vec<String> {
     let ranges: Vec<PlacementRange> =
         shards.iter().map(|shard| PlacementRange { start: shard.start.clone(), end: shard.end.clone() }).collect();
-    let lies = |key: &String| {
+    let is_inside = |key: &String| {
         let placement = Sharding::Hash.placement_key(&Bytes::copy_from_slice(key.as_bytes()));
         ranges.iter().any(|range| range.contains(&placement))
     };
-    (0..).map(|number| format!("k{number}")).filter(lies).take(count).collect()
+    (0..).map(|number| format!("k{number}")).filter(is_inside).take(count).collect()
 }
 
 /// All nodes are killed at once; from their copies of the map they find their shards and each other.
 #[tokio::test]
-async fn all_nodes_start_again_from_their_copies_of_the_map() {
+async fn all_nodes_restart_from_their_cached_maps() {
     let mut cluster = Cluster::start(3).await;
     create(&mut cluster, 2, "orders", calls::hash(8)).await;
     for number in 0..24 {
         let key = format!("k{number}");
-        until("a write", || put_at(&cluster, &[1, 2, 3], "orders", &key)).await;
+        wait_until("a write", || put_at(&cluster, &[1, 2, 3], "orders", &key)).await;
     }
     for node in 1..=3 {
-        until("the map on disk", || async { cluster.nodes[node - 1].data().join("map").exists().then_some(()) }).await;
+        wait_until("the map on disk", || async { cluster.nodes[node - 1].data().join("map").exists().then_some(()) })
+            .await;
     }
     let before = keyspaces(&mut cluster, 1).await.unwrap();
     // In their next life idle shards are closed at once, and opened by the reads.
@@ -103,7 +104,7 @@ async fn all_nodes_start_again_from_their_copies_of_the_map() {
     }
     for number in 0..24 {
         let key = format!("k{number}");
-        let value = until("a read", || get_at(&cluster, &[1, 2, 3], "orders", &key)).await;
+        let value = wait_until("a read", || get_at(&cluster, &[1, 2, 3], "orders", &key)).await;
         assert_eq!(value.as_deref(), Some(&b"v"[..]), "{key}");
     }
     let after = keyspaces(&mut cluster, 3).await.unwrap();
@@ -116,44 +117,44 @@ async fn all_nodes_start_again_from_their_copies_of_the_map() {
 /// Invariant 8 for CP: with a majority of the metadata down, shards that have a majority elsewhere serve reads and
 /// writes; changes are refused with that reason, and without effect. They are made again once it is back.
 #[tokio::test]
-async fn with_the_metadata_down_data_goes_on_and_changes_are_refused() {
+async fn data_is_served_and_changes_fail_without_metadata_quorum() {
     // A balancer would let the fourth and the fifth node hold the metadata too.
     let mut cluster = Cluster::start_with(3, |_| "[balance]\nenabled = false\n".to_owned()).await;
     cluster.join().await;
     cluster.join().await;
-    let made = create(&mut cluster, 1, "orders", calls::hash(20)).await;
+    let created = create(&mut cluster, 1, "orders", calls::hash(20)).await;
     let survivors = BTreeSet::from([3, 4, 5]);
     let survives = |shard: &&proto::ShardDescription| {
         shard.replicas.iter().filter(|replica| survivors.contains(&replica.node)).count() >= 2
     };
-    let surviving: Vec<&proto::ShardDescription> = made.shards.iter().filter(survives).collect();
+    let surviving: Vec<&proto::ShardDescription> = created.shards.iter().filter(survives).collect();
     assert!(surviving.len() >= 8, "three replicas on five nodes: most shards have two on three of them");
     let keys = keys_in(&surviving, 12);
     for key in &keys {
-        until("a write", || put_at(&cluster, &[1, 2, 3, 4, 5], "orders", key)).await;
+        wait_until("a write", || put_at(&cluster, &[1, 2, 3, 4, 5], "orders", key)).await;
     }
     cluster.node(1).kill();
     cluster.node(2).kill();
     for key in &keys {
-        let value = until("a read", || get_at(&cluster, &[3, 4, 5], "orders", key)).await;
+        let value = wait_until("a read", || get_at(&cluster, &[3, 4, 5], "orders", key)).await;
         assert_eq!(value.as_deref(), Some(&b"v"[..]), "{key}");
-        until("a write", || put_at(&cluster, &[3, 4, 5], "orders", key)).await;
+        wait_until("a write", || put_at(&cluster, &[3, 4, 5], "orders", key)).await;
     }
     let request = proto::CreateKeyspaceRequest { name: "carts".into(), wish: None };
-    let refused = timeout(CALL_MAX, cluster.node(4).admin().create_keyspace(request)).await.unwrap();
-    let said = Said::of(&refused.expect_err("the metadata has no majority"));
-    assert_eq!((said.reason.as_str(), said.effect()), ("METADATA_UNAVAILABLE", "none"), "{said:?}");
+    let refused = timeout(CALL_TIMEOUT, cluster.node(4).admin().create_keyspace(request)).await.unwrap();
+    let error = ErrorDetails::of(&refused.expect_err("the metadata has no majority"));
+    assert_eq!((error.reason.as_str(), error.effect()), ("METADATA_UNAVAILABLE", "none"), "{error:?}");
     assert!(
         keyspaces(&mut cluster, 5).await.is_some_and(|reply| reply.keyspaces.iter().any(|one| one.name == "orders"))
     );
     // One of the two is enough for a majority of the three founders.
     cluster.node(1).start();
     cluster.node(1).ready().await;
-    until("a change", || async {
+    wait_until("a change", || async {
         let request = proto::CreateKeyspaceRequest { name: "carts".into(), wish: None };
         match cluster.nodes[4].admin().create_keyspace(request).await {
             Ok(_) => Some(()),
-            Err(status) => (Said::of(&status).reason == "EXISTS").then_some(()),
+            Err(status) => (ErrorDetails::of(&status).reason == "EXISTS").then_some(()),
         }
     })
     .await;
@@ -161,29 +162,29 @@ async fn with_the_metadata_down_data_goes_on_and_changes_are_refused() {
 
 /// Rule G8: a founder that was dead while its shards were made takes part once it is back.
 #[tokio::test]
-async fn founder_that_missed_the_creation_catches_up() {
+async fn replica_that_missed_shard_creation_catches_up() {
     let mut cluster = Cluster::start(3).await;
     cluster.node(3).kill();
-    let made = create(&mut cluster, 1, "orders", calls::hash(4)).await;
-    assert!(made.shards.iter().all(|shard| shard.replicas.iter().any(|replica| replica.node == 3)), "{made:?}");
+    let created = create(&mut cluster, 1, "orders", calls::hash(4)).await;
+    assert!(created.shards.iter().all(|shard| shard.replicas.iter().any(|replica| replica.node == 3)), "{created:?}");
     for key in (0..8).map(|number| format!("k{number}")) {
-        until("a write", || put_at(&cluster, &[1, 2], "orders", &key)).await;
+        wait_until("a write", || put_at(&cluster, &[1, 2], "orders", &key)).await;
     }
     cluster.node(3).start();
     cluster.node(3).ready().await;
     cluster.node(1).kill();
     for key in (0..8).map(|number| format!("k{number}")) {
-        until("a write", || put_at(&cluster, &[2, 3], "orders", &key)).await;
+        wait_until("a write", || put_at(&cluster, &[2, 3], "orders", &key)).await;
     }
 }
 
 /// With a majority of the nodes gone, nothing can be agreed on: the one that is left is not ready, and says why.
 #[tokio::test]
-async fn a_node_that_is_left_alone_is_not_ready() {
+async fn node_cut_off_from_majority_is_not_ready() {
     let mut cluster = Cluster::start(3).await;
     cluster.node(1).kill();
     cluster.node(3).kill();
-    until("it says that it is cut off", || async {
+    wait_until("it says that it is cut off", || async {
         let (status, why) = cluster::http(cluster.nodes[1].ports.admin, "/readyz")?;
         (status == 503 && why.contains("cut_off: 1 of 3 nodes live")).then_some(())
     })
@@ -194,7 +195,7 @@ async fn a_node_that_is_left_alone_is_not_ready() {
 
 /// A node that missed five hundred changes of the map has the same map as the others once it is back.
 #[tokio::test]
-async fn a_node_away_through_five_hundred_changes_comes_back_right() {
+async fn node_catches_up_after_missing_five_hundred_map_changes() {
     let mut cluster = Cluster::start(3).await;
     create(&mut cluster, 1, "orders", calls::hash(2)).await;
     assert!(cluster.node(3).stop().await.success());
@@ -202,8 +203,8 @@ async fn a_node_away_through_five_hundred_changes_comes_back_right() {
         create(&mut cluster, 1, &format!("one-{round}"), None).await;
         for number in 0..8 {
             let read_level = ["local", "linearizable"][number % 2].to_owned();
-            let wish = Some(proto::KeyspaceWish { read_level, ..proto::KeyspaceWish::default() });
-            let request = proto::AlterKeyspaceRequest { name: "orders".into(), wish };
+            let spec = Some(proto::KeyspaceWish { read_level, ..proto::KeyspaceWish::default() });
+            let request = proto::AlterKeyspaceRequest { name: "orders".into(), wish: spec };
             cluster.node(1).admin().alter_keyspace(request).await.unwrap();
         }
         if round % 10 != 0 {
@@ -215,42 +216,45 @@ async fn a_node_away_through_five_hundred_changes_comes_back_right() {
     cluster.node(3).ready().await;
     let expected = keyspaces(&mut cluster, 1).await.unwrap();
     assert_eq!(expected.keyspaces.len(), 7, "default, orders, and five that were not dropped");
-    let wishes = |reply: proto::ListKeyspacesReply| {
+    let specs = |reply: proto::ListKeyspacesReply| {
         reply.keyspaces.into_iter().map(|one| (one.id, one.name, one.wish, one.shards.len())).collect::<Vec<_>>()
     };
-    let expected = wishes(expected);
-    until("the same map", || async {
+    let expected = specs(expected);
+    wait_until("the same map", || async {
         let request = proto::ListKeyspacesRequest::default();
         let reply = cluster.nodes[2].admin().list_keyspaces(request).await.ok()?.into_inner();
-        (wishes(reply) == expected).then_some(())
+        (specs(reply) == expected).then_some(())
     })
     .await;
-    until("a write to a keyspace made meanwhile", || put_at(&cluster, &[1, 2, 3], "one-40", "k")).await;
+    wait_until("a write to a keyspace made meanwhile", || put_at(&cluster, &[1, 2, 3], "one-40", "k")).await;
 }
 
 /// Nodes hear of a keyspace one after the other, and none denies it meanwhile.
 #[tokio::test]
-async fn a_keyspace_that_was_made_is_denied_by_no_node() {
+async fn new_keyspace_is_known_on_every_node_immediately() {
     let mut cluster = Cluster::start(3).await;
     for round in 0..12 {
-        let (maker, name) = (round % 3, format!("orders-{round}"));
-        create(&mut cluster, maker + 1, &name, calls::hash(1)).await;
-        let [other, another] = [1, 2].map(|step| &cluster.nodes[((maker + step) % 3) as usize]);
+        let (creator, name) = (round % 3, format!("orders-{round}"));
+        create(&mut cluster, creator + 1, &name, calls::hash(1)).await;
+        let [other, another] = [1, 2].map(|step| &cluster.nodes[((creator + step) % 3) as usize]);
         match round % 2 {
             0 => {
-                let asked = proto::HandshakeRequest { keyspaces: vec![name.clone()], ..Default::default() };
-                let greeted = other.kv().handshake(asked).await.unwrap().into_inner();
-                assert_eq!(greeted.keyspaces.iter().map(|one| &one.name).collect::<Vec<_>>(), [&name]);
-                let asked = proto::ListKeyspacesRequest { names: vec![name] };
-                assert_eq!(another.admin().list_keyspaces(asked).await.unwrap().into_inner().keyspaces.len(), 1);
+                let request = proto::HandshakeRequest { keyspaces: vec![name.clone()], ..Default::default() };
+                let handshake = other.kv().handshake(request).await.unwrap().into_inner();
+                assert_eq!(handshake.keyspaces.iter().map(|one| &one.name).collect::<Vec<_>>(), [&name]);
+                let request = proto::ListKeyspacesRequest { names: vec![name] };
+                assert_eq!(another.admin().list_keyspaces(request).await.unwrap().into_inner().keyspaces.len(), 1);
             }
             _ => {
                 // Its shard may be led elsewhere, or by nobody yet.
                 for node in [other, another] {
-                    let answer = node.kv().get(calls::get_from(&name, "k")).await;
+                    let response = node.kv().get(calls::get_from(&name, "k")).await;
                     assert!(
-                        answer.as_ref().err().is_none_or(|status| Said::of(status).reason != "UNKNOWN_KEYSPACE"),
-                        "{answer:?}"
+                        response
+                            .as_ref()
+                            .err()
+                            .is_none_or(|status| ErrorDetails::of(status).reason != "UNKNOWN_KEYSPACE"),
+                        "{response:?}"
                     );
                 }
             }
@@ -260,37 +264,37 @@ async fn a_keyspace_that_was_made_is_denied_by_no_node() {
 
 /// A keyspace is dropped while many write to it: everybody is answered, with a reason; nothing of it comes back.
 #[tokio::test]
-async fn a_keyspace_dropped_under_load_answers_everybody_and_leaves_nothing() {
+async fn keyspace_dropped_under_load_fails_writers_and_leaves_nothing() {
     let mut cluster = Cluster::start(3).await;
-    let made = create(&mut cluster, 1, "orders", calls::hash(4)).await;
-    until("a write", || put_at(&cluster, &[1, 2, 3], "orders", "k0")).await;
-    let is_over = Arc::new(AtomicBool::new(false));
+    let created = create(&mut cluster, 1, "orders", calls::hash(4)).await;
+    wait_until("a write", || put_at(&cluster, &[1, 2, 3], "orders", "k0")).await;
+    let is_dropped = Arc::new(AtomicBool::new(false));
     let mut writers = JoinSet::new();
     for writer in 0..12 {
-        let (mut kv, is_over) = (cluster.nodes[writer % 3].kv(), is_over.clone());
+        let (mut kv, is_dropped) = (cluster.nodes[writer % 3].kv(), is_dropped.clone());
         writers.spawn(async move {
             for number in 0.. {
                 let key = format!("k{writer}-{number}");
-                let put = timeout(CALL_MAX, kv.put(calls::put_in("orders", key, "v"))).await.expect("a call hangs");
+                let put = timeout(CALL_TIMEOUT, kv.put(calls::put_in("orders", key, "v"))).await.expect("a call hangs");
                 match put {
                     Ok(_) => {}
-                    Err(status) if Said::of(&status).reason == "UNKNOWN_KEYSPACE" => return,
+                    Err(status) if ErrorDetails::of(&status).reason == "UNKNOWN_KEYSPACE" => return,
                     // Led elsewhere, or ended under way: both say so, and the next try tells.
-                    Err(status) => assert!(!Said::of(&status).effect().is_empty()),
+                    Err(status) => assert!(!ErrorDetails::of(&status).effect().is_empty()),
                 }
-                assert!(!is_over.load(Ordering::Relaxed) || number < 1_000_000, "nobody said that it is gone");
+                assert!(!is_dropped.load(Ordering::Relaxed) || number < 1_000_000, "nobody said that it is gone");
             }
         });
     }
     let request = proto::DropKeyspaceRequest { name: "orders".into() };
     cluster.node(2).admin().drop_keyspace(request).await.unwrap();
-    is_over.store(true, Ordering::Relaxed);
-    while let Some(writer) = timeout(CALL_MAX, writers.join_next()).await.expect("a writer hangs") {
+    is_dropped.store(true, Ordering::Relaxed);
+    while let Some(writer) = timeout(CALL_TIMEOUT, writers.join_next()).await.expect("a writer hangs") {
         writer.unwrap();
     }
-    let dropped: BTreeSet<u64> = made.shards.iter().map(|shard| shard.id).collect();
+    let dropped: BTreeSet<u64> = created.shards.iter().map(|shard| shard.id).collect();
     for node in 0..3 {
-        until("the replicas to go", || async {
+        wait_until("the replicas to go", || async {
             let status = cluster.nodes[node].try_status().await?;
             status.replicas.iter().all(|replica| !dropped.contains(&replica.shard)).then_some(())
         })
@@ -307,20 +311,20 @@ async fn a_keyspace_dropped_under_load_answers_everybody_and_leaves_nothing() {
     }
     // Another keyspace of the same name is empty.
     create(&mut cluster, 3, "orders", calls::hash(4)).await;
-    let value = until("a read", || get_at(&cluster, &[1, 2, 3], "orders", "k0")).await;
+    let value = wait_until("a read", || get_at(&cluster, &[1, 2, 3], "orders", "k0")).await;
     assert_eq!(value, None);
 }
 
 /// A node that was down while a keyspace was dropped has nothing of it left once it is back: neither when its own copy
 /// of the map still names the shards, nor when it starts from a copy that has forgotten them.
 #[tokio::test]
-async fn a_node_that_was_down_while_a_keyspace_was_dropped_keeps_nothing_of_it() {
+async fn node_down_during_drop_erases_the_keyspace_afterwards() {
     let mut cluster = Cluster::start(3).await;
-    let dropped = filled(&mut cluster, "dropped").await;
-    let kept = filled(&mut cluster, "kept").await;
+    let dropped = create_filled(&mut cluster, "dropped").await;
+    let kept = create_filled(&mut cluster, "kept").await;
     let held = |cluster: &Cluster, node: usize, keyspace: &proto::KeyspaceDescription| {
-        let remains = Remains::of(cluster, node, keyspace);
-        remains.rows >= ROWS && remains.groups == keyspace.shards.len()
+        let usage = DiskUsage::of(cluster, node, keyspace);
+        usage.rows >= ROWS && usage.groups == keyspace.shards.len()
     };
     // Stopped in order: what is written lies in the engine, too.
     assert!(cluster.node(2).stop().await.success() && cluster.node(3).stop().await.success());
@@ -328,27 +332,28 @@ async fn a_node_that_was_down_while_a_keyspace_was_dropped_keeps_nothing_of_it()
     // Two of three are gone: one comes back for the change, and sees it like node 1.
     cluster.node(2).start();
     let request = proto::DropKeyspaceRequest { name: "dropped".into() };
-    until("the drop", || async { cluster.nodes[1].admin().drop_keyspace(request.clone()).await.ok() }).await;
+    wait_until("the drop", || async { cluster.nodes[1].admin().drop_keyspace(request.clone()).await.ok() }).await;
     for node in 1..=2 {
-        until("it to forget", || async { forgot(cluster.nodes[node - 1].try_status().await?, &dropped) }).await;
+        wait_until("it to forget", || async { has_removed(cluster.nodes[node - 1].try_status().await?, &dropped) })
+            .await;
     }
     // Node 3 comes back with its own old copy of the map.
     cluster.node(3).start();
     cluster.node(3).ready().await;
-    until("node 3 to forget", || async { forgot(cluster.nodes[2].try_status().await?, &dropped) }).await;
+    wait_until("node 3 to forget", || async { has_removed(cluster.nodes[2].try_status().await?, &dropped) }).await;
     // Node 2 will come back with a copy of another's.
-    let orphaned = filled(&mut cluster, "orphaned").await;
+    let orphaned = create_filled(&mut cluster, "orphaned").await;
     assert!(cluster.node(2).stop().await.success());
     let request = proto::DropKeyspaceRequest { name: "orphaned".into() };
-    until("the drop", || async { cluster.nodes[0].admin().drop_keyspace(request.clone()).await.ok() }).await;
-    until("it to forget", || async { forgot(cluster.nodes[0].try_status().await?, &orphaned) }).await;
+    wait_until("the drop", || async { cluster.nodes[0].admin().drop_keyspace(request.clone()).await.ok() }).await;
+    wait_until("it to forget", || async { has_removed(cluster.nodes[0].try_status().await?, &orphaned) }).await;
     let [theirs, own] = [0, 1].map(|node| cluster.nodes[node].data().join("map"));
     // A map that is being replaced is not there for a moment.
-    let names_it = |map: &std::path::Path| {
-        std::fs::read(map).map_or(true, |bytes| bytes.windows(8).any(|word| word == b"orphaned"))
+    let mentions_orphaned = |map: &std::path::Path| {
+        std::fs::read(map).map_or(true, |bytes| bytes.windows(8).any(|window| window == b"orphaned"))
     };
-    assert!(names_it(&own), "it was alive when the node died");
-    until("a map on disk without it", || async { (!names_it(&theirs)).then_some(()) }).await;
+    assert!(mentions_orphaned(&own), "it was alive when the node died");
+    wait_until("a map on disk without it", || async { (!mentions_orphaned(&theirs)).then_some(()) }).await;
     std::fs::copy(&theirs, &own).unwrap();
     std::fs::remove_file(cluster.nodes[1].data().join("map.previous")).unwrap();
     assert!(held(&cluster, 2, &orphaned), "there is something to erase");
@@ -357,13 +362,13 @@ async fn a_node_that_was_down_while_a_keyspace_was_dropped_keeps_nothing_of_it()
 
     for node in 2..=3 {
         // The files are looked at between two lives of the node.
-        for life in 0.. {
+        for restart in 0.. {
             assert!(cluster.node(node).stop().await.success());
-            let remains = [&dropped, &orphaned].map(|gone| Remains::of(&cluster, node as usize, gone));
-            if remains == [Remains::default(), Remains::default()] {
+            let usage = [&dropped, &orphaned].map(|gone| DiskUsage::of(&cluster, node as usize, gone));
+            if usage == [DiskUsage::default(), DiskUsage::default()] {
                 break;
             }
-            assert!(life < LIVES_MAX, "node {node} has still {remains:?}");
+            assert!(restart < RESTARTS_MAX, "node {node} has still {usage:?}");
             cluster.node(node).start();
             cluster.node(node).ready().await;
         }
@@ -373,39 +378,39 @@ async fn a_node_that_was_down_while_a_keyspace_was_dropped_keeps_nothing_of_it()
     cluster.node(3).start();
     for number in 0..ROWS {
         let key = format!("k{number}");
-        let value = until("a read", || get_at(&cluster, &[1, 2, 3], "kept", &key)).await;
+        let value = wait_until("a read", || get_at(&cluster, &[1, 2, 3], "kept", &key)).await;
         assert_eq!(value.as_deref(), Some(&b"v"[..]), "{key}");
     }
 }
 
 /// A keyspace of four shards with rows in it.
-async fn filled(cluster: &mut Cluster, name: &str) -> proto::KeyspaceDescription {
-    let made = create(cluster, 1, name, calls::hash(4)).await;
+async fn create_filled(cluster: &mut Cluster, name: &str) -> proto::KeyspaceDescription {
+    let created = create(cluster, 1, name, calls::hash(4)).await;
     for number in 0..ROWS {
         let key = format!("k{number}");
-        until("a write", || put_at(cluster, &[1, 2, 3], name, &key)).await;
+        wait_until("a write", || put_at(cluster, &[1, 2, 3], name, &key)).await;
     }
-    made
+    created
 }
 
 /// Whether a node holds no replica of a keyspace any more.
-fn forgot(status: proto::NodeStatusReply, keyspace: &proto::KeyspaceDescription) -> Option<()> {
+fn has_removed(status: proto::NodeStatusReply, keyspace: &proto::KeyspaceDescription) -> Option<()> {
     let shards: BTreeSet<u64> = keyspace.shards.iter().map(|shard| shard.id).collect();
     status.replicas.iter().all(|replica| !shards.contains(&replica.shard)).then_some(())
 }
 
 /// What lies on a node's disk of a keyspace.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Remains {
+struct DiskUsage {
     /// Rows of its data, and of what its shards keep besides.
     rows: usize,
     /// Groups in the journal.
     groups: usize,
 }
 
-impl Remains {
+impl DiskUsage {
     /// Looks into a copy of the node's files, as they are now.
-    fn of(cluster: &Cluster, node: usize, keyspace: &proto::KeyspaceDescription) -> Remains {
+    fn of(cluster: &Cluster, node: usize, keyspace: &proto::KeyspaceDescription) -> DiskUsage {
         let copy = tempfile::tempdir_in(cluster.root()).unwrap();
         cluster::copy_directory(&cluster.nodes[node - 1].data(), copy.path());
         let journal = FileJournal::open(&copy.path().join("journal"), JournalOptions::default()).unwrap();
@@ -415,13 +420,13 @@ impl Remains {
             let mut cursor = view.cursor(column, range, Direction::Forward);
             std::iter::from_fn(|| cursor.next().unwrap()).count()
         };
-        let mut remains =
-            Remains { rows: count(ColumnFamily::Data, keys::keyspace_range(KeyspaceId(keyspace.id))), groups: 0 };
+        let mut usage =
+            DiskUsage { rows: count(ColumnFamily::Data, keys::keyspace_range(KeyspaceId(keyspace.id))), groups: 0 };
         let groups = journal.groups();
         for shard in keyspace.shards.iter().map(|shard| ShardId(shard.id)) {
-            remains.rows += keys::own_ranges(shard).map(|(column, range)| count(column, range)).sum::<usize>();
-            remains.groups += usize::from(groups.contains(&GroupId::from(shard)));
+            usage.rows += keys::own_ranges(shard).map(|(column, range)| count(column, range)).sum::<usize>();
+            usage.groups += usize::from(groups.contains(&GroupId::from(shard)));
         }
-        remains
+        usage
     }
 }

@@ -4,7 +4,7 @@
 #[allow(dead_code, reason = "its `main` is for people")]
 mod tour;
 
-use crate::cluster::{Cluster, PATIENCE, calls, until};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, calls, wait_until};
 use kvorum_api::proto::{self, read_level::Kind};
 use kvorum_client::{Client, Cp, Keyspace, Options, ReadLevel, admin::KeyspaceWish};
 use rustix::process::Signal;
@@ -18,15 +18,15 @@ use std::{
 use tokio::{task::JoinSet, time::Instant};
 
 /// Short elections: an election is not what these tests wait for.
-const QUICK: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
+const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 async fn client_of(cluster: &Cluster) -> Client {
-    let options = Options { timeout: PATIENCE, attempt_timeout: Duration::from_millis(500), ..Options::default() };
+    let options = Options { timeout: WAIT_TIMEOUT, attempt_timeout: Duration::from_millis(500), ..Options::default() };
     Client::connect(cluster.endpoints(), options).await.unwrap()
 }
 
 #[tokio::test]
-async fn the_tour_of_the_library_does_what_it_shows() {
+async fn tour_example_runs() {
     let cluster = Cluster::start(1).await;
     tour::tour(cluster.endpoints()).await.unwrap();
 }
@@ -34,28 +34,28 @@ async fn the_tour_of_the_library_does_what_it_shows() {
 /// A live client whose keyspace was dropped and made anew by somebody else: its sessions read what they write, its
 /// scans read the new one, and a session that saw the dropped one is refused.
 #[tokio::test]
-async fn a_live_client_goes_on_in_a_keyspace_made_anew_by_somebody_else() {
-    let cluster = Cluster::start_with(3, |_| QUICK.to_owned()).await;
-    let somebody = client_of(&cluster).await.admin();
-    let wish = KeyspaceWish { shard_by: "hash".to_owned(), shards: 2, ..KeyspaceWish::default() };
-    somebody.create_keyspace("orders", wish.clone()).await.unwrap();
+async fn live_client_follows_a_recreated_keyspace() {
+    let cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
+    let admin = client_of(&cluster).await.admin();
+    let spec = KeyspaceWish { shard_by: "hash".to_owned(), shards: 2, ..KeyspaceWish::default() };
+    admin.create_keyspace("orders", spec.clone()).await.unwrap();
     let live = client_of(&cluster).await;
     let orders = live.keyspace("orders");
     let old = orders.session();
     old.put("k", "old").await.unwrap();
     for round in 0..3 {
-        somebody.drop_keyspace("orders").await.unwrap();
-        let made = somebody.create_keyspace("orders", wish.clone()).await.unwrap();
+        admin.drop_keyspace("orders").await.unwrap();
+        let created = admin.create_keyspace("orders", spec.clone()).await.unwrap();
         // Nodes hear of it one after the other: until then they refuse, or answer for the dropped one.
-        let session = until("the new keyspace to be written", || async {
+        let session = wait_until("the new keyspace to be written", || async {
             let session = orders.session();
             let written = session.put("k", round.to_string()).await.ok()?;
             // A leader that has not heard of the drop may still have taken it for the dropped one.
-            made.shards.iter().any(|shard| shard.id == written.receipt.shard.0).then_some(session)
+            created.shards.iter().any(|shard| shard.id == written.receipt.shard.0).then_some(session)
         })
         .await;
         for _ in 0..10 {
-            let read = until("every node to have heard of it", || async { session.get("k").await.ok() }).await;
+            let read = wait_until("every node to have heard of it", || async { session.get("k").await.ok() }).await;
             assert_eq!(read.entry.map(|entry| entry.value), Some(round.to_string().into()));
             assert_eq!(read.receipt.level, Some(ReadLevel::Session));
         }
@@ -90,12 +90,12 @@ fn check(acknowledged: &Acknowledged, sent: Instant, value: Option<&[u8]>) {
 }
 
 /// Asks one node alone, over and over; gives when it answered.
-async fn ask_one(
+async fn read_from_node(
     mut node: proto::kv_client::KvClient<tonic::transport::Channel>,
     stop: Arc<AtomicBool>,
     acknowledged: Acknowledged,
 ) -> Vec<Instant> {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     while !stop.load(Ordering::Acquire) {
         let bound_ms = u32::try_from(BOUND.as_millis()).unwrap();
         let level = Some(proto::ReadLevel { kind: Kind::Bounded.into(), staleness_ms_max: bound_ms });
@@ -104,17 +104,17 @@ async fn ask_one(
         let sent = Instant::now();
         if let Ok(reply) = node.get(request).await {
             check(&acknowledged, sent, reply.into_inner().entry.map(|entry| entry.value).as_deref());
-            answers.push(Instant::now());
+            responses.push(Instant::now());
         }
     }
-    answers
+    responses
 }
 
 /// A follower is stopped for a while and goes on: `bounded` reads are answered by others meanwhile, and by it only once
 /// it has proven its state anew.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bounded_read_is_never_older_than_its_bound_though_a_follower_was_stopped() {
-    let mut cluster = Cluster::start_with(3, |_| QUICK.to_owned()).await;
+async fn bounded_read_respects_its_bound_while_a_follower_is_paused() {
+    let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     let leader = cluster.leader().await;
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let keyspace = client_of(&cluster).await.keyspace("default");
@@ -122,28 +122,28 @@ async fn a_bounded_read_is_never_older_than_its_bound_though_a_follower_was_stop
     let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Acknowledged::default());
     let mut writer = JoinSet::new();
     writer.spawn(count_up(client_of(&cluster).await.keyspace("default"), stop.clone(), acknowledged.clone()));
-    let mut asker = JoinSet::new();
-    asker.spawn(ask_one(cluster.node(follower).kv(), stop.clone(), acknowledged.clone()));
+    let mut reader = JoinSet::new();
+    reader.spawn(read_from_node(cluster.node(follower).kv(), stop.clone(), acknowledged.clone()));
     let read = async || {
         let sent = Instant::now();
         let reply = keyspace.get("n").level(ReadLevel::Bounded(BOUND)).await.unwrap();
         check(&acknowledged, sent, reply.entry.map(|entry| entry.value).as_deref());
         reply.receipt.node.0
     };
-    until("the follower to answer", || async { (read().await == follower).then_some(()) }).await;
+    wait_until("the follower to answer", || async { (read().await == follower).then_some(()) }).await;
     cluster.node(follower).signal(Signal::STOP);
     let stopped = Instant::now();
-    let mut answers = 0;
+    let mut responses = 0;
     while stopped.elapsed() < Duration::from_secs(10) {
         read().await;
-        answers += 1;
+        responses += 1;
     }
     let resumed = Instant::now();
     cluster.node(follower).signal(Signal::CONT);
-    until("the follower to answer again", || async { (read().await == follower).then_some(()) }).await;
+    wait_until("the follower to answer again", || async { (read().await == follower).then_some(()) }).await;
     stop.store(true, Ordering::Release);
-    let of_follower = asker.join_next().await.unwrap().unwrap();
+    let follower_responses = reader.join_next().await.unwrap().unwrap();
     writer.join_next().await.unwrap().unwrap();
-    assert!(answers > 10, "others answered while it was stopped: {answers}");
-    assert!(of_follower.iter().any(|at| *at >= resumed), "it was asked alone, and answered");
+    assert!(responses > 10, "others answered while it was stopped: {responses}");
+    assert!(follower_responses.iter().any(|at| *at >= resumed), "it was asked alone, and answered");
 }

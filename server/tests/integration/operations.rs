@@ -4,7 +4,7 @@ use crate::cluster;
 use crate::cluster::{
     Cluster, Kvd, Ports, calls, http,
     program::{self, kvctl},
-    small, until,
+    small_config, wait_until,
 };
 use rustix::process::Signal;
 use std::{
@@ -18,7 +18,7 @@ use std::{
 
 async fn start_alone(root: &Path, shell_prefix: &str) -> Kvd {
     let mut node = Kvd::new(1, root);
-    node.configure(small());
+    node.configure(small_config());
     node.shell_prefix = shell_prefix.to_owned();
     node.start();
     node.ready().await;
@@ -26,11 +26,14 @@ async fn start_alone(root: &Path, shell_prefix: &str) -> Kvd {
 }
 
 async fn until_written(endpoints: &[String], key: &str) {
-    until("a write", || async { (program::at(endpoints, &["put", key, "blue"]).await.code == 0).then_some(()) }).await;
+    wait_until("a write", || async {
+        (program::kvctl_at(endpoints, &["put", key, "blue"]).await.code == 0).then_some(())
+    })
+    .await;
 }
 
 async fn until_metric(node: &Kvd, name: &str) {
-    until(name, || async { http(node.ports.admin, "/metrics").filter(|(_, page)| page.contains(name)) }).await;
+    wait_until(name, || async { http(node.ports.admin, "/metrics").filter(|(_, page)| page.contains(name)) }).await;
 }
 
 /// Waits until the map has the nodes' current addresses, and the old data is served.
@@ -39,7 +42,7 @@ async fn assert_formed_again(cluster: &Cluster) {
         let listed = kvctl(cluster, &["node", "list", "-o", "json"]).await.out;
         cluster.endpoints().iter().all(|address| listed.contains(address)).then_some(())
     };
-    until("the new addresses", has_addresses).await;
+    wait_until("the new addresses", has_addresses).await;
     until_written(&cluster.endpoints(), "sail").await;
     assert_eq!(kvctl(cluster, &["get", "boat", "-o", "raw"]).await.ok().out, "blue");
 }
@@ -76,7 +79,7 @@ async fn joined_node_finds_its_moved_cluster_through_join() {
     let configuration = cluster.configuration("");
     cluster.nodes.iter().for_each(|node| node.configure(&configuration));
     joined.flags = vec!["--join".to_owned(), format!("127.0.0.1:{}", cluster.node(2).ports.peer)];
-    joined.configure(small());
+    joined.configure(small_config());
     cluster.nodes.push(joined);
     cluster.nodes.iter_mut().for_each(Kvd::start);
     assert_formed_again(&cluster).await;
@@ -91,7 +94,8 @@ async fn frozen_first_endpoint_does_not_use_up_the_deadline() {
     // Shorter than the connect timeout, so only a parallel handshake can meet it.
     for command in [&["put", "boat", "blue"][..], &["scan"], &["keyspace", "list"]] {
         let arguments = [command, &["--timeout", "1900ms"]].concat();
-        until(command[0], || async { (program::at(&endpoints, &arguments).await.code == 0).then_some(()) }).await;
+        wait_until(command[0], || async { (program::kvctl_at(&endpoints, &arguments).await.code == 0).then_some(()) })
+            .await;
     }
 }
 
@@ -106,7 +110,7 @@ async fn idle_connections_are_capped_and_closed_while_writes_go_on() {
         [node.ports.client, node.ports.peer, node.ports.admin].into_iter().flat_map(connect).collect();
     kv.put(calls::put("boat", "green")).await.unwrap();
     for mut connection in idle {
-        connection.set_read_timeout(Some(cluster::PATIENCE)).unwrap();
+        connection.set_read_timeout(Some(cluster::WAIT_TIMEOUT)).unwrap();
         connection.read_to_end(&mut Vec::new()).expect("the node closes it");
     }
     for port in ["client", "peer", "admin"] {
@@ -120,7 +124,7 @@ async fn idle_connections_are_capped_and_closed_while_writes_go_on() {
 async fn soft_limit_of_open_files_is_raised() {
     let root = tempfile::tempdir().unwrap();
     let node = start_alone(root.path(), "ulimit -n 800; ulimit -Sn 64").await;
-    until("the raised limit", || async { (node.log_count("limit=800") == 1).then_some(()) }).await;
+    wait_until("the raised limit", || async { (node.log_count("limit=800") == 1).then_some(()) }).await;
 }
 
 #[tokio::test]
@@ -129,8 +133,8 @@ async fn log_destination_that_is_full_or_never_read_costs_only_lines() {
         let root = tempfile::tempdir().unwrap();
         let prefix = format!("PIPE='{}/pipe'; export KV__LOG__FILTER=trace; {redirect}", root.path().display());
         let mut node = start_alone(root.path(), &prefix).await;
-        program::at(&[node.address()], &["keyspace", "create", "more"]).await.ok();
-        program::at(&[node.address()], &["-k", "more", "put", "boat", "blue"]).await.ok();
+        program::kvctl_at(&[node.address()], &["keyspace", "create", "more"]).await.ok();
+        program::kvctl_at(&[node.address()], &["-k", "more", "put", "boat", "blue"]).await.ok();
         if drops_at_once {
             until_metric(&node, "kv_server_log_dropped_total").await;
         }
@@ -143,16 +147,16 @@ async fn sighup_reloads_the_log_filter_and_names_what_needs_a_restart() {
     let root = tempfile::tempdir().unwrap();
     let node = start_alone(root.path(), "").await;
     let reload = async |more: &str, expected: &str| {
-        node.configure(&format!("{}{more}", small()));
+        node.configure(&format!("{}{more}", small_config()));
         node.signal(Signal::HUP);
-        until(expected, || async { (node.log_count(expected) > 0).then_some(()) }).await;
+        wait_until(expected, || async { (node.log_count(expected) > 0).then_some(()) }).await;
     };
     reload("nonsense", "was not reloaded").await;
     reload("[limits]\nscans_max = 7\n", "need a restart keys={\"limits.scans_max\"}").await;
     assert_eq!(node.log_count("DEBUG"), 0);
     reload("filter = \"debug\"\n", "filter=\"debug\"").await;
     until_written(&[node.address()], "boat").await;
-    until("a debug line", || async { (node.log_count("DEBUG") > 0).then_some(()) }).await;
+    wait_until("a debug line", || async { (node.log_count("DEBUG") > 0).then_some(()) }).await;
 }
 
 #[tokio::test]
@@ -207,7 +211,7 @@ async fn restored_node_gives_ap_writes_versions_of_another_run() {
         node.start();
         let mut put = calls::put_in("carts", "k", "v");
         put.header.as_mut().unwrap().write_ack = "one".to_owned();
-        let written = until("a write to the lone node", || async { node.kv().put(put.clone()).await.ok() }).await;
+        let written = wait_until("a write to the lone node", || async { node.kv().put(put.clone()).await.ok() }).await;
         runs.push(written.into_inner().receipt.unwrap().version.unwrap().start);
         assert_eq!(node.status().await.start_count, 2);
         node.kill();
@@ -221,7 +225,7 @@ async fn restored_node_gives_ap_writes_versions_of_another_run() {
 async fn prefixes_and_ranges_are_deleted_in_every_kind_of_keyspace() {
     let root = tempfile::tempdir().unwrap();
     let node = start_alone(root.path(), "").await;
-    let run = async |line: &str| program::at(&[node.address()], &line.split(' ').collect::<Vec<_>>()).await;
+    let run = async |line: &str| program::kvctl_at(&[node.address()], &line.split(' ').collect::<Vec<_>>()).await;
     let rows = root.path().join("rows.csv");
     fs::write(&rows, (0..5_000).fold("id\n".to_owned(), |rows, number| rows + &format!("a{number:04}\n")) + "b\n")
         .unwrap();

@@ -3,15 +3,15 @@
 use crate::cluster;
 use crate::cluster::{
     Cluster, Kvd,
-    calls::{self, Said},
-    copy_directory, until,
+    calls::{self, ErrorDetails},
+    copy_directory, wait_until,
 };
 use kvorum_api::proto;
 use std::{fs, time::Duration};
 
 /// A write that some node of the cluster takes.
 async fn write(cluster: &Cluster, key: &str) {
-    until("an acknowledged write", || async {
+    wait_until("an acknowledged write", || async {
         for node in &cluster.nodes {
             let mut request = tonic::Request::new(calls::put(key, "v"));
             request.set_timeout(Duration::from_secs(2));
@@ -25,11 +25,11 @@ async fn write(cluster: &Cluster, key: &str) {
 }
 
 /// Waits until a node has applied everything its leader committed, so that its journal is known to its peers.
-async fn caught_up(cluster: &Cluster, id: u64) {
-    until("the node to catch up", || async {
+async fn wait_for_catch_up(cluster: &Cluster, id: u64) {
+    wait_until("the node to catch up", || async {
         let mut applied = Vec::new();
         for node in &cluster.nodes {
-            applied.push((node.id, cluster::first(&node.try_status().await?)?.applied_index));
+            applied.push((node.id, cluster::first_data_replica(&node.try_status().await?)?.applied_index));
         }
         let highest = applied.iter().map(|(_, index)| *index).max();
         applied.iter().any(|(node, index)| *node == id && Some(*index) == highest).then_some(())
@@ -38,63 +38,63 @@ async fn caught_up(cluster: &Cluster, id: u64) {
 }
 
 /// A node that ends with a sentence of its peers' while the other two go on.
-async fn refused(cluster: &mut Cluster, id: u64) -> String {
+async fn expect_fenced(cluster: &mut Cluster, id: u64) -> String {
     let status = cluster.node(id).exit().await;
     assert_eq!(status.code(), Some(1), "{}", cluster.node(id).log_tail());
-    let words = cluster.node(id).last_words();
+    let message = cluster.node(id).exit_message();
     for other in (1..=3).filter(|other| *other != id) {
         assert!(cluster.node(other).is_running(), "node {other} went down with it");
     }
     write(cluster, "after").await;
-    words
+    message
 }
 
 /// Invariant 9: a node whose directory was emptied has forgotten what it promised.
 #[tokio::test]
-async fn an_emptied_directory_coming_back_is_refused() {
+async fn node_with_wiped_directory_is_fenced() {
     let mut cluster = Cluster::start(3).await;
     write(&cluster, "before").await;
-    caught_up(&cluster, 3).await;
+    wait_for_catch_up(&cluster, 3).await;
     let node = cluster.node(3);
     node.kill();
     fs::remove_dir_all(node.data()).unwrap();
     node.start();
-    let words = refused(&mut cluster, 3).await;
+    let message = expect_fenced(&mut cluster, 3).await;
     // A first life shows the same start count as the one that was emptied: its peers cannot tell it from a second
     // process.
-    let sentence = "node 3 was started twice with start count 1: two processes run with one id, or its data directory was \
+    let expected = "node 3 was started twice with start count 1: two processes run with one id, or its data directory was \
                     emptied or cloned";
-    assert!(words.contains(sentence), "{words}");
+    assert!(message.contains(expected), "{message}");
 }
 
 /// Rule J7: an image taken while the node ran lacks what was synced afterwards.
 #[tokio::test]
-async fn an_older_copy_taken_while_the_node_ran_is_refused() {
+async fn node_restored_from_a_live_copy_is_fenced() {
     let mut cluster = Cluster::start(3).await;
     write(&cluster, "before").await;
-    caught_up(&cluster, 3).await;
+    wait_for_catch_up(&cluster, 3).await;
     let image = cluster.root().join("image");
     let node = cluster.node(3);
     copy_directory(&node.data(), &image);
     for number in 0..20 {
         write(&cluster, &format!("later {number}")).await;
     }
-    caught_up(&cluster, 3).await;
+    wait_for_catch_up(&cluster, 3).await;
     let node = cluster.node(3);
     node.kill();
     fs::remove_dir_all(node.data()).unwrap();
     fs::rename(&image, node.data()).unwrap();
     node.start();
-    let words = refused(&mut cluster, 3).await;
-    assert!(words.contains("node 3 shows journal batch "), "{words}");
-    assert!(words.contains("of it was seen durable: its data directory is an older copy"), "{words}");
+    let message = expect_fenced(&mut cluster, 3).await;
+    assert!(message.contains("node 3 shows journal batch "), "{message}");
+    assert!(message.contains("of it was seen durable: its data directory is an older copy"), "{message}");
 }
 
 #[tokio::test]
-async fn an_older_copy_of_a_stopped_node_is_refused() {
+async fn node_restored_from_an_offline_copy_is_fenced() {
     let mut cluster = Cluster::start(3).await;
     write(&cluster, "before").await;
-    caught_up(&cluster, 3).await;
+    wait_for_catch_up(&cluster, 3).await;
     let image = cluster.root().join("image");
     let node = cluster.node(3);
     assert!(node.stop().await.success());
@@ -102,40 +102,40 @@ async fn an_older_copy_of_a_stopped_node_is_refused() {
     node.start();
     node.ready().await;
     write(&cluster, "later").await;
-    caught_up(&cluster, 3).await;
+    wait_for_catch_up(&cluster, 3).await;
     let node = cluster.node(3);
     node.kill();
     fs::remove_dir_all(node.data()).unwrap();
     fs::rename(&image, node.data()).unwrap();
     node.start();
-    let words = refused(&mut cluster, 3).await;
-    let sentence = "node 3 does not remember its life 2 that was seen before: its data directory was emptied, restored";
-    assert!(words.contains(sentence), "{words}");
+    let message = expect_fenced(&mut cluster, 3).await;
+    let expected = "node 3 does not remember its life 2 that was seen before: its data directory was emptied, restored";
+    assert!(message.contains(expected), "{message}");
 }
 
 /// The second process with the id of a node that runs ends; the first one stays.
 #[tokio::test]
-async fn of_two_nodes_with_one_id_the_newcomer_ends() {
+async fn second_process_with_the_same_node_id_exits() {
     let mut cluster = Cluster::start(3).await;
     write(&cluster, "before").await;
-    caught_up(&cluster, 3).await;
+    wait_for_catch_up(&cluster, 3).await;
     let mut twin = Kvd::new(3, &cluster.root().join("twin"));
     twin.configure(&cluster.configuration(""));
     twin.start();
     let status = twin.exit().await;
     assert_eq!(status.code(), Some(1), "{}", twin.log_tail());
-    let words = twin.last_words();
-    let sentence = "node 3 was started twice with start count 1: two processes run with one id";
-    assert!(words.contains(sentence), "{words}");
+    let message = twin.exit_message();
+    let expected = "node 3 was started twice with start count 1: two processes run with one id";
+    assert!(message.contains(expected), "{message}");
     for id in 1..=3 {
         assert!(cluster.node(id).is_running());
     }
     write(&cluster, "after").await;
-    caught_up(&cluster, 3).await;
+    wait_for_catch_up(&cluster, 3).await;
 }
 
 #[tokio::test]
-async fn a_node_of_another_cluster_is_refused_and_says_whose_it_is() {
+async fn node_of_another_cluster_is_rejected_with_the_cluster_id() {
     let mut cluster = Cluster::start(3).await;
     write(&cluster, "before").await;
     let foreign = cluster.configuration("").replace(cluster::CLUSTER, "ffffffffffffffffffffffffffffffff");
@@ -144,32 +144,34 @@ async fn a_node_of_another_cluster_is_refused_and_says_whose_it_is() {
     fs::remove_dir_all(node.data()).unwrap();
     node.configure(&foreign);
     node.start();
-    let words = refused(&mut cluster, 3).await;
-    assert!(words.contains("cluster") && words.contains(cluster::CLUSTER), "{words}");
+    let message = expect_fenced(&mut cluster, 3).await;
+    assert!(message.contains("cluster") && message.contains(cluster::CLUSTER), "{message}");
 }
 
 /// Rule T4: a node whose clock is 10 s ahead neither leads nor takes writes; its entries are stored all the same.
 #[tokio::test]
-async fn a_clock_ten_seconds_ahead_is_suspect_and_never_leads() {
+async fn node_with_skewed_clock_is_suspect_and_never_leads() {
     let shifted = |id: u64| if id == 3 { "[fault]\nclock_offset = \"10s\"\n".to_owned() } else { String::new() };
     let mut cluster = Cluster::start_with(3, shifted).await;
-    let status = until("the suspicion", || async {
+    let status = wait_until("the suspicion", || async {
         let status = cluster.nodes[2].try_status().await?;
         status.degraded.iter().any(|why| why.starts_with("clock_suspect")).then_some(status)
     })
     .await;
     assert!(status.clock_offset_ms.is_some_and(|offset| (9_000..=11_000).contains(&offset)), "{status:?}");
-    until("another leader", || async {
+    wait_until("another leader", || async {
         let status = cluster.nodes[2].try_status().await?;
-        (cluster::first(&status)?.leader_node.is_some() && cluster::first(&status)?.role != "leader").then_some(())
+        (cluster::first_data_replica(&status)?.leader_node.is_some()
+            && cluster::first_data_replica(&status)?.role != "leader")
+            .then_some(())
     })
     .await;
     let mut routed = calls::put("k", "v");
     routed.header.as_mut().unwrap().epoch = 1;
     let refused = cluster.node(3).kv().put(routed).await.unwrap_err();
-    let said = Said::of(&refused);
-    assert!(["CLOCK_SUSPECT", "NOT_LEADER"].contains(&said.reason.as_str()), "{said:?}");
-    assert_eq!(said.effect(), "none");
+    let error = ErrorDetails::of(&refused);
+    assert!(["CLOCK_SUSPECT", "NOT_LEADER"].contains(&error.reason.as_str()), "{error:?}");
+    assert_eq!(error.effect(), "none");
 
     // One of the two good nodes goes: the other one leads, with the suspect's vote.
     let leader = cluster.leader().await;
@@ -182,14 +184,14 @@ async fn a_clock_ten_seconds_ahead_is_suspect_and_never_leads() {
     let written = cluster.node(next).kv().get(calls::get("k")).await.unwrap().into_inner().entry.unwrap();
     let ahead_ms = (written.version.unwrap().stamp >> 16).saturating_sub(stamp >> 16);
     assert!(ahead_ms < 9_000, "the good nodes' time was dragged ahead by {ahead_ms} ms");
-    caught_up_of_two(&cluster, leader).await;
+    wait_for_equal_hashes(&cluster, leader).await;
 }
 
-async fn caught_up_of_two(cluster: &Cluster, without: u64) {
-    until("the suspect to store what was decided", || async {
+async fn wait_for_equal_hashes(cluster: &Cluster, without: u64) {
+    wait_until("the suspect to store what was decided", || async {
         let mut hashes = Vec::new();
         for node in cluster.nodes.iter().filter(|node| node.id != without) {
-            hashes.push(cluster::first(&node.try_status().await?)?.rolling_hash.clone());
+            hashes.push(cluster::first_data_replica(&node.try_status().await?)?.rolling_hash.clone());
         }
         (hashes[0] == hashes[1]).then_some(())
     })
@@ -199,7 +201,7 @@ async fn caught_up_of_two(cluster: &Cluster, without: u64) {
 /// Rule S5: a full follower refuses appends and is not poisoned; leader and the other one suffice for a majority. A
 /// full leader hands leadership on.
 #[tokio::test]
-async fn a_full_node_of_three_does_not_stop_the_others_and_comes_back() {
+async fn node_with_full_disk_does_not_block_the_others_and_recovers() {
     let root = tempfile::tempdir().unwrap();
     let file = |id: u64| root.path().join(format!("free{id}"));
     for id in 1..=3 {
@@ -210,9 +212,9 @@ async fn a_full_node_of_three_does_not_stop_the_others_and_comes_back() {
     let leader = cluster.leader().await;
     write(&cluster, "before").await;
     fs::write(file(leader), "1000").unwrap();
-    let next = until("another leader", || async {
+    let next = wait_until("another leader", || async {
         for node in cluster.nodes.iter().filter(|node| node.id != leader) {
-            if cluster::first(&node.try_status().await?)?.role == "leader" {
+            if cluster::first_data_replica(&node.try_status().await?)?.role == "leader" {
                 return Some(node.id);
             }
         }
@@ -225,6 +227,6 @@ async fn a_full_node_of_three_does_not_stop_the_others_and_comes_back() {
     assert!(cluster.node(leader).is_running());
     fs::write(file(leader), "1000000000").unwrap();
     write(&cluster, "after").await;
-    caught_up(&cluster, leader).await;
+    wait_for_catch_up(&cluster, leader).await;
     assert!(cluster.node(leader).status().await.degraded.is_empty());
 }

@@ -6,8 +6,8 @@
 use crate::cluster;
 use crate::cluster::{
     Cluster, http,
-    program::{Run, kvctl, told},
-    until,
+    program::{Run, kvctl, kvctl_json},
+    wait_until,
 };
 use kvorum_api::proto::{self, query_client::QueryClient};
 use kvorum_client::{
@@ -55,7 +55,7 @@ impl Fixture {
 
     /// Waits until the keyspace has this many mirrors, all in this state.
     async fn mirrors_are(&self, keyspace: &str, count: usize, state: &str) {
-        until("the mirrors", || async {
+        wait_until("the mirrors", || async {
             let mirrors = self.client.admin().mirrors(keyspace).await;
             (mirrors.len() == count && mirrors.iter().all(|mirror| mirror.state == state)).then_some(())
         })
@@ -84,9 +84,9 @@ fn flights() -> (PathBuf, Vec<(Json, Json)>) {
         }
         Ok(file) => {
             let python = std::env::var("KVORUM_PYTHON").unwrap_or_else(|_| "python3".to_owned());
-            let asked = Command::new(python).arg(directory.join("ask.py")).arg(&file).output().unwrap();
-            assert!(asked.status.success(), "{}", String::from_utf8_lossy(&asked.stderr));
-            (file.into(), asked.stdout)
+            let request = Command::new(python).arg(directory.join("ask.py")).arg(&file).output().unwrap();
+            assert!(request.status.success(), "{}", String::from_utf8_lossy(&request.stderr));
+            (file.into(), request.stdout)
         }
     };
     (file, list(std::fs::read(directory.join("questions.json")).unwrap()).into_iter().zip(list(answers)).collect())
@@ -137,7 +137,7 @@ async fn flights_equal_duckdb(mode: &str) {
     fixture.run("keyspace|alter|flights|--columnar").await.ok();
     fixture.mirrors_are("flights", 12, "ready").await;
     // An AP replica that the import left behind scans with read repair until it has caught up.
-    until("mirrors to answer", || async {
+    wait_until("mirrors to answer", || async {
         (check_flights(&fixture.client, &questions).await == only("mirror")).then_some(())
     })
     .await;
@@ -149,7 +149,7 @@ async fn flights_equal_duckdb(mode: &str) {
     };
     tokio::join!(check_flights(&client, &questions), kill);
     assert!(check_flights(&client, &questions).await.contains("mirror"));
-    until("the change", || async {
+    wait_until("the change", || async {
         (fixture.run("keyspace|alter|flights|--columnar=false").await.code == 0).then_some(())
     })
     .await;
@@ -186,8 +186,10 @@ async fn check_freshness(fixture: &Fixture, name: &str) {
     keyspace.delete("k0").await.unwrap();
     assert_eq!(integers(&totals().await.unwrap()), [Some(9), Some(135)], "{name}");
     keyspace.put("k1", r#"{"n":0}"#).ttl(Duration::from_millis(300)).await.unwrap();
-    until("the row to expire", || async { (integers(&totals().await.unwrap()) == [Some(8), Some(124)]).then_some(()) })
-        .await;
+    wait_until("the row to expire", || async {
+        (integers(&totals().await.unwrap()) == [Some(8), Some(124)]).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -236,7 +238,7 @@ async fn acknowledged_writes_are_in_the_next_answer_and_a_missing_shard_is_an_er
     let cancelled = || fixture.metric(r#"kv_query_requests_total{op="aggregate",outcome="cancelled"}"#);
     let (before, abandoned) = (cancelled(), fixture.client.keyspace("single").aggregate("count()"));
     assert!(tokio::time::timeout(Duration::from_secs(3), abandoned).await.is_err());
-    until("the query to be cancelled", || async { (cancelled() > before).then_some(()) }).await;
+    wait_until("the query to be cancelled", || async { (cancelled() > before).then_some(()) }).await;
 }
 
 const PEOPLE: &[(&str, &str)] = &[
@@ -292,13 +294,13 @@ async fn types_and_errors_are_the_same_for_every_sharding_and_source() {
     let explained = fixture.run("-k|mirrored|aggregate|sum(score)|--explain|--executor|scalar").await.ok().err;
     assert_eq!(explained.matches("mirror  scalar").count(), 3, "{explained}");
     assert!(!explained.contains("ran again"), "the types of the previous query are the first guess: {explained}");
-    let described = told(&fixture.cluster, &["keyspace", "describe", "mirrored"]).await;
+    let described = kvctl_json(&fixture.cluster, &["keyspace", "describe", "mirrored"]).await;
     assert!(described["mirrors"][0]["bytes"].as_u64() > Some(0) && described["mirrors"][0]["rows"] == 2, "{described}");
     assert!(fixture.run("keyspace|describe|mirrored").await.ok().out.contains("columnar mirror: 4 of 4 ready"));
 
     fixture.run("keyspace|alter|mirrored|--schema|zip:int").await.refused(&["`zip:int`", "the kinds are"]);
     fixture.run("keyspace|alter|mirrored|--schema|zip:text,id:i64=key[1]").await.ok();
-    let declared = until("the new mirror", || async {
+    let declared = wait_until("the new mirror", || async {
         let run = fixture.run("-k|mirrored|aggregate|max(zip) as z, sum(id) as id|--explain|-o|json").await;
         (run.err.matches(" mirror ").count() == 4 && !run.err.contains(" scan ")).then_some(run)
     });
@@ -388,7 +390,7 @@ async fn mirror_lets_its_shard_hibernate_and_is_rebuilt_after_a_restart() {
     fixture.mirrors_are("idle", 1, "ready").await;
     let sum = async || fixture.client.keyspace("idle").aggregate("sum(n)").await.unwrap();
     let shard = sum().await.shards[0].receipt.shard.0;
-    until("the shard to hibernate", || async {
+    wait_until("the shard to hibernate", || async {
         let replicas = fixture.cluster.nodes[0].status().await.replicas;
         replicas.iter().any(|replica| replica.shard == shard && replica.role == "closed").then_some(())
     })

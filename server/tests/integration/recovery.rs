@@ -3,13 +3,13 @@
 use crate::cluster;
 use crate::cluster::{
     Cluster,
-    program::{at, kvctl, told},
-    until,
+    program::{kvctl, kvctl_at, kvctl_json},
+    wait_until,
 };
 use serde_json::Value;
 
 /// Quick elections, and nodes that are given up as soon as they may be.
-const QUICK: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n\
+const FAST_RECOVERY: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n\
                      [balance]\nreplace_after = \"2s\"\nrecover_after = \"3s\"\nmoves_per_node = 8\n";
 
 const KEYS: usize = 20;
@@ -21,26 +21,26 @@ async fn put_all(cluster: &Cluster, keyspace: &str) {
 }
 
 /// Every key of a keyspace is there, linearizable.
-async fn has_all(endpoints: &[String], keyspace: &str) {
+async fn wait_for_all_keys(endpoints: &[String], keyspace: &str) {
     for number in 0..KEYS {
         let key = format!("k{number}");
         let expected = format!("v{number}\n");
-        until("a key that was acknowledged", || async {
-            let got = at(endpoints, &["-k", keyspace, "get", &key]).await;
+        wait_until("a key that was acknowledged", || async {
+            let got = kvctl_at(endpoints, &["-k", keyspace, "get", &key]).await;
             (got.code == 0 && got.out == expected).then_some(())
         })
         .await;
     }
 }
 
-fn by_shard(told: &Value) -> Vec<(u64, String)> {
-    let shards = told["shards"].as_array().unwrap().iter();
+fn outcomes_by_shard(plan: &Value) -> Vec<(u64, String)> {
+    let shards = plan["shards"].as_array().unwrap().iter();
     shards.map(|shard| (shard["shard"].as_u64().unwrap(), shard["fate"].as_str().unwrap().to_owned())).collect()
 }
 
 #[tokio::test]
-async fn one_node_of_three_is_recovered_serves_all_it_had_and_is_made_whole_by_new_ones() {
-    let mut cluster = Cluster::start_with(3, |_| QUICK.to_owned()).await;
+async fn survivor_is_recovered_keeps_its_data_and_is_re_replicated() {
+    let mut cluster = Cluster::start_with(3, |_| FAST_RECOVERY.to_owned()).await;
     cluster.leader().await;
     kvctl(&cluster, &["keyspace", "create", "orders", "--shard-by", "hash:4", "--replicas", "3"]).await.ok();
     put_all(&cluster, "default").await;
@@ -49,40 +49,40 @@ async fn one_node_of_three_is_recovered_serves_all_it_had_and_is_made_whole_by_n
     let session = session.to_str().unwrap().to_owned();
     kvctl(&cluster, &["-k", "orders", "put", "seen", "before", "--session", &session]).await.ok();
     let plan = ["recover", "plan", "--lost", "2,3"];
-    let living = kvctl(&cluster, &plan).await.ok();
-    assert!(living.err.contains("stop it for good first"), "{living:?}");
+    let while_alive = kvctl(&cluster, &plan).await.ok();
+    assert!(while_alive.err.contains("stop it for good first"), "{while_alive:?}");
 
     cluster.node(2).kill();
     cluster.node(3).kill();
     let survivor = vec![cluster.nodes[0].address()];
-    let planned = until("a plan with nothing in the way", || async {
-        let planned = at(&survivor, &[&plan[..], &["-o", "json"]].concat()).await.ok().json();
+    let planned = wait_until("a plan with nothing in the way", || async {
+        let planned = kvctl_at(&survivor, &[&plan[..], &["-o", "json"]].concat()).await.ok().json();
         (planned["in_the_way"] == serde_json::json!([])).then_some(planned)
     })
     .await;
-    let fates = by_shard(&planned);
-    assert_eq!(fates.len(), 6, "the metadata, one shard of default, four of orders: {planned}");
-    assert!(fates.iter().all(|(_, fate)| fate == "lost"), "{planned}");
-    let shown = at(&survivor, &plan).await.ok();
+    let outcomes = outcomes_by_shard(&planned);
+    assert_eq!(outcomes.len(), 6, "the metadata, one shard of default, four of orders: {planned}");
+    assert!(outcomes.iter().all(|(_, outcome)| outcome == "lost"), "{planned}");
+    let shown = kvctl_at(&survivor, &plan).await.ok();
     assert!(shown.out.contains("majority lost, 2 of 3") && shown.out.contains("(metadata)"), "{shown:?}");
     assert!(shown.out.contains("chosen") && shown.out.contains("--i-accept-data-loss"), "{shown:?}");
-    assert!(at(&survivor, &["recover", "report"]).await.ok().out.contains("nothing was ever recovered"));
+    assert!(kvctl_at(&survivor, &["recover", "report"]).await.ok().out.contains("nothing was ever recovered"));
 
-    at(&survivor, &["recover", "execute", "--lost", "2,3"])
+    kvctl_at(&survivor, &["recover", "execute", "--lost", "2,3"])
         .await
         .refused(&["missing for ever", "--i-accept-data-loss"]);
-    let unknown = at(&survivor, &["recover", "execute", "--lost", "2,9", "--i-accept-data-loss"]).await;
+    let unknown = kvctl_at(&survivor, &["recover", "execute", "--lost", "2,9", "--i-accept-data-loss"]).await;
     assert!(unknown.code == 3 && unknown.err.contains("no node 9"), "{unknown:?}");
-    at(&survivor, &["recover", "execute", "--lost", "2", "--i-accept-data-loss"]).await.refused(&["node 3"]);
-    let done = at(&survivor, &["recover", "execute", "--lost", "2,3", "--i-accept-data-loss"]).await.ok();
+    kvctl_at(&survivor, &["recover", "execute", "--lost", "2", "--i-accept-data-loss"]).await.refused(&["node 3"]);
+    let done = kvctl_at(&survivor, &["recover", "execute", "--lost", "2,3", "--i-accept-data-loss"]).await.ok();
     assert!(done.out.contains("without nodes 2, 3") && done.out.contains("on node 1"), "{done:?}");
 
-    has_all(&survivor, "default").await;
-    has_all(&survivor, "orders").await;
-    at(&survivor, &["-k", "orders", "put", "after", "recovery"]).await.ok();
-    let old = at(&survivor, &["-k", "orders", "get", "seen", "--level", "session", "--session", &session]).await;
+    wait_for_all_keys(&survivor, "default").await;
+    wait_for_all_keys(&survivor, "orders").await;
+    kvctl_at(&survivor, &["-k", "orders", "put", "after", "recovery"]).await.ok();
+    let old = kvctl_at(&survivor, &["-k", "orders", "get", "seen", "--level", "session", "--session", &session]).await;
     old.refused(&["recovered from what a minority had", "begin a new session"]);
-    let report = at(&survivor, &["recover", "report", "-o", "json"]).await.ok().json();
+    let report = kvctl_at(&survivor, &["recover", "report", "-o", "json"]).await.ok().json();
     let recovery = &report["recoveries"][0];
     assert_eq!(recovery["lost"], serde_json::json!([2, 3]), "{report}");
     assert!(recovery["shards"].as_array().unwrap().iter().all(|shard| shard["from_node"] == 1), "{report}");
@@ -90,29 +90,29 @@ async fn one_node_of_three_is_recovered_serves_all_it_had_and_is_made_whole_by_n
     // Whoever was given up and comes back is told so, and ends.
     cluster.node(2).start();
     assert_eq!(cluster.node(2).exit().await.code(), Some(1));
-    assert!(cluster.node(2).last_words().contains("was forgotten"), "{}", cluster.node(2).last_words());
+    assert!(cluster.node(2).exit_message().contains("was forgotten"), "{}", cluster.node(2).exit_message());
 
     // A survivor that is restarted asks nobody who is gone.
     cluster.node(1).kill();
     cluster.node(1).start();
     cluster.node(1).ready().await;
-    has_all(&survivor, "orders").await;
+    wait_for_all_keys(&survivor, "orders").await;
 
     cluster.join().await;
     cluster.join().await;
-    until("three replicas of every shard", || async {
-        let shards = told(&cluster, &["shard", "list"]).await;
-        let is_whole = |shard: &Value| shard["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3);
-        let open = told(&cluster, &["operator", "list"]).await;
+    wait_until("three replicas of every shard", || async {
+        let shards = kvctl_json(&cluster, &["shard", "list"]).await;
+        let is_fully_replicated = |shard: &Value| shard["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3);
+        let open = kvctl_json(&cluster, &["operator", "list"]).await;
         let is_idle = open["operators"].as_array().unwrap().is_empty();
-        (is_idle && shards["shards"].as_array().unwrap().iter().all(is_whole)).then_some(())
+        (is_idle && shards["shards"].as_array().unwrap().iter().all(is_fully_replicated)).then_some(())
     })
     .await;
     cluster.node(1).kill();
     let newcomers: Vec<String> = cluster.nodes[3..].iter().map(cluster::Kvd::address).collect();
-    has_all(&newcomers, "orders").await;
-    until("a write without the survivor", || async {
-        let put = at(&newcomers, &["-k", "orders", "put", "at", "last"]).await;
+    wait_for_all_keys(&newcomers, "orders").await;
+    wait_until("a write without the survivor", || async {
+        let put = kvctl_at(&newcomers, &["-k", "orders", "put", "at", "last"]).await;
         (put.code == 0).then_some(())
     })
     .await;

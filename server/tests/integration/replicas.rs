@@ -2,13 +2,13 @@
 
 use crate::cluster::{
     Cluster,
-    program::{self, kvctl, told},
-    until,
+    program::{self, kvctl, kvctl_json},
+    wait_until,
 };
 
 async fn until_replicas(cluster: &Cluster, keyspace: &str, count: usize) {
-    until(&format!("{count} replicas of {keyspace}"), || async {
-        let described = told(cluster, &["keyspace", "describe", keyspace]).await;
+    wait_until(&format!("{count} replicas of {keyspace}"), || async {
+        let described = kvctl_json(cluster, &["keyspace", "describe", keyspace]).await;
         let has_count = |shard: &serde_json::Value| shard["replicas"].as_array().unwrap().len() == count;
         let is_idle = !kvctl(cluster, &["operator", "list"]).await.out.contains("running");
         (described["shards"].as_array().unwrap().iter().all(has_count) && is_idle).then_some(())
@@ -17,11 +17,11 @@ async fn until_replicas(cluster: &Cluster, keyspace: &str, count: usize) {
 }
 
 #[tokio::test]
-async fn majority_creates_a_keyspace_and_its_lost_founder_is_replaced() {
+async fn majority_creates_a_keyspace_and_its_lost_member_is_replaced() {
     let mut cluster = Cluster::start(3).await;
     cluster.node(1).kill();
     // At once: the dead node is still believed to live, and is the first founder of some shards.
-    until("the keyspace", || async {
+    wait_until("the keyspace", || async {
         let created = kvctl(&cluster, &["keyspace", "create", "late", "--shard-by", "hash:6"]).await;
         (created.code == 0 || created.err.contains("exists")).then_some(())
     })
@@ -30,7 +30,7 @@ async fn majority_creates_a_keyspace_and_its_lost_founder_is_replaced() {
         kvctl(&cluster, &["-k", "late", "put", &format!("k{number}"), "blue", "--timeout", "30s"]).await.ok();
     }
     cluster.join().await;
-    until("the new node to be seen alive", || async {
+    wait_until("the new node to be seen alive", || async {
         (kvctl(&cluster, &["node", "forget", "1", "--dry-run"]).await.code == 0).then_some(())
     })
     .await;
@@ -62,8 +62,8 @@ async fn replicas_are_added_and_removed_in_cp_and_ap() {
         until_replicas(&cluster, mode, 3).await;
     }
     assert!(!kvctl(&cluster, &["cluster", "status"]).await.ok().err.contains("warning"));
-    until("workers without errors", || async {
-        let workers = told(&cluster, &["workers"]).await.to_string();
+    wait_until("workers without errors", || async {
+        let workers = kvctl_json(&cluster, &["workers"]).await.to_string();
         (!workers.contains("failed") && !workers.contains("\"last_error\":\"")).then_some(())
     })
     .await;
@@ -72,7 +72,7 @@ async fn replicas_are_added_and_removed_in_cp_and_ap() {
     cluster.node(1).start();
     cluster.node(1).ready().await;
     for mode in ["cp", "ap"] {
-        until("the change", || async {
+        wait_until("the change", || async {
             let altered = program::kvctl(&cluster, &["keyspace", "alter", mode, "--replicas", "1"]).await;
             (altered.code == 0).then_some(())
         })

@@ -22,22 +22,22 @@ fn options() -> RocksOptions {
     RocksOptions { memory_bytes: 16 << 20, stage_file_bytes: 256 << 10, ..RocksOptions::default() }
 }
 
-struct RocksLab {
+struct RocksFixture {
     root: TempDir,
-    life: u32,
+    boot: u32,
     /// `None` only between two lives.
     engine: Option<RocksEngine>,
 }
 
-impl RocksLab {
+impl RocksFixture {
     fn new() -> Self {
         let root = tempfile::tempdir().unwrap();
         let engine = RocksEngine::open(&root.path().join("0"), &options()).unwrap();
-        RocksLab { root, life: 0, engine: Some(engine) }
+        RocksFixture { root, boot: 0, engine: Some(engine) }
     }
 
     fn directory(&self) -> PathBuf {
-        self.root.path().join(self.life.to_string())
+        self.root.path().join(self.boot.to_string())
     }
 
     fn stage_file(&self, id: u64, name: &str) -> PathBuf {
@@ -45,17 +45,17 @@ impl RocksLab {
     }
 }
 
-impl Fixture for RocksLab {
+impl Fixture for RocksFixture {
     fn engine(&self) -> &dyn Engine {
         self.engine.as_ref().expect("a lab has an engine")
     }
 
     fn lose_power(&mut self) {
-        let former = self.directory();
-        self.life += 1;
-        image(&former, &self.directory());
+        let previous = self.directory();
+        self.boot += 1;
+        image(&previous, &self.directory());
         self.engine = None;
-        fs::remove_dir_all(former).unwrap();
+        fs::remove_dir_all(previous).unwrap();
         self.engine = Some(RocksEngine::open(&self.directory(), &options()).unwrap());
     }
 
@@ -88,8 +88,8 @@ fn put(key: &str, value: &str) -> Batch {
 }
 
 #[test]
-fn rocks_keeps_every_promise_of_the_seam() {
-    suite::run_cases(RocksLab::new);
+fn rocks_passes_the_engine_suite() {
+    suite::run_cases(RocksFixture::new);
 }
 
 proptest! {
@@ -97,19 +97,19 @@ proptest! {
     /// The engine in memory is held to the same scripts and the same ordered maps, so the two engines agree.
     #[test]
     fn rocks_behaves_like_ordered_maps(script in proptest::collection::vec(any::<u8>(), 0..240)) {
-        suite::run_script(&script, &mut RocksLab::new());
+        suite::run_script(&script, &mut RocksFixture::new());
     }
 }
 
 #[test]
-fn a_directory_in_use_is_refused_with_that_sentence() {
-    let lab = RocksLab::new();
-    let Err(error) = RocksEngine::open(&lab.directory(), &options()) else { panic!("opened twice") };
+fn directory_in_use_is_rejected() {
+    let fixture = RocksFixture::new();
+    let Err(error) = RocksEngine::open(&fixture.directory(), &options()) else { panic!("opened twice") };
     assert!(error.to_string().contains("is in use by another process"), "{error}");
 }
 
 #[test]
-fn a_directory_that_cannot_be_made_is_refused_with_its_name() {
+fn failure_to_create_directory_names_the_path() {
     let root = tempfile::tempdir().unwrap();
     let file = root.path().join("a-file");
     fs::write(&file, b"in the way").unwrap();
@@ -118,21 +118,21 @@ fn a_directory_that_cannot_be_made_is_refused_with_its_name() {
 }
 
 #[test]
-fn a_flipped_byte_in_the_database_is_corruption_not_an_answer() {
-    let mut lab = RocksLab::new();
+fn flipped_byte_in_sst_is_reported_as_corruption() {
+    let mut fixture = RocksFixture::new();
     let mut batch = Batch::new();
     (0..500u32).for_each(|key| batch.put(ColumnFamily::Data, key.to_be_bytes().to_vec(), vec![7; 100]));
-    lab.engine().write(&batch).unwrap();
-    lab.engine().flush().unwrap();
-    lab.engine = None;
-    let files = fs::read_dir(lab.directory().join("db")).unwrap().map(|entry| entry.unwrap().path());
+    fixture.engine().write(&batch).unwrap();
+    fixture.engine().flush().unwrap();
+    fixture.engine = None;
+    let files = fs::read_dir(fixture.directory().join("db")).unwrap().map(|entry| entry.unwrap().path());
     let tables: Vec<PathBuf> = files.filter(|path| path.extension().is_some_and(|kind| kind == "sst")).collect();
     assert_eq!(tables.len(), 1);
     let mut bytes = fs::read(&tables[0]).unwrap();
     // The first blocks hold rows.
     bytes[100] ^= 0x10;
     fs::write(&tables[0], bytes).unwrap();
-    let engine = RocksEngine::open(&lab.directory(), &options()).unwrap();
+    let engine = RocksEngine::open(&fixture.directory(), &options()).unwrap();
     let view = engine.view();
     let mut cursor = view.cursor(ColumnFamily::Data, KeyRange::all(), Direction::Forward);
     let found = std::iter::from_fn(|| cursor.next().transpose()).find_map(Result::err);
@@ -142,89 +142,89 @@ fn a_flipped_byte_in_the_database_is_corruption_not_an_answer() {
 
 /// A read that would have to ask the disk says so instead of waiting, and a warm one does not.
 #[test]
-fn a_cold_read_would_block() {
-    let mut lab = RocksLab::new();
-    lab.engine().write(&put("a", "1")).unwrap();
-    lab.engine().flush().unwrap();
-    lab.reopen();
-    assert_eq!(lab.engine().get_cached(ColumnFamily::Data, b"a"), Ok(Cached::WouldBlock));
-    assert!(lab.engine().get(ColumnFamily::Data, b"a").unwrap().is_some());
-    assert!(matches!(lab.engine().get_cached(ColumnFamily::Data, b"a"), Ok(Cached::Known(Some(_)))));
+fn cold_read_would_block() {
+    let mut fixture = RocksFixture::new();
+    fixture.engine().write(&put("a", "1")).unwrap();
+    fixture.engine().flush().unwrap();
+    fixture.reopen();
+    assert_eq!(fixture.engine().get_cached(ColumnFamily::Data, b"a"), Ok(Cached::WouldBlock));
+    assert!(fixture.engine().get(ColumnFamily::Data, b"a").unwrap().is_some());
+    assert!(matches!(fixture.engine().get_cached(ColumnFamily::Data, b"a"), Ok(Cached::Known(Some(_)))));
 }
 
 /// A full memtable is flushed by RocksDB itself: still all columns together, and the persisted read knows.
 #[test]
-fn flushes_that_nobody_asked_for_are_atomic_too() {
-    let mut lab = RocksLab::new();
+fn automatic_flushes_are_atomic_across_column_families() {
+    let mut fixture = RocksFixture::new();
     for round in 0..400u32 {
         let mut batch = Batch::new();
         let noise: Vec<u8> = (0..64 * 1024u32).map(|byte| (byte.wrapping_mul(round + 1) >> 7) as u8).collect();
         batch.put(ColumnFamily::Data, round.to_be_bytes().to_vec(), noise);
         batch.put(ColumnFamily::Changes, "position", round.to_be_bytes().to_vec());
         batch.put(ColumnFamily::Meta, "position", round.to_be_bytes().to_vec());
-        lab.engine().write(&batch).unwrap();
+        fixture.engine().write(&batch).unwrap();
     }
-    lab.reopen();
+    fixture.reopen();
     let position =
-        lab.engine().get(ColumnFamily::Meta, b"position").unwrap().expect("25 MiB do not fit into the memtables");
-    assert_eq!(lab.engine().get(ColumnFamily::Changes, b"position").unwrap().as_ref(), Some(&position));
-    assert_eq!(lab.engine().get_persisted(ColumnFamily::Meta, b"position").unwrap().as_ref(), Some(&position));
-    let view = lab.engine().view();
+        fixture.engine().get(ColumnFamily::Meta, b"position").unwrap().expect("25 MiB do not fit into the memtables");
+    assert_eq!(fixture.engine().get(ColumnFamily::Changes, b"position").unwrap().as_ref(), Some(&position));
+    assert_eq!(fixture.engine().get_persisted(ColumnFamily::Meta, b"position").unwrap().as_ref(), Some(&position));
+    let view = fixture.engine().view();
     let mut newest = view.cursor(ColumnFamily::Data, KeyRange::all(), Direction::Reverse);
     assert_eq!(newest.next().unwrap().map(|(key, _)| key), Some(position), "data stands where the position says");
 }
 
 /// Nobody called flush: the failure is heard from RocksDB's own thread, and every later write is refused with it.
 #[test]
-fn a_failure_in_the_background_is_heard() {
-    let mut lab = RocksLab::new();
-    lab.engine().write(&put("a", "1")).unwrap();
-    lab.break_disk();
+fn background_error_is_reported_and_fails_later_writes() {
+    let mut fixture = RocksFixture::new();
+    fixture.engine().write(&put("a", "1")).unwrap();
+    fixture.break_disk();
     // More than a write buffer, so that RocksDB flushes by itself.
     let mut batch = Batch::new();
     (0..96u32).for_each(|key| batch.put(ColumnFamily::Data, key.to_be_bytes().to_vec(), vec![7; 64 * 1024]));
-    lab.engine().write(&batch).unwrap();
+    fixture.engine().write(&batch).unwrap();
     // The next write finds the buffer full. It may still be taken: the failure comes from another thread.
-    let _ = lab.engine().write(&put("b", "1"));
+    let _ = fixture.engine().write(&put("b", "1"));
     let deadline = Instant::now() + Duration::from_secs(60);
     let error = loop {
-        match lab.engine().background_error() {
+        match fixture.engine().background_error() {
             Some(error) => break error,
             None => assert!(Instant::now() < deadline, "not heard"),
         }
         std::thread::yield_now();
     };
-    assert_eq!(lab.engine().write(&put("c", "1")), Err(error));
+    assert_eq!(fixture.engine().write(&put("c", "1")), Err(error));
 }
 
 #[test]
-fn a_view_outlives_its_engine() {
-    let mut lab = RocksLab::new();
-    lab.engine().write(&put("a", "1")).unwrap();
-    let view = lab.engine().view();
+fn cursor_outlives_its_engine() {
+    let mut fixture = RocksFixture::new();
+    fixture.engine().write(&put("a", "1")).unwrap();
+    let view = fixture.engine().view();
     let mut cursor = view.cursor(ColumnFamily::Data, KeyRange::all(), Direction::Forward);
-    lab.engine = None;
+    fixture.engine = None;
     drop(view);
     assert_eq!(cursor.next().unwrap().map(|(key, _)| key).as_deref(), Some(b"a".as_slice()));
-    let Err(error) = RocksEngine::open(&lab.directory(), &options()) else { panic!("opened under a cursor") };
+    let Err(error) = RocksEngine::open(&fixture.directory(), &options()) else { panic!("opened under a cursor") };
     assert!(error.to_string().contains("is in use"), "{error}");
     drop(cursor);
-    RocksEngine::open(&lab.directory(), &options()).unwrap();
+    RocksEngine::open(&fixture.directory(), &options()).unwrap();
 }
 
 /// With a lower priority, compaction gets next to nothing of a busy processor, until writes stall.
 #[cfg(target_os = "linux")]
 #[test]
-fn compaction_keeps_its_share_of_a_processor() {
-    let lab = RocksLab::new();
+fn compaction_threads_run_at_normal_priority() {
+    let fixture = RocksFixture::new();
     let paths = |directory: PathBuf| fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     // The first file is only moved down: four are not enough.
     for _ in 0..12 {
-        lab.engine().write(&put("a", "1")).unwrap();
-        lab.engine().flush().unwrap();
+        fixture.engine().write(&put("a", "1")).unwrap();
+        fixture.engine().flush().unwrap();
     }
     let deadline = Instant::now() + Duration::from_secs(60);
-    while paths(lab.directory().join("db")).filter(|path| path.extension() == Some("sst".as_ref())).count() >= 12 {
+    while paths(fixture.directory().join("db")).filter(|path| path.extension() == Some("sst".as_ref())).count() >= 12 {
         assert!(Instant::now() < deadline, "nothing is compacted");
         std::thread::yield_now();
     }

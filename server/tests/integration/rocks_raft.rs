@@ -8,7 +8,7 @@ use kvorum_storage::{
 use std::sync::Arc;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_store_on_disk_passes_openrafts_suite() {
+async fn on_disk_store_passes_openraft_storage_suite() {
     let options = JournalOptions { segment_bytes: 1 << 20, ..JournalOptions::small() };
     openraft_storage_suite(|| {
         let directory = tempfile::tempdir().unwrap();

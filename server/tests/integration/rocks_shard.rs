@@ -15,18 +15,18 @@ use std::sync::Arc;
 use tempfile::TempDir;
 
 /// A directory in which every life has one of its own.
-struct RocksLab {
+struct RocksFixture {
     root: TempDir,
-    life: u32,
+    boot: u32,
 }
 
-impl Fixture for RocksLab {
+impl Fixture for RocksFixture {
     fn restart(&mut self) -> Arc<dyn Engine> {
-        let former = self.root.path().join(self.life.to_string());
-        self.life += 1;
-        let directory = self.root.path().join(self.life.to_string());
-        if former.exists() {
-            image(&former, &directory);
+        let previous = self.root.path().join(self.boot.to_string());
+        self.boot += 1;
+        let directory = self.root.path().join(self.boot.to_string());
+        if previous.exists() {
+            image(&previous, &directory);
         }
         let options = RocksOptions { memory_bytes: 16 << 20, stage_file_bytes: 64 << 10, ..RocksOptions::default() };
         Arc::new(RocksEngine::open(&directory, &options).unwrap())
@@ -36,16 +36,16 @@ impl Fixture for RocksLab {
 fn run(cases: Vec<Case>) {
     for (name, case) in cases {
         println!("case: {name}");
-        case(&mut RocksLab { root: tempfile::tempdir().unwrap(), life: 0 });
+        case(&mut RocksFixture { root: tempfile::tempdir().unwrap(), boot: 0 });
     }
 }
 
 #[test]
-fn a_shard_over_rocksdb_keeps_every_promise() {
+fn cp_shard_suite_passes_on_rocksdb() {
     run(cases());
 }
 
 #[test]
-fn a_leaderless_replica_over_rocksdb_keeps_every_promise() {
+fn ap_shard_suite_passes_on_rocksdb() {
     run(merging::suite::cases());
 }

@@ -1,7 +1,7 @@
 //! Starting and stopping: who may not start says why in one sentence; who is asked to stop finishes what it began.
 
 use crate::cluster;
-use crate::cluster::{CLUSTER, Cluster, Kvd, Ports, calls, kvd, small, until};
+use crate::cluster::{CLUSTER, Cluster, Kvd, Ports, calls, kvd, small_config, wait_until};
 use kvorum_api::proto;
 use rustix::process::Signal;
 use std::{
@@ -12,28 +12,28 @@ use std::{
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 
 /// A node by itself that is not started.
-fn alone(root: &Path) -> Kvd {
+fn single_node(root: &Path) -> Kvd {
     let node = Kvd::new(1, root);
-    node.configure(small());
+    node.configure(small_config());
     node
 }
 
 /// What a node that cannot start says, with exit code 1.
-async fn refusal(node: &mut Kvd) -> String {
+async fn startup_error(node: &mut Kvd) -> String {
     node.start();
     let status = node.exit().await;
     assert_eq!(status.code(), Some(1), "{}", node.log_tail());
-    node.last_words()
+    node.exit_message()
 }
 
 #[tokio::test]
-async fn a_port_in_use_is_named_and_no_start_is_counted() {
+async fn port_in_use_is_named_and_no_start_is_counted() {
     let root = tempfile::tempdir().unwrap();
-    let mut node = alone(root.path());
+    let mut node = single_node(root.path());
     let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, node.ports.peer)).unwrap();
-    let words = refusal(&mut node).await;
-    let sentence = format!("cannot listen on 127.0.0.1:{}: the port is in use", node.ports.peer);
-    assert!(words.contains(&sentence) && words.contains("node.listen_peer"), "{words}");
+    let message = startup_error(&mut node).await;
+    let expected_text = format!("cannot listen on 127.0.0.1:{}: the port is in use", node.ports.peer);
+    assert!(message.contains(&expected_text) && message.contains("node.listen_peer"), "{message}");
     assert!(!node.data().join("identity").exists());
     drop(taken);
     node.start();
@@ -41,67 +41,67 @@ async fn a_port_in_use_is_named_and_no_start_is_counted() {
 }
 
 #[tokio::test]
-async fn a_directory_that_cannot_be_written_is_named() {
+async fn uncreatable_data_directory_is_named() {
     let root = tempfile::tempdir().unwrap();
-    let mut node = alone(root.path());
+    let mut node = single_node(root.path());
     // A file in the way: root may write anywhere else.
     fs::write(node.data(), b"").unwrap();
-    let words = refusal(&mut node).await;
-    assert!(words.contains(&format!("data directory {}: cannot make it", node.data().display())), "{words}");
+    let message = startup_error(&mut node).await;
+    assert!(message.contains(&format!("data directory {}: cannot make it", node.data().display())), "{message}");
 }
 
 /// Where not even root may write.
 #[tokio::test]
-async fn a_directory_where_nobody_may_write_is_named() {
+async fn data_directory_on_read_only_path_is_named() {
     let root = tempfile::tempdir().unwrap();
-    let mut node = alone(root.path());
+    let mut node = single_node(root.path());
     let text = fs::read_to_string(root.path().join("node.toml")).unwrap();
     let data = node.data().display().to_string();
     fs::write(root.path().join("node.toml"), text.replace(&data, "/proc/kvorum")).unwrap();
-    let words = refusal(&mut node).await;
-    assert!(words.contains("data directory /proc/kvorum: cannot make it: "), "{words}");
+    let message = startup_error(&mut node).await;
+    assert!(message.contains("data directory /proc/kvorum: cannot make it: "), "{message}");
 }
 
 #[tokio::test]
-async fn a_directory_in_use_by_another_process_is_refused() {
+async fn directory_in_use_by_another_process_is_rejected() {
     let root = tempfile::tempdir().unwrap();
-    let mut first = alone(root.path());
+    let mut first = single_node(root.path());
     first.start();
     first.ready().await;
     let mut second = Kvd::new(1, root.path());
-    second.configure(small());
-    let words = refusal(&mut second).await;
-    assert!(words.contains("is in use by another process"), "{words}");
+    second.configure(small_config());
+    let message = startup_error(&mut second).await;
+    assert!(message.contains("is in use by another process"), "{message}");
     assert!(first.is_running());
 }
 
 #[tokio::test]
-async fn a_directory_of_another_cluster_or_node_is_refused() {
+async fn directory_of_another_cluster_or_node_is_rejected() {
     let root = tempfile::tempdir().unwrap();
-    let mut node = alone(root.path());
+    let mut node = single_node(root.path());
     node.start();
     node.ready().await;
     assert!(node.stop().await.success());
 
-    node.configure(&format!("{}\n[cluster]\nid = \"{CLUSTER}\"\n", small()));
-    let words = refusal(&mut node).await;
-    assert!(words.contains("belongs to cluster") && words.contains(CLUSTER), "{words}");
+    node.configure(&format!("{}\n[cluster]\nid = \"{CLUSTER}\"\n", small_config()));
+    let message = startup_error(&mut node).await;
+    assert!(message.contains("belongs to cluster") && message.contains(CLUSTER), "{message}");
 
     node.id = 2;
-    node.configure(small());
-    let words = refusal(&mut node).await;
-    assert!(words.contains("belongs to node 1, and the configuration says 2"), "{words}");
+    node.configure(small_config());
+    let message = startup_error(&mut node).await;
+    assert!(message.contains("belongs to node 1, and the configuration says 2"), "{message}");
 }
 
 /// Invariant 12: a list of nodes that would be ignored is refused; addresses are not part of what founded the cluster.
 #[tokio::test]
-async fn a_changed_list_of_nodes_is_refused_and_changed_addresses_are_not() {
+async fn changed_initial_members_are_rejected_but_addresses_may_change() {
     let root = tempfile::tempdir().unwrap();
-    let mut node = alone(root.path());
+    let mut node = single_node(root.path());
     let entry = |id: u64, Ports { client, peer, .. }: Ports| {
         format!("\n[[cluster.nodes]]\nid = {id}\nclient = \"127.0.0.1:{client}\"\npeer = \"127.0.0.1:{peer}\"\n")
     };
-    let lists = |nodes: &str| format!("{}\n[cluster]\nid = \"{CLUSTER}\"\n{nodes}", small());
+    let lists = |nodes: &str| format!("{}\n[cluster]\nid = \"{CLUSTER}\"\n{nodes}", small_config());
     let me = entry(1, node.ports);
     node.configure(&lists(&me));
     node.start();
@@ -109,9 +109,9 @@ async fn a_changed_list_of_nodes_is_refused_and_changed_addresses_are_not() {
     assert!(node.stop().await.success());
 
     node.configure(&lists(&format!("{me}{}{}", entry(2, Ports::free()), entry(3, Ports::free()))));
-    let words = refusal(&mut node).await;
-    assert!(words.contains("was founded with the nodes 1, and the configuration lists 1, 2, 3"), "{words}");
-    assert!(words.contains("the list of founding nodes never changes, correct cluster.nodes"), "{words}");
+    let message = startup_error(&mut node).await;
+    assert!(message.contains("was founded with the nodes 1, and the configuration lists 1, 2, 3"), "{message}");
+    assert!(message.contains("the list of founding nodes never changes, correct cluster.nodes"), "{message}");
 
     node.ports = Ports::free();
     node.configure(&lists(&entry(1, node.ports)));
@@ -122,10 +122,11 @@ async fn a_changed_list_of_nodes_is_refused_and_changed_addresses_are_not() {
 
 /// Invariant 12: the images of a keyspace are those it was founded with; another setting is said to be without effect.
 #[tokio::test]
-async fn a_changed_setting_of_a_founded_keyspace_is_warned_about_at_each_start() {
+async fn keyspace_config_drift_is_logged_at_each_start() {
     let root = tempfile::tempdir().unwrap();
-    let mut node = alone(root.path());
-    let of = |changes: &str| format!("{}\n[[keyspaces]]\nname = \"default\"\nchanges = \"{changes}\"\n", small());
+    let mut node = single_node(root.path());
+    let config_with =
+        |changes: &str| format!("{}\n[[keyspaces]]\nname = \"default\"\nchanges = \"{changes}\"\n", small_config());
     let log = root.path().join("kvd.log");
     let warnings = || {
         let log = fs::read_to_string(&log).unwrap();
@@ -133,12 +134,12 @@ async fn a_changed_setting_of_a_founded_keyspace_is_warned_about_at_each_start()
         warnings.map(str::to_owned).collect::<Vec<_>>()
     };
     for (changes, expected) in [("keys", 0), ("new", 1), ("new", 2), ("keys", 2)] {
-        node.configure(&of(changes));
+        node.configure(&config_with(changes));
         node.start();
         node.ready().await;
         node.kv().put(calls::put("k", "v")).await.unwrap();
         let warned = "the warning";
-        until(warned, || async { (warnings().len() >= expected).then_some(()) }).await;
+        wait_until(warned, || async { (warnings().len() >= expected).then_some(()) }).await;
         assert!(node.stop().await.success());
         assert_eq!(warnings().len(), expected, "{:?}", warnings());
     }
@@ -146,24 +147,24 @@ async fn a_changed_setting_of_a_founded_keyspace_is_warned_about_at_each_start()
 }
 
 #[tokio::test]
-async fn a_damaged_identity_is_refused_with_its_place() {
+async fn corrupt_identity_file_is_named() {
     let root = tempfile::tempdir().unwrap();
-    let mut node = alone(root.path());
+    let mut node = single_node(root.path());
     node.start();
     node.ready().await;
     assert!(node.stop().await.success());
     let file = node.data().join("identity");
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, text.replace("\nstart 1\n", "\nstart 2\n")).unwrap();
-    let words = refusal(&mut node).await;
-    assert!(words.contains("data/identity cannot be understood (its checksum does not fit)"), "{words}");
+    let message = startup_error(&mut node).await;
+    assert!(message.contains("data/identity cannot be understood (its checksum does not fit)"), "{message}");
 }
 
 /// Rule D1: the start count grows with every start, crashes included; a node keeps the cluster id it made.
 #[tokio::test]
-async fn every_start_is_counted_and_what_was_written_is_there() {
+async fn restart_increments_start_count_and_keeps_data() {
     let root = tempfile::tempdir().unwrap();
-    let mut node = alone(root.path());
+    let mut node = single_node(root.path());
     node.start();
     node.ready().await;
     let cluster = node.status().await.cluster;
@@ -177,7 +178,7 @@ async fn every_start_is_counted_and_what_was_written_is_there() {
 }
 
 #[tokio::test]
-async fn without_arguments_it_is_one_node_in_the_current_directory() {
+async fn without_arguments_runs_one_node_in_current_directory() {
     let root = tempfile::tempdir().unwrap();
     let mut node = Kvd::new(1, root.path());
     let ports = node.ports;
@@ -190,9 +191,9 @@ async fn without_arguments_it_is_one_node_in_the_current_directory() {
         .stderr(fs::File::create(root.path().join("kvd.log")).unwrap())
         .spawn()
         .unwrap();
-    let ready = until("readiness", || async { cluster::http(ports.admin, "/readyz") }).await;
+    let ready = wait_until("readiness", || async { cluster::http(ports.admin, "/readyz") }).await;
     assert!(ready.0 == 200 || ready.0 == 503, "{ready:?}");
-    let put = until("a write", || async { node.kv().put(calls::put("k", "v")).await.ok() }).await.into_inner();
+    let put = wait_until("a write", || async { node.kv().put(calls::put("k", "v")).await.ok() }).await.into_inner();
     assert_eq!(put.receipt.unwrap().durable_replicas, 1);
     assert!(root.path().join("kvorum-data/identity").exists());
     let first: serde_json::Value =
@@ -206,13 +207,13 @@ async fn without_arguments_it_is_one_node_in_the_current_directory() {
 /// An orderly stop: readiness goes off, the process ends with 0, nothing is lost, and nothing is left to recover from
 /// peers.
 #[tokio::test]
-async fn an_orderly_stop_ends_with_success_and_loses_nothing() {
+async fn graceful_stop_exits_with_zero_and_keeps_data() {
     let root = tempfile::tempdir().unwrap();
-    let mut node = alone(root.path());
+    let mut node = single_node(root.path());
     node.start();
     node.ready().await;
     let mut health = HealthClient::new(node.channel());
-    let serving = until("health", || async {
+    let serving = wait_until("health", || async {
         let reply = health.clone().check(HealthCheckRequest { service: "kv.v1.Kv".into() }).await.ok()?;
         (reply.into_inner().status() == ServingStatus::Serving).then_some(())
     });
@@ -231,20 +232,20 @@ async fn an_orderly_stop_ends_with_success_and_loses_nothing() {
 
 /// The leader of three is asked to stop: it hands leadership on before it goes, so the others answer at once.
 #[tokio::test]
-async fn a_stopping_leader_hands_leadership_on() {
+async fn stopping_leader_transfers_leadership() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let term = cluster::first(&cluster.node(leader).status().await).unwrap().term;
+    let term = cluster::first_data_replica(&cluster.node(leader).status().await).unwrap().term;
     assert!(cluster.node(leader).stop().await.success(), "{}", cluster.node(leader).log_tail());
     let next = cluster.leader().await;
     assert_ne!(next, leader);
     let status = cluster.node(next).status().await;
-    assert_eq!(cluster::first(&status).unwrap().term, term + 1, "handed over: one election, not a search");
+    assert_eq!(cluster::first_data_replica(&status).unwrap().term, term + 1, "handed over: one election, not a search");
     cluster.node(next).kv().put(calls::put("k", "v")).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_second_signal_ends_the_process_at_once() {
+async fn second_signal_exits_immediately() {
     let mut cluster = Cluster::start_with(3, |_| "[limits]\ndrain_timeout = \"10m\"\n".into()).await;
     let leader = cluster.leader().await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
@@ -259,12 +260,12 @@ async fn a_second_signal_ends_the_process_at_once() {
     writes.spawn(async move { kv.put(request).await });
     let node = cluster.node(leader);
     let in_flight = "kv_server_in_flight_requests 1";
-    until("the write to be in flight", || async {
+    wait_until("the write to be in flight", || async {
         cluster::http(node.ports.admin, "/metrics").filter(|(_, text)| text.contains(in_flight))
     })
     .await;
     node.signal(Signal::TERM);
-    until("the drain", || async {
+    wait_until("the drain", || async {
         cluster::http(node.ports.admin, "/readyz").filter(|(_, text)| text.contains("draining"))
     })
     .await;
@@ -272,7 +273,7 @@ async fn a_second_signal_ends_the_process_at_once() {
     assert_eq!((refused.reason.as_str(), refused.effect()), ("DRAINING", "none"));
     node.signal(Signal::INT);
     assert_eq!(node.exit().await.code(), Some(1));
-    assert!(node.last_words().contains("second signal"), "{}", node.last_words());
+    assert!(node.exit_message().contains("second signal"), "{}", node.exit_message());
     assert!(writes.join_next().await.unwrap().unwrap().is_err());
     for other in others {
         cluster.node(other).signal(Signal::CONT);
@@ -280,9 +281,9 @@ async fn a_second_signal_ends_the_process_at_once() {
 }
 
 #[tokio::test]
-async fn an_open_address_is_warned_about_at_each_start() {
+async fn non_loopback_address_is_logged_at_each_start() {
     let root = tempfile::tempdir().unwrap();
-    let mut node = alone(root.path());
+    let mut node = single_node(root.path());
     let text = fs::read_to_string(root.path().join("node.toml")).unwrap();
     let open = text.replace("listen_client = \"127.0.0.1", "insecure = true\nlisten_client = \"0.0.0.0");
     fs::write(root.path().join("node.toml"), open).unwrap();
@@ -297,16 +298,16 @@ async fn an_open_address_is_warned_about_at_each_start() {
 
 /// A client learns the cluster, the node and every keyspace from one answer.
 #[tokio::test]
-async fn the_first_words_tell_a_client_what_it_needs() {
+async fn handshake_describes_cluster_node_and_keyspaces() {
     let root = tempfile::tempdir().unwrap();
-    let mut node = alone(root.path());
+    let mut node = single_node(root.path());
     node.start();
     node.ready().await;
-    let hello = node.kv().handshake(proto::HandshakeRequest::default()).await.unwrap().into_inner();
-    assert_eq!(hello.node, 1);
-    assert_eq!(hello.cluster.len(), 32);
-    assert!(hello.stamp > 0);
-    let keyspace = &hello.keyspaces[0];
+    let handshake = node.kv().handshake(proto::HandshakeRequest::default()).await.unwrap().into_inner();
+    assert_eq!(handshake.node, 1);
+    assert_eq!(handshake.cluster.len(), 32);
+    assert!(handshake.stamp > 0);
+    let keyspace = &handshake.keyspaces[0];
     assert_eq!((keyspace.name.as_str(), keyspace.mode.as_str()), ("default", "cp"));
     assert_eq!(keyspace.shards[0].leader, Some(1));
     assert_eq!(keyspace.shards[0].replicas[0].address, node.address());

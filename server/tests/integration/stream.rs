@@ -4,7 +4,7 @@ use crate::cluster;
 use crate::cluster::{
     Cluster, Kvd,
     calls::{self, refusal},
-    http, until,
+    http, wait_until,
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -36,22 +36,22 @@ impl Stream {
     }
 
     /// So many answers, by id.
-    async fn answers(&mut self, count: usize) -> BTreeMap<u64, Outcome> {
-        let mut answers = BTreeMap::new();
-        while answers.len() < count {
+    async fn responses(&mut self, count: usize) -> BTreeMap<u64, Outcome> {
+        let mut responses = BTreeMap::new();
+        while responses.len() < count {
             let frame = self.replies.message().await.unwrap().expect("the stream goes on");
             let reply = ResponseFrame::decode(frame.body).unwrap();
-            answers.extend(reply.answers.into_iter().map(|answer| (answer.id, answer.outcome)));
+            responses.extend(reply.answers.into_iter().map(|response| (response.id, response.outcome)));
         }
-        answers
+        responses
     }
 
-    async fn ask(&mut self, request: &Request) -> BTreeMap<u64, Outcome> {
+    async fn call(&mut self, request: &Request) -> BTreeMap<u64, Outcome> {
         self.send(request).await;
-        self.answers(request.calls.len()).await
+        self.responses(request.calls.len()).await
     }
 
-    async fn last_words(&mut self) -> Status {
+    async fn final_status(&mut self) -> Status {
         loop {
             match self.replies.message().await {
                 Ok(Some(_)) => {}
@@ -62,7 +62,7 @@ impl Stream {
     }
 }
 
-fn of(keyspace: &str, calls: Vec<Call>) -> Request {
+fn request_frame(keyspace: &str, calls: Vec<Call>) -> Request {
     Request { keyspace: keyspace.to_owned(), client: 9, lowest_unanswered: 1, calls, ..Request::default() }
 }
 
@@ -100,15 +100,15 @@ fn failure(outcome: &Outcome) -> &Failure {
 }
 
 #[tokio::test]
-async fn a_frame_of_many_calls_is_answered_call_by_call() {
+async fn each_call_of_a_frame_gets_its_own_response() {
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];
     let mut stream = Stream::open(node).await;
     let puts = (0..500).map(|id| write(id, put(&format!("k{id}"), format!("v{id}")))).collect();
-    let written = stream.ask(&of("default", puts)).await;
+    let written = stream.call(&request_frame("default", puts)).await;
     assert!(written.values().all(|outcome| matches!(outcome, Outcome::Written { applied: true, .. })));
     let gets = (0..500).map(|id| get(id, &format!("k{id}"), None)).collect();
-    for (id, outcome) in stream.ask(&of("default", gets)).await {
+    for (id, outcome) in stream.call(&request_frame("default", gets)).await {
         assert_eq!(value(&outcome), Some(format!("v{id}").as_bytes()), "k{id}");
     }
     let increment = Operation::Increment { key: "n".into(), delta: 5, return_previous: false };
@@ -121,22 +121,22 @@ async fn a_frame_of_many_calls_is_answered_call_by_call() {
     };
     let batch = Body::Batch { request: None, operations: vec![put("a", "1"), put("b", "2")] };
     let batch = Call { id: 3, deadline_ms: 0, epoch: 0, ack: None, body: batch };
-    let answers = stream.ask(&of("default", vec![write(1, increment), write(2, guarded), batch])).await;
-    let Outcome::Written { results, .. } = &answers[&1] else { panic!("{:?}", answers[&1]) };
+    let responses = stream.call(&request_frame("default", vec![write(1, increment), write(2, guarded), batch])).await;
+    let Outcome::Written { results, .. } = &responses[&1] else { panic!("{:?}", responses[&1]) };
     assert_eq!(results[0].number, Some(5));
-    assert!(matches!(&answers[&2], Outcome::Written { applied: false, .. }));
-    assert!(matches!(&answers[&3], Outcome::Written { applied: true, results, .. } if results.len() == 2));
-    let (_, figures) = http(node.ports.admin, "/metrics").unwrap();
+    assert!(matches!(&responses[&2], Outcome::Written { applied: false, .. }));
+    assert!(matches!(&responses[&3], Outcome::Written { applied: true, results, .. } if results.len() == 2));
+    let (_, metrics) = http(node.ports.admin, "/metrics").unwrap();
     for line in
         ["kv_server_stream_frames_total{direction=\"in\"} 3", "kv_server_requests_total{op=\"get\",outcome=\"ok\"} 500"]
     {
-        assert!(figures.contains(line), "{line} is missing in:\n{figures}");
+        assert!(metrics.contains(line), "{line} is missing in:\n{metrics}");
     }
 }
 
 /// Rules I1, I2: a repeated id is answered with its first outcome, on a stream as by itself.
 #[tokio::test]
-async fn a_repeated_request_id_on_another_stream_is_applied_once() {
+async fn request_id_repeated_on_another_stream_is_applied_once() {
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];
     let stamp = node.kv().handshake(proto::HandshakeRequest::default()).await.unwrap().into_inner().stamp;
@@ -145,8 +145,8 @@ async fn a_repeated_request_id_on_another_stream_is_applied_once() {
     let call = Call { body: Body::Single { request, operation }, ..get(1, "", None) };
     let mut numbers = Vec::new();
     for is_repeated in [false, true] {
-        let answers = Stream::open(node).await.ask(&of("default", vec![call.clone()])).await;
-        let Outcome::Written { repeated, results, .. } = &answers[&1] else { panic!("{:?}", answers[&1]) };
+        let responses = Stream::open(node).await.call(&request_frame("default", vec![call.clone()])).await;
+        let Outcome::Written { repeated, results, .. } = &responses[&1] else { panic!("{:?}", responses[&1]) };
         assert_eq!(*repeated, is_repeated);
         numbers.push(results[0].number);
     }
@@ -154,27 +154,27 @@ async fn a_repeated_request_id_on_another_stream_is_applied_once() {
 }
 
 #[tokio::test]
-async fn bytes_that_are_no_frame_end_their_stream_and_nothing_else() {
+async fn malformed_frame_ends_only_its_own_stream() {
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];
     let mut stream = Stream::open(node).await;
-    stream.ask(&of("default", vec![write(1, put("k", "v"))])).await;
+    stream.call(&request_frame("default", vec![write(1, put("k", "v"))])).await;
     stream.frames.send(proto::StreamFrame { body: Bytes::from_static(b"\xff\xff") }).await.unwrap();
-    let said = calls::Said::of(&stream.last_words().await);
-    assert_eq!((said.code, said.reason.as_str(), said.effect()), (Code::InvalidArgument, "MALFORMED", "none"));
-    assert_eq!(said.metadata["field"], "frame");
-    let answers = Stream::open(node).await.ask(&of("default", vec![get(1, "k", None)])).await;
-    assert_eq!(value(&answers[&1]), Some(&b"v"[..]));
+    let error = calls::ErrorDetails::of(&stream.final_status().await);
+    assert_eq!((error.code, error.reason.as_str(), error.effect()), (Code::InvalidArgument, "MALFORMED", "none"));
+    assert_eq!(error.metadata["field"], "frame");
+    let responses = Stream::open(node).await.call(&request_frame("default", vec![get(1, "k", None)])).await;
+    assert_eq!(value(&responses[&1]), Some(&b"v"[..]));
 }
 
 #[tokio::test]
-async fn a_node_that_stops_in_order_ends_its_streams_with_that_word() {
+async fn graceful_stop_ends_streams_with_draining() {
     let mut cluster = Cluster::start(1).await;
     let mut stream = Stream::open(&cluster.nodes[0]).await;
-    stream.ask(&of("default", vec![write(1, put("k", "v"))])).await;
+    stream.call(&request_frame("default", vec![write(1, put("k", "v"))])).await;
     let stopping = tokio::join!(cluster.node(1).stop(), async {
-        let said = calls::Said::of(&stream.last_words().await);
-        assert_eq!((said.reason.as_str(), said.effect()), ("DRAINING", "none"));
+        let error = calls::ErrorDetails::of(&stream.final_status().await);
+        assert_eq!((error.reason.as_str(), error.effect()), ("DRAINING", "none"));
     });
     assert!(stopping.0.success(), "an open stream does not hold the node up");
 }
@@ -187,14 +187,14 @@ fn hashed(shards: u32) -> Option<proto::KeyspaceWish> {
     Some(proto::KeyspaceWish { shard_by: "hash".into(), shards, ..proto::KeyspaceWish::default() })
 }
 
-async fn create(node: &Kvd, name: &str, wish: Option<proto::KeyspaceWish>) -> proto::KeyspaceDescription {
-    let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish };
+async fn create(node: &Kvd, name: &str, spec: Option<proto::KeyspaceWish>) -> proto::KeyspaceDescription {
+    let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish: spec };
     admin(node).await.create_keyspace(request).await.unwrap().into_inner()
 }
 
 /// The shards of a keyspace as a node describes them, once every one of them has a leader.
-async fn led(node: &Kvd, name: &str) -> Vec<proto::ShardDescription> {
-    until("a leader of every shard", || async {
+async fn wait_for_leaders(node: &Kvd, name: &str) -> Vec<proto::ShardDescription> {
+    wait_until("a leader of every shard", || async {
         let request = proto::ListKeyspacesRequest { names: vec![name.to_owned()] };
         let reply = admin(node).await.list_keyspaces(request).await.ok()?.into_inner();
         let shards = reply.keyspaces.into_iter().next()?.shards;
@@ -204,42 +204,42 @@ async fn led(node: &Kvd, name: &str) -> Vec<proto::ShardDescription> {
 }
 
 /// Asks node after node, each for the calls that the others sent on, until every call has a final answer.
-async fn everywhere(cluster: &Cluster, request: &Request) -> BTreeMap<u64, Outcome> {
+async fn call_any_node(cluster: &Cluster, request: &Request) -> BTreeMap<u64, Outcome> {
     let mut streams = Vec::new();
     for node in &cluster.nodes {
         streams.push(Stream::open(node).await);
     }
-    let (mut answers, mut left) = (BTreeMap::new(), request.calls.clone());
-    let deadline = tokio::time::Instant::now() + cluster::PATIENCE;
+    let (mut responses, mut left) = (BTreeMap::new(), request.calls.clone());
+    let deadline = tokio::time::Instant::now() + cluster::WAIT_TIMEOUT;
     while !left.is_empty() {
         assert!(tokio::time::Instant::now() < deadline, "nobody serves {left:?}");
         for stream in &mut streams {
-            let asked = stream.ask(&Request { calls: left.clone(), ..request.clone() }).await;
-            for (id, outcome) in asked {
+            let outcomes = stream.call(&Request { calls: left.clone(), ..request.clone() }).await;
+            for (id, outcome) in outcomes {
                 match &outcome {
                     // The map that names a new keyspace may still be on its way to this node.
                     Outcome::Failed(failure)
                         if failure.metadata["retry"] != "never" || failure.reason == "UNKNOWN_KEYSPACE" => {}
                     _ => {
                         left.retain(|call| call.id != id);
-                        answers.insert(id, outcome);
+                        responses.insert(id, outcome);
                     }
                 }
             }
         }
     }
-    answers
+    responses
 }
 
 #[tokio::test]
-async fn a_keyspace_of_eight_shards_is_made_filled_scanned_altered_and_dropped_through_any_node() {
+async fn sharded_keyspace_lifecycle_works_through_any_node() {
     let cluster = Cluster::start(3).await;
-    let made = create(&cluster.nodes[1], "orders", hashed(8)).await;
-    assert_eq!((made.shards.len(), made.wish.as_ref().unwrap().shard_by.as_str()), (8, "hash"));
-    let shards = led(&cluster.nodes[0], "orders").await;
+    let created = create(&cluster.nodes[1], "orders", hashed(8)).await;
+    assert_eq!((created.shards.len(), created.wish.as_ref().unwrap().shard_by.as_str()), (8, "hash"));
+    let shards = wait_for_leaders(&cluster.nodes[0], "orders").await;
     let mut expected: Vec<String> = (0..200).map(|number| format!("order-{number}")).collect();
     let puts = expected.iter().zip(0..).map(|(key, id)| write(id, put(key, key))).collect();
-    let written = everywhere(&cluster, &of("orders", puts)).await;
+    let written = call_any_node(&cluster, &request_frame("orders", puts)).await;
     assert!(written.values().all(|outcome| matches!(outcome, Outcome::Written { applied: true, .. })));
 
     // Shard by shard, each where it is led: hash order within, every key once.
@@ -260,136 +260,140 @@ async fn a_keyspace_of_eight_shards_is_made_filled_scanned_altered_and_dropped_t
     assert_eq!(found, expected);
 
     let bounded = proto::ScanRequest { header: calls::header_of("orders"), start: "order-5".into(), ..calls::scan() };
-    let said = refusal(cluster.nodes[0].kv().scan(bounded).await.map(drop));
-    assert_eq!((said.reason.as_str(), said.metadata["field"].as_str()), ("MALFORMED", "full_scan"));
+    let error = refusal(cluster.nodes[0].kv().scan(bounded).await.map(drop));
+    assert_eq!((error.reason.as_str(), error.metadata["field"].as_str()), ("MALFORMED", "full_scan"));
 
-    let wish = Some(proto::KeyspaceWish { value_bytes_max: 5, ..proto::KeyspaceWish::default() });
-    let alter = proto::AlterKeyspaceRequest { name: "orders".into(), wish };
+    let spec = Some(proto::KeyspaceWish { value_bytes_max: 5, ..proto::KeyspaceWish::default() });
+    let alter = proto::AlterKeyspaceRequest { name: "orders".into(), wish: spec };
     let altered = admin(&cluster.nodes[2]).await.alter_keyspace(alter).await.unwrap().into_inner();
     assert_eq!(altered.wish.unwrap().value_bytes_max, 5);
-    let large = of("orders", vec![write(1, put("order-1", "too large"))]);
-    let refused = Stream::open(&cluster.nodes[2]).await.ask(&large).await;
+    let large = request_frame("orders", vec![write(1, put("order-1", "too large"))]);
+    let refused = Stream::open(&cluster.nodes[2]).await.call(&large).await;
     assert_eq!(failure(&refused[&1]).metadata["limit"], "value_bytes_max", "the new limit holds at once");
 
     let dropped = proto::DropKeyspaceRequest { name: "orders".into() };
     admin(&cluster.nodes[0]).await.drop_keyspace(dropped).await.unwrap();
-    let gone = Stream::open(&cluster.nodes[0]).await.ask(&of("orders", vec![get(1, "order-1", None)])).await;
+    let gone =
+        Stream::open(&cluster.nodes[0]).await.call(&request_frame("orders", vec![get(1, "order-1", None)])).await;
     assert_eq!(failure(&gone[&1]).reason, "UNKNOWN_KEYSPACE");
 }
 
 #[tokio::test]
-async fn a_wish_that_cannot_be_is_refused_with_the_nearest_thing_that_works() {
+async fn invalid_keyspace_spec_is_rejected_with_the_field() {
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];
-    let ask = async |name: &str, wish: proto::KeyspaceWish| {
-        let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish: Some(wish) };
+    let create_error = async |name: &str, spec: proto::KeyspaceWish| {
+        let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish: Some(spec) };
         refusal(admin(node).await.create_keyspace(request).await)
     };
-    let wish = proto::KeyspaceWish::default;
-    let range = || proto::KeyspaceWish { shard_by: "range".into(), ..wish() };
-    for (name, asked, field) in [
-        ("Orders!", wish(), "name"),
-        ("k", proto::KeyspaceWish { mode: "eventual".into(), ..wish() }, "mode"),
-        ("k", proto::KeyspaceWish { write_ack: "one".into(), ..wish() }, "write_ack"),
-        ("k", proto::KeyspaceWish { mode: "ap".into(), leases: Some(true), ..wish() }, "leases"),
-        ("k", proto::KeyspaceWish { replicas: 3, ..wish() }, "replicas"),
+    let spec = proto::KeyspaceWish::default;
+    let range = || proto::KeyspaceWish { shard_by: "range".into(), ..spec() };
+    for (name, requested, field) in [
+        ("Orders!", spec(), "name"),
+        ("k", proto::KeyspaceWish { mode: "eventual".into(), ..spec() }, "mode"),
+        ("k", proto::KeyspaceWish { write_ack: "one".into(), ..spec() }, "write_ack"),
+        ("k", proto::KeyspaceWish { mode: "ap".into(), leases: Some(true), ..spec() }, "leases"),
+        ("k", proto::KeyspaceWish { replicas: 3, ..spec() }, "replicas"),
         ("k", proto::KeyspaceWish { split_at: vec!["m".into(), "c".into()], ..range() }, "split_at"),
-        ("k", proto::KeyspaceWish { read_level: "quorum".into(), ..wish() }, "read_level"),
-        ("k", proto::KeyspaceWish { shard_by: "geo".into(), ..wish() }, "shard_by"),
+        ("k", proto::KeyspaceWish { read_level: "quorum".into(), ..spec() }, "read_level"),
+        ("k", proto::KeyspaceWish { shard_by: "geo".into(), ..spec() }, "shard_by"),
     ] {
-        let said = ask(name, asked).await;
-        assert_eq!((said.code, said.effect()), (Code::InvalidArgument, "none"), "{}", said.message);
-        assert_eq!(said.metadata["field"], field, "{}", said.message);
+        let error = create_error(name, requested).await;
+        assert_eq!((error.code, error.effect()), (Code::InvalidArgument, "none"), "{}", error.message);
+        assert_eq!(error.metadata["field"], field, "{}", error.message);
     }
     create(node, "orders", None).await;
-    assert_eq!(ask("orders", wish()).await.reason, "EXISTS");
+    assert_eq!(create_error("orders", spec()).await.reason, "EXISTS");
     let dropped = admin(node).await.drop_keyspace(proto::DropKeyspaceRequest { name: "carts".into() }).await;
     assert_eq!(refusal(dropped).reason, "NOT_FOUND");
 }
 
 /// Rule D4 for CP: a token is honoured on another node, and refused for another keyspace or a dropped one.
 #[tokio::test]
-async fn a_token_of_one_node_is_honoured_on_another_and_a_foreign_one_is_refused() {
+async fn session_token_works_across_nodes_but_not_keyspaces() {
     let cluster = Cluster::start(3).await;
     create(&cluster.nodes[0], "orders", hashed(2)).await;
     create(&cluster.nodes[0], "carts", hashed(2)).await;
-    led(&cluster.nodes[0], "orders").await;
+    wait_for_leaders(&cluster.nodes[0], "orders").await;
     for round in 0..20_u32 {
         let value = round.to_string();
-        let written = everywhere(&cluster, &of("orders", vec![write(1, put("k", &value))])).await;
-        let Outcome::Written { delivered, .. } = &written[&1] else { panic!("{:?}", written[&1]) };
-        let token = delivered.session_token().encode();
+        let written = call_any_node(&cluster, &request_frame("orders", vec![write(1, put("k", &value))])).await;
+        let Outcome::Written { delivered: wire_receipt, .. } = &written[&1] else { panic!("{:?}", written[&1]) };
+        let token = wire_receipt.session_token().encode();
         for node in &cluster.nodes {
-            let session =
-                Request { session_token: token.clone(), ..of("orders", vec![get(1, "k", Some(ReadLevel::Session))]) };
-            let answers = Stream::open(node).await.ask(&session).await;
-            match &answers[&1] {
+            let session = Request {
+                session_token: token.clone(),
+                ..request_frame("orders", vec![get(1, "k", Some(ReadLevel::Session))])
+            };
+            let responses = Stream::open(node).await.call(&session).await;
+            match &responses[&1] {
                 Outcome::Failed(failure) => assert_eq!(failure.reason, "SESSION_NOT_MET", "{failure:?}"),
                 found => assert_eq!(self::value(found), Some(value.as_bytes()), "node {}", node.id),
             }
         }
         let foreign = proto::RequestHeader { session_token: token.clone(), ..calls::header_of("carts").unwrap() };
         let request = proto::GetRequest { header: Some(foreign), ..calls::get("k") };
-        let said = refusal(cluster.nodes[0].kv().get(request).await);
-        assert_eq!((said.code, said.metadata["field"].as_str()), (Code::InvalidArgument, "session_token"));
-        assert!(said.message.contains("orders") && said.message.contains("carts"), "{}", said.message);
+        let error = refusal(cluster.nodes[0].kv().get(request).await);
+        assert_eq!((error.code, error.metadata["field"].as_str()), (Code::InvalidArgument, "session_token"));
+        assert!(error.message.contains("orders") && error.message.contains("carts"), "{}", error.message);
     }
-    let written = everywhere(&cluster, &of("orders", vec![write(1, put("k", "last"))])).await;
-    let Outcome::Written { delivered, .. } = &written[&1] else { panic!("{:?}", written[&1]) };
+    let written = call_any_node(&cluster, &request_frame("orders", vec![write(1, put("k", "last"))])).await;
+    let Outcome::Written { delivered: wire_receipt, .. } = &written[&1] else { panic!("{:?}", written[&1]) };
     let dropped = proto::DropKeyspaceRequest { name: "orders".into() };
     admin(&cluster.nodes[0]).await.drop_keyspace(dropped).await.unwrap();
     create(&cluster.nodes[0], "orders", hashed(2)).await;
-    let session_token = delivered.session_token().encode();
-    assert_eq!(SessionToken::decode(&session_token).unwrap().keyspace, delivered.keyspace);
-    let again = Request { session_token, ..of("orders", vec![get(1, "k", Some(ReadLevel::Session))]) };
-    let answers = Stream::open(&cluster.nodes[0]).await.ask(&again).await;
-    assert_eq!(failure(&answers[&1]).metadata["field"], "session_token");
-    assert!(failure(&answers[&1]).message.contains("dropped"), "{}", failure(&answers[&1]).message);
+    let session_token = wire_receipt.session_token().encode();
+    assert_eq!(SessionToken::decode(&session_token).unwrap().keyspace, wire_receipt.keyspace);
+    let again = Request { session_token, ..request_frame("orders", vec![get(1, "k", Some(ReadLevel::Session))]) };
+    let responses = Stream::open(&cluster.nodes[0]).await.call(&again).await;
+    assert_eq!(failure(&responses[&1]).metadata["field"], "session_token");
+    assert!(failure(&responses[&1]).message.contains("dropped"), "{}", failure(&responses[&1]).message);
 }
 
 #[tokio::test]
-async fn a_leader_is_moved_where_the_operator_says_and_refused_where_it_cannot_go() {
+async fn leader_transfer_succeeds_and_invalid_targets_are_rejected() {
     let cluster = Cluster::start(3).await;
     create(&cluster.nodes[0], "orders", hashed(1)).await;
-    let written = everywhere(&cluster, &of("orders", vec![write(1, put("k", "v"))])).await;
+    let written = call_any_node(&cluster, &request_frame("orders", vec![write(1, put("k", "v"))])).await;
     assert!(matches!(written[&1], Outcome::Written { applied: true, .. }), "{written:?}");
-    let shard = led(&cluster.nodes[0], "orders").await.remove(0);
+    let shard = wait_for_leaders(&cluster.nodes[0], "orders").await.remove(0);
     let leader = shard.leader.unwrap();
-    let (heir, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let (transferee, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let node = |id: u64| cluster.nodes.iter().find(|node| node.id == id).unwrap();
-    let ask = |to_node: u64| proto::TransferLeaderRequest { shard: shard.id, to_node, dry_run: false };
+    let transfer_to = |to_node: u64| proto::TransferLeaderRequest { shard: shard.id, to_node, dry_run: false };
 
-    until("the metadata to know that it is led", || async {
+    wait_until("the metadata to know that it is led", || async {
         let request = proto::ListKeyspacesRequest { names: vec!["orders".to_owned()] };
         let reply = admin(node(leader)).await.list_keyspaces(request).await.ok()?.into_inner();
         (reply.keyspaces[0].shards[0].state == "ready").then_some(())
     })
     .await;
-    let nowhere = refusal(admin(node(leader)).await.transfer_leader(ask(77)).await);
+    let nowhere = refusal(admin(node(leader)).await.transfer_leader(transfer_to(77)).await);
     assert_eq!((nowhere.reason.as_str(), nowhere.metadata["field"].as_str()), ("INVALID", "to"));
     // Whoever is asked makes an operator of it, which whoever leads carries out.
-    let made = admin(node(third)).await.transfer_leader(ask(heir)).await.unwrap().into_inner().operator.unwrap();
-    assert_eq!((made.task.as_str(), made.to_node, made.origin.as_str()), ("lead", Some(heir), "user"));
-    until("the move", || async {
-        let request = proto::ListOperatorsRequest { ids: vec![made.id], ..proto::ListOperatorsRequest::default() };
-        let listed = admin(node(heir)).await.list_operators(request).await.ok()?.into_inner();
+    let created =
+        admin(node(third)).await.transfer_leader(transfer_to(transferee)).await.unwrap().into_inner().operator.unwrap();
+    assert_eq!((created.task.as_str(), created.to_node, created.origin.as_str()), ("lead", Some(transferee), "user"));
+    wait_until("the move", || async {
+        let request = proto::ListOperatorsRequest { ids: vec![created.id], ..proto::ListOperatorsRequest::default() };
+        let listed = admin(node(transferee)).await.list_operators(request).await.ok()?.into_inner();
         (listed.operators[0].state == "done").then_some(())
     })
     .await;
-    assert_eq!(led(node(heir), "orders").await[0].leader, Some(heir));
-    let answers = everywhere(&cluster, &of("orders", vec![get(1, "k", None)])).await;
-    assert_eq!(value(&answers[&1]), Some(&b"v"[..]));
+    assert_eq!(wait_for_leaders(node(transferee), "orders").await[0].leader, Some(transferee));
+    let responses = call_any_node(&cluster, &request_frame("orders", vec![get(1, "k", None)])).await;
+    assert_eq!(value(&responses[&1]), Some(&b"v"[..]));
     let missing = proto::TransferLeaderRequest { shard: 9_999, ..proto::TransferLeaderRequest::default() };
     let unknown = admin(node(1)).await.transfer_leader(missing).await;
     assert_eq!(refusal(unknown).reason, "NOT_FOUND");
 }
 
 #[tokio::test]
-async fn every_node_describes_the_nodes_and_a_lost_one_is_called_lost() {
+async fn list_nodes_reports_liveness_and_detects_a_lost_node() {
     let mut cluster = Cluster::start(3).await;
     let nodes =
         async |node: &Kvd| admin(node).await.list_nodes(proto::ListNodesRequest {}).await.unwrap().into_inner().nodes;
-    until("three nodes that live", || async {
+    wait_until("three nodes that live", || async {
         nodes(&cluster.nodes[0]).await.iter().all(|node| node.liveness == "alive").then_some(())
     })
     .await;
@@ -397,7 +401,7 @@ async fn every_node_describes_the_nodes_and_a_lost_one_is_called_lost() {
     assert_eq!(described.iter().map(|node| node.id).collect::<Vec<_>>(), [1, 2, 3]);
     assert!(described.iter().all(|node| node.metadata_voter && !node.client.is_empty()));
     cluster.node(3).kill();
-    until("the loss of node 3", || async {
+    wait_until("the loss of node 3", || async {
         let seen = nodes(&cluster.nodes[0]).await;
         (seen[2].liveness == "lost" && seen[2].heard_ms_ago > Some(1_000)).then_some(())
     })

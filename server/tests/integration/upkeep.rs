@@ -2,14 +2,14 @@
 
 use crate::cluster;
 use crate::cluster::{
-    Cluster, PATIENCE,
-    program::{kvctl, program, told},
-    until,
+    Cluster, WAIT_TIMEOUT,
+    program::{kvctl, kvctl_json, program},
+    wait_until,
 };
 use kvorum_api::ClusterId;
 use kvorum_client::{Client, Options};
 use kvorum_consensus::metadata::ClusterVersion;
-use kvorum_server::routing_copy::RoutingCopy;
+use kvorum_server::routing_copy::MapFile;
 use kvorum_storage::shard::FEATURE_VERSION;
 use serde_json::json;
 use std::{
@@ -23,10 +23,10 @@ use std::{
 };
 use tokio::task::JoinSet;
 
-const QUICK: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
+const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 /// Writes one key after the other until told to stop; gives what was acknowledged, and how many writes failed.
-async fn write_on(endpoints: Vec<String>, writer: usize, stop: Arc<AtomicBool>) -> (Vec<String>, usize) {
+async fn write_until_stopped(endpoints: Vec<String>, writer: usize, stop: Arc<AtomicBool>) -> (Vec<String>, usize) {
     let options = Options { timeout: Duration::from_secs(10), ..Options::default() };
     let client = Client::connect(endpoints, options).await.unwrap();
     let (keyspace, mut acknowledged, mut failed) = (client.keyspace("orders"), Vec::new(), 0);
@@ -44,16 +44,16 @@ async fn write_on(endpoints: Vec<String>, writer: usize, stop: Arc<AtomicBool>) 
 }
 
 /// Does what a service manager does: whoever is asked for in a file is stopped in order and started again.
-fn serve_restarts(cluster: &mut Cluster, orders: &Path) -> JoinSet<()> {
+fn serve_restarts(cluster: &mut Cluster, triggers: &Path) -> JoinSet<()> {
     let mut services = JoinSet::new();
     for mut node in std::mem::take(&mut cluster.nodes) {
-        let order = orders.join(node.id.to_string());
+        let trigger = triggers.join(node.id.to_string());
         services.spawn(async move {
             loop {
-                if order.exists() {
+                if trigger.exists() {
                     assert!(node.stop().await.success());
                     node.start();
-                    std::fs::remove_file(&order).unwrap();
+                    std::fs::remove_file(&trigger).unwrap();
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -65,13 +65,13 @@ fn serve_restarts(cluster: &mut Cluster, orders: &Path) -> JoinSet<()> {
 /// All three nodes are restarted one after the other, whoever leads the metadata last, while clients write: every
 /// acknowledged write is there afterwards, next to none failed, and each node is in a new life.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_rolling_restart_loses_no_write_and_fails_next_to_none() {
-    let mut cluster = Cluster::start_with(3, |_| QUICK.to_owned()).await;
+async fn rolling_restart_loses_no_writes_and_fails_few() {
+    let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     cluster.leader().await;
     kvctl(&cluster, &["keyspace", "create", "orders", "--shard-by", "hash:4", "--replicas", "3"]).await.ok();
-    let restart = |rest: &[&str], orders: &Path| {
+    let restart = |rest: &[&str], triggers: &Path| {
         // The order is written, and then the command waits until it was carried out.
-        let line = format!(": > {0}/{{node}}; while [ -e {0}/{{node}} ]; do sleep 0.05; done", orders.display());
+        let line = format!(": > {0}/{{node}}; while [ -e {0}/{{node}} ]; do sleep 0.05; done", triggers.display());
         let own = ["cluster", "rolling-restart", "--patience", "60s", "--command"].map(str::to_owned);
         own.into_iter().chain([line]).chain(rest.iter().map(|part| (*part).to_owned())).collect::<Vec<_>>()
     };
@@ -81,31 +81,31 @@ async fn a_rolling_restart_loses_no_write_and_fails_next_to_none() {
         command.args(arguments).stdin(Stdio::null());
         tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap()
     };
-    let orders = tempfile::tempdir().unwrap();
+    let triggers = tempfile::tempdir().unwrap();
     let endpoints = cluster.endpoints();
-    let before = told(&cluster, &["cluster", "status"]).await;
+    let before = kvctl_json(&cluster, &["cluster", "status"]).await;
     let leads_metadata = |node: &&serde_json::Value| {
         let mut replicas = node["replicas"].as_array().unwrap().iter();
         replicas.any(|replica| replica["shard"] == 0 && replica["role"] == "leader")
     };
     let last = before["nodes"].as_array().unwrap().iter().find(leads_metadata).unwrap()["node"].clone();
-    let foreseen = run(endpoints.join(","), restart(&["--dry-run", "-o", "json"], orders.path())).await;
-    let foreseen: serde_json::Value = serde_json::from_slice(&foreseen.stdout).unwrap();
-    let steps = foreseen["steps"].as_array().unwrap();
-    assert_eq!((steps.len(), &steps[2]["node"]), (3, &last), "{foreseen}");
-    assert_eq!(std::fs::read_dir(orders.path()).unwrap().count(), 0, "nothing was run");
+    let dry_run = run(endpoints.join(","), restart(&["--dry-run", "-o", "json"], triggers.path())).await;
+    let dry_run: serde_json::Value = serde_json::from_slice(&dry_run.stdout).unwrap();
+    let steps = dry_run["steps"].as_array().unwrap();
+    assert_eq!((steps.len(), &steps[2]["node"]), (3, &last), "{dry_run}");
+    assert_eq!(std::fs::read_dir(triggers.path()).unwrap().count(), 0, "nothing was run");
 
-    let services = serve_restarts(&mut cluster, orders.path());
+    let services = serve_restarts(&mut cluster, triggers.path());
     let stop = Arc::new(AtomicBool::new(false));
     let mut writers = JoinSet::new();
     for writer in 0..4 {
-        writers.spawn(write_on(endpoints.clone(), writer, stop.clone()));
+        writers.spawn(write_until_stopped(endpoints.clone(), writer, stop.clone()));
     }
-    let done = run(endpoints.join(","), restart(&[], orders.path())).await;
-    let said = String::from_utf8_lossy(&done.stderr).into_owned();
-    assert!(done.status.success(), "{said}");
+    let done = run(endpoints.join(","), restart(&[], triggers.path())).await;
+    let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
+    assert!(done.status.success(), "{stderr}");
     assert!(String::from_utf8_lossy(&done.stdout).contains("3 node(s) restarted"), "{done:?}");
-    assert_eq!(said.matches("back and well").count(), 3, "{said}");
+    assert_eq!(stderr.matches("back and well").count(), 3, "{stderr}");
     tokio::time::sleep(Duration::from_millis(500)).await;
     stop.store(true, Ordering::Relaxed);
     let (mut acknowledged, mut failed) = (Vec::new(), 0);
@@ -115,7 +115,8 @@ async fn a_rolling_restart_loses_no_write_and_fails_next_to_none() {
     }
     assert!(acknowledged.len() > 100, "{}", acknowledged.len());
     assert!(failed * 200 <= acknowledged.len(), "{failed} of {} failed", acknowledged.len());
-    let client = Client::connect(endpoints.clone(), Options { timeout: PATIENCE, ..Options::default() }).await.unwrap();
+    let client =
+        Client::connect(endpoints.clone(), Options { timeout: WAIT_TIMEOUT, ..Options::default() }).await.unwrap();
     let keyspace = client.keyspace("orders");
     for key in &acknowledged {
         assert!(keyspace.get(key.as_str()).await.unwrap().entry.is_some(), "{key} was acknowledged");
@@ -128,11 +129,11 @@ async fn a_rolling_restart_loses_no_write_and_fails_next_to_none() {
 
 /// A command that restarts nobody: the first node is not gone on from, and the sentence says how to go on.
 #[tokio::test]
-async fn a_rolling_restart_stops_at_the_node_that_does_not_come_back() {
-    let mut cluster = Cluster::start_with(3, |_| QUICK.to_owned()).await;
+async fn rolling_restart_stops_at_a_node_that_does_not_restart() {
+    let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     cluster.leader().await;
     let restart = ["cluster", "rolling-restart", "--nodes", "2,3", "--patience", "2s", "--command"];
-    until("the cluster to be well", || async {
+    wait_until("the cluster to be well", || async {
         let run = kvctl(&cluster, &[&restart[..], &["true"]].concat()).await;
         assert_eq!(run.code, if run.err.contains("was not touched") { 6 } else { 7 }, "{run:?}");
         let parts = ["node 2", "was not restarted", "--nodes 2,3"];
@@ -152,11 +153,11 @@ async fn a_rolling_restart_stops_at_the_node_that_does_not_come_back() {
 /// Rule C4: what each node can apply and what is in the way is shown; a cluster in which somebody does not answer is
 /// not raised; a node is not started whose build is below its cluster.
 #[tokio::test]
-async fn an_upgrade_is_shown_held_up_by_the_dead_and_refuses_older_builds() {
-    let mut cluster = Cluster::start_with(3, |_| QUICK.to_owned()).await;
+async fn upgrade_is_blocked_by_dead_node_and_rejects_older_builds() {
+    let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     cluster.leader().await;
     let upgrade = |what: &'static str| ["cluster", "upgrade", what];
-    let status = told(&cluster, &upgrade("status")).await;
+    let status = kvctl_json(&cluster, &upgrade("status")).await;
     assert_eq!(
         (&status["behaviour"], &status["newest"]),
         (&json!(FEATURE_VERSION), &json!(FEATURE_VERSION)),
@@ -166,15 +167,15 @@ async fn an_upgrade_is_shown_held_up_by_the_dead_and_refuses_older_builds() {
     let nodes = status["nodes"].as_array().unwrap();
     assert!(nodes.len() == 3 && nodes.iter().all(|node| node["build"] != ""));
     // The metadata is there before it says what all shards apply.
-    until("no replica to be behind", || async {
-        let status = told(&cluster, &upgrade("status")).await;
+    wait_until("no replica to be behind", || async {
+        let status = kvctl_json(&cluster, &upgrade("status")).await;
         status["nodes"].as_array().unwrap().iter().all(|node| node["replicas_behind"] == 0).then_some(())
     })
     .await;
     let newest = format!("applies behaviour {FEATURE_VERSION}, the newest");
     assert!(kvctl(&cluster, &upgrade("finalize")).await.ok().out.contains(&newest));
     cluster.node(3).kill();
-    until("node 3 to be missed", || async {
+    wait_until("node 3 to be missed", || async {
         let run = kvctl(&cluster, &upgrade("finalize")).await;
         (run.code == 2 && run.err.contains("node 3 does not answer")).then_some(())
     })
@@ -183,12 +184,12 @@ async fn an_upgrade_is_shown_held_up_by_the_dead_and_refuses_older_builds() {
 
     // What a newer build has left: a map that asks for more than this one can.
     let cluster_id = ClusterId(u128::from_str_radix(cluster::CLUSTER, 16).unwrap().to_be_bytes());
-    let copy = RoutingCopy::new(&cluster.node(3).data(), cluster_id);
-    let mut map = copy.load().unwrap();
+    let map_file = MapFile::new(&cluster.node(3).data(), cluster_id);
+    let mut map = map_file.load().unwrap();
     map.feature_version = ClusterVersion(99);
-    copy.save(&map).unwrap();
+    map_file.save(&map).unwrap();
     cluster.node(3).start();
     assert_eq!(cluster.node(3).exit().await.code(), Some(1));
-    let words = cluster.node(3).last_words();
-    assert!(words.contains("raised to 99") && words.contains("newer build"), "{words}");
+    let message = cluster.node(3).exit_message();
+    assert!(message.contains("raised to 99") && message.contains("newer build"), "{message}");
 }

@@ -1,9 +1,9 @@
 //! Watches on real nodes: the library, `kvctl watch` and the gRPC service, across failures and with bad input.
 
 use crate::cluster::{
-    Cluster, PATIENCE, http,
-    program::{Run, kvctl, told},
-    until,
+    Cluster, WAIT_TIMEOUT, http,
+    program::{Run, kvctl, kvctl_json},
+    wait_until,
 };
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 const QUICK: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 async fn connect(cluster: &Cluster) -> Client {
-    Client::connect(cluster.endpoints(), Options { timeout: PATIENCE, ..Options::default() }).await.unwrap()
+    Client::connect(cluster.endpoints(), Options { timeout: WAIT_TIMEOUT, ..Options::default() }).await.unwrap()
 }
 
 /// A cluster with the keyspace `k`, created with these flags.
@@ -40,7 +40,7 @@ async fn events(cluster: &Cluster, arguments: &[&str]) -> (Vec<Value>, String) {
 }
 
 async fn next_event(watch: &mut WatchStream) -> Result<Event, WatchError> {
-    timeout(PATIENCE, watch.next()).await.expect("no event in time").expect("the stream ended")
+    timeout(WAIT_TIMEOUT, watch.next()).await.expect("no event in time").expect("the stream ended")
 }
 
 async fn next_change(watch: &mut WatchStream) -> Change {
@@ -57,13 +57,13 @@ fn value(change: &Change) -> Option<Bytes> {
 
 /// Every change that was acknowledged before the call.
 async fn drain(watch: &mut WatchStream) -> Vec<Change> {
-    let (asked, mut changes) = (Instant::now(), Vec::new());
-    while asked.elapsed() < PATIENCE {
+    let (request, mut changes) = (Instant::now(), Vec::new());
+    while request.elapsed() < WAIT_TIMEOUT {
         watch.marker().mark();
         while let Ok(event) = timeout(Duration::from_secs(1), next_event(watch)).await {
             match event.unwrap() {
                 Event::Change(change) => changes.push(change),
-                Event::Progress(at) if at + Duration::from_micros(1) >= asked => return changes,
+                Event::Progress(at) if at + Duration::from_micros(1) >= request => return changes,
                 _ => {}
             }
         }
@@ -100,7 +100,7 @@ async fn live_events_carry_values_and_replayed_ones_say_what_was_not_kept() {
         assert_eq!((change.kind, value(&change), previous), (kind, new.map(Bytes::from), old.map(Bytes::from)));
     }
     drop(watch);
-    until("the watch to be cancelled", || async {
+    wait_until("the watch to be cancelled", || async {
         (metric(&cluster, "kv_server_watch_subscriptions") == 0.0).then_some(())
     })
     .await;
@@ -248,7 +248,7 @@ async fn ap_watch_needs_a_changelog_and_never_goes_back() {
         cluster.node(node).kill();
         let last = 20 * node;
         for number in last - 19..=last {
-            until("a put", || async { keyspace.put("a", number.to_string()).await.ok() }).await;
+            wait_until("a put", || async { keyspace.put("a", number.to_string()).await.ok() }).await;
         }
         while newest < last {
             let number =
@@ -302,7 +302,7 @@ async fn trimmed_cursor_is_refused_with_the_oldest_position() {
                 _ => keyspace.leaderless().put(format!("k{number}"), "v").await.unwrap(),
             };
         }
-        let oldest = until("the changelog to be trimmed", || async {
+        let oldest = wait_until("the changelog to be trimmed", || async {
             match keyspace.watch_prefix("").from(cursor.clone()).await {
                 Err(WatchError::Truncated { oldest, .. }) => Some(oldest),
                 other => other.map(|_| None).unwrap(),
@@ -373,9 +373,9 @@ async fn any_node_serves_a_plain_grpc_watch_of_all_shards() {
 #[tokio::test]
 async fn row_cache_policy_is_set_per_keyspace_and_shown() {
     let (cluster, keyspace) = start(1, "", &["--row-cache", "off"]).await;
-    let stats = async || told(&cluster, &["-k", "k", "cache", "stats"]).await["nodes"][0]["keyspaces"][0].clone();
+    let stats = async || kvctl_json(&cluster, &["-k", "k", "cache", "stats"]).await["nodes"][0]["keyspaces"][0].clone();
     let read_twice = async |policy: &str| {
-        until("the policy", || async { (stats().await["policy"] == policy).then_some(()) }).await;
+        wait_until("the policy", || async { (stats().await["policy"] == policy).then_some(()) }).await;
         for _ in 0..2 {
             assert!(keyspace.get("absent").await.unwrap().entry.is_none());
         }
@@ -387,7 +387,7 @@ async fn row_cache_policy_is_set_per_keyspace_and_shown() {
         )
     };
     assert_eq!(read_twice("off").await, (2, 0, 0));
-    let altered = told(&cluster, &["keyspace", "alter", "k", "--row-cache", "write-around"]).await;
+    let altered = kvctl_json(&cluster, &["keyspace", "alter", "k", "--row-cache", "write-around"]).await;
     assert_eq!(altered["options"]["row_cache"], "write-around");
     assert_eq!(read_twice("write-around").await, (3, 1, 1));
     assert_eq!(metric(&cluster, "kv_storage_row_cache_reads_total{keyspace=\"k\",result=\"negative_hit\"}"), 1.0);

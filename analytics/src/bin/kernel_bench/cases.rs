@@ -15,7 +15,7 @@ use kvorum_analytics::{
     limits::{CHUNK_ROWS, Limits},
     query::{Query, Text},
     schema::Schema,
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 use std::{
     io::{Write as _, stdout},
@@ -30,74 +30,74 @@ const DISTINCT_CHUNKS: u64 = 64;
 const WARM_UP: usize = 3;
 
 /// Name and kind of a column, and the pattern of a roll.
-type Rolled = (&'static str, Kind, fn(u64) -> u64);
+type ColumnSpec = (&'static str, ValueType, fn(u64) -> u64);
 
 /// One question, and the columns it needs.
 pub struct Case {
     name: &'static str,
-    columns: &'static [Rolled],
-    question: (&'static str, Option<&'static str>, Option<&'static str>),
+    columns: &'static [ColumnSpec],
+    query_text: (&'static str, Option<&'static str>, Option<&'static str>),
     /// Bytes of a row of the widest column, which has the size that was asked for.
     widest: f64,
     /// Bytes of a row of all columns.
     bytes: f64,
 }
 
-fn number(roll: u64) -> u64 {
-    ((roll >> 11) as f64 / (1_u64 << 53) as f64).to_bits()
+fn number(random: u64) -> u64 {
+    ((random >> 11) as f64 / (1_u64 << 53) as f64).to_bits()
 }
 
 /// Small numbers far more often than large ones, as names and places are.
-fn skewed(roll: u64, groups: u64) -> u64 {
-    let share = (roll >> 11) as f64 / (1_u64 << 53) as f64;
+fn skewed(random: u64, groups: u64) -> u64 {
+    let share = (random >> 11) as f64 / (1_u64 << 53) as f64;
     ((groups as f64).powf(share) as u64).min(groups) - 1
 }
 
-const V: Rolled = ("v", Kind::F64, number);
+const V: ColumnSpec = ("v", ValueType::F64, number);
 
 #[rustfmt::skip]
 pub const CASES: [Case; 14] = [
-    Case { name: "sum of f64", columns: &[V], question: ("sum(v)", None, None), widest: 8.0, bytes: 8.0 },
+    Case { name: "sum of f64", columns: &[V], query_text: ("sum(v)", None, None), widest: 8.0, bytes: 8.0 },
     Case { name: "min and max of f64", columns: &[V],
-           question: ("min(v), max(v)", None, None), widest: 8.0, bytes: 8.0 },
-    Case { name: "filter (32 bits) 10 %, sum of f64", columns: &[("k", Kind::I64, |roll| roll >> 33), V],
-           question: ("sum(v)", Some("k < 214748364"), None), widest: 4.0, bytes: 12.0 },
-    Case { name: "filter (32 bits) 50 %, sum of f64", columns: &[("k", Kind::I64, |roll| roll >> 33), V],
-           question: ("sum(v)", Some("k < 1073741824"), None), widest: 4.0, bytes: 12.0 },
-    Case { name: "filter and sum, both raw i64", columns: &[("a", Kind::I64, |roll| roll), ("b", Kind::I64, mix)],
-           question: ("sum(b)", Some("a < 0"), None), widest: 8.0, bytes: 16.0 },
+           query_text: ("min(v), max(v)", None, None), widest: 8.0, bytes: 8.0 },
+    Case { name: "filter (32 bits) 10 %, sum of f64", columns: &[("k", ValueType::I64, |random| random >> 33), V],
+           query_text: ("sum(v)", Some("k < 214748364"), None), widest: 4.0, bytes: 12.0 },
+    Case { name: "filter (32 bits) 50 %, sum of f64", columns: &[("k", ValueType::I64, |random| random >> 33), V],
+           query_text: ("sum(v)", Some("k < 1073741824"), None), widest: 4.0, bytes: 12.0 },
+    Case { name: "filter and sum, both raw i64", columns: &[("a", ValueType::I64, |random| random), ("b", ValueType::I64, mix)],
+           query_text: ("sum(b)", Some("a < 0"), None), widest: 8.0, bytes: 16.0 },
     Case { name: "filter and sum, both packed to 4 bits",
-           columns: &[("a", Kind::I64, |roll| roll % 16), ("b", Kind::I64, |roll| roll >> 8 & 15)],
-           question: ("sum(b)", Some("a < 8"), None), widest: 0.5, bytes: 1.0 },
+           columns: &[("a", ValueType::I64, |random| random % 16), ("b", ValueType::I64, |random| random >> 8 & 15)],
+           query_text: ("sum(b)", Some("a < 8"), None), widest: 0.5, bytes: 1.0 },
     Case { name: "filter and sum, both packed to 8 bits",
-           columns: &[("a", Kind::I64, |roll| roll % 256), ("b", Kind::I64, |roll| roll >> 8 & 255)],
-           question: ("sum(b)", Some("a < 128"), None), widest: 1.0, bytes: 2.0 },
+           columns: &[("a", ValueType::I64, |random| random % 256), ("b", ValueType::I64, |random| random >> 8 & 255)],
+           query_text: ("sum(b)", Some("a < 128"), None), widest: 1.0, bytes: 2.0 },
     Case { name: "filter and sum, both packed to 16 bits",
-           columns: &[("a", Kind::I64, |roll| roll % 65_536), ("b", Kind::I64, |roll| roll >> 16 & 65_535)],
-           question: ("sum(b)", Some("a < 32768"), None), widest: 2.0, bytes: 4.0 },
-    Case { name: "sum of f64 by 10 groups", columns: &[("g", Kind::I64, |roll| roll % 10), V],
-           question: ("sum(v)", None, Some("g")), widest: 8.0, bytes: 8.5 },
-    Case { name: "sum of f64 by 10 skewed groups", columns: &[("g", Kind::I64, |roll| skewed(roll, 10)), V],
-           question: ("sum(v)", None, Some("g")), widest: 8.0, bytes: 8.5 },
-    Case { name: "sum of f64 by 1,000 groups", columns: &[("g", Kind::I64, |roll| roll % 1_000), V],
-           question: ("sum(v)", None, Some("g")), widest: 8.0, bytes: 10.0 },
-    Case { name: "sum of f64 by 1,000 skewed groups", columns: &[("g", Kind::I64, |roll| skewed(roll, 1_000)), V],
-           question: ("sum(v)", None, Some("g")), widest: 8.0, bytes: 10.0 },
-    Case { name: "sum of f64 by 1,000,000 groups", columns: &[("g", Kind::I64, |roll| roll % 1_000_000), V],
-           question: ("sum(v)", None, Some("g")), widest: 8.0, bytes: 12.0 },
+           columns: &[("a", ValueType::I64, |random| random % 65_536), ("b", ValueType::I64, |random| random >> 16 & 65_535)],
+           query_text: ("sum(b)", Some("a < 32768"), None), widest: 2.0, bytes: 4.0 },
+    Case { name: "sum of f64 by 10 groups", columns: &[("g", ValueType::I64, |random| random % 10), V],
+           query_text: ("sum(v)", None, Some("g")), widest: 8.0, bytes: 8.5 },
+    Case { name: "sum of f64 by 10 skewed groups", columns: &[("g", ValueType::I64, |random| skewed(random, 10)), V],
+           query_text: ("sum(v)", None, Some("g")), widest: 8.0, bytes: 8.5 },
+    Case { name: "sum of f64 by 1,000 groups", columns: &[("g", ValueType::I64, |random| random % 1_000), V],
+           query_text: ("sum(v)", None, Some("g")), widest: 8.0, bytes: 10.0 },
+    Case { name: "sum of f64 by 1,000 skewed groups", columns: &[("g", ValueType::I64, |random| skewed(random, 1_000)), V],
+           query_text: ("sum(v)", None, Some("g")), widest: 8.0, bytes: 10.0 },
+    Case { name: "sum of f64 by 1,000,000 groups", columns: &[("g", ValueType::I64, |random| random % 1_000_000), V],
+           query_text: ("sum(v)", None, Some("g")), widest: 8.0, bytes: 12.0 },
     Case { name: "sum of f64 by 1,000,000 skewed groups",
-           columns: &[("g", Kind::I64, |roll| skewed(roll, 1_000_000)), V],
-           question: ("sum(v)", None, Some("g")), widest: 8.0, bytes: 12.0 },
+           columns: &[("g", ValueType::I64, |random| skewed(random, 1_000_000)), V],
+           query_text: ("sum(v)", None, Some("g")), widest: 8.0, bytes: 12.0 },
 ];
 
 /// Who is measured: how long the last scan took by its own clock, and what part of a multiprocessor it kept busy.
-pub trait Clocked: Kernel {
-    fn busy(&self, whole: Duration) -> Result<(Duration, Option<f64>), Failure>;
+pub trait TimedKernel: Kernel {
+    fn kernel_time(&self, wall_time: Duration) -> Result<(Duration, Option<f64>), Failure>;
 }
 
-impl Clocked for Cpu {
-    fn busy(&self, whole: Duration) -> Result<(Duration, Option<f64>), Failure> {
-        Ok((whole, None))
+impl TimedKernel for Cpu {
+    fn kernel_time(&self, wall_time: Duration) -> Result<(Duration, Option<f64>), Failure> {
+        Ok((wall_time, None))
     }
 }
 
@@ -107,7 +107,7 @@ pub struct Outcome {
     /// The first scan: columns moved, kernel compiled.
     pub cold: Duration,
     pub rounds: Vec<Duration>,
-    pub whole: Vec<Duration>,
+    pub wall_time: Vec<Duration>,
     pub occupancy: Option<f64>,
 }
 
@@ -119,29 +119,29 @@ impl Case {
     /// As many chunks as give the widest column `bytes` bytes.
     pub fn chunks(&self, bytes: usize) -> Result<Vec<Arc<Chunk>>, Failure> {
         let count = (bytes as f64 / self.widest / CHUNK_ROWS as f64).ceil().max(1.0) as u64;
-        let column = |chunk: u64, place: u64, (_, kind, pattern): &Rolled| {
-            let roll = |row: u64| mix(mix(chunk << 24 | place << 20) ^ row);
-            let patterns = (0..CHUNK_ROWS as u64).map(|row| pattern(roll(row))).collect();
+        let column = |chunk: u64, index: u64, (_, kind, pattern): &ColumnSpec| {
+            let random = |row: u64| mix(mix(chunk << 24 | index << 20) ^ row);
+            let patterns = (0..CHUNK_ROWS as u64).map(|row| pattern(random(row))).collect();
             Column::of_patterns(*kind, patterns, Selection::all(CHUNK_ROWS))
         };
         let mut distinct = Vec::new();
         for chunk in 0..count.min(DISTINCT_CHUNKS) {
-            let columns = (0..).zip(self.columns).map(|(place, of)| column(chunk, place, of)).collect();
+            let columns = (0..).zip(self.columns).map(|(index, of)| column(chunk, index, of)).collect();
             distinct.push(encode_chunk(&Chunk::new(chunk, CHUNK_ROWS, columns)));
         }
-        let copies = (0..count).map(|place| &distinct[(place % DISTINCT_CHUNKS) as usize]);
+        let copies = (0..count).map(|index| &distinct[(index % DISTINCT_CHUNKS) as usize]);
         copies.map(|bytes| Ok(Arc::new(decode_chunk(bytes)?))).collect()
     }
 
     /// Asks `kernel` again and again; the answer must be the processor's.
-    pub fn run(&self, kernel: &dyn Clocked, chunks: &[Arc<Chunk>], rounds: usize) -> Result<Outcome, Failure> {
-        let (aggregates, filter, groups) = self.question;
+    pub fn run(&self, kernel: &dyn TimedKernel, chunks: &[Arc<Chunk>], rounds: usize) -> Result<Outcome, Failure> {
+        let (aggregates, filter, groups) = self.query_text;
         let limits = Limits::default();
         let query = Query::parse(Text { aggregates, filter, groups }, &self.schema()?, &limits)?;
         let scan = || -> Result<_, Failure> {
-            let (scanned, whole) = timed(|| kernel.scan(&query, chunks, &limits));
+            let (scanned, wall_time) = timed(|| kernel.scan(&query, chunks, &limits));
             let (partial, _) = scanned.map_err(|error: ScanError| format!("{}: {error}", self.name))?;
-            Ok((partial, whole, kernel.busy(whole)?))
+            Ok((partial, wall_time, kernel.kernel_time(wall_time)?))
         };
         let (partial, cold, _) = scan()?;
         let (expected, _) = Cpu::default().scan(&query, chunks, &limits)?;
@@ -156,13 +156,18 @@ impl Case {
                 return Err(format!("{}: {found:?} for {:?}, not {wanted:?}", self.name, group.key).into());
             }
         }
-        let mut outcome =
-            Outcome { rows: chunks.len() * CHUNK_ROWS, cold, rounds: Vec::new(), whole: Vec::new(), occupancy: None };
+        let mut outcome = Outcome {
+            rows: chunks.len() * CHUNK_ROWS,
+            cold,
+            rounds: Vec::new(),
+            wall_time: Vec::new(),
+            occupancy: None,
+        };
         for round in 0..WARM_UP + rounds {
-            let (_, whole, (busy, occupancy)) = scan()?;
+            let (_, wall_time, (kernel_time, occupancy)) = scan()?;
             if round >= WARM_UP {
-                outcome.rounds.push(busy);
-                outcome.whole.push(whole);
+                outcome.rounds.push(kernel_time);
+                outcome.wall_time.push(wall_time);
                 outcome.occupancy = occupancy;
             }
         }
@@ -172,13 +177,17 @@ impl Case {
     /// A row of the table; `peak` is what the memory could give, in bytes a second.
     pub fn print(&self, outcome: &mut Outcome, peak: Option<f64>) -> Result<(), Failure> {
         outcome.rounds.sort();
-        outcome.whole.sort();
+        outcome.wall_time.sort();
         let bytes = outcome.rows as f64 * self.bytes;
         let row = Row { name: self.name, bytes, rounds: &outcome.rounds, peak, occupancy: outcome.occupancy };
-        let middle = outcome.rounds[outcome.rounds.len() / 2].as_secs_f64();
-        let whole = outcome.whole[outcome.whole.len() / 2];
-        let rate = outcome.rows as f64 / middle / 1e6;
-        row.print(&format!("{rate:.0} | {:.2} | {:.0}", whole.as_secs_f64() * 1e3, outcome.cold.as_secs_f64() * 1e3))
+        let median = outcome.rounds[outcome.rounds.len() / 2].as_secs_f64();
+        let wall_time = outcome.wall_time[outcome.wall_time.len() / 2];
+        let rate = outcome.rows as f64 / median / 1e6;
+        row.print(&format!(
+            "{rate:.0} | {:.2} | {:.0}",
+            wall_time.as_secs_f64() * 1e3,
+            outcome.cold.as_secs_f64() * 1e3
+        ))
     }
 }
 
@@ -203,11 +212,11 @@ impl Row<'_> {
         let last = self.rounds.len() - 1;
         let rate = self.bytes / self.rounds[last / 2].as_secs_f64().max(1e-9);
         let percent = |share: Option<f64>| share.map_or("-".to_owned(), |share| format!("{:.0} %", share * 100.0));
-        let (name, middle, low, high) = (self.name, milliseconds(last / 2), milliseconds(0), milliseconds(last));
+        let (name, median, low, high) = (self.name, milliseconds(last / 2), milliseconds(0), milliseconds(last));
         let (of_peak, occupancy) = (percent(self.peak.map(|peak| rate / peak)), percent(self.occupancy));
         let rate = rate / 1e9;
         let line =
-            format!("| {name} | {middle:.3} [{low:.3}, {high:.3}] | {rate:.0} | {of_peak} | {occupancy} | {more} |");
+            format!("| {name} | {median:.3} [{low:.3}, {high:.3}] | {rate:.0} | {of_peak} | {occupancy} | {more} |");
         writeln!(stdout(), "{line}")?;
         Ok(stdout().flush()?)
     }

@@ -5,25 +5,25 @@ use kvorum_analytics::{
     chunk::{Chunk, Column, Selection},
     limits::CHUNK_ROWS,
     schema::Schema,
-    value::Kind,
+    value::ValueType,
 };
 use std::{path::Path, sync::Arc};
 
 /// The columns of the benchmark: name, kind, and how they lie in the file.
-const NAMES: [(&str, Kind); 13] = [
-    ("k", Kind::I64),
-    ("v", Kind::F64),
-    ("key", Kind::I64),
-    ("raw", Kind::I64),
-    ("a4", Kind::I64),
-    ("b4", Kind::I64),
-    ("a8", Kind::I64),
-    ("b8", Kind::I64),
-    ("a16", Kind::I64),
-    ("b16", Kind::I64),
-    ("g16", Kind::I64),
-    ("g10000", Kind::I64),
-    ("sparse", Kind::I64),
+const NAMES: [(&str, ValueType); 13] = [
+    ("k", ValueType::I64),
+    ("v", ValueType::F64),
+    ("key", ValueType::I64),
+    ("raw", ValueType::I64),
+    ("a4", ValueType::I64),
+    ("b4", ValueType::I64),
+    ("a8", ValueType::I64),
+    ("b8", ValueType::I64),
+    ("a16", ValueType::I64),
+    ("b16", ValueType::I64),
+    ("g16", ValueType::I64),
+    ("g10000", ValueType::I64),
+    ("sparse", ValueType::I64),
 ];
 
 /// All of them in memory.

@@ -2,7 +2,7 @@
 
 use super::{
     Failure,
-    cases::{CASES, Clocked, Outcome, Row},
+    cases::{CASES, Outcome, Row, TimedKernel},
     timed,
 };
 use kvorum_analytics::{
@@ -17,8 +17,8 @@ use std::{
     time::Duration,
 };
 
-impl Clocked for Cuda {
-    fn busy(&self, _: Duration) -> Result<(Duration, Option<f64>), Failure> {
+impl TimedKernel for Cuda {
+    fn kernel_time(&self, _: Duration) -> Result<(Duration, Option<f64>), Failure> {
         let measured = self.measure(Measured::Launches)?;
         Ok((measured.took, Some(measured.occupancy)))
     }

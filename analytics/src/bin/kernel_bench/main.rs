@@ -29,7 +29,7 @@ use kvorum_analytics::{
     limits::Limits,
     load::{Options, load},
     query::{Query, Text},
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 use std::{
     io::{BufRead as _, Write as _, stdin, stdout},
@@ -45,7 +45,7 @@ fn main() -> ExitCode {
     match run(&arguments) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            let _nobody_listens = writeln!(std::io::stderr(), "error: {error}");
+            let _ignored = writeln!(std::io::stderr(), "error: {error}");
             ExitCode::from(2)
         }
     }
@@ -69,7 +69,7 @@ fn run(arguments: &[String]) -> Result<(), Failure> {
     }
     match words[..] {
         ["device"] => on_device(mib << 20, rounds),
-        ["cases"] => on_processor(&Cpu::new(threads), mib << 20, rounds),
+        ["cases"] => on_cpu(&Cpu::new(threads), mib << 20, rounds),
         ["serve", directory] => serve(Path::new(directory), threads),
         ["correlate", file] => correlate(Path::new(file), threads),
         ["load", file] => measure_load(Path::new(file)),
@@ -98,7 +98,7 @@ fn print_ptx() -> Result<(), Failure> {
     Err("built without the feature `gpu`".into())
 }
 
-fn on_processor(cpu: &Cpu, bytes: usize, rounds: usize) -> Result<(), Failure> {
+fn on_cpu(cpu: &Cpu, bytes: usize, rounds: usize) -> Result<(), Failure> {
     writeln!(stdout(), "processor, {} threads; columns of {} MiB\n", cpu.threads(), bytes >> 20)?;
     Row::head()?;
     for case in &CASES {
@@ -116,7 +116,7 @@ fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
 }
 
 /// The questions, by name: aggregates, filter, groups.
-fn question(name: &str) -> Option<(&'static str, Option<&'static str>, Option<&'static str>)> {
+fn query_by_name(name: &str) -> Option<(&'static str, Option<&'static str>, Option<&'static str>)> {
     Some(match name {
         "sum" => ("sum(v)", None, None),
         "min_max" => ("min(v), max(v)", None, None),
@@ -149,7 +149,7 @@ fn serve(directory: &Path, threads: usize) -> Result<(), Failure> {
                 (took, sum.to_string())
             }
             name => {
-                let (aggregates, filter, groups) = question(name).ok_or_else(|| format!("no case `{name}`"))?;
+                let (aggregates, filter, groups) = query_by_name(name).ok_or_else(|| format!("no case `{name}`"))?;
                 let query = Query::parse(Text { aggregates, filter, groups }, columns.schema(), &limits)?;
                 let (result, took) = timed(|| cpu.scan(&query, columns.chunks(), &limits));
                 let (partial, _) = result?;
@@ -189,7 +189,7 @@ fn correlate(path: &Path, threads: usize) -> Result<(), Failure> {
     let (store, _) = load(path, &Options::default())?;
     let fields = store.schema().fields().iter().enumerate();
     let columns: Vec<(usize, &str)> = fields
-        .filter(|(_, field)| matches!(field.kind, Kind::I64 | Kind::F64))
+        .filter(|(_, field)| matches!(field.kind, ValueType::I64 | ValueType::F64))
         .map(|(index, field)| (index, field.name.as_str()))
         .collect();
     let series = Series::of_chunks(&store.chunks(), &columns)?.measured(Measure::Returns);

@@ -12,8 +12,8 @@
 
 use super::{
     decode,
-    eval::Piece,
-    groups::{Keys, Numbering},
+    eval::Batch,
+    groups::{GroupKeys, GroupNumbering},
     loops,
 };
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
     chunk::{Encoding, Lanes},
     limits::{CHUNK_ROWS, Limits},
     query::{Aggregate, Expr, Function, Query, QueryError},
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 
 /// So few slots are kept four times.
@@ -37,44 +37,52 @@ pub type Pair = [f64; 2];
 const PADDING: usize = 256;
 
 #[derive(Debug)]
-enum Sums {
+enum Accumulator {
     /// `count()`: the rows of the group.
     Rows,
     /// `count(x)`: how many are missing.
     Counts(Vec<u64>),
     /// Whole numbers: how many are missing, and the sum.
-    Whole(Vec<u64>, Vec<i128>),
+    Integer(Vec<u64>, Vec<i128>),
     /// f64: how many are missing, the plain sum, and what was carried over.
     Float(Vec<u64>, Vec<f64>, Vec<FloatSum>),
     /// Extremes of numbers, ordered as integers.
-    Ends { is_max: bool, missing: Vec<u64>, best: Vec<i64> },
+    Extreme { is_max: bool, missing: Vec<u64>, best: Vec<i64> },
     /// Everything else: a state a slot.
     States(Vec<State>),
 }
 
 /// What the groups of one span add up to.
 #[derive(Debug)]
-pub struct Totals<'a> {
+pub struct GroupAccumulators<'a> {
     query: &'a Query,
     limits: &'a Limits,
     copies: usize,
     slots: usize,
     rows: Vec<u64>,
-    sums: Vec<Sums>,
+    sums: Vec<Accumulator>,
     /// Where fused loops add; empty until there is one.
     pairs: Vec<Pair>,
     /// Rows that plain sums have taken in since they were carried over.
     pending: usize,
 }
 
-impl<'a> Totals<'a> {
+impl<'a> GroupAccumulators<'a> {
     /// Nothing yet. `dense` is how many groups there may be, if that is known.
-    pub fn new(query: &'a Query, limits: &'a Limits, dense: Option<usize>) -> Totals<'a> {
+    pub fn new(query: &'a Query, limits: &'a Limits, dense: Option<usize>) -> GroupAccumulators<'a> {
         let is_few = dense.is_some_and(|groups| groups < COPIED_SLOTS_MAX);
-        let sums = query.aggregates.iter().map(Sums::new).collect();
+        let sums = query.aggregates.iter().map(Accumulator::new).collect();
         let copies = if is_few { 4 } else { 1 };
-        let mut totals =
-            Totals { query, limits, copies, slots: 0, rows: Vec::new(), sums, pairs: Vec::new(), pending: 0 };
+        let mut totals = GroupAccumulators {
+            query,
+            limits,
+            copies,
+            slots: 0,
+            rows: Vec::new(),
+            sums,
+            pairs: Vec::new(),
+            pending: 0,
+        };
         totals.grow(dense.unwrap_or(1));
         totals
     }
@@ -86,32 +94,32 @@ impl<'a> Totals<'a> {
             return;
         }
         self.slots = slots;
-        let places = slots * self.copies;
-        self.rows.resize(places, 0);
+        let indices = slots * self.copies;
+        self.rows.resize(indices, 0);
         for (sums, aggregate) in self.sums.iter_mut().zip(&self.query.aggregates) {
-            sums.grow(places, slots, aggregate);
+            sums.grow(indices, slots, aggregate);
         }
     }
 
     /// Adds the rows of a piece: `numbers` says to which group each belongs, `mask` which are wanted.
-    pub fn add(&mut self, piece: &Piece<'_>, numbers: &mut [u32], mask: &[u8]) -> Result<(), QueryError> {
+    pub fn add(&mut self, batch: &Batch<'_>, numbers: &mut [u32], mask: &[u8]) -> Result<(), QueryError> {
         let copies = self.copies;
-        self.pending += piece.rows;
-        decode::places(piece.level, mask, copies, numbers);
-        let places = &*numbers;
-        count_into(&mut self.rows, places);
+        self.pending += batch.rows;
+        decode::accumulator_indices(batch.level, mask, copies, numbers);
+        let indices = &*numbers;
+        count_into(&mut self.rows, indices);
         for (aggregate, sums) in self.query.aggregates.iter().zip(&mut self.sums) {
-            sums.add(aggregate, piece, (places, mask, copies), self.limits)?;
+            sums.add(aggregate, batch, (indices, mask, copies), self.limits)?;
         }
         Ok(())
     }
 
     /// Adds the rows of a piece where all belong to one group: no slots, wide sums.
-    pub fn add_whole(&mut self, piece: &Piece<'_>, mask: &[u8]) -> Result<(), QueryError> {
-        let rows = loops::count(piece.level, mask);
+    pub fn add_ungrouped(&mut self, batch: &Batch<'_>, mask: &[u8]) -> Result<(), QueryError> {
+        let rows = loops::count(batch.level, mask);
         self.rows[self.copies] += rows;
         for (aggregate, sums) in self.query.aggregates.iter().zip(&mut self.sums) {
-            sums.add_whole(aggregate, piece, (mask, rows, self.copies), self.limits)?;
+            sums.add_ungrouped(aggregate, batch, (mask, rows, self.copies), self.limits)?;
         }
         Ok(())
     }
@@ -119,14 +127,14 @@ impl<'a> Totals<'a> {
     /// Adds what a fused loop found: rows, and the sum of the one aggregate.
     pub fn add_fused(&mut self, rows: u64, sum: f64) {
         self.rows[self.copies] += rows;
-        if let [Sums::Float(_, _, carried)] = &mut self.sums[..] {
+        if let [Accumulator::Float(_, _, carried)] = &mut self.sums[..] {
             carried[1].add_sum(sum, 0);
         }
     }
 
     /// The pairs of the one aggregate, for a fused loop over so many rows, and how many copies there are of each slot.
     pub fn pairs(&mut self, rows: usize) -> Option<(&mut [Pair], usize)> {
-        let [Sums::Float(..)] = &self.sums[..] else { return None };
+        let [Accumulator::Float(..)] = &self.sums[..] else { return None };
         self.pending += rows;
         self.pairs.resize((self.slots + PADDING) * self.copies, [0.0; 2]);
         Some((&mut self.pairs, self.copies))
@@ -142,7 +150,7 @@ impl<'a> Totals<'a> {
     fn carry(&mut self) {
         self.pending = 0;
         for sums in &mut self.sums {
-            let Sums::Float(_, plain, carried) = sums else { continue };
+            let Accumulator::Float(_, plain, carried) = sums else { continue };
             for (sums, carried) in plain.chunks_mut(self.copies).zip(&mut *carried) {
                 sums.iter_mut().for_each(|sum| carried.add_sum(std::mem::take(sum), 0));
             }
@@ -158,7 +166,7 @@ impl<'a> Totals<'a> {
     }
 
     /// Adds what a later span of the same dense groups adds up to.
-    pub fn merge(&mut self, mut later: Totals<'_>) -> Result<(), QueryError> {
+    pub fn merge(&mut self, mut later: GroupAccumulators<'_>) -> Result<(), QueryError> {
         self.carry();
         later.carry();
         add_all(&mut self.rows, &later.rows);
@@ -169,18 +177,18 @@ impl<'a> Totals<'a> {
     }
 
     /// The groups that have rows.
-    pub fn finish(mut self, keys: &Keys, numbering: &Numbering<'_>) -> Partial {
+    pub fn finish(mut self, keys: &GroupKeys, numbering: &GroupNumbering<'_>) -> Partial {
         self.carry();
         let mut groups = Vec::new();
         for slot in 1..self.slots {
-            let places = slot * self.copies..(slot + 1) * self.copies;
-            let rows: u64 = self.rows[places.clone()].iter().sum();
+            let indices = slot * self.copies..(slot + 1) * self.copies;
+            let rows: u64 = self.rows[indices.clone()].iter().sum();
             // Without `group by` there is one group, also of no rows.
-            if rows == 0 && !keys.is_whole() {
+            if rows == 0 && !keys.is_ungrouped() {
                 continue;
             }
             let states = self.sums.iter().zip(&self.query.aggregates);
-            let states = states.map(|(sums, aggregate)| sums.state(slot, places.clone(), rows, aggregate)).collect();
+            let states = states.map(|(sums, aggregate)| sums.state(slot, indices.clone(), rows, aggregate)).collect();
             groups.push(Group { key: keys.key(slot as u32 - 1, numbering.chains()), states });
         }
         Partial::of_groups(groups)
@@ -188,15 +196,15 @@ impl<'a> Totals<'a> {
 }
 
 /// Counts do not reach 2^64: saying so takes a check out of the loop.
-fn count_into(counts: &mut [u64], places: &[u32]) {
-    places.iter().for_each(|place| counts[*place as usize] = counts[*place as usize].wrapping_add(1));
+fn count_into(counts: &mut [u64], indices: &[u32]) {
+    indices.iter().for_each(|index| counts[*index as usize] = counts[*index as usize].wrapping_add(1));
 }
 
 /// Counts the rows that are wanted and have no value.
-fn count_missing(missing: &mut [u64], places: &[u32], known: Option<&[u8]>) {
+fn count_missing(missing: &mut [u64], indices: &[u32], known: Option<&[u8]>) {
     let Some(known) = known else { return };
-    for (place, _) in places.iter().zip(known).filter(|(_, known)| **known == 0) {
-        missing[*place as usize] += 1;
+    for (index, _) in indices.iter().zip(known).filter(|(_, known)| **known == 0) {
+        missing[*index as usize] += 1;
     }
 }
 
@@ -204,146 +212,153 @@ fn add_all(mine: &mut [u64], theirs: &[u64]) {
     mine.iter_mut().zip(theirs).for_each(|(mine, theirs)| *mine += theirs);
 }
 
-impl Sums {
-    fn new(aggregate: &Aggregate) -> Sums {
+impl Accumulator {
+    fn new(aggregate: &Aggregate) -> Accumulator {
         let kind = aggregate.argument_kind();
         match aggregate.function {
-            Function::Count if aggregate.arguments.is_empty() => Sums::Rows,
-            Function::Count => Sums::Counts(Vec::new()),
-            Function::Sum | Function::Average if kind == Some(Kind::F64) => {
-                Sums::Float(Vec::new(), Vec::new(), Vec::new())
+            Function::Count if aggregate.arguments.is_empty() => Accumulator::Rows,
+            Function::Count => Accumulator::Counts(Vec::new()),
+            Function::Sum | Function::Average if kind == Some(ValueType::F64) => {
+                Accumulator::Float(Vec::new(), Vec::new(), Vec::new())
             }
-            Function::Sum | Function::Average => Sums::Whole(Vec::new(), Vec::new()),
-            Function::Min | Function::Max if kind != Some(Kind::Text) => {
-                Sums::Ends { is_max: aggregate.function == Function::Max, missing: Vec::new(), best: Vec::new() }
-            }
-            _ => Sums::States(Vec::new()),
+            Function::Sum | Function::Average => Accumulator::Integer(Vec::new(), Vec::new()),
+            Function::Min | Function::Max if kind != Some(ValueType::Text) => Accumulator::Extreme {
+                is_max: aggregate.function == Function::Max,
+                missing: Vec::new(),
+                best: Vec::new(),
+            },
+            _ => Accumulator::States(Vec::new()),
         }
     }
 
-    fn grow(&mut self, places: usize, slots: usize, aggregate: &Aggregate) {
+    fn grow(&mut self, indices: usize, slots: usize, aggregate: &Aggregate) {
         match self {
-            Sums::Rows => {}
-            Sums::Counts(missing) => missing.resize(places, 0),
-            Sums::Whole(missing, sums) => {
-                missing.resize(places, 0);
-                sums.resize(places, 0);
+            Accumulator::Rows => {}
+            Accumulator::Counts(missing) => missing.resize(indices, 0),
+            Accumulator::Integer(missing, sums) => {
+                missing.resize(indices, 0);
+                sums.resize(indices, 0);
             }
-            Sums::Float(missing, plain, carried) => {
-                missing.resize(places, 0);
-                plain.resize(places, 0.0);
+            Accumulator::Float(missing, plain, carried) => {
+                missing.resize(indices, 0);
+                plain.resize(indices, 0.0);
                 carried.resize(slots, FloatSum::default());
             }
-            Sums::Ends { is_max, missing, best } => {
-                missing.resize(places, 0);
-                best.resize(places, if *is_max { i64::MIN } else { i64::MAX });
+            Accumulator::Extreme { is_max, missing, best } => {
+                missing.resize(indices, 0);
+                best.resize(indices, if *is_max { i64::MIN } else { i64::MAX });
             }
-            Sums::States(states) => states.resize_with(slots, || State::new(aggregate)),
+            Accumulator::States(states) => states.resize_with(slots, || State::new(aggregate)),
         }
     }
 
     fn add(
         &mut self,
         aggregate: &Aggregate,
-        piece: &Piece<'_>,
-        (places, mask, copies): (&[u32], &[u8], usize),
+        batch: &Batch<'_>,
+        (indices, mask, copies): (&[u32], &[u8], usize),
         limits: &Limits,
     ) -> Result<(), QueryError> {
         let missing = match self {
-            Sums::Rows => return Ok(()),
-            Sums::States(states) => {
-                return add_states(states, aggregate, piece, (Some((places, copies)), mask), limits);
+            Accumulator::Rows => return Ok(()),
+            Accumulator::States(states) => {
+                return add_states(states, aggregate, batch, (Some((indices, copies)), mask), limits);
             }
-            Sums::Counts(missing) => {
-                let known = known_of(&aggregate.arguments[0], piece, mask)?;
-                count_missing(missing, places, known.as_deref());
+            Accumulator::Counts(missing) => {
+                let known = validity_of(&aggregate.arguments[0], batch, mask)?;
+                count_missing(missing, indices, known.as_deref());
                 return Ok(());
             }
-            Sums::Whole(missing, _) | Sums::Float(missing, ..) | Sums::Ends { missing, .. } => missing,
+            Accumulator::Integer(missing, _)
+            | Accumulator::Float(missing, ..)
+            | Accumulator::Extreme { missing, .. } => missing,
         };
         let argument = &aggregate.arguments[0];
-        let numbers = piece.numbers(argument, mask)?;
-        count_missing(missing, places, numbers.known.as_deref());
-        let places = decode::known_places(places, numbers.known.as_deref(), copies);
-        let pairs = places.iter().map(|place| *place as usize).zip(numbers.bits.iter());
+        let numbers = batch.numbers(argument, mask)?;
+        count_missing(missing, indices, numbers.known.as_deref());
+        let indices = decode::mask_missing(indices, numbers.known.as_deref(), copies);
+        let pairs = indices.iter().map(|index| *index as usize).zip(numbers.bits.iter());
         match self {
-            Sums::Whole(_, sums) => {
-                pairs.for_each(|(place, bits)| sums[place] = sums[place].wrapping_add(i128::from(bits.cast_signed())));
+            Accumulator::Integer(_, sums) => {
+                pairs.for_each(|(index, bits)| sums[index] = sums[index].wrapping_add(i128::from(bits.cast_signed())));
             }
-            Sums::Float(_, plain, _) => pairs.for_each(|(place, bits)| plain[place] += f64::from_bits(*bits)),
-            Sums::Ends { is_max, best, .. } => {
-                let is_float = argument.kind() == Kind::F64;
-                for (place, bits) in pairs {
+            Accumulator::Float(_, plain, _) => pairs.for_each(|(index, bits)| plain[index] += f64::from_bits(*bits)),
+            Accumulator::Extreme { is_max, best, .. } => {
+                let is_float = argument.kind() == ValueType::F64;
+                for (index, bits) in pairs {
                     let key = if is_float { loops::ordered(*bits) } else { bits.cast_signed() };
-                    best[place] = if *is_max { best[place].max(key) } else { best[place].min(key) };
+                    best[index] = if *is_max { best[index].max(key) } else { best[index].min(key) };
                 }
             }
-            Sums::Rows | Sums::Counts(_) | Sums::States(_) => {}
+            Accumulator::Rows | Accumulator::Counts(_) | Accumulator::States(_) => {}
         }
         Ok(())
     }
 
-    fn add_whole(
+    fn add_ungrouped(
         &mut self,
         aggregate: &Aggregate,
-        piece: &Piece<'_>,
-        (mask, rows, place): (&[u8], u64, usize),
+        batch: &Batch<'_>,
+        (mask, rows, index): (&[u8], u64, usize),
         limits: &Limits,
     ) -> Result<(), QueryError> {
         match self {
-            Sums::Rows => {}
-            Sums::States(states) => return add_states(states, aggregate, piece, (None, mask), limits),
-            Sums::Counts(missing) => {
-                let known = known_of(&aggregate.arguments[0], piece, mask)?;
-                let known = known.map_or(rows, |known| loops::count(piece.level, &masked(piece, mask, &known)));
-                missing[place] += rows - known;
+            Accumulator::Rows => {}
+            Accumulator::States(states) => return add_states(states, aggregate, batch, (None, mask), limits),
+            Accumulator::Counts(missing) => {
+                let known = validity_of(&aggregate.arguments[0], batch, mask)?;
+                let known = known.map_or(rows, |known| loops::count(batch.level, &masked(batch, mask, &known)));
+                missing[index] += rows - known;
             }
-            Sums::Whole(missing, sums) => {
-                if let Some(sum) = packed_sum(&aggregate.arguments[0], piece, (mask, rows)) {
-                    sums[place] += sum;
+            Accumulator::Integer(missing, sums) => {
+                if let Some(sum) = packed_sum(&aggregate.arguments[0], batch, (mask, rows)) {
+                    sums[index] += sum;
                     return Ok(());
                 }
-                let numbers = piece.numbers(&aggregate.arguments[0], mask)?;
-                let (mask, known) = masked_rows(piece, (mask, rows), numbers.known.as_deref());
-                missing[place] += rows - known;
-                sums[place] += loops::sum_whole(piece.level, &numbers.bits, &mask);
+                let numbers = batch.numbers(&aggregate.arguments[0], mask)?;
+                let (mask, known) = masked_rows(batch, (mask, rows), numbers.known.as_deref());
+                missing[index] += rows - known;
+                sums[index] += loops::sum_whole(batch.level, &numbers.bits, &mask);
             }
-            Sums::Float(missing, _, carried) => {
-                let numbers = piece.numbers(&aggregate.arguments[0], mask)?;
-                let (mask, known) = masked_rows(piece, (mask, rows), numbers.known.as_deref());
-                missing[place] += rows - known;
-                carried[1].add_sum(loops::sum_floats(piece.level, &numbers.bits, &mask), 0);
+            Accumulator::Float(missing, _, carried) => {
+                let numbers = batch.numbers(&aggregate.arguments[0], mask)?;
+                let (mask, known) = masked_rows(batch, (mask, rows), numbers.known.as_deref());
+                missing[index] += rows - known;
+                carried[1].add_sum(loops::sum_floats(batch.level, &numbers.bits, &mask), 0);
             }
-            Sums::Ends { is_max, missing, best } => {
+            Accumulator::Extreme { is_max, missing, best } => {
                 let argument = &aggregate.arguments[0];
-                let numbers = piece.numbers(argument, mask)?;
-                let (mask, known) = masked_rows(piece, (mask, rows), numbers.known.as_deref());
-                missing[place] += rows - known;
-                let (min, max) = loops::ends(piece.level, argument.kind() == Kind::F64, &numbers.bits, &mask);
-                best[place] = if *is_max { best[place].max(max) } else { best[place].min(min) };
+                let numbers = batch.numbers(argument, mask)?;
+                let (mask, known) = masked_rows(batch, (mask, rows), numbers.known.as_deref());
+                missing[index] += rows - known;
+                let (min, max) = loops::ends(batch.level, argument.kind() == ValueType::F64, &numbers.bits, &mask);
+                best[index] = if *is_max { best[index].max(max) } else { best[index].min(min) };
             }
         }
         Ok(())
     }
 
-    fn merge(&mut self, later: Sums, limits: &Limits) -> Result<(), QueryError> {
+    fn merge(&mut self, later: Accumulator, limits: &Limits) -> Result<(), QueryError> {
         match (self, later) {
-            (Sums::Rows, Sums::Rows) => {}
-            (Sums::Counts(mine), Sums::Counts(theirs)) => add_all(mine, &theirs),
-            (Sums::Whole(counts, sums), Sums::Whole(more, other)) => {
+            (Accumulator::Rows, Accumulator::Rows) => {}
+            (Accumulator::Counts(mine), Accumulator::Counts(theirs)) => add_all(mine, &theirs),
+            (Accumulator::Integer(counts, sums), Accumulator::Integer(more, other)) => {
                 add_all(counts, &more);
                 sums.iter_mut().zip(other).for_each(|(mine, theirs)| *mine += theirs);
             }
-            (Sums::Float(counts, _, carried), Sums::Float(more, _, other)) => {
+            (Accumulator::Float(counts, _, carried), Accumulator::Float(more, _, other)) => {
                 add_all(counts, &more);
                 carried.iter_mut().zip(&other).for_each(|(mine, theirs)| mine.merge(theirs));
             }
-            (Sums::Ends { is_max, missing, best }, Sums::Ends { missing: more, best: other, .. }) => {
+            (
+                Accumulator::Extreme { is_max, missing, best },
+                Accumulator::Extreme { missing: more, best: other, .. },
+            ) => {
                 add_all(missing, &more);
                 let better = |mine: i64, theirs: i64| if *is_max { mine.max(theirs) } else { mine.min(theirs) };
                 best.iter_mut().zip(other).for_each(|(mine, theirs)| *mine = better(*mine, theirs));
             }
-            (Sums::States(mine), Sums::States(theirs)) => {
+            (Accumulator::States(mine), Accumulator::States(theirs)) => {
                 for (mine, theirs) in mine.iter_mut().zip(&theirs).skip(1) {
                     mine.merge(theirs, limits)?;
                 }
@@ -353,76 +368,78 @@ impl Sums {
         Ok(())
     }
 
-    fn state(&self, slot: usize, places: std::ops::Range<usize>, rows: u64, aggregate: &Aggregate) -> State {
-        let there = |missing: &[u64]| rows - missing[places.clone()].iter().sum::<u64>();
+    fn state(&self, slot: usize, indices: std::ops::Range<usize>, rows: u64, aggregate: &Aggregate) -> State {
+        let present_count = |missing: &[u64]| rows - missing[indices.clone()].iter().sum::<u64>();
         match self {
-            Sums::Rows => State::Count(rows),
-            Sums::Counts(missing) => State::Count(there(missing)),
-            Sums::Whole(missing, sums) => State::Whole { count: there(missing), sum: sums[places].iter().sum() },
-            Sums::Float(missing, _, carried) => {
+            Accumulator::Rows => State::Count(rows),
+            Accumulator::Counts(missing) => State::Count(present_count(missing)),
+            Accumulator::Integer(missing, sums) => {
+                State::Whole { count: present_count(missing), sum: sums[indices].iter().sum() }
+            }
+            Accumulator::Float(missing, _, carried) => {
                 let mut sum = carried[slot];
-                sum.add_sum(0.0, there(missing));
+                sum.add_sum(0.0, present_count(missing));
                 State::Float(sum)
             }
-            Sums::Ends { is_max, missing, best } => {
-                let best = best[places.clone()].iter().copied();
+            Accumulator::Extreme { is_max, missing, best } => {
+                let best = best[indices.clone()].iter().copied();
                 let key = if *is_max { best.max() } else { best.min() }.unwrap_or(0);
-                let kind = aggregate.argument_kind().unwrap_or(Kind::I64);
+                let kind = aggregate.argument_kind().unwrap_or(ValueType::I64);
                 let value = match kind {
-                    _ if there(missing) == 0 => Value::Missing,
-                    Kind::F64 => Value::F64(loops::of_ordered(key)),
+                    _ if present_count(missing) == 0 => Value::Missing,
+                    ValueType::F64 => Value::F64(loops::of_ordered(key)),
                     kind => Value::of_pattern(kind, key.cast_unsigned()),
                 };
                 State::Extreme { is_max: *is_max, best: value }
             }
-            Sums::States(states) => states[slot].clone(),
+            Accumulator::States(states) => states[slot].clone(),
         }
     }
 }
 
 /// The sum of a packed column without gaps, from its codes as they lie.
-fn packed_sum(argument: &Expr, piece: &Piece<'_>, (mask, rows): (&[u8], u64)) -> Option<i128> {
+fn packed_sum(argument: &Expr, batch: &Batch<'_>, (mask, rows): (&[u8], u64)) -> Option<i128> {
     let Expr::Column { index, .. } = argument else { return None };
-    let column = piece.column(*index);
+    let column = batch.column(*index);
     let (None, Encoding::Packed { base, numbers }) = (column.present(), column.encoding()) else { return None };
-    let range = piece.first..piece.first + piece.rows;
+    let range = batch.first..batch.first + batch.rows;
     let sum = match numbers.lanes() {
         Lanes::Zero => 0,
-        Lanes::U8(lanes) => loops::sum_bytes(piece.level, &lanes[range], mask),
-        Lanes::U16(lanes) => loops::sum_codes(piece.level, &lanes[range], mask),
-        Lanes::U32(lanes) => loops::sum_codes(piece.level, &lanes[range], mask),
+        Lanes::U8(lanes) => loops::sum_bytes(batch.level, &lanes[range], mask),
+        Lanes::U16(lanes) => loops::sum_codes(batch.level, &lanes[range], mask),
+        Lanes::U32(lanes) => loops::sum_codes(batch.level, &lanes[range], mask),
         Lanes::Narrow(..) => {
-            let codes = decode::narrow(piece.level, numbers, piece.first, piece.rows);
-            loops::sum_bytes(piece.level, &codes, mask)
+            let codes = decode::narrow(batch.level, numbers, batch.first, batch.rows);
+            loops::sum_bytes(batch.level, &codes, mask)
         }
     };
     Some(i128::from(*base) * i128::from(rows) + i128::from(sum))
 }
 
 /// Where an argument has a value; `None` = everywhere.
-fn known_of(argument: &Expr, piece: &Piece<'_>, mask: &[u8]) -> Result<Option<Vec<u8>>, QueryError> {
+fn validity_of(argument: &Expr, batch: &Batch<'_>, mask: &[u8]) -> Result<Option<Vec<u8>>, QueryError> {
     match argument {
-        Expr::Column { index, .. } => Ok(piece.present(*index)),
-        argument => Ok(piece.numbers(argument, mask)?.known),
+        Expr::Column { index, .. } => Ok(batch.present(*index)),
+        argument => Ok(batch.numbers(argument, mask)?.known),
     }
 }
 
-fn masked(piece: &Piece<'_>, mask: &[u8], known: &[u8]) -> Vec<u8> {
+fn masked(batch: &Batch<'_>, mask: &[u8], known: &[u8]) -> Vec<u8> {
     let mut masked = mask.to_vec();
-    loops::and(piece.level, &mut masked, known);
+    loops::and(batch.level, &mut masked, known);
     masked
 }
 
 fn masked_rows<'m>(
-    piece: &Piece<'_>,
+    batch: &Batch<'_>,
     (mask, rows): (&'m [u8], u64),
     known: Option<&[u8]>,
 ) -> (std::borrow::Cow<'m, [u8]>, u64) {
     match known {
         None => (mask.into(), rows),
         Some(known) => {
-            let masked = masked(piece, mask, known);
-            let rows = loops::count(piece.level, &masked);
+            let masked = masked(batch, mask, known);
+            let rows = loops::count(batch.level, &masked);
             (masked.into(), rows)
         }
     }
@@ -432,33 +449,33 @@ fn masked_rows<'m>(
 fn add_states(
     states: &mut [State],
     aggregate: &Aggregate,
-    piece: &Piece<'_>,
-    (places, mask): (Option<(&[u32], usize)>, &[u8]),
+    batch: &Batch<'_>,
+    (indices, mask): (Option<(&[u32], usize)>, &[u8]),
     limits: &Limits,
 ) -> Result<(), QueryError> {
-    let wanted = || (0..piece.rows).filter(|row| mask[*row] != 0);
-    let slot = |row: usize| places.map_or(1, |(places, copies)| places[row] as usize / copies);
+    let selected = || (0..batch.rows).filter(|row| mask[*row] != 0);
+    let slot = |row: usize| indices.map_or(1, |(indices, copies)| indices[row] as usize / copies);
     let columns: Vec<_> = aggregate
         .arguments
         .iter()
-        .filter(|argument| argument.kind() != Kind::Text)
-        .map(|argument| Ok((argument.kind(), piece.numbers(argument, mask)?)))
+        .filter(|argument| argument.kind() != ValueType::Text)
+        .map(|argument| Ok((argument.kind(), batch.numbers(argument, mask)?)))
         .collect::<Result<_, QueryError>>()?;
     if columns.len() < aggregate.arguments.len() {
-        for row in wanted() {
+        for row in selected() {
             let values: Result<Vec<Value>, _> =
-                aggregate.arguments.iter().map(|argument| argument.value(piece.chunk, piece.first + row)).collect();
+                aggregate.arguments.iter().map(|argument| argument.value(batch.chunk, batch.first + row)).collect();
             states[slot(row)].add(&values?, limits)?;
         }
         return Ok(());
     }
-    if let (Function::Variance { .. }, None, [(_, numbers)]) = (&aggregate.function, places, &columns[..]) {
+    if let (Function::Variance { .. }, None, [(_, numbers)]) = (&aggregate.function, indices, &columns[..]) {
         let is_in = |row: &usize| numbers.known.as_ref().is_none_or(|known| known[*row] != 0);
-        let values: Vec<f64> = wanted().filter(is_in).map(|row| f64::from_bits(numbers.bits[row])).collect();
+        let values: Vec<f64> = selected().filter(is_in).map(|row| f64::from_bits(numbers.bits[row])).collect();
         return states[1].merge(&State::Moments(two_passes(&values)), limits);
     }
     let mut values = Vec::with_capacity(columns.len());
-    for row in wanted() {
+    for row in selected() {
         values.clear();
         values.extend(columns.iter().map(|(kind, numbers)| {
             let is_missing = numbers.known.as_ref().is_some_and(|known| known[row] == 0);

@@ -72,20 +72,20 @@ pub fn patterns(level: Level, column: &Column, first: usize, out: &mut [u64]) {
     run(level, Patterns { column, first, out });
 }
 
-struct Places<'a> {
+struct AccumulatorIndices<'a> {
     mask: &'a [u8],
     copies: u32,
     out: &'a mut [u32],
 }
 
-impl Work for Places<'_> {
+impl Work for AccumulatorIndices<'_> {
     type Output = ();
 
     #[inline(always)]
     fn work(self) {
         for (row, (out, mask)) in self.out.iter_mut().zip(self.mask).enumerate() {
-            let is_in = i32::from(mask.cast_signed()).cast_unsigned();
-            let slot = out.wrapping_add(1) & is_in;
+            let is_selected = i32::from(mask.cast_signed()).cast_unsigned();
+            let slot = out.wrapping_add(1) & is_selected;
             *out = slot.wrapping_mul(self.copies).wrapping_add(row as u32 & self.copies.wrapping_sub(1));
         }
     }
@@ -93,8 +93,8 @@ impl Work for Places<'_> {
 
 /// Turns group numbers into places: slot 0 for rows that are not in, group number plus one for the others; times the
 /// copies of a slot, plus the row's copy.
-pub fn places(level: Level, mask: &[u8], copies: usize, out: &mut [u32]) {
-    run(level, Places { mask, copies: copies as u32, out });
+pub fn accumulator_indices(level: Level, mask: &[u8], copies: usize, out: &mut [u32]) {
+    run(level, AccumulatorIndices { mask, copies: copies as u32, out });
 }
 
 /// Adds `(number + offset) × stride` to each place, from packed numbers as they lie.
@@ -114,11 +114,11 @@ pub fn add_packed(level: Level, (packed, first): (&Packed, usize), (offset, stri
 
 /// Places of known rows, and slot 0 for the others.
 #[must_use]
-pub fn known_places<'a>(places: &'a [u32], known: Option<&[u8]>, copies: usize) -> Cow<'a, [u32]> {
-    let Some(known) = known else { return places.into() };
+pub fn mask_missing<'a>(indices: &'a [u32], known: Option<&[u8]>, copies: usize) -> Cow<'a, [u32]> {
+    let Some(known) = known else { return indices.into() };
     let copy = copies as u32 - 1;
-    let place = |(place, known): (&u32, &u8)| if *known == 0 { place & copy } else { *place };
-    places.iter().zip(known).map(place).collect()
+    let index = |(index, known): (&u32, &u8)| if *known == 0 { index & copy } else { *index };
+    indices.iter().zip(known).map(index).collect()
 }
 
 #[cfg(test)]
@@ -128,7 +128,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn narrow_numbers_are_what_was_packed(raw in proptest::collection::vec(any::<u8>(), 0..300), width in 0..3) {
+        fn narrow_numbers_round_trip(raw in proptest::collection::vec(any::<u8>(), 0..300), width in 0..3) {
             let bits = 1_u8 << width;
             let numbers: Vec<u8> = raw.iter().map(|number| *number & ((1_u8 << bits) - 1)).collect();
             let packed = Packed::pack(bits, numbers.iter().map(|number| u32::from(*number)), numbers.len());

@@ -7,10 +7,10 @@
 
 /// Instructions that may be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Level(Set);
+pub struct Level(InstructionSet);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Set {
+enum InstructionSet {
     Baseline,
     #[cfg(target_arch = "x86_64")]
     Avx2,
@@ -31,19 +31,19 @@ impl Level {
                 && is_x86_feature_detected!("avx512dq")
                 && is_x86_feature_detected!("avx512vl");
             if has_avx2 && has_avx512 {
-                return Level(Set::Avx512);
+                return Level(InstructionSet::Avx512);
             }
             if has_avx2 {
-                return Level(Set::Avx2);
+                return Level(InstructionSet::Avx2);
             }
         }
-        Level(Set::Baseline)
+        Level(InstructionSet::Baseline)
     }
 
     /// What every processor of the architecture has.
     #[must_use]
     pub fn baseline() -> Level {
-        Level(Set::Baseline)
+        Level(InstructionSet::Baseline)
     }
 
     /// This and every lesser one.
@@ -51,8 +51,8 @@ impl Level {
     pub fn all() -> Vec<Level> {
         let mut levels = vec![Level::baseline()];
         #[cfg(target_arch = "x86_64")]
-        if Level::detect() == Level(Set::Avx512) {
-            levels.push(Level(Set::Avx2));
+        if Level::detect() == Level(InstructionSet::Avx512) {
+            levels.push(Level(InstructionSet::Avx2));
         }
         if Level::detect() != Level::baseline() {
             levels.push(Level::detect());
@@ -64,11 +64,11 @@ impl Level {
     #[must_use]
     pub fn word(self) -> &'static str {
         match self.0 {
-            Set::Baseline => "baseline",
+            InstructionSet::Baseline => "baseline",
             #[cfg(target_arch = "x86_64")]
-            Set::Avx2 => "avx2",
+            InstructionSet::Avx2 => "avx2",
             #[cfg(target_arch = "x86_64")]
-            Set::Avx512 => "avx512",
+            InstructionSet::Avx512 => "avx512",
         }
     }
 }
@@ -86,13 +86,13 @@ pub trait Work {
 #[inline]
 pub fn run<W: Work>(level: Level, work: W) -> W::Output {
     match level.0 {
-        Set::Baseline => work.work(),
+        InstructionSet::Baseline => work.work(),
         #[cfg(target_arch = "x86_64")]
         #[expect(unsafe_code, reason = "sound: a `Level` of this set is made only after the processor said it has it")]
-        Set::Avx2 => unsafe { with_avx2(work) },
+        InstructionSet::Avx2 => unsafe { with_avx2(work) },
         #[cfg(target_arch = "x86_64")]
         #[expect(unsafe_code, reason = "sound: a `Level` of this set is made only after the processor said it has it")]
-        Set::Avx512 => unsafe { with_avx512(work) },
+        InstructionSet::Avx512 => unsafe { with_avx512(work) },
     }
 }
 

@@ -11,17 +11,17 @@
 use super::{decode, dispatch::Level, loops};
 use crate::{
     chunk::{Chunk, Column, Encoding, Lanes, Packed},
-    query::{Arithmetic, Comparison, Expr, Place, QueryError},
-    value::{Kind, Value},
+    query::{Arithmetic, Comparison, Expr, QueryError, SourceLocation},
+    value::{Value, ValueType},
 };
 use std::borrow::Cow;
 
 /// Rows of one piece: what they decode to fits into the nearest cache.
-pub const PIECE_ROWS: usize = 2_048;
+pub const BATCH_ROWS: usize = 2_048;
 
 /// Some rows of a chunk, from a multiple of 64 on.
 #[derive(Clone, Copy)]
-pub struct Piece<'a> {
+pub struct Batch<'a> {
     pub chunk: &'a Chunk,
     pub first: usize,
     pub rows: usize,
@@ -29,21 +29,21 @@ pub struct Piece<'a> {
 }
 
 /// A mask of rows, a byte each; `None` = all.
-pub type Known = Option<Vec<u8>>;
+pub type Validity = Option<Vec<u8>>;
 
 /// The values of an expression.
 pub struct Numbers<'a> {
     pub bits: Cow<'a, [u64]>,
-    pub known: Known,
+    pub known: Validity,
 }
 
 /// Where a condition holds.
 pub struct Truth {
     pub holds: Vec<u8>,
-    pub known: Known,
+    pub known: Validity,
 }
 
-fn both_known(level: Level, left: Known, right: Known) -> Known {
+fn and_validity(level: Level, left: Validity, right: Validity) -> Validity {
     match (left, right) {
         (Some(mut left), Some(right)) => {
             loops::and(level, &mut left, &right);
@@ -53,7 +53,7 @@ fn both_known(level: Level, left: Known, right: Known) -> Known {
     }
 }
 
-impl<'a> Piece<'a> {
+impl<'a> Batch<'a> {
     pub fn column(&self, index: usize) -> &'a Column {
         &self.chunk.columns()[index]
     }
@@ -63,7 +63,7 @@ impl<'a> Piece<'a> {
     }
 
     /// Which rows of a column have a value.
-    pub fn present(&self, index: usize) -> Known {
+    pub fn present(&self, index: usize) -> Validity {
         let words = self.words_of(self.column(index).present()?.words());
         if words.iter().take(self.rows / 64).all(|word| *word == u64::MAX) && self.rows.is_multiple_of(64) {
             return None;
@@ -76,9 +76,9 @@ impl<'a> Piece<'a> {
     /// Takes the deleted rows out of a mask.
     pub fn without_deleted(&self, mask: &mut [u8]) {
         if let Some(deleted) = self.chunk.deleted() {
-            let mut gone = vec![0; self.rows];
-            loops::spread(self.level, self.words_of(deleted.words()), &mut gone);
-            mask.iter_mut().zip(gone).for_each(|(mask, gone)| *mask &= !gone);
+            let mut deleted_mask = vec![0; self.rows];
+            loops::spread(self.level, self.words_of(deleted.words()), &mut deleted_mask);
+            mask.iter_mut().zip(deleted_mask).for_each(|(mask, deleted_mask)| *mask &= !deleted_mask);
         }
     }
 
@@ -93,61 +93,62 @@ impl<'a> Piece<'a> {
     }
 
     /// The values of an expression that yields numbers, flags as 0 and 1.
-    pub fn numbers(&self, expr: &Expr, wanted: &[u8]) -> Result<Numbers<'a>, QueryError> {
+    pub fn numbers(&self, expr: &Expr, selected: &[u8]) -> Result<Numbers<'a>, QueryError> {
         match expr {
             Expr::Column { index, .. } => Ok(Numbers { bits: self.patterns(*index), known: self.present(*index) }),
             Expr::Constant(value) => {
                 let known = value.is_missing().then(|| vec![0; self.rows]);
                 Ok(Numbers { bits: vec![value.pattern().unwrap_or(0); self.rows].into(), known })
             }
-            Expr::Arithmetic { operator, left, right, place } => {
-                let (left, right) = (self.numbers(left, wanted)?, self.numbers(right, wanted)?);
-                let known = both_known(self.level, left.known, right.known);
-                if expr.kind() == Kind::F64 {
+            Expr::Arithmetic { operator, left, right, place: location } => {
+                let (left, right) = (self.numbers(left, selected)?, self.numbers(right, selected)?);
+                let known = and_validity(self.level, left.known, right.known);
+                if expr.kind() == ValueType::F64 {
                     return Ok(Numbers { bits: float_arithmetic(*operator, &left.bits, &right.bits).into(), known });
                 }
-                let (bits, known) = whole_arithmetic(*operator, (&left.bits, &right.bits), known, wanted, place)?;
+                let (bits, known) =
+                    integer_arithmetic(*operator, (&left.bits, &right.bits), known, selected, location)?;
                 Ok(Numbers { bits: bits.into(), known })
             }
-            Expr::ToFloat(inner) => self.mapped(inner, wanted, |bits| (bits.cast_signed() as f64).to_bits()),
-            Expr::Micros(inner) => self.numbers(inner, wanted),
-            Expr::Part(part, inner) => self.mapped(inner, wanted, |bits| part.of(bits.cast_signed()).cast_unsigned()),
-            Expr::Absolute(inner, _) if inner.kind() == Kind::F64 => {
-                self.mapped(inner, wanted, |bits| bits & !(1 << 63))
+            Expr::ToFloat(inner) => self.mapped(inner, selected, |bits| (bits.cast_signed() as f64).to_bits()),
+            Expr::Micros(inner) => self.numbers(inner, selected),
+            Expr::Part(part, inner) => self.mapped(inner, selected, |bits| part.of(bits.cast_signed()).cast_unsigned()),
+            Expr::Absolute(inner, _) if inner.kind() == ValueType::F64 => {
+                self.mapped(inner, selected, |bits| bits & !(1 << 63))
             }
-            Expr::Absolute(inner, place) => {
-                self.tried(inner, wanted, place, |bits| bits.cast_signed().checked_abs().map(i64::cast_unsigned))
-            }
-            Expr::ToWhole(inner, place) => self
-                .tried(inner, wanted, place, |bits| crate::query::whole(f64::from_bits(bits)).map(i64::cast_unsigned)),
+            Expr::Absolute(inner, location) => self
+                .try_mapped(inner, selected, location, |bits| bits.cast_signed().checked_abs().map(i64::cast_unsigned)),
+            Expr::ToWhole(inner, location) => self.try_mapped(inner, selected, location, |bits| {
+                crate::query::whole(f64::from_bits(bits)).map(i64::cast_unsigned)
+            }),
             condition => {
-                let truth = self.truth(condition, wanted)?;
+                let truth = self.truth(condition, selected)?;
                 let bits: Vec<u64> = truth.holds.iter().map(|mask| u64::from(mask & 1)).collect();
                 Ok(Numbers { bits: bits.into(), known: truth.known })
             }
         }
     }
 
-    fn mapped(&self, inner: &Expr, wanted: &[u8], map: impl Fn(u64) -> u64) -> Result<Numbers<'a>, QueryError> {
-        let numbers = self.numbers(inner, wanted)?;
+    fn mapped(&self, inner: &Expr, selected: &[u8], map: impl Fn(u64) -> u64) -> Result<Numbers<'a>, QueryError> {
+        let numbers = self.numbers(inner, selected)?;
         let bits: Vec<u64> = numbers.bits.iter().map(|bits| map(*bits)).collect();
         Ok(Numbers { bits: bits.into(), known: numbers.known })
     }
 
-    fn tried(
+    fn try_mapped(
         &self,
         inner: &Expr,
-        wanted: &[u8],
-        place: &Place,
+        selected: &[u8],
+        location: &SourceLocation,
         map: impl Fn(u64) -> Option<u64>,
     ) -> Result<Numbers<'a>, QueryError> {
-        let numbers = self.numbers(inner, wanted)?;
+        let numbers = self.numbers(inner, selected)?;
         let mut bits = Vec::with_capacity(self.rows);
         for (row, number) in numbers.bits.iter().enumerate() {
             let result = map(*number);
-            let counts = wanted[row] != 0 && numbers.known.as_ref().is_none_or(|known| known[row] != 0);
+            let counts = selected[row] != 0 && numbers.known.as_ref().is_none_or(|known| known[row] != 0);
             if result.is_none() && counts {
-                return Err(QueryError::Overflow { place: place.clone() });
+                return Err(QueryError::Overflow { place: location.clone() });
             }
             bits.push(result.unwrap_or(0));
         }
@@ -155,7 +156,7 @@ impl<'a> Piece<'a> {
     }
 
     /// Where a condition holds.
-    pub fn truth(&self, expr: &Expr, wanted: &[u8]) -> Result<Truth, QueryError> {
+    pub fn truth(&self, expr: &Expr, selected: &[u8]) -> Result<Truth, QueryError> {
         match expr {
             Expr::Compare { operator, left, right } => {
                 if let (Expr::Column { index, .. }, Expr::Constant(value)) = (left.as_ref(), right.as_ref())
@@ -163,33 +164,33 @@ impl<'a> Piece<'a> {
                 {
                     return Ok(truth);
                 }
-                let is_float = left.kind() == Kind::F64;
-                let (left, right) = (self.numbers(left, wanted)?, self.numbers(right, wanted)?);
+                let is_float = left.kind() == ValueType::F64;
+                let (left, right) = (self.numbers(left, selected)?, self.numbers(right, selected)?);
                 let mut holds = vec![0; self.rows];
                 loops::compare(self.level, *operator, is_float, &left.bits, &right.bits, &mut holds);
-                Ok(self.truth_of(holds, both_known(self.level, left.known, right.known)))
+                Ok(self.truth_of(holds, and_validity(self.level, left.known, right.known)))
             }
             Expr::And(left, right) => {
-                let (left, right) = (self.truth(left, wanted)?, self.truth(right, wanted)?);
-                Ok(self.both(left, right))
+                let (left, right) = (self.truth(left, selected)?, self.truth(right, selected)?);
+                Ok(self.conjunction(left, right))
             }
             Expr::Or(left, right) => {
-                let (left, right) = (self.truth(left, wanted)?, self.truth(right, wanted)?);
-                Ok(self.opposite(self.both(self.opposite(left), self.opposite(right))))
+                let (left, right) = (self.truth(left, selected)?, self.truth(right, selected)?);
+                Ok(self.negate(self.conjunction(self.negate(left), self.negate(right))))
             }
-            Expr::Not(inner) => Ok(self.opposite(self.truth(inner, wanted)?)),
-            Expr::IsMissing(inner) => Ok(Truth { holds: self.missing(inner, wanted)?, known: None }),
+            Expr::Not(inner) => Ok(self.negate(self.truth(inner, selected)?)),
+            Expr::IsMissing(inner) => Ok(Truth { holds: self.missing(inner, selected)?, known: None }),
             Expr::Text { column, test } => Ok(self.text(*column, |text| test.holds(text))),
             Expr::TextCompare { operator, left, right } => Ok(self.texts(*operator, *left, *right)),
             flags => {
-                let numbers = self.numbers(flags, wanted)?;
+                let numbers = self.numbers(flags, selected)?;
                 let holds = numbers.bits.iter().map(|bits| if *bits == 0 { 0 } else { 0xFF }).collect();
                 Ok(self.truth_of(holds, numbers.known))
             }
         }
     }
 
-    fn truth_of(&self, mut holds: Vec<u8>, known: Known) -> Truth {
+    fn truth_of(&self, mut holds: Vec<u8>, known: Validity) -> Truth {
         if let Some(known) = &known {
             loops::and(self.level, &mut holds, known);
         }
@@ -197,7 +198,7 @@ impl<'a> Piece<'a> {
     }
 
     /// Known where both are, and where one is known not to hold.
-    fn both(&self, left: Truth, right: Truth) -> Truth {
+    fn conjunction(&self, left: Truth, right: Truth) -> Truth {
         let known = match (&left.known, &right.known) {
             (None, None) => None,
             (left_known, right_known) => {
@@ -215,16 +216,16 @@ impl<'a> Piece<'a> {
         Truth { holds, known }
     }
 
-    fn opposite(&self, truth: Truth) -> Truth {
+    fn negate(&self, truth: Truth) -> Truth {
         let holds = truth.holds.iter().map(|mask| !mask).collect();
         self.truth_of(holds, truth.known)
     }
 
-    fn missing(&self, inner: &Expr, wanted: &[u8]) -> Result<Vec<u8>, QueryError> {
+    fn missing(&self, inner: &Expr, selected: &[u8]) -> Result<Vec<u8>, QueryError> {
         let known = match inner {
             Expr::Column { index, .. } => self.present(*index),
-            inner if inner.kind() == Kind::Bool => self.truth(inner, wanted)?.known,
-            inner => self.numbers(inner, wanted)?.known,
+            inner if inner.kind() == ValueType::Bool => self.truth(inner, selected)?.known,
+            inner => self.numbers(inner, selected)?.known,
         };
         Ok(known.map_or_else(|| vec![0; self.rows], |known| known.iter().map(|mask| !mask).collect()))
     }
@@ -242,12 +243,12 @@ impl<'a> Piece<'a> {
     fn texts(&self, operator: Comparison, left: usize, right: usize) -> Truth {
         let side = |column: usize| self.column(column).dictionary().expect("the query was checked");
         let ((texts, codes), (other_texts, other_codes)) = (side(left), side(right));
-        let known = both_known(self.level, self.present(left), self.present(right));
+        let known = and_validity(self.level, self.present(left), self.present(right));
         let holds = (0..self.rows).map(|row| {
             let (one, other) = (codes.get(self.first + row) as usize, other_codes.get(self.first + row) as usize);
             // A chunk without any text in a column has codes that stand for none.
-            let is_there = one < texts.len() && other < other_texts.len();
-            let holds = is_there && operator.holds(texts.get(one).cmp(other_texts.get(other)));
+            let is_present = one < texts.len() && other < other_texts.len();
+            let holds = is_present && operator.holds(texts.get(one).cmp(other_texts.get(other)));
             if holds { 0xFF } else { 0 }
         });
         self.truth_of(holds.collect(), known)
@@ -326,13 +327,13 @@ fn float_arithmetic(operator: Arithmetic, left: &[u64], right: &[u64]) -> Vec<u6
     }
 }
 
-fn whole_arithmetic(
+fn integer_arithmetic(
     operator: Arithmetic,
     (left, right): (&[u64], &[u64]),
-    known: Known,
-    wanted: &[u8],
-    place: &Place,
-) -> Result<(Vec<u64>, Known), QueryError> {
+    known: Validity,
+    selected: &[u8],
+    location: &SourceLocation,
+) -> Result<(Vec<u64>, Validity), QueryError> {
     let pairs = || left.iter().zip(right).map(|(left, right)| (left.cast_signed(), right.cast_signed()));
     let divides = matches!(operator, Arithmetic::Divide | Arithmetic::DivideWhole | Arithmetic::Remainder);
     let known = if divides && right.contains(&0) {
@@ -351,12 +352,12 @@ fn whole_arithmetic(
         },
         Arithmetic::Remainder => |left, right| (if right == 0 { 0 } else { left.wrapping_rem(right) }, false),
     };
-    let (mut bits, mut is_wrong) = (Vec::with_capacity(left.len()), false);
+    let (mut bits, mut has_overflow) = (Vec::with_capacity(left.len()), false);
     for (row, (left, right)) in pairs().enumerate() {
         let (result, overflows) = compute(left, right);
         bits.push(result.cast_unsigned());
-        let counts = wanted[row] != 0 && known.as_ref().is_none_or(|known| known[row] != 0);
-        is_wrong |= overflows && counts;
+        let counts = selected[row] != 0 && known.as_ref().is_none_or(|known| known[row] != 0);
+        has_overflow |= overflows && counts;
     }
-    if is_wrong { Err(QueryError::Overflow { place: place.clone() }) } else { Ok((bits, known)) }
+    if has_overflow { Err(QueryError::Overflow { place: location.clone() }) } else { Ok((bits, known)) }
 }

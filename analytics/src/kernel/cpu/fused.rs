@@ -12,7 +12,7 @@
 //! with the same answer.
 
 use super::{
-    accumulate::{Pair, Totals},
+    accumulate::{GroupAccumulators, Pair},
     dispatch::{Level, Work, run},
     eval::code_range,
     loops::Code,
@@ -20,7 +20,7 @@ use super::{
 use crate::{
     chunk::{Chunk, Encoding, Lanes, Packed},
     query::{Expr, Function, Query},
-    value::Kind,
+    value::ValueType,
 };
 use std::ops::IndexMut;
 
@@ -28,9 +28,9 @@ use std::ops::IndexMut;
 const LANES: usize = 32;
 
 /// The f64 of a column that can be read as they lie.
-fn plain<'a>(query: &Query, chunk: &'a Chunk) -> Option<&'a [u64]> {
+fn summed_words<'a>(query: &Query, chunk: &'a Chunk) -> Option<&'a [u64]> {
     let [aggregate] = &query.aggregates[..] else { return None };
-    let Expr::Column { index, kind: Kind::F64 } = aggregate.arguments.first()? else { return None };
+    let Expr::Column { index, kind: ValueType::F64 } = aggregate.arguments.first()? else { return None };
     let column = &chunk.columns()[*index];
     let is_sum = matches!(aggregate.function, Function::Sum | Function::Average);
     match column.encoding() {
@@ -45,7 +45,7 @@ fn plain<'a>(query: &Query, chunk: &'a Chunk) -> Option<&'a [u64]> {
 pub fn filtered_sum(level: Level, query: &Query, chunk: &Chunk) -> Option<(u64, f64)> {
     let Some(Expr::Compare { operator, left, right }) = &query.filter else { return None };
     let (Expr::Column { index, .. }, Expr::Constant(value)) = (left.as_ref(), right.as_ref()) else { return None };
-    let words = plain(query, chunk)?;
+    let words = summed_words(query, chunk)?;
     let column = &chunk.columns()[*index];
     let (Encoding::Packed { base, numbers }, None) = (column.encoding(), column.present()) else { return None };
     let (low, high, true) = code_range(*operator, *base, value)? else { return None };
@@ -108,9 +108,9 @@ impl<T: Code> Work for Filtered<'_, T> {
 
 /// Adds `sum(x) by k` to its pairs, if the query is one and the chunk allows it; `min` is what the group numbers are
 /// counted from. Whether it did.
-pub fn grouped_sum(level: Level, query: &Query, chunk: &Chunk, min: i64, totals: &mut Totals<'_>) -> bool {
+pub fn grouped_sum(level: Level, query: &Query, chunk: &Chunk, min: i64, totals: &mut GroupAccumulators<'_>) -> bool {
     let ([key], None) = (&query.groups[..], &query.filter) else { return false };
-    let (Some(words), column) = (plain(query, chunk), &chunk.columns()[*key]) else { return false };
+    let (Some(words), column) = (summed_words(query, chunk), &chunk.columns()[*key]) else { return false };
     let (Encoding::Packed { base, numbers }, None) = (column.encoding(), column.present()) else { return false };
     if matches!(numbers.lanes(), Lanes::Zero) {
         return false;
@@ -169,11 +169,11 @@ fn add<T: Code, S: IndexMut<usize, Output = [Pair; COPIES]> + ?Sized, const COPI
     let (code_blocks, rest_codes) = codes[..words.len()].as_chunks::<4>();
     for (words, codes) in blocks.iter().zip(code_blocks) {
         for row in 0..4 {
-            take(&mut slots[codes[row].half() as usize][row % COPIES], words[row]);
+            accumulate(&mut slots[codes[row].half() as usize][row % COPIES], words[row]);
         }
     }
     for (row, (word, code)) in rest.iter().zip(rest_codes).enumerate() {
-        take(&mut slots[code.half() as usize][row % COPIES], *word);
+        accumulate(&mut slots[code.half() as usize][row % COPIES], *word);
     }
 }
 
@@ -188,15 +188,15 @@ fn add_narrow<const BITS: usize, const EACH: usize, const COPIES: usize>(
         let slot = |row: usize| (packed >> (row * BITS)) as usize & ((1 << BITS) - 1);
         if let Some(words) = words.first_chunk::<EACH>() {
             for row in 0..EACH {
-                take(&mut slots[slot(row)][row % COPIES], words[row]);
+                accumulate(&mut slots[slot(row)][row % COPIES], words[row]);
             }
         } else {
-            words.iter().enumerate().for_each(|(row, word)| take(&mut slots[slot(row)][row % COPIES], *word));
+            words.iter().enumerate().for_each(|(row, word)| accumulate(&mut slots[slot(row)][row % COPIES], *word));
         }
     }
 }
 
 #[inline(always)]
-fn take(pair: &mut Pair, word: u64) {
+fn accumulate(pair: &mut Pair, word: u64) {
     *pair = [pair[0] + f64::from_bits(word), pair[1] + 1.0];
 }

@@ -9,14 +9,14 @@
 //! **Invariant.** Rows have the same number if and only if their group's columns are equal; a missing value equals a
 //! missing one. Dense numbers mean the same in every span.
 
-use super::{decode, eval::Piece, loops};
+use super::{decode, eval::Batch, loops};
 use crate::{
     aggregate::check_groups,
     chunk::{Chunk, Encoding},
     intern::{TextInterner, WordInterner},
     limits::Limits,
     query::{Query, QueryError},
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 use std::sync::Arc;
 
@@ -50,20 +50,20 @@ pub struct KeyColumn {
 
 /// How rows are grouped; the same for all spans.
 #[derive(Debug)]
-pub struct Keys {
-    columns: Vec<(usize, Kind, Codes)>,
+pub struct GroupKeys {
+    columns: Vec<(usize, ValueType, Codes)>,
     /// How many dense numbers there are; `None` = chained.
     dense: Option<usize>,
 }
 
-impl Keys {
-    pub fn new<'a>(query: &Query, chunks: impl Iterator<Item = &'a Arc<Chunk>> + Clone) -> Keys {
+impl GroupKeys {
+    pub fn new<'a>(query: &Query, chunks: impl Iterator<Item = &'a Arc<Chunk>> + Clone) -> GroupKeys {
         let mut columns = Vec::new();
         for index in &query.groups {
             let of_column = chunks.clone().map(|chunk| &chunk.columns()[*index]);
-            let kind = of_column.clone().next().map_or(Kind::I64, crate::chunk::Column::kind);
+            let kind = of_column.clone().next().map_or(ValueType::I64, crate::chunk::Column::kind);
             let codes = match kind {
-                Kind::Text => {
+                ValueType::Text => {
                     let mut texts = TextInterner::default();
                     of_column.filter_map(|column| column.dictionary()).for_each(|(dictionary, _)| {
                         for text in dictionary.iter() {
@@ -72,8 +72,8 @@ impl Keys {
                     });
                     Codes::Texts(texts)
                 }
-                Kind::F64 => Codes::Patterns,
-                Kind::I64 | Kind::Bool | Kind::Timestamp => {
+                ValueType::F64 => Codes::Patterns,
+                ValueType::I64 | ValueType::Bool | ValueType::Timestamp => {
                     let end = |value: &Value| value.pattern().map(u64::cast_signed);
                     let min = of_column.clone().filter_map(|column| end(&column.zone().min)).min();
                     let max = of_column.filter_map(|column| end(&column.zone().max)).max();
@@ -86,12 +86,12 @@ impl Keys {
         }
         let size = columns.iter().try_fold(1_u64, |size, (_, _, codes)| Some(size.saturating_mul(codes.size()?)));
         let dense = size.filter(|size| *size <= DENSE_MAX).map(|size| size as usize);
-        Keys { columns, dense }
+        GroupKeys { columns, dense }
     }
 
     /// Falls back to hashing if dense numbering would allocate more than `groups_max` groups.
-    pub fn dense_up_to(self, groups_max: usize) -> Keys {
-        Keys { dense: self.dense.filter(|size| *size <= groups_max.max(1)), ..self }
+    pub fn dense_up_to(self, groups_max: usize) -> GroupKeys {
+        GroupKeys { dense: self.dense.filter(|size| *size <= groups_max.max(1)), ..self }
     }
 
     /// How many dense numbers there are.
@@ -100,7 +100,7 @@ impl Keys {
     }
 
     /// Whether there is one group, of all rows.
-    pub fn is_whole(&self) -> bool {
+    pub fn is_ungrouped(&self) -> bool {
         self.columns.is_empty()
     }
 
@@ -116,9 +116,9 @@ impl Keys {
     #[cfg(feature = "gpu")]
     pub fn dense_columns(&self) -> Vec<KeyColumn> {
         let size = |codes: &Codes| codes.size().expect("dense columns have a size");
-        let columns = self.columns.iter().enumerate().map(|(place, (index, _, codes))| KeyColumn {
+        let columns = self.columns.iter().enumerate().map(|(position, (index, _, codes))| KeyColumn {
             index: *index,
-            stride: self.columns[place + 1..].iter().map(|(_, _, codes)| size(codes)).product(),
+            stride: self.columns[position + 1..].iter().map(|(_, _, codes)| size(codes)).product(),
             missing: size(codes) - 1,
             min: if let Codes::Range { min, .. } = codes { Some(*min) } else { None },
         });
@@ -126,8 +126,8 @@ impl Keys {
     }
 
     /// For a column of text: the code among all texts of each text of a chunk.
-    pub fn translation(&self, place: usize, chunk: &Chunk) -> Vec<u32> {
-        let (index, _, codes) = &self.columns[place];
+    pub fn translation(&self, position: usize, chunk: &Chunk) -> Vec<u32> {
+        let (index, _, codes) = &self.columns[position];
         match (codes, chunk.columns()[*index].dictionary()) {
             (Codes::Texts(texts), Some((dictionary, _))) => {
                 dictionary.iter().map(|text| texts.find(text).expect("every chunk's texts are known")).collect()
@@ -173,7 +173,7 @@ impl Codes {
         }
     }
 
-    fn value(&self, kind: Kind, code: u64) -> Value {
+    fn value(&self, kind: ValueType, code: u64) -> Value {
         match self {
             Codes::Texts(texts) if code == texts.texts().len() as u64 => Value::Missing,
             Codes::Texts(texts) => Value::Text(texts.texts().get(code as usize).into()),
@@ -186,17 +186,17 @@ impl Codes {
 
 /// What a span keeps to number its groups.
 #[derive(Debug)]
-pub struct Numbering<'a> {
-    keys: &'a Keys,
+pub struct GroupNumbering<'a> {
+    keys: &'a GroupKeys,
     chains: Vec<WordInterner>,
     /// For each text column of the chunk under way: its codes among all texts.
     translations: Vec<Vec<u32>>,
 }
 
-impl<'a> Numbering<'a> {
-    pub fn new(keys: &'a Keys) -> Numbering<'a> {
+impl<'a> GroupNumbering<'a> {
+    pub fn new(keys: &'a GroupKeys) -> GroupNumbering<'a> {
         let chains = keys.columns.iter().map(|_| WordInterner::default()).collect();
-        Numbering { keys, chains, translations: Vec::new() }
+        GroupNumbering { keys, chains, translations: Vec::new() }
     }
 
     pub fn chains(&self) -> &[WordInterner] {
@@ -209,57 +209,57 @@ impl<'a> Numbering<'a> {
     }
 
     /// Gets ready for the pieces of one chunk.
-    pub fn enter(&mut self, chunk: &Chunk) {
+    pub fn start_chunk(&mut self, chunk: &Chunk) {
         self.translations.clear();
-        self.translations.extend((0..self.keys.columns.len()).map(|place| self.keys.translation(place, chunk)));
+        self.translations.extend((0..self.keys.columns.len()).map(|position| self.keys.translation(position, chunk)));
     }
 
-    /// The number of each row's group; what it is for rows that are not `wanted` means nothing.
+    /// The number of each row's group; what it is for rows that are not `selected` means nothing.
     ///
     /// # Errors
     /// If there are more groups than a limit allows.
     pub fn numbers(
         &mut self,
-        piece: &Piece<'_>,
-        wanted: &[u8],
+        batch: &Batch<'_>,
+        selected: &[u8],
         limits: &Limits,
         out: &mut Vec<u32>,
     ) -> Result<(), QueryError> {
         out.clear();
-        out.resize(piece.rows, 0);
+        out.resize(batch.rows, 0);
         match self.keys.dense {
-            Some(_) => self.dense_numbers(piece, out),
-            None => self.chained_numbers(piece, wanted, limits, out)?,
+            Some(_) => self.dense_numbers(batch, out),
+            None => self.chained_numbers(batch, selected, limits, out)?,
         }
         Ok(())
     }
 
-    fn dense_numbers(&self, piece: &Piece<'_>, out: &mut [u32]) {
-        for (place, (index, _, codes)) in self.keys.columns.iter().enumerate() {
-            let later = &self.keys.columns[place + 1..];
+    fn dense_numbers(&self, batch: &Batch<'_>, out: &mut [u32]) {
+        for (position, (index, _, codes)) in self.keys.columns.iter().enumerate() {
+            let later = &self.keys.columns[position + 1..];
             let stride = later.iter().map(|(_, _, codes)| codes.size().expect("dense")).product::<u64>() as u32;
             let missing = codes.size().expect("dense") as u32 - 1;
-            let column = piece.column(*index);
+            let column = batch.column(*index);
             // Where all values are there, packed numbers are added up as they lie; a loop less.
             if let (None, Encoding::Packed { base, numbers }, Codes::Range { min, .. }) =
                 (column.present(), column.encoding(), codes)
             {
                 let offset = base.wrapping_sub(*min) as u32;
-                decode::add_packed(piece.level, (numbers, piece.first), (offset, stride), out);
+                decode::add_packed(batch.level, (numbers, batch.first), (offset, stride), out);
                 continue;
             }
-            let codes = self.codes(piece, place, missing);
-            loops::add_indices(piece.level, &codes, 0, stride, out);
+            let codes = self.codes(batch, position, missing);
+            loops::add_indices(batch.level, &codes, 0, stride, out);
         }
     }
 
     /// The code of each row in one column.
-    fn codes(&self, piece: &Piece<'_>, place: usize, missing: u32) -> Vec<u32> {
-        let (index, _, codes) = &self.keys.columns[place];
-        let patterns = piece.patterns(*index);
+    fn codes(&self, batch: &Batch<'_>, position: usize, missing: u32) -> Vec<u32> {
+        let (index, _, codes) = &self.keys.columns[position];
+        let patterns = batch.patterns(*index);
         let mut out: Vec<u32> = match codes {
             Codes::Texts(_) => {
-                let translation = &self.translations[place];
+                let translation = &self.translations[position];
                 patterns.iter().map(|code| translation.get(*code as usize).copied().unwrap_or(missing)).collect()
             }
             Codes::Range { min, .. } => {
@@ -267,7 +267,7 @@ impl<'a> Numbering<'a> {
             }
             Codes::Patterns => patterns.iter().map(|pattern| *pattern as u32).collect(),
         };
-        if let Some(known) = piece.present(*index) {
+        if let Some(known) = batch.present(*index) {
             out.iter_mut().zip(known).for_each(|(code, known)| *code = if known == 0 { missing } else { *code });
         }
         out
@@ -275,24 +275,24 @@ impl<'a> Numbering<'a> {
 
     fn chained_numbers(
         &mut self,
-        piece: &Piece<'_>,
-        wanted: &[u8],
+        batch: &Batch<'_>,
+        selected: &[u8],
         limits: &Limits,
         out: &mut [u32],
     ) -> Result<(), QueryError> {
-        for place in 0..self.keys.columns.len() {
-            let (index, _, codes) = &self.keys.columns[place];
+        for position in 0..self.keys.columns.len() {
+            let (index, _, codes) = &self.keys.columns[position];
             let values: Vec<u64> = match codes {
-                Codes::Patterns => piece.patterns(*index).into_owned(),
+                Codes::Patterns => batch.patterns(*index).into_owned(),
                 codes => {
                     let missing = codes.size().expect("listed codes have a size") as u32 - 1;
-                    self.codes(piece, place, missing).iter().map(|code| u64::from(*code)).collect()
+                    self.codes(batch, position, missing).iter().map(|code| u64::from(*code)).collect()
                 }
             };
             // Listed codes have one for a missing value; patterns need a mark beside them.
-            let known = if matches!(codes, Codes::Patterns) { piece.present(*index) } else { None };
-            let chain = &mut self.chains[place];
-            for (row, number) in out.iter_mut().enumerate().filter(|(row, _)| wanted[*row] != 0) {
+            let known = if matches!(codes, Codes::Patterns) { batch.present(*index) } else { None };
+            let chain = &mut self.chains[position];
+            for (row, number) in out.iter_mut().enumerate().filter(|(row, _)| selected[*row] != 0) {
                 let is_missing = known.as_ref().is_some_and(|known| known[row] == 0);
                 let value = if is_missing { 0 } else { values[row] };
                 *number = chain.intern(value, u64::from(*number) << 1 | u64::from(is_missing));

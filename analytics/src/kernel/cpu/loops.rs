@@ -104,7 +104,7 @@ fn flag(holds: bool) -> u8 {
 }
 
 /// Two columns of patterns, compared.
-struct Compared<'a> {
+struct CompareColumns<'a> {
     operator: Comparison,
     is_float: bool,
     left: &'a [u64],
@@ -112,12 +112,12 @@ struct Compared<'a> {
     out: &'a mut [u8],
 }
 
-impl Work for Compared<'_> {
+impl Work for CompareColumns<'_> {
     type Output = ();
 
     #[inline(always)]
     fn work(self) {
-        let Compared { is_float, left, right, out, .. } = self;
+        let CompareColumns { is_float, left, right, out, .. } = self;
         // The operator is a constant within each arm, so that every loop is one comparison.
         match self.operator {
             Comparison::Equal => compare_all(is_float, left, right, out, Ordering::is_eq),
@@ -145,7 +145,7 @@ fn compare_all(is_float: bool, left: &[u64], right: &[u64], out: &mut [u8], hold
 
 /// Compares two columns of patterns, of f64 or of whole numbers.
 pub fn compare(level: Level, operator: Comparison, is_float: bool, left: &[u64], right: &[u64], out: &mut [u8]) {
-    run(level, Compared { operator, is_float, left, right, out });
+    run(level, CompareColumns { operator, is_float, left, right, out });
 }
 
 /// The bits of an f64 as a number that is ordered as the f64 are: zeros equal, NaN above everything.
@@ -163,9 +163,9 @@ pub fn of_ordered(number: i64) -> f64 {
     f64::from_bits((number ^ ((number >> 63).cast_unsigned() >> 1).cast_signed()).cast_unsigned())
 }
 
-struct Marked<'a>(&'a [u8]);
+struct CountMask<'a>(&'a [u8]);
 
-impl Work for Marked<'_> {
+impl Work for CountMask<'_> {
     type Output = u64;
 
     #[inline(always)]
@@ -182,7 +182,7 @@ impl Work for Marked<'_> {
 
 /// How many rows of a mask are in.
 pub fn count(level: Level, mask: &[u8]) -> u64 {
-    run(level, Marked(mask))
+    run(level, CountMask(mask))
 }
 
 struct FloatTotal<'a> {
@@ -289,12 +289,12 @@ pub fn sum_bytes(level: Level, numbers: &[u8], mask: &[u8]) -> u64 {
     run(level, ByteTotal { numbers, mask })
 }
 
-struct WholeTotal<'a> {
+struct IntegerTotal<'a> {
     numbers: &'a [u64],
     mask: &'a [u8],
 }
 
-impl Work for WholeTotal<'_> {
+impl Work for IntegerTotal<'_> {
     type Output = i128;
 
     #[inline(always)]
@@ -312,29 +312,29 @@ impl Work for WholeTotal<'_> {
 
 /// The exact sum of the whole numbers whose mask is in.
 pub fn sum_whole(level: Level, numbers: &[u64], mask: &[u8]) -> i128 {
-    run(level, WholeTotal { numbers, mask })
+    run(level, IntegerTotal { numbers, mask })
 }
 
-struct Ends<'a> {
+struct MinMax<'a> {
     is_float: bool,
     numbers: &'a [u64],
     mask: &'a [u8],
 }
 
-impl Work for Ends<'_> {
+impl Work for MinMax<'_> {
     type Output = (i64, i64);
 
     #[inline(always)]
     fn work(self) -> (i64, i64) {
         if self.is_float {
-            return ends_of(self.numbers, self.mask, ordered);
+            return min_max_of(self.numbers, self.mask, ordered);
         }
-        ends_of(self.numbers, self.mask, u64::cast_signed)
+        min_max_of(self.numbers, self.mask, u64::cast_signed)
     }
 }
 
 #[inline(always)]
-fn ends_of(numbers: &[u64], mask: &[u8], key: impl Fn(u64) -> i64) -> (i64, i64) {
+fn min_max_of(numbers: &[u64], mask: &[u8], key: impl Fn(u64) -> i64) -> (i64, i64) {
     let (mut min, mut max) = (i64::MAX, i64::MIN);
     for (number, mask) in numbers.iter().zip(mask) {
         let number = key(*number);
@@ -346,7 +346,7 @@ fn ends_of(numbers: &[u64], mask: &[u8], key: impl Fn(u64) -> i64) -> (i64, i64)
 
 /// The smallest and largest number whose mask is in, f64 as [`ordered`]; of none, the ends the wrong way round.
 pub fn ends(level: Level, is_float: bool, numbers: &[u64], mask: &[u8]) -> (i64, i64) {
-    run(level, Ends { is_float, numbers, mask })
+    run(level, MinMax { is_float, numbers, mask })
 }
 
 struct Spread<'a> {
@@ -453,7 +453,7 @@ mod tests {
         }
 
         #[test]
-        fn ordered_numbers_are_ordered_as_their_floats(left: f64, right: f64) {
+        fn ordered_preserves_float_order(left: f64, right: f64) {
             prop_assert_eq!(
                 ordered(left.to_bits()).cmp(&ordered(right.to_bits())),
                 crate::value::compare_numbers(left, right)
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn a_masked_nan_leaves_no_trace() {
+    fn masked_nan_does_not_affect_sum() {
         let bits = [1.0_f64, f64::NAN, f64::INFINITY, 2.0].map(f64::to_bits);
         assert_eq!(sum_floats(Level::detect(), &bits, &[0xFF, 0, 0, 0xFF]), 3.0);
         assert!(sum_floats(Level::detect(), &bits, &[0xFF, 0xFF, 0, 0xFF]).is_nan());

@@ -25,10 +25,10 @@ use crate::{
     limits::Limits,
     query::{Expr, Query, QueryError},
 };
-use accumulate::Totals;
+use accumulate::GroupAccumulators;
 use dispatch::Level;
-use eval::{PIECE_ROWS, Piece};
-use groups::{Keys, Numbering};
+use eval::{BATCH_ROWS, Batch};
+use groups::{GroupKeys, GroupNumbering};
 use std::sync::{
     Arc, Mutex,
     atomic::{AtomicUsize, Ordering},
@@ -45,12 +45,12 @@ const GROUPS_WIDE: usize = 65_536;
 
 /// A place for every group costs a span about as much as a chunk does for so many groups: a span has more chunks than
 /// that.
-const GROUPS_A_CHUNK: usize = 512;
+const GROUPS_PER_CHUNK: usize = 512;
 
 /// Chunks of a span, whatever the number of threads.
 fn span_chunks(chunks: usize, dense: Option<usize>) -> usize {
     let spans_max = if dense.is_none_or(|groups| groups >= GROUPS_WIDE) { SPANS_WIDE_MAX } else { SPANS_MAX };
-    let worth_it = dense.map_or(1, |groups| groups / GROUPS_A_CHUNK);
+    let worth_it = dense.map_or(1, |groups| groups / GROUPS_PER_CHUNK);
     chunks.div_ceil(spans_max).max(worth_it.min(chunks.div_ceil(SPANS_WIDE_MAX))).max(1)
 }
 
@@ -92,11 +92,11 @@ impl Cpu {
     /// An integer overflows.
     pub fn select(&self, filter: &Expr, chunk: &Chunk) -> Result<Vec<usize>, QueryError> {
         let mut selected = Vec::new();
-        for first in (0..chunk.rows()).step_by(PIECE_ROWS) {
-            let piece = Piece { chunk, first, rows: PIECE_ROWS.min(chunk.rows() - first), level: self.level };
-            let mut mask = vec![0xFF; piece.rows];
-            piece.without_deleted(&mut mask);
-            let truth = piece.truth(filter, &mask)?;
+        for first in (0..chunk.rows()).step_by(BATCH_ROWS) {
+            let batch = Batch { chunk, first, rows: BATCH_ROWS.min(chunk.rows() - first), level: self.level };
+            let mut mask = vec![0xFF; batch.rows];
+            batch.without_deleted(&mut mask);
+            let truth = batch.truth(filter, &mask)?;
             loops::and(self.level, &mut mask, &truth.holds);
             selected.extend((first..).zip(mask).filter(|(_, passes)| *passes != 0).map(|(row, _)| row));
         }
@@ -105,7 +105,7 @@ impl Cpu {
 }
 
 /// A chunk to be read, and whether its zones say that every row passes.
-type Read<'a> = (&'a Arc<Chunk>, bool);
+type ChunkToScan<'a> = (&'a Arc<Chunk>, bool);
 
 impl Kernel for Cpu {
     fn name(&self) -> &'static str {
@@ -114,8 +114,8 @@ impl Kernel for Cpu {
 
     fn scan(&self, query: &Query, chunks: &[Arc<Chunk>], limits: &Limits) -> Result<(Partial, Cost), ScanError> {
         let (read, cost) = pruned(query, chunks);
-        let keys = Keys::new(query, read.iter().map(|(chunk, _)| *chunk)).dense_up_to(limits.groups_max);
-        let spans: Vec<&[Read<'_>]> = read.chunks(span_chunks(read.len(), keys.dense())).collect();
+        let keys = GroupKeys::new(query, read.iter().map(|(chunk, _)| *chunk)).dense_up_to(limits.groups_max);
+        let spans: Vec<&[ChunkToScan<'_>]> = read.chunks(span_chunks(read.len(), keys.dense())).collect();
         let scan = Scan { query, limits, keys: &keys, level: self.level };
         let parts = self.on_threads(&spans, |span| scan.span(span));
         let partial = scan.merge(parts)?;
@@ -125,7 +125,11 @@ impl Kernel for Cpu {
 
 impl Cpu {
     /// Computes every span, each once, on as many threads as there are; the results are in the order of the spans.
-    fn on_threads<'a, T: Send>(&self, spans: &[&[Read<'a>]], compute: impl Fn(&[Read<'a>]) -> T + Sync) -> Vec<T> {
+    fn on_threads<'a, T: Send>(
+        &self,
+        spans: &[&[ChunkToScan<'a>]],
+        compute: impl Fn(&[ChunkToScan<'a>]) -> T + Sync,
+    ) -> Vec<T> {
         if self.threads == 1 || spans.len() <= 1 {
             return spans.iter().map(|span| compute(span)).collect();
         }
@@ -136,14 +140,13 @@ impl Cpu {
                 scope.spawn(|| {
                     loop {
                         let mine = next.fetch_add(1, Ordering::Relaxed);
-                        let (Some(span), Some(place)) = (spans.get(mine), done.get(mine)) else { return };
-                        *place.lock().expect("nobody panics while it is held") = Some(compute(span));
+                        let (Some(span), Some(slot)) = (spans.get(mine), done.get(mine)) else { return };
+                        *slot.lock().expect("nobody panics while it is held") = Some(compute(span));
                     }
                 });
             }
         });
-        let taken =
-            |place: Mutex<Option<T>>| place.into_inner().expect("nobody panicked").expect("every span was done");
+        let taken = |slot: Mutex<Option<T>>| slot.into_inner().expect("nobody panicked").expect("every span was done");
         done.into_iter().map(taken).collect()
     }
 }
@@ -153,32 +156,32 @@ impl Cpu {
 struct Scan<'a> {
     query: &'a Query,
     limits: &'a Limits,
-    keys: &'a Keys,
+    keys: &'a GroupKeys,
     level: Level,
 }
 
 impl<'a> Scan<'a> {
-    fn span(&self, chunks: &[Read<'_>]) -> Result<(Totals<'a>, Numbering<'a>), QueryError> {
-        let mut numbering = Numbering::new(self.keys);
-        let mut totals = Totals::new(self.query, self.limits, self.keys.dense());
+    fn span(&self, chunks: &[ChunkToScan<'_>]) -> Result<(GroupAccumulators<'a>, GroupNumbering<'a>), QueryError> {
+        let mut numbering = GroupNumbering::new(self.keys);
+        let mut totals = GroupAccumulators::new(self.query, self.limits, self.keys.dense());
         let (mut numbers, mut mask) = (Vec::new(), Vec::new());
-        for (chunk, is_always) in chunks {
+        for (chunk, all_rows_pass) in chunks {
             if self.fused(&mut totals, chunk) {
                 totals.end_chunk();
                 continue;
             }
-            numbering.enter(chunk);
-            for first in (0..chunk.rows()).step_by(PIECE_ROWS) {
-                let rows = PIECE_ROWS.min(chunk.rows() - first);
-                let piece = Piece { chunk, first, rows, level: self.level };
-                self.filter(&piece, *is_always, &mut mask)?;
-                if self.keys.is_whole() {
-                    totals.add_whole(&piece, &mask)?;
+            numbering.start_chunk(chunk);
+            for first in (0..chunk.rows()).step_by(BATCH_ROWS) {
+                let rows = BATCH_ROWS.min(chunk.rows() - first);
+                let batch = Batch { chunk, first, rows, level: self.level };
+                self.filter(&batch, *all_rows_pass, &mut mask)?;
+                if self.keys.is_ungrouped() {
+                    totals.add_ungrouped(&batch, &mask)?;
                     continue;
                 }
-                numbering.numbers(&piece, &mask, self.limits, &mut numbers)?;
+                numbering.numbers(&batch, &mask, self.limits, &mut numbers)?;
                 totals.grow(numbering.count());
-                totals.add(&piece, &mut numbers, &mask)?;
+                totals.add(&batch, &mut numbers, &mask)?;
             }
             totals.end_chunk();
         }
@@ -186,8 +189,8 @@ impl<'a> Scan<'a> {
     }
 
     /// Takes the short way through a chunk, if there is one. Whether it did.
-    fn fused(&self, totals: &mut Totals<'_>, chunk: &Chunk) -> bool {
-        if self.keys.is_whole() {
+    fn fused(&self, totals: &mut GroupAccumulators<'_>, chunk: &Chunk) -> bool {
+        if self.keys.is_ungrouped() {
             let found = fused::filtered_sum(self.level, self.query, chunk);
             return found.map(|(rows, sum)| totals.add_fused(rows, sum)).is_some();
         }
@@ -196,21 +199,24 @@ impl<'a> Scan<'a> {
     }
 
     /// Which rows of a piece are wanted.
-    fn filter(&self, piece: &Piece<'_>, is_always: bool, mask: &mut Vec<u8>) -> Result<(), QueryError> {
+    fn filter(&self, batch: &Batch<'_>, all_rows_pass: bool, mask: &mut Vec<u8>) -> Result<(), QueryError> {
         mask.clear();
-        mask.resize(piece.rows, 0xFF);
-        piece.without_deleted(mask);
-        if let (Some(filter), false) = (&self.query.filter, is_always) {
-            let truth = piece.truth(filter, mask)?;
+        mask.resize(batch.rows, 0xFF);
+        batch.without_deleted(mask);
+        if let (Some(filter), false) = (&self.query.filter, all_rows_pass) {
+            let truth = batch.truth(filter, mask)?;
             loops::and(self.level, mask, &truth.holds);
         }
         Ok(())
     }
 
     /// Merges what the spans add up to, in their order. The first span that failed is the error.
-    fn merge(&self, parts: Vec<Result<(Totals<'a>, Numbering<'a>), QueryError>>) -> Result<Partial, QueryError> {
+    fn merge(
+        &self,
+        parts: Vec<Result<(GroupAccumulators<'a>, GroupNumbering<'a>), QueryError>>,
+    ) -> Result<Partial, QueryError> {
         if self.keys.dense().is_some() {
-            let mut whole: Option<(Totals<'_>, Numbering<'_>)> = None;
+            let mut whole: Option<(GroupAccumulators<'_>, GroupNumbering<'_>)> = None;
             for part in parts {
                 let (totals, numbering) = part?;
                 match &mut whole {
@@ -245,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_change_no_bit() {
+    fn results_are_bit_identical_on_any_thread_count() {
         suite::check(&Cpu::new(3));
         suite::check_repeats(&Cpu::new(1), &Cpu::new(3));
     }

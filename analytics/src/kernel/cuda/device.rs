@@ -42,7 +42,7 @@ const COLUMN_WORDS: usize = crate::limits::CHUNK_ROWS;
 const THREADS: u32 = 256;
 
 /// Blocks a multiprocessor.
-const BLOCKS_EACH: u32 = 4;
+const BLOCKS_PER_MULTIPROCESSOR: u32 = 4;
 
 /// Launches whose times are kept for [`Measured::Launches`].
 const TIMES_MAX: usize = 1_024;
@@ -205,7 +205,7 @@ impl Driver {
             compiler: probe_compiler(&context, capability),
             times: Vec::new(),
             last_launched: None,
-            blocks: u32::try_from(processors).unwrap_or(1) * BLOCKS_EACH,
+            blocks: u32::try_from(processors).unwrap_or(1) * BLOCKS_PER_MULTIPROCESSOR,
             context,
         })
     }
@@ -301,7 +301,7 @@ impl Device for Driver {
 
     fn load(&mut self, code: &Code) -> Result<(), DeviceError> {
         let kernel = match code {
-            Code::Written(source) => {
+            Code::Generated(source) => {
                 let (nvrtc, arch) = self.compiler.clone().map_err(DeviceError::Kernel)?;
                 let (image, _) = nvrtc.compile(source, &arch, &[]).map_err(DeviceError::Kernel)?;
                 self.context.load_module(Ptx::from_binary(image)).and_then(|module| module.load_function("scan"))

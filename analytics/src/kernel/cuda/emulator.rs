@@ -196,7 +196,7 @@ impl Device for Emulated {
     fn load(&mut self, code: &Code) -> Result<(), DeviceError> {
         drop(self.emulator.call()?);
         let source = match code {
-            Code::Written(source) => format!("{source}\n#define KERNEL scan"),
+            Code::Generated(source) => format!("{source}\n#define KERNEL scan"),
             Code::Embedded(name) => format!("{EMBEDDED}\n#define KERNEL {name}"),
         };
         let kernel = compile(&source).map_err(|error| DeviceError::Kernel(error.to_string()))?;

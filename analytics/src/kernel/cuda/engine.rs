@@ -94,10 +94,10 @@ impl Engine {
 
     fn recover(&mut self, error: &DeviceError) {
         match error {
-            DeviceError::Lost(reason) => drop(self.shared.lose(reason)),
+            DeviceError::Lost(reason) => drop(self.shared.mark_lost(reason)),
             DeviceError::OutOfMemory => {
                 if let Err(DeviceError::Lost(reason)) = self.fit_budget() {
-                    self.shared.lose(&reason);
+                    self.shared.mark_lost(&reason);
                 }
             }
             DeviceError::OverBudget { .. } | DeviceError::Kernel(_) => {}

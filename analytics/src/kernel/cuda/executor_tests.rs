@@ -4,12 +4,12 @@ use super::{tests::open_or_skip, *};
 use crate::{
     Value,
     chunk::Cell,
-    executor::{Choice, Executor, Explain},
+    executor::{Executor, Explain, KernelChoice},
     intern::mix,
     kernel::{Cpu, Scalar, suite},
     query::Text,
     schema::Schema,
-    store::{RowPlace, Store},
+    store::{RowId, Store},
 };
 
 const ROWS: u64 = 1_000;
@@ -57,18 +57,18 @@ impl Fixture {
     }
 
     /// Runs a query and checks its answer against the scalar kernel.
-    fn run(&self, store: &Store, query: &Query, choice: Choice) -> Explain {
+    fn run(&self, store: &Store, query: &Query, choice: KernelChoice) -> Explain {
         let (chunks, limits) = (store.chunks(), Limits::default());
         let execute =
             |choice| self.executor.execute((store.schema(), &chunks), query, choice, &limits, &Duration::default);
         let (answer, explain) = execute(choice).unwrap();
         let (expected, _) = Scalar.scan(query, &chunks, &limits).unwrap();
-        assert_eq!(answer, crate::answer::Answer::new(query, store.schema(), &expected));
+        assert_eq!(answer, crate::answer::ResultSet::new(query, store.schema(), &expected));
         explain
     }
 
     fn sum(&self, store: &Store) -> Explain {
-        self.run(store, &parse(store, "count(), sum(n)", None), Choice::Cuda)
+        self.run(store, &parse(store, "count(), sum(n)", None), KernelChoice::Cuda)
     }
 
     /// Sums on the device and returns how many columns were uploaded and evicted for it.
@@ -96,7 +96,7 @@ fn only_delete_bitmaps_and_the_open_chunk_move_and_dropped_chunks_are_freed() {
     let mut store = store(3);
     assert_eq!([gpu.traffic(&store), gpu.traffic(&store)], [(3, 0), (0, 0)]);
     for row in 0..300 {
-        assert!(store.delete(RowPlace { chunk: 1, row }));
+        assert!(store.delete(RowId { chunk: 1, row }));
     }
     let before = gpu.cuda.stats();
     assert_eq!(gpu.traffic(&store), (0, 0));
@@ -152,7 +152,7 @@ fn columns_of_every_encoding_can_be_streamed() {
     let aggregates = "sum(wide), sum(sorted), sum(far), max(few), min(x), count(flag)";
     let text = Text { aggregates, filter: Some("place like '%1%'"), groups: Some("name") };
     let query = Query::parse(text, &schema, &Limits::default()).unwrap();
-    assert_eq!(gpu.run(&Store::of_chunks(schema, chunks), &query, Choice::Cuda).executor, "cuda");
+    assert_eq!(gpu.run(&Store::of_chunks(schema, chunks), &query, KernelChoice::Cuda).executor, "cuda");
     assert_eq!(gpu.cuda.stats().resident_bytes, 150 * COLUMN_BYTES, "the filler leaves no room");
 }
 
@@ -185,7 +185,7 @@ fn lost_device_falls_back_is_reported_and_is_not_used_again() {
             // From here on, a call to the device would never return.
             gpu.emulator.set_hung(true);
         }
-        let explain = gpu.run(&warm, &parse(&warm, "sum(n)", None), Choice::Auto);
+        let explain = gpu.run(&warm, &parse(&warm, "sum(n)", None), KernelChoice::Auto);
         assert!(explain.fallbacks.is_empty() && explain.reason.contains("the GPU was lost"), "{explain:?}");
         let stats = gpu.executor.stats();
         assert_eq!((stats.device_scans, stats.cpu_scans, stats.fallbacks), (1, 3, 2));
@@ -227,7 +227,7 @@ fn kernel_cache_is_bounded_and_serves_a_growing_number_of_groups() {
     let Some(gpu) = Fixture::with(Emulator::new(1 << 20).with_compiler(), settings) else { return };
     let mut store = store(1);
     let compilations = |store: &Store, aggregates| {
-        assert_eq!(gpu.run(store, &parse(store, aggregates, Some("g")), Choice::Cuda).executor, "cuda");
+        assert_eq!(gpu.run(store, &parse(store, aggregates, Some("g")), KernelChoice::Cuda).executor, "cuda");
         gpu.cuda.stats().compilations
     };
     let queries = ["sum(n)", "min(n)", "sum(n)", "max(n)", "sum(n)", "min(n)"];
@@ -250,7 +250,8 @@ fn auto_opens_the_device_and_moves_a_query_there_once_repeats_would_have_paid_fo
     // By this clock every scan takes 10 ms, so the model learns that the CPU is slow.
     let now = std::cell::Cell::new(Duration::ZERO);
     let clock = || now.replace(now.get() + Duration::from_millis(10));
-    let run = |query| executor.execute_partial(&chunks, query, Choice::Auto, &Limits::default(), &clock).unwrap().1;
+    let run =
+        |query| executor.execute_partial(&chunks, query, KernelChoice::Auto, &Limits::default(), &clock).unwrap().1;
     let unopened = (0..500).take_while(|_| run(&query).reason.starts_with("GPU not opened")).count();
     let on_cpu = (0..500).take_while(|_| run(&query).executor == "cpu").count();
     assert!((40..100).contains(&unopened) && (10..40).contains(&on_cpu), "{unopened}, {on_cpu}");

@@ -20,7 +20,7 @@ pub struct KernelCache {
 
 fn hash(code: &Code) -> u64 {
     match code {
-        Code::Written(source) => text_hash(source),
+        Code::Generated(source) => text_hash(source),
         Code::Embedded(name) => text_hash(name),
     }
 }

@@ -42,11 +42,11 @@ impl Signature {
 
 /// Where groups are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Home {
+pub enum GroupMemory {
     Registers,
     WarpCopies,
     Shared,
-    Memory,
+    Global,
 }
 
 /// Bytes of shared memory of a block: five blocks fit into the 227 KiB of a multiprocessor.
@@ -55,46 +55,46 @@ const SHARED_BYTES: usize = 43 << 10;
 /// Warps of a block.
 const WARPS: usize = 8;
 
-impl Home {
+impl GroupMemory {
     /// The rung of the ladder for so many groups.
-    pub fn new(groups: Option<usize>, words: usize) -> Home {
-        let Some(groups) = groups else { return Home::Registers };
+    pub fn new(groups: Option<usize>, words: usize) -> GroupMemory {
+        let Some(groups) = groups else { return GroupMemory::Registers };
         let bytes = groups.saturating_mul(words * 8);
         if bytes * WARPS <= SHARED_BYTES {
-            Home::WarpCopies
+            GroupMemory::WarpCopies
         } else if bytes <= SHARED_BYTES {
-            Home::Shared
+            GroupMemory::Shared
         } else {
-            Home::Memory
+            GroupMemory::Global
         }
     }
 
     /// Groups to make room for: rounded up within the same home, so that a few more groups need no new kernel.
     pub fn capacity(groups: usize, words: usize) -> usize {
-        match Home::new(Some(groups), words) {
-            Home::WarpCopies => groups.next_power_of_two().min(SHARED_BYTES / WARPS / 8 / words),
-            Home::Shared => groups.next_power_of_two().min(SHARED_BYTES / 8 / words),
-            Home::Registers | Home::Memory => groups,
+        match GroupMemory::new(Some(groups), words) {
+            GroupMemory::WarpCopies => groups.next_power_of_two().min(SHARED_BYTES / WARPS / 8 / words),
+            GroupMemory::Shared => groups.next_power_of_two().min(SHARED_BYTES / 8 / words),
+            GroupMemory::Registers | GroupMemory::Global => groups,
         }
     }
 }
 
-impl Home {
+impl GroupMemory {
     /// How a word takes the next one in, how a count at a place that is computed does, and copies in shared memory.
     pub fn macros(self) -> (&'static str, &'static str, usize) {
         match self {
-            Home::Registers => ("acc[at] = kv_join(op, acc[at], value)", "(void)(at)", 0),
-            Home::WarpCopies => (
+            GroupMemory::Registers => ("acc[at] = kv_join(op, acc[at], value)", "(void)(at)", 0),
+            GroupMemory::WarpCopies => (
                 "if (in) kv_into(op, mine + group * KV_WORDS + (at), value)",
                 "atomicAdd(mine + group * KV_WORDS + (at), 1ull)",
                 WARPS,
             ),
-            Home::Shared => (
+            GroupMemory::Shared => (
                 "if (in) kv_into(op, kept + group * KV_WORDS + (at), value)",
                 "atomicAdd(kept + group * KV_WORDS + (at), 1ull)",
                 1,
             ),
-            Home::Memory => (
+            GroupMemory::Global => (
                 "if (in) kv_into(op, call.out + group * KV_WORDS + (at), value)",
                 "atomicAdd(call.out + group * KV_WORDS + (at), 1ull)",
                 0,
@@ -103,34 +103,34 @@ impl Home {
     }
 
     /// What stands before the loop over rows.
-    pub fn begin(self) -> &'static str {
+    pub fn prologue(self) -> &'static str {
         match self {
-            Home::Registers => {
+            GroupMemory::Registers => {
                 "    u64 acc[KV_WORDS];\n\
                 #pragma unroll\n\
                 for (u32 w = 0; w < KV_WORDS; w++) acc[w] = kv_nothing(kv_op(w));\n"
             }
-            Home::WarpCopies | Home::Shared => {
+            GroupMemory::WarpCopies | GroupMemory::Shared => {
                 "    __shared__ u64 kept[KV_COPIES * KV_GROUPS * KV_WORDS];\n\
                 for (u32 w = threadIdx.x; w < KV_COPIES * KV_GROUPS * KV_WORDS; w += KV_THREADS)\n\
                 kept[w] = kv_nothing(kv_op(w % KV_WORDS));\n\
                 __syncthreads();\n"
             }
-            Home::Memory => "",
+            GroupMemory::Global => "",
         }
     }
 
     /// What stands behind it: everything is joined in memory.
-    pub fn end(self) -> &'static str {
+    pub fn epilogue(self) -> &'static str {
         match self {
-            Home::Registers => {
+            GroupMemory::Registers => {
                 "#pragma unroll\n\
                 for (u32 w = 0; w < KV_WORDS; w++) {\n\
                 u64 value = kv_join_warp(kv_op(w), acc[w]);\n\
                 if (threadIdx.x % KV_LANES == 0) kv_into(kv_op(w), call.out + w, value);\n\
                 }\n"
             }
-            Home::WarpCopies | Home::Shared => {
+            GroupMemory::WarpCopies | GroupMemory::Shared => {
                 "    __syncthreads();\n\
                 for (u32 w = threadIdx.x; w < KV_GROUPS * KV_WORDS; w += KV_THREADS) {\n\
                 u64 value = kept[w];\n\
@@ -139,7 +139,7 @@ impl Home {
                 kv_into(kv_op(w % KV_WORDS), call.out + w, value);\n\
                 }\n"
             }
-            Home::Memory => "",
+            GroupMemory::Global => "",
         }
     }
 }

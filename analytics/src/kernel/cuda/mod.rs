@@ -122,7 +122,7 @@ impl Shared {
     }
 
     /// Marks the device as lost and returns the error for callers. The first reason stays.
-    fn lose(&self, reason: &str) -> String {
+    fn mark_lost(&self, reason: &str) -> String {
         let mut state = self.lock();
         let first = state.stats.lost.get_or_insert_with(|| {
             tracing::error!(reason, "GPU lost; the CPU answers all queries until the process is restarted");
@@ -184,7 +184,7 @@ impl Call {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Code {
     /// The function `scan` of this source.
-    Written(String),
+    Generated(String),
     /// A function of [`EMBEDDED`].
     Embedded(&'static str),
 }
@@ -210,7 +210,7 @@ enum DeviceError {
 /// Memory of 64-bit words, and kernel launches over it. Implemented by the driver and by the emulator.
 trait Device {
     fn name(&self) -> String;
-    /// What compiles [`Code::Written`], or why nothing does.
+    /// What compiles [`Code::Generated`], or why nothing does.
     fn compiler(&self) -> Result<String, String>;
     /// Memory that no process has allocated.
     fn free_bytes(&mut self) -> Result<u64, DeviceError>;
@@ -322,7 +322,7 @@ impl Cuda {
         let (reply, result) = sync_channel(1);
         self.requests.try_send(request(reply)).map_err(|error| match error {
             TrySendError::Full(_) => format!("the GPU is busy: {waiting_max} requests are waiting for it"),
-            TrySendError::Disconnected(_) => self.shared.lose(STOPPED),
+            TrySendError::Disconnected(_) => self.shared.mark_lost(STOPPED),
         })?;
         self.shared.pending.fetch_add(1, Ordering::Relaxed);
         let outcome = loop {
@@ -331,9 +331,9 @@ impl Cuda {
                 Ok(outcome) => break outcome,
                 Err(RecvTimeoutError::Timeout) if self.shared.progress.load(Ordering::Relaxed) != progress => {}
                 Err(RecvTimeoutError::Timeout) => {
-                    break Err(self.shared.lose(&format!("no progress for {stall_timeout:?}")));
+                    break Err(self.shared.mark_lost(&format!("no progress for {stall_timeout:?}")));
                 }
-                Err(RecvTimeoutError::Disconnected) => break Err(self.shared.lose(STOPPED)),
+                Err(RecvTimeoutError::Disconnected) => break Err(self.shared.mark_lost(STOPPED)),
             }
         };
         self.shared.pending.fetch_sub(1, Ordering::Relaxed);

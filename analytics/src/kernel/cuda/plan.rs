@@ -4,17 +4,17 @@
 
 use super::{
     Code,
-    layout::{Home, Signature},
+    layout::{GroupMemory, Signature},
     program::Program,
-    shape::{ROWS_MAX, Shape},
-    source::Writer,
+    shape::{GroupLayout, ROWS_MAX},
+    source::KernelGenerator,
 };
 use crate::{
     aggregate::{Group, Partial, check_groups},
     chunk::Chunk,
-    kernel::cpu::groups::{KeyColumn, Keys},
+    kernel::cpu::groups::{GroupKeys, KeyColumn},
     limits::Limits,
-    query::{Expr, Place, Query, QueryError},
+    query::{Expr, Query, QueryError, SourceLocation},
 };
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -23,9 +23,9 @@ pub struct Plan {
     /// The columns that the query reads.
     pub columns: Vec<usize>,
     pub passes: Vec<Pass>,
-    pub keys: Keys,
+    pub keys: GroupKeys,
     pub key_columns: Vec<KeyColumn>,
-    pub shape: Shape,
+    pub shape: GroupLayout,
     /// Groups that the output has room for.
     pub groups: usize,
 }
@@ -40,7 +40,7 @@ pub struct Pass {
     /// Text tests, in the order in which the kernel numbers them.
     pub tests: Vec<Expr>,
     /// Operators that may overflow; the same in every pass.
-    places: Vec<Place>,
+    places: Vec<SourceLocation>,
 }
 
 /// What the kernels of a plan wrote.
@@ -53,13 +53,13 @@ pub struct Output {
 impl Plan {
     /// Plans a scan, or says what the device has no kernel for.
     pub fn new(query: &Query, chunks: &[&Arc<Chunk>], has_compiler: bool) -> Result<Plan, String> {
-        let shape = Shape::new(query, chunks)?;
+        let shape = GroupLayout::new(query, chunks)?;
         if chunks.iter().map(|chunk| chunk.rows() as u64).sum::<u64>() > ROWS_MAX {
             return Err(format!("more than {ROWS_MAX} rows in one scan"));
         }
-        let keys = Keys::new(query, chunks.iter().copied());
+        let keys = GroupKeys::new(query, chunks.iter().copied());
         let dense = keys.dense().ok_or("no kernel for groups that are not dense")?;
-        let groups = (!keys.is_whole()).then(|| Home::capacity(dense, shape.words()));
+        let groups = (!keys.is_ungrouped()).then(|| GroupMemory::capacity(dense, shape.words()));
         let (columns, key_columns) = (query.columns(), keys.dense_columns());
         let mut by_layout: BTreeMap<Signature, Vec<Arc<Chunk>>> = BTreeMap::new();
         for chunk in chunks {
@@ -69,14 +69,14 @@ impl Plan {
         for (signature, chunks) in by_layout {
             let layout = (&columns[..], &signature);
             passes.push(if has_compiler {
-                let mut writer = Writer::new(query, &shape, layout, (&key_columns, groups));
-                let code = Code::Written(writer.write()?);
-                let Writer { constants, places, tests, .. } = writer;
+                let mut writer = KernelGenerator::new(query, &shape, layout, (&key_columns, groups));
+                let code = Code::Generated(writer.write()?);
+                let KernelGenerator { constants, locations: places, tests, .. } = writer;
                 Pass { chunks, code, constants, program: None, tests, places }
             } else {
                 let program = Program::new(query, &shape, layout, &key_columns)?;
                 let constants = program.constants(0, &shape, dense, key_columns.len());
-                let Program { words, places, tests, .. } = program;
+                let Program { words, locations: places, tests, .. } = program;
                 Pass { chunks, code: Code::Embedded("interpret"), constants, program: Some(words), tests, places }
             });
         }
@@ -95,7 +95,7 @@ impl Plan {
         }
         let groups: Vec<Group> = (0..)
             .zip(output.words.chunks_exact(self.shape.words()))
-            .filter(|(_, words)| words[0] > 0 || self.keys.is_whole())
+            .filter(|(_, words)| words[0] > 0 || self.keys.is_ungrouped())
             .map(|(group, words)| Group { key: self.keys.key(group, &[]), states: self.shape.states(query, words) })
             .collect();
         check_groups(groups.len(), limits)?;

@@ -49,8 +49,8 @@ fn square(sums: &[u64], columns: usize, tiles: usize) -> Vec<f64> {
     let mut out = vec![0.0; columns * columns];
     let pairs = (0..tiles).flat_map(|one| (one..tiles).map(move |other| (one, other)));
     for ((one, other), tile) in pairs.zip(sums.chunks_exact(TILE * TILE)) {
-        for (place, bits) in tile.iter().enumerate() {
-            let (left, right) = (one * TILE + place / TILE, other * TILE + place % TILE);
+        for (index, bits) in tile.iter().enumerate() {
+            let (left, right) = (one * TILE + index / TILE, other * TILE + index % TILE);
             if left < columns && right < columns {
                 out[left * columns + right] = f64::from_bits(*bits);
                 out[right * columns + left] = f64::from_bits(*bits);

@@ -10,12 +10,12 @@
 
 use super::{
     layout::{Layout, Signature, table_words},
-    shape::{Op, Part, Shape},
+    shape::{AggregateLayout, GroupLayout, Op},
 };
 use crate::{
     kernel::cpu::groups::KeyColumn,
-    query::{Arithmetic, Comparison, Expr, Place, Query},
-    value::{Kind, Value},
+    query::{Arithmetic, Comparison, Expr, Query, SourceLocation},
+    value::{Value, ValueType},
 };
 
 /// Values that may wait on the stack; `KV_DEPTH` there.
@@ -57,7 +57,7 @@ pub struct Program<'a> {
     /// Steps, two words each; at the end how each word of a group takes the next value in.
     pub words: Vec<u64>,
     /// Places of operators that may overflow.
-    pub places: Vec<Place>,
+    pub locations: Vec<SourceLocation>,
     /// Text tests, in the order of their tables.
     pub tests: Vec<Expr>,
     depth: usize,
@@ -67,12 +67,12 @@ impl<'a> Program<'a> {
     /// The steps of a query, or what they cannot say.
     pub fn new(
         query: &Query,
-        shape: &Shape,
+        shape: &GroupLayout,
         (columns, signature): (&'a [usize], &'a Signature),
         keys: &[KeyColumn],
     ) -> Result<Program<'a>, String> {
-        let (words, places, tests) = (Vec::new(), Vec::new(), Vec::new());
-        let mut program = Program { columns, signature, words, places, tests, depth: 0 };
+        let (words, locations, tests) = (Vec::new(), Vec::new(), Vec::new());
+        let mut program = Program { columns, signature, words, locations, tests, depth: 0 };
         if let Some(filter) = &query.filter {
             program.expr(filter)?;
             program.pop(Step::Filter, 0, 0, 0);
@@ -88,9 +88,9 @@ impl<'a> Program<'a> {
         }
         program.step(Step::Rows, 0, 0, 0);
         for (aggregate, (part, at)) in query.aggregates.iter().zip(&shape.parts) {
-            if *part != Part::Rows {
+            if *part != AggregateLayout::Rows {
                 program.expr(&aggregate.arguments[0])?;
-                program.part(*part, *at as u64, aggregate.arguments[0].kind() == Kind::F64);
+                program.part(*part, *at as u64, aggregate.arguments[0].kind() == ValueType::F64);
             }
         }
         program.words.extend(shape.ops.iter().map(|op| match op {
@@ -102,7 +102,7 @@ impl<'a> Program<'a> {
     }
 
     /// What the kernel is called with, once the steps are at `address`.
-    pub fn constants(&self, address: u64, shape: &Shape, groups: usize, keys: usize) -> Vec<u64> {
+    pub fn constants(&self, address: u64, shape: &GroupLayout, groups: usize, keys: usize) -> Vec<u64> {
         let steps = (self.words.len() - shape.words()) / 2;
         let stride = table_words(self.columns.len(), self.tests.len(), keys);
         let columns = self.columns.len();
@@ -141,9 +141,9 @@ impl<'a> Program<'a> {
     }
 
     /// Notes where an overflow would be; gives its number.
-    fn place(&mut self, place: &Place) -> u64 {
-        self.places.push(place.clone());
-        self.places.len() as u64 - 1
+    fn add_location(&mut self, place: &SourceLocation) -> u64 {
+        self.locations.push(place.clone());
+        self.locations.len() as u64 - 1
     }
 
     fn expr(&mut self, expr: &Expr) -> Result<(), String> {
@@ -170,19 +170,19 @@ impl<'a> Program<'a> {
                     Arithmetic::DivideWhole => 4,
                     Arithmetic::Remainder => 5,
                 };
-                if left.kind() == Kind::F64 {
+                if left.kind() == ValueType::F64 {
                     self.pop(Step::Float, sign, 0, 0);
                 } else {
-                    let place = self.place(place);
+                    let place = self.add_location(place);
                     self.pop(Step::Whole, sign, 0, place);
                 }
             }
             Expr::Absolute(inner, place) => {
                 self.expr(inner)?;
-                if inner.kind() == Kind::F64 {
+                if inner.kind() == ValueType::F64 {
                     self.step(Step::AbsoluteFloat, 0, 0, 0);
                 } else {
-                    let place = self.place(place);
+                    let place = self.add_location(place);
                     self.step(Step::AbsoluteWhole, 0, 0, place);
                 }
             }
@@ -212,7 +212,7 @@ impl<'a> Program<'a> {
                     Comparison::Greater => 4,
                     Comparison::GreaterOrEqual => 5,
                 };
-                self.pop(Step::Compare, sign, u64::from(left.kind() == Kind::F64), 0);
+                self.pop(Step::Compare, sign, u64::from(left.kind() == ValueType::F64), 0);
             }
             Expr::And(left, right) | Expr::Or(left, right) => {
                 self.expr(left)?;
@@ -237,14 +237,14 @@ impl<'a> Program<'a> {
         Ok(())
     }
 
-    fn part(&mut self, part: Part, at: u64, is_float: bool) {
+    fn part(&mut self, part: AggregateLayout, at: u64, is_float: bool) {
         match part {
-            Part::Rows => {}
-            Part::Count => self.pop(Step::Count, at, 0, 0),
-            Part::Whole => self.pop(Step::SumWhole, at, 0, 0),
-            Part::Float { scale } => self.pop(Step::SumFloat, at, 0, scale.to_bits()),
-            Part::End { .. } => self.pop(Step::End, at, u64::from(is_float), 0),
-            Part::Bins { low, high, bins } => {
+            AggregateLayout::Rows => {}
+            AggregateLayout::Count => self.pop(Step::Count, at, 0, 0),
+            AggregateLayout::Integer => self.pop(Step::SumWhole, at, 0, 0),
+            AggregateLayout::Float { scale } => self.pop(Step::SumFloat, at, 0, scale.to_bits()),
+            AggregateLayout::Extreme { .. } => self.pop(Step::End, at, u64::from(is_float), 0),
+            AggregateLayout::Bins { low, high, bins } => {
                 self.pop(Step::Bins, at, bins as u64, low.to_bits());
                 self.words.extend([high.to_bits(), 0]);
             }

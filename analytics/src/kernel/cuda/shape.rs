@@ -16,7 +16,7 @@ use crate::{
     aggregate::{FloatSum, Histogram, State},
     chunk::Chunk,
     query::{Aggregate, Expr, Function, Query},
-    value::{Kind, Value},
+    value::{Value, ValueType},
 };
 use std::sync::Arc;
 
@@ -33,43 +33,45 @@ pub enum Op {
 
 /// What an aggregate keeps.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Part {
+pub enum AggregateLayout {
     /// Nothing of its own: the rows of the group.
     Rows,
     /// How many values.
     Count,
     /// Count, and the sums of the lower and upper halves.
-    Whole,
+    Integer,
     /// Count, and two limbs; the scale of the first one is a power of two.
     Float { scale: f64 },
     /// Count, and the best so far, ordered as whole numbers.
-    End { is_max: bool },
+    Extreme { is_max: bool },
     /// Count below, in each bin, above.
     Bins { low: f64, high: f64, bins: usize },
 }
 
 /// What is kept for each group.
 #[derive(Clone, Debug)]
-pub struct Shape {
+pub struct GroupLayout {
     /// For each aggregate: what, and its first word.
-    pub parts: Vec<(Part, usize)>,
+    pub parts: Vec<(AggregateLayout, usize)>,
     /// How each word takes the next one in; the first counts the rows.
     pub ops: Vec<Op>,
 }
 
-impl Shape {
+impl GroupLayout {
     /// The shape of a query over chunks, or why there is none.
-    pub fn new(query: &Query, chunks: &[&Arc<Chunk>]) -> Result<Shape, String> {
-        let mut shape = Shape { parts: Vec::new(), ops: vec![Op::Add] };
+    pub fn new(query: &Query, chunks: &[&Arc<Chunk>]) -> Result<GroupLayout, String> {
+        let mut shape = GroupLayout { parts: Vec::new(), ops: vec![Op::Add] };
         for aggregate in &query.aggregates {
             let part = part(aggregate, chunks).ok_or_else(|| format!("no kernel for {}", aggregate.name))?;
             shape.parts.push((part, shape.ops.len()));
             match part {
-                Part::Rows => {}
-                Part::Count => shape.ops.push(Op::Add),
-                Part::Whole | Part::Float { .. } => shape.ops.extend([Op::Add; 3]),
-                Part::End { is_max } => shape.ops.extend([Op::Add, if is_max { Op::Max } else { Op::Min }]),
-                Part::Bins { bins, .. } => shape.ops.extend(vec![Op::Add; bins + 2]),
+                AggregateLayout::Rows => {}
+                AggregateLayout::Count => shape.ops.push(Op::Add),
+                AggregateLayout::Integer | AggregateLayout::Float { .. } => shape.ops.extend([Op::Add; 3]),
+                AggregateLayout::Extreme { is_max } => {
+                    shape.ops.extend([Op::Add, if is_max { Op::Max } else { Op::Min }])
+                }
+                AggregateLayout::Bins { bins, .. } => shape.ops.extend(vec![Op::Add; bins + 2]),
             }
         }
         Ok(shape)
@@ -101,17 +103,19 @@ impl Shape {
     }
 }
 
-fn part(aggregate: &Aggregate, chunks: &[&Arc<Chunk>]) -> Option<Part> {
+fn part(aggregate: &Aggregate, chunks: &[&Arc<Chunk>]) -> Option<AggregateLayout> {
     let kind = aggregate.argument_kind();
     Some(match &aggregate.function {
-        Function::Count if aggregate.arguments.is_empty() => Part::Rows,
-        Function::Count => Part::Count,
-        Function::Sum | Function::Average if kind == Some(Kind::I64) => Part::Whole,
-        Function::Sum | Function::Average => Part::Float { scale: scale(&aggregate.arguments[0], chunks)? },
-        Function::Min | Function::Max if kind != Some(Kind::Text) => {
-            Part::End { is_max: aggregate.function == Function::Max }
+        Function::Count if aggregate.arguments.is_empty() => AggregateLayout::Rows,
+        Function::Count => AggregateLayout::Count,
+        Function::Sum | Function::Average if kind == Some(ValueType::I64) => AggregateLayout::Integer,
+        Function::Sum | Function::Average => AggregateLayout::Float { scale: scale(&aggregate.arguments[0], chunks)? },
+        Function::Min | Function::Max if kind != Some(ValueType::Text) => {
+            AggregateLayout::Extreme { is_max: aggregate.function == Function::Max }
         }
-        Function::Histogram { low, high, bins } if *bins <= 256 => Part::Bins { low: *low, high: *high, bins: *bins },
+        Function::Histogram { low, high, bins } if *bins <= 256 => {
+            AggregateLayout::Bins { low: *low, high: *high, bins: *bins }
+        }
         _ => return None,
     })
 }
@@ -154,15 +158,15 @@ fn largest_alive(chunk: &Chunk, index: usize) -> Option<f64> {
     Some((0..chunk.rows()).filter(counts).map(|row| f64::from_bits(patterns[row]).abs()).fold(0.0, f64::max))
 }
 
-fn state(aggregate: &Aggregate, part: Part, at: usize, words: &[u64]) -> State {
+fn state(aggregate: &Aggregate, part: AggregateLayout, at: usize, words: &[u64]) -> State {
     match part {
-        Part::Rows => State::Count(words[0]),
-        Part::Count => State::Count(words[at]),
-        Part::Whole => {
+        AggregateLayout::Rows => State::Count(words[0]),
+        AggregateLayout::Count => State::Count(words[at]),
+        AggregateLayout::Integer => {
             let sum = (i128::from(words[at + 2].cast_signed()) << 32) + i128::from(words[at + 1]);
             State::Whole { count: words[at], sum }
         }
-        Part::Float { scale } => {
+        AggregateLayout::Float { scale } => {
             let mut sum = FloatSum::default();
             // Halves of 32 bits are exact as f64, whatever the limb.
             for (limb, scale) in [(words[at + 1], scale), (words[at + 2], scale * 2.0_f64.powi(31))] {
@@ -173,16 +177,16 @@ fn state(aggregate: &Aggregate, part: Part, at: usize, words: &[u64]) -> State {
             sum.add_sum(0.0, words[at]);
             State::Float(sum)
         }
-        Part::End { is_max } => {
+        AggregateLayout::Extreme { is_max } => {
             let key = words[at + 1].cast_signed();
-            let best = match aggregate.argument_kind().unwrap_or(Kind::I64) {
+            let best = match aggregate.argument_kind().unwrap_or(ValueType::I64) {
                 _ if words[at] == 0 => Value::Missing,
-                Kind::F64 => Value::F64(crate::kernel::cpu::loops::of_ordered(key)),
+                ValueType::F64 => Value::F64(crate::kernel::cpu::loops::of_ordered(key)),
                 kind => Value::of_pattern(kind, key.cast_unsigned()),
             };
             State::Extreme { is_max, best }
         }
-        Part::Bins { low, high, bins } => {
+        AggregateLayout::Bins { low, high, bins } => {
             let mut histogram = Histogram::new(low, high, bins);
             histogram.add_counts(&words[at..at + bins + 2]);
             State::Histogram(histogram)

@@ -11,13 +11,13 @@
 //! Without fused multiply-add: the compiler is told not to.
 
 use super::{
-    layout::{Home, Layout, Signature, table_words},
-    shape::{Op, Part, Shape},
+    layout::{GroupMemory, Layout, Signature, table_words},
+    shape::{AggregateLayout, GroupLayout, Op},
 };
 use crate::{
     kernel::cpu::groups::KeyColumn,
-    query::{Arithmetic, Comparison, Expr, Place, Query},
-    value::{Kind, Value},
+    query::{Arithmetic, Comparison, Expr, Query, SourceLocation},
+    value::{Value, ValueType},
 };
 use std::fmt::Write as _;
 
@@ -25,16 +25,16 @@ use std::fmt::Write as _;
 pub const CONSTANTS_MAX: usize = 32;
 
 /// What a kernel is written from.
-pub struct Writer<'a> {
+pub struct KernelGenerator<'a> {
     pub query: &'a Query,
-    pub shape: &'a Shape,
+    pub shape: &'a GroupLayout,
     pub columns: &'a [usize],
     pub signature: &'a Signature,
     pub keys: &'a [KeyColumn],
     pub groups: usize,
-    pub home: Home,
+    pub group_memory: GroupMemory,
     /// Places of operators that may overflow; an overflow is noted by its number here.
-    pub places: Vec<Place>,
+    pub locations: Vec<SourceLocation>,
     /// Text tests, in the order of their tables.
     pub tests: Vec<Expr>,
     /// What the query and its data put into the call instead of the source.
@@ -43,17 +43,30 @@ pub struct Writer<'a> {
     next: usize,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> KernelGenerator<'a> {
     pub fn new(
         query: &'a Query,
-        shape: &'a Shape,
+        shape: &'a GroupLayout,
         (columns, signature): (&'a [usize], &'a Signature),
         (keys, groups): (&'a [KeyColumn], Option<usize>),
-    ) -> Writer<'a> {
-        let home = Home::new(groups, shape.words());
-        let (places, tests, constants, body) = (Vec::new(), Vec::new(), Vec::new(), String::new());
+    ) -> KernelGenerator<'a> {
+        let group_memory = GroupMemory::new(groups, shape.words());
+        let (locations, tests, constants, body) = (Vec::new(), Vec::new(), Vec::new(), String::new());
         let groups = groups.unwrap_or(1);
-        Writer { query, shape, columns, signature, keys, groups, home, places, tests, constants, body, next: 0 }
+        KernelGenerator {
+            query,
+            shape,
+            columns,
+            signature,
+            keys,
+            groups,
+            group_memory,
+            locations,
+            tests,
+            constants,
+            body,
+            next: 0,
+        }
     }
 
     /// The kernel's source, or what it cannot say.
@@ -111,9 +124,9 @@ impl<'a> Writer<'a> {
     }
 
     /// Notes an overflow, if the row counts.
-    fn overflow(&mut self, condition: &str, place: &Place, counts: &str) {
-        let number = self.places.len() as u64;
-        self.places.push(place.clone());
+    fn overflow(&mut self, condition: &str, place: &SourceLocation, counts: &str) {
+        let number = self.locations.len() as u64;
+        self.locations.push(place.clone());
         self.line(&format!("if ({condition} && {counts}) atomicMin((i64*)call.error, {number}ll);"));
     }
 
@@ -126,8 +139,8 @@ impl<'a> Writer<'a> {
             Expr::Column { index, kind } => {
                 let column = self.local(*index);
                 let read = match kind {
-                    Kind::F64 => format!("double {value} = kv_f64(c{column}[r]);"),
-                    Kind::Bool => format!("bool {value} = c{column}[r] != 0;"),
+                    ValueType::F64 => format!("double {value} = kv_f64(c{column}[r]);"),
+                    ValueType::Bool => format!("bool {value} = c{column}[r] != 0;"),
                     _ => format!("i64 {value} = (i64)c{column}[r];"),
                 };
                 self.line(&format!("{read} bool {known} = k{column}[r];"));
@@ -150,7 +163,7 @@ impl<'a> Writer<'a> {
             }
             Expr::Absolute(inner, place) => {
                 let (of, of_known) = self.expr(inner, counts)?;
-                if inner.kind() == Kind::F64 {
+                if inner.kind() == ValueType::F64 {
                     self.line(&format!(
                         "double {value} = kv_f64(kv_bits({of}) & ~(1ull << 63)); bool {known} = {of_known};"
                     ));
@@ -178,7 +191,7 @@ impl<'a> Writer<'a> {
     fn condition(&mut self, expr: &Expr, counts: &str, (value, known): (&str, &str)) -> Result<(), String> {
         match expr {
             Expr::Compare { operator, left, right } => {
-                let is_float = left.kind() == Kind::F64;
+                let is_float = left.kind() == ValueType::F64;
                 let ((one, one_known), (other, other_known)) = (self.expr(left, counts)?, self.expr(right, counts)?);
                 let ordered =
                     |name: &str| if is_float { format!("kv_ordered(kv_bits({name}))") } else { name.to_owned() };
@@ -224,11 +237,11 @@ impl<'a> Writer<'a> {
     fn arithmetic(
         &mut self,
         (operator, left, right): (Arithmetic, &Expr, &Expr),
-        place: &Place,
+        place: &SourceLocation,
         counts: &str,
         (value, known): (&str, &str),
     ) -> Result<(), String> {
-        let is_float = left.kind() == Kind::F64;
+        let is_float = left.kind() == ValueType::F64;
         let ((a, ak), (b, bk)) = (self.expr(left, counts)?, self.expr(right, counts)?);
         self.line(&format!("bool {known} = {ak} && {bk};"));
         if is_float {
@@ -270,25 +283,25 @@ impl<'a> Writer<'a> {
         self.line(&into("0".to_owned(), "in ? 1ull : 0ull".to_owned(), Op::Add));
         let query = self.query;
         for (aggregate, (part, at)) in query.aggregates.iter().zip(self.shape.parts.clone()) {
-            if part == Part::Rows {
+            if part == AggregateLayout::Rows {
                 continue;
             }
             let argument = &aggregate.arguments[0];
             let (value, known) = self.expr(argument, "in")?;
-            let is_float = argument.kind() == Kind::F64;
+            let is_float = argument.kind() == ValueType::F64;
             let id = self.name();
             self.line(&format!("bool w{id} = in && {known};"));
             let count = into(at.to_string(), format!("w{id} ? 1ull : 0ull"), Op::Add);
             match part {
-                Part::Rows => {}
-                Part::Count => self.line(&count),
-                Part::Whole => {
+                AggregateLayout::Rows => {}
+                AggregateLayout::Count => self.line(&count),
+                AggregateLayout::Integer => {
                     self.line(&count);
                     let low = format!("w{id} ? (u64){value} & 0xFFFFFFFFull : 0ull");
                     self.line(&into((at + 1).to_string(), low, Op::Add));
                     self.line(&into((at + 2).to_string(), format!("w{id} ? (u64)({value} >> 32) : 0ull"), Op::Add));
                 }
-                Part::Float { scale } => {
+                AggregateLayout::Float { scale } => {
                     self.line(&count);
                     let (scale, undo) = (self.constant(scale.to_bits()), self.constant((1.0 / scale).to_bits()));
                     self.line(&format!(
@@ -297,14 +310,14 @@ impl<'a> Writer<'a> {
                     self.line(&into((at + 1).to_string(), format!("h{id}"), Op::Add));
                     self.line(&into((at + 2).to_string(), format!("l{id}"), Op::Add));
                 }
-                Part::End { is_max } => {
+                AggregateLayout::Extreme { is_max } => {
                     self.line(&count);
                     let key = if is_float { format!("kv_ordered(kv_bits({value}))") } else { format!("(i64){value}") };
                     let (op, nothing) =
                         if is_max { (Op::Max, "(i64)(1ull << 63)") } else { (Op::Min, "0x7FFFFFFFFFFFFFFFll") };
                     self.line(&into((at + 1).to_string(), format!("(u64)(w{id} ? {key} : {nothing})"), op));
                 }
-                Part::Bins { low, high, bins } => {
+                AggregateLayout::Bins { low, high, bins } => {
                     let (low, high) = (self.constant(low.to_bits()), self.constant(high.to_bits()));
                     self.line(&format!("double l{id} = kv_f64({low}), u{id} = kv_f64({high});"));
                     self.line(&format!("bool i{id} = {value} >= l{id} && {value} < u{id};"));
@@ -325,18 +338,22 @@ impl<'a> Writer<'a> {
         let (words, groups, columns) = (self.shape.words(), self.groups, self.columns.len());
         let is_narrow = |(layout, has_gaps): &(Layout, bool)| matches!(layout, Layout::Packed(_)) && !has_gaps;
         // As many rows at once as registers allow without spilling at five blocks a multiprocessor.
-        let is_few = columns <= 2 && self.home == Home::Registers;
+        let is_few = columns <= 2 && self.group_memory == GroupMemory::Registers;
         let rows = match words {
             ..=4 if is_few && self.signature.columns.iter().all(is_narrow) => 4,
             ..=6 if is_few => 2,
             _ => 1,
         };
         let mut out = format!("#define KV_ROWS {rows}u\n{}{}", include_str!("prelude.cu"), include_str!("loads.cu"));
-        let has_bins = self.shape.parts.iter().any(|(part, _)| matches!(part, Part::Bins { .. }));
+        let has_bins = self.shape.parts.iter().any(|(part, _)| matches!(part, AggregateLayout::Bins { .. }));
         // Counts in bins are at a place that is not known beforehand, which registers do not have.
-        let home = if self.home == Home::Registers && has_bins { Home::Shared } else { self.home };
+        let group_memory = if self.group_memory == GroupMemory::Registers && has_bins {
+            GroupMemory::Shared
+        } else {
+            self.group_memory
+        };
         let _ = writeln!(out, "#define KV_WORDS {words}u");
-        if home != Home::Memory {
+        if group_memory != GroupMemory::Global {
             let _ = writeln!(out, "#define KV_GROUPS {groups}u");
         }
         out.push_str("static __device__ __forceinline__ int kv_op(u32 word) { return ");
@@ -345,12 +362,12 @@ impl<'a> Writer<'a> {
             let _ = write!(out, "word == {word}u ? {} : ", op_word(*op));
         }
         out.push_str("KV_ADD; }\n");
-        let (into, at, copies) = home.macros();
+        let (into, at, copies) = group_memory.macros();
         let _ =
             write!(out, "#define KV_INTO(op, at, value) {into}\n#define KV_AT(at) {at}\n#define KV_COPIES {copies}u\n");
         out.push_str("extern \"C\" __global__ void __launch_bounds__(256, KV_BLOCKS) scan(const kv_call call) {\n");
-        out.push_str(home.begin());
-        if home == Home::WarpCopies {
+        out.push_str(group_memory.prologue());
+        if group_memory == GroupMemory::WarpCopies {
             out.push_str("    u64* mine = kept + (threadIdx.x / KV_LANES) % KV_COPIES * KV_GROUPS * KV_WORDS;\n");
         }
         let stride = table_words(columns, self.tests.len(), self.keys.len());
@@ -376,7 +393,7 @@ impl<'a> Writer<'a> {
         );
         out.push_str(&self.body);
         out.push_str("          }\n        }\n    }\n");
-        out.push_str(home.end());
+        out.push_str(group_memory.epilogue());
         out.push_str("}\n");
         out
     }

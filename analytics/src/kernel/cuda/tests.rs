@@ -19,7 +19,7 @@ fn emulated(has_compiler: bool) -> Option<Cuda> {
 }
 
 #[test]
-fn written_kernels_pass_the_suite_on_a_processor_that_plays_a_device() {
+fn generated_kernels_pass_the_suite_on_the_emulator() {
     let Some(cuda) = emulated(true) else { return };
     suite::check_shapes(&cuda);
     suite::check_repeats(&cuda, &cuda);
@@ -27,7 +27,7 @@ fn written_kernels_pass_the_suite_on_a_processor_that_plays_a_device() {
 }
 
 #[test]
-fn without_a_compiler_the_embedded_kernel_passes_the_same_suite() {
+fn embedded_kernel_passes_the_suite_without_nvrtc() {
     let Some(cuda) = emulated(false) else { return };
     suite::check_shapes(&cuda);
     suite::check_repeats(&cuda, &cuda);
@@ -35,7 +35,7 @@ fn without_a_compiler_the_embedded_kernel_passes_the_same_suite() {
 }
 
 #[test]
-fn products_of_columns_are_those_of_a_plain_loop() {
+fn dot_products_match_plain_loop() {
     let Some(cuda) = emulated(true) else { return };
     for (count, rows) in [(2, 1), (5, 300), (33, 1_000), (70, 257)] {
         let number =
@@ -53,29 +53,29 @@ fn products_of_columns_are_those_of_a_plain_loop() {
 }
 
 #[test]
-fn a_matrix_from_a_device_is_that_of_the_processor() {
+fn gpu_correlation_matrix_matches_cpu() {
     let Some(cuda) = emulated(true) else { return };
     let number = |column: usize, row: usize| match crate::intern::mix((column * 9_973 + row) as u64) {
         gap if column == 3 && gap.is_multiple_of(13) => f64::NAN,
-        roll => (roll % 2_001) as f64 / 7.0 + row as f64 * (column % 3) as f64,
+        random => (random % 2_001) as f64 / 7.0 + row as f64 * (column % 3) as f64,
     };
     let columns = (0..40).map(|column| (0..500).map(|row| number(column, row)).collect()).collect();
     let series = crate::correlate::Series::new(columns).unwrap();
-    let (there, here) = (series.matrix_on(&cuda, 100, 300).unwrap(), series.matrix(100, 300, 1));
-    for (there, here) in there.coefficients().iter().zip(here.coefficients()) {
-        assert!((there - here).abs() < 1e-12, "{there} {here}");
+    let (on_gpu, on_cpu) = (series.matrix_on(&cuda, 100, 300).unwrap(), series.matrix(100, 300, 1));
+    for (on_gpu, on_cpu) in on_gpu.coefficients().iter().zip(on_cpu.coefficients()) {
+        assert!((on_gpu - on_cpu).abs() < 1e-12, "{on_gpu} {on_cpu}");
     }
 }
 
 #[test]
-fn columns_stay_on_the_device_within_its_memory_and_are_not_moved_again() {
+fn resident_columns_are_not_uploaded_again() {
     let Some(cuda) = emulated(true) else { return };
     let (schema, chunks) = suite::chunks(1, &[3_000, 200]);
-    let ask = |aggregates| {
+    let parse_query = |aggregates| {
         let text = Text { aggregates, filter: None, groups: None };
         Query::parse(text, &schema, &Limits::default()).unwrap()
     };
-    let (some, others) = (ask("sum(half)"), ask("sum(half), sum(y)"));
+    let (some, others) = (parse_query("sum(half)"), parse_query("sum(half), sum(y)"));
     let all = cuda.bytes_to_move(&others, &chunks);
     assert_eq!(cuda.bytes_to_move(&some, &chunks), 2 * 3_000 + 2 * 200, "two bytes a row");
     cuda.scan(&some, &chunks, &Limits::default()).unwrap();
@@ -84,7 +84,7 @@ fn columns_stay_on_the_device_within_its_memory_and_are_not_moved_again() {
 }
 
 #[test]
-fn without_a_driver_it_says_so_and_does_not_panic() {
+fn open_without_driver_returns_an_error() {
     match open() {
         Ok(cuda) => assert!(!cuda.device_name().is_empty()),
         Err(reason) => assert!(reason.contains("driver") || reason.contains("capability"), "{reason}"),
@@ -94,7 +94,7 @@ fn without_a_driver_it_says_so_and_does_not_panic() {
 /// Sources of every rung of the ladder.
 fn sources() -> Vec<(&'static str, String)> {
     let (schema, chunks): (Schema, _) = suite::chunks(1, &[3_000]);
-    let questions = [
+    let queries = [
         ("filter and sum", "sum(y)", Some("byte < 40"), None),
         ("packed filter and sum", "sum(half)", Some("byte < 40"), None),
         ("min and max", "min(x), max(wide)", None, None),
@@ -106,10 +106,10 @@ fn sources() -> Vec<(&'static str, String)> {
     let write = |(name, aggregates, filter, groups)| {
         let query = Query::parse(Text { aggregates, filter, groups }, &schema, &Limits::default()).unwrap();
         let mut plan = Plan::new(&query, &[&chunks[0]], true).unwrap();
-        let Code::Written(source) = plan.passes.remove(0).code else { panic!("{name} has no generated kernel") };
+        let Code::Generated(source) = plan.passes.remove(0).code else { panic!("{name} has no generated kernel") };
         (name, source)
     };
-    questions.into_iter().map(write).collect()
+    queries.into_iter().map(write).collect()
 }
 
 /// What the assembler reports of one kernel.
@@ -149,7 +149,7 @@ fn occupancy(registers: u32, shared: u32, (shared_kib, warps): (u32, u32)) -> f6
 }
 
 #[test]
-fn every_kernel_compiles_for_devices_and_leaves_room_for_enough_warps() {
+fn kernels_compile_for_every_target_with_enough_occupancy() {
     let Ok(nvrtc) = Nvrtc::open().inspect_err(|reason| println!("SKIPPED: {reason}; .ci/run installs one")) else {
         return;
     };
@@ -181,7 +181,7 @@ fn every_kernel_compiles_for_devices_and_leaves_room_for_enough_warps() {
     }
     let fresh = compile_embedded().unwrap();
     if compiler(&fresh) == compiler(device::PTX) {
-        assert!(fresh == device::PTX, "embedded.ptx is not what its sources compile to: {FRESHEN}");
+        assert!(fresh == device::PTX, "embedded.ptx is not what its sources compile to: {REGENERATE_HINT}");
     } else {
         println!(
             "embedded.ptx is not compared: it is from {:?}, this is {:?}",
@@ -197,14 +197,15 @@ fn compiler(ptx: &str) -> Option<&str> {
 }
 
 /// How the embedded kernels are compiled anew.
-const FRESHEN: &str = "with NVRTC 12.0, cargo run -p kvorum-analytics --bin kernel-bench ptx and replace the file";
+const REGENERATE_HINT: &str =
+    "with NVRTC 12.0, cargo run -p kvorum-analytics --bin kernel-bench ptx and replace the file";
 
 /// Holds without NVRTC too: whoever changes a source sees it here.
 #[test]
-fn the_embedded_kernels_were_compiled_from_these_sources() {
+fn embedded_ptx_matches_its_sources() {
     let hash = format!("{:016x}", crate::intern::text_hash(EMBEDDED));
-    assert!(device::PTX.contains(&hash), "embedded.ptx lacks the hash {hash} of its sources: {FRESHEN}");
-    assert!(device::PTX.contains(".version 8.0\n.target sm_75\n"), "CUDA 12.0 must load it on a T4: {FRESHEN}");
+    assert!(device::PTX.contains(&hash), "embedded.ptx lacks the hash {hash} of its sources: {REGENERATE_HINT}");
+    assert!(device::PTX.contains(".version 8.0\n.target sm_75\n"), "CUDA 12.0 must load it on a T4: {REGENERATE_HINT}");
     for kernel in ["interpret", "multiply", "gather"] {
         assert!(device::PTX.contains(&format!(".entry {kernel}(")), "{kernel} is not in embedded.ptx");
     }

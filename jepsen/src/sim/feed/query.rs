@@ -7,7 +7,7 @@ use crate::workload::{
 };
 use kvorum_analytics::{
     Value,
-    executor::{Choice, Executor},
+    executor::{Executor, KernelChoice},
     kernel::Cpu,
     keyspace::Plan,
     query::{Clauses, Statement},
@@ -59,7 +59,7 @@ impl Queries {
         (clauses.aggregates, clauses.filter, clauses.group_by) = (AGGREGATES, FILTER, GROUP_BY);
         let text = Statement::of_clauses(clauses, Statement::TERMS_MAX).map_err(failed)?;
         let (plan, level) = (Arc::new(Plan::new(text, &[], None).map_err(failed)?), store.level(ReadLevel::Quorum));
-        let task = Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor: Choice::Cpu, level };
+        let task = Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor: KernelChoice::Cpu, level };
         let result = coordinator::aggregate(&self.runner, &Dispatch(self, store), task).await.map_err(failed)?;
         let group = |row: &Vec<Value>| match &row[..] {
             [Value::Text(name), Value::I64(count), Value::I64(sum)] => (name.to_string(), *count, *sum),

@@ -40,13 +40,13 @@ pub fn written(written: WriteResult, keyspace: kvorum_api::KeyspaceId) -> Result
             repeated,
             delivered: WireReceipt { keyspace, receipt },
         }),
-        other => Err(untried(other, receipt.shard)),
+        other => Err(not_attempted_error(other, receipt.shard)),
     }
 }
 
-fn untried(outcome: Outcome, shard: ShardId) -> WriteError {
+fn not_attempted_error(outcome: Outcome, shard: ShardId) -> WriteError {
     match outcome {
-        Outcome::RequestIdExpired { why } => WriteError::RequestIdExpired { why: expired_because(why).to_owned() },
+        Outcome::RequestIdExpired { why } => WriteError::RequestIdExpired { why: expiry_reason(why).to_owned() },
         Outcome::OutOfRange { epoch } => {
             WriteError::StaleEpoch { shard, epoch, why: "a key lies outside the shard's range".to_owned() }
         }
@@ -56,7 +56,7 @@ fn untried(outcome: Outcome, shard: ShardId) -> WriteError {
     }
 }
 
-fn expired_because(why: RequestExpiry) -> &'static str {
+fn expiry_reason(why: RequestExpiry) -> &'static str {
     match why {
         RequestExpiry::TooOld => "it was first sent too long ago for its outcome to be remembered",
         RequestExpiry::BelowWatermark => "it is below what the shard remembers of this client",
@@ -100,6 +100,6 @@ fn result(result: OperationResult) -> frame::OperationResult {
 
 /// A receipt of a keyspace.
 #[must_use]
-pub fn delivered(receipt: &Receipt, keyspace: kvorum_api::KeyspaceId) -> WireReceipt {
+pub fn wire_receipt(receipt: &Receipt, keyspace: kvorum_api::KeyspaceId) -> WireReceipt {
     WireReceipt { keyspace, receipt: receipt.clone() }
 }

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 /// A whole request id: the parts a call says itself, and those its frame says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AskedId {
+pub struct FullRequestId {
     /// Who asks.
     pub client: u128,
     /// Below it nothing is waited for.
-    pub lowest_unanswered: u64,
+    pub ack_watermark: u64,
     /// The call's own parts.
     pub parts: RequestIdSuffix,
 }
@@ -24,14 +24,14 @@ pub struct AskedId {
 ///
 /// # Errors
 /// The client part has another length.
-pub fn request_id(id: &proto::RequestId) -> Result<AskedId, Refused> {
+pub fn request_id(id: &proto::RequestId) -> Result<FullRequestId, Refused> {
     let client: [u8; limits::REQUEST_CLIENT_BYTES] = id.client.as_ref().try_into().map_err(|_| {
         let problem = format!("has {} bytes: write exactly {}", id.client.len(), limits::REQUEST_CLIENT_BYTES);
         malformed("request_id.client", problem)
     })?;
-    Ok(AskedId {
+    Ok(FullRequestId {
         client: u128::from_be_bytes(client),
-        lowest_unanswered: id.lowest_unanswered,
+        ack_watermark: id.lowest_unanswered,
         parts: RequestIdSuffix { sequence: id.sequence, first_sent: Stamp(id.first_sent) },
     })
 }

@@ -1,6 +1,6 @@
 //! What is asked, checked against the keyspace's limits, in placement keys.
 
-use super::{asked::AskedId, malformed, merged};
+use super::{asked::FullRequestId, malformed, merged};
 use bytes::Bytes;
 use kvorum_api::{Limits, MergeRule, Mode, ReadLevel, Refused, Sharding, WriteAck, capabilities, frame, limits};
 use kvorum_consensus::metadata::KeyspaceRow;
@@ -57,7 +57,7 @@ fn condition(condition: frame::Condition, limits: &Limits) -> Result<Condition, 
         frame::Condition::Absent => Condition::Absent,
         frame::Condition::Present => Condition::Present,
         frame::Condition::Version(version) => Condition::Version(version),
-        frame::Condition::Value(wanted) => Condition::Value(value("condition.value", wanted, limits)?),
+        frame::Condition::Value(expected) => Condition::Value(value("condition.value", expected, limits)?),
         frame::Condition::Seen(_) => {
             let problem = "is for ap keyspaces that merge by siblings: leave it out";
             return Err(malformed("context", problem));
@@ -75,15 +75,15 @@ fn operation(operation: frame::Operation, keyspace: &KeyspaceRow) -> Result<Oper
         return merged::operation(operation, key, keyspace.id, keyspace.merge);
     }
     Ok(match operation {
-        frame::Operation::Put { value: new, ttl_ms: ttl, condition: wanted, return_previous, .. } => Operation::Put {
+        frame::Operation::Put { value: new, ttl_ms: ttl, condition: expected, return_previous, .. } => Operation::Put {
             key,
             value: value("value", new, limits)?,
             ttl_ms: ttl_ms(ttl)?,
-            condition: condition(wanted, limits)?,
+            condition: condition(expected, limits)?,
             return_previous,
         },
-        frame::Operation::Delete { condition: wanted, return_previous, .. } => {
-            Operation::Delete { key, condition: condition(wanted, limits)?, return_previous }
+        frame::Operation::Delete { condition: expected, return_previous, .. } => {
+            Operation::Delete { key, condition: condition(expected, limits)?, return_previous }
         }
         frame::Operation::Increment { delta, return_previous, .. } => {
             Operation::Increment { key, delta, return_previous }
@@ -95,14 +95,14 @@ fn operation(operation: frame::Operation, keyspace: &KeyspaceRow) -> Result<Oper
 }
 
 fn operation_bytes(operation: &Operation) -> usize {
-    let wanted = |condition: &Condition| match condition {
+    let condition_bytes = |condition: &Condition| match condition {
         Condition::Value(value) => value.len(),
         Condition::Always | Condition::Absent | Condition::Present | Condition::Version(_) => 0,
         Condition::Seen(seen) => seen.encoded_bytes(),
     };
     match operation {
-        Operation::Put { key, value, condition, .. } => key.len() + value.len() + wanted(condition),
-        Operation::Delete { key, condition, .. } => key.len() + wanted(condition),
+        Operation::Put { key, value, condition, .. } => key.len() + value.len() + condition_bytes(condition),
+        Operation::Delete { key, condition, .. } => key.len() + condition_bytes(condition),
         Operation::Increment { key, .. } => key.len(),
     }
 }
@@ -119,9 +119,13 @@ fn returns_previous(operation: &Operation) -> bool {
 ///
 /// # Errors
 /// A field is malformed or over its limit.
-pub fn single(id: Option<AskedId>, asked: frame::Operation, keyspace: &KeyspaceRow) -> Result<WriteCommand, Refused> {
+pub fn single(
+    id: Option<FullRequestId>,
+    requested: frame::Operation,
+    keyspace: &KeyspaceRow,
+) -> Result<WriteCommand, Refused> {
     let request = id.map(request_id).transpose()?;
-    Ok(WriteCommand { request, operations: vec![operation(asked, keyspace)?] })
+    Ok(WriteCommand { request, operations: vec![operation(requested, keyspace)?] })
 }
 
 /// Several operations that happen together or not at all.
@@ -129,29 +133,29 @@ pub fn single(id: Option<AskedId>, asked: frame::Operation, keyspace: &KeyspaceR
 /// # Errors
 /// There are none or too many, or a field is malformed or over its limit.
 pub fn batch(
-    id: Option<AskedId>,
-    asked: Vec<frame::Operation>,
+    id: Option<FullRequestId>,
+    requested: Vec<frame::Operation>,
     keyspace: &KeyspaceRow,
 ) -> Result<WriteCommand, Refused> {
     let limits = &keyspace.limits;
-    if asked.is_empty() {
+    if requested.is_empty() {
         return Err(malformed("operations", "is empty: a batch has at least one operation"));
     }
-    if asked.len() > limits.batch_operations_max {
+    if requested.len() > limits.batch_operations_max {
         return Err(Refused::OverLimit {
             field: "operations",
-            actual: asked.len() as u64,
+            actual: requested.len() as u64,
             limit: "batch_operations_max",
             max: limits.batch_operations_max as u64,
             fix: "send several batches",
         });
     }
     // A single operation is bounded by its own limits; its condition may hold a second value of the largest size.
-    let is_alone = asked.len() == 1;
+    let is_single = requested.len() == 1;
     let request = id.map(request_id).transpose()?;
-    let operations = asked.into_iter().map(|one| operation(one, keyspace)).collect::<Result<Vec<_>, _>>()?;
+    let operations = requested.into_iter().map(|one| operation(one, keyspace)).collect::<Result<Vec<_>, _>>()?;
     let bytes: usize = operations.iter().map(operation_bytes).sum();
-    if !is_alone && bytes > limits.batch_bytes_max {
+    if !is_single && bytes > limits.batch_bytes_max {
         return Err(Refused::OverLimit {
             field: "operations",
             actual: bytes as u64,
@@ -161,11 +165,11 @@ pub fn batch(
         });
     }
     // What was there before is known only when it is too late to refuse.
-    let asking = operations.iter().filter(|operation| returns_previous(operation)).count();
-    if !is_alone && asking * limits.value_bytes_max > limits::BATCH_PREVIOUS_BYTES_MAX {
+    let returning_previous = operations.iter().filter(|operation| returns_previous(operation)).count();
+    if !is_single && returning_previous * limits.value_bytes_max > limits::BATCH_PREVIOUS_BYTES_MAX {
         return Err(Refused::OverLimit {
             field: "return_previous",
-            actual: (asking * limits.value_bytes_max) as u64,
+            actual: (returning_previous * limits.value_bytes_max) as u64,
             limit: "batch_previous_bytes_max",
             max: limits::BATCH_PREVIOUS_BYTES_MAX as u64,
             fix: "ask for fewer previous values in one batch (each counts as keyspaces.value_bytes_max)",
@@ -174,11 +178,11 @@ pub fn batch(
     Ok(WriteCommand { request, operations })
 }
 
-fn request_id(id: AskedId) -> Result<RequestId, Refused> {
+fn request_id(id: FullRequestId) -> Result<RequestId, Refused> {
     if id.parts.sequence == 0 {
         return Err(malformed("request_id.sequence", "is 0: the first request of a client is number 1"));
     }
-    if id.lowest_unanswered > id.parts.sequence {
+    if id.ack_watermark > id.parts.sequence {
         let problem = "is above request_id.sequence: this request itself is unanswered";
         return Err(malformed("request_id.lowest_unanswered", problem));
     }
@@ -190,7 +194,7 @@ fn request_id(id: AskedId) -> Result<RequestId, Refused> {
         client: id.client,
         sequence: id.parts.sequence,
         first_sent: id.parts.first_sent,
-        lowest_unanswered: id.lowest_unanswered,
+        lowest_unanswered: id.ack_watermark,
     })
 }
 
@@ -198,8 +202,8 @@ fn request_id(id: AskedId) -> Result<RequestId, Refused> {
 ///
 /// # Errors
 /// There is nothing to choose in CP.
-pub fn write_ack(asked: Option<WriteAck>, keyspace: &KeyspaceRow) -> Result<WriteAck, Refused> {
-    match (keyspace.mode, asked) {
+pub fn write_ack(requested: Option<WriteAck>, keyspace: &KeyspaceRow) -> Result<WriteAck, Refused> {
+    match (keyspace.mode, requested) {
         (Mode::Cp, Some(ack)) => {
             let problem = format!("is {ack}, and a cp keyspace acknowledges by a majority, always: leave it out");
             Err(malformed("write_ack", problem))
@@ -210,7 +214,7 @@ pub fn write_ack(asked: Option<WriteAck>, keyspace: &KeyspaceRow) -> Result<Writ
             );
             Err(malformed("write_ack", problem))
         }
-        (Mode::Cp | Mode::Ap, asked) => Ok(asked.unwrap_or(keyspace.write_ack)),
+        (Mode::Cp | Mode::Ap, requested) => Ok(requested.unwrap_or(keyspace.write_ack)),
     }
 }
 
@@ -218,7 +222,7 @@ pub fn write_ack(asked: Option<WriteAck>, keyspace: &KeyspaceRow) -> Result<Writ
 ///
 /// # Errors
 /// It has not; the refusal says what to do instead.
-pub fn offered_write(command: &WriteCommand, keyspace: &KeyspaceRow) -> Result<(), Refused> {
+pub fn check_write_supported(command: &WriteCommand, keyspace: &KeyspaceRow) -> Result<(), Refused> {
     if keyspace.mode == Mode::Cp {
         return Ok(());
     }
@@ -262,9 +266,9 @@ pub fn offered_write(command: &WriteCommand, keyspace: &KeyspaceRow) -> Result<(
 ///
 /// # Errors
 /// The keyspace's mode does not honour it, or it is a bound of nothing.
-pub fn read_level(asked: Option<ReadLevel>, keyspace: &KeyspaceRow) -> Result<ReadLevel, Refused> {
-    let Some(level) = asked else { return Ok(keyspace.read_level) };
-    offered(level, keyspace.mode)?;
+pub fn read_level(requested: Option<ReadLevel>, keyspace: &KeyspaceRow) -> Result<ReadLevel, Refused> {
+    let Some(level) = requested else { return Ok(keyspace.read_level) };
+    check_level_supported(level, keyspace.mode)?;
     match level {
         ReadLevel::Bounded(bound) if bound.is_zero() => {
             let freshest = if keyspace.mode == Mode::Cp { ReadLevel::Linearizable } else { ReadLevel::All };
@@ -279,7 +283,7 @@ pub fn read_level(asked: Option<ReadLevel>, keyspace: &KeyspaceRow) -> Result<Re
 ///
 /// # Errors
 /// It does not; the refusal names those it does.
-pub fn offered(level: ReadLevel, mode: Mode) -> Result<(), Refused> {
+pub fn check_level_supported(level: ReadLevel, mode: Mode) -> Result<(), Refused> {
     match capabilities::offer_of_level(level, mode).is_served() {
         true => Ok(()),
         false => Err(Refused::LevelNotOffered { level, mode, offered: mode.levels() }),

@@ -14,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 const FORMAT: u8 = 1;
 
-fn seal(keyspace: KeyspaceId, key: &[u8], seen: &[u8]) -> u64 {
+fn checksum(keyspace: KeyspaceId, key: &[u8], seen: &[u8]) -> u64 {
     let length = (key.len() as u64).to_be_bytes();
     let digest = Sha256::new().chain_update(keyspace.0.to_be_bytes()).chain_update(length).chain_update(key);
     digest.chain_update(seen).finalize().as_slice().get_u64()
@@ -23,13 +23,13 @@ fn seal(keyspace: KeyspaceId, key: &[u8], seen: &[u8]) -> u64 {
 /// What was read of a key, by its placement key.
 #[must_use]
 pub fn encode(keyspace: KeyspaceId, key: &[u8], seen: &VersionVector) -> Bytes {
-    let mut read = BytesMut::with_capacity(seen.encoded_bytes());
-    seen.encode_into(&mut read);
-    let mut context = BytesMut::with_capacity(1 + 4 + 8 + read.len());
+    let mut encoded = BytesMut::with_capacity(seen.encoded_bytes());
+    seen.encode_into(&mut encoded);
+    let mut context = BytesMut::with_capacity(1 + 4 + 8 + encoded.len());
     context.put_u8(FORMAT);
     context.put_u32(keyspace.0);
-    context.put_u64(seal(keyspace, key, &read));
-    context.put(read);
+    context.put_u64(checksum(keyspace, key, &encoded));
+    context.put(encoded);
     context.freeze()
 }
 
@@ -43,11 +43,11 @@ pub fn decode(mut context: Bytes, keyspace: KeyspaceId, key: &[u8]) -> Result<Ve
     if context.len() < 1 + 4 + 8 || context.get_u8() != FORMAT {
         return Err(refuse("is none that this build knows"));
     }
-    let of = KeyspaceId(context.get_u32());
-    if of != keyspace {
-        return Err(refuse(&format!("is of keyspace number {of}, and this is number {keyspace}")));
+    let context_keyspace = KeyspaceId(context.get_u32());
+    if context_keyspace != keyspace {
+        return Err(refuse(&format!("is of keyspace number {context_keyspace}, and this is number {keyspace}")));
     }
-    if context.get_u64() != seal(keyspace, key, &context) {
+    if context.get_u64() != checksum(keyspace, key, &context) {
         return Err(refuse("is of another key, or was changed on the way"));
     }
     let seen = VersionVector::decode_from(&mut context).filter(|_| context.is_empty());
@@ -60,7 +60,7 @@ mod tests {
     use kvorum_api::{Actor, NodeId, StartCount};
 
     #[test]
-    fn a_context_is_of_one_key_and_says_what_was_read() {
+    fn context_round_trips_and_is_bound_to_its_key() {
         let mut seen = VersionVector::new();
         seen.add_run(Actor { node: NodeId(1), start: StartCount(2) }, 1, 3);
         let context = encode(KeyspaceId(7), b"k", &seen);
@@ -69,14 +69,15 @@ mod tests {
             decode(encode(KeyspaceId(7), b"", &VersionVector::new()), KeyspaceId(7), b"").unwrap(),
             VersionVector::new()
         );
-        let said = |context: Bytes, keyspace, key| decode(context, KeyspaceId(keyspace), key).unwrap_err().to_string();
-        assert!(said(context.clone(), 8, b"k").contains("is of keyspace number 7, and this is number 8"));
-        assert!(said(context.clone(), 7, b"j").contains("is of another key"));
-        assert!(said("".into(), 7, b"k").contains("read the key again"));
+        let message =
+            |context: Bytes, keyspace, key| decode(context, KeyspaceId(keyspace), key).unwrap_err().to_string();
+        assert!(message(context.clone(), 8, b"k").contains("is of keyspace number 7, and this is number 8"));
+        assert!(message(context.clone(), 7, b"j").contains("is of another key"));
+        assert!(message("".into(), 7, b"k").contains("read the key again"));
         for at in 5..context.len() {
             let mut changed = context.to_vec();
             changed[at] ^= 1;
-            assert!(said(changed.into(), 7, b"k").contains("changed on the way"), "byte {at}");
+            assert!(message(changed.into(), 7, b"k").contains("changed on the way"), "byte {at}");
         }
     }
 }

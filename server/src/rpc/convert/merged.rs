@@ -14,7 +14,7 @@ use kvorum_api::{KeyspaceId, MergeRule, Refused, frame};
 use kvorum_storage::{Condition, Operation};
 
 /// What a write asks for besides its change, and which of it a rule can have.
-struct Extras {
+struct WriteOptions {
     condition: frame::Condition,
     ttl_ms: Option<u64>,
     return_previous: bool,
@@ -30,18 +30,18 @@ pub fn operation(
     keyspace: KeyspaceId,
     rule: MergeRule,
 ) -> Result<Operation, Refused> {
-    let seen = |extras: Extras, key: &Bytes| extras.condition(rule, keyspace, key);
+    let condition_of = |options: WriteOptions, key: &Bytes| options.condition(rule, keyspace, key);
     match (rule, operation) {
         (MergeRule::Siblings, frame::Operation::Put { value, condition, ttl_ms, return_previous, .. }) => {
-            let condition = seen(Extras { condition, ttl_ms, return_previous }, &key)?;
+            let condition = condition_of(WriteOptions { condition, ttl_ms, return_previous }, &key)?;
             Ok(Operation::Put { key, value, ttl_ms: None, condition, return_previous: false })
         }
         (rule, frame::Operation::Delete { condition, return_previous, .. }) if rule != MergeRule::Lww => {
-            let condition = seen(Extras { condition, ttl_ms: None, return_previous }, &key)?;
+            let condition = condition_of(WriteOptions { condition, ttl_ms: None, return_previous }, &key)?;
             Ok(Operation::Delete { key, condition, return_previous: false })
         }
         (MergeRule::Counter, frame::Operation::Increment { delta, return_previous, .. }) => {
-            seen(Extras { condition: frame::Condition::None, ttl_ms: None, return_previous }, &key)?;
+            condition_of(WriteOptions { condition: frame::Condition::None, ttl_ms: None, return_previous }, &key)?;
             Ok(Operation::Increment { key, delta, return_previous: false })
         }
         (MergeRule::Set, frame::Operation::Add { element, .. }) => {
@@ -51,11 +51,11 @@ pub fn operation(
         (MergeRule::Set, frame::Operation::Remove { element, .. }) => {
             Ok(Operation::Delete { key, condition: Condition::Value(element), return_previous: false })
         }
-        (rule, operation) => Err(foreign(rule, &operation)),
+        (rule, operation) => Err(unsupported_operation(rule, &operation)),
     }
 }
 
-impl Extras {
+impl WriteOptions {
     /// The condition of a write, if it asks for nothing that its rule has not.
     fn condition(self, rule: MergeRule, keyspace: KeyspaceId, key: &[u8]) -> Result<Condition, Refused> {
         if self.ttl_ms.is_some() {
@@ -92,8 +92,8 @@ impl Extras {
 }
 
 /// A write of another rule.
-fn foreign(rule: MergeRule, operation: &frame::Operation) -> Refused {
-    let (field, of) = match operation {
+fn unsupported_operation(rule: MergeRule, operation: &frame::Operation) -> Refused {
+    let (field, required_rule) = match operation {
         frame::Operation::Put { .. } | frame::Operation::Delete { .. } => ("put", "lww or siblings"),
         frame::Operation::Increment { .. } => ("increment", "counter, or a cp keyspace"),
         frame::Operation::Add { .. } => ("add", "set"),
@@ -104,5 +104,8 @@ fn foreign(rule: MergeRule, operation: &frame::Operation) -> Refused {
         MergeRule::Counter => "increment the key, or delete it to begin anew",
         MergeRule::Set => "add and remove elements",
     };
-    malformed(field, format!("is not for a keyspace that merges by {rule}: {instead}, or use one that merges by {of}"))
+    malformed(
+        field,
+        format!("is not for a keyspace that merges by {rule}: {instead}, or use one that merges by {required_rule}"),
+    )
 }

@@ -21,8 +21,8 @@ fn position(position: LogPosition) -> proto::Position {
 
 /// A receipt, with the token of what was seen by it. A write has no level, a read no acknowledgement, AP no position.
 #[must_use]
-pub fn receipt(delivered: &WireReceipt) -> proto::Receipt {
-    let receipt = &delivered.receipt;
+pub fn receipt(wire_receipt: &WireReceipt) -> proto::Receipt {
+    let receipt = &wire_receipt.receipt;
     proto::Receipt {
         mode: receipt.mode.to_string(),
         level: receipt.level.map(|level| level.to_string()).unwrap_or_default(),
@@ -37,7 +37,7 @@ pub fn receipt(delivered: &WireReceipt) -> proto::Receipt {
         position: (receipt.mode == Mode::Cp).then(|| position(receipt.position)),
         // Rounded up: what is answered is no older than this.
         staleness_ms: receipt.staleness.map(|staleness| staleness.as_nanos().div_ceil(1_000_000) as u64),
-        session_token: delivered.session_token().encode(),
+        session_token: wire_receipt.session_token().encode(),
         durable_replicas: receipt.durable_replicas,
         at_risk_ms: receipt.at_risk.map(|at_risk| at_risk.as_millis() as u64),
         stamp: receipt.stamp.0,

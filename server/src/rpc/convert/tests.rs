@@ -39,7 +39,7 @@ fn batch(id: Option<proto::RequestId>, operations: Vec<proto::Operation>) -> Res
     command::batch(id, operations, &row())
 }
 
-fn refusal(id: Option<proto::RequestId>, operations: Vec<proto::Operation>) -> Refused {
+fn rejection(id: Option<proto::RequestId>, operations: Vec<proto::Operation>) -> Refused {
     batch(id, operations).expect_err("must be refused")
 }
 
@@ -58,34 +58,31 @@ fn field(refused: &Refused) -> &'static str {
 }
 
 #[test]
-fn a_write_within_its_limits_is_taken_as_it_is() {
+fn write_within_limits_is_accepted() {
     let command = batch(Some(id()), vec![put(16, 32)]).unwrap();
     assert_eq!(command.request.unwrap().client, u128::from_be_bytes([1; 16]));
     assert!(matches!(&command.operations[0], Operation::Put { condition: Condition::Always, ttl_ms: None, .. }));
 }
 
 #[test]
-fn every_limit_is_refused_by_its_name() {
-    assert_eq!(refusal(None, vec![put(0, 1)]), Refused::KeyEmpty);
-    assert_eq!(limit(&refusal(None, vec![put(17, 1)])), "key_bytes_max");
-    assert_eq!(limit(&refusal(None, vec![put(1, 33)])), "value_bytes_max");
-    assert_eq!(limit(&refusal(None, vec![put(1, 1); 4])), "batch_operations_max");
-    assert_eq!(limit(&refusal(None, vec![put(1, 31), put(2, 31)])), "batch_bytes_max");
+fn each_exceeded_limit_is_named() {
+    assert_eq!(rejection(None, vec![put(0, 1)]), Refused::KeyEmpty);
+    assert_eq!(limit(&rejection(None, vec![put(17, 1)])), "key_bytes_max");
+    assert_eq!(limit(&rejection(None, vec![put(1, 33)])), "value_bytes_max");
+    assert_eq!(limit(&rejection(None, vec![put(1, 1); 4])), "batch_operations_max");
+    assert_eq!(limit(&rejection(None, vec![put(1, 31), put(2, 31)])), "batch_bytes_max");
     let mut long_lived = put(1, 1);
     if let Some(operation::Kind::Put(put)) = &mut long_lived.kind {
         put.ttl_ms = Some(limits::TTL_MS_MAX + 1);
     }
-    assert_eq!(limit(&refusal(None, vec![long_lived])), "ttl_ms_max");
-    let sentence = refusal(None, vec![put(1, 33)]).to_string();
-    assert!(
-        sentence.contains("value has 33") && sentence.contains("is 32") && sentence.contains("raise"),
-        "{sentence}"
-    );
+    assert_eq!(limit(&rejection(None, vec![long_lived])), "ttl_ms_max");
+    let message = rejection(None, vec![put(1, 33)]).to_string();
+    assert!(message.contains("value has 33") && message.contains("is 32") && message.contains("raise"), "{message}");
 }
 
 /// What a batch answers is bounded before it is known.
 #[test]
-fn previous_values_of_a_batch_are_bounded_by_their_largest() {
+fn previous_values_of_batch_are_bounded_by_max_value_size() {
     let limits = Limits { value_bytes_max: 16 << 20, ..LIMITS };
     let wide = KeyspaceRow { limits, ..row() };
     let delete = |key: u8| frame::Operation::Delete {
@@ -101,23 +98,23 @@ fn previous_values_of_a_batch_are_bounded_by_their_largest() {
 }
 
 #[test]
-fn the_value_of_a_condition_is_bounded_too() {
+fn condition_value_is_size_limited() {
     let mut guarded = put(1, 1);
     if let Some(operation::Kind::Put(put)) = &mut guarded.kind {
         let kind = Some(proto::condition::Kind::Value(vec![0; 33].into()));
         put.condition = Some(proto::Condition { kind });
     }
-    assert!(matches!(refusal(None, vec![guarded]), Refused::OverLimit { field: "condition.value", .. }));
+    assert!(matches!(rejection(None, vec![guarded]), Refused::OverLimit { field: "condition.value", .. }));
 }
 
 #[test]
-fn what_means_nothing_is_refused_with_the_name_of_the_field() {
-    assert_eq!(field(&refusal(None, vec![])), "operations");
-    assert_eq!(field(&refusal(None, vec![proto::Operation { kind: None }])), "operations");
+fn malformed_request_error_names_the_field() {
+    assert_eq!(field(&rejection(None, vec![])), "operations");
+    assert_eq!(field(&rejection(None, vec![proto::Operation { kind: None }])), "operations");
     let with = |change: fn(&mut proto::RequestId)| {
         let mut id = id();
         change(&mut id);
-        field(&refusal(Some(id), vec![put(1, 1)]))
+        field(&rejection(Some(id), vec![put(1, 1)]))
     };
     assert_eq!(with(|id| id.client = vec![1; 15].into()), "request_id.client");
     assert_eq!(with(|id| id.sequence = 0), "request_id.sequence");
@@ -126,18 +123,18 @@ fn what_means_nothing_is_refused_with_the_name_of_the_field() {
 }
 
 #[test]
-fn levels_that_cannot_be_honoured_are_refused() {
-    let ask = |kind: Kind, staleness_ms_max: u32| {
+fn unsupported_read_levels_are_rejected() {
+    let level_of = |kind: Kind, staleness_ms_max: u32| {
         let level = asked::read_level(Some(proto::ReadLevel { kind: kind.into(), staleness_ms_max }))?;
         command::read_level(level, &row())
     };
-    assert_eq!(ask(Kind::Default, 0), Ok(ReadLevel::Linearizable));
-    assert_eq!(ask(Kind::Local, 0), Ok(ReadLevel::Local));
-    assert_eq!(ask(Kind::Session, 0), Ok(ReadLevel::Session));
-    assert_eq!(ask(Kind::Bounded, 5), Ok(ReadLevel::Bounded(Duration::from_millis(5))));
-    assert_eq!(field(&ask(Kind::Bounded, 0).unwrap_err()), "level.staleness_ms_max");
+    assert_eq!(level_of(Kind::Default, 0), Ok(ReadLevel::Linearizable));
+    assert_eq!(level_of(Kind::Local, 0), Ok(ReadLevel::Local));
+    assert_eq!(level_of(Kind::Session, 0), Ok(ReadLevel::Session));
+    assert_eq!(level_of(Kind::Bounded, 5), Ok(ReadLevel::Bounded(Duration::from_millis(5))));
+    assert_eq!(field(&level_of(Kind::Bounded, 0).unwrap_err()), "level.staleness_ms_max");
     for kind in [Kind::One, Kind::Quorum, Kind::All] {
-        let refused = ask(kind, 0).unwrap_err();
+        let refused = level_of(kind, 0).unwrap_err();
         let Refused::LevelNotOffered { offered, .. } = refused else { panic!("{refused}") };
         assert_eq!(offered, "linearizable, session, bounded or local");
     }
@@ -164,24 +161,24 @@ fn receipt() -> Receipt {
     }
 }
 
-fn delivered(receipt: Receipt) -> WireReceipt {
+fn wire_receipt(receipt: Receipt) -> WireReceipt {
     WireReceipt { keyspace: KeyspaceId(6), receipt }
 }
 
 #[test]
-fn a_write_receipt_names_its_acknowledgement_and_a_read_receipt_its_level() {
-    let written = proto_out::receipt(&delivered(receipt()));
+fn write_receipt_has_ack_and_read_receipt_has_level() {
+    let written = proto_out::receipt(&wire_receipt(receipt()));
     assert_eq!((written.ack.as_str(), written.level.as_str(), written.durable_replicas), ("majority", "", 2));
     let staleness = Some(Duration::from_micros(1_001));
     let read = Receipt { level: Some(ReadLevel::Local), durable_replicas: 0, staleness, ..receipt() };
-    let read = proto_out::receipt(&delivered(read));
+    let read = proto_out::receipt(&wire_receipt(read));
     assert_eq!((read.ack.as_str(), read.level.as_str()), ("", "local"));
     assert_eq!(read.staleness_ms, Some(2), "a staleness is rounded up");
 }
 
 #[test]
-fn every_receipt_carries_the_token_of_what_was_seen() {
-    let token = SessionToken::decode(&proto_out::receipt(&delivered(receipt())).session_token).unwrap();
+fn receipt_carries_session_token() {
+    let token = SessionToken::decode(&proto_out::receipt(&wire_receipt(receipt())).session_token).unwrap();
     assert_eq!((token.keyspace, token.stamp), (KeyspaceId(6), Stamp(9)));
     let seen = token.shards[&ShardId(1)];
     assert_eq!((seen.incarnation, seen.position), (5, LogPosition { term: 3, index: 4 }));
@@ -192,16 +189,16 @@ fn outcome(outcome: Outcome) -> Result<frame::Outcome, WriteError> {
 }
 
 #[test]
-fn an_expired_request_id_is_an_error_with_unknown_effect_and_a_foreign_key_one_with_none() {
+fn expired_id_has_unknown_effect_and_out_of_range_key_has_none() {
     let expired = outcome(Outcome::RequestIdExpired { why: RequestExpiry::TooOld }).unwrap_err();
     assert_eq!(expired.effect(), kvorum_api::Effect::Unknown);
-    let foreign = outcome(Outcome::OutOfRange { epoch: 3 }).unwrap_err();
-    assert!(matches!(foreign, WriteError::StaleEpoch { epoch: 3, .. }));
-    assert_eq!(foreign.effect(), kvorum_api::Effect::None);
+    let out_of_range = outcome(Outcome::OutOfRange { epoch: 3 }).unwrap_err();
+    assert!(matches!(out_of_range, WriteError::StaleEpoch { epoch: 3, .. }));
+    assert_eq!(out_of_range.effect(), kvorum_api::Effect::None);
 }
 
 #[test]
-fn a_forgotten_previous_value_says_that_it_is_forgotten() {
+fn forgotten_previous_value_is_flagged() {
     let result = OperationResult {
         status: OperationStatus::Applied,
         previous: Previous::VersionOnly(Version::default()),

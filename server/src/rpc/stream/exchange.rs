@@ -3,10 +3,10 @@
 //! **Invariant.** What is in flight is bounded in calls and bytes: beyond it no frame is read, and the client's own
 //! window fills. One frame more than the bound may be in flight, never two.
 
-use super::work::{Begun, Done, Work};
+use super::work::{Completion, StartResult, Work};
 use crate::{
     metrics,
-    rpc::{door::Door, status, undecodable},
+    rpc::{door::Frontend, status, undecodable},
 };
 use bytes::Bytes;
 use futures::{FutureExt as _, Stream, StreamExt as _, stream::FuturesUnordered};
@@ -29,23 +29,23 @@ const CALLS_IN_FLIGHT_MAX: usize = 4 * CALLS_MAX;
 const BYTES_IN_FLIGHT_MAX: usize = 4 * BYTES_MAX;
 
 /// Bytes of answers that are not sent: beyond, nothing in flight is driven on until the client takes some.
-const ANSWER_BYTES_MAX: usize = 4 * BYTES_MAX;
+const UNSENT_BYTES_MAX: usize = 4 * BYTES_MAX;
 
 /// Bytes from which on a frame of answers is full: it is read once more on its way, and should be in the cache then.
 const FRAME_BYTES: usize = 64 << 10;
 
 /// Bytes of an answer, about: by so much more than the last one a frame may grow at no cost.
-const ANSWER_BYTES: usize = 512;
+const TYPICAL_RESPONSE_BYTES: usize = 512;
 
 /// A client that takes no answer for so long, while so many wait, is gone: what it asked for holds up others.
-const READER_PATIENCE: Duration = Duration::from_secs(30);
+const SLOW_READER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One stream.
 pub struct Exchange {
-    door: Arc<Door>,
+    frontend: Arc<Frontend>,
     sender: mpsc::Sender<Result<StreamFrame, Status>>,
     /// What its client reads.
-    replies: ReplyFormat,
+    reply_format: ReplyFormat,
     /// Frames of answers that are full, and their bytes.
     full: VecDeque<Bytes>,
     full_bytes: usize,
@@ -55,109 +55,109 @@ pub struct Exchange {
     last_bytes: usize,
     calls_in_flight: usize,
     bytes_in_flight: usize,
-    figures: metrics::RequestFigures,
+    request_metrics: metrics::RequestMetrics,
 }
 
 /// What may happen to a stream next.
 enum Event {
     /// The wire takes another frame of answers.
-    Room,
+    Writable,
     /// Something in flight was answered.
-    Done(Done),
+    Done(Completion),
     /// A frame arrived; `None` = the client has sent its last.
     Frame(Option<Result<StreamFrame, Status>>),
     /// The node is stopping.
-    Drained,
+    Draining,
     /// The client went away.
-    Gone,
+    Disconnected,
 }
 
 impl Exchange {
     pub(super) fn new(
-        door: Arc<Door>,
+        frontend: Arc<Frontend>,
         sender: mpsc::Sender<Result<StreamFrame, Status>>,
-        replies: ReplyFormat,
+        reply_format: ReplyFormat,
     ) -> Self {
         Exchange {
-            door,
+            frontend,
             sender,
-            replies,
+            reply_format,
             full: VecDeque::new(),
             full_bytes: 0,
             open: None,
             last_bytes: 0,
             calls_in_flight: 0,
             bytes_in_flight: 0,
-            figures: metrics::RequestFigures::new(),
+            request_metrics: metrics::RequestMetrics::new(),
         }
     }
 
-    fn has_room(&self) -> bool {
-        self.calls_in_flight < CALLS_IN_FLIGHT_MAX && self.bytes_in_flight + self.ready_bytes() < BYTES_IN_FLIGHT_MAX
+    fn can_read(&self) -> bool {
+        self.calls_in_flight < CALLS_IN_FLIGHT_MAX && self.bytes_in_flight + self.unsent_bytes() < BYTES_IN_FLIGHT_MAX
     }
 
-    fn has_answers(&self) -> bool {
+    fn has_responses(&self) -> bool {
         !self.full.is_empty() || self.open.is_some()
     }
 
     /// Bytes of answers that wait for the wire.
-    fn ready_bytes(&self) -> usize {
+    fn unsent_bytes(&self) -> usize {
         self.full_bytes + self.open.as_ref().map_or(0, ReplyWriter::bytes)
     }
 
     /// Whether answers may be added to those that wait.
-    fn takes_answers(&self) -> bool {
-        self.ready_bytes() < ANSWER_BYTES_MAX
+    fn can_buffer_responses(&self) -> bool {
+        self.unsent_bytes() < UNSENT_BYTES_MAX
     }
 
     /// Serves it until the client has sent its last frame, sends what is none, or goes away, or the node drains.
     pub(super) async fn run(mut self, frames: impl Stream<Item = Result<StreamFrame, Status>> + Send) {
         let mut frames = std::pin::pin!(frames);
-        let mut draining = self.door.draining.subscribe();
+        let mut draining = self.frontend.draining.subscribe();
         let mut running = FuturesUnordered::new();
         // `Some` = no frame is read any more, and this is what the stream ends with.
-        let mut last_words: Option<Option<Status>> = None;
-        while last_words.is_none() || !running.is_empty() || self.has_answers() {
-            let reads = last_words.is_none() && self.has_room();
+        let mut end_status: Option<Option<Status>> = None;
+        while end_status.is_none() || !running.is_empty() || self.has_responses() {
+            let reads = end_status.is_none() && self.can_read();
             let event = tokio::select! {
                 biased;
                 // Answers first: they free what a new frame needs.
-                room = self.sender.reserve(), if self.has_answers() => match room {
-                    Ok(_) => Event::Room,
-                    Err(_) => Event::Gone,
+                permit = self.sender.reserve(), if self.has_responses() => match permit {
+                    Ok(_) => Event::Writable,
+                    Err(_) => Event::Disconnected,
                 },
-                Some(done) = running.next(), if !running.is_empty() && self.takes_answers() => Event::Done(done),
-                () = drained(&mut draining), if last_words.is_none() => Event::Drained,
+                Some(done) = running.next(), if !running.is_empty() && self.can_buffer_responses() => Event::Done(done),
+                () = wait_for_drain(&mut draining), if end_status.is_none() => Event::Draining,
                 frame = frames.next(), if reads => Event::Frame(frame),
-                () = self.sender.closed() => Event::Gone,
-                () = sleep(READER_PATIENCE), if !self.takes_answers() => Event::Gone,
+                () = self.sender.closed() => Event::Disconnected,
+                () = sleep(SLOW_READER_TIMEOUT), if !self.can_buffer_responses() => Event::Disconnected,
             };
             match event {
-                Event::Room => {
+                Event::Writable => {
                     // Whatever else is ready by now rides along.
                     while self.full.is_empty()
                         && let Some(Some(done)) = running.next().now_or_never()
                     {
-                        running.extend(self.take(done).map(Work::run));
+                        running.extend(self.complete(done).map(Work::run));
                     }
                     self.send();
                 }
-                Event::Done(done) => running.extend(self.take(done).map(Work::run)),
-                Event::Drained => last_words = Some(Some(status::refused(&Refused::Draining))),
-                Event::Frame(None) => last_words = Some(None),
-                Event::Gone => return,
+                Event::Done(done) => running.extend(self.complete(done).map(Work::run)),
+                Event::Draining => end_status = Some(Some(status::refused(&Refused::Draining))),
+                Event::Frame(None) => end_status = Some(None),
+                Event::Disconnected => return,
                 // No frame at all, or too large a one. Of a client that broke off nobody reads this.
-                Event::Frame(Some(Err(why))) => last_words = Some(Some(undecodable::reshaped(why))),
+                Event::Frame(Some(Err(why))) => end_status = Some(Some(undecodable::rewrite_status(why))),
                 Event::Frame(Some(Ok(frame))) => match Request::decode(frame.body) {
-                    Ok(request) => running.extend(self.begin(request).into_iter().map(Work::run)),
+                    Ok(request) => running.extend(self.start_calls(request).into_iter().map(Work::run)),
                     Err(error) => {
                         metrics::undecodable();
-                        last_words = Some(Some(status::unreadable_frame(&error)));
+                        end_status = Some(Some(status::unreadable_frame(&error)));
                     }
                 },
             }
         }
-        if let Some(Some(status)) = last_words {
+        if let Some(Some(status)) = end_status {
             // A client that went away needs no last words.
             let _ = self.sender.send(Err(status)).await;
         }
@@ -165,19 +165,19 @@ impl Exchange {
 
     /// Shows the calls of a frame the way. Those that are refused are answered at once, and so is what is known without
     /// waiting, as long as it is at hand; the others come back.
-    fn begin(&mut self, request: Request) -> Vec<Work> {
+    fn start_calls(&mut self, request: Request) -> Vec<Work> {
         metrics::stream_frame("in");
-        let (door, mut waiting) = (self.door.clone(), Vec::new());
-        super::work::begin(&door, request, |begun| match begun {
-            Begun::Refused { op, started, answer } => {
-                self.figures.answered(op, started.elapsed(), &answer.outcome);
-                self.push(&answer);
+        let (frontend, mut waiting) = (self.frontend.clone(), Vec::new());
+        super::work::start_calls(&frontend, request, |start| match start {
+            StartResult::Refused { op, started, response } => {
+                self.request_metrics.record_stream_call(op, started.elapsed(), &response.outcome);
+                self.push(&response);
             }
-            Begun::Work(work) => {
+            StartResult::Work(work) => {
                 self.calls_in_flight += work.calls();
                 self.bytes_in_flight += work.bytes();
-                waiting.extend(match self.takes_answers() {
-                    true => work.at_once().map_or_else(Some, |done| self.take(done)),
+                waiting.extend(match self.can_buffer_responses() {
+                    true => work.try_complete_now().map_or_else(Some, |done| self.complete(done)),
                     false => Some(work),
                 });
             }
@@ -186,29 +186,29 @@ impl Exchange {
     }
 
     /// Takes answers in; what is still to be waited for comes back.
-    fn take(&mut self, done: Done) -> Option<Work> {
+    fn complete(&mut self, done: Completion) -> Option<Work> {
         let now = Instant::now();
-        done.tell(|call, answer| {
+        done.respond(|call, response| {
             self.calls_in_flight -= 1;
             self.bytes_in_flight -= call.bytes;
-            self.figures.answered(call.op, now.duration_since(call.started), &answer.outcome);
-            self.push(answer);
+            self.request_metrics.record_stream_call(call.op, now.duration_since(call.started), &response.outcome);
+            self.push(response);
         })
     }
 
-    fn push(&mut self, answer: &Response) {
-        let (format, likely) = (self.replies, self.last_bytes.min(FRAME_BYTES) + ANSWER_BYTES);
-        let open = self.open.get_or_insert_with(|| ReplyWriter::new(format, likely));
-        open.push(answer);
+    fn push(&mut self, response: &Response) {
+        let (format, capacity) = (self.reply_format, self.last_bytes.min(FRAME_BYTES) + TYPICAL_RESPONSE_BYTES);
+        let open = self.open.get_or_insert_with(|| ReplyWriter::new(format, capacity));
+        open.push(response);
         if open.count() == CALLS_MAX || open.bytes() >= FRAME_BYTES {
-            let frame = self.close();
+            let frame = self.finish_frame();
             self.full_bytes += frame.as_ref().map_or(0, Bytes::len);
             self.full.extend(frame);
         }
     }
 
-    fn close(&mut self) -> Option<Bytes> {
-        let frame = self.open.take()?.finish(self.door.id, self.door.node.stamp());
+    fn finish_frame(&mut self) -> Option<Bytes> {
+        let frame = self.open.take()?.finish(self.frontend.id, self.frontend.node.stamp());
         self.last_bytes = frame.len();
         Some(frame)
     }
@@ -220,7 +220,7 @@ impl Exchange {
                 self.full_bytes -= frame.len();
                 Some(frame)
             }
-            None => self.close(),
+            None => self.finish_frame(),
         };
         let Some(body) = frame else { return };
         metrics::stream_frame("out");
@@ -229,7 +229,7 @@ impl Exchange {
     }
 }
 
-async fn drained(draining: &mut watch::Receiver<bool>) {
+async fn wait_for_drain(draining: &mut watch::Receiver<bool>) {
     // The sender lives in the door, which this stream holds.
     let _ = draining.wait_for(|is_draining| *is_draining).await;
 }

@@ -23,7 +23,7 @@ mod exchange;
 mod replies;
 mod work;
 
-use super::{REQUEST_BYTES_MAX, door::Door};
+use super::{REQUEST_BYTES_MAX, door::Frontend};
 use exchange::Exchange;
 #[cfg(test)]
 pub(in crate::rpc) use exchange::tests;
@@ -31,7 +31,7 @@ use kvorum_api::{
     frame::{REPLIES, ReplyFormat},
     proto::{StreamFrame, kv_stream_server::SERVICE_NAME},
 };
-use replies::Replies;
+use replies::ReplyBody;
 use std::{
     convert::Infallible,
     future::{Ready, ready},
@@ -60,29 +60,29 @@ const METHOD: &str = "/kv.v1.KvStream/Exchange";
 const ENCODING: &str = "grpc-encoding";
 
 /// Where a client is told what would have been read.
-const ACCEPTED: &str = "grpc-accept-encoding";
+const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 
 /// Serves `kv.v1.KvStream`.
 #[derive(Clone)]
 pub struct StreamService {
-    door: Arc<Door>,
+    frontend: Arc<Frontend>,
 }
 
 impl StreamService {
     /// Behind this door.
     #[must_use]
-    pub fn new(door: Arc<Door>) -> Self {
-        StreamService { door }
+    pub fn new(frontend: Arc<Frontend>) -> Self {
+        StreamService { frontend }
     }
 
     /// Begins a stream; gives what the client reads.
-    fn begin(&self, headers: &HeaderMap, body: Body) -> Replies {
+    fn start(&self, headers: &HeaderMap, body: Body) -> ReplyBody {
         let (sender, frames) = mpsc::channel(FRAMES_WAITING_MAX);
-        let replies = headers.get(REPLIES).and_then(|said| said.to_str().ok());
-        let exchange = Exchange::new(self.door.clone(), sender, ReplyFormat::negotiate(replies));
+        let replies = headers.get(REPLIES).and_then(|value| value.to_str().ok());
+        let exchange = Exchange::new(self.frontend.clone(), sender, ReplyFormat::negotiate(replies));
         let decoder = ProstCodec::<StreamFrame, StreamFrame>::new().decoder();
-        self.door.tasks.spawn(exchange.run(Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX))));
-        Replies::of(frames)
+        self.frontend.tasks.spawn(exchange.run(Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX))));
+        ReplyBody::new(frames)
     }
 }
 
@@ -106,10 +106,10 @@ impl Service<http::Request<Body>> for StreamService {
             Status::unimplemented(format!("{SERVICE_NAME} has one method, Exchange")).into_http()
         } else if encoding.is_some() {
             let mut refused = Status::unimplemented("compressed frames are not read here: send them as they are");
-            refused.metadata_mut().insert(ACCEPTED, MetadataValue::from_static("identity"));
+            refused.metadata_mut().insert(ACCEPT_ENCODING, MetadataValue::from_static("identity"));
             refused.into_http()
         } else {
-            let mut response = http::Response::new(Body::new(self.begin(&head.headers, body)));
+            let mut response = http::Response::new(Body::new(self.start(&head.headers, body)));
             response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
             response
         }))

@@ -28,21 +28,21 @@ const BODY_TAG: u8 = 1 << 3 | 2;
 const COPIED_BYTES_MAX: usize = 4 << 10;
 
 /// What a client of a stream reads.
-pub(super) struct Replies {
+pub(super) struct ReplyBody {
     frames: mpsc::Receiver<Result<StreamFrame, Status>>,
     /// The body whose head was sent.
     body: Option<Bytes>,
-    is_over: bool,
+    is_finished: bool,
 }
 
-impl Replies {
+impl ReplyBody {
     /// These frames, until there are no more or one is an error.
-    pub(super) fn of(frames: mpsc::Receiver<Result<StreamFrame, Status>>) -> Self {
-        Replies { frames, body: None, is_over: false }
+    pub(super) fn new(frames: mpsc::Receiver<Result<StreamFrame, Status>>) -> Self {
+        ReplyBody { frames, body: None, is_finished: false }
     }
 
     /// The first piece of a message.
-    fn begin(&mut self, body: Bytes) -> Bytes {
+    fn encode_head(&mut self, body: Bytes) -> Bytes {
         let is_copied = body.len() <= COPIED_BYTES_MAX;
         let mut head = BytesMut::with_capacity(HEAD_BYTES_MAX + if is_copied { body.len() } else { 0 });
         head.put_bytes(0, 5);
@@ -58,7 +58,7 @@ impl Replies {
     }
 }
 
-impl Body for Replies {
+impl Body for ReplyBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -67,21 +67,21 @@ impl Body for Replies {
         if let Some(body) = replies.body.take() {
             return Poll::Ready(Some(Ok(Frame::data(body))));
         }
-        if replies.is_over {
+        if replies.is_finished {
             return Poll::Ready(None);
         }
         let end = match ready!(replies.frames.poll_recv(context)) {
-            Some(Ok(frame)) => return Poll::Ready(Some(Ok(Frame::data(replies.begin(frame.body))))),
+            Some(Ok(frame)) => return Poll::Ready(Some(Ok(Frame::data(replies.encode_head(frame.body))))),
             Some(Err(status)) => status,
             None => Status::new(Code::Ok, ""),
         };
-        replies.is_over = true;
+        replies.is_finished = true;
         let mut trailers = HeaderMap::new();
         Poll::Ready(Some(end.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.is_over
+        self.is_finished
     }
 }
 
@@ -100,22 +100,27 @@ mod tests {
         }
         drop(sender);
         let decoder = ProstCodec::<StreamFrame, StreamFrame>::new().decoder();
-        let read =
-            Streaming::new_response(decoder, Replies::of(receiver), tonic::codegen::http::StatusCode::OK, None, None);
+        let read = Streaming::new_response(
+            decoder,
+            ReplyBody::new(receiver),
+            tonic::codegen::http::StatusCode::OK,
+            None,
+            None,
+        );
         read.map(|frame| frame.map_err(|status| status.code())).collect().await
     }
 
     #[tokio::test]
-    async fn frames_of_every_size_arrive_as_they_were() {
+    async fn frames_of_all_sizes_round_trip() {
         let sizes = [0, 1, 127, 128, COPIED_BYTES_MAX, COPIED_BYTES_MAX + 1, 16_383, 16_384, 3 << 20];
         let frames = sizes.map(|bytes| StreamFrame { body: (0..bytes).map(|at| at as u8).collect() });
         assert_eq!(read(frames.clone().map(Ok).into()).await, frames.map(Ok));
     }
 
     #[tokio::test]
-    async fn the_last_words_follow_the_last_frame() {
+    async fn status_follows_the_last_frame() {
         let frame = StreamFrame { body: Bytes::from_static(b"answers") };
-        let said = read(vec![Ok(frame.clone()), Err(Status::unavailable("draining"))]).await;
-        assert_eq!(said, [Ok(frame), Err(Code::Unavailable)]);
+        let received = read(vec![Ok(frame.clone()), Err(Status::unavailable("draining"))]).await;
+        assert_eq!(received, [Ok(frame), Err(Code::Unavailable)]);
     }
 }

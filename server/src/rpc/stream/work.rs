@@ -9,10 +9,10 @@ use crate::{
     metrics::Op,
     router::ShardRoute,
     rpc::{
-        calls::{AskedWrite, Changes, Get, Patience, no_answer},
-        convert::{answer, asked::AskedId},
+        calls::{Deadline, Get, Mutations, WriteRequest, write_timeout_error},
+        convert::{answer, asked::FullRequestId},
         deadline,
-        door::{Asked, Door, Entered, Terms},
+        door::{CallOptions, Frontend, RequestHeader, ResolvedRequest},
         status,
     },
 };
@@ -31,7 +31,7 @@ use tokio::time::{Instant, timeout_at};
 const GETS_MAX: usize = 32;
 
 /// A call that was let in.
-pub struct Admitted {
+pub struct AdmittedCall {
     /// What the client calls it.
     id: u64,
     /// What it is.
@@ -40,7 +40,7 @@ pub struct Admitted {
     pub bytes: usize,
     /// When its frame was read.
     pub started: Instant,
-    patience: Patience,
+    deadline: Deadline,
     _permit: Permit,
 }
 
@@ -52,40 +52,40 @@ enum Outcomes {
 }
 
 /// What came of waiting.
-pub struct Done {
+pub struct Completion {
     /// `None` = answered already.
-    calls: Vec<Option<Admitted>>,
+    calls: Vec<Option<AdmittedCall>>,
     outcomes: Outcomes,
     /// What else is waited for.
-    rest: Option<Work>,
+    pending: Option<Work>,
 }
 
 /// Something in flight.
 pub enum Work {
     /// One read.
-    Get(Box<Getting>),
+    Get(Box<PendingGet>),
     /// Calls of one frame that one shard answers together.
-    Together(Together),
+    PendingBatch(PendingBatch),
 }
 
 /// One read.
-pub struct Getting {
-    entered: Arc<Entered>,
-    call: Admitted,
+pub struct PendingGet {
+    resolved: Arc<ResolvedRequest>,
+    call: AdmittedCall,
     get: Get,
 }
 
 /// Calls of one frame that one shard answers together: writes, or gets.
-pub struct Together {
-    entered: Arc<Entered>,
+pub struct PendingBatch {
+    resolved: Arc<ResolvedRequest>,
     shard: ShardId,
     /// In the order in which they were handed over; `None` = answered already.
-    calls: Vec<Option<Admitted>>,
-    answering: BoxFuture<'static, Outcomes>,
+    calls: Vec<Option<AdmittedCall>>,
+    future: BoxFuture<'static, Outcomes>,
 }
 
 /// What became of a call, or of several.
-pub enum Begun {
+pub enum StartResult {
     /// It was not let in.
     Refused {
         /// What it is.
@@ -93,91 +93,91 @@ pub enum Begun {
         /// When its frame was read.
         started: Instant,
         /// Why.
-        answer: Box<Response>,
+        response: Box<Response>,
     },
     /// It is in flight now.
     Work(Work),
 }
 
 /// Calls to one shard, before they are handed over.
-struct Gathered<T> {
+struct ShardBatch<T> {
     replicator: Arc<dyn Replicator>,
     route: Arc<ShardRoute>,
-    calls: Vec<Option<Admitted>>,
-    asked: Vec<T>,
+    calls: Vec<Option<AdmittedCall>>,
+    requests: Vec<T>,
 }
 
 /// Calls are answered together if they are of one shard, one epoch and one acknowledgement, or level.
 #[derive(Default)]
-struct Gatherings {
-    writes: BTreeMap<(ShardId, u64, WriteAck), Gathered<WriteCommand>>,
-    gets: BTreeMap<(ShardId, u64, ReadLevel), Gathered<Bytes>>,
+struct ShardBatches {
+    writes: BTreeMap<(ShardId, u64, WriteAck), ShardBatch<WriteCommand>>,
+    gets: BTreeMap<(ShardId, u64, ReadLevel), ShardBatch<Bytes>>,
 }
 
 /// What a frame says for all of its calls.
 struct Frame<'a> {
-    door: &'a Door,
-    entered: Arc<Entered>,
+    frontend: &'a Frontend,
+    resolved: Arc<ResolvedRequest>,
     client: u128,
     lowest_unanswered: u64,
     started: Instant,
     /// Whether the stamp of every first attempt is fine.
-    has_fine_stamps: bool,
+    stamps_valid: bool,
     /// How many there are.
     calls: usize,
 }
 
 /// Lets the calls of a frame in, shows them the way and hands them over, one after the other: what became of the first
 /// ones is told before the last ones are looked at.
-pub fn begin(door: &Door, request: Request, mut tell: impl FnMut(Begun)) {
+pub fn start_calls(frontend: &Frontend, request: Request, mut emit: impl FnMut(StartResult)) {
     let started = Instant::now();
     let newest = request.calls.iter().map(first_sent).max().unwrap_or_default();
-    let asked = Asked {
+    let header = RequestHeader {
         keyspace: request.keyspace,
         stamp: request.stamp,
         trace: request.traceparent,
         session_token: request.session_token,
     };
-    let refused = |id: u64, op: Op, failure: Failure| Begun::Refused {
+    let refused = |id: u64, op: Op, failure: Failure| StartResult::Refused {
         op,
         started,
-        answer: Box::new(Response { id, outcome: Outcome::Failed(failure) }),
+        response: Box::new(Response { id, outcome: Outcome::Failed(failure) }),
     };
-    let mut entered = match door.enter(asked) {
-        Ok(entered) => entered,
+    let mut resolved = match frontend.resolve(header) {
+        Ok(resolved) => resolved,
         Err(why) => {
             let failure = status::refusal(&why);
-            return request.calls.iter().for_each(|call| tell(refused(call.id, op_of(&call.body), failure.clone())));
+            return request.calls.iter().for_each(|call| emit(refused(call.id, op_of(&call.body), failure.clone())));
         }
     };
-    let has_fine_stamps = door.observe(newest).is_ok();
-    if has_fine_stamps {
-        entered.stamp = entered.stamp.max(newest);
+    let stamps_valid = frontend.observe(newest).is_ok();
+    if stamps_valid {
+        resolved.stamp = resolved.stamp.max(newest);
     }
     let frame = Frame {
-        door,
-        entered: Arc::new(entered),
+        frontend,
+        resolved: Arc::new(resolved),
         client: request.client,
         lowest_unanswered: request.lowest_unanswered,
         started,
-        has_fine_stamps,
+        stamps_valid,
         calls: request.calls.len(),
     };
-    let mut gathered = Gatherings::default();
+    let mut batches = ShardBatches::default();
     for call in request.calls {
         let (id, op) = (call.id, op_of(&call.body));
-        match frame.prepare(call, &mut gathered) {
-            Ok(Some(get)) => tell(Begun::Work(get)),
+        match frame.prepare(call, &mut batches) {
+            Ok(Some(get)) => emit(StartResult::Work(get)),
             Ok(None) => {}
-            Err(failure) => tell(refused(id, op, failure)),
+            Err(failure) => emit(refused(id, op, failure)),
         }
     }
-    let Gatherings { writes, gets } = gathered;
+    let ShardBatches { writes, gets } = batches;
     for ((_, epoch, ack), writes) in writes {
-        tell(Begun::Work(frame.hand_over(writes, epoch, ack)));
+        emit(StartResult::Work(frame.submit_writes(writes, epoch, ack)));
     }
     for ((_, epoch, level), gets) in gets {
-        tell(Begun::Work(frame.ask_for(gets, epoch, level)));
+        emit(StartResult::Work(frame.submit_gets(gets, epoch, level)));
     }
 }
 
@@ -204,115 +204,116 @@ fn op_of(body: &Body) -> Op {
 
 impl Frame<'_> {
     /// Prepares a call: a get is work by itself, a write joins those of its shard.
-    fn prepare(&self, call: Call, gathered: &mut Gatherings) -> Result<Option<Work>, Failure> {
-        if !self.has_fine_stamps {
-            self.door.observe(first_sent(&call)).map_err(|refused| status::refusal(&refused))?;
+    fn prepare(&self, call: Call, batches: &mut ShardBatches) -> Result<Option<Work>, Failure> {
+        if !self.stamps_valid {
+            self.frontend.observe(first_sent(&call)).map_err(|refused| status::refusal(&refused))?;
         }
         let admitted = self.admit(&call).map_err(|refused| status::refusal(&refused))?;
-        let hall = Some(self.entered.hall.as_ref());
-        let (parts, changes) = match call.body {
+        let table = Some(self.resolved.table.as_ref());
+        let (parts, mutations) = match call.body {
             Body::Get { key, level } => {
-                let way = self.door.prepare_get(&self.entered, &key, level, call.epoch);
-                let way = way.map_err(|error| status::read_failure(&error, hall))?;
-                if self.entered.keyspace.row.mode == Mode::Ap {
-                    let terms = (way.route.row.shard, call.epoch, way.level);
-                    let gets = gathered.gets.entry(terms).or_insert_with(|| {
-                        Gathered::new(way.replicator.clone(), way.route.clone(), self.calls.min(GETS_MAX))
+                let routed = self.frontend.prepare_get(&self.resolved, &key, level, call.epoch);
+                let routed = routed.map_err(|error| status::read_failure(&error, table))?;
+                if self.resolved.keyspace.row.mode == Mode::Ap {
+                    let batch_key = (routed.route.row.shard, call.epoch, routed.level);
+                    let gets = batches.gets.entry(batch_key).or_insert_with(|| {
+                        ShardBatch::new(routed.replicator.clone(), routed.route.clone(), self.calls.min(GETS_MAX))
                     });
-                    gets.add(admitted, way.key);
-                    let full = if gets.calls.len() < GETS_MAX { None } else { gathered.gets.remove(&terms) };
-                    return Ok(full.map(|gets| self.ask_for(gets, call.epoch, way.level)));
+                    gets.add(admitted, routed.key);
+                    let full = if gets.calls.len() < GETS_MAX { None } else { batches.gets.remove(&batch_key) };
+                    return Ok(full.map(|gets| self.submit_gets(gets, call.epoch, routed.level)));
                 }
-                let getting = Getting { entered: self.entered.clone(), call: admitted, get: way.taken(call.epoch) };
-                return Ok(Some(Work::Get(Box::new(getting))));
+                let pending_get =
+                    PendingGet { resolved: self.resolved.clone(), call: admitted, get: routed.into_owned(call.epoch) };
+                return Ok(Some(Work::Get(Box::new(pending_get))));
             }
-            Body::Single { request, operation } => (request, Changes::Single(operation)),
-            Body::Batch { request, operations } => (request, Changes::Batch(operations)),
+            Body::Single { request, operation } => (request, Mutations::Single(operation)),
+            Body::Batch { request, operations } => (request, Mutations::Batch(operations)),
         };
         let id = parts.map(|parts| self.request_id(parts));
-        let asked = AskedWrite { id, changes, terms: Terms { epoch: call.epoch, ack: call.ack } };
-        let write = self.door.prepare_write(&self.entered, asked);
-        let write = write.map_err(|error| status::write_failure(&error, hall))?;
-        let writes = gathered.writes.entry((write.route.row.shard, write.epoch, write.ack));
+        let write_request = WriteRequest { id, mutations, options: CallOptions { epoch: call.epoch, ack: call.ack } };
+        let write = self.frontend.prepare_write(&self.resolved, write_request);
+        let write = write.map_err(|error| status::write_failure(&error, table))?;
+        let writes = batches.writes.entry((write.route.row.shard, write.epoch, write.ack));
         writes
-            .or_insert_with(|| Gathered::new(write.replicator, write.route, self.calls.min(GETS_MAX)))
+            .or_insert_with(|| ShardBatch::new(write.replicator, write.route, self.calls.min(GETS_MAX)))
             .add(admitted, write.command);
         Ok(None)
     }
 
-    fn admit(&self, call: &Call) -> Result<Admitted, Refused> {
-        let budget = deadline::call(call.deadline_ms, &self.door.limits);
+    fn admit(&self, call: &Call) -> Result<AdmittedCall, Refused> {
+        let timeouts = deadline::call(call.deadline_ms, &self.frontend.limits);
         let bytes = call.size();
-        Ok(Admitted {
+        Ok(AdmittedCall {
             id: call.id,
             op: op_of(&call.body),
             bytes,
             started: self.started,
-            patience: Patience { shard: budget.shard, until: self.started + budget.door },
-            _permit: self.door.admit(bytes)?,
+            deadline: Deadline { shard_timeout: timeouts.shard, expires_at: self.started + timeouts.frontend },
+            _permit: self.frontend.admit(bytes)?,
         })
     }
 
-    fn request_id(&self, parts: RequestIdSuffix) -> AskedId {
-        AskedId { client: self.client, lowest_unanswered: self.lowest_unanswered, parts }
+    fn request_id(&self, parts: RequestIdSuffix) -> FullRequestId {
+        FullRequestId { client: self.client, ack_watermark: self.lowest_unanswered, parts }
     }
 
-    fn hand_over(&self, writes: Gathered<WriteCommand>, epoch: u64, ack: WriteAck) -> Work {
-        let context = RequestContext { ack, ..self.entered.context(&writes.route, epoch, writes.patience()) };
-        let Gathered { replicator, asked, route, calls } = writes;
-        let entered = self.entered.clone();
-        let answering = async move {
-            let decided = replicator.write_many(asked, context).await.into_iter();
-            let outcomes = decided.map(move |written| {
-                let written = written.and_then(|written| answer::written(written, entered.keyspace_id()));
-                written.unwrap_or_else(|error| unwritten(&error, &entered))
+    fn submit_writes(&self, writes: ShardBatch<WriteCommand>, epoch: u64, ack: WriteAck) -> Work {
+        let context = RequestContext { ack, ..self.resolved.context(&writes.route, epoch, writes.max_timeout()) };
+        let ShardBatch { replicator, requests, route, calls } = writes;
+        let resolved = self.resolved.clone();
+        let future = async move {
+            let results = replicator.write_many(requests, context).await.into_iter();
+            let outcomes = results.map(move |written| {
+                let written = written.and_then(|written| answer::written(written, resolved.keyspace_id()));
+                written.unwrap_or_else(|error| write_failed(&error, &resolved))
             });
             Outcomes::Each(Box::new(outcomes))
         };
-        let (entered, shard) = (self.entered.clone(), route.row.shard);
-        Work::Together(Together { entered, shard, calls, answering: Box::pin(answering) })
+        let (resolved, shard) = (self.resolved.clone(), route.row.shard);
+        Work::PendingBatch(PendingBatch { resolved, shard, calls, future: Box::pin(future) })
     }
 
-    fn ask_for(&self, gets: Gathered<Bytes>, epoch: u64, level: ReadLevel) -> Work {
-        let context = self.entered.context(&gets.route, epoch, gets.patience());
-        let Gathered { replicator, asked, route, calls } = gets;
-        let entered = self.entered.clone();
-        let answering = async move {
+    fn submit_gets(&self, gets: ShardBatch<Bytes>, epoch: u64, level: ReadLevel) -> Work {
+        let context = self.resolved.context(&gets.route, epoch, gets.max_timeout());
+        let ShardBatch { replicator, requests, route, calls } = gets;
+        let resolved = self.resolved.clone();
+        let future = async move {
             // Nobody else needs to know what was asked for.
-            let keys = if entered.keyspace.row.merge == MergeRule::Siblings { asked.clone() } else { Vec::new() };
-            let read = match replicator.get_many(asked, level, context).await {
-                MultiGetResult::SharedReceipt { entries, receipt } if entered.keyspace.row.merge == MergeRule::Lww => {
-                    let delivered = WireReceipt { keyspace: entered.keyspace_id(), receipt };
-                    return Outcomes::Values(entries, Box::new(delivered));
+            let keys = if resolved.keyspace.row.merge == MergeRule::Siblings { requests.clone() } else { Vec::new() };
+            let read = match replicator.get_many(requests, level, context).await {
+                MultiGetResult::SharedReceipt { entries, receipt } if resolved.keyspace.row.merge == MergeRule::Lww => {
+                    let wire_receipt = WireReceipt { keyspace: resolved.keyspace_id(), receipt };
+                    return Outcomes::Values(entries, Box::new(wire_receipt));
                 }
                 read => read.into_per_key(),
             };
-            let outcomes = read.into_iter().enumerate().map(move |(place, read)| match read {
-                Ok(found) => answer::found(found, keys.get(place).map_or(&[], |key| key), &entered.keyspace.row),
-                Err(error) => unread(&error, &entered),
+            let outcomes = read.into_iter().enumerate().map(move |(index, read)| match read {
+                Ok(found) => answer::found(found, keys.get(index).map_or(&[], |key| key), &resolved.keyspace.row),
+                Err(error) => read_failed(&error, &resolved),
             });
             Outcomes::Each(Box::new(outcomes))
         };
-        let (entered, shard) = (self.entered.clone(), route.row.shard);
-        Work::Together(Together { entered, shard, calls, answering: Box::pin(answering) })
+        let (resolved, shard) = (self.resolved.clone(), route.row.shard);
+        Work::PendingBatch(PendingBatch { resolved, shard, calls, future: Box::pin(future) })
     }
 }
 
-impl<T> Gathered<T> {
+impl<T> ShardBatch<T> {
     /// With room for so many calls.
     fn new(replicator: Arc<dyn Replicator>, route: Arc<ShardRoute>, calls: usize) -> Self {
-        let (calls, asked) = (Vec::with_capacity(calls), Vec::with_capacity(calls));
-        Gathered { replicator, route, calls, asked }
+        let (calls, requests) = (Vec::with_capacity(calls), Vec::with_capacity(calls));
+        ShardBatch { replicator, route, calls, requests }
     }
 
-    fn add(&mut self, call: Admitted, asked: T) {
+    fn add(&mut self, call: AdmittedCall, request: T) {
         self.calls.push(Some(call));
-        self.asked.push(asked);
+        self.requests.push(request);
     }
 
     /// The shard is given the longest patience of them; shorter ones are answered by the door when theirs ends.
-    fn patience(&self) -> Duration {
-        self.calls.iter().flatten().map(|call| call.patience.shard).max().unwrap_or_default()
+    fn max_timeout(&self) -> Duration {
+        self.calls.iter().flatten().map(|call| call.deadline.shard_timeout).max().unwrap_or_default()
     }
 }
 
@@ -322,7 +323,7 @@ impl Work {
     pub fn calls(&self) -> usize {
         match self {
             Work::Get(_) => 1,
-            Work::Together(together) => together.calls.iter().flatten().count(),
+            Work::PendingBatch(batch) => batch.calls.iter().flatten().count(),
         }
     }
 
@@ -330,8 +331,8 @@ impl Work {
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
-            Work::Get(getting) => getting.call.bytes,
-            Work::Together(together) => together.calls.iter().flatten().map(|call| call.bytes).sum(),
+            Work::Get(pending_get) => pending_get.call.bytes,
+            Work::PendingBatch(batch) => batch.calls.iter().flatten().map(|call| call.bytes).sum(),
         }
     }
 
@@ -340,114 +341,114 @@ impl Work {
     ///
     /// # Errors
     /// The work, if it is not known.
-    pub fn at_once(self) -> Result<Done, Work> {
+    pub fn try_complete_now(self) -> Result<Completion, Work> {
         match self {
-            Work::Together(mut together) if together.is_read() => match (&mut together.answering).now_or_never() {
-                Some(outcomes) => Ok(together.answered(outcomes)),
-                None => Err(Work::Together(together)),
+            Work::PendingBatch(mut batch) if batch.is_read() => match (&mut batch.future).now_or_never() {
+                Some(outcomes) => Ok(batch.into_completion(outcomes)),
+                None => Err(Work::PendingBatch(batch)),
             },
             work => Err(work),
         }
     }
 
     /// Waits until something of it is answered.
-    pub async fn run(self) -> Done {
+    pub async fn run(self) -> Completion {
         match self {
-            Work::Get(getting) => getting.run().await,
-            Work::Together(together) => together.run().await,
+            Work::Get(pending_get) => pending_get.run().await,
+            Work::PendingBatch(batch) => batch.run().await,
         }
     }
 }
 
-impl Getting {
-    async fn run(self) -> Done {
-        let Getting { entered, call, get } = self;
-        let read = get.run(&entered, call.patience).await;
-        let outcome = std::iter::once(read.unwrap_or_else(|error| unread(&error, &entered)));
-        Done { calls: vec![Some(call)], outcomes: Outcomes::Each(Box::new(outcome)), rest: None }
+impl PendingGet {
+    async fn run(self) -> Completion {
+        let PendingGet { resolved, call, get } = self;
+        let read = get.run(&resolved, call.deadline).await;
+        let outcome = std::iter::once(read.unwrap_or_else(|error| read_failed(&error, &resolved)));
+        Completion { calls: vec![Some(call)], outcomes: Outcomes::Each(Box::new(outcome)), pending: None }
     }
 }
 
-impl Together {
+impl PendingBatch {
     fn is_read(&self) -> bool {
         self.calls.iter().flatten().next().is_some_and(|call| call.op == Op::Get)
     }
 
-    async fn run(mut self) -> Done {
-        let first = self.calls.iter().flatten().map(|call| call.patience.until).min();
+    async fn run(mut self) -> Completion {
+        let first = self.calls.iter().flatten().map(|call| call.deadline.expires_at).min();
         let first = first.expect("what is waited for has a call that is not answered");
-        match timeout_at(first, &mut self.answering).await {
-            Ok(outcomes) => self.answered(outcomes),
-            Err(_) => self.overdue(),
+        match timeout_at(first, &mut self.future).await {
+            Ok(outcomes) => self.into_completion(outcomes),
+            Err(_) => self.expire_overdue(),
         }
     }
 
-    fn answered(self, outcomes: Outcomes) -> Done {
-        Done { calls: self.calls, outcomes, rest: None }
+    fn into_completion(self, outcomes: Outcomes) -> Completion {
+        Completion { calls: self.calls, outcomes, pending: None }
     }
 
     /// Answers those whose time is up with what is known of them, which is nothing.
-    fn overdue(mut self) -> Done {
+    fn expire_overdue(mut self) -> Completion {
         let now = Instant::now();
         let (mut calls, mut outcomes) = (Vec::new(), Vec::new());
-        for place in &mut self.calls {
-            if let Some(call) = place.take_if(|call| call.patience.until <= now) {
-                let (shard, deadline) = (self.shard, call.patience.shard);
+        for slot in &mut self.calls {
+            if let Some(call) = slot.take_if(|call| call.deadline.expires_at <= now) {
+                let (shard, deadline) = (self.shard, call.deadline.shard_timeout);
                 let outcome = if call.op == Op::Get {
-                    unread(&ReadError::DeadlineExceeded { shard, deadline }, &self.entered)
+                    read_failed(&ReadError::DeadlineExceeded { shard, deadline }, &self.resolved)
                 } else {
-                    unwritten(&no_answer(shard, call.patience), &self.entered)
+                    write_failed(&write_timeout_error(shard, call.deadline), &self.resolved)
                 };
                 calls.push(Some(call));
                 outcomes.push(outcome);
             }
         }
-        let is_over = self.calls.iter().all(Option::is_none);
+        let is_finished = self.calls.iter().all(Option::is_none);
         let outcomes = Outcomes::Each(Box::new(outcomes.into_iter()));
-        Done { calls, outcomes, rest: (!is_over).then_some(Work::Together(self)) }
+        Completion { calls, outcomes, pending: (!is_finished).then_some(Work::PendingBatch(self)) }
     }
 }
 
-impl Done {
+impl Completion {
     /// Tells each call its answer; gives what is still to be waited for.
-    pub fn tell(self, mut tell: impl FnMut(&Admitted, &Response)) -> Option<Work> {
+    pub fn respond(self, mut respond: impl FnMut(&AdmittedCall, &Response)) -> Option<Work> {
         match self.outcomes {
             Outcomes::Each(outcomes) => {
-                for (call, outcome) in waiting(&self.calls, outcomes) {
-                    tell(call, &Response { id: call.id, outcome });
+                for (call, outcome) in unanswered(&self.calls, outcomes) {
+                    respond(call, &Response { id: call.id, outcome });
                 }
             }
             // One answer serves all: it is as large as most values.
-            Outcomes::Values(entries, delivered) => {
-                let outcome = Outcome::Found { delivered: *delivered, entry: None, context: Bytes::new() };
-                let mut told = Response { id: 0, outcome };
-                for (call, stored) in waiting(&self.calls, entries.into_iter()) {
-                    if let Outcome::Found { delivered, entry, .. } = &mut told.outcome {
-                        delivered.receipt.version = stored.as_ref().map(|stored| stored.version);
+            Outcomes::Values(entries, wire_receipt) => {
+                let outcome = Outcome::Found { delivered: *wire_receipt, entry: None, context: Bytes::new() };
+                let mut response = Response { id: 0, outcome };
+                for (call, stored) in unanswered(&self.calls, entries.into_iter()) {
+                    if let Outcome::Found { delivered: wire_receipt, entry, .. } = &mut response.outcome {
+                        wire_receipt.receipt.version = stored.as_ref().map(|stored| stored.version);
                         *entry = stored.filter(|stored| !stored.is_deleted()).map(answer::entry);
                     }
-                    told.id = call.id;
-                    tell(call, &told);
+                    response.id = call.id;
+                    respond(call, &response);
                 }
             }
         }
-        self.rest
+        self.pending
     }
 }
 
 /// The calls that are not answered yet, each with what the shard says to it.
-fn waiting<T>(
-    calls: &[Option<Admitted>],
-    said: impl ExactSizeIterator<Item = T>,
-) -> impl Iterator<Item = (&Admitted, T)> {
-    assert_eq!(said.len(), calls.len(), "a shard answers everything that it is asked");
-    calls.iter().zip(said).filter_map(|(call, said)| Some((call.as_ref()?, said)))
+fn unanswered<T>(
+    calls: &[Option<AdmittedCall>],
+    results: impl ExactSizeIterator<Item = T>,
+) -> impl Iterator<Item = (&AdmittedCall, T)> {
+    assert_eq!(results.len(), calls.len(), "a shard answers everything that it is asked");
+    calls.iter().zip(results).filter_map(|(call, results)| Some((call.as_ref()?, results)))
 }
 
-fn unwritten(error: &WriteError, entered: &Entered) -> Outcome {
-    Outcome::Failed(status::write_failure(error, Some(&entered.hall)))
+fn write_failed(error: &WriteError, resolved: &ResolvedRequest) -> Outcome {
+    Outcome::Failed(status::write_failure(error, Some(&resolved.table)))
 }
 
-fn unread(error: &ReadError, entered: &Entered) -> Outcome {
-    Outcome::Failed(status::read_failure(error, Some(&entered.hall)))
+fn read_failed(error: &ReadError, resolved: &ResolvedRequest) -> Outcome {
+    Outcome::Failed(status::read_failure(error, Some(&resolved.table)))
 }

@@ -74,19 +74,19 @@ pub fn hash(shards: u32) -> Option<proto::KeyspaceWish> {
 
 /// What an error says besides its sentence.
 #[derive(Debug)]
-pub struct Said {
+pub struct ErrorDetails {
     pub code: tonic::Code,
     pub reason: String,
     pub metadata: BTreeMap<String, String>,
     pub message: String,
 }
 
-impl Said {
-    pub fn of(status: &Status) -> Said {
+impl ErrorDetails {
+    pub fn of(status: &Status) -> ErrorDetails {
         let info = status.get_details_error_info();
         let info = info.unwrap_or_else(|| panic!("an error without details: {status:?}"));
         assert_eq!(info.domain, "kvorum");
-        Said {
+        ErrorDetails {
             code: status.code(),
             reason: info.reason,
             metadata: info.metadata.into_iter().collect(),
@@ -100,6 +100,6 @@ impl Said {
 }
 
 /// What a refused call said.
-pub fn refusal<T: std::fmt::Debug>(result: Result<T, Status>) -> Said {
-    Said::of(&result.expect_err("must be refused"))
+pub fn refusal<T: std::fmt::Debug>(result: Result<T, Status>) -> ErrorDetails {
+    ErrorDetails::of(&result.expect_err("must be refused"))
 }

@@ -30,12 +30,12 @@ use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
 /// What only a broken node needs longer for.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The cluster every test's nodes belong to.
 pub const CLUSTER: &str = "00112233445566778899aabbccddeeff";
 
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const STARTS_MAX: usize = 5;
 
 /// Ports of one node.
@@ -107,15 +107,15 @@ impl Kvd {
         self.directory.join("data")
     }
 
-    /// Writes its configuration: `[node]`, then `rest`.
-    pub fn configure(&self, rest: &str) {
+    /// Writes its configuration: `[node]`, then `extra`.
+    pub fn configure(&self, extra: &str) {
         let Ports { client, peer, admin } = self.ports;
         // A node that joins is given its number.
         let joins = self.flags.iter().any(|flag| flag == "--join");
         let id = if joins { String::new() } else { format!("id = {}", self.id) };
         let node = format!(
             "[node]\n{id}\ndata = \"{}\"\nlisten_client = \"127.0.0.1:{client}\"\n\
-             listen_peer = \"127.0.0.1:{peer}\"\nlisten_admin = \"127.0.0.1:{admin}\"\n\n{rest}",
+             listen_peer = \"127.0.0.1:{peer}\"\nlisten_admin = \"127.0.0.1:{admin}\"\n\n{extra}",
             self.data().display()
         );
         fs::write(self.directory.join("node.toml"), node).unwrap();
@@ -159,24 +159,24 @@ impl Kvd {
 
     /// Waits until it ends by itself.
     pub async fn exit(&mut self) -> ExitStatus {
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            if let Some(status) = self.has_ended() {
+            if let Some(status) = self.try_exit_status() {
                 self.child = None;
                 return status;
             }
-            assert!(Instant::now() < until, "node {} does not end:\n{}", self.id, self.log_tail());
-            sleep(LOOK_EVERY).await;
+            assert!(Instant::now() < deadline, "node {} does not end:\n{}", self.id, self.log_tail());
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn has_ended(&mut self) -> Option<ExitStatus> {
+    fn try_exit_status(&mut self) -> Option<ExitStatus> {
         self.child.as_mut().expect("was started").try_wait().unwrap()
     }
 
     /// Whether its process runs.
     pub fn is_running(&mut self) -> bool {
-        self.child.is_some() && self.has_ended().is_none()
+        self.child.is_some() && self.try_exit_status().is_none()
     }
 
     /// How many lines of its log, over all its lives, contain a text.
@@ -194,26 +194,26 @@ impl Kvd {
     }
 
     /// The one sentence it ended with.
-    pub fn last_words(&self) -> String {
+    pub fn exit_message(&self) -> String {
         let log = fs::read_to_string(self.directory.join("kvd.log")).unwrap_or_default();
-        let words = log.lines().rev().find(|line| line.starts_with("kvd: "));
-        words.unwrap_or_else(|| panic!("node {} said nothing:\n{}", self.id, self.log_tail())).to_owned()
+        let message = log.lines().rev().find(|line| line.starts_with("kvd: "));
+        message.unwrap_or_else(|| panic!("node {} said nothing:\n{}", self.id, self.log_tail())).to_owned()
     }
 
     /// Waits until it says that it is ready; `false` = it ended instead.
     pub async fn is_ready(&mut self) -> bool {
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            if self.has_ended().is_some() {
+            if self.try_exit_status().is_some() {
                 return false;
             }
-            let answer = http(self.ports.admin, "/readyz");
-            if matches!(answer, Some((200, _))) {
+            let response = http(self.ports.admin, "/readyz");
+            if matches!(response, Some((200, _))) {
                 return true;
             }
-            let why = answer.map_or_else(|| "it does not answer".to_owned(), |(_, why)| why);
-            assert!(Instant::now() < until, "node {} is not ready: {why}\n{}", self.id, self.log_tail());
-            sleep(LOOK_EVERY).await;
+            let why = response.map_or_else(|| "it does not answer".to_owned(), |(_, why)| why);
+            assert!(Instant::now() < deadline, "node {} is not ready: {why}\n{}", self.id, self.log_tail());
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -251,7 +251,7 @@ impl Kvd {
 
     /// What it says of itself.
     pub async fn status(&self) -> proto::NodeStatusReply {
-        until("its status", || self.try_status()).await
+        wait_until("its status", || self.try_status()).await
     }
 }
 
@@ -287,17 +287,17 @@ impl Cluster {
     }
 
     /// The same with more configuration, by node id.
-    pub async fn start_with(count: u64, more: impl Fn(u64) -> String) -> Cluster {
+    pub async fn start_with(count: u64, extra: impl Fn(u64) -> String) -> Cluster {
         'starts: for _ in 0..STARTS_MAX {
             let mut cluster = Cluster::prepare(tempfile::tempdir().unwrap(), count);
             for node in &cluster.nodes {
-                node.configure(&cluster.configuration(&more(node.id)));
+                node.configure(&cluster.configuration(&extra(node.id)));
             }
             cluster.nodes.iter_mut().for_each(Kvd::start);
             for node in &mut cluster.nodes {
                 if !node.is_ready().await {
-                    let words = node.last_words();
-                    assert!(words.contains("the port is in use"), "node {} ended: {words}", node.id);
+                    let message = node.exit_message();
+                    assert!(message.contains("the port is in use"), "node {} ended: {message}", node.id);
                     continue 'starts;
                 }
             }
@@ -307,19 +307,19 @@ impl Cluster {
     }
 
     /// A node that is to join this cluster, and is not started.
-    pub fn applicant(&self) -> Kvd {
+    pub fn prepare_joiner(&self) -> Kvd {
         let number = self.nodes.len() as u64 + 1;
         let mut node = Kvd::new(number, &self.root.path().join(format!("node{number}")));
         let peers: Vec<String> = self.nodes.iter().map(|node| format!("127.0.0.1:{}", node.ports.peer)).collect();
         let key = self.key_file().display().to_string();
         node.flags = vec!["--join".to_owned(), peers.join(","), "--cluster-key".to_owned(), key];
-        node.configure(small());
+        node.configure(small_config());
         node
     }
 
     /// Lets one more node join, waits until it is ready, and gives its id.
     pub async fn join(&mut self) -> u64 {
-        let mut node = self.applicant();
+        let mut node = self.prepare_joiner();
         node.start();
         node.ready().await;
         let id = node.status().await.node;
@@ -328,9 +328,9 @@ impl Cluster {
     }
 
     /// Everything but `[node]`.
-    pub fn configuration(&self, more: &str) -> String {
+    pub fn configuration(&self, extra: &str) -> String {
         let key = self.key_file().display().to_string();
-        let mut text = format!("{}\n{more}\n[cluster]\nid = \"{CLUSTER}\"\nkey_file = \"{key}\"\n", small());
+        let mut text = format!("{}\n{extra}\n[cluster]\nid = \"{CLUSTER}\"\nkey_file = \"{key}\"\n", small_config());
         for node in &self.nodes {
             text.push_str(&format!(
                 "\n[[cluster.nodes]]\nid = {}\nclient = \"127.0.0.1:{}\"\npeer = \"127.0.0.1:{}\"\n",
@@ -362,10 +362,12 @@ impl Cluster {
 
     /// Waits until a node says that it leads the first shard of data, and gives its id.
     pub async fn leader(&self) -> u64 {
-        until("a leader", || async {
+        wait_until("a leader", || async {
             for node in &self.nodes {
                 let status = node.try_status().await;
-                if status.is_some_and(|status| first(&status).is_some_and(|replica| replica.role == "leader")) {
+                if status
+                    .is_some_and(|status| first_data_replica(&status).is_some_and(|replica| replica.role == "leader"))
+                {
                     return Some(node.id);
                 }
             }
@@ -376,12 +378,12 @@ impl Cluster {
 }
 
 /// A node's replica of the first shard of data, if it holds one: shard 0 is the metadata.
-pub fn first(status: &proto::NodeStatusReply) -> Option<&proto::ReplicaStatus> {
+pub fn first_data_replica(status: &proto::NodeStatusReply) -> Option<&proto::ReplicaStatus> {
     status.replicas.iter().find(|replica| replica.shard == 1)
 }
 
 /// Configuration that suits a machine with many test nodes: small segments, quick elections.
-pub fn small() -> &'static str {
+pub fn small_config() -> &'static str {
     "[storage]\njournal_segment = \"34MiB\"\nballast = \"0B\"\nlow_water = \"1MiB\"\n[log]\nformat = \"text\"\n"
 }
 
@@ -404,14 +406,14 @@ pub fn kvd() -> Command {
 }
 
 /// Asks until there is an answer.
-pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut ask: impl FnMut() -> F) -> T {
-    let deadline = Instant::now() + PATIENCE;
+pub async fn wait_until<T, F: Future<Output = Option<T>>>(what: &str, mut probe: impl FnMut() -> F) -> T {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        if let Some(answer) = ask().await {
-            return answer;
+        if let Some(value) = probe().await {
+            return value;
         }
         assert!(Instant::now() < deadline, "waited in vain for {what}");
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -427,11 +429,11 @@ pub fn http(port: u16, page: &str) -> Option<(u16, String)> {
     let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(1)).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
     write!(stream, "GET {page} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").ok()?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).ok()?;
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    let status = answer.split(' ').nth(1)?.parse().ok()?;
-    Some((status, answer.split_once("\r\n\r\n")?.1.to_owned()))
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).ok()?;
+    let response = String::from_utf8_lossy(&response).into_owned();
+    let status = response.split(' ').nth(1)?.parse().ok()?;
+    Some((status, response.split_once("\r\n\r\n")?.1.to_owned()))
 }
 
 /// Copies a directory as it is at this moment, also while somebody writes in it.

@@ -55,7 +55,7 @@ pub fn program() -> PathBuf {
 }
 
 /// Runs kvctl against `endpoints`, without the environment of whoever runs the tests.
-pub async fn at(endpoints: &[String], arguments: &[&str]) -> Run {
+pub async fn kvctl_at(endpoints: &[String], arguments: &[&str]) -> Run {
     let mut command = Command::new(program());
     command.env_clear().env("KVCTL_ENDPOINTS", endpoints.join(",")).args(arguments).stdin(Stdio::null());
     let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
@@ -68,11 +68,11 @@ pub async fn at(endpoints: &[String], arguments: &[&str]) -> Run {
 
 /// Runs kvctl against a cluster.
 pub async fn kvctl(cluster: &Cluster, arguments: &[&str]) -> Run {
-    at(&cluster.endpoints(), arguments).await
+    kvctl_at(&cluster.endpoints(), arguments).await
 }
 
 /// The same with an answer for programs, which must come.
-pub async fn told(cluster: &Cluster, arguments: &[&str]) -> Value {
+pub async fn kvctl_json(cluster: &Cluster, arguments: &[&str]) -> Value {
     let run = kvctl(cluster, &[arguments, &["-o", "json"]].concat()).await;
     run.ok().json()
 }

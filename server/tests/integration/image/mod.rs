@@ -32,8 +32,8 @@ fn listing(directory: &Path) -> BTreeMap<PathBuf, u64> {
         }
         if path.is_dir() {
             files.extend(listing(&path));
-        } else if let Ok(about) = fs::metadata(&path) {
-            files.insert(path, about.len());
+        } else if let Ok(metadata) = fs::metadata(&path) {
+            files.insert(path, metadata.len());
         }
     }
     files

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_analytics::{
     Value,
-    executor::{Choice, Executor},
+    executor::{Executor, KernelChoice},
     kernel::{Cpu, cuda::Emulator},
     keyspace::Plan,
     query::Statement,
@@ -32,7 +32,7 @@ use kvorum_storage::{
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 use tokio::task::JoinSet;
 
-use crate::cluster::until;
+use crate::cluster::wait_until;
 
 struct NoPeers;
 
@@ -95,7 +95,7 @@ impl OneShard {
         let clock = Clock::new(move || 1_700_000_000_000 + started.elapsed().as_millis() as u64);
         let node = start_node(clock.clone()).await;
         let context = RequestContext { timeout: Duration::from_secs(30), ..RequestContext::default() };
-        let (id, replicator) = until("the shard", || async {
+        let (id, replicator) = wait_until("the shard", || async {
             let id = node.map().shards.values().find(|row| row.keyspace != METADATA_KEYSPACE)?.shard;
             let replicator = node.replicator(id)?;
             let barrier = replicator.read_barrier(ReadLevel::Linearizable, context.clone()).await;
@@ -148,11 +148,11 @@ impl OneShard {
     }
 
     async fn ready(&self) {
-        until("the mirror", || async { (self.mirror.status().state == MirrorState::Ready).then_some(()) }).await;
+        wait_until("the mirror", || async { (self.mirror.status().state == MirrorState::Ready).then_some(()) }).await;
     }
 
     /// Checks the sum of a column, and returns how it was answered.
-    async fn sum(&self, column: &str, executor: Choice, expected: i64) -> ShardStats {
+    async fn sum(&self, column: &str, executor: KernelChoice, expected: i64) -> ShardStats {
         let statement = Statement::parse(&format!("select sum({column})"), &[]).unwrap();
         let plan = Arc::new(Plan::new(statement, &[], None).unwrap());
         let task = Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor, level: ReadLevel::Linearizable };
@@ -176,11 +176,11 @@ async fn mirror_that_fell_off_the_feed_is_rebuilt_while_the_scan_answers() {
     fixture.put(10..5_000).await;
     let mut tasks = JoinSet::new();
     tasks.spawn(mirror);
-    let stats = fixture.sum("a", Choice::Cpu, (0..5_000).sum()).await;
+    let stats = fixture.sum("a", KernelChoice::Cpu, (0..5_000).sum()).await;
     assert!(!stats.is_mirror && stats.source_reason.contains("fell behind"), "{stats:?}");
     fixture.ready().await;
     fixture.delete(0..100).await;
-    assert!(fixture.sum("a", Choice::Cpu, (100..5_000).sum()).await.is_mirror);
+    assert!(fixture.sum("a", KernelChoice::Cpu, (100..5_000).sum()).await.is_mirror);
     assert!(fixture.budget.used() > 0);
     tasks.shutdown().await;
     assert_eq!(fixture.budget.used(), 0);
@@ -194,7 +194,7 @@ async fn mirror_columns_stay_on_the_device_until_evicted_and_a_lost_device_chang
     let fixture = OneShard::start(Executor::new(Cpu::new(1), emulator.open_device())).await;
     let device = || fixture.runner.executor().stats().device.unwrap();
     let on_device = async |column, expected| {
-        let stats = fixture.sum(column, Choice::Cuda, expected).await;
+        let stats = fixture.sum(column, KernelChoice::Cuda, expected).await;
         assert!(stats.is_mirror && stats.executor == "cuda", "{stats:?}");
     };
     fixture.put(0..ROWS).await;
@@ -222,8 +222,8 @@ async fn mirror_columns_stay_on_the_device_until_evicted_and_a_lost_device_chang
     assert!(device().evictions > 0, "{:?}", device());
 
     emulator.lose_device();
-    let stats = fixture.sum("a", Choice::Cuda, sum).await;
+    let stats = fixture.sum("a", KernelChoice::Cuda, sum).await;
     assert!(stats.executor == "cpu" && stats.fallbacks[0].contains("lost"), "{stats:?}");
-    let stats = fixture.sum("b", Choice::Auto, 2 * sum).await;
+    let stats = fixture.sum("b", KernelChoice::Auto, 2 * sum).await;
     assert!(stats.executor == "cpu" && stats.fallbacks.is_empty(), "{stats:?}");
 }
