@@ -29,9 +29,9 @@ pub async fn tour(endpoints: Vec<String>) -> Result<(), ClientError> {
     let client = Client::connect(endpoints, Options { timeout: Duration::from_secs(30), ..Options::default() }).await?;
     let admin = client.admin();
     for name in KEYSPACES {
-        let wish = KeyspaceWish { shard_by: "range".to_owned(), ..KeyspaceWish::default() };
-        let made = admin.create_keyspace(name, wish).await?;
-        println!("{name}: {} shards, map revision {}", made.shards.len(), made.map_revision);
+        let spec = KeyspaceWish { shard_by: "range".to_owned(), ..KeyspaceWish::default() };
+        let created = admin.create_keyspace(name, spec).await?;
+        println!("{name}: {} shards, map revision {}", created.shards.len(), created.map_revision);
     }
     first_steps(&client).await?;
     reads_and_scans(&client).await?;

@@ -15,9 +15,9 @@ use crate::{
     error::ClientError,
     failure::Failure,
     inner::Inner,
-    progress::Progress,
-    retry::{Repeat, Step, next_step},
-    write::timed,
+    progress::RetryState,
+    retry::{RetryPolicy, RetryStep, next_step},
+    write::with_timeout,
 };
 use kvorum_api::proto;
 use proto::admin_client::AdminClient;
@@ -100,18 +100,20 @@ impl Admin {
     /// Of kind [`crate::FailureKind::Conflict`] if there is one of that name, [`crate::FailureKind::Request`] if the
     /// wish cannot be, [`crate::FailureKind::Unavailable`] if the metadata cannot decide now; the effect says whether
     /// it may have been created.
-    pub async fn create_keyspace(&self, name: &str, wish: KeyspaceWish) -> Result<KeyspaceDescription, ClientError> {
-        let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish: Some(wish) };
-        self.change(async |mut admin: Stub, budget| admin.create_keyspace(timed(request.clone(), budget)).await).await
+    pub async fn create_keyspace(&self, name: &str, spec: KeyspaceWish) -> Result<KeyspaceDescription, ClientError> {
+        let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish: Some(spec) };
+        self.change(async |mut admin: Stub, budget| admin.create_keyspace(with_timeout(request.clone(), budget)).await)
+            .await
     }
 
     /// Alters a keyspace. What the wish leaves out stays as it is.
     ///
     /// # Errors
     /// As [`Admin::create_keyspace`]; of kind [`crate::FailureKind::Request`] also if there is none of that name.
-    pub async fn alter_keyspace(&self, name: &str, wish: KeyspaceWish) -> Result<KeyspaceDescription, ClientError> {
-        let request = proto::AlterKeyspaceRequest { name: name.to_owned(), wish: Some(wish) };
-        self.change(async |mut admin: Stub, budget| admin.alter_keyspace(timed(request.clone(), budget)).await).await
+    pub async fn alter_keyspace(&self, name: &str, spec: KeyspaceWish) -> Result<KeyspaceDescription, ClientError> {
+        let request = proto::AlterKeyspaceRequest { name: name.to_owned(), wish: Some(spec) };
+        self.change(async |mut admin: Stub, budget| admin.alter_keyspace(with_timeout(request.clone(), budget)).await)
+            .await
     }
 
     /// Drops a keyspace and everything in it. Answers its number, which never comes back.
@@ -121,9 +123,9 @@ impl Admin {
     pub async fn drop_keyspace(&self, name: &str) -> Result<u32, ClientError> {
         let request = proto::DropKeyspaceRequest { name: name.to_owned() };
         let reply: proto::DropKeyspaceReply = self
-            .change(async |mut admin: Stub, budget| admin.drop_keyspace(timed(request.clone(), budget)).await)
+            .change(async |mut admin: Stub, budget| admin.drop_keyspace(with_timeout(request.clone(), budget)).await)
             .await?;
-        self.inner.nodes.maps.forget(name);
+        self.inner.pool.cache.evict(name);
         Ok(reply.id)
     }
 
@@ -134,7 +136,7 @@ impl Admin {
     pub async fn keyspaces(&self, names: &[&str]) -> Result<Vec<KeyspaceDescription>, ClientError> {
         let request = proto::ListKeyspacesRequest { names: names.iter().map(|name| (*name).to_owned()).collect() };
         let reply: proto::ListKeyspacesReply = self
-            .look_up(async |mut admin: Stub, budget| admin.list_keyspaces(timed(request.clone(), budget)).await)
+            .lookup(async |mut admin: Stub, budget| admin.list_keyspaces(with_timeout(request.clone(), budget)).await)
             .await?;
         Ok(reply.keyspaces)
     }
@@ -146,7 +148,7 @@ impl Admin {
     pub async fn nodes(&self) -> Result<Vec<NodeDescription>, ClientError> {
         let request = proto::ListNodesRequest {};
         let reply: proto::ListNodesReply =
-            self.look_up(async |mut admin: Stub, budget| admin.list_nodes(timed(request, budget)).await).await?;
+            self.lookup(async |mut admin: Stub, budget| admin.list_nodes(with_timeout(request, budget)).await).await?;
         Ok(reply.nodes)
     }
 
@@ -156,8 +158,9 @@ impl Admin {
     /// Nobody answered.
     pub async fn capabilities(&self) -> Result<Vec<Capability>, ClientError> {
         let request = proto::CapabilitiesRequest {};
-        let reply: proto::CapabilitiesReply =
-            self.look_up(async |mut admin: Stub, budget| admin.capabilities(timed(request, budget)).await).await?;
+        let reply: proto::CapabilitiesReply = self
+            .lookup(async |mut admin: Stub, budget| admin.capabilities(with_timeout(request, budget)).await)
+            .await?;
         Ok(reply.rows)
     }
 
@@ -166,69 +169,70 @@ impl Admin {
         cluster_status(&self.inner, self.timeout).await
     }
 
-    pub(crate) async fn look_up<T>(&self, send: impl Request<T>) -> Result<T, ClientError> {
-        self.look(Repeat::Freely, send).await
+    pub(crate) async fn lookup<T>(&self, send: impl Request<T>) -> Result<T, ClientError> {
+        self.lookup_with(RetryPolicy::Always, send).await
     }
 
     /// A look that takes one node long: it gets all the time there is.
-    pub(crate) async fn look_once<T>(&self, send: impl Request<T>) -> Result<T, ClientError> {
-        self.look(Repeat::Never, send).await
+    pub(crate) async fn lookup_once<T>(&self, send: impl Request<T>) -> Result<T, ClientError> {
+        self.lookup_with(RetryPolicy::Never, send).await
     }
 
-    async fn look<T>(&self, repeat: Repeat, send: impl Request<T>) -> Result<T, ClientError> {
+    async fn lookup_with<T>(&self, repeat: RetryPolicy, send: impl Request<T>) -> Result<T, ClientError> {
         let send = |channel, budget| send(stub(channel), budget);
-        self.call(repeat, send).await.map_err(|failure| failure.of_read().into())
+        self.call(repeat, send).await.map_err(|failure| failure.without_effect().into())
     }
 
     pub(crate) async fn change<T>(&self, send: impl Request<T>) -> Result<T, ClientError> {
-        Ok(self.call(Repeat::Never, |channel, budget| send(stub(channel), budget)).await?)
+        Ok(self.call(RetryPolicy::Never, |channel, budget| send(stub(channel), budget)).await?)
     }
 
     /// Asks one node after the other, as [`next_step`] says.
-    pub(crate) async fn call<T>(&self, repeat: Repeat, send: impl ChannelRequest<T>) -> Result<T, Failure> {
-        let (nodes, deadline) = (&self.inner.nodes, Instant::now() + self.timeout);
-        let mut progress = Progress::new(&self.inner.options, self.timeout);
+    pub(crate) async fn call<T>(&self, repeat: RetryPolicy, send: impl ChannelRequest<T>) -> Result<T, Failure> {
+        let (nodes, deadline) = (&self.inner.pool, Instant::now() + self.timeout);
+        let mut state = RetryState::new(&self.inner.options, self.timeout);
         loop {
-            let address = match progress.round.pop_front() {
+            let address = match state.round.pop_front() {
                 Some(address) => address,
-                None if progress.rounds == 0 || progress.may_go_on(&self.inner, deadline).await => {
-                    progress.begin_round(nodes.addresses_silent_last().into(), false);
+                None if state.rounds == 0 || state.back_off(&self.inner, deadline).await => {
+                    state.begin_round(nodes.addresses_unresponsive_last().into(), false);
                     continue;
                 }
-                None => return Err(progress.lost(self.timeout, true).failure),
+                None => return Err(state.into_failure(self.timeout, true).failure),
             };
-            let asked = Instant::now();
-            let failure = match self.ask(&address, deadline, repeat, &send, &mut progress).await {
+            let sent_at = Instant::now();
+            let failure = match self.attempt(&address, deadline, repeat, &send, &mut state).await {
                 Ok(reply) => return Ok(reply),
                 Err(failure) => failure,
             };
-            progress.failed(nodes, &address, asked, &failure, repeat);
+            state.record_failure(nodes, &address, sent_at, &failure, repeat);
             match next_step(&failure, repeat) {
-                Step::GiveUp => return Err(progress.lost(self.timeout, false).failure),
-                Step::Next => {}
-                Step::Leader(leader) if progress.may_follow() => progress.ask_next(leader.into()),
-                Step::Leader(_) => {}
-                Step::Pause(pause) => progress.pause(pause),
+                RetryStep::GiveUp => return Err(state.into_failure(self.timeout, false).failure),
+                RetryStep::Next => {}
+                RetryStep::Leader(leader) if state.may_follow_hint() => state.try_next(leader.into()),
+                RetryStep::Leader(_) => {}
+                RetryStep::Pause(pause) => state.pause(pause),
             }
             if Instant::now() >= deadline {
-                return Err(progress.lost(self.timeout, true).failure);
+                return Err(state.into_failure(self.timeout, true).failure);
             }
         }
     }
 
-    async fn ask<T>(
+    async fn attempt<T>(
         &self,
         address: &str,
         deadline: Instant,
-        repeat: Repeat,
+        repeat: RetryPolicy,
         send: &impl ChannelRequest<T>,
-        progress: &mut Progress,
+        state: &mut RetryState,
     ) -> Result<T, Failure> {
         let left = || deadline.saturating_duration_since(Instant::now());
-        let node = self.inner.nodes.greeted(address, None, left()).await?;
+        let node = self.inner.pool.connect(address, None, left()).await?;
         // A change waits for the metadata's leader and for the map to come back, so it has all the time there is.
-        let budget = if repeat == Repeat::Freely { left().min(self.inner.options.attempt_timeout) } else { left() };
-        progress.sends(Instant::now());
+        let budget =
+            if repeat == RetryPolicy::Always { left().min(self.inner.options.attempt_timeout) } else { left() };
+        state.record_send(Instant::now());
         match timeout(budget, send(node.channel.clone(), budget)).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
             Ok(Err(status)) => Err(Failure::from_status(&status, address)),

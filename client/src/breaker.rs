@@ -36,11 +36,11 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// What went wrong with a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Trouble {
+pub(crate) enum BreakerFailure {
     /// The connection was refused or broke, or a deadline ended the wait too early to tell.
     Broken,
     /// It let us wait.
-    Silent,
+    TimedOut,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,47 +59,47 @@ enum State {
 #[derive(Clone, Debug)]
 pub(crate) struct Breaker {
     state: State,
-    rest: Duration,
-    probe_within: Duration,
-    slow: Duration,
+    cooldown: Duration,
+    probe_timeout: Duration,
+    slow_threshold: Duration,
     broken_in_a_row: u32,
     openings: u32,
-    failed: Option<Instant>,
+    last_failure: Option<Instant>,
     /// The first failure after its last answer.
     failing_since: Option<Instant>,
     /// Whether it has ever answered.
     was_reached: bool,
     /// When something was heard of it last, good or bad.
-    noted: Option<Instant>,
+    last_event: Option<Instant>,
     /// Mean time to an answer, and when the last one came.
     latency: Option<(Duration, Instant)>,
 }
 
 impl Breaker {
-    /// Closed. `rest` is the first time out, `probe_within` how long a probe may take, and a mean above `slow` is slow.
-    pub(crate) fn new(rest: Duration, probe_within: Duration, slow: Duration) -> Self {
+    /// Closed. `cooldown` is the first time out, `probe_timeout` how long a probe may take, and a mean above `slow_threshold` is slow.
+    pub(crate) fn new(cooldown: Duration, probe_timeout: Duration, slow_threshold: Duration) -> Self {
         Breaker {
             state: State::Closed,
-            rest,
-            probe_within,
-            slow,
+            cooldown,
+            probe_timeout,
+            slow_threshold,
             broken_in_a_row: 0,
             openings: 0,
-            failed: None,
+            last_failure: None,
             failing_since: None,
             was_reached: false,
-            noted: None,
+            last_event: None,
             latency: None,
         }
     }
 
     /// How the node stands now.
     pub(crate) fn health(&self, now: Instant) -> Health {
-        let failed_lately = self.failed.is_some_and(|at| now.saturating_duration_since(at) < self.rest);
+        let failed_recently = self.last_failure.is_some_and(|at| now.saturating_duration_since(at) < self.cooldown);
         match self.state {
-            State::Open { .. } | State::HalfOpen { .. } => Health::Silent,
-            State::Closed if failed_lately => Health::Failed,
-            State::Closed if self.latency(now).is_some_and(|latency| latency >= self.slow) => Health::Slow,
+            State::Open { .. } | State::HalfOpen { .. } => Health::Unresponsive,
+            State::Closed if failed_recently => Health::Failed,
+            State::Closed if self.latency(now).is_some_and(|latency| latency >= self.slow_threshold) => Health::Slow,
             State::Closed => Health::Good,
         }
     }
@@ -121,32 +121,32 @@ impl Breaker {
     }
 
     /// Whether the asker should probe the node now. True once per rest: the breaker is half open then.
-    pub(crate) fn takes_probe(&mut self, now: Instant) -> bool {
+    pub(crate) fn try_start_probe(&mut self, now: Instant) -> bool {
         let (State::Open { until } | State::HalfOpen { until }) = self.state else { return false };
         if now < until {
             return false;
         }
-        self.state = State::HalfOpen { until: now + self.probe_within };
+        self.state = State::HalfOpen { until: now + self.probe_timeout };
         true
     }
 
     /// It answered a greeting: it is there.
-    pub(crate) fn greeted(&mut self, now: Instant) {
+    pub(crate) fn record_handshake(&mut self, now: Instant) {
         self.state = State::Closed;
         self.broken_in_a_row = 0;
-        (self.failed, self.failing_since, self.was_reached) = (None, None, true);
-        self.noted = Some(now);
+        (self.last_failure, self.failing_since, self.was_reached) = (None, None, true);
+        self.last_event = Some(now);
     }
 
     /// It answered an operation: it does its work.
-    pub(crate) fn answered(&mut self, latency: Duration, now: Instant) {
-        self.greeted(now);
+    pub(crate) fn record_success(&mut self, latency: Duration, now: Instant) {
+        self.record_handshake(now);
         self.openings = 0;
-        self.took(latency, now);
+        self.record_latency(latency, now);
     }
 
     /// An answer takes so long, or did: says nothing of whether it comes.
-    pub(crate) fn took(&mut self, latency: Duration, now: Instant) {
+    pub(crate) fn record_latency(&mut self, latency: Duration, now: Instant) {
         let mean = match self.latency(now) {
             Some(mean) => (mean * (LATENCY_WEIGHT - 1) + latency) / LATENCY_WEIGHT,
             None => latency,
@@ -156,30 +156,30 @@ impl Breaker {
 
     /// Another node says that this one leads: after one plain rest it is worth a probe, however often it has failed.
     /// Whoever leads nothing is asked nothing, so its earlier openings would count for ever.
-    pub(crate) fn vouched(&mut self, now: Instant) {
-        let plain = self.failed.map_or(now, |failed| failed + self.rest);
+    pub(crate) fn record_leader_hint(&mut self, now: Instant) {
+        let base_expiry = self.last_failure.map_or(now, |failed| failed + self.cooldown);
         if let State::Open { until } = &mut self.state {
-            *until = (*until).min(plain.max(now));
+            *until = (*until).min(base_expiry.max(now));
         }
     }
 
-    /// It did not answer what it was asked at `asked`. Calls that were under way when something else was heard of it
+    /// It did not answer what it was asked at `sent_at`. Calls that were under way when something else was heard of it
     /// say nothing new: one broken stream fails many calls.
-    pub(crate) fn failed(&mut self, trouble: Trouble, asked: Instant, now: Instant) {
-        if self.noted.is_some_and(|noted| asked < noted) {
+    pub(crate) fn record_failure(&mut self, failure: BreakerFailure, sent_at: Instant, now: Instant) {
+        if self.last_event.is_some_and(|last_event| sent_at < last_event) {
             return;
         }
-        self.failed = Some(now);
+        self.last_failure = Some(now);
         self.failing_since.get_or_insert(now);
-        self.noted = Some(now);
+        self.last_event = Some(now);
         self.broken_in_a_row = self.broken_in_a_row.saturating_add(1);
-        let opens = match (self.state, trouble) {
+        let opens = match (self.state, failure) {
             (State::Open { .. }, _) => false,
-            (State::HalfOpen { .. }, _) | (State::Closed, Trouble::Silent) => true,
-            (State::Closed, Trouble::Broken) => self.broken_in_a_row >= BROKEN_IN_A_ROW_MAX,
+            (State::HalfOpen { .. }, _) | (State::Closed, BreakerFailure::TimedOut) => true,
+            (State::Closed, BreakerFailure::Broken) => self.broken_in_a_row >= BROKEN_IN_A_ROW_MAX,
         };
         if opens {
-            self.state = State::Open { until: now + self.rest * (1 << self.openings.min(DOUBLINGS_MAX)) };
+            self.state = State::Open { until: now + self.cooldown * (1 << self.openings.min(DOUBLINGS_MAX)) };
             self.openings = self.openings.saturating_add(1);
         }
     }
@@ -189,134 +189,134 @@ impl Breaker {
 mod tests {
     use super::*;
 
-    const REST: Duration = Duration::from_secs(2);
+    const COOLDOWN: Duration = Duration::from_secs(2);
     const PROBE: Duration = Duration::from_secs(1);
 
     fn breaker() -> (Breaker, Instant) {
-        (Breaker::new(REST, PROBE, Duration::from_secs(1)), Instant::now())
+        (Breaker::new(COOLDOWN, PROBE, Duration::from_secs(1)), Instant::now())
     }
 
     #[test]
-    fn one_silence_opens_it_and_one_probe_is_let_through_when_its_rest_is_over() {
+    fn one_timeout_opens_breaker_and_cooldown_admits_one_probe() {
         let (mut breaker, now) = breaker();
         assert_eq!(breaker.health(now), Health::Good);
-        breaker.failed(Trouble::Silent, now, now);
-        assert_eq!(breaker.health(now), Health::Silent);
-        assert!(!breaker.takes_probe(now + REST / 2), "it rests");
-        assert!(breaker.takes_probe(now + REST));
-        assert!(!breaker.takes_probe(now + REST), "one probe at a time");
-        assert_eq!(breaker.health(now + REST), Health::Silent, "half open is still skipped");
-        assert!(breaker.takes_probe(now + REST + PROBE), "a probe nothing was heard of is repeated");
-        breaker.greeted(now);
-        assert_eq!(breaker.health(now + REST), Health::Good);
+        breaker.record_failure(BreakerFailure::TimedOut, now, now);
+        assert_eq!(breaker.health(now), Health::Unresponsive);
+        assert!(!breaker.try_start_probe(now + COOLDOWN / 2), "it rests");
+        assert!(breaker.try_start_probe(now + COOLDOWN));
+        assert!(!breaker.try_start_probe(now + COOLDOWN), "one probe at a time");
+        assert_eq!(breaker.health(now + COOLDOWN), Health::Unresponsive, "half open is still skipped");
+        assert!(breaker.try_start_probe(now + COOLDOWN + PROBE), "a probe nothing was heard of is repeated");
+        breaker.record_handshake(now);
+        assert_eq!(breaker.health(now + COOLDOWN), Health::Good);
     }
 
     #[test]
-    fn a_failed_probe_makes_the_rest_longer_up_to_a_limit() {
+    fn failed_probe_doubles_cooldown_up_to_limit() {
         let (mut breaker, mut now) = breaker();
-        breaker.failed(Trouble::Silent, now, now);
+        breaker.record_failure(BreakerFailure::TimedOut, now, now);
         for doublings in [1_u32, 2, 3, 3, 3] {
-            now += REST * 8;
-            assert!(breaker.takes_probe(now));
-            breaker.failed(Trouble::Silent, now, now);
-            let rest = REST * (1 << doublings);
-            assert!(!breaker.takes_probe(now + rest - Duration::from_millis(1)));
-            assert_eq!(breaker.health(now + rest), Health::Silent);
+            now += COOLDOWN * 8;
+            assert!(breaker.try_start_probe(now));
+            breaker.record_failure(BreakerFailure::TimedOut, now, now);
+            let cooldown = COOLDOWN * (1 << doublings);
+            assert!(!breaker.try_start_probe(now + cooldown - Duration::from_millis(1)));
+            assert_eq!(breaker.health(now + cooldown), Health::Unresponsive);
         }
-        breaker.greeted(now);
-        breaker.answered(Duration::from_millis(1), now);
-        breaker.failed(Trouble::Silent, now, now);
-        assert!(breaker.takes_probe(now + REST), "an answered operation ends the doubling");
+        breaker.record_handshake(now);
+        breaker.record_success(Duration::from_millis(1), now);
+        breaker.record_failure(BreakerFailure::TimedOut, now, now);
+        assert!(breaker.try_start_probe(now + COOLDOWN), "an answered operation ends the doubling");
     }
 
     /// Found by the inspector: after many losses of power a new leader was left alone for 16 s by those who had not
     /// needed it meanwhile, although the others named it.
     #[test]
-    fn whoever_is_said_to_lead_rests_no_longer_than_after_its_first_failure() {
+    fn leader_hint_shortens_cooldown_to_base() {
         let (mut breaker, mut now) = breaker();
         for _ in 0..5 {
-            breaker.failed(Trouble::Silent, now, now);
-            now += REST * 8;
-            assert!(breaker.takes_probe(now));
+            breaker.record_failure(BreakerFailure::TimedOut, now, now);
+            now += COOLDOWN * 8;
+            assert!(breaker.try_start_probe(now));
         }
-        breaker.failed(Trouble::Silent, now, now);
-        assert!(!breaker.takes_probe(now + REST), "it rests for long");
-        breaker.vouched(now + REST / 2);
-        assert!(!breaker.takes_probe(now + REST - Duration::from_millis(1)), "one plain rest is kept");
-        assert!(breaker.takes_probe(now + REST));
-        breaker.greeted(now + REST);
-        breaker.vouched(now + REST);
-        assert_eq!(breaker.health(now + REST), Health::Good, "who rests not is not made to");
+        breaker.record_failure(BreakerFailure::TimedOut, now, now);
+        assert!(!breaker.try_start_probe(now + COOLDOWN), "it rests for long");
+        breaker.record_leader_hint(now + COOLDOWN / 2);
+        assert!(!breaker.try_start_probe(now + COOLDOWN - Duration::from_millis(1)), "one plain rest is kept");
+        assert!(breaker.try_start_probe(now + COOLDOWN));
+        breaker.record_handshake(now + COOLDOWN);
+        breaker.record_leader_hint(now + COOLDOWN);
+        assert_eq!(breaker.health(now + COOLDOWN), Health::Good, "who rests not is not made to");
     }
 
     #[test]
-    fn whoever_is_overtaken_is_known_to_be_slow_and_not_to_be_well() {
+    fn latency_sample_does_not_close_breaker() {
         let (mut breaker, now) = breaker();
-        breaker.took(Duration::from_millis(50), now);
+        breaker.record_latency(Duration::from_millis(50), now);
         assert_eq!(breaker.latency(now), Some(Duration::from_millis(50)));
-        (0..3).for_each(|_| breaker.failed(Trouble::Silent, now, now));
+        (0..3).for_each(|_| breaker.record_failure(BreakerFailure::TimedOut, now, now));
         let health = breaker.health(now);
-        breaker.took(Duration::from_millis(1), now);
+        breaker.record_latency(Duration::from_millis(1), now);
         assert_eq!(breaker.health(now), health);
     }
 
     /// Nobody asks the slow while others are quick: a node that was slow once would never show that it is not any more.
     #[test]
-    fn a_node_that_was_slow_long_ago_is_measured_anew() {
+    fn old_latency_sample_expires() {
         let (mut breaker, now) = breaker();
-        breaker.answered(Duration::from_secs(3), now);
+        breaker.record_success(Duration::from_secs(3), now);
         assert_eq!((breaker.health(now), breaker.latency(now)), (Health::Slow, Some(Duration::from_secs(3))));
         let later = now + LATENCY_AGE_MAX + Duration::from_millis(1);
         assert_eq!((breaker.health(later), breaker.latency(later)), (Health::Good, None));
-        breaker.answered(Duration::from_millis(1), later);
+        breaker.record_success(Duration::from_millis(1), later);
         assert_eq!(breaker.latency(later), Some(Duration::from_millis(1)), "the old mean weighs nothing");
     }
 
     #[test]
-    fn broken_connections_open_it_at_the_third_in_a_row() {
+    fn third_consecutive_broken_connection_opens_breaker() {
         let (mut breaker, now) = breaker();
         for _ in 0..2 {
-            breaker.failed(Trouble::Broken, now, now);
+            breaker.record_failure(BreakerFailure::Broken, now, now);
             assert_eq!(breaker.health(now), Health::Failed);
         }
-        breaker.answered(Duration::from_millis(1), now);
+        breaker.record_success(Duration::from_millis(1), now);
         assert_eq!(breaker.health(now), Health::Good);
         for _ in 0..3 {
-            breaker.failed(Trouble::Broken, now, now);
+            breaker.record_failure(BreakerFailure::Broken, now, now);
         }
-        assert_eq!(breaker.health(now), Health::Silent);
+        assert_eq!(breaker.health(now), Health::Unresponsive);
     }
 
     #[test]
-    fn what_was_under_way_when_it_opened_does_not_open_it_again() {
+    fn in_flight_failures_do_not_reopen_breaker() {
         let (mut breaker, now) = breaker();
         for _ in 0..9 {
-            breaker.failed(Trouble::Silent, now, now);
+            breaker.record_failure(BreakerFailure::TimedOut, now, now);
         }
-        assert!(breaker.takes_probe(now + REST), "the first rest is not doubled");
+        assert!(breaker.try_start_probe(now + COOLDOWN), "the first rest is not doubled");
     }
 
     #[test]
-    fn one_broken_stream_is_one_failure_however_many_calls_it_carried() {
-        let (mut breaker, asked) = breaker();
+    fn broken_stream_counts_as_one_failure() {
+        let (mut breaker, sent_at) = breaker();
         for ms in 1..60 {
-            breaker.failed(Trouble::Broken, asked, asked + Duration::from_millis(ms));
+            breaker.record_failure(BreakerFailure::Broken, sent_at, sent_at + Duration::from_millis(ms));
         }
-        assert_eq!(breaker.health(asked + Duration::from_millis(60)), Health::Failed);
-        breaker.answered(Duration::from_millis(1), asked + Duration::from_millis(60));
-        breaker.failed(Trouble::Silent, asked, asked + Duration::from_millis(70));
-        assert_eq!(breaker.health(asked + Duration::from_millis(70)), Health::Good, "it answered others meanwhile");
+        assert_eq!(breaker.health(sent_at + Duration::from_millis(60)), Health::Failed);
+        breaker.record_success(Duration::from_millis(1), sent_at + Duration::from_millis(60));
+        breaker.record_failure(BreakerFailure::TimedOut, sent_at, sent_at + Duration::from_millis(70));
+        assert_eq!(breaker.health(sent_at + Duration::from_millis(70)), Health::Good, "it answered others meanwhile");
     }
 
     #[test]
-    fn slow_answers_make_it_slow_and_not_silent() {
+    fn slow_responses_mark_node_slow_without_opening() {
         let (mut breaker, now) = breaker();
         for _ in 0..9 {
-            breaker.answered(Duration::from_secs(3), now);
+            breaker.record_success(Duration::from_secs(3), now);
         }
         assert_eq!(breaker.health(now), Health::Slow);
         for _ in 0..40 {
-            breaker.answered(Duration::from_millis(1), now);
+            breaker.record_success(Duration::from_millis(1), now);
         }
         assert_eq!(breaker.health(now), Health::Good);
     }

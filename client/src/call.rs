@@ -13,15 +13,15 @@ use crate::{
     framed,
     inner::Inner,
     map::Target,
-    maps::Aim,
-    progress::Lost,
-    reply::{WriteAnswer, Written, mismatched, written_from},
+    maps::ShardRoute,
+    progress::CallFailure,
+    reply::{WriteResponse, Written, unexpected_response, written_from},
     request_id::RequestId,
-    retry::{Call, Repeat, Sending, run},
+    retry::{Attempt, Call, RetryPolicy, run},
     routing::Route,
-    unanswered::{NoRoom, OUTCOMES_AHEAD_LIMIT, OUTCOMES_AHEAD_MAX, Ticket},
+    unanswered::{OUTCOMES_AHEAD_LIMIT, OUTCOMES_AHEAD_MAX, Ticket, WindowFull},
     unknown::UnknownWrite,
-    write::{Body, Identity, Writing, timed},
+    write::{Body, Identity, WriteContext, with_timeout},
 };
 use kvorum_api::{
     Effect, Mode, ReadLevel, WriteAck, frame,
@@ -38,7 +38,7 @@ use tonic::Status;
 /// One write with its identity: what a retry sends again, unchanged but for stamp and floor.
 #[derive(Debug)]
 pub(crate) struct WriteCall {
-    writing: Writing,
+    context: WriteContext,
     body: Body,
     target: Target,
     /// Its sequence, drawn when it may be sent for the first time: what waits for that holds nothing back.
@@ -48,27 +48,27 @@ pub(crate) struct WriteCall {
 }
 
 impl WriteCall {
-    pub(crate) fn new(writing: Writing, body: Body) -> Self {
-        let id = match writing.identity {
+    pub(crate) fn new(context: WriteContext, body: Body) -> Self {
+        let id = match context.identity {
             Identity::Given(id) => Some(id),
             Identity::Fresh | Identity::None => None,
         };
         let target = Target::Key(body.key());
-        WriteCall { writing, body, target, ticket: OnceLock::new(), id: parking_lot::Mutex::new(id) }
+        WriteCall { context, body, target, ticket: OnceLock::new(), id: parking_lot::Mutex::new(id) }
     }
 
     /// A new id, under new stamps.
     pub(crate) fn renew(&mut self) {
-        self.writing.inner.nodes.forget_greetings();
+        self.context.inner.pool.reset_handshakes();
         self.ticket = OnceLock::new();
         *self.id.lock() = None;
     }
 
     /// A session that has seen another keyspace does not go on here: what it has seen would be forgotten in silence.
     fn check_session(&self, inner: &Inner, node: &str) -> Result<(), Failure> {
-        let (maps, name) = (&inner.nodes.maps, &self.writing.keyspace);
-        let seen = self.writing.session.as_ref().and_then(|session| session.keyspace());
-        let own = maps.aim(name, &self.target).map(|aim| aim.keyspace);
+        let (maps, name) = (&inner.pool.cache, &self.context.keyspace);
+        let seen = self.context.session.as_ref().and_then(|session| session.keyspace());
+        let own = maps.route(name, &self.target).map(|route| route.keyspace);
         let Some((seen, own)) = seen.zip(own).filter(|(seen, own)| seen != own) else { return Ok(()) };
         Err(Failure::foreign_session(
             format!(
@@ -83,31 +83,32 @@ impl WriteCall {
     pub(crate) fn id(&self) -> Option<RequestId> {
         let mut id = self.id.lock();
         if let (None, Some(ticket)) = (*id, self.ticket.get()) {
-            let first_sent = self.writing.inner.nodes.stamp();
-            *id = Some(RequestId { client: self.writing.inner.client, sequence: ticket.sequence(), first_sent });
+            let first_sent = self.context.inner.pool.stamp();
+            *id = Some(RequestId { client: self.context.inner.client, sequence: ticket.sequence(), first_sent });
         }
         *id
     }
 
     /// The outer error is the lost call, the inner result what the shard answered.
-    pub(crate) async fn send_until(&self, within: Duration) -> Result<Result<Written, ClientError>, Lost> {
-        let inner = &self.writing.inner;
-        let answered = run(inner, self, within).await?;
-        self.settle();
-        let served_at = answered.served_at();
-        let WriteAnswer { delivered, applied, repeated, results } = answered.reply;
-        let Writing { keyspace, session, own, .. } = &self.writing;
-        if inner.nodes.saw(keyspace, &delivered, inner.nodes.memory(keyspace, session.as_ref(), own)) {
-            inner.nodes.learn_leader(keyspace, &self.target, served_at.as_deref(), delivered.receipt.node);
+    pub(crate) async fn send_until(&self, time_limit: Duration) -> Result<Result<Written, ClientError>, CallFailure> {
+        let inner = &self.context.inner;
+        let response = run(inner, self, time_limit).await?;
+        self.complete();
+        let served_at = response.served_at();
+        let WriteResponse { meta: delivered, applied, repeated, results } = response.reply;
+        let WriteContext { keyspace, session, implicit_session: own, .. } = &self.context;
+        if inner.pool.observe_response(keyspace, &delivered, inner.pool.session_state(keyspace, session.as_ref(), own))
+        {
+            inner.pool.update_leader(keyspace, &self.target, served_at.as_deref(), delivered.receipt.node);
         }
         let written = Written { receipt: delivered.receipt, request_id: self.id(), repeated, results };
         Ok(if applied { Ok(written) } else { Err(ClientError::NotApplied(Box::new(NotApplied { answer: written }))) })
     }
 
     /// The error of a lost call. What was sent before under a given id stays in doubt.
-    pub(crate) fn lost(self, lost: Lost, timeout: Duration) -> ClientError {
-        let mut failure = lost.failure;
-        if matches!(self.writing.identity, Identity::Given(_)) {
+    pub(crate) fn into_error(self, into_error: CallFailure, timeout: Duration) -> ClientError {
+        let mut failure = into_error.failure;
+        if matches!(self.context.identity, Identity::Given(_)) {
             failure.effect = Effect::Unknown;
         }
         let id = if failure.effect == Effect::Unknown { self.id() } else { None };
@@ -115,47 +116,49 @@ impl WriteCall {
             Some(id) => ClientError::Unknown(Box::new(UnknownWrite::new(self, id, failure, timeout))),
             None => {
                 if failure.effect == Effect::None {
-                    self.settle();
+                    self.complete();
                 }
                 failure.into()
             }
         }
     }
 
-    pub(crate) fn settle(&self) {
-        self.ticket.get().into_iter().for_each(Ticket::settle);
+    pub(crate) fn complete(&self) {
+        self.ticket.get().into_iter().for_each(Ticket::complete);
     }
 
     /// Its id for a unary call.
-    pub(crate) fn id_on_wire(&self, inner: &Inner, sending: &Sending) -> Option<proto::RequestId> {
+    pub(crate) fn id_on_wire(&self, inner: &Inner, attempt: &Attempt) -> Option<proto::RequestId> {
         // An id of another client says nothing about what that client still waits for: the shard forgets nothing.
-        let shard = sending.aim.as_ref().map(|aim| aim.shard);
-        let lowest = self.ticket.get().map_or(1, |_ticket| inner.unanswered.floor(shard).lowest);
+        let shard = attempt.shard_route.as_ref().map(|route| route.shard);
+        let lowest = self.ticket.get().map_or(1, |_ticket| inner.inflight.watermark(shard).lowest);
         self.id().map(|id| id.to_proto(lowest))
     }
 
-    async fn send_one(&self, inner: &Inner, sending: &Sending) -> Result<proto::WriteReply, Status> {
-        let write_ack = self.writing.ack.map(|ack| ack.to_string()).unwrap_or_default();
-        let header = inner.header(&self.writing.keyspace, sending.epoch(), bytes::Bytes::new());
+    async fn send_one(&self, inner: &Inner, attempt: &Attempt) -> Result<proto::WriteReply, Status> {
+        let write_ack = self.context.ack.map(|ack| ack.to_string()).unwrap_or_default();
+        let header = inner.header(&self.context.keyspace, attempt.epoch(), bytes::Bytes::new());
         let header = Some(proto::RequestHeader { write_ack, ..header });
-        let request_id = self.id_on_wire(inner, sending);
-        let (mut client, budget) = (sending.node.kv(), sending.budget);
+        let request_id = self.id_on_wire(inner, attempt);
+        let (mut client, budget) = (attempt.node.kv(), attempt.budget);
         let reply = match &self.body {
             Body::Put(put) => {
                 let request = proto::PutRequest { header, request_id, put: Some(put.clone()) };
-                client.put(timed(request, budget)).await?
+                client.put(with_timeout(request, budget)).await?
             }
             Body::Delete(delete) => {
                 let request = proto::DeleteRequest { header, request_id, delete: Some(delete.clone()) };
-                client.delete(timed(request, budget)).await?
+                client.delete(with_timeout(request, budget)).await?
             }
             Body::Increment(increment) => {
                 let increment = Some(increment.clone());
-                client.increment(timed(proto::IncrementRequest { header, request_id, increment }, budget)).await?
+                client
+                    .increment(with_timeout(proto::IncrementRequest { header, request_id, increment }, budget))
+                    .await?
             }
             Body::Batch(operations) => {
                 let operations = operations.clone();
-                client.batch(timed(proto::BatchRequest { header, request_id, operations }, budget)).await?
+                client.batch(with_timeout(proto::BatchRequest { header, request_id, operations }, budget)).await?
             }
         };
         Ok(reply.into_inner())
@@ -163,10 +166,10 @@ impl WriteCall {
 }
 
 impl Call for WriteCall {
-    type Reply = WriteAnswer;
+    type Reply = WriteResponse;
 
     fn keyspace(&self) -> &Arc<str> {
-        &self.writing.keyspace
+        &self.context.keyspace
     }
 
     fn target(&self) -> &Target {
@@ -177,42 +180,42 @@ impl Call for WriteCall {
         Route::Leader
     }
 
-    fn repeat(&self) -> Repeat {
-        match self.writing.identity {
-            Identity::Given(_) => Repeat::UnderItsId,
-            Identity::Fresh if self.ticket.get().is_some() => Repeat::UnderItsId,
+    fn retry_policy(&self) -> RetryPolicy {
+        match self.context.identity {
+            Identity::Given(_) => RetryPolicy::WithSameId,
+            Identity::Fresh if self.ticket.get().is_some() => RetryPolicy::WithSameId,
             // It has no id: it was not sent yet, or the keyspace remembers none (I4).
-            Identity::Fresh | Identity::None => Repeat::Never,
+            Identity::Fresh | Identity::None => RetryPolicy::Never,
         }
     }
 
     fn ack(&self) -> Option<WriteAck> {
-        self.writing.ack
+        self.context.ack
     }
 
     fn bytes(&self) -> usize {
         self.body.bytes()
     }
 
-    fn aim(&self, inner: &Inner) -> Option<Aim> {
+    fn shard_route(&self, inner: &Inner) -> Option<ShardRoute> {
         match self.ticket.get() {
-            Some(ticket) => inner.nodes.maps.aim_write(&self.writing.keyspace, &self.target, ticket),
-            None => inner.nodes.maps.aim(&self.writing.keyspace, &self.target),
+            Some(ticket) => inner.pool.cache.route_write(&self.context.keyspace, &self.target, ticket),
+            None => inner.pool.cache.route(&self.context.keyspace, &self.target),
         }
     }
 
     /// I1: the shard must not forget the outcome of a write that may still be asked for. An AP keyspace remembers none.
-    async fn admitted(&self, inner: &Inner, node: &str, deadline: Instant) -> Result<(), Failure> {
+    async fn admit(&self, inner: &Inner, node: &str, deadline: Instant) -> Result<(), Failure> {
         self.check_session(inner, node)?;
-        let is_leaderless = inner.nodes.maps.mode(&self.writing.keyspace) == Some(Mode::Ap);
-        if is_leaderless || !matches!(self.writing.identity, Identity::Fresh) {
+        let is_leaderless = inner.pool.cache.mode(&self.context.keyspace) == Some(Mode::Ap);
+        if is_leaderless || !matches!(self.context.identity, Identity::Fresh) {
             return Ok(());
         }
         while self.ticket.get().is_none() {
-            let ticket = match inner.nodes.maps.open_write(&self.writing.keyspace, &self.target) {
+            let ticket = match inner.pool.cache.open_write(&self.context.keyspace, &self.target) {
                 Ok(ticket) => Some(ticket),
-                Err(NoRoom(wait)) => {
-                    let too_far = |_elapsed| Failure::too_far_ahead(OUTCOMES_AHEAD_LIMIT, OUTCOMES_AHEAD_MAX);
+                Err(WindowFull(wait)) => {
+                    let too_far = |_elapsed| Failure::window_full(OUTCOMES_AHEAD_LIMIT, OUTCOMES_AHEAD_MAX);
                     timeout_at(deadline, wait.ticket()).await.map_err(too_far)?
                 }
             };
@@ -228,11 +231,11 @@ impl Call for WriteCall {
     }
 
     /// A frame names one client and one floor, and an id of elsewhere has neither.
-    fn is_framed(&self) -> bool {
-        !matches!(self.writing.identity, Identity::Given(_))
+    fn supports_frames(&self) -> bool {
+        !matches!(self.context.identity, Identity::Given(_))
     }
 
-    fn framed(&self, _sending: &Sending) -> Option<frame::Body> {
+    fn to_frame(&self, _sending: &Attempt) -> Option<frame::Body> {
         let request = self.id().map(|id| RequestIdSuffix { sequence: id.sequence, first_sent: id.first_sent });
         let operation = match &self.body {
             Body::Put(put) => framed::put(put),
@@ -246,20 +249,20 @@ impl Call for WriteCall {
         Some(frame::Body::Single { request, operation })
     }
 
-    fn unframed(&self, outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
+    fn decode_outcome(&self, outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
         match outcome {
             Outcome::Written { delivered, applied, repeated, results } => {
                 let keys = self.body.keys();
                 let results = keys.iter().zip(results).map(|(key, result)| framed::result(key, result)).collect();
-                Ok(WriteAnswer { delivered: delivered.into(), applied, repeated, results })
+                Ok(WriteResponse { meta: delivered.into(), applied, repeated, results })
             }
-            Outcome::Found { .. } | Outcome::Failed(_) => Err(mismatched(node)),
+            Outcome::Found { .. } | Outcome::Failed(_) => Err(unexpected_response(node)),
         }
     }
 
-    async fn send(&self, inner: &Inner, sending: &Sending) -> Result<Self::Reply, Failure> {
-        let node = &*sending.node.address;
-        let reply = self.send_one(inner, sending).await;
+    async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
+        let node = &*attempt.node.address;
+        let reply = self.send_one(inner, attempt).await;
         written_from(reply.map_err(|status| Failure::from_status(&status, node))?, node)
     }
 }

@@ -36,14 +36,14 @@ impl Client {
         options: Options,
     ) -> Result<Self, ClientError> {
         let client = Self::new(endpoints, options)?;
-        client.greet_anyone().await?;
+        client.handshake_any().await?;
         Ok(client)
     }
 
     /// Chooses which nodes gets, writes, scans, watches and queries are sent to, for this client and all its clones.
     #[must_use]
     pub fn with_routing(self, routing: Routing) -> Self {
-        self.inner.nodes.set_routing(routing);
+        self.inner.pool.set_routing(routing);
         self
     }
 
@@ -58,18 +58,18 @@ impl Client {
         cluster_status(&self.inner, self.inner.options.timeout).await
     }
 
-    async fn greet_anyone(&self) -> Result<(), ClientError> {
-        let within = self.inner.options.timeout;
-        let deadline = Instant::now() + within;
+    async fn handshake_any(&self) -> Result<(), ClientError> {
+        let timeout = self.inner.options.timeout;
+        let deadline = Instant::now() + timeout;
         let mut reasons = Vec::new();
-        for address in self.inner.nodes.addresses() {
+        for address in self.inner.pool.addresses() {
             let left = deadline.saturating_duration_since(Instant::now());
-            match self.inner.nodes.greeted(&address, None, left).await {
+            match self.inner.pool.connect(&address, None, left).await {
                 Ok(_node) => return Ok(()),
                 Err(failure) => reasons.push(format!("{address}: {}", failure.message)),
             }
         }
-        let message = format!("no endpoint answered within {within:?}: {}", reasons.join("; "));
+        let message = format!("no endpoint answered within {timeout:?}: {}", reasons.join("; "));
         Err(Failure::not_sent("UNAVAILABLE", message, None).into())
     }
 }

@@ -19,11 +19,11 @@ const COUNTER_BITS: u32 = 16;
 
 /// Highest stamp received, and when it came.
 #[derive(Debug, Default)]
-pub(crate) struct Stamps {
+pub(crate) struct ClientClock {
     highest: Mutex<Option<(Stamp, Instant)>>,
 }
 
-impl Stamps {
+impl ClientClock {
     /// Takes note of a server's stamp that came at `now`. Stamp 0 means "none" and is passed over.
     pub(crate) fn observe(&self, stamp: Stamp, now: Instant) {
         let mut highest = self.highest.lock();
@@ -33,7 +33,7 @@ impl Stamps {
     }
 
     /// Begins anew: a server found the stamp ahead of its clock, and only another server's word can be better.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn reset(&self) {
         *self.highest.lock() = None;
     }
 
@@ -52,25 +52,25 @@ mod tests {
 
     /// T1: the handshake gives the first stamp; before it there is none.
     #[test]
-    fn there_is_no_stamp_before_the_first_one_from_a_server() {
-        assert_eq!(Stamps::default().at(Instant::now()), Stamp(0));
+    fn stamp_is_zero_before_first_server_stamp() {
+        assert_eq!(ClientClock::default().at(Instant::now()), Stamp(0));
     }
 
     /// T1: the highest stamp from servers plus elapsed monotonic time.
     #[test]
-    fn a_stamp_is_the_highest_received_plus_the_time_since() {
-        let stamps = Stamps::default();
+    fn stamp_is_highest_received_plus_elapsed_time() {
+        let clock = ClientClock::default();
         let start = Instant::now();
-        stamps.observe(Stamp::from_ms(1_000), start);
-        stamps.observe(Stamp::from_ms(900), start + Duration::from_millis(5));
-        stamps.observe(Stamp(0), start + Duration::from_millis(5));
-        assert_eq!(stamps.at(start + Duration::from_millis(30)), Stamp::from_ms(1_030));
-        stamps.observe(Stamp::from_ms(1_010), start + Duration::from_millis(40));
-        assert_eq!(stamps.at(start + Duration::from_millis(41)), Stamp::from_ms(1_011));
-        stamps.forget();
-        assert_eq!(stamps.at(start), Stamp(0));
-        stamps.observe(Stamp::from_ms(1_010), start);
+        clock.observe(Stamp::from_ms(1_000), start);
+        clock.observe(Stamp::from_ms(900), start + Duration::from_millis(5));
+        clock.observe(Stamp(0), start + Duration::from_millis(5));
+        assert_eq!(clock.at(start + Duration::from_millis(30)), Stamp::from_ms(1_030));
+        clock.observe(Stamp::from_ms(1_010), start + Duration::from_millis(40));
+        assert_eq!(clock.at(start + Duration::from_millis(41)), Stamp::from_ms(1_011));
+        clock.reset();
+        assert_eq!(clock.at(start), Stamp(0));
+        clock.observe(Stamp::from_ms(1_010), start);
         // A server far ahead of the year 2000 or far behind it: only servers decide, never this machine.
-        assert_eq!(stamps.at(start), Stamp::from_ms(1_010));
+        assert_eq!(clock.at(start), Stamp::from_ms(1_010));
     }
 }

@@ -5,7 +5,7 @@ use crate::{
     failure::Failure,
     inner::Inner,
     map::Address,
-    write::timed,
+    write::with_timeout,
 };
 use futures::future::join_all;
 use kvorum_api::{Effect, proto};
@@ -26,53 +26,58 @@ pub struct NodeReport {
 }
 
 /// Asks every known node how it is. Addresses that turn out to be one node are reported once.
-pub(crate) async fn cluster_status(inner: &Arc<Inner>, within: Duration) -> Vec<NodeReport> {
-    let ask = async |mut admin: AdminClient<Channel>, within| {
-        admin.node_status(timed(proto::NodeStatusRequest {}, within)).await
+pub(crate) async fn cluster_status(inner: &Arc<Inner>, time_limit: Duration) -> Vec<NodeReport> {
+    let send = async |mut admin: AdminClient<Channel>, time_limit| {
+        admin.node_status(with_timeout(proto::NodeStatusRequest {}, time_limit)).await
     };
-    let answers = ask_everybody(inner, within, ask).await;
+    let responses = broadcast_admin(inner, time_limit, send).await;
     let report = |(address, status): (Address, Result<proto::NodeStatusReply, Failure>)| NodeReport {
-        is_member: status.is_ok() || inner.nodes.is_member(&address),
+        is_member: status.is_ok() || inner.pool.is_member(&address),
         address: address.to_string(),
         status: status.map_err(|failure| Failure { effect: Effect::None, ..failure }),
     };
-    let mut reports: Vec<NodeReport> = answers.into_iter().map(report).collect();
+    let mut reports: Vec<NodeReport> = responses.into_iter().map(report).collect();
     let mut seen = BTreeSet::new();
     reports.retain(|report| report.status.as_ref().map_or(true, |status| seen.insert(status.node)));
     reports
 }
 
 /// Asks every known node the same, all at once: first the endpoints, then whom they name.
-pub(crate) async fn ask_everybody<T>(
+pub(crate) async fn broadcast_admin<T>(
     inner: &Arc<Inner>,
-    within: Duration,
+    time_limit: Duration,
     send: impl Request<T>,
 ) -> Vec<(Address, Result<T, Failure>)> {
-    ask_all(inner, within, |channel, budget| send(stub(channel), budget)).await
+    broadcast(inner, time_limit, |channel, budget| send(stub(channel), budget)).await
 }
 
-/// [`ask_everybody`] for any service.
-pub(crate) async fn ask_all<T>(
+/// [`broadcast_admin`] for any service.
+pub(crate) async fn broadcast<T>(
     inner: &Arc<Inner>,
-    within: Duration,
+    time_limit: Duration,
     send: impl ChannelRequest<T>,
 ) -> Vec<(Address, Result<T, Failure>)> {
-    let mut answers: Vec<(Address, Result<T, Failure>)> = Vec::new();
+    let mut responses: Vec<(Address, Result<T, Failure>)> = Vec::new();
     for _endpoints_then_others in 0..2 {
-        let is_new = |address: &Address| !answers.iter().any(|(asked, _)| asked == address);
-        let addresses: Vec<Address> = inner.nodes.addresses().into_iter().filter(is_new).collect();
-        let asked = addresses.iter().map(|address| ask(inner, address, within / 2, &send));
-        let answered = join_all(asked).await;
-        answers.extend(addresses.into_iter().zip(answered));
+        let is_new = |address: &Address| !responses.iter().any(|(calls, _)| calls == address);
+        let addresses: Vec<Address> = inner.pool.addresses().into_iter().filter(is_new).collect();
+        let calls = addresses.iter().map(|address| call_node(inner, address, time_limit / 2, &send));
+        let results = join_all(calls).await;
+        responses.extend(addresses.into_iter().zip(results));
     }
-    answers
+    responses
 }
 
-async fn ask<T>(inner: &Inner, address: &str, within: Duration, send: &impl ChannelRequest<T>) -> Result<T, Failure> {
-    inner.nodes.greeted_alone(address, None, within).await?;
-    match timeout(within, send(inner.nodes.channel(address)?, within)).await {
+async fn call_node<T>(
+    inner: &Inner,
+    address: &str,
+    time_limit: Duration,
+    send: &impl ChannelRequest<T>,
+) -> Result<T, Failure> {
+    inner.pool.connect_single(address, None, time_limit).await?;
+    match timeout(time_limit, send(inner.pool.channel(address)?, time_limit)).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) => Err(Failure::from_status(&status, address)),
-        Err(_elapsed) => Err(Failure::no_answer(address, within)),
+        Err(_elapsed) => Err(Failure::no_answer(address, time_limit)),
     }
 }

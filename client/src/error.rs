@@ -93,16 +93,16 @@ impl NotApplied {
     /// The first operation that stood in the way, and its place in the batch.
     #[must_use]
     pub fn first(&self) -> Option<(usize, &OperationResult)> {
-        let in_the_way = |status| !matches!(status, OperationStatus::Applied | OperationStatus::Skipped);
-        self.answer.results.iter().enumerate().find(|(_, result)| in_the_way(result.status))
+        let is_failure = |status| !matches!(status, OperationStatus::Applied | OperationStatus::Skipped);
+        self.answer.results.iter().enumerate().find(|(_, result)| is_failure(result.status))
     }
 }
 
 impl fmt::Display for NotApplied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some((place, result)) = self.first() else { return f.write_str("not applied") };
+        let Some((index, result)) = self.first() else { return f.write_str("not applied") };
         if self.answer.results.len() > 1 {
-            write!(f, "operation {}: ", place + 1)?;
+            write!(f, "operation {}: ", index + 1)?;
         }
         let what = match result.status {
             OperationStatus::ConditionFailed => "condition failed",

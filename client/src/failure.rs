@@ -8,7 +8,7 @@
 //! **Invariant.** `Effect::None` comes from a server that says so, or from a connection that was never made. A request
 //! that may have left this machine and was not answered is `Effect::Unknown`.
 
-use crate::breaker::Trouble;
+use crate::breaker::BreakerFailure;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use kvorum_api::{Effect, NodeId, Retry, error::LeaderHint, frame, proto};
 use prost::Message as _;
@@ -47,7 +47,7 @@ const NO_ANSWER: &str = "NO_ANSWER";
 pub(crate) const DEADLINE_EXCEEDED: &str = "DEADLINE_EXCEEDED";
 
 /// Pause when a server says "later" and does not say when.
-const LATER_DEFAULT: Duration = Duration::from_millis(100);
+const RETRY_DELAY_DEFAULT: Duration = Duration::from_millis(100);
 
 /// What kind of trouble it is, for those who only want to branch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,12 +86,12 @@ pub struct Failure {
     /// The status code and error metadata, if a server sent them.
     pub(crate) details: Option<Box<(Code, BTreeMap<String, String>)>>,
     /// What of the request belongs to another keyspace than the node's of that name.
-    pub(crate) foreign: Option<Foreign>,
+    pub(crate) foreign: Option<ForeignPart>,
 }
 
 /// A part of a request that is of another keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Foreign {
+pub(crate) enum ForeignPart {
     /// The session token.
     Token,
     /// The shard it names.
@@ -103,40 +103,44 @@ impl Failure {
     pub(crate) fn from_status(status: &Status, node: &str) -> Self {
         match status.get_details_error_info() {
             Some(info) if info.domain == DOMAIN => {
-                Self::told(status.code(), status.message(), &info.reason, &info.metadata, node)
+                Self::from_details(status.code(), status.message(), &info.reason, &info.metadata, node)
             }
-            _ => Self::untold(status, node),
+            _ => Self::from_transport(status, node),
         }
     }
 
     /// Reads the failure one node answered within a frame: the same words as in a status.
     pub(crate) fn from_frame(failure: &frame::Failure, node: &str) -> Self {
         let code = Code::from_i32(i32::from(failure.code));
-        Self::told(code, &failure.message, &failure.reason, &failure.metadata, node)
+        Self::from_details(code, &failure.message, &failure.reason, &failure.metadata, node)
     }
 
     /// No answer from `node` within `waited`.
     pub(crate) fn no_answer(node: &str, waited: Duration) -> Self {
-        Self::lost(NO_ANSWER, format!("no answer within {waited:?}"), node)
+        Self::unknown_effect(NO_ANSWER, format!("no answer within {waited:?}"), node)
     }
 
     /// No answer to this request within `waited`, while `node` answered others: the shard is in trouble, not the node.
-    pub(crate) fn unanswered(node: &str, waited: Duration) -> Self {
-        Self::lost(DEADLINE_EXCEEDED, format!("no answer within {waited:?}, though the node answers others"), node)
+    pub(crate) fn call_timed_out(node: &str, waited: Duration) -> Self {
+        Self::unknown_effect(
+            DEADLINE_EXCEEDED,
+            format!("no answer within {waited:?}, though the node answers others"),
+            node,
+        )
     }
 
     /// The stream broke after the request had left.
-    pub(crate) fn broken(node: &str, why: &str) -> Self {
-        Self::lost("UNAVAILABLE", format!("the stream broke: {why}"), node)
+    pub(crate) fn broken(node: &str, cause: &str) -> Self {
+        Self::unknown_effect("UNAVAILABLE", format!("the stream broke: {cause}"), node)
     }
 
     /// Another endpoint answered the handshake first. That is no proof that this one is down.
-    pub(crate) fn overtaken(node: &str) -> Self {
-        Self::lost("UNAVAILABLE", "another endpoint answered first".to_owned(), node)
+    pub(crate) fn handshake_superseded(node: &str) -> Self {
+        Self::unknown_effect("UNAVAILABLE", "another endpoint answered first".to_owned(), node)
     }
 
     /// Handed over, and not answered.
-    fn lost(reason: &str, message: String, node: &str) -> Self {
+    fn unknown_effect(reason: &str, message: String, node: &str) -> Self {
         let failure = Self::not_sent(reason, message, Some(node));
         Failure { effect: Effect::Unknown, retry: Retry::SameRequestId, ..failure }
     }
@@ -146,14 +150,14 @@ impl Failure {
         let message = format!("this client is at its limit {limit} of {max} for one node: wait for answers first");
         Failure {
             kind: FailureKind::Throttled,
-            retry: Retry::Later(LATER_DEFAULT),
+            retry: Retry::Later(RETRY_DELAY_DEFAULT),
             limit: Some(limit.into()),
             ..Self::not_sent(CLIENT_OVERLOADED, message, Some(node))
         }
     }
 
     /// Too many writes lie between the shard's oldest unanswered one and this one, which was not sent.
-    pub(crate) fn too_far_ahead(limit: &str, max: usize) -> Self {
+    pub(crate) fn window_full(limit: &str, max: usize) -> Self {
         let message = format!(
             "this client has {limit} of {max} writes to the shard since its oldest unanswered one, whose outcome the \
              shard must not forget: settle that write, or drop its handle"
@@ -166,7 +170,7 @@ impl Failure {
         Failure {
             kind: FailureKind::Request,
             retry: Retry::Never,
-            foreign: Some(Foreign::Token),
+            foreign: Some(ForeignPart::Token),
             ..Self::not_sent(MALFORMED, message, Some(node))
         }
     }
@@ -187,7 +191,7 @@ impl Failure {
         }
     }
 
-    fn told<'a>(
+    fn from_details<'a>(
         code: Code,
         message: &str,
         reason: &str,
@@ -195,12 +199,15 @@ impl Failure {
         node: &str,
     ) -> Self {
         let metadata: BTreeMap<String, String> =
-            metadata.into_iter().map(|(name, word)| (name.clone(), word.clone())).collect();
-        let word = |name: &str| metadata.get(name).map(String::as_str).filter(|word| !word.is_empty());
+            metadata.into_iter().map(|(name, field_value)| (name.clone(), field_value.clone())).collect();
+        let field_value =
+            |name: &str| metadata.get(name).map(String::as_str).filter(|field_value| !field_value.is_empty());
         // A server that does not say "none" has proven nothing.
-        let effect = if word("effect") == Some("none") { Effect::None } else { Effect::Unknown };
-        let later = word("retry_after_ms").and_then(|ms| ms.parse().ok()).map_or(LATER_DEFAULT, Duration::from_millis);
-        let retry = match word("retry") {
+        let effect = if field_value("effect") == Some("none") { Effect::None } else { Effect::Unknown };
+        let later = field_value("retry_after_ms")
+            .and_then(|ms| ms.parse().ok())
+            .map_or(RETRY_DELAY_DEFAULT, Duration::from_millis);
+        let retry = match field_value("retry") {
             Some("never") => Retry::Never,
             Some("elsewhere") => Retry::Elsewhere,
             Some("later") => Retry::Later(later),
@@ -208,25 +215,25 @@ impl Failure {
             _ if effect == Effect::Unknown => Retry::SameRequestId,
             _ => Retry::Later(later),
         };
-        let leader = word("leader").and_then(|id| id.parse().ok()).zip(word("leader_address"));
+        let leader = field_value("leader").and_then(|id| id.parse().ok()).zip(field_value("leader_address"));
         Failure {
             kind: kind_of(code, reason, effect, retry),
             effect,
             reason: reason.to_owned(),
             message: message.to_owned(),
             retry,
-            limit: word("limit").map(Box::from),
+            limit: field_value("limit").map(Box::from),
             leader: leader.map(|(id, address)| Box::new(LeaderHint { node: NodeId(id), address: address.to_owned() })),
             node: Some(node.into()),
             details: Some(Box::new((code, metadata.clone()))),
-            foreign: word("field").filter(|_| reason == MALFORMED).and_then(foreign_of),
+            foreign: field_value("field").filter(|_| reason == MALFORMED).and_then(foreign_of),
         }
     }
 
-    fn untold(status: &Status, node: &str) -> Self {
+    fn from_transport(status: &Status, node: &str) -> Self {
         // The transport's own clock for the same deadline may be the first to notice, at either end. Of the node's
         // only the words arrive.
-        let is_late = caused_by::<TimeoutExpired>(status)
+        let is_timeout = caused_by::<TimeoutExpired>(status)
             || status.code() == Code::Cancelled && status.message() == TimeoutExpired(()).to_string();
         let (effect, retry) = match status.code() {
             _ if caused_by::<ConnectError>(status) => (Effect::None, Retry::Elsewhere),
@@ -237,8 +244,8 @@ impl Failure {
         Failure {
             kind: kind_of(status.code(), reason_of(status.code()), effect, retry),
             effect,
-            reason: if is_late { NO_ANSWER } else { reason_of(status.code()) }.to_owned(),
-            message: if is_late { "no answer in time".to_owned() } else { text_of(status) },
+            reason: if is_timeout { NO_ANSWER } else { reason_of(status.code()) }.to_owned(),
+            message: if is_timeout { "no answer in time".to_owned() } else { text_of(status) },
             retry,
             limit: None,
             leader: None,
@@ -262,16 +269,16 @@ impl Failure {
     }
 
     /// What the failure says of the node: a reason of its own shows that it is there.
-    pub(crate) fn trouble(&self) -> Option<Trouble> {
+    pub(crate) fn breaker_failure(&self) -> Option<BreakerFailure> {
         match self.reason.as_str() {
-            NO_ANSWER => Some(Trouble::Silent),
-            "UNAVAILABLE" | "UNKNOWN" => Some(Trouble::Broken),
+            NO_ANSWER => Some(BreakerFailure::TimedOut),
+            "UNAVAILABLE" | "UNKNOWN" => Some(BreakerFailure::Broken),
             _ => None,
         }
     }
 
     /// The same failure of a request that changes nothing.
-    pub(crate) fn of_read(self) -> Self {
+    pub(crate) fn without_effect(self) -> Self {
         Failure { effect: Effect::None, ..self }
     }
 
@@ -280,18 +287,18 @@ impl Failure {
     }
 
     /// Its time was over, and nothing else is known.
-    pub(crate) fn is_late(&self) -> bool {
+    pub(crate) fn is_timeout(&self) -> bool {
         self.is(NO_ANSWER) || self.is(DEADLINE_EXCEEDED)
     }
 
     /// The session token is of another keyspace than the node's of that name. The asker's map may be of a dropped one.
     pub(crate) fn is_foreign_token(&self) -> bool {
-        self.foreign == Some(Foreign::Token)
+        self.foreign == Some(ForeignPart::Token)
     }
 
     /// The shard that was named is none of the keyspace: the asker's map is of a dropped one of that name.
     pub(crate) fn is_foreign_shard(&self) -> bool {
-        self.foreign == Some(Foreign::Shard)
+        self.foreign == Some(ForeignPart::Shard)
     }
 
     /// This replica could not honour the level; another one may, the leader surely.
@@ -305,10 +312,10 @@ impl Failure {
     }
 }
 
-fn foreign_of(field: &str) -> Option<Foreign> {
+fn foreign_of(field: &str) -> Option<ForeignPart> {
     match field {
-        "session_token" => Some(Foreign::Token),
-        "shard" => Some(Foreign::Shard),
+        "session_token" => Some(ForeignPart::Token),
+        "shard" => Some(ForeignPart::Shard),
         _ => None,
     }
 }
@@ -385,16 +392,17 @@ mod tests {
     use super::*;
     use tonic_types::{ErrorDetails, ErrorInfo};
 
-    fn told(code: Code, metadata: &[(&str, &str)]) -> Failure {
+    fn server_failure(code: Code, metadata: &[(&str, &str)]) -> Failure {
         let nothing: [(String, String); 0] = [];
         let mut info = ErrorInfo::new("REASON", DOMAIN, nothing);
-        info.metadata.extend(metadata.iter().map(|(name, word)| ((*name).to_owned(), (*word).to_owned())));
+        info.metadata
+            .extend(metadata.iter().map(|(name, field_value)| ((*name).to_owned(), (*field_value).to_owned())));
         Failure::from_status(&Status::with_error_details_vec(code, "text", [info.into()]), "n1")
     }
 
     #[test]
-    fn what_the_server_says_is_read_from_the_details() {
-        let failure = told(
+    fn server_details_are_decoded() {
+        let failure = server_failure(
             Code::FailedPrecondition,
             &[("effect", "none"), ("retry", "elsewhere"), ("leader", "3"), ("leader_address", "h:1"), ("limit", "l")],
         );
@@ -405,22 +413,24 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_asked_for_is_kept() {
-        let failure =
-            told(Code::ResourceExhausted, &[("effect", "none"), ("retry", "later"), ("retry_after_ms", "70")]);
+    fn retry_delay_is_decoded() {
+        let failure = server_failure(
+            Code::ResourceExhausted,
+            &[("effect", "none"), ("retry", "later"), ("retry_after_ms", "70")],
+        );
         assert_eq!(failure.retry, Retry::Later(Duration::from_millis(70)));
         assert_eq!(failure.kind, FailureKind::Throttled);
     }
 
     #[test]
-    fn a_server_that_does_not_say_none_has_proven_nothing() {
+    fn effect_is_unknown_unless_server_reports_none() {
         for metadata in [&[][..], &[("effect", "perhaps")], &[("effect", "unknown"), ("retry", "never")]] {
-            assert_eq!(told(Code::InvalidArgument, metadata).effect, Effect::Unknown, "{metadata:?}");
+            assert_eq!(server_failure(Code::InvalidArgument, metadata).effect, Effect::Unknown, "{metadata:?}");
         }
     }
 
     #[test]
-    fn a_status_without_our_details_is_unknown_unless_no_handler_ran() {
+    fn status_without_details_is_unknown_unless_no_handler_ran() {
         let unknown =
             [Code::Unavailable, Code::Internal, Code::Cancelled, Code::ResourceExhausted, Code::InvalidArgument];
         for code in unknown {
@@ -433,43 +443,43 @@ mod tests {
     }
 
     #[test]
-    fn details_of_another_domain_prove_nothing() {
+    fn details_of_another_domain_are_ignored() {
         let details = ErrorDetails::with_error_info("X", "proxy", [("effect".to_owned(), "none".to_owned())]);
         let status = Status::with_error_details(Code::Unavailable, "text", details);
         assert_eq!(Failure::from_status(&status, "n1").effect, Effect::Unknown);
     }
 
     #[test]
-    fn a_connection_never_made_sent_nothing() {
+    fn connect_error_has_no_effect() {
         let status = Status::from_error(Box::new(ConnectError("refused".into())));
         let failure = Failure::from_status(&status, "n1");
         assert_eq!((failure.effect, failure.retry), (Effect::None, Retry::Elsewhere));
-        assert_eq!(failure.trouble(), Some(Trouble::Broken));
+        assert_eq!(failure.breaker_failure(), Some(BreakerFailure::Broken));
     }
 
     #[test]
-    fn silence_is_told_from_refusal() {
+    fn only_unreported_timeouts_count_against_node() {
         let status = Status::from_error(Box::new(TimeoutExpired(())));
         let failure = Failure::from_status(&status, "n1");
-        assert_eq!((failure.effect, failure.trouble()), (Effect::Unknown, Some(Trouble::Silent)));
-        let from_the_node = Status::new(status.code(), status.message());
-        assert_eq!(Failure::from_status(&from_the_node, "n1"), failure);
-        assert_eq!(Failure::no_answer("n1", LATER_DEFAULT).trouble(), Some(Trouble::Silent));
-        let answered = told(Code::DeadlineExceeded, &[("effect", "unknown")]);
-        assert_eq!(answered.trouble(), None, "it said so itself");
-        assert_eq!(Failure::unanswered("n1", LATER_DEFAULT).trouble(), None, "it answers others");
+        assert_eq!((failure.effect, failure.breaker_failure()), (Effect::Unknown, Some(BreakerFailure::TimedOut)));
+        let from_node = Status::new(status.code(), status.message());
+        assert_eq!(Failure::from_status(&from_node, "n1"), failure);
+        assert_eq!(Failure::no_answer("n1", RETRY_DELAY_DEFAULT).breaker_failure(), Some(BreakerFailure::TimedOut));
+        let server_reported = server_failure(Code::DeadlineExceeded, &[("effect", "unknown")]);
+        assert_eq!(server_reported.breaker_failure(), None, "it said so itself");
+        assert_eq!(Failure::call_timed_out("n1", RETRY_DELAY_DEFAULT).breaker_failure(), None, "it answers others");
     }
 
     #[test]
-    fn a_frame_says_the_same_as_a_status_and_may_bring_the_entry_of_a_shard() {
+    fn frame_failure_matches_status_and_carries_shard_entry() {
         let shard = proto::Shard { id: 9, epoch: 4, ..Default::default() };
         let entry = STANDARD.encode(shard.encode_to_vec());
         let metadata = [("effect", "none"), ("retry", "elsewhere"), ("shard_entry", &entry)];
-        let told = told(Code::FailedPrecondition, &metadata);
-        let metadata = metadata.map(|(name, word)| (name.to_owned(), word.to_owned()));
+        let from_status = server_failure(Code::FailedPrecondition, &metadata);
+        let metadata = metadata.map(|(name, field_value)| (name.to_owned(), field_value.to_owned()));
         let (reason, message) = ("REASON".to_owned(), "text".to_owned());
         let framed = frame::Failure { code: 9, reason, message, metadata: metadata.into() };
-        assert_eq!(Failure::from_frame(&framed, "n1"), told);
-        assert_eq!(told.shard_entry(), Some(shard));
+        assert_eq!(Failure::from_frame(&framed, "n1"), from_status);
+        assert_eq!(from_status.shard_entry(), Some(shard));
     }
 }

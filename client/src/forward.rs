@@ -9,11 +9,11 @@ use crate::{
     failure::{Failure, REQUEST_ID_EXPIRED},
     inner::Inner,
     map::Target,
-    maps::Aim,
-    reply::{level_to_proto, mismatched},
-    retry::{Answered, Call, Repeat, Sending, run},
+    maps::ShardRoute,
+    reply::{level_to_proto, unexpected_response},
+    retry::{Attempt, Call, CallResponse, RetryPolicy, run},
     routing::Route,
-    write::{Body, Identity, Writing, timed},
+    write::{Body, Identity, WriteContext, with_timeout},
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -53,7 +53,7 @@ pub enum Reply<T> {
 }
 
 impl Header {
-    fn to_proto(&self, sending: &Sending, ack: Option<WriteAck>) -> Option<proto::RequestHeader> {
+    fn to_proto(&self, sending: &Attempt, ack: Option<WriteAck>) -> Option<proto::RequestHeader> {
         Some(proto::RequestHeader {
             keyspace: self.keyspace.to_string(),
             stamp: self.stamp.0,
@@ -67,12 +67,12 @@ impl Header {
     /// A frame carries the client's stamp, which must not be lower than the caller's.
     fn observe(&self, inner: &Inner) {
         if self.stamp > Stamp::default() {
-            inner.nodes.observe(self.stamp);
+            inner.pool.observe(self.stamp);
         }
     }
 
-    async fn run<C: Call>(&self, inner: &Inner, call: &C, within: Duration) -> Result<Answered<C::Reply>, Failure> {
-        inner.nodes.maps.confirm(&self.keyspace, self.keyspace_id);
+    async fn run<C: Call>(&self, inner: &Inner, call: &C, within: Duration) -> Result<CallResponse<C::Reply>, Failure> {
+        inner.pool.cache.confirm(&self.keyspace, self.keyspace_id);
         run(inner, call, within).await.map_err(|lost| lost.failure)
     }
 }
@@ -89,10 +89,10 @@ impl Client {
     ) -> Result<Reply<proto::WriteReply>, Failure> {
         let (inner, started) = (&*self.inner, Instant::now());
         let identity = if id.is_some() { Identity::None } else { Identity::Fresh };
-        let writing = Writing { identity, ack, ..self.keyspace(&header.keyspace).writing() };
+        let writing = WriteContext { identity, ack, ..self.keyspace(&header.keyspace).write_context() };
         let write = WriteCall::new(writing, Body::Batch(operations.clone()));
         let mut call = ForwardedWrite { header, id, operations, write };
-        inner.nodes.maps.confirm(&header.keyspace, header.keyspace_id);
+        inner.pool.cache.confirm(&header.keyspace, header.keyspace_id);
         let mut outcome = run(inner, &call, within).await;
         // Refused at its first attempt, so never executed: the client's stamp was out of date.
         if call.id.is_none()
@@ -101,10 +101,10 @@ impl Client {
             call.write.renew();
             outcome = run(inner, &call, within.saturating_sub(started.elapsed())).await;
         }
-        let Answered { reply, node, .. } = outcome.map_err(|lost| lost.failure)?;
-        call.write.settle();
-        inner.nodes.maps.learn_leader(&header.keyspace, call.target(), &node);
-        inner.nodes.observe(match &reply {
+        let CallResponse { reply, node, .. } = outcome.map_err(|lost| lost.failure)?;
+        call.write.complete();
+        inner.pool.cache.update_leader(&header.keyspace, call.target(), &node);
+        inner.pool.observe(match &reply {
             Reply::Framed(Outcome::Written { delivered, .. }) => delivered.receipt.stamp,
             Reply::Unary(proto::WriteReply { receipt: Some(receipt), .. }) => Stamp(receipt.stamp),
             Reply::Framed(_) | Reply::Unary(_) => Stamp::default(),
@@ -135,7 +135,7 @@ impl Client {
         within: Duration,
     ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Failure> {
         let call = ForwardedScan { header, target: Target::Placement(placement), level, request };
-        let Answered { reply: (first, messages), node, .. } = header.run(&self.inner, &call, within).await?;
+        let CallResponse { reply: (first, messages), node, .. } = header.run(&self.inner, &call, within).await?;
         Ok((first, ForwardedRows { messages, node }))
     }
 }
@@ -155,7 +155,7 @@ impl ForwardedRows {
             Ok(Err(status)) => Failure::from_status(&status, &self.node),
             Err(_elapsed) => Failure::no_answer(&self.node, silence_max),
         };
-        Err(failure.of_read())
+        Err(failure.without_effect())
     }
 }
 
@@ -183,21 +183,21 @@ impl Call for ForwardedWrite<'_> {
         Route::Leader
     }
 
-    fn repeat(&self) -> Repeat {
-        if self.id.is_some() { Repeat::UnderItsId } else { self.write.repeat() }
+    fn retry_policy(&self) -> RetryPolicy {
+        if self.id.is_some() { RetryPolicy::WithSameId } else { self.write.retry_policy() }
     }
 
     fn bytes(&self) -> usize {
         self.write.bytes()
     }
 
-    fn aim(&self, inner: &Inner) -> Option<Aim> {
-        self.write.aim(inner)
+    fn shard_route(&self, inner: &Inner) -> Option<ShardRoute> {
+        self.write.shard_route(inner)
     }
 
-    async fn admitted(&self, inner: &Inner, node: &str, deadline: Instant) -> Result<(), Failure> {
+    async fn admit(&self, inner: &Inner, node: &str, deadline: Instant) -> Result<(), Failure> {
         self.header.observe(inner);
-        self.write.admitted(inner, node, deadline).await
+        self.write.admit(inner, node, deadline).await
     }
 
     fn restamp(&self) {
@@ -209,25 +209,29 @@ impl Call for ForwardedWrite<'_> {
     }
 
     /// A frame names one client and one trace context.
-    fn is_framed(&self) -> bool {
+    fn supports_frames(&self) -> bool {
         self.id.is_none() && self.header.traceparent.is_empty()
     }
 
-    fn framed(&self, sending: &Sending) -> Option<frame::Body> {
-        self.write.framed(sending)
+    fn to_frame(&self, sending: &Attempt) -> Option<frame::Body> {
+        self.write.to_frame(sending)
     }
 
-    fn unframed(&self, outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
-        if matches!(outcome, Outcome::Written { .. }) { Ok(Reply::Framed(outcome)) } else { Err(mismatched(node)) }
+    fn decode_outcome(&self, outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
+        if matches!(outcome, Outcome::Written { .. }) {
+            Ok(Reply::Framed(outcome))
+        } else {
+            Err(unexpected_response(node))
+        }
     }
 
-    async fn send(&self, inner: &Inner, sending: &Sending) -> Result<Self::Reply, Failure> {
+    async fn send(&self, inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
         let request = proto::BatchRequest {
             header: self.header.to_proto(sending, self.ack()),
             request_id: self.id.clone().or_else(|| self.write.id_on_wire(inner, sending)),
             operations: self.operations.clone(),
         };
-        let reply = sending.node.kv().batch(timed(request, sending.budget)).await;
+        let reply = sending.node.kv().batch(with_timeout(request, sending.budget)).await;
         Ok(Reply::Unary(reply.map_err(|status| Failure::from_status(&status, &sending.node.address))?.into_inner()))
     }
 }
@@ -254,38 +258,42 @@ impl Call for ForwardedGet<'_> {
         Route::of(Some(self.level))
     }
 
-    fn repeat(&self) -> Repeat {
-        Repeat::Freely
+    fn retry_policy(&self) -> RetryPolicy {
+        RetryPolicy::Always
     }
 
     fn bytes(&self) -> usize {
         self.key.len()
     }
 
-    async fn admitted(&self, inner: &Inner, _node: &str, _deadline: Instant) -> Result<(), Failure> {
+    async fn admit(&self, inner: &Inner, _node: &str, _deadline: Instant) -> Result<(), Failure> {
         self.header.observe(inner);
         Ok(())
     }
 
-    fn session_token(&self, _sending: &Sending) -> Bytes {
+    fn session_token(&self, _sending: &Attempt) -> Bytes {
         self.header.session_token.clone()
     }
 
-    fn is_framed(&self) -> bool {
+    fn supports_frames(&self) -> bool {
         self.header.traceparent.is_empty()
     }
 
-    fn framed(&self, _sending: &Sending) -> Option<frame::Body> {
+    fn to_frame(&self, _sending: &Attempt) -> Option<frame::Body> {
         Some(frame::Body::Get { key: self.key.clone(), level: Some(self.level) })
     }
 
-    fn unframed(&self, outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
-        if matches!(outcome, Outcome::Found { .. }) { Ok(Reply::Framed(outcome)) } else { Err(mismatched(node)) }
+    fn decode_outcome(&self, outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
+        if matches!(outcome, Outcome::Found { .. }) {
+            Ok(Reply::Framed(outcome))
+        } else {
+            Err(unexpected_response(node))
+        }
     }
 
-    async fn send(&self, _inner: &Inner, sending: &Sending) -> Result<Self::Reply, Failure> {
+    async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
         let (header, level) = (self.header.to_proto(sending, None), Some(level_to_proto(Some(self.level))));
-        let request = timed(proto::GetRequest { header, key: self.key.clone(), level }, sending.budget);
+        let request = with_timeout(proto::GetRequest { header, key: self.key.clone(), level }, sending.budget);
         let reply = sending.node.kv().get(request).await;
         Ok(Reply::Unary(reply.map_err(|status| Failure::from_status(&status, &sending.node.address))?.into_inner()))
     }
@@ -313,15 +321,15 @@ impl Call for ForwardedScan<'_> {
         Route::of(Some(self.level))
     }
 
-    fn repeat(&self) -> Repeat {
-        Repeat::Freely
+    fn retry_policy(&self) -> RetryPolicy {
+        RetryPolicy::Always
     }
 
     fn bytes(&self) -> usize {
         self.request.start.len() + self.request.end.len()
     }
 
-    async fn send(&self, _inner: &Inner, sending: &Sending) -> Result<Self::Reply, Failure> {
+    async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
         let (header, level) = (self.header.to_proto(sending, None), Some(level_to_proto(Some(self.level))));
         crate::shard_scan::open(sending, proto::ScanRequest { header, level, ..self.request.clone() }).await
     }

@@ -76,7 +76,7 @@ pub(crate) fn result(key: &Bytes, result: frame::OperationResult) -> OperationRe
     };
     let (previous, previous_forgotten) = match result.previous {
         frame::Previous::None => (None, false),
-        frame::Previous::Found(there) => (Some(entry(key, there)), false),
+        frame::Previous::Found(existing) => (Some(entry(key, existing)), false),
         frame::Previous::Forgotten(_) => (None, true),
     };
     OperationResult { status, previous, number: result.number, version: result.version, previous_forgotten }

@@ -9,7 +9,7 @@
 //! write was given up, the next frame to its shard tells a floor above it: if the other shards of the frame would hold
 //! the floor below, the writes to that shard travel in a frame of their own.
 
-use crate::{failure::Failure, unanswered::Floor};
+use crate::{failure::Failure, unanswered::AckWatermark};
 use bytes::Bytes;
 use kvorum_api::{
     ShardId, WriteAck,
@@ -26,7 +26,7 @@ const HEAD_BYTES_MAX: usize = 256 << 10;
 
 /// One request on its way into a frame.
 #[derive(Debug)]
-pub(crate) struct Ask {
+pub(crate) struct QueuedCall {
     pub(crate) keyspace: Arc<str>,
     /// Where it goes, as far as that is known.
     pub(crate) shard: Option<ShardId>,
@@ -39,7 +39,7 @@ pub(crate) struct Ask {
     pub(crate) reply: oneshot::Sender<Result<Outcome, Failure>>,
 }
 
-impl Ask {
+impl QueuedCall {
     fn is_write(&self) -> bool {
         !matches!(self.body, Body::Get { .. })
     }
@@ -47,13 +47,13 @@ impl Ask {
 
 /// The requests that wait for a frame.
 #[derive(Debug, Default)]
-pub(crate) struct Frames {
-    queue: VecDeque<Ask>,
+pub(crate) struct Batcher {
+    queue: VecDeque<QueuedCall>,
 }
 
 /// What one frame carries.
 #[derive(Debug)]
-pub(crate) struct Cut {
+pub(crate) struct Batch {
     pub(crate) keyspace: Arc<str>,
     pub(crate) session_token: Bytes,
     pub(crate) lowest_unanswered: u64,
@@ -64,9 +64,9 @@ pub(crate) struct Cut {
 
 type Shards = BTreeSet<Option<ShardId>>;
 
-impl Frames {
-    pub(crate) fn push(&mut self, ask: Ask) {
-        self.queue.push_back(ask);
+impl Batcher {
+    pub(crate) fn push(&mut self, queued: QueuedCall) {
+        self.queue.push_back(queued);
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -77,75 +77,85 @@ impl Frames {
         self.queue.is_empty()
     }
 
-    pub(crate) fn drain(&mut self) -> impl Iterator<Item = Ask> {
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = QueuedCall> {
         self.queue.drain(..)
     }
 
     /// Takes the next frame out of the queue; `None` if nobody waits any more. Ids count up from `first_id`.
-    pub(crate) fn cut(
+    pub(crate) fn next_batch(
         &mut self,
         now: Instant,
         first_id: u64,
-        floors: impl FnOnce(&Shards) -> BTreeMap<Option<ShardId>, Floor>,
-    ) -> Option<Cut> {
-        self.queue.retain(|ask| !ask.reply.is_closed());
+        watermarks: impl FnOnce(&Shards) -> BTreeMap<Option<ShardId>, AckWatermark>,
+    ) -> Option<Batch> {
+        self.queue.retain(|queued| !queued.reply.is_closed());
         let first = self.queue.front()?;
         let (keyspace, session_token) = (first.keyspace.clone(), first.session_token.clone());
-        let belongs = |ask: &Ask| *ask.keyspace == *keyspace && ask.session_token == session_token;
-        let written: Shards =
-            self.queue.iter().filter(|ask| belongs(ask) && ask.is_write()).map(|ask| ask.shard).collect();
+        let belongs = |queued: &QueuedCall| *queued.keyspace == *keyspace && queued.session_token == session_token;
+        let written: Shards = self
+            .queue
+            .iter()
+            .filter(|queued| belongs(queued) && queued.is_write())
+            .map(|queued| queued.shard)
+            .collect();
         let first_written = first.is_write().then_some(first.shard);
-        let (shards, lowest_unanswered) = together(first_written, &floors(&written));
-        let mut cut =
-            Cut { keyspace: keyspace.clone(), session_token, lowest_unanswered, calls: vec![], replies: vec![] };
+        let (shards, lowest_unanswered) = select_shards(first_written, &watermarks(&written));
+        let mut batch =
+            Batch { keyspace: keyspace.clone(), session_token, lowest_unanswered, calls: vec![], replies: vec![] };
         let mut bytes = HEAD_BYTES_MAX;
         let mut left = VecDeque::new();
-        for ask in std::mem::take(&mut self.queue) {
-            let rides = ask.keyspace == keyspace
-                && ask.session_token == cut.session_token
-                && (!ask.is_write() || shards.contains(&ask.shard));
-            if !rides || cut.calls.len() >= CALLS_MAX {
-                left.push_back(ask);
+        for queued in std::mem::take(&mut self.queue) {
+            let is_eligible = queued.keyspace == keyspace
+                && queued.session_token == batch.session_token
+                && (!queued.is_write() || shards.contains(&queued.shard));
+            if !is_eligible || batch.calls.len() >= CALLS_MAX {
+                left.push_back(queued);
                 continue;
             }
-            let wait = ask.deadline.saturating_duration_since(now).as_millis();
+            let wait = queued.deadline.saturating_duration_since(now).as_millis();
             let call = Call {
-                id: first_id + cut.calls.len() as u64,
+                id: first_id + batch.calls.len() as u64,
                 // 0 would mean the server's own default.
                 deadline_ms: u32::try_from(wait).unwrap_or(u32::MAX).max(1),
-                epoch: ask.epoch,
-                ack: ask.ack,
-                body: ask.body,
+                epoch: queued.epoch,
+                ack: queued.ack,
+                body: queued.body,
             };
             let size = call.size();
-            if bytes + size > BYTES_MAX && !cut.calls.is_empty() {
-                left.push_back(Ask { body: call.body, ..ask });
+            if bytes + size > BYTES_MAX && !batch.calls.is_empty() {
+                left.push_back(QueuedCall { body: call.body, ..queued });
                 continue;
             }
             bytes += size;
-            cut.calls.push(call);
-            cut.replies.push(ask.reply);
+            batch.calls.push(call);
+            batch.replies.push(queued.reply);
         }
         self.queue = left;
-        Some(cut)
+        Some(batch)
     }
 }
 
 /// The shards whose writes ride with the first request, and their common floor.
-fn together(first: Option<Option<ShardId>>, floors: &BTreeMap<Option<ShardId>, Floor>) -> (Shards, u64) {
+fn select_shards(
+    first: Option<Option<ShardId>>,
+    watermarks: &BTreeMap<Option<ShardId>, AckWatermark>,
+) -> (Shards, u64) {
     // A frame without writes raises no floor.
-    let lowest = |floors: &mut dyn Iterator<Item = &Floor>| floors.map(|floor| floor.lowest).min().unwrap_or(1);
-    let merged = lowest(&mut floors.values());
+    let lowest = |watermarks: &mut dyn Iterator<Item = &AckWatermark>| {
+        watermarks.map(|watermark| watermark.lowest).min().unwrap_or(1)
+    };
+    let merged = lowest(&mut watermarks.values());
     // It must hear a floor above what was given up there, and by itself it would.
-    let travels_alone = |floor: &Floor| merged <= floor.abandoned && floor.abandoned < floor.lowest;
+    let needs_own_frame =
+        |watermark: &AckWatermark| merged <= watermark.abandoned && watermark.abandoned < watermark.lowest;
     if let Some(first) = first
-        && let Some(floor) = floors.get(&first)
-        && travels_alone(floor)
+        && let Some(watermark) = watermarks.get(&first)
+        && needs_own_frame(watermark)
     {
-        return (BTreeSet::from([first]), floor.lowest);
+        return (BTreeSet::from([first]), watermark.lowest);
     }
-    let others = || floors.iter().filter(|(_, floor)| !travels_alone(floor));
-    (others().map(|(shard, _)| *shard).collect(), lowest(&mut others().map(|(_, floor)| floor)))
+    let others = || watermarks.iter().filter(|(_, watermark)| !needs_own_frame(watermark));
+    (others().map(|(shard, _)| *shard).collect(), lowest(&mut others().map(|(_, watermark)| watermark)))
 }
 
 #[cfg(test)]
@@ -155,9 +165,9 @@ mod tests {
     use proptest::prelude::*;
     use std::time::Duration;
 
-    type Waiting = oneshot::Receiver<Result<Outcome, Failure>>;
+    type ResponseReceiver = oneshot::Receiver<Result<Outcome, Failure>>;
 
-    fn ask(keyspace: &str, shard: u64, value_bytes: Option<usize>) -> (Ask, Waiting) {
+    fn queued_call(keyspace: &str, shard: u64, value_bytes: Option<usize>) -> (QueuedCall, ResponseReceiver) {
         let (reply, waiting) = oneshot::channel();
         let key = Bytes::from_static(b"k");
         let body = match value_bytes {
@@ -171,85 +181,98 @@ mod tests {
         };
         let deadline = Instant::now() + Duration::from_secs(1);
         let (keyspace, shard) = (keyspace.into(), Some(ShardId(shard)));
-        (Ask { keyspace, shard, epoch: 1, session_token: Bytes::new(), ack: None, body, deadline, reply }, waiting)
+        (
+            QueuedCall { keyspace, shard, epoch: 1, session_token: Bytes::new(), ack: None, body, deadline, reply },
+            waiting,
+        )
     }
 
-    fn queue(asks: Vec<(Ask, Waiting)>) -> (Frames, Vec<Waiting>) {
-        let mut frames = Frames::default();
-        let waiting = asks.into_iter().map(|(ask, waiting)| {
-            frames.push(ask);
+    fn queue(calls: Vec<(QueuedCall, ResponseReceiver)>) -> (Batcher, Vec<ResponseReceiver>) {
+        let mut batcher = Batcher::default();
+        let waiting = calls.into_iter().map(|(queued, waiting)| {
+            batcher.push(queued);
             waiting
         });
         let waiting = waiting.collect();
-        (frames, waiting)
+        (batcher, waiting)
     }
 
-    fn flat(lowest: u64) -> impl Fn(&Shards) -> BTreeMap<Option<ShardId>, Floor> {
-        move |shards| shards.iter().map(|shard| (*shard, Floor { lowest, abandoned: 0 })).collect()
-    }
-
-    #[test]
-    fn one_keyspace_and_one_session_ride_together() {
-        let (mut frames, _waiting) =
-            queue(vec![ask("a", 1, Some(1)), ask("b", 2, Some(1)), ask("a", 3, None), ask("a", 1, Some(1))]);
-        let cut = frames.cut(Instant::now(), 7, flat(5)).unwrap();
-        let ids: Vec<u64> = cut.calls.iter().map(|call| call.id).collect();
-        assert_eq!((&*cut.keyspace, cut.lowest_unanswered, ids), ("a", 5, vec![7, 8, 9]));
-        assert_eq!(&*frames.cut(Instant::now(), 10, flat(5)).unwrap().keyspace, "b");
-        assert!(frames.cut(Instant::now(), 11, flat(5)).is_none());
+    fn constant_watermarks(lowest: u64) -> impl Fn(&Shards) -> BTreeMap<Option<ShardId>, AckWatermark> {
+        move |shards| shards.iter().map(|shard| (*shard, AckWatermark { lowest, abandoned: 0 })).collect()
     }
 
     #[test]
-    fn who_gave_up_waiting_is_not_sent() {
-        let (mut frames, mut waiting) = queue(vec![ask("a", 1, Some(1)), ask("a", 2, None)]);
+    fn frame_holds_one_keyspace_and_one_session() {
+        let (mut batcher, _waiting) = queue(vec![
+            queued_call("a", 1, Some(1)),
+            queued_call("b", 2, Some(1)),
+            queued_call("a", 3, None),
+            queued_call("a", 1, Some(1)),
+        ]);
+        let batch = batcher.next_batch(Instant::now(), 7, constant_watermarks(5)).unwrap();
+        let ids: Vec<u64> = batch.calls.iter().map(|call| call.id).collect();
+        assert_eq!((&*batch.keyspace, batch.lowest_unanswered, ids), ("a", 5, vec![7, 8, 9]));
+        assert_eq!(&*batcher.next_batch(Instant::now(), 10, constant_watermarks(5)).unwrap().keyspace, "b");
+        assert!(batcher.next_batch(Instant::now(), 11, constant_watermarks(5)).is_none());
+    }
+
+    #[test]
+    fn cancelled_call_is_not_sent() {
+        let (mut batcher, mut waiting) = queue(vec![queued_call("a", 1, Some(1)), queued_call("a", 2, None)]);
         drop(waiting.remove(0));
-        let cut = frames.cut(Instant::now(), 1, flat(5)).unwrap();
-        assert!(cut.calls.len() == 1 && matches!(cut.calls[0].body, Body::Get { .. }));
+        let batch = batcher.next_batch(Instant::now(), 1, constant_watermarks(5)).unwrap();
+        assert!(batch.calls.len() == 1 && matches!(batch.calls[0].body, Body::Get { .. }));
     }
 
     #[test]
-    fn a_frame_is_bounded_in_calls_and_bytes_and_a_larger_call_travels_alone() {
-        let (mut frames, _waiting) = queue((0..CALLS_MAX + 1).map(|_| ask("a", 1, Some(1))).collect());
-        assert_eq!(frames.cut(Instant::now(), 1, flat(1)).unwrap().calls.len(), CALLS_MAX);
-        assert_eq!(frames.len(), 1);
-        let (mut frames, _waiting) =
-            queue([BYTES_MAX + 1, 1, BYTES_MAX / 2, BYTES_MAX / 2].into_iter().map(|b| ask("a", 1, Some(b))).collect());
-        let sizes: Vec<usize> =
-            std::iter::from_fn(|| frames.cut(Instant::now(), 1, flat(1))).map(|cut| cut.calls.len()).collect();
+    fn frame_limits_apply_and_oversized_call_is_sent_alone() {
+        let (mut batcher, _waiting) = queue((0..CALLS_MAX + 1).map(|_| queued_call("a", 1, Some(1))).collect());
+        assert_eq!(batcher.next_batch(Instant::now(), 1, constant_watermarks(1)).unwrap().calls.len(), CALLS_MAX);
+        assert_eq!(batcher.len(), 1);
+        let (mut batcher, _waiting) = queue(
+            [BYTES_MAX + 1, 1, BYTES_MAX / 2, BYTES_MAX / 2]
+                .into_iter()
+                .map(|b| queued_call("a", 1, Some(b)))
+                .collect(),
+        );
+        let sizes: Vec<usize> = std::iter::from_fn(|| batcher.next_batch(Instant::now(), 1, constant_watermarks(1)))
+            .map(|batch| batch.calls.len())
+            .collect();
         assert_eq!(sizes, [1, 2, 1]);
     }
 
     /// I2: a shard in which a write was given up hears a floor above it, even if another shard's is lower.
     #[test]
-    fn a_shard_with_a_write_given_up_travels_alone_when_others_would_hold_its_floor_back() {
-        let floors = |shards: &Shards| {
-            let all = [(1, Floor { lowest: 9, abandoned: 6 }), (2, Floor { lowest: 4, abandoned: 0 })];
-            let all = all.into_iter().map(|(shard, floor)| (Some(ShardId(shard)), floor));
+    fn shard_with_abandoned_write_gets_its_own_frame() {
+        let watermarks = |shards: &Shards| {
+            let all = [(1, AckWatermark { lowest: 9, abandoned: 6 }), (2, AckWatermark { lowest: 4, abandoned: 0 })];
+            let all = all.into_iter().map(|(shard, watermark)| (Some(ShardId(shard)), watermark));
             all.filter(|(shard, _)| shards.contains(shard)).collect()
         };
-        let (mut frames, _waiting) = queue(vec![ask("a", 2, Some(1)), ask("a", 1, Some(1)), ask("a", 1, None)]);
-        let cut = frames.cut(Instant::now(), 1, floors).unwrap();
-        assert_eq!((cut.lowest_unanswered, cut.calls.len()), (4, 2), "the other shard and the read");
-        let cut = frames.cut(Instant::now(), 1, floors).unwrap();
-        assert_eq!((cut.lowest_unanswered, cut.calls.len()), (9, 1));
+        let (mut batcher, _waiting) =
+            queue(vec![queued_call("a", 2, Some(1)), queued_call("a", 1, Some(1)), queued_call("a", 1, None)]);
+        let batch = batcher.next_batch(Instant::now(), 1, watermarks).unwrap();
+        assert_eq!((batch.lowest_unanswered, batch.calls.len()), (4, 2), "the other shard and the read");
+        let batch = batcher.next_batch(Instant::now(), 1, watermarks).unwrap();
+        assert_eq!((batch.lowest_unanswered, batch.calls.len()), (9, 1));
     }
 
     proptest! {
         /// I2: whatever the floors, a frame's floor passes none of its shards', and passes what was given up in each
         /// wherever that shard's own floor does.
         #[test]
-        fn the_floor_of_a_frame_fits_every_shard_in_it(
-            floors in prop::collection::btree_map(0..6_u64, (1..20_u64, 0..20_u64), 1..6),
+        fn frame_watermark_is_valid_for_every_shard(
+            watermarks in prop::collection::btree_map(0..6_u64, (1..20_u64, 0..20_u64), 1..6),
         ) {
-            let floors: BTreeMap<Option<ShardId>, Floor> = floors.into_iter()
-                .map(|(shard, (lowest, abandoned))| (Some(ShardId(shard)), Floor { lowest, abandoned })).collect();
-            for first in floors.keys() {
-                let (shards, lowest) = together(Some(*first), &floors);
+            let watermarks: BTreeMap<Option<ShardId>, AckWatermark> = watermarks.into_iter()
+                .map(|(shard, (lowest, abandoned))| (Some(ShardId(shard)), AckWatermark { lowest, abandoned })).collect();
+            for first in watermarks.keys() {
+                let (shards, lowest) = select_shards(Some(*first), &watermarks);
                 prop_assert!(shards.contains(first));
                 for shard in &shards {
-                    let floor = floors[shard];
-                    prop_assert!(lowest <= floor.lowest);
-                    prop_assert!(floor.abandoned >= floor.lowest || lowest > floor.abandoned);
+                    let watermark = watermarks[shard];
+                    prop_assert!(lowest <= watermark.lowest);
+                    prop_assert!(watermark.abandoned >= watermark.lowest || lowest > watermark.abandoned);
                 }
             }
         }

@@ -15,7 +15,7 @@ struct Load {
 
 /// Admits operations to one node.
 #[derive(Debug)]
-pub(crate) struct Gate {
+pub(crate) struct InflightLimiter {
     load: Mutex<Load>,
     operations_max: usize,
     bytes_max: usize,
@@ -23,14 +23,14 @@ pub(crate) struct Gate {
 
 /// Room for one operation; given back when it is dropped.
 #[derive(Debug)]
-pub(crate) struct Pass {
-    gate: Arc<Gate>,
+pub(crate) struct Permit {
+    limiter: Arc<InflightLimiter>,
     bytes: usize,
 }
 
-impl Gate {
+impl InflightLimiter {
     pub(crate) fn new(operations_max: usize, bytes_max: usize) -> Arc<Self> {
-        Arc::new(Gate { load: Mutex::default(), operations_max, bytes_max })
+        Arc::new(InflightLimiter { load: Mutex::default(), operations_max, bytes_max })
     }
 
     /// Room for an operation of `bytes`. Who is refused lets others run first: one that asks again at once, and for
@@ -38,15 +38,15 @@ impl Gate {
     ///
     /// # Errors
     /// There is none: the failure names the limit.
-    pub(crate) async fn admit(self: &Arc<Self>, bytes: usize, node: &str) -> Result<Pass, Failure> {
-        let admitted = self.enter(bytes, node);
+    pub(crate) async fn acquire(self: &Arc<Self>, bytes: usize, node: &str) -> Result<Permit, Failure> {
+        let admitted = self.try_acquire(bytes, node);
         if admitted.is_err() {
             tokio::task::yield_now().await;
         }
         admitted
     }
 
-    fn enter(self: &Arc<Self>, bytes: usize, node: &str) -> Result<Pass, Failure> {
+    fn try_acquire(self: &Arc<Self>, bytes: usize, node: &str) -> Result<Permit, Failure> {
         let mut load = self.load.lock();
         if load.operations >= self.operations_max {
             return Err(Failure::overloaded("in_flight_operations_max", self.operations_max, node));
@@ -57,13 +57,13 @@ impl Gate {
         load.operations += 1;
         load.bytes += bytes;
         drop(load);
-        Ok(Pass { gate: self.clone(), bytes })
+        Ok(Permit { limiter: self.clone(), bytes })
     }
 }
 
-impl Drop for Pass {
+impl Drop for Permit {
     fn drop(&mut self) {
-        let mut load = self.gate.load.lock();
+        let mut load = self.limiter.load.lock();
         load.operations -= 1;
         load.bytes -= self.bytes;
     }
@@ -76,37 +76,37 @@ mod tests {
     use kvorum_api::Effect;
 
     #[test]
-    fn over_the_limit_is_refused_with_its_name_and_room_comes_back() {
-        let gate = Gate::new(2, 100);
-        let first = gate.enter(60, "n1").unwrap();
-        let refused = gate.enter(41, "n1").unwrap_err();
+    fn rejection_names_the_limit_and_capacity_is_released() {
+        let limiter = InflightLimiter::new(2, 100);
+        let first = limiter.try_acquire(60, "n1").unwrap();
+        let refused = limiter.try_acquire(41, "n1").unwrap_err();
         assert_eq!((refused.limit.as_deref(), refused.kind), (Some("in_flight_bytes_max"), FailureKind::Throttled));
         assert_eq!(refused.effect, Effect::None);
-        let second = gate.enter(40, "n1").unwrap();
-        let refused = gate.enter(0, "n1").unwrap_err();
+        let second = limiter.try_acquire(40, "n1").unwrap();
+        let refused = limiter.try_acquire(0, "n1").unwrap_err();
         assert_eq!(refused.limit.as_deref(), Some("in_flight_operations_max"));
         drop((first, second));
-        let alone = gate.enter(1_000, "n1").unwrap();
-        assert!(gate.enter(1, "n1").is_err(), "what is larger than the limit passes alone");
+        let alone = limiter.try_acquire(1_000, "n1").unwrap();
+        assert!(limiter.try_acquire(1, "n1").is_err(), "what is larger than the limit passes alone");
         drop(alone);
     }
 
     /// On one thread, a caller that never gives up and the one it waits for.
     #[tokio::test]
-    async fn who_asks_again_at_once_lets_those_inside_come_out() {
-        let gate = Gate::new(1, 100);
-        let inside = gate.enter(1, "n1").unwrap();
-        let mut leaving = tokio::task::JoinSet::new();
-        leaving.spawn(async move { drop(inside) });
-        let asking = async {
+    async fn tight_retry_loop_does_not_starve_permit_holders() {
+        let limiter = InflightLimiter::new(1, 100);
+        let held = limiter.try_acquire(1, "n1").unwrap();
+        let mut releaser = tokio::task::JoinSet::new();
+        releaser.spawn(async move { drop(held) });
+        let retrying = async {
             for attempt in 0..1_000 {
-                if gate.admit(1, "n1").await.is_ok() {
+                if limiter.acquire(1, "n1").await.is_ok() {
                     return attempt;
                 }
             }
             panic!("nobody came out");
         };
-        assert!(asking.await > 0);
-        leaving.join_all().await;
+        assert!(retrying.await > 0);
+        releaser.join_all().await;
     }
 }

@@ -1,6 +1,9 @@
 //! What all handles of one client share.
 
-use crate::{nodes::Nodes, options::Options, request_id::CLIENT_BYTES, speculate::Savings, unanswered::Unanswered};
+use crate::{
+    nodes::ConnectionPool, options::Options, request_id::CLIENT_BYTES, speculate::HedgeBudget,
+    unanswered::InflightWrites,
+};
 use bytes::Bytes;
 use kvorum_api::{Refused, proto};
 use parking_lot::Mutex;
@@ -10,28 +13,28 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub(crate) struct Inner {
     pub(crate) options: Options,
-    pub(crate) nodes: Nodes,
+    pub(crate) pool: ConnectionPool,
     /// Names this client instance in every request id. From the operating system, because nothing else keeps two
     /// clients apart.
     pub(crate) client: [u8; CLIENT_BYTES],
-    pub(crate) unanswered: Arc<Unanswered>,
-    pub(crate) savings: Savings,
+    pub(crate) inflight: Arc<InflightWrites>,
+    pub(crate) hedge_budget: HedgeBudget,
     /// For jitter only.
-    pub(crate) chance: Mutex<SmallRng>,
+    pub(crate) rng: Mutex<SmallRng>,
 }
 
 impl Inner {
     pub(crate) fn new(endpoints: &[String], options: Options) -> Result<Self, Refused> {
         let mut seed = SmallRng::from_os_rng();
         let client: [u8; CLIENT_BYTES] = seed.random();
-        let unanswered = Unanswered::new();
+        let inflight = InflightWrites::new();
         Ok(Inner {
-            nodes: Nodes::new(endpoints, &options, u128::from_be_bytes(client), unanswered.clone())?,
+            pool: ConnectionPool::new(endpoints, &options, u128::from_be_bytes(client), inflight.clone())?,
             options,
             client,
-            unanswered,
-            savings: Savings::default(),
-            chance: Mutex::new(seed),
+            inflight,
+            hedge_budget: HedgeBudget::default(),
+            rng: Mutex::new(seed),
         })
     }
 
@@ -39,7 +42,7 @@ impl Inner {
     pub(crate) fn header(&self, keyspace: &str, epoch: u64, session_token: Bytes) -> proto::RequestHeader {
         proto::RequestHeader {
             keyspace: keyspace.to_owned(),
-            stamp: self.nodes.stamp().0,
+            stamp: self.pool.stamp().0,
             traceparent: self.options.traceparent.clone().unwrap_or_default(),
             epoch,
             session_token,

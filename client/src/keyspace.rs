@@ -7,10 +7,10 @@ use crate::{
     inner::Inner,
     into_bytes::IntoBytes,
     operation::{Condition, Delete, Increment, Put},
-    read::{Get, Reading},
+    read::{Get, ReadContext},
     scan::Scan,
-    session::{Memory, Session},
-    write::{Batch, Identity, Write, Writing},
+    session::{Session, SessionState},
+    write::{Batch, Identity, Write, WriteContext},
 };
 use kvorum_api::{ReadLevel, proto};
 use std::{marker::PhantomData, sync::Arc, time::Duration};
@@ -30,15 +30,21 @@ pub struct Keyspace<M> {
     name: Arc<str>,
     timeout: Duration,
     level: Option<ReadLevel>,
-    session: Option<Arc<Memory>>,
-    own: Arc<Memory>,
+    session: Option<Arc<SessionState>>,
+    implicit_session: Arc<SessionState>,
     mode: PhantomData<M>,
 }
 
 impl<M> Clone for Keyspace<M> {
     fn clone(&self) -> Self {
         let (inner, name) = (self.inner.clone(), self.name.clone());
-        Keyspace { inner, name, session: self.session.clone(), own: self.own.clone(), ..*self }
+        Keyspace {
+            inner,
+            name,
+            session: self.session.clone(),
+            implicit_session: self.implicit_session.clone(),
+            ..*self
+        }
     }
 }
 
@@ -51,7 +57,7 @@ impl<M> Keyspace<M> {
             timeout,
             level: None,
             session: None,
-            own: Arc::default(),
+            implicit_session: Arc::default(),
             mode: PhantomData,
         }
     }
@@ -81,18 +87,18 @@ impl<M> Keyspace<M> {
     /// The same keyspace, seen by a new session: what it has read or written, it reads again, from whatever replica.
     #[must_use]
     pub fn session(&self) -> Session<M> {
-        Session::begin(self, Memory::default())
+        Session::begin(self, SessionState::default())
     }
 
-    pub(crate) fn in_session(mut self, memory: Arc<Memory>) -> Self {
-        self.session = Some(memory);
+    pub(crate) fn in_session(mut self, state: Arc<SessionState>) -> Self {
+        self.session = Some(state);
         self
     }
 
     /// Bytes of a value this keyspace takes, if a handshake has told.
     #[must_use]
     pub fn value_bytes_max(&self) -> Option<u64> {
-        self.inner.nodes.maps.value_bytes_max(&self.name)
+        self.inner.pool.cache.value_bytes_max(&self.name)
     }
 
     /// Reads one key.
@@ -109,7 +115,7 @@ impl<M> Keyspace<M> {
     /// # }
     /// ```
     pub fn get(&self, key: impl IntoBytes) -> Get {
-        Get::new(self.reading(), key.into_bytes())
+        Get::new(self.read_context(), key.into_bytes())
     }
 
     /// Reads many keys, in placement order.
@@ -128,7 +134,7 @@ impl<M> Keyspace<M> {
     /// # }
     /// ```
     pub fn scan(&self) -> Scan {
-        Scan { reading: self.reading(), request: proto::ScanRequest::default() }
+        Scan { context: self.read_context(), request: proto::ScanRequest::default() }
     }
 
     /// Stores a value.
@@ -152,31 +158,31 @@ impl<M> Keyspace<M> {
         self.write(Delete::new(key))
     }
 
-    pub(crate) fn reading(&self) -> Reading {
-        Reading {
+    pub(crate) fn read_context(&self) -> ReadContext {
+        ReadContext {
             inner: self.inner.clone(),
             keyspace: self.name.clone(),
             timeout: self.timeout,
             level: self.level,
             session: self.session.clone(),
-            own: self.own.clone(),
+            implicit_session: self.implicit_session.clone(),
         }
     }
 
-    pub(crate) fn writing(&self) -> Writing {
-        Writing {
+    pub(crate) fn write_context(&self) -> WriteContext {
+        WriteContext {
             inner: self.inner.clone(),
             keyspace: self.name.clone(),
             timeout: self.timeout,
             identity: Identity::Fresh,
             ack: None,
             session: self.session.clone(),
-            own: self.own.clone(),
+            implicit_session: self.implicit_session.clone(),
         }
     }
 
     pub(crate) fn write<O>(&self, operation: O) -> Write<O, M> {
-        Write { writing: self.writing(), operation, mode: PhantomData }
+        Write { context: self.write_context(), operation, mode: PhantomData }
     }
 }
 
@@ -198,8 +204,8 @@ impl Keyspace<Cp> {
     /// ```
     #[must_use]
     pub fn leaderless(&self) -> Keyspace<Ap> {
-        let Keyspace { inner, name, timeout, level, session, own, mode: PhantomData } = self.clone();
-        Keyspace { inner, name, timeout, level, session, own, mode: PhantomData }
+        let Keyspace { inner, name, timeout, level, session, implicit_session, mode: PhantomData } = self.clone();
+        Keyspace { inner, name, timeout, level, session, implicit_session, mode: PhantomData }
     }
 
     /// Stores `new` only if the key holds exactly `expected`; else [`crate::ClientError::NotApplied`] tells what it

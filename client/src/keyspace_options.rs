@@ -2,11 +2,11 @@
 
 use crate::{
     admin::{Admin, KeyspaceDescription, KeyspaceWish},
-    cluster::ask_all,
+    cluster::broadcast,
     error::ClientError,
     failure::Failure,
-    retry::Repeat,
-    write::timed,
+    retry::RetryPolicy,
+    write::with_timeout,
 };
 use kvorum_api::{NodeId, RowCachePolicy, proto};
 use proto::keyspaces_client::KeyspacesClient;
@@ -118,8 +118,9 @@ impl Admin {
             return self.create_keyspace(name, spec).await;
         }
         let request = options.into_request(name, spec);
-        let send = async |channel, budget| KeyspacesClient::new(channel).create(timed(request.clone(), budget)).await;
-        self.call(Repeat::Never, send).await.map_err(|failure| needs_upgrade(failure).into())
+        let send =
+            async |channel, budget| KeyspacesClient::new(channel).create(with_timeout(request.clone(), budget)).await;
+        self.call(RetryPolicy::Never, send).await.map_err(|failure| needs_upgrade(failure).into())
     }
 
     /// As [`Admin::alter_keyspace`], with options.
@@ -136,8 +137,9 @@ impl Admin {
             return self.alter_keyspace(name, spec).await;
         }
         let request = options.into_request(name, spec);
-        let send = async |channel, budget| KeyspacesClient::new(channel).alter(timed(request.clone(), budget)).await;
-        self.call(Repeat::Never, send).await.map_err(|failure| needs_upgrade(failure).into())
+        let send =
+            async |channel, budget| KeyspacesClient::new(channel).alter(with_timeout(request.clone(), budget)).await;
+        self.call(RetryPolicy::Never, send).await.map_err(|failure| needs_upgrade(failure).into())
     }
 
     /// The options of every keyspace, by name. Empty if the answering node is too old to know any.
@@ -146,11 +148,11 @@ impl Admin {
     /// No node answered.
     pub async fn keyspace_options(&self) -> Result<BTreeMap<String, KeyspaceOptions>, ClientError> {
         let send = async |channel, budget| {
-            KeyspacesClient::new(channel).list_options(timed(proto::ListOptionsRequest {}, budget)).await
+            KeyspacesClient::new(channel).list_options(with_timeout(proto::ListOptionsRequest {}, budget)).await
         };
-        let reply = match self.call(Repeat::Freely, send).await {
+        let reply = match self.call(RetryPolicy::Always, send).await {
             Err(failure) if failure.is("UNIMPLEMENTED") => proto::ListOptionsReply::default(),
-            reply => reply.map_err(Failure::of_read)?,
+            reply => reply.map_err(Failure::without_effect)?,
         };
         let read = |(name, options): (String, proto::KeyspaceOptions)| {
             let row_cache = options.row_cache.as_deref().and_then(RowCachePolicy::parse);
@@ -162,16 +164,16 @@ impl Admin {
     /// The row cache of every node, asked all at once. An unreachable node is in the list with its failure.
     pub async fn row_cache_stats(&self) -> Vec<Result<RowCacheStats, Failure>> {
         let send = async |channel, budget| {
-            KeyspacesClient::new(channel).row_cache_stats(timed(proto::RowCacheStatsRequest {}, budget)).await
+            KeyspacesClient::new(channel).row_cache_stats(with_timeout(proto::RowCacheStatsRequest {}, budget)).await
         };
-        let (answers, mut seen) = (ask_all(self.inner(), self.timeout(), send).await, BTreeSet::new());
+        let (answers, mut seen) = (broadcast(self.inner(), self.timeout(), send).await, BTreeSet::new());
         let read = |(_, answer): (_, Result<proto::RowCacheStatsReply, Failure>)| match answer {
             // One node may be known under two addresses.
             Ok(reply) => seen.insert(reply.node).then(|| {
                 let keyspaces = reply.keyspaces.into_iter().map(KeyspaceRowCache::read).collect();
                 Ok(RowCacheStats { node: NodeId(reply.node), bytes_max: reply.bytes_max, keyspaces })
             }),
-            Err(failure) => Some(Err(needs_upgrade(failure).of_read())),
+            Err(failure) => Some(Err(needs_upgrade(failure).without_effect())),
         };
         answers.into_iter().filter_map(read).collect()
     }

@@ -1,7 +1,7 @@
 //! Many keys at once, wherever they lie: each is a request of its own, and what goes to one node rides in its frames.
 //!
 //! **Invariant.** One result per key, in the order asked: that one failed says nothing of the others. At most
-//! [`AT_ONCE_MAX`] are under way.
+//! [`CONCURRENCY_MAX`] are under way.
 
 use crate::{
     error::ClientError,
@@ -18,7 +18,7 @@ use proto::operation::Kind;
 use std::future::IntoFuture as _;
 
 /// Requests of one call under way at once: less than a node's bulkhead, so that it never meets it by itself.
-const AT_ONCE_MAX: usize = 512;
+const CONCURRENCY_MAX: usize = 512;
 
 impl<M> Keyspace<M> {
     /// Reads many keys. One result per key, in their order; each is read by itself, at the keyspace's level.
@@ -36,7 +36,7 @@ impl<M> Keyspace<M> {
         keys: impl IntoIterator<Item = K>,
     ) -> Vec<Result<GetReply, ClientError>> {
         let gets: Vec<Get> = keys.into_iter().map(|key| self.get(key)).collect();
-        stream::iter(gets).map(|get| get.into_future()).buffered(AT_ONCE_MAX).collect().await
+        stream::iter(gets).map(|get| get.into_future()).buffered(CONCURRENCY_MAX).collect().await
     }
 
     /// Stores many values. One result per pair, in their order; they do not happen together.
@@ -54,7 +54,7 @@ impl<M> Keyspace<M> {
         pairs: impl IntoIterator<Item = (K, V)>,
     ) -> Vec<Result<Written, ClientError>> {
         let puts: Vec<_> = pairs.into_iter().map(|(key, value)| self.put(key, value)).collect();
-        stream::iter(puts).map(|put| put.into_future()).buffered(AT_ONCE_MAX).collect().await
+        stream::iter(puts).map(|put| put.into_future()).buffered(CONCURRENCY_MAX).collect().await
     }
 }
 
@@ -67,10 +67,10 @@ impl Keyspace<Cp> {
     ) -> Vec<Result<Written, ClientError>> {
         let bodies: Vec<Result<Body, Refused>> = operations.into_iter().map(body_of).collect();
         let send = |body: Result<Body, Refused>| {
-            let writing = self.writing();
-            async move { start(writing, body?).await }
+            let context = self.write_context();
+            async move { start(context, body?).await }
         };
-        stream::iter(bodies).map(send).buffered(AT_ONCE_MAX).collect().await
+        stream::iter(bodies).map(send).buffered(CONCURRENCY_MAX).collect().await
     }
 }
 

@@ -43,7 +43,7 @@ pub(crate) struct ShardEntry {
 
 impl KeyspaceMap {
     /// The map a handshake gave. `known` is what was known before.
-    pub(crate) fn learn(keyspace: &proto::Keyspace, revision: u64, known: Option<&KeyspaceMap>) -> Self {
+    pub(crate) fn from_handshake(keyspace: &proto::Keyspace, revision: u64, known: Option<&KeyspaceMap>) -> Self {
         let id = KeyspaceId(keyspace.id);
         let known = known.filter(|known| known.id == id);
         // A greeting about another keyspace names this one without its shards.
@@ -66,14 +66,14 @@ impl KeyspaceMap {
             merge: keyspace.merge.clone(),
             value_bytes_max: keyspace.value_bytes_max,
             sharding: Sharding::parse(&keyspace.shard_by).unwrap_or(Sharding::Range),
-            read_level: level_of(&keyspace.read_level),
+            read_level: parse_level(&keyspace.read_level),
             revision: known.map_or(revision, |known| known.revision.max(revision)),
             shards,
         }
     }
 
     /// Whether `other` sends every key to the same shard.
-    pub(crate) fn routes_as(&self, other: &KeyspaceMap) -> bool {
+    pub(crate) fn routes_like(&self, other: &KeyspaceMap) -> bool {
         let same = |(left, right): (&ShardEntry, &ShardEntry)| left.id == right.id && left.range == right.range;
         self.id == other.id
             && self.sharding == other.sharding
@@ -83,18 +83,18 @@ impl KeyspaceMap {
 
     /// The shard a placement key lies in.
     pub(crate) fn shard_of(&self, placement: &[u8]) -> Option<&ShardEntry> {
-        self.place_of(placement).map(|place| &self.shards[place])
+        self.index_of(placement).map(|index| &self.shards[index])
     }
 
     /// The shards that hold a part of a range, in placement order.
     pub(crate) fn shards_in(&self, range: &PlacementRange) -> impl Iterator<Item = &ShardEntry> {
-        let first = self.place_of(&range.start).unwrap_or_default();
+        let first = self.index_of(&range.start).unwrap_or_default();
         self.shards[first..].iter().take_while(|shard| range.end.as_ref().is_none_or(|end| shard.range.start < *end))
     }
 
     /// As [`KeyspaceMap::shard_of`], to note who leads it.
     pub(crate) fn shard_of_mut(&mut self, placement: &[u8]) -> Option<&mut ShardEntry> {
-        self.place_of(placement).map(|place| &mut self.shards[place])
+        self.index_of(placement).map(|index| &mut self.shards[index])
     }
 
     /// The shard that holds the last placement keys below `end`; `None` = below the end of all.
@@ -108,12 +108,12 @@ impl KeyspaceMap {
     /// Takes over what a server said of one shard. `false`: it does not fit into this map, which is out of date as a
     /// whole.
     pub(crate) fn replace(&mut self, shard: &proto::Shard) -> bool {
-        let Some(place) = self.shards.iter().position(|entry| entry.id == ShardId(shard.id)) else { return false };
-        let entry = ShardEntry::read(shard, self.shards[place].leader.clone());
-        if entry.range != self.shards[place].range {
+        let Some(index) = self.shards.iter().position(|entry| entry.id == ShardId(shard.id)) else { return false };
+        let entry = ShardEntry::read(shard, self.shards[index].leader.clone());
+        if entry.range != self.shards[index].range {
             return false;
         }
-        self.shards[place] = entry;
+        self.shards[index] = entry;
         true
     }
 
@@ -126,9 +126,9 @@ impl KeyspaceMap {
         !self.shards.is_empty()
     }
 
-    fn place_of(&self, placement: &[u8]) -> Option<usize> {
+    fn index_of(&self, placement: &[u8]) -> Option<usize> {
         let after = self.shards.partition_point(|entry| entry.range.start.as_ref() <= placement);
-        after.checked_sub(1).filter(|place| self.shards[*place].range.contains(placement))
+        after.checked_sub(1).filter(|index| self.shards[*index].range.contains(placement))
     }
 }
 
@@ -170,12 +170,12 @@ impl Target {
 }
 
 /// The level as it is written in configuration and receipts: the word, for `bounded` also with its bound.
-pub(crate) fn level_of(word: &str) -> Option<ReadLevel> {
+pub(crate) fn parse_level(text: &str) -> Option<ReadLevel> {
     let plain = [ReadLevel::Linearizable, ReadLevel::Session, ReadLevel::Local, ReadLevel::One, ReadLevel::Quorum];
-    if let Some(level) = plain.into_iter().chain([ReadLevel::All]).find(|level| level.as_str() == word) {
+    if let Some(level) = plain.into_iter().chain([ReadLevel::All]).find(|level| level.as_str() == text) {
         return Some(level);
     }
-    let bound = word.strip_prefix("bounded")?;
+    let bound = text.strip_prefix("bounded")?;
     let ms = bound.strip_prefix('(').and_then(|rest| rest.strip_suffix("ms)")).unwrap_or("0");
     Some(ReadLevel::Bounded(Duration::from_millis(ms.parse().ok()?)))
 }
@@ -208,36 +208,36 @@ mod tests {
     }
 
     #[test]
-    fn a_handshake_that_names_no_leader_keeps_the_last_guess() {
+    fn handshake_without_leader_keeps_last_known_leader() {
         let all = [PlacementRange::all()];
-        let map = KeyspaceMap::learn(&keyspace(&all, Some(2)), 4, None);
+        let map = KeyspaceMap::from_handshake(&keyspace(&all, Some(2)), 4, None);
         assert_eq!(leader_at(&map, b"x"), Some("n2:1"));
-        let map = KeyspaceMap::learn(&keyspace(&all, None), 4, Some(&map));
+        let map = KeyspaceMap::from_handshake(&keyspace(&all, None), 4, Some(&map));
         assert_eq!(leader_at(&map, b"x"), Some("n2:1"));
         let again = proto::Keyspace { id: 8, ..keyspace(&all, None) };
-        let map = KeyspaceMap::learn(&again, 5, Some(&map));
+        let map = KeyspaceMap::from_handshake(&again, 5, Some(&map));
         assert_eq!(leader_at(&map, b"x"), None, "another keyspace of the same name");
     }
 
     #[test]
-    fn an_older_map_and_one_without_shards_replace_nothing() {
+    fn older_or_empty_map_does_not_replace_shards() {
         let halves = PlacementRange::of_hashes(2);
-        let map = KeyspaceMap::learn(&keyspace(&halves, Some(1)), 9, None);
-        let older = KeyspaceMap::learn(&keyspace(&[PlacementRange::all()], Some(1)), 8, Some(&map));
-        assert!(older.routes_as(&map) && older.revision == 9);
-        let empty = KeyspaceMap::learn(&keyspace(&[], None), 10, Some(&map));
-        assert!(empty.routes_as(&map) && empty.has_shards());
+        let map = KeyspaceMap::from_handshake(&keyspace(&halves, Some(1)), 9, None);
+        let older = KeyspaceMap::from_handshake(&keyspace(&[PlacementRange::all()], Some(1)), 8, Some(&map));
+        assert!(older.routes_like(&map) && older.revision == 9);
+        let empty = KeyspaceMap::from_handshake(&keyspace(&[], None), 10, Some(&map));
+        assert!(empty.routes_like(&map) && empty.has_shards());
     }
 
     #[test]
-    fn one_shard_is_replaced_and_the_others_stand() {
-        let mut map = KeyspaceMap::learn(&keyspace(&PlacementRange::of_hashes(4), Some(1)), 9, None);
+    fn replacing_one_shard_leaves_others_unchanged() {
+        let mut map = KeyspaceMap::from_handshake(&keyspace(&PlacementRange::of_hashes(4), Some(1)), 9, None);
         let before = map.clone();
         let end = map.shards[2].range.end.clone();
-        let mut said =
+        let mut update =
             proto::Shard { id: 3, epoch: 2, start: map.shards[2].range.start.clone(), end, ..Default::default() };
-        said.replicas = vec![replica(5)];
-        assert!(map.replace(&said));
+        update.replicas = vec![replica(5)];
+        assert!(map.replace(&update));
         assert_eq!((map.shards[2].epoch, map.shards[2].leader.as_deref()), (2, Some("n1:1")));
         assert_eq!((&map.shards[..2], &map.shards[3]), (&before.shards[..2], &before.shards[3]));
         assert!(!map.replace(&proto::Shard { id: 3, ..Default::default() }), "its range changed: so did a neighbour's");
@@ -245,18 +245,18 @@ mod tests {
     }
 
     #[test]
-    fn the_default_level_is_read_with_its_bound() {
-        let wish = proto::Keyspace { read_level: "bounded(200ms)".into(), ..keyspace(&[], None) };
-        let level = KeyspaceMap::learn(&wish, 1, None).read_level;
+    fn default_level_is_parsed_with_its_bound() {
+        let described = proto::Keyspace { read_level: "bounded(200ms)".into(), ..keyspace(&[], None) };
+        let level = KeyspaceMap::from_handshake(&described, 1, None).read_level;
         assert_eq!(level, Some(ReadLevel::Bounded(Duration::from_millis(200))));
     }
 
     proptest! {
         #[test]
-        fn every_key_lies_in_the_shard_whose_range_holds_it(
+        fn every_key_maps_to_the_shard_that_contains_it(
             key in prop::collection::vec(any::<u8>(), 1..20), shards in 1..1_200_u32,
         ) {
-            let map = KeyspaceMap::learn(&keyspace(&PlacementRange::of_hashes(shards), Some(1)), 1, None);
+            let map = KeyspaceMap::from_handshake(&keyspace(&PlacementRange::of_hashes(shards), Some(1)), 1, None);
             let placement = Target::Key(key.into()).placement(map.sharding);
             let entry = map.shard_of(&placement).expect("the ranges cover everything");
             prop_assert!(entry.range.contains(&placement));

@@ -14,7 +14,7 @@
 
 use crate::{
     map::{Address, KeyspaceMap, Target},
-    unanswered::{NoRoom, Ticket, Unanswered},
+    unanswered::{InflightWrites, Ticket, WindowFull},
 };
 use kvorum_api::{KeyspaceId, Mode, ReadLevel, ShardId, Sharding, proto};
 use parking_lot::Mutex;
@@ -22,7 +22,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 /// Where one call goes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Aim {
+pub(crate) struct ShardRoute {
     pub(crate) keyspace: KeyspaceId,
     pub(crate) shard: ShardId,
     pub(crate) epoch: u64,
@@ -32,67 +32,67 @@ pub(crate) struct Aim {
 
 /// What is known of all keyspaces.
 #[derive(Debug)]
-pub(crate) struct Maps {
+pub(crate) struct RoutingCache {
     known: Mutex<BTreeMap<String, KeyspaceMap>>,
-    unanswered: Arc<Unanswered>,
+    inflight: Arc<InflightWrites>,
 }
 
-impl Maps {
-    pub(crate) fn new(unanswered: Arc<Unanswered>) -> Self {
-        Maps { known: Mutex::default(), unanswered }
+impl RoutingCache {
+    pub(crate) fn new(inflight: Arc<InflightWrites>) -> Self {
+        RoutingCache { known: Mutex::default(), inflight }
     }
 
-    /// Takes in what a handshake said. `asked` are the keyspaces it was asked about, none = all: of those it does not
+    /// Takes in what a handshake said. `requested` are the keyspaces it was asked about, none = all: of those it does not
     /// list, the maps are dropped.
-    pub(crate) fn learn(&self, keyspaces: &[proto::Keyspace], revision: u64, asked: Option<&str>) {
+    pub(crate) fn update(&self, keyspaces: &[proto::Keyspace], revision: u64, requested: Option<&str>) {
         let mut known = self.known.lock();
         for keyspace in keyspaces {
             let before = known.get(&keyspace.name);
             if before.is_some_and(|before| before.id > KeyspaceId(keyspace.id)) {
                 continue;
             }
-            let after = KeyspaceMap::learn(keyspace, revision, before);
-            if before.is_some_and(|before| !before.routes_as(&after)) {
-                self.unanswered.unplace(&keyspace.name);
+            let after = KeyspaceMap::from_handshake(keyspace, revision, before);
+            if before.is_some_and(|before| !before.routes_like(&after)) {
+                self.inflight.unassign(&keyspace.name);
             }
             known.insert(keyspace.name.clone(), after);
         }
-        if let Some(asked) = asked
-            && !keyspaces.iter().any(|keyspace| keyspace.name == asked)
-            && known.remove(asked).is_some()
+        if let Some(requested) = requested
+            && !keyspaces.iter().any(|keyspace| keyspace.name == requested)
+            && known.remove(requested).is_some()
         {
-            self.unanswered.unplace(asked);
+            self.inflight.unassign(requested);
         }
     }
 
     /// Whether calls to this keyspace can be routed.
-    pub(crate) fn knows(&self, keyspace: &str) -> bool {
+    pub(crate) fn can_route(&self, keyspace: &str) -> bool {
         self.known.lock().get(keyspace).is_some_and(KeyspaceMap::has_shards)
     }
 
     /// Where a call about `target` goes.
-    pub(crate) fn aim(&self, keyspace: &str, target: &Target) -> Option<Aim> {
-        aim(&self.known.lock(), keyspace, target)
+    pub(crate) fn route(&self, keyspace: &str, target: &Target) -> Option<ShardRoute> {
+        find_route(&self.known.lock(), keyspace, target)
     }
 
     /// The ticket of a write that is about to be sent for the first time.
     ///
     /// # Errors
     /// Too many writes lie between the oldest unanswered one of its shard and this one, or others wait for room there.
-    pub(crate) fn open_write(&self, keyspace: &Arc<str>, target: &Target) -> Result<Ticket, NoRoom> {
+    pub(crate) fn open_write(&self, keyspace: &Arc<str>, target: &Target) -> Result<Ticket, WindowFull> {
         let known = self.known.lock();
-        match aim(&known, keyspace, target) {
-            Some(aim) => self.unanswered.open_in(keyspace, aim.shard),
-            None => Ok(self.unanswered.open_somewhere()),
+        match find_route(&known, keyspace, target) {
+            Some(route) => self.inflight.open_in(keyspace, route.shard),
+            None => Ok(self.inflight.open_unassigned()),
         }
     }
 
-    /// As [`Maps::aim`], of a write that is about to be sent there.
-    pub(crate) fn aim_write(&self, keyspace: &Arc<str>, target: &Target, ticket: &Ticket) -> Option<Aim> {
+    /// As [`RoutingCache::aim`], of a write that is about to be sent there.
+    pub(crate) fn route_write(&self, keyspace: &Arc<str>, target: &Target, ticket: &Ticket) -> Option<ShardRoute> {
         let known = self.known.lock();
-        let aim = aim(&known, keyspace, target);
-        aim.iter().for_each(|aim| ticket.place(keyspace, aim.shard));
-        aim
+        let route = find_route(&known, keyspace, target);
+        route.iter().for_each(|route| ticket.assign(keyspace, route.shard));
+        route
     }
 
     /// An answer came from the keyspace of this number. `false`: the map was of one that was dropped, and is forgotten.
@@ -101,14 +101,14 @@ impl Maps {
         let is_older = known.get(keyspace).is_some_and(|map| map.id < id);
         if is_older {
             known.remove(keyspace);
-            self.unanswered.unplace(keyspace);
+            self.inflight.unassign(keyspace);
         }
         !is_older
     }
 
     /// The node at `address` leads the shard, or is said to. `false`: the map places no replica there, so that it is of
     /// before one came. Nobody leads one of an AP keyspace.
-    pub(crate) fn learn_leader(&self, keyspace: &str, target: &Target, address: &str) -> bool {
+    pub(crate) fn update_leader(&self, keyspace: &str, target: &Target, address: &str) -> bool {
         let mut known = self.known.lock();
         let Some(map) = known.get_mut(keyspace).filter(|map| map.mode == Mode::Cp) else { return true };
         let placement = target.placement(map.sharding);
@@ -125,10 +125,10 @@ impl Maps {
     }
 
     /// Forgets a keyspace a node did not know.
-    pub(crate) fn forget(&self, keyspace: &str) {
+    pub(crate) fn evict(&self, keyspace: &str) {
         let mut known = self.known.lock();
         if known.remove(keyspace).is_some() {
-            self.unanswered.unplace(keyspace);
+            self.inflight.unassign(keyspace);
         }
     }
 
@@ -148,7 +148,7 @@ impl Maps {
     }
 
     /// Number and sharding of a keyspace.
-    pub(crate) fn kind(&self, keyspace: &str) -> Option<(KeyspaceId, Sharding)> {
+    pub(crate) fn id_and_sharding(&self, keyspace: &str) -> Option<(KeyspaceId, Sharding)> {
         self.known.lock().get(keyspace).map(|map| (map.id, map.sharding))
     }
 
@@ -163,10 +163,10 @@ impl Maps {
     }
 }
 
-fn aim(known: &BTreeMap<String, KeyspaceMap>, keyspace: &str, target: &Target) -> Option<Aim> {
+fn find_route(known: &BTreeMap<String, KeyspaceMap>, keyspace: &str, target: &Target) -> Option<ShardRoute> {
     let map = known.get(keyspace)?;
     let entry = map.shard_of(&target.placement(map.sharding))?;
-    Some(Aim {
+    Some(ShardRoute {
         keyspace: map.id,
         shard: entry.id,
         epoch: entry.epoch,

@@ -138,11 +138,11 @@ impl Siblings {
     /// Replaces what was read by a value; what came since stays beside it. `context` is that of the answer, also if
     /// nothing was found.
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes, context: impl IntoBytes) -> Write<Put, Ap> {
-        self.0.write(Put::new(key, value).seen(context))
+        self.0.write(Put::new(key, value).with_context(context))
     }
 
     /// Removes what was read; what came since stays.
     pub fn delete(&self, key: impl IntoBytes, context: impl IntoBytes) -> Write<Delete, Ap> {
-        self.0.write(Delete::new(key).seen(context))
+        self.0.write(Delete::new(key).with_context(context))
     }
 }

@@ -9,13 +9,13 @@
 //! answers the greeting, the failure is provably without effect.
 
 use crate::{
-    breaker::{Breaker, Trouble},
+    breaker::{Breaker, BreakerFailure},
     failure::Failure,
-    gate::Gate,
+    gate::InflightLimiter,
     map::Address,
     options::{Options, Transport},
-    routing::Look,
-    stream::{Pump, Stream, Words},
+    routing::NodeStats,
+    stream::{Stream, StreamContext, StreamTask},
     watch::connection::WatchConnection,
 };
 use kvorum_api::proto;
@@ -45,36 +45,36 @@ const HTTP2_FRAME_BYTES: u32 = 256 << 10;
 
 /// One node, by the address it is reached at.
 #[derive(Debug)]
-pub(crate) struct Node {
+pub(crate) struct Connection {
     pub(crate) address: Address,
     pub(crate) channel: Channel,
     endpoint: Endpoint,
     scans: OnceLock<Channel>,
-    pub(crate) gate: Arc<Gate>,
+    pub(crate) limiter: Arc<InflightLimiter>,
     /// One greeting at a time.
-    pub(crate) greeting: tokio::sync::Mutex<()>,
-    greeted: AtomicBool,
+    pub(crate) handshake_lock: tokio::sync::Mutex<()>,
+    handshake_done: AtomicBool,
     breaker: Mutex<Breaker>,
     /// One opening at a time.
-    opening: tokio::sync::Mutex<()>,
+    open_lock: tokio::sync::Mutex<()>,
     stream: Mutex<Option<Arc<Stream>>>,
     is_unary: AtomicBool,
     pub(crate) watches: tokio::sync::Mutex<Option<Arc<WatchConnection>>>,
 }
 
-impl Node {
+impl Connection {
     pub(crate) fn new(address: Address, endpoint: Endpoint, options: &Options) -> Self {
         let endpoint = endpoint.max_frame_size(HTTP2_FRAME_BYTES);
-        Node {
+        Connection {
             address,
             channel: endpoint.connect_lazy(),
             endpoint,
             scans: OnceLock::new(),
-            gate: Gate::new(options.in_flight_operations_max, options.in_flight_bytes_max),
-            greeting: tokio::sync::Mutex::new(()),
-            greeted: AtomicBool::new(false),
+            limiter: InflightLimiter::new(options.in_flight_operations_max, options.in_flight_bytes_max),
+            handshake_lock: tokio::sync::Mutex::new(()),
+            handshake_done: AtomicBool::new(false),
             breaker: Mutex::new(Breaker::new(options.avoid, options.connect_timeout, options.slow)),
-            opening: tokio::sync::Mutex::new(()),
+            open_lock: tokio::sync::Mutex::new(()),
             stream: Mutex::default(),
             watches: tokio::sync::Mutex::default(),
             is_unary: AtomicBool::new(options.transport == Transport::Unary),
@@ -100,35 +100,35 @@ impl Node {
         channel.clone()
     }
 
-    pub(crate) fn is_greeted(&self) -> bool {
-        self.greeted.load(Ordering::Acquire)
+    pub(crate) fn has_handshake(&self) -> bool {
+        self.handshake_done.load(Ordering::Acquire)
     }
 
     /// It answered a greeting.
-    pub(crate) fn greeted(&self) {
-        self.greeted.store(true, Ordering::Release);
-        self.breaker.lock().greeted(Instant::now());
+    pub(crate) fn record_handshake(&self) {
+        self.handshake_done.store(true, Ordering::Release);
+        self.breaker.lock().record_handshake(Instant::now());
     }
 
     /// It is to be greeted before its next use.
-    pub(crate) fn forget_greeting(&self) {
-        self.greeted.store(false, Ordering::Release);
+    pub(crate) fn reset_handshake(&self) {
+        self.handshake_done.store(false, Ordering::Release);
     }
 
     /// It answered an operation.
-    pub(crate) fn answered(&self, latency: Duration) {
-        self.breaker.lock().answered(latency, Instant::now());
+    pub(crate) fn record_success(&self, latency: Duration) {
+        self.breaker.lock().record_success(latency, Instant::now());
     }
 
     /// It has not answered for so long, and another one has.
-    pub(crate) fn overtaken(&self, latency: Duration) {
-        self.breaker.lock().took(latency, Instant::now());
+    pub(crate) fn record_overtaken(&self, latency: Duration) {
+        self.breaker.lock().record_latency(latency, Instant::now());
     }
 
     /// It failed: it is greeted before it is used again, and others are asked first for a while.
-    pub(crate) fn failed(&self, trouble: Trouble, asked: Instant) {
-        self.forget_greeting();
-        self.breaker.lock().failed(trouble, asked, Instant::now());
+    pub(crate) fn record_failure(&self, failure: BreakerFailure, sent_at: Instant) {
+        self.reset_handshake();
+        self.breaker.lock().record_failure(failure, sent_at, Instant::now());
     }
 
     pub(crate) fn was_reached(&self) -> bool {
@@ -139,30 +139,30 @@ impl Node {
         self.breaker.lock().is_unreachable(Instant::now())
     }
 
-    pub(crate) fn look(&self) -> Look {
+    pub(crate) fn stats(&self) -> NodeStats {
         let breaker = self.breaker.lock();
         let now = Instant::now();
-        Look { health: breaker.health(now), latency: breaker.latency(now) }
+        NodeStats { health: breaker.health(now), latency: breaker.latency(now) }
     }
 
     /// Another node says that it leads: whether the asker should probe it.
-    pub(crate) fn takes_probe_as_leader(&self) -> bool {
+    pub(crate) fn try_start_leader_probe(&self) -> bool {
         let (mut breaker, now) = (self.breaker.lock(), Instant::now());
-        breaker.vouched(now);
-        breaker.takes_probe(now)
+        breaker.record_leader_hint(now);
+        breaker.try_start_probe(now)
     }
 
     /// Whether the asker should probe it.
-    pub(crate) fn takes_probe(&self) -> bool {
-        self.breaker.lock().takes_probe(Instant::now())
+    pub(crate) fn try_start_probe(&self) -> bool {
+        self.breaker.lock().try_start_probe(Instant::now())
     }
 
     /// The probe was answered, or not. Others greet it as they need it.
-    pub(crate) fn probed(&self, outcome: Result<(), Trouble>) {
+    pub(crate) fn record_probe(&self, outcome: Result<(), BreakerFailure>) {
         let (mut breaker, now) = (self.breaker.lock(), Instant::now());
         match outcome {
-            Ok(()) => breaker.greeted(now),
-            Err(trouble) => breaker.failed(trouble, now, now),
+            Ok(()) => breaker.record_handshake(now),
+            Err(failure) => breaker.record_failure(failure, now, now),
         }
     }
 
@@ -172,18 +172,18 @@ impl Node {
     /// It could not be opened: nothing was sent.
     pub(crate) async fn stream(
         &self,
-        words: &Arc<Words>,
-        spawn: impl FnOnce(Pump) + Send,
+        context: &Arc<StreamContext>,
+        spawn: impl FnOnce(StreamTask) + Send,
     ) -> Result<Option<Arc<Stream>>, Failure> {
         if let Some(ready) = self.ready_stream() {
             return Ok(ready);
         }
-        let _one_at_a_time = self.opening.lock().await;
+        let _one_at_a_time = self.open_lock.lock().await;
         if let Some(ready) = self.ready_stream() {
             return Ok(ready);
         }
         let client = KvStreamClient::new(self.channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX);
-        match Stream::open(client, self.address.clone(), words.clone()).await {
+        match Stream::open(client, self.address.clone(), context.clone()).await {
             Ok((stream, pump)) => {
                 let stream = Arc::new(stream);
                 *self.stream.lock() = Some(stream.clone());
@@ -207,6 +207,6 @@ impl Node {
         if self.is_unary.load(Ordering::Acquire) {
             return Some(None);
         }
-        self.stream.lock().clone().filter(|stream| !stream.is_over()).map(Some)
+        self.stream.lock().clone().filter(|stream| !stream.is_closed()).map(Some)
     }
 }

@@ -13,20 +13,20 @@
 //! **Deliberately absent.** Retrying: this file knows nodes, `retry.rs` decides.
 
 use crate::{
-    breaker::Trouble,
-    clock::Stamps,
+    breaker::BreakerFailure,
+    clock::ClientClock,
     failure::Failure,
     map::{Address, Target},
-    maps::Maps,
-    node::Node,
+    maps::RoutingCache,
+    node::Connection,
     options::{Options, Routing},
-    reply::Delivered,
-    routing::{Health, Knowledge, Look, Route, order},
-    session::Memory,
-    stream::{Stream, Words},
-    unanswered::Unanswered,
+    reply::ResponseMeta,
+    routing::{Health, NodeStats, Route, SelectionInputs, order},
+    session::SessionState,
+    stream::{Stream, StreamContext},
+    unanswered::InflightWrites,
     watch::connection::WatchConnection,
-    write::timed,
+    write::with_timeout,
 };
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use kvorum_api::{Effect, NodeId, ReadLevel, Refused, Retry, Stamp, proto};
@@ -56,9 +56,9 @@ const HEDGE_DELAY: Duration = Duration::from_millis(250);
 type Handshake = BoxFuture<'static, Result<proto::HandshakeReply, Failure>>;
 
 #[derive(Debug, Default)]
-struct Known {
+struct PoolState {
     cluster: Option<String>,
-    nodes: BTreeMap<Address, Arc<Node>>,
+    nodes: BTreeMap<Address, Arc<Connection>>,
     /// Whom the cluster names as its nodes.
     members: BTreeMap<NodeId, Address>,
     routing: Routing,
@@ -66,12 +66,12 @@ struct Known {
 
 /// All nodes of one cluster, as far as this client knows them.
 #[derive(Debug)]
-pub(crate) struct Nodes {
-    pub(crate) maps: Maps,
+pub(crate) struct ConnectionPool {
+    pub(crate) cache: RoutingCache,
     endpoints: Vec<Address>,
-    known: Mutex<Known>,
-    words: Arc<Words>,
-    turn: AtomicUsize,
+    known: Mutex<PoolState>,
+    context: Arc<StreamContext>,
+    rotation: AtomicUsize,
     /// False as long as no request can need forwarding, which spares each of them the check.
     may_forward: AtomicBool,
     options: Options,
@@ -79,13 +79,13 @@ pub(crate) struct Nodes {
     tasks: Mutex<JoinSet<()>>,
 }
 
-impl Nodes {
+impl ConnectionPool {
     /// Reads the endpoints; connects to nobody.
     pub(crate) fn new(
         endpoints: &[String],
         options: &Options,
         client: u128,
-        unanswered: Arc<Unanswered>,
+        inflight: Arc<InflightWrites>,
     ) -> Result<Self, Refused> {
         let endpoints = endpoints.iter().map(|text| address_of(text)).collect::<Result<Vec<_>, _>>()?;
         if endpoints.is_empty() {
@@ -95,19 +95,19 @@ impl Nodes {
             endpoint_of(address)?;
         }
         let traceparent = options.traceparent.clone().unwrap_or_default();
-        let words = Words {
+        let context = StreamContext {
             client,
             traceparent,
             operations_max: options.in_flight_operations_max.max(1),
-            stamps: Arc::default(),
-            unanswered: unanswered.clone(),
+            clock: Arc::default(),
+            inflight: inflight.clone(),
         };
-        Ok(Nodes {
-            maps: Maps::new(unanswered),
+        Ok(ConnectionPool {
+            cache: RoutingCache::new(inflight),
             endpoints: endpoints.into_iter().map(Address::from).collect(),
             known: Mutex::default(),
-            words: Arc::new(words),
-            turn: AtomicUsize::new(0),
+            context: Arc::new(context),
+            rotation: AtomicUsize::new(0),
             may_forward: AtomicBool::new(false),
             options: options.clone(),
             tasks: Mutex::default(),
@@ -124,14 +124,14 @@ impl Nodes {
         if !self.may_forward.load(Ordering::Relaxed) {
             return false;
         }
-        let (aim, needs_leader) = (self.maps.aim(keyspace, target), route() == Route::Leader);
+        let (shard_route, needs_leader) = (self.cache.route(keyspace, target), route() == Route::Leader);
         let known = self.known.lock();
         let is_unreachable = |address: &Address| known.nodes.get(address).is_some_and(|node| node.is_unreachable());
-        match (known.routing, aim) {
+        match (known.routing, shard_route) {
             (Routing::Endpoints, _) => true,
-            (Routing::Auto, Some(aim)) => match aim.leader.filter(|_| needs_leader) {
+            (Routing::Auto, Some(shard_route)) => match shard_route.leader.filter(|_| needs_leader) {
                 Some(leader) => is_unreachable(&leader),
-                None => aim.replicas.iter().all(is_unreachable),
+                None => shard_route.replicas.iter().all(is_unreachable),
             },
             (Routing::Auto | Routing::Direct, _) => false,
         }
@@ -148,76 +148,81 @@ impl Nodes {
 
     /// Takes note that only the leader could give this answer. `asked` is the node it came from, unless that node may
     /// have forwarded the request.
-    pub(crate) fn learn_leader(&self, keyspace: &str, target: &Target, asked: Option<&str>, served_by: NodeId) {
-        let advertised = asked.is_none().then(|| self.known.lock().members.get(&served_by).cloned()).flatten();
-        if let Some(leader) = asked.or(advertised.as_deref()) {
-            self.maps.learn_leader(keyspace, target, leader);
+    pub(crate) fn update_leader(&self, keyspace: &str, target: &Target, responder: Option<&str>, served_by: NodeId) {
+        let advertised = responder.is_none().then(|| self.known.lock().members.get(&served_by).cloned()).flatten();
+        if let Some(leader) = responder.or(advertised.as_deref()) {
+            self.cache.update_leader(keyspace, target, leader);
         }
     }
 
-    fn stamps(&self) -> &Stamps {
-        &self.words.stamps
+    fn clock(&self) -> &ClientClock {
+        &self.context.clock
     }
 
     /// The stamp of a request sent now.
     pub(crate) fn stamp(&self) -> Stamp {
-        self.stamps().at(Instant::now())
+        self.clock().at(Instant::now())
     }
 
     /// Takes note of a stamp a server gave.
     pub(crate) fn observe(&self, stamp: Stamp) {
-        self.stamps().observe(stamp, Instant::now());
+        self.clock().observe(stamp, Instant::now());
     }
 
     /// Where the answers about `keyspace` are noted: in its session; outside of one, in the memory of the handle, if
     /// the keyspace is read at level `session`.
-    pub(crate) fn memory<'a>(
+    pub(crate) fn session_state<'a>(
         &self,
         keyspace: &str,
-        session: Option<&'a Arc<Memory>>,
-        own: &'a Arc<Memory>,
-    ) -> Option<&'a Memory> {
-        let is_session = || self.maps.default_level(keyspace) == Some(ReadLevel::Session);
-        session.or_else(|| is_session().then_some(own)).map(|memory| &**memory)
+        session: Option<&'a Arc<SessionState>>,
+        implicit: &'a Arc<SessionState>,
+    ) -> Option<&'a SessionState> {
+        let is_session = || self.cache.default_level(keyspace) == Some(ReadLevel::Session);
+        session.or_else(|| is_session().then_some(implicit)).map(|session_state| &**session_state)
     }
 
     /// Takes note of what an answer about `keyspace` says: its stamp, its keyspace, what its session has seen. `false`:
     /// the map was of a dropped keyspace of that name.
-    pub(crate) fn saw(&self, keyspace: &str, delivered: &Delivered, session: Option<&Memory>) -> bool {
+    pub(crate) fn observe_response(
+        &self,
+        keyspace: &str,
+        delivered: &ResponseMeta,
+        session: Option<&SessionState>,
+    ) -> bool {
         self.observe(delivered.receipt.stamp);
-        let id = delivered.keyspace.or_else(|| self.maps.kind(keyspace).map(|(id, _)| id));
+        let id = delivered.keyspace.or_else(|| self.cache.id_and_sharding(keyspace).map(|(id, _)| id));
         if let Some((session, id)) = session.zip(id) {
-            session.saw(id, &delivered.receipt);
+            session.observe(id, &delivered.receipt);
         }
-        delivered.keyspace.is_none_or(|id| self.maps.confirm(keyspace, id))
+        delivered.keyspace.is_none_or(|id| self.cache.confirm(keyspace, id))
     }
 
     /// A server found our stamp ahead of its clock: forget it, and let the next greeting give another.
-    pub(crate) fn forget_stamp(&self) {
-        self.stamps().forget();
-        self.forget_greetings();
+    pub(crate) fn reset_clock(&self) {
+        self.clock().reset();
+        self.reset_handshakes();
     }
 
-    /// As [`Nodes::greeted_alone`]. Before the first contact with the cluster, a slow node is raced against the other
+    /// As [`ConnectionPool::connect_single`]. Before the first contact with the cluster, a slow node is raced against the other
     /// endpoints, and fails if one of them answers first.
-    pub(crate) async fn greeted(
+    pub(crate) async fn connect(
         &self,
         address: &str,
         keyspace: Option<&str>,
-        within: Duration,
-    ) -> Result<Arc<Node>, Failure> {
+        time_limit: Duration,
+    ) -> Result<Arc<Connection>, Failure> {
         let node = self.node(address)?;
-        if self.is_greeted(&node, keyspace) {
+        if self.has_handshake(&node, keyspace) {
             return Ok(node);
         }
         let others = async {
             if self.cluster().is_none() {
                 sleep(HEDGE_DELAY).await;
                 let others = self.endpoints.iter().filter(|other| ***other != *address);
-                let mut greetings: FuturesUnordered<_> =
-                    others.map(|other| self.greeted_alone(other, keyspace, within)).collect();
-                while let Some(greeting) = greetings.next().await {
-                    if greeting.is_ok() {
+                let mut attempts: FuturesUnordered<_> =
+                    others.map(|other| self.connect_single(other, keyspace, time_limit)).collect();
+                while let Some(attempt) = attempts.next().await {
+                    if attempt.is_ok() {
                         return;
                     }
                 }
@@ -227,102 +232,102 @@ impl Nodes {
         let race = async {
             tokio::select! {
                 biased;
-                greeting = self.greeted_alone(address, keyspace, within) => greeting,
-                () = others => Err(without_effect(Failure::overtaken(address))),
+                attempt = self.connect_single(address, keyspace, time_limit) => attempt,
+                () = others => Err(without_effect(Failure::handshake_superseded(address))),
             }
         };
         // Boxed, so that the future of every request stays small.
         Box::pin(race).await
     }
 
-    /// As [`Nodes::greeted`], for a request that another node could forward. An advertised address may drop packets
+    /// As [`ConnectionPool::greeted`], for a request that another node could forward. An advertised address may drop packets
     /// from here, so its first handshake is not waited for long: it goes on in the background.
-    pub(crate) async fn greeted_soon(
+    pub(crate) async fn connect_fast(
         &self,
         address: &str,
         keyspace: &str,
-        within: Duration,
-    ) -> Result<Arc<Node>, Failure> {
+        time_limit: Duration,
+    ) -> Result<Arc<Connection>, Failure> {
         let node = self.node(address)?;
-        if self.is_greeted(&node, Some(keyspace)) {
+        if self.has_handshake(&node, Some(keyspace)) {
             return Ok(node);
         }
         let is_endpoint = self.endpoints.contains(&node.address);
         if is_endpoint || node.was_reached() || self.known.lock().routing != Routing::Auto {
-            return Box::pin(self.greeted(address, Some(keyspace), within)).await;
+            return Box::pin(self.connect(address, Some(keyspace), time_limit)).await;
         }
-        let (wait, mut handshake) = (within.min(HEDGE_DELAY), None);
-        let greeting = self.greet(&node, Some(keyspace), self.options.connect_timeout, &mut handshake);
-        let outcome = Box::pin(timeout(wait, greeting)).await.unwrap_or_else(|_elapsed| {
+        let (wait, mut handshake) = (time_limit.min(HEDGE_DELAY), None);
+        let attempt = self.ensure_handshake(&node, Some(keyspace), self.options.connect_timeout, &mut handshake);
+        let outcome = Box::pin(timeout(wait, attempt)).await.unwrap_or_else(|_elapsed| {
             handshake.into_iter().for_each(|handshake| self.await_as_probe(node.clone(), handshake));
             Err(Failure::no_answer(address, wait))
         });
         outcome.map(|()| node).map_err(without_effect)
     }
 
-    fn is_greeted(&self, node: &Node, keyspace: Option<&str>) -> bool {
-        node.is_greeted() && keyspace.is_none_or(|keyspace| self.maps.knows(keyspace))
+    fn has_handshake(&self, node: &Connection, keyspace: Option<&str>) -> bool {
+        node.has_handshake() && keyspace.is_none_or(|keyspace| self.cache.can_route(keyspace))
     }
 
     /// The node at `address`, greeted if it was not since it last failed, or not about this keyspace.
-    pub(crate) async fn greeted_alone(
+    pub(crate) async fn connect_single(
         &self,
         address: &str,
         keyspace: Option<&str>,
-        within: Duration,
-    ) -> Result<Arc<Node>, Failure> {
+        time_limit: Duration,
+    ) -> Result<Arc<Connection>, Failure> {
         let node = self.node(address)?;
-        if self.is_greeted(&node, keyspace) {
+        if self.has_handshake(&node, keyspace) {
             return Ok(node);
         }
-        let within = within.min(self.options.connect_timeout);
-        let outcome = timeout(within, self.greet(&node, keyspace, within, &mut None)).await;
-        let outcome = outcome.unwrap_or_else(|_elapsed| Err(Failure::no_answer(address, within)));
+        let time_limit = time_limit.min(self.options.connect_timeout);
+        let outcome = timeout(time_limit, self.ensure_handshake(&node, keyspace, time_limit, &mut None)).await;
+        let outcome = outcome.unwrap_or_else(|_elapsed| Err(Failure::no_answer(address, time_limit)));
         outcome.map(|()| node).map_err(without_effect)
     }
 
     /// Greets a node, unless another caller does so first. The call in `handshake` can outlast this future.
-    async fn greet(
+    async fn ensure_handshake(
         &self,
-        node: &Node,
+        node: &Connection,
         keyspace: Option<&str>,
-        within: Duration,
+        time_limit: Duration,
         handshake: &mut Option<Handshake>,
     ) -> Result<(), Failure> {
-        let _one_at_a_time = node.greeting.lock().await;
-        if !self.is_greeted(node, keyspace) {
-            let reply = handshake.insert(self.handshake(node, keyspace, within)).await?;
-            self.learn(reply, &node.address, keyspace)?;
-            node.greeted();
+        let _one_at_a_time = node.handshake_lock.lock().await;
+        if !self.has_handshake(node, keyspace) {
+            let reply = handshake.insert(self.handshake(node, keyspace, time_limit)).await?;
+            self.apply_handshake(reply, &node.address, keyspace)?;
+            node.record_handshake();
         }
         Ok(())
     }
 
-    fn handshake(&self, node: &Node, keyspace: Option<&str>, within: Duration) -> Handshake {
+    fn handshake(&self, node: &Connection, keyspace: Option<&str>, time_limit: Duration) -> Handshake {
         let keyspaces = keyspace.map(str::to_owned).into_iter().collect();
-        let request = timed(proto::HandshakeRequest { stamp: self.stamp().0, keyspaces }, within);
+        let request = with_timeout(proto::HandshakeRequest { stamp: self.stamp().0, keyspaces }, time_limit);
         let (mut kv, address) = (node.kv(), node.address.clone());
         Box::pin(async move {
-            match timeout(within, kv.handshake(request)).await {
+            match timeout(time_limit, kv.handshake(request)).await {
                 Ok(reply) => {
                     reply.map(tonic::Response::into_inner).map_err(|status| Failure::from_status(&status, &address))
                 }
-                Err(_elapsed) => Err(Failure::no_answer(&address, within)),
+                Err(_elapsed) => Err(Failure::no_answer(&address, time_limit)),
             }
         })
     }
 
     /// The stream of a greeted node, if it offers one.
-    pub(crate) async fn stream(&self, node: &Node, within: Duration) -> Result<Option<Arc<Stream>>, Failure> {
-        let spawn = |pump: crate::stream::Pump| self.spawn(pump.run());
-        match timeout(within.min(self.options.connect_timeout), node.stream(&self.words, spawn)).await {
+    pub(crate) async fn stream(&self, node: &Connection, time_limit: Duration) -> Result<Option<Arc<Stream>>, Failure> {
+        let spawn = |pump: crate::stream::StreamTask| self.spawn(pump.run());
+        match timeout(time_limit.min(self.options.connect_timeout), node.stream(&self.context, spawn)).await {
             Ok(stream) => stream,
-            Err(_elapsed) => Err(without_effect(Failure::no_answer(&node.address, within))),
+            Err(_elapsed) => Err(without_effect(Failure::no_answer(&node.address, time_limit))),
         }
     }
 
     /// The watch stream to a node, opened if need be.
-    pub(crate) async fn watch_connection(&self, node: &Node) -> Result<Arc<WatchConnection>, Failure> {
+    pub(crate) async fn watch_connection(&self, node: &Connection) -> Result<Arc<WatchConnection>, Failure> {
         let mut slot = node.watches.lock().await;
         if let Some(connection) = slot.as_ref().filter(|connection| connection.is_open()) {
             return Ok(connection.clone());
@@ -343,93 +348,94 @@ impl Nodes {
     }
 
     /// The node at `address` did not answer, or only to say that it cannot.
-    pub(crate) fn failed(&self, address: &str, failure: &Failure, asked: Instant) {
+    pub(crate) fn record_failure(&self, address: &str, failure: &Failure, sent_at: Instant) {
         let node = self.known.lock().nodes.get(address).cloned();
-        if let Some((node, trouble)) = node.zip(failure.trouble()) {
-            node.failed(trouble, asked);
+        if let Some((node, kind)) = node.zip(failure.breaker_failure()) {
+            node.record_failure(kind, sent_at);
             self.may_forward.store(true, Ordering::Relaxed);
         }
     }
 
     /// The same, but it had less time than it may take: once is no reason to leave it alone.
-    pub(crate) fn cut_short(&self, address: &str, failure: &Failure, asked: Instant) {
+    pub(crate) fn record_cut_short(&self, address: &str, failure: &Failure, sent_at: Instant) {
         let node = self.known.lock().nodes.get(address).cloned();
-        if let Some(node) = node.filter(|_| failure.trouble().is_some()) {
-            node.failed(Trouble::Broken, asked);
+        if let Some(node) = node.filter(|_| failure.breaker_failure().is_some()) {
+            node.record_failure(BreakerFailure::Broken, sent_at);
             self.may_forward.store(true, Ordering::Relaxed);
         }
     }
 
     /// The node at `address` was asked that long ago, and another one has answered instead.
-    pub(crate) fn overtaken(&self, address: &str, latency: Duration) {
+    pub(crate) fn record_overtaken(&self, address: &str, latency: Duration) {
         let node = self.known.lock().nodes.get(address).cloned();
-        node.iter().for_each(|node| node.overtaken(latency));
+        node.iter().for_each(|node| node.record_overtaken(latency));
     }
 
     /// How the node behaved when it was asked last.
     pub(crate) fn health(&self, address: &str) -> Health {
-        look(&self.known.lock(), address).health
+        node_stats(&self.known.lock(), address).health
     }
 
     /// Greets this node again before the next use, to learn its map.
-    pub(crate) fn forget_greeting(&self, address: &str) {
+    pub(crate) fn reset_handshake(&self, address: &str) {
         let node = self.known.lock().nodes.get(address).cloned();
-        node.iter().for_each(|node| node.forget_greeting());
+        node.iter().for_each(|node| node.reset_handshake());
     }
 
     /// Another node says that this one leads: if it is being left alone, that does not last as long as it might. It may
     /// be none of those whom the map places there, and whom every round probes.
-    pub(crate) fn vouch(&self, address: &str, keyspace: &str) {
+    pub(crate) fn record_leader_hint(&self, address: &str, keyspace: &str) {
         let node = self.known.lock().nodes.get(address).cloned();
-        if let Some(node) = node.filter(|node| node.takes_probe_as_leader()) {
+        if let Some(node) = node.filter(|node| node.try_start_leader_probe()) {
             self.probe(node, keyspace);
         }
     }
 
     /// Greets everybody again before the next use, to learn stamps and leaders anew.
-    pub(crate) fn forget_greetings(&self) {
-        self.known.lock().nodes.values().for_each(|node| node.forget_greeting());
+    pub(crate) fn reset_handshakes(&self) {
+        self.known.lock().nodes.values().for_each(|node| node.reset_handshake());
     }
 
     /// Whom to ask, in which order.
     pub(crate) fn round(&self, keyspace: &str, target: &Target, route: Route) -> VecDeque<Address> {
-        let aim = self.maps.aim(keyspace, target);
+        let shard_route = self.cache.route(keyspace, target);
         let nodes = self.known.lock();
         let is_direct = nodes.routing != Routing::Endpoints;
-        let aim = aim.filter(|_| is_direct);
-        let turn = if is_direct && route == Route::Leader { 0 } else { self.turn.fetch_add(1, Ordering::Relaxed) };
-        let known = Knowledge {
-            leader: aim.as_ref().and_then(|aim| aim.leader.as_ref()),
-            replicas: aim.as_ref().map_or(&[], |aim| &aim.replicas),
+        let shard_route = shard_route.filter(|_| is_direct);
+        let rotation =
+            if is_direct && route == Route::Leader { 0 } else { self.rotation.fetch_add(1, Ordering::Relaxed) };
+        let inputs = SelectionInputs {
+            leader: shard_route.as_ref().and_then(|shard_route| shard_route.leader.as_ref()),
+            replicas: shard_route.as_ref().map_or(&[], |shard_route| &shard_route.replicas),
             endpoints: &self.endpoints,
-            turn,
+            rotation,
         };
-        let endpoints = if self.may_forward.load(Ordering::Relaxed) { known.endpoints } else { &[] };
-        let resting = known.replicas.iter().chain(endpoints).filter_map(|address| nodes.nodes.get(address));
-        let to_probe: Vec<Arc<Node>> = resting.filter(|node| node.takes_probe()).cloned().collect();
-        let round = order(route, &known, |address| look(&nodes, address));
+        let endpoints = if self.may_forward.load(Ordering::Relaxed) { inputs.endpoints } else { &[] };
+        let candidates = inputs.replicas.iter().chain(endpoints).filter_map(|address| nodes.nodes.get(address));
+        let to_probe: Vec<Arc<Connection>> = candidates.filter(|node| node.try_start_probe()).cloned().collect();
+        let round = order(route, &inputs, |address| node_stats(&nodes, address));
         drop(nodes);
         to_probe.into_iter().for_each(|node| self.probe(node, keyspace));
         round
     }
 
     /// Mean time to an answer of the replica that answered fastest lately; `None` = none was measured.
-    pub(crate) fn usual_latency(&self, keyspace: &str, target: &Target) -> Option<Duration> {
-        let aim = self.maps.aim(keyspace, target)?;
+    pub(crate) fn best_latency(&self, keyspace: &str, target: &Target) -> Option<Duration> {
+        let shard_route = self.cache.route(keyspace, target)?;
         let known = self.known.lock();
-        aim.replicas.iter().filter_map(|address| look(&known, address).latency).min()
+        shard_route.replicas.iter().filter_map(|address| node_stats(&known, address).latency).min()
     }
 
     /// Finds out whether a node is back. Nobody waits for it.
-    fn probe(&self, node: Arc<Node>, keyspace: &str) {
+    fn probe(&self, node: Arc<Connection>, keyspace: &str) {
         let handshake = self.handshake(&node, Some(keyspace), self.options.connect_timeout);
         self.await_as_probe(node, handshake);
     }
 
-    fn await_as_probe(&self, node: Arc<Node>, handshake: Handshake) {
+    fn await_as_probe(&self, node: Arc<Connection>, handshake: Handshake) {
         self.spawn(async move {
             // A refusal of its own shows that it is there.
-            node.probed(handshake.await.err().and_then(|failure| failure.trouble()).map_or(Ok(()), Err));
+            node.record_probe(handshake.await.err().and_then(|failure| failure.breaker_failure()).map_or(Ok(()), Err));
         });
     }
 
@@ -443,7 +449,7 @@ impl Nodes {
     pub(crate) fn addresses(&self) -> Vec<Address> {
         let mut all = self.endpoints.clone();
         let members: Vec<Address> = self.known.lock().members.values().cloned().collect();
-        for address in members.into_iter().chain(self.maps.addresses()) {
+        for address in members.into_iter().chain(self.cache.addresses()) {
             if !all.contains(&address) {
                 all.push(address);
             }
@@ -458,7 +464,7 @@ impl Nodes {
     }
 
     /// The same for whoever asks one after the other.
-    pub(crate) fn addresses_silent_last(&self) -> Vec<Address> {
+    pub(crate) fn addresses_unresponsive_last(&self) -> Vec<Address> {
         let mut all = self.addresses();
         all.sort_by_key(|address| self.health(address).max(Health::Slow));
         all
@@ -467,10 +473,10 @@ impl Nodes {
     /// Whether the cluster named this address as a node's.
     pub(crate) fn is_member(&self, address: &str) -> bool {
         let is_named = self.known.lock().members.values().any(|known| **known == *address);
-        is_named || self.maps.addresses().iter().any(|known| **known == *address)
+        is_named || self.cache.addresses().iter().any(|known| **known == *address)
     }
 
-    fn node(&self, address: &str) -> Result<Arc<Node>, Failure> {
+    fn node(&self, address: &str) -> Result<Arc<Connection>, Failure> {
         let mut known = self.known.lock();
         if let Some(node) = known.nodes.get(address) {
             return Ok(node.clone());
@@ -480,12 +486,17 @@ impl Nodes {
         let endpoint = endpoint.http2_keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE);
         let endpoint = endpoint.connect_timeout(self.options.connect_timeout);
         let address = Address::from(address);
-        let node = Arc::new(Node::new(address.clone(), endpoint, &self.options));
+        let node = Arc::new(Connection::new(address.clone(), endpoint, &self.options));
         known.nodes.insert(address, node.clone());
         Ok(node)
     }
 
-    fn learn(&self, reply: proto::HandshakeReply, address: &str, asked: Option<&str>) -> Result<(), Failure> {
+    fn apply_handshake(
+        &self,
+        reply: proto::HandshakeReply,
+        address: &str,
+        requested: Option<&str>,
+    ) -> Result<(), Failure> {
         let mut known = self.known.lock();
         if let Some(cluster) = known.cluster.as_ref().filter(|cluster| **cluster != reply.cluster) {
             let text = format!(
@@ -498,7 +509,7 @@ impl Nodes {
         let named = reply.nodes.iter().filter(|node| !node.address.is_empty());
         known.members.extend(named.map(|node| (NodeId(node.id), Address::from(node.address.as_str()))));
         drop(known);
-        self.maps.learn(&reply.keyspaces, reply.map_revision, asked);
+        self.cache.update(&reply.keyspaces, reply.map_revision, requested);
         self.observe(Stamp(reply.stamp));
         Ok(())
     }
@@ -509,8 +520,8 @@ fn without_effect(failure: Failure) -> Failure {
     Failure { effect: Effect::None, retry: Retry::Elsewhere, ..failure }
 }
 
-fn look(known: &Known, address: &str) -> Look {
-    known.nodes.get(address).map(|node| node.look()).unwrap_or_default()
+fn node_stats(known: &PoolState, address: &str) -> NodeStats {
+    known.nodes.get(address).map(|node| node.stats()).unwrap_or_default()
 }
 
 /// `host:port`, with or without `http://`.
@@ -537,7 +548,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_is_host_and_port() {
+    fn endpoint_must_be_host_and_port() {
         for good in ["127.0.0.1:7101", "http://node-1:80", " [::1]:7101 ", "a:1/"] {
             assert!(address_of(good).is_ok(), "{good:?}");
         }

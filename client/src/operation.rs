@@ -75,7 +75,7 @@ impl Put {
     }
 
     /// Replaces what was read, as the context of that answer says (siblings).
-    pub(crate) fn seen(mut self, context: impl IntoBytes) -> Self {
+    pub(crate) fn with_context(mut self, context: impl IntoBytes) -> Self {
         let kind = Some(proto::condition::Kind::Context(context.into_bytes()));
         self.0.condition = Some(proto::Condition { kind });
         self
@@ -103,7 +103,7 @@ impl Delete {
     }
 
     /// Replaces what was read, as the context of that answer says (siblings).
-    pub(crate) fn seen(mut self, context: impl IntoBytes) -> Self {
+    pub(crate) fn with_context(mut self, context: impl IntoBytes) -> Self {
         let kind = Some(proto::condition::Kind::Context(context.into_bytes()));
         self.0.condition = Some(proto::Condition { kind });
         self

@@ -6,7 +6,7 @@
 use crate::{
     admin::{Admin, Stub},
     error::ClientError,
-    write::timed,
+    write::with_timeout,
 };
 use kvorum_api::{NodeId, OperatorId, ShardId, proto};
 use std::{collections::BTreeMap, time::Duration};
@@ -15,11 +15,11 @@ use tokio::time::{Instant, sleep};
 pub use kvorum_api::proto::{ChangeReply, ForeseenMove, ListOperatorsRequest, OperatorDescription};
 
 /// Between two looks at an operator that is waited for.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What is to become of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NodeFate {
+pub enum NodeState {
     /// It may hold replicas again.
     Active,
     /// Its replicas go elsewhere.
@@ -28,14 +28,14 @@ pub enum NodeFate {
     Forgotten,
 }
 
-impl NodeFate {
+impl NodeState {
     /// Its word on the wire.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
-            NodeFate::Active => "active",
-            NodeFate::Draining => "draining",
-            NodeFate::Forgotten => "forgotten",
+            NodeState::Active => "active",
+            NodeState::Draining => "draining",
+            NodeState::Forgotten => "forgotten",
         }
     }
 }
@@ -46,9 +46,9 @@ impl Admin {
     ///
     /// # Errors
     /// Nobody answered, or there is none of what the request names.
-    pub async fn operators(&self, wanted: ListOperatorsRequest) -> Result<Vec<OperatorDescription>, ClientError> {
+    pub async fn operators(&self, request: ListOperatorsRequest) -> Result<Vec<OperatorDescription>, ClientError> {
         let reply: proto::ListOperatorsReply = self
-            .look_up(async |mut admin: Stub, budget| admin.list_operators(timed(wanted.clone(), budget)).await)
+            .lookup(async |mut admin: Stub, budget| admin.list_operators(with_timeout(request.clone(), budget)).await)
             .await?;
         let mut operators = reply.operators;
         if operators.iter().any(|operator| is_open(operator) && operator.waits_for.is_empty()) {
@@ -75,7 +75,7 @@ impl Admin {
     ) -> Result<ChangeReply, ClientError> {
         let request =
             proto::MoveReplicaRequest { shard: shard.0, from_node: from.0, to_node: to.0, dry_run: is_dry_run };
-        self.change(async |mut admin: Stub, budget| admin.move_replica(timed(request, budget)).await).await
+        self.change(async |mut admin: Stub, budget| admin.move_replica(with_timeout(request, budget)).await).await
     }
 
     /// Lets another replica of a shard lead, `None` = whichever is best: makes an operator, and does not wait for it.
@@ -90,7 +90,7 @@ impl Admin {
     ) -> Result<ChangeReply, ClientError> {
         let to_node = to.map_or(0, |node| node.0);
         let request = proto::TransferLeaderRequest { shard: shard.0, to_node, dry_run: is_dry_run };
-        self.change(async |mut admin: Stub, budget| admin.transfer_leader(timed(request, budget)).await).await
+        self.change(async |mut admin: Stub, budget| admin.transfer_leader(with_timeout(request, budget)).await).await
     }
 
     /// Has an operator undone, unless it is too late for that: then it is finished.
@@ -99,7 +99,7 @@ impl Admin {
     /// As [`Admin::move_replica`].
     pub async fn cancel_operator(&self, id: OperatorId, is_dry_run: bool) -> Result<ChangeReply, ClientError> {
         let request = proto::CancelOperatorRequest { id: id.0, dry_run: is_dry_run };
-        self.change(async |mut admin: Stub, budget| admin.cancel_operator(timed(request, budget)).await).await
+        self.change(async |mut admin: Stub, budget| admin.cancel_operator(with_timeout(request, budget)).await).await
     }
 
     /// Drains a node, takes it back, or forgets it.
@@ -109,36 +109,37 @@ impl Admin {
     pub async fn change_node(
         &self,
         node: NodeId,
-        fate: NodeFate,
+        state: NodeState,
         is_dry_run: bool,
     ) -> Result<ChangeReply, ClientError> {
-        let request = proto::ChangeNodeRequest { node: node.0, state: fate.as_str().to_owned(), dry_run: is_dry_run };
-        self.change(async |mut admin: Stub, budget| admin.change_node(timed(request.clone(), budget)).await).await
+        let request = proto::ChangeNodeRequest { node: node.0, state: state.as_str().to_owned(), dry_run: is_dry_run };
+        self.change(async |mut admin: Stub, budget| admin.change_node(with_timeout(request.clone(), budget)).await)
+            .await
     }
 
-    /// Waits until an operator has ended, at most `patience`; gives it as it was seen last.
+    /// Waits until an operator has ended, at most `timeout`; gives it as it was seen last.
     ///
     /// # Errors
     /// Nobody answered, or there is none of that id.
-    pub async fn operator_ended(
+    pub async fn wait_for_operator(
         &self,
         id: OperatorId,
-        patience: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> Result<OperatorDescription, ClientError> {
-        let began = Instant::now();
-        let wanted = || ListOperatorsRequest { ids: vec![id.0], ..ListOperatorsRequest::default() };
+        let started = Instant::now();
+        let request = || ListOperatorsRequest { ids: vec![id.0], ..ListOperatorsRequest::default() };
         loop {
-            let seen: proto::ListOperatorsReply = self
-                .look_up(async |mut admin: Stub, budget| admin.list_operators(timed(wanted(), budget)).await)
+            let reply: proto::ListOperatorsReply = self
+                .lookup(async |mut admin: Stub, budget| admin.list_operators(with_timeout(request(), budget)).await)
                 .await?;
-            let is_late = patience.is_some_and(|patience| began.elapsed() >= patience);
-            match seen.operators.into_iter().next() {
+            let timed_out = timeout.is_some_and(|timeout| started.elapsed() >= timeout);
+            match reply.operators.into_iter().next() {
                 Some(operator) if !is_open(&operator) => return Ok(operator),
-                Some(operator) if is_late => {
-                    let told = self.operators(wanted()).await?;
-                    return Ok(told.into_iter().next().unwrap_or(operator));
+                Some(operator) if timed_out => {
+                    let detailed = self.operators(request()).await?;
+                    return Ok(detailed.into_iter().next().unwrap_or(operator));
                 }
-                Some(_) | None => sleep(LOOK_EVERY).await,
+                Some(_) | None => sleep(POLL_INTERVAL).await,
             }
         }
     }

@@ -8,9 +8,9 @@ use crate::{
     failure::{CLIENT_OVERLOADED, Failure, NOT_LEADER},
     inner::Inner,
     map::Address,
-    nodes::Nodes,
+    nodes::ConnectionPool,
     options::Options,
-    retry::Repeat,
+    retry::RetryPolicy,
 };
 use kvorum_api::{Effect, Retry};
 use rand::Rng as _;
@@ -22,11 +22,11 @@ use tokio::time::{Instant, sleep};
 
 /// Times in one round that a node's word for who leads is followed at once, or its newer map taken over; a circle of
 /// hints is left by a pause.
-const HINTS_A_ROUND_MAX: u32 = 3;
+const HINTS_PER_ROUND_MAX: u32 = 3;
 
 /// No answer. The failure carries the effect of all attempts together.
 #[derive(Debug)]
-pub(crate) struct Lost {
+pub(crate) struct CallFailure {
     pub(crate) failure: Failure,
     /// How many times the request was handed to a connection.
     pub(crate) sent: u32,
@@ -34,116 +34,123 @@ pub(crate) struct Lost {
 
 /// How far a call has come.
 #[derive(Debug, Default)]
-pub(crate) struct Progress {
+pub(crate) struct RetryState {
     pub(crate) round: VecDeque<Address>,
     pub(crate) rounds: u32,
     /// Whether the round was made without a map, so that a better one can be made once there is one.
-    pub(crate) is_blind: bool,
+    pub(crate) is_unrouted: bool,
     pub(crate) sent: u32,
     /// When it was first handed to a connection.
     pub(crate) first_sent: Option<Instant>,
     last_sent: Option<Instant>,
     /// What is asked later has less time than a node may take.
-    fair_until: Option<Instant>,
+    full_attempt_until: Option<Instant>,
     hints: u32,
-    not_met: u32,
-    asked_pause: Duration,
+    level_failures: u32,
+    requested_pause: Duration,
     has_new_stamp: bool,
     has_new_map: bool,
     /// The keyspace was unknown to a node: a new map was asked for, once.
-    pub(crate) unknown: Option<Failure>,
+    pub(crate) unknown_keyspace: Option<Failure>,
     /// The newest failure, and the first that left the effect in doubt.
     last: Option<Failure>,
-    in_doubt: Option<Failure>,
+    indeterminate: Option<Failure>,
     /// Why each node could not even be greeted, as long as nothing was sent to anybody.
-    silent: BTreeMap<Box<str>, String>,
+    node_errors: BTreeMap<Box<str>, String>,
     /// Whom each node that does not lead named last.
-    named: BTreeMap<Box<str>, Option<String>>,
+    leader_hints: BTreeMap<Box<str>, Option<String>>,
 }
 
-impl Progress {
-    /// Of a call that has `within` from now on. Half of that is fair to a node however short it is, or a caller in a
+impl RetryState {
+    /// Of a call that has `timeout` from now on. Half of that is fair to a node however short it is, or a caller in a
     /// hurry would never learn to pass over one that hangs.
-    pub(crate) fn new(options: &Options, within: Duration) -> Self {
-        let fair = options.attempt_timeout.min(options.connect_timeout).min(within / 2);
-        Progress { fair_until: Some(Instant::now() + (within - fair)), ..Progress::default() }
+    pub(crate) fn new(options: &Options, timeout: Duration) -> Self {
+        let attempt_min = options.attempt_timeout.min(options.connect_timeout).min(timeout / 2);
+        RetryState { full_attempt_until: Some(Instant::now() + (timeout - attempt_min)), ..RetryState::default() }
     }
 
-    pub(crate) fn begin_round(&mut self, round: VecDeque<Address>, is_blind: bool) {
+    pub(crate) fn begin_round(&mut self, round: VecDeque<Address>, is_unrouted: bool) {
         self.round = round;
-        self.is_blind = is_blind;
+        self.is_unrouted = is_unrouted;
         self.rounds += 1;
         self.hints = 0;
-        self.not_met = 0;
-        self.asked_pause = Duration::ZERO;
+        self.level_failures = 0;
+        self.requested_pause = Duration::ZERO;
     }
 
     /// The same round with what has been learnt since: it costs no pause.
     pub(crate) fn reroute(&mut self, round: VecDeque<Address>) {
         self.round = round;
-        self.is_blind = false;
+        self.is_unrouted = false;
     }
 
     /// It is handed to a connection now.
-    pub(crate) fn sends(&mut self, now: Instant) {
+    pub(crate) fn record_send(&mut self, now: Instant) {
         self.sent += 1;
         self.last_sent = Some(now);
     }
 
-    /// The attempt at `address` that began at `asked` has failed.
-    pub(crate) fn failed(&mut self, nodes: &Nodes, address: &str, asked: Instant, failure: &Failure, repeat: Repeat) {
+    /// The attempt at `address` that began at `started_at` has failed.
+    pub(crate) fn record_failure(
+        &mut self,
+        pool: &ConnectionPool,
+        address: &str,
+        started_at: Instant,
+        failure: &Failure,
+        policy: RetryPolicy,
+    ) {
         // An attempt may have waited on this side before it was sent.
-        let since = self.last_sent.map_or(asked, |sent| sent.max(asked));
-        if failure.is_late() && self.fair_until.is_some_and(|until| since > until) {
-            self.note_cut_short(failure, repeat);
-            nodes.cut_short(address, failure, asked);
+        let since = self.last_sent.map_or(started_at, |sent| sent.max(started_at));
+        if failure.is_timeout() && self.full_attempt_until.is_some_and(|until| since > until) {
+            self.record_cut_short(failure, policy);
+            pool.record_cut_short(address, failure, started_at);
         } else {
-            self.note(failure, repeat);
-            nodes.failed(address, failure, asked);
+            self.record(failure, policy);
+            pool.record_failure(address, failure, started_at);
         }
     }
 
     /// What was heard before is why the call fails. But a write may have happened, however little time it had.
-    fn note_cut_short(&mut self, failure: &Failure, repeat: Repeat) {
+    fn record_cut_short(&mut self, failure: &Failure, policy: RetryPolicy) {
         // A call goes on after a final refusal only because it does not believe it.
-        let believed = self.last.as_ref().filter(|last| last.retry != Retry::Never);
-        let Some(last) = believed else { return self.note(failure, repeat) };
-        if leaves_doubt(failure, repeat) && self.in_doubt.is_none() {
+        let retryable = self.last.as_ref().filter(|last| last.retry != Retry::Never);
+        let Some(last) = retryable else { return self.record(failure, policy) };
+        if is_indeterminate(failure, policy) && self.indeterminate.is_none() {
             let message = format!("{}; before that: {}", failure.message, last.message);
-            self.note(&Failure { message, ..failure.clone() }, repeat);
+            self.record(&Failure { message, ..failure.clone() }, policy);
         } else if let Some(node) = &failure.node {
-            self.silent.entry(node.clone()).or_insert_with(|| failure.message.clone());
+            self.node_errors.entry(node.clone()).or_insert_with(|| failure.message.clone());
         }
     }
 
-    fn note(&mut self, failure: &Failure, repeat: Repeat) {
-        if leaves_doubt(failure, repeat) {
+    fn record(&mut self, failure: &Failure, policy: RetryPolicy) {
+        if is_indeterminate(failure, policy) {
             // The first doubt is the one to explain; later attempts under the same id have less time to say more.
-            self.in_doubt.get_or_insert_with(|| failure.clone());
+            self.indeterminate.get_or_insert_with(|| failure.clone());
         }
         if let Some(node) = &failure.node {
-            self.silent.insert(node.clone(), failure.message.clone());
+            self.node_errors.insert(node.clone(), failure.message.clone());
             if failure.is(NOT_LEADER) {
-                self.named.insert(node.clone(), failure.leader.as_ref().map(|leader| leader.address.clone()));
+                self.leader_hints.insert(node.clone(), failure.leader.as_ref().map(|leader| leader.address.clone()));
             }
         }
         self.last = Some(failure.clone());
     }
 
     /// Whether one more hint of this round may be followed at once.
-    pub(crate) fn may_follow(&mut self) -> bool {
+    pub(crate) fn may_follow_hint(&mut self) -> bool {
         self.hints += 1;
-        self.hints <= HINTS_A_ROUND_MAX
+        self.hints <= HINTS_PER_ROUND_MAX
     }
 
     /// Asks `address` next.
-    pub(crate) fn ask_next(&mut self, address: Address) {
+    pub(crate) fn try_next(&mut self, address: Address) {
         self.round.retain(|other| *other != address);
         self.round.push_front(address);
     }
 
     /// Asks `address` after the others of the round, if it is one of them.
-    pub(crate) fn ask_last(&mut self, address: &Address) {
+    pub(crate) fn try_last(&mut self, address: &Address) {
         let (mut same, others): (VecDeque<_>, _) = self.round.drain(..).partition(|other| other == address);
         self.round = others;
         self.round.append(&mut same);
@@ -151,30 +158,30 @@ impl Progress {
 
     /// A replica could not honour the level. `true` from the second on: the leader surely can.
     pub(crate) fn level_not_met(&mut self) -> bool {
-        self.not_met += 1;
-        self.not_met > 1
+        self.level_failures += 1;
+        self.level_failures > 1
     }
 
     /// Whether the call may go on under a new stamp: once.
-    pub(crate) fn takes_new_stamp(&mut self) -> bool {
+    pub(crate) fn allow_new_stamp(&mut self) -> bool {
         !std::mem::replace(&mut self.has_new_stamp, true)
     }
 
     /// Whether the call may go on with a new map, because the one it had may be of a dropped keyspace: once.
-    pub(crate) fn takes_new_map(&mut self) -> bool {
+    pub(crate) fn allow_new_map(&mut self) -> bool {
         !std::mem::replace(&mut self.has_new_map, true)
     }
 
     pub(crate) fn pause(&mut self, pause: Duration) {
-        self.asked_pause = self.asked_pause.max(pause);
+        self.requested_pause = self.requested_pause.max(pause);
         self.round.clear();
     }
 
     /// Waits before the next round; `false` if the deadline would pass meanwhile.
-    pub(crate) async fn may_go_on(&self, inner: &Inner, deadline: Instant) -> bool {
+    pub(crate) async fn back_off(&self, inner: &Inner, deadline: Instant) -> bool {
         let Options { backoff_min, backoff_max, .. } = inner.options;
-        let own = backoff(self.rounds, backoff_min, backoff_max, inner.chance.lock().random());
-        let pause = own.max(self.asked_pause);
+        let own = backoff(self.rounds, backoff_min, backoff_max, inner.rng.lock().random());
+        let pause = own.max(self.requested_pause);
         if Instant::now() + pause >= deadline {
             return false;
         }
@@ -182,55 +189,56 @@ impl Progress {
         true
     }
 
-    /// The failure of the whole call; `is_over` if it was time that ended it.
-    pub(crate) fn lost(self, within: Duration, is_over: bool) -> Lost {
-        let nobody = || Failure::not_sent("NO_ANSWER", "no node is known".to_owned(), None);
-        let mut last = self.last.unwrap_or_else(nobody);
-        if last.is(NOT_LEADER) && !self.named.is_empty() {
-            last.message = format!("{}: {}", last.message, who_leads(&self.named));
+    /// The failure of the whole call; `timed_out` if it was time that ended it.
+    pub(crate) fn into_failure(self, timeout: Duration, timed_out: bool) -> CallFailure {
+        let no_nodes = || Failure::not_sent("NO_ANSWER", "no node is known".to_owned(), None);
+        let mut last = self.last.unwrap_or_else(no_nodes);
+        if last.is(NOT_LEADER) && !self.leader_hints.is_empty() {
+            last.message = format!("{}: {}", last.message, format_leader_hints(&self.leader_hints));
         }
-        let mut failure = match self.in_doubt {
-            Some(doubt) if doubt != last => {
-                let message = format!("{doubt}; then {}", last.message);
-                Failure { message, node: last.node, ..doubt }
+        let mut failure = match self.indeterminate {
+            Some(first_unknown) if first_unknown != last => {
+                let message = format!("{first_unknown}; then {}", last.message);
+                Failure { message, node: last.node, ..first_unknown }
             }
-            Some(doubt) => doubt,
+            Some(first_unknown) => first_unknown,
             // Found out here, whoever would have been asked.
             None if last.is(CLIENT_OVERLOADED) || last.is_foreign_token() => Failure { effect: Effect::None, ..last },
-            None if self.sent == 0 && !self.silent.is_empty() => {
-                let why: Vec<String> = self.silent.iter().map(|(node, why)| format!("{node}: {why}")).collect();
+            None if self.sent == 0 && !self.node_errors.is_empty() => {
+                let why: Vec<String> = self.node_errors.iter().map(|(node, why)| format!("{node}: {why}")).collect();
                 let message = format!("no node answered: {}", why.join("; "));
                 Failure { message, node: None, effect: Effect::None, ..last }
             }
             // A read changes nothing, however it was lost.
             None => Failure { effect: Effect::None, ..last },
         };
-        if is_over {
+        if timed_out {
             let times = match self.sent {
                 0 => String::new(),
                 1 => ", asked once".to_owned(),
                 more => format!(", asked {more} times"),
             };
-            failure.message = format!("gave up after {within:?}{times}: {}", failure.message);
+            failure.message = format!("gave up after {timeout:?}{times}: {}", failure.message);
         }
-        Lost { failure, sent: self.sent }
+        CallFailure { failure, sent: self.sent }
     }
 }
 
-fn leaves_doubt(failure: &Failure, repeat: Repeat) -> bool {
-    failure.effect == Effect::Unknown && repeat != Repeat::Freely
+fn is_indeterminate(failure: &Failure, policy: RetryPolicy) -> bool {
+    failure.effect == Effect::Unknown && policy != RetryPolicy::Always
 }
 
-/// `a:1 names b:1, b:1 names nobody`.
-fn who_leads(named: &BTreeMap<Box<str>, Option<String>>) -> String {
-    let said = named.iter().map(|(node, leader)| format!("{node} names {}", leader.as_deref().unwrap_or("nobody")));
-    said.collect::<Vec<_>>().join(", ")
+/// `a:1 names b:1, b:1 names no_nodes`.
+fn format_leader_hints(leader_hints: &BTreeMap<Box<str>, Option<String>>) -> String {
+    let hints =
+        leader_hints.iter().map(|(node, leader)| format!("{node} names {}", leader.as_deref().unwrap_or("nobody")));
+    hints.collect::<Vec<_>>().join(", ")
 }
 
 /// The pause before round `round` (from 1), of which a random half is taken off, so that clients do not march in step.
-fn backoff(round: u32, min: Duration, max: Duration, chance: f64) -> Duration {
+fn backoff(round: u32, min: Duration, max: Duration, jitter: f64) -> Duration {
     let doubled = min.saturating_mul(1_u32.checked_shl(round.saturating_sub(1)).unwrap_or(u32::MAX)).min(max);
-    doubled.mul_f64(0.5 + chance.clamp(0.0, 1.0) / 2.0)
+    doubled.mul_f64(0.5 + jitter.clamp(0.0, 1.0) / 2.0)
 }
 
 #[cfg(test)]
@@ -244,59 +252,59 @@ mod tests {
     }
 
     #[test]
-    fn once_in_doubt_a_later_refusal_does_not_end_the_doubt() {
-        let mut progress = Progress::default();
-        progress.note(&failure(Effect::Unknown, Retry::SameRequestId), Repeat::UnderItsId);
-        progress.note(&failure(Effect::None, Retry::Elsewhere), Repeat::UnderItsId);
-        assert_eq!(progress.lost(Duration::from_secs(1), true).failure.effect, Effect::Unknown);
+    fn later_rejection_does_not_clear_unknown_effect() {
+        let mut state = RetryState::default();
+        state.record(&failure(Effect::Unknown, Retry::SameRequestId), RetryPolicy::WithSameId);
+        state.record(&failure(Effect::None, Retry::Elsewhere), RetryPolicy::WithSameId);
+        assert_eq!(state.into_failure(Duration::from_secs(1), true).failure.effect, Effect::Unknown);
     }
 
     #[test]
-    fn who_could_not_be_greeted_is_named_with_the_reason() {
-        let mut progress = Progress::default();
+    fn error_lists_each_unreachable_node_with_its_reason() {
+        let mut state = RetryState::default();
         for node in ["n1", "n2", "n1"] {
             let failure = Failure::not_sent("UNAVAILABLE", format!("{node} is down"), Some(node));
-            progress.note(&failure, Repeat::UnderItsId);
+            state.record(&failure, RetryPolicy::WithSameId);
         }
-        let failure = progress.lost(Duration::from_secs(5), true).failure;
+        let failure = state.into_failure(Duration::from_secs(5), true).failure;
         let text = "gave up after 5s: no node answered: n1: n1 is down; n2: n2 is down";
         assert_eq!(failure.to_string(), text);
         assert_eq!(failure.effect, Effect::None);
     }
 
     #[test]
-    fn where_nobody_leads_it_is_said_whom_each_node_names() {
-        let mut progress = Progress { sent: 3, ..Progress::default() };
+    fn error_lists_leader_hints_when_there_is_no_leader() {
+        let mut state = RetryState { sent: 3, ..RetryState::default() };
         for (node, names) in [("n1", Some("n3")), ("n2", None), ("n1", Some("n2"))] {
             let leader = names.map(|name| Box::new(LeaderHint { node: NodeId(9), address: name.to_owned() }));
             let failure = Failure::not_sent(NOT_LEADER, "it does not lead".to_owned(), Some(node));
-            progress.note(&Failure { leader, ..failure }, Repeat::UnderItsId);
+            state.record(&Failure { leader, ..failure }, RetryPolicy::WithSameId);
         }
         let text = "gave up after 5s, asked 3 times: it does not lead: n1 names n2, n2 names nobody (asked n1)";
-        assert_eq!(progress.lost(Duration::from_secs(5), true).failure.to_string(), text);
+        assert_eq!(state.into_failure(Duration::from_secs(5), true).failure.to_string(), text);
     }
 
     #[test]
-    fn a_refusal_whose_check_was_cut_short_is_not_the_last_word() {
-        let mut progress = Progress { sent: 2, ..Progress::default() };
-        progress.note(&failure(Effect::None, Retry::Never), Repeat::Freely);
-        progress.note_cut_short(&Failure::no_answer("n2", Duration::from_millis(1)), Repeat::Freely);
-        assert!(progress.lost(Duration::from_secs(1), true).failure.is_late());
+    fn unconfirmed_rejection_is_replaced_by_timeout() {
+        let mut state = RetryState { sent: 2, ..RetryState::default() };
+        state.record(&failure(Effect::None, Retry::Never), RetryPolicy::Always);
+        state.record_cut_short(&Failure::no_answer("n2", Duration::from_millis(1)), RetryPolicy::Always);
+        assert!(state.into_failure(Duration::from_secs(1), true).failure.is_timeout());
     }
 
     #[test]
-    fn a_lost_read_has_no_effect() {
-        let mut progress = Progress { sent: 1, ..Progress::default() };
-        progress.note(&failure(Effect::Unknown, Retry::SameRequestId), Repeat::Freely);
-        assert_eq!(progress.lost(Duration::from_secs(1), true).failure.effect, Effect::None);
+    fn failed_read_has_no_effect() {
+        let mut state = RetryState { sent: 1, ..RetryState::default() };
+        state.record(&failure(Effect::Unknown, Retry::SameRequestId), RetryPolicy::Always);
+        assert_eq!(state.into_failure(Duration::from_secs(1), true).failure.effect, Effect::None);
     }
 
     proptest! {
         #[test]
-        fn a_pause_is_between_half_and_all_of_the_doubled_minimum(round in 1_u32..80, chance in 0.0..1.0_f64) {
+        fn backoff_is_between_half_and_full_exponential_delay(round in 1_u32..80, jitter in 0.0..1.0_f64) {
             let (min, max) = (Duration::from_millis(20), Duration::from_millis(500));
             let full = backoff(round, min, max, 1.0);
-            let pause = backoff(round, min, max, chance);
+            let pause = backoff(round, min, max, jitter);
             prop_assert!(pause <= full && full <= max);
             prop_assert!(pause >= full.mul_f64(0.49));
             prop_assert!(round < 6 || full == max);

@@ -7,7 +7,7 @@
 use crate::{
     admin::{Admin, Stub},
     error::ClientError,
-    write::timed,
+    write::with_timeout,
 };
 use kvorum_api::{NodeId, proto};
 
@@ -20,10 +20,12 @@ impl Admin {
     ///
     /// # Errors
     /// Nobody answered, or there is none of these nodes.
-    pub async fn foresee_recovery(&self, lost: &[NodeId]) -> Result<RecoveryForecast, ClientError> {
+    pub async fn plan_recovery(&self, lost: &[NodeId]) -> Result<RecoveryForecast, ClientError> {
         let request = proto::ForeseeRecoveryRequest { lost: lost.iter().map(|node| node.0).collect() };
-        self.look_once(async |mut admin: Stub, budget| admin.foresee_recovery(timed(request.clone(), budget)).await)
-            .await
+        self.lookup_once(async |mut admin: Stub, budget| {
+            admin.foresee_recovery(with_timeout(request.clone(), budget)).await
+        })
+        .await
     }
 
     /// Goes on with what survived the loss of nodes.
@@ -31,7 +33,7 @@ impl Admin {
     /// # Errors
     /// Of kind [`crate::FailureKind::Request`] if the loss of data is not accepted, or with what is in the way.
     pub async fn recover(&self, request: RecoverRequest) -> Result<RecoveryDescription, ClientError> {
-        self.change(async |mut admin: Stub, budget| admin.recover(timed(request.clone(), budget)).await).await
+        self.change(async |mut admin: Stub, budget| admin.recover(with_timeout(request.clone(), budget)).await).await
     }
 
     /// Every recovery there was, the oldest first, by the answering node's map.
@@ -40,8 +42,9 @@ impl Admin {
     /// Nobody answered.
     pub async fn recoveries(&self) -> Result<Vec<RecoveryDescription>, ClientError> {
         let request = proto::ListRecoveriesRequest {};
-        let reply: proto::ListRecoveriesReply =
-            self.look_up(async |mut admin: Stub, budget| admin.list_recoveries(timed(request, budget)).await).await?;
+        let reply: proto::ListRecoveriesReply = self
+            .lookup(async |mut admin: Stub, budget| admin.list_recoveries(with_timeout(request, budget)).await)
+            .await?;
         Ok(reply.recoveries)
     }
 }

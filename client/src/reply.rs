@@ -1,6 +1,6 @@
 //! Replies: what came back, with the receipt that says what it guarantees.
 
-use crate::{error::ClientError, failure::Failure, map::level_of, request_id::RequestId};
+use crate::{error::ClientError, failure::Failure, map::parse_level, request_id::RequestId};
 use bytes::Bytes;
 use kvorum_api::{
     Actor, Effect, KeyspaceId, LogPosition, Mode, NodeId, ReadLevel, Receipt, SessionToken, ShardId, Stamp, StartCount,
@@ -135,27 +135,27 @@ fn version_from(version: Option<proto::Version>) -> Version {
 
 /// What any answer guarantees, and the number of its keyspace, where it says one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Delivered {
+pub(crate) struct ResponseMeta {
     pub(crate) receipt: Receipt,
     pub(crate) keyspace: Option<KeyspaceId>,
 }
 
-impl From<frame::WireReceipt> for Delivered {
-    fn from(delivered: frame::WireReceipt) -> Self {
-        Delivered { receipt: delivered.receipt, keyspace: Some(delivered.keyspace) }
+impl From<frame::WireReceipt> for ResponseMeta {
+    fn from(meta: frame::WireReceipt) -> Self {
+        ResponseMeta { receipt: meta.receipt, keyspace: Some(meta.keyspace) }
     }
 }
 
 /// An answer to something else than what was asked. Whether a write happened, it does not say.
-pub(crate) fn mismatched(node: &str) -> Failure {
+pub(crate) fn unexpected_response(node: &str) -> Failure {
     let text = "the reply answers something else: client and server do not match".to_owned();
     Failure { effect: Effect::Unknown, ..Failure::not_sent("REPLY_UNREADABLE", text, Some(node)) }
 }
 
 /// As [`receipt_from`], with the keyspace its token names.
-pub(crate) fn delivered_from(receipt: Option<proto::Receipt>, node: &str) -> Result<Delivered, Failure> {
+pub(crate) fn meta_from(receipt: Option<proto::Receipt>, node: &str) -> Result<ResponseMeta, Failure> {
     let token = receipt.as_ref().and_then(|receipt| SessionToken::decode(&receipt.session_token).ok());
-    Ok(Delivered { receipt: receipt_from(receipt, node)?, keyspace: token.map(|token| token.keyspace) })
+    Ok(ResponseMeta { receipt: receipt_from(receipt, node)?, keyspace: token.map(|token| token.keyspace) })
 }
 
 /// Reads a receipt. A reply without one is not an answer: it guarantees nothing.
@@ -173,7 +173,7 @@ pub(crate) fn receipt_from(receipt: Option<proto::Receipt>, node: &str) -> Resul
     let seen = token.vectors.into_iter().find(|(shard, _)| shard.0 == receipt.shard);
     Ok(Receipt {
         mode,
-        level: level_of(&receipt.level),
+        level: parse_level(&receipt.level),
         shard: ShardId(receipt.shard),
         epoch: receipt.epoch,
         incarnation: receipt.incarnation,
@@ -191,17 +191,17 @@ pub(crate) fn receipt_from(receipt: Option<proto::Receipt>, node: &str) -> Resul
 
 /// A write's answer, before it is told to the caller.
 #[derive(Clone, Debug)]
-pub(crate) struct WriteAnswer {
-    pub(crate) delivered: Delivered,
+pub(crate) struct WriteResponse {
+    pub(crate) meta: ResponseMeta,
     pub(crate) applied: bool,
     pub(crate) repeated: bool,
     pub(crate) results: Vec<OperationResult>,
 }
 
-pub(crate) fn written_from(reply: proto::WriteReply, node: &str) -> Result<WriteAnswer, Failure> {
-    let delivered = delivered_from(reply.receipt, node)?;
+pub(crate) fn written_from(reply: proto::WriteReply, node: &str) -> Result<WriteResponse, Failure> {
+    let meta = meta_from(reply.receipt, node)?;
     let results = reply.results.into_iter().map(result_from).collect();
-    Ok(WriteAnswer { delivered, applied: reply.applied, repeated: reply.repeated_request, results })
+    Ok(WriteResponse { meta, applied: reply.applied, repeated: reply.repeated_request, results })
 }
 
 fn result_from(result: proto::OperationResult) -> OperationResult {
@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_is_read_as_it_is_written() {
+    fn read_level_round_trips_through_text() {
         let levels = [
             ReadLevel::Linearizable,
             ReadLevel::Session,
@@ -263,20 +263,20 @@ mod tests {
             ReadLevel::All,
         ];
         for level in levels {
-            assert_eq!(level_of(&level.to_string()), Some(level));
+            assert_eq!(parse_level(&level.to_string()), Some(level));
         }
-        assert_eq!(level_of(""), None);
-        assert_eq!(level_of("bounded(xms)"), None);
+        assert_eq!(parse_level(""), None);
+        assert_eq!(parse_level("bounded(xms)"), None);
     }
 
     #[test]
-    fn a_reply_without_a_receipt_is_no_answer() {
+    fn reply_without_receipt_is_an_error() {
         let failure = receipt_from(None, "n1").unwrap_err();
         assert_eq!(failure.effect, Effect::Unknown);
     }
 
     #[test]
-    fn a_staleness_that_is_absent_is_unknown_and_never_fresh() {
+    fn absent_staleness_is_unknown_not_zero() {
         let receipt = proto::Receipt { mode: "cp".to_owned(), ..Default::default() };
         assert_eq!(receipt_from(Some(receipt.clone()), "n1").unwrap().staleness, None);
         let measured = proto::Receipt { staleness_ms: Some(0), ..receipt };

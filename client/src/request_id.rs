@@ -56,13 +56,13 @@ impl fmt::Debug for RequestId {
 /// The text is not a request id.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("request id {0:?} is not <32 hexadecimal digits>.<sequence>.<first sent>: use the id as it was printed")]
-pub struct RequestIdUnreadable(String);
+pub struct ParseRequestIdError(String);
 
 impl FromStr for RequestId {
-    type Err = RequestIdUnreadable;
+    type Err = ParseRequestIdError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        parse(text).ok_or_else(|| RequestIdUnreadable(text.to_owned()))
+        parse(text).ok_or_else(|| ParseRequestIdError(text.to_owned()))
     }
 }
 
@@ -86,19 +86,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_id_reads_what_it_prints(client: [u8; 16], sequence in 1_u64.., first_sent: u64) {
+        fn id_round_trips_through_text(client: [u8; 16], sequence in 1_u64.., first_sent: u64) {
             let id = RequestId { client, sequence, first_sent: Stamp(first_sent) };
             prop_assert_eq!(id.to_string().parse::<RequestId>(), Ok(id));
         }
 
         #[test]
-        fn no_text_makes_the_parser_panic(text in ".*") {
+        fn parser_never_panics(text in ".*") {
             let _ = text.parse::<RequestId>();
         }
     }
 
     #[test]
-    fn an_id_that_was_cut_or_altered_is_refused() {
+    fn truncated_or_altered_id_is_rejected() {
         let good = "00112233445566778899aabbccddeeff.1.5";
         assert!(good.parse::<RequestId>().is_ok());
         for bad in ["", "1", "00112233445566778899aabbccddeeff.1", "0011.1.5", &good.replace(".1.", ".0."), "x.+1.5"] {

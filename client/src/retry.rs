@@ -15,13 +15,13 @@
 
 use crate::{
     failure::{CLIENT_OVERLOADED, DEADLINE_EXCEEDED, Failure, STALE_EPOCH, STAMP_AHEAD, UNKNOWN_KEYSPACE},
-    frames::Ask,
+    frames::QueuedCall,
     inner::Inner,
     map::{Address, Target},
-    maps::Aim,
-    node::Node,
-    progress::{Lost, Progress},
-    reply::mismatched,
+    maps::ShardRoute,
+    node::Connection,
+    progress::{CallFailure, RetryState},
+    reply::unexpected_response,
     routing::{Health, Route},
 };
 use bytes::Bytes;
@@ -37,20 +37,20 @@ use tokio::{
 
 /// What makes a request safe to send again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Repeat {
+pub(crate) enum RetryPolicy {
     /// It changes nothing.
-    Freely,
+    Always,
     /// The shard remembers its outcome under its id.
-    UnderItsId,
+    WithSameId,
     /// Nothing does (I3).
     Never,
 }
 
 /// What one attempt knows.
 #[derive(Debug)]
-pub(crate) struct Sending {
-    pub(crate) node: Arc<Node>,
-    pub(crate) aim: Option<Aim>,
+pub(crate) struct Attempt {
+    pub(crate) node: Arc<Connection>,
+    pub(crate) shard_route: Option<ShardRoute>,
     /// Since the call was first sent.
     pub(crate) elapsed: Duration,
     /// How long this attempt may take. Travels along, so that a server that can answer nothing else answers in time
@@ -60,10 +60,10 @@ pub(crate) struct Sending {
     pub(crate) may_forward: bool,
 }
 
-impl Sending {
+impl Attempt {
     /// Naming an epoch asks for a redirect instead of forwarding.
     pub(crate) fn epoch(&self) -> u64 {
-        self.aim.as_ref().filter(|_| !self.may_forward).map_or(0, |aim| aim.epoch)
+        self.shard_route.as_ref().filter(|_| !self.may_forward).map_or(0, |shard_route| shard_route.epoch)
     }
 }
 
@@ -76,17 +76,17 @@ pub(crate) trait Call: Sync {
     fn target(&self) -> &Target;
     /// In a CP keyspace; `default` is the level of a read that names none.
     fn route(&self, default: Option<ReadLevel>) -> Route;
-    fn repeat(&self) -> Repeat;
+    fn retry_policy(&self) -> RetryPolicy;
     /// Bytes it holds while it is under way.
     fn bytes(&self) -> usize;
 
     /// Where it goes now; a write takes note.
-    fn aim(&self, inner: &Inner) -> Option<Aim> {
-        inner.nodes.maps.aim(self.keyspace(), self.target())
+    fn shard_route(&self, inner: &Inner) -> Option<ShardRoute> {
+        inner.pool.cache.route(self.keyspace(), self.target())
     }
 
     /// Waits until it may go to where it is aimed at.
-    fn admitted(
+    fn admit(
         &self,
         _inner: &Inner,
         _node: &str,
@@ -99,15 +99,15 @@ pub(crate) trait Call: Sync {
     fn restamp(&self) {}
 
     /// It is being sent there.
-    fn goes_to(&self, _node: &Address) {}
+    fn on_send(&self, _node: &Address) {}
 
     /// The node to ask first, if it is healthy.
-    fn prefers(&self) -> Option<&Address> {
+    fn preferred_node(&self) -> Option<&Address> {
         None
     }
 
     /// Whom to ask last.
-    fn avoids(&self) -> Option<&Address> {
+    fn avoided_node(&self) -> Option<&Address> {
         None
     }
 
@@ -117,38 +117,38 @@ pub(crate) trait Call: Sync {
     }
 
     /// What this session has seen of where it goes.
-    fn session_token(&self, _sending: &Sending) -> Bytes {
+    fn session_token(&self, _attempt: &Attempt) -> Bytes {
         Bytes::new()
     }
 
     /// Whether it can ride in a frame.
-    fn is_framed(&self) -> bool {
+    fn supports_frames(&self) -> bool {
         false
     }
 
     /// As a call of a frame; `None` if it cannot ride in one.
-    fn framed(&self, _sending: &Sending) -> Option<Body> {
+    fn to_frame(&self, _attempt: &Attempt) -> Option<Body> {
         None
     }
 
     /// What a frame's answer says.
-    fn unframed(&self, _outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
-        Err(mismatched(node))
+    fn decode_outcome(&self, _outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
+        Err(unexpected_response(node))
     }
 
     /// Sends it by itself.
-    fn send(&self, inner: &Inner, sending: &Sending) -> impl Future<Output = Result<Self::Reply, Failure>> + Send;
+    fn send(&self, inner: &Inner, attempt: &Attempt) -> impl Future<Output = Result<Self::Reply, Failure>> + Send;
 }
 
 /// An answer, and the address it came from.
-pub(crate) struct Answered<T> {
+pub(crate) struct CallResponse<T> {
     pub(crate) reply: T,
     pub(crate) node: Address,
     /// Whether that node may have forwarded the request.
     pub(crate) may_be_forwarded: bool,
 }
 
-impl<T> Answered<T> {
+impl<T> CallResponse<T> {
     /// The address of the node that served the request, if that is known.
     pub(crate) fn served_at(&self) -> Option<Address> {
         (!self.may_be_forwarded).then(|| self.node.clone())
@@ -157,7 +157,7 @@ impl<T> Answered<T> {
 
 /// What to do after a failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum RetryStep {
     GiveUp,
     Next,
     Leader(String),
@@ -165,88 +165,92 @@ pub(crate) enum Step {
 }
 
 /// Decides. Pure.
-pub(crate) fn next_step(failure: &Failure, repeat: Repeat) -> Step {
-    if failure.effect == Effect::Unknown && repeat == Repeat::Never {
-        return Step::GiveUp;
+pub(crate) fn next_step(failure: &Failure, policy: RetryPolicy) -> RetryStep {
+    if failure.effect == Effect::Unknown && policy == RetryPolicy::Never {
+        return RetryStep::GiveUp;
     }
     // The limit is there so that the caller hears of it.
     if failure.is(CLIENT_OVERLOADED) {
-        return Step::GiveUp;
+        return RetryStep::GiveUp;
     }
     match (failure.retry, &failure.leader) {
-        (Retry::Never, _) => Step::GiveUp,
+        (Retry::Never, _) => RetryStep::GiveUp,
         // The next replica may do; who leads is asked after it.
-        (Retry::Elsewhere, Some(_)) if failure.is_level_not_met() => Step::Next,
-        (Retry::Elsewhere, Some(leader)) => Step::Leader(leader.address.clone()),
-        (Retry::Elsewhere, None) | (Retry::SameRequestId, _) => Step::Next,
-        (Retry::Later(pause), _) => Step::Pause(pause),
+        (Retry::Elsewhere, Some(_)) if failure.is_level_not_met() => RetryStep::Next,
+        (Retry::Elsewhere, Some(leader)) => RetryStep::Leader(leader.address.clone()),
+        (Retry::Elsewhere, None) | (Retry::SameRequestId, _) => RetryStep::Next,
+        (Retry::Later(pause), _) => RetryStep::Pause(pause),
     }
 }
 
 /// Sends the call until it is answered, must not be repeated, or the time is over.
-pub(crate) async fn run<C: Call>(inner: &Inner, call: &C, within: Duration) -> Result<Answered<C::Reply>, Lost> {
-    let deadline = Instant::now() + within;
-    let mut progress = Progress::new(&inner.options, within);
+pub(crate) async fn run<C: Call>(
+    inner: &Inner,
+    call: &C,
+    time_limit: Duration,
+) -> Result<CallResponse<C::Reply>, CallFailure> {
+    let deadline = Instant::now() + time_limit;
+    let mut state = RetryState::new(&inner.options, time_limit);
     loop {
-        let address = match progress.round.pop_front() {
+        let address = match state.round.pop_front() {
             Some(address) => address,
-            None if progress.rounds == 0 || progress.may_go_on(inner, deadline).await => {
-                let is_blind = !inner.nodes.maps.knows(call.keyspace());
-                progress.begin_round(round(inner, call), is_blind);
+            None if state.rounds == 0 || state.back_off(inner, deadline).await => {
+                let is_unrouted = !inner.pool.cache.can_route(call.keyspace());
+                state.begin_round(round(inner, call), is_unrouted);
                 continue;
             }
-            None => return Err(progress.lost(within, true)),
+            None => return Err(state.into_failure(time_limit, true)),
         };
-        let asked = Instant::now();
-        let failure = match attempt(inner, call, &address, deadline, &mut progress).await {
-            Ok(Some(answered)) => return Ok(answered),
+        let started_at = Instant::now();
+        let failure = match try_node(inner, call, &address, deadline, &mut state).await {
+            Ok(Some(response)) => return Ok(response),
             Ok(None) => {
-                progress.reroute(round(inner, call));
+                state.reroute(round(inner, call));
                 continue;
             }
             Err(failure) => failure,
         };
         tracing::debug!(node = &*address, reason = failure.reason, "attempt failed");
-        progress.failed(&inner.nodes, &address, asked, &failure, call.repeat());
-        if failure.trouble().is_some() && needs_forwarding(inner, call) {
-            inner.nodes.prefer_reached(&mut progress.round);
+        state.record_failure(&inner.pool, &address, started_at, &failure, call.retry_policy());
+        if failure.breaker_failure().is_some() && needs_forwarding(inner, call) {
+            inner.pool.prefer_reached(&mut state.round);
         }
-        if !learn(inner, call, &address, &failure, &mut progress) {
-            match next_step(&failure, call.repeat()) {
-                Step::GiveUp => return Err(progress.lost(within, false)),
-                Step::Next => {}
-                Step::Leader(leader) => follow(inner, call, leader, &mut progress),
-                Step::Pause(pause) => progress.pause(pause),
+        if !apply_failure(inner, call, &address, &failure, &mut state) {
+            match next_step(&failure, call.retry_policy()) {
+                RetryStep::GiveUp => return Err(state.into_failure(time_limit, false)),
+                RetryStep::Next => {}
+                RetryStep::Leader(leader) => follow_leader_hint(inner, call, leader, &mut state),
+                RetryStep::Pause(pause) => state.pause(pause),
             }
         }
         if Instant::now() >= deadline {
-            return Err(progress.lost(within, true));
+            return Err(state.into_failure(time_limit, true));
         }
     }
 }
 
 fn route<C: Call>(inner: &Inner, call: &C) -> Route {
-    let maps = &inner.nodes.maps;
-    match maps.mode(call.keyspace()) {
+    let cache = &inner.pool.cache;
+    match cache.mode(call.keyspace()) {
         Some(Mode::Ap) => Route::Nearest,
-        Some(Mode::Cp) | None => call.route(maps.default_level(call.keyspace())),
+        Some(Mode::Cp) | None => call.route(cache.default_level(call.keyspace())),
     }
 }
 
 fn needs_forwarding<C: Call>(inner: &Inner, call: &C) -> bool {
-    inner.nodes.needs_forwarding(call.keyspace(), call.target(), || route(inner, call))
+    inner.pool.needs_forwarding(call.keyspace(), call.target(), || route(inner, call))
 }
 
 fn round<C: Call>(inner: &Inner, call: &C) -> std::collections::VecDeque<Address> {
-    let mut round = inner.nodes.round(call.keyspace(), call.target(), route(inner, call));
+    let mut round = inner.pool.round(call.keyspace(), call.target(), route(inner, call));
     if needs_forwarding(inner, call) {
-        inner.nodes.prefer_reached(&mut round);
+        inner.pool.prefer_reached(&mut round);
     }
-    if let Some(preferred) = call.prefers().filter(|address| inner.nodes.health(address) <= Health::Slow) {
+    if let Some(preferred) = call.preferred_node().filter(|address| inner.pool.health(address) <= Health::Slow) {
         round.retain(|address| address != preferred);
         round.push_front(preferred.clone());
     }
-    if let Some(avoided) = call.avoids().and_then(|avoided| round.iter().position(|address| address == avoided)) {
+    if let Some(avoided) = call.avoided_node().and_then(|avoided| round.iter().position(|address| address == avoided)) {
         let avoided = round.remove(avoided);
         round.extend(avoided);
     }
@@ -254,139 +258,145 @@ fn round<C: Call>(inner: &Inner, call: &C) -> std::collections::VecDeque<Address
 }
 
 /// One attempt at one node. `None`: greeting it gave the map that the round was made without, so it was not sent.
-async fn attempt<C: Call>(
+async fn try_node<C: Call>(
     inner: &Inner,
     call: &C,
     address: &Address,
     deadline: Instant,
-    progress: &mut Progress,
-) -> Result<Option<Answered<C::Reply>>, Failure> {
+    state: &mut RetryState,
+) -> Result<Option<CallResponse<C::Reply>>, Failure> {
     let left = || deadline.saturating_duration_since(Instant::now());
-    let node = inner.nodes.greeted_soon(address, call.keyspace(), left()).await?;
-    if progress.is_blind && inner.nodes.maps.knows(call.keyspace()) {
+    let node = inner.pool.connect_fast(address, call.keyspace(), left()).await?;
+    if state.is_unrouted && inner.pool.cache.can_route(call.keyspace()) {
         return Ok(None);
     }
-    if let Some(unknown) = progress.unknown.as_ref().filter(|_| !inner.nodes.maps.knows(call.keyspace())) {
+    if let Some(unknown) = state.unknown_keyspace.as_ref().filter(|_| !inner.pool.cache.can_route(call.keyspace())) {
         return Err(unknown.clone());
     }
-    call.admitted(inner, address, deadline).await?;
+    call.admit(inner, address, deadline).await?;
     // Calls in a frame are never forwarded.
     let may_forward = needs_forwarding(inner, call);
-    let stream = if call.is_framed() && !may_forward { inner.nodes.stream(&node, left()).await? } else { None };
+    let stream = if call.supports_frames() && !may_forward { inner.pool.stream(&node, left()).await? } else { None };
     let bytes = call.bytes();
     let budget = left().min(inner.options.attempt_timeout.saturating_add(kvorum_api::limits::transfer_time(bytes)));
     if budget.is_zero() {
         let text = "the deadline passed before the request was sent".to_owned();
         return Err(Failure::not_sent(DEADLINE_EXCEEDED, text, Some(address)));
     }
-    let _pass = node.gate.admit(bytes, address).await?;
+    let _permit = node.limiter.acquire(bytes, address).await?;
     let now = Instant::now();
-    let elapsed = now.saturating_duration_since(*progress.first_sent.get_or_insert(now));
-    progress.sends(now);
-    call.goes_to(address);
-    let sending = Sending { aim: call.aim(inner), elapsed, budget, node, may_forward };
+    let elapsed = now.saturating_duration_since(*state.first_sent.get_or_insert(now));
+    state.record_send(now);
+    call.on_send(address);
+    let attempt = Attempt { shard_route: call.shard_route(inner), elapsed, budget, node, may_forward };
     let reply = match stream {
-        Some(stream) => send_framed(call, &sending, &stream).await,
-        None => match timeout(budget, call.send(inner, &sending)).await {
-            Ok(answer) => answer,
+        Some(stream) => send_framed(call, &attempt, &stream).await,
+        None => match timeout(budget, call.send(inner, &attempt)).await {
+            Ok(response) => response,
             Err(_elapsed) => Err(Failure::no_answer(address, budget)),
         },
     }?;
-    sending.node.answered(now.elapsed());
-    Ok(Some(Answered { reply, node: address.clone(), may_be_forwarded: sending.epoch() == 0 }))
+    attempt.node.record_success(now.elapsed());
+    Ok(Some(CallResponse { reply, node: address.clone(), may_be_forwarded: attempt.epoch() == 0 }))
 }
 
 async fn send_framed<C: Call>(
     call: &C,
-    sending: &Sending,
+    attempt: &Attempt,
     stream: &crate::stream::Stream,
 ) -> Result<C::Reply, Failure> {
-    let address = &*sending.node.address;
-    let (reply, answer) = oneshot::channel();
-    let asked = Instant::now();
-    let Some(body) = call.framed(sending) else { return Err(mismatched(address)) };
-    let ask = Ask {
+    let address = &*attempt.node.address;
+    let (reply, response) = oneshot::channel();
+    let started_at = Instant::now();
+    let Some(body) = call.to_frame(attempt) else { return Err(unexpected_response(address)) };
+    let queued = QueuedCall {
         keyspace: call.keyspace().clone(),
-        shard: sending.aim.as_ref().map(|aim| aim.shard),
-        epoch: sending.epoch(),
-        session_token: call.session_token(sending),
+        shard: attempt.shard_route.as_ref().map(|shard_route| shard_route.shard),
+        epoch: attempt.epoch(),
+        session_token: call.session_token(attempt),
         ack: call.ack(),
         body,
-        deadline: asked + sending.budget,
+        deadline: started_at + attempt.budget,
         reply,
     };
-    if !stream.send(ask) {
+    if !stream.send(queued) {
         return Err(Failure::not_sent("UNAVAILABLE", "the stream had ended".to_owned(), Some(address)));
     }
-    match timeout(sending.budget, answer).await {
-        Ok(Ok(outcome)) => call.unframed(outcome?, address),
+    match timeout(attempt.budget, response).await {
+        Ok(Ok(outcome)) => call.decode_outcome(outcome?, address),
         Ok(Err(_gone)) => Err(Failure::broken(address, "the client is closing")),
-        Err(_elapsed) if stream.heard() > asked => Err(Failure::unanswered(address, sending.budget)),
-        Err(_elapsed) => Err(Failure::no_answer(address, sending.budget)),
+        Err(_elapsed) if stream.last_response() > started_at => Err(Failure::call_timed_out(address, attempt.budget)),
+        Err(_elapsed) => Err(Failure::no_answer(address, attempt.budget)),
     }
 }
 
 /// Takes in what a failure teaches. `true`: it said what to do next.
-fn learn<C: Call>(inner: &Inner, call: &C, address: &Address, failure: &Failure, progress: &mut Progress) -> bool {
+fn apply_failure<C: Call>(
+    inner: &Inner,
+    call: &C,
+    address: &Address,
+    failure: &Failure,
+    state: &mut RetryState,
+) -> bool {
     let keyspace = call.keyspace();
-    if failure.is(STAMP_AHEAD) && progress.takes_new_stamp() {
-        inner.nodes.forget_stamp();
-        if failure.effect == Effect::None && progress.sent == 1 {
+    if failure.is(STAMP_AHEAD) && state.allow_new_stamp() {
+        inner.pool.reset_clock();
+        if failure.effect == Effect::None && state.sent == 1 {
             call.restamp();
         }
-        progress.ask_next(address.clone());
+        state.try_next(address.clone());
         return true;
     }
-    if failure.is(UNKNOWN_KEYSPACE) && progress.unknown.is_none() {
-        progress.unknown = Some(failure.clone());
+    if failure.is(UNKNOWN_KEYSPACE) && state.unknown_keyspace.is_none() {
+        state.unknown_keyspace = Some(failure.clone());
         // The node may not have heard of it yet, or we know a dropped one of that name: the next greeting tells.
-        inner.nodes.maps.forget(keyspace);
-        inner.nodes.forget_greeting(address);
-        progress.is_blind = true;
+        inner.pool.cache.evict(keyspace);
+        inner.pool.reset_handshake(address);
+        state.is_unrouted = true;
         return true;
     }
-    if failure.is_foreign_token() && progress.takes_new_map() {
+    if failure.is_foreign_token() && state.allow_new_map() {
         // The map may be of a dropped keyspace of that name, or the node's is: others are asked before it.
-        inner.nodes.maps.forget(keyspace);
-        inner.nodes.forget_greeting(address);
-        progress.reroute(round(inner, call));
-        progress.ask_last(address);
-        progress.is_blind = true;
+        inner.pool.cache.evict(keyspace);
+        inner.pool.reset_handshake(address);
+        state.reroute(round(inner, call));
+        state.try_last(address);
+        state.is_unrouted = true;
         return true;
     }
-    if failure.is(STALE_EPOCH) && progress.may_follow() {
-        let fits = failure.shard_entry().is_some_and(|shard| inner.nodes.maps.replace(keyspace, &shard));
-        progress.reroute(round(inner, call));
+    if failure.is(STALE_EPOCH) && state.may_follow_hint() {
+        let fits = failure.shard_entry().is_some_and(|shard| inner.pool.cache.replace(keyspace, &shard));
+        state.reroute(round(inner, call));
         if !fits {
             // Its map is better than ours: ask it for the whole, then for the way.
-            inner.nodes.forget_greeting(address);
-            progress.ask_next(address.clone());
-            progress.is_blind = true;
+            inner.pool.reset_handshake(address);
+            state.try_next(address.clone());
+            state.is_unrouted = true;
         }
         return true;
     }
-    if failure.is_level_not_met() && progress.level_not_met() {
-        let known = inner.nodes.maps.aim(keyspace, call.target()).and_then(|aim| aim.leader);
-        let told = failure.leader.as_ref().map(|leader| Address::from(leader.address.as_str()));
-        if let Some(leader) = told.or(known).filter(|leader| leader != address)
-            && progress.may_follow()
+    if failure.is_level_not_met() && state.level_not_met() {
+        let known = inner.pool.cache.route(keyspace, call.target()).and_then(|shard_route| shard_route.leader);
+        let hinted = failure.leader.as_ref().map(|leader| Address::from(leader.address.as_str()));
+        if let Some(leader) = hinted.or(known).filter(|leader| leader != address)
+            && state.may_follow_hint()
         {
-            progress.ask_next(leader);
+            state.try_next(leader);
         }
         return true;
     }
     false
 }
 
-fn follow<C: Call>(inner: &Inner, call: &C, leader: String, progress: &mut Progress) {
-    if !inner.nodes.maps.learn_leader(call.keyspace(), call.target(), &leader) {
-        inner.nodes.forget_greeting(&leader);
+fn follow_leader_hint<C: Call>(inner: &Inner, call: &C, leader: String, state: &mut RetryState) {
+    if !inner.pool.cache.update_leader(call.keyspace(), call.target(), &leader) {
+        inner.pool.reset_handshake(&leader);
     }
     // Followers name a leader that hangs until they have elected another.
-    if inner.nodes.health(&leader) == Health::Silent {
-        inner.nodes.vouch(&leader, call.keyspace());
-    } else if progress.may_follow() {
-        progress.ask_next(leader.into());
+    if inner.pool.health(&leader) == Health::Unresponsive {
+        inner.pool.record_leader_hint(&leader, call.keyspace());
+    } else if state.may_follow_hint() {
+        state.try_next(leader.into());
     }
 }
 
@@ -401,48 +411,48 @@ mod tests {
 
     /// I3, and the table of what is safe to repeat.
     #[test]
-    fn only_what_is_harmless_is_sent_again() {
+    fn only_safe_requests_are_retried() {
         use Effect::{None as Nothing, Unknown};
         let pause = Duration::from_millis(7);
         let table = [
             // effect, retry, repeat, expected
-            (Nothing, Retry::Never, Repeat::Freely, Step::GiveUp),
-            (Nothing, Retry::Never, Repeat::UnderItsId, Step::GiveUp),
-            (Nothing, Retry::Elsewhere, Repeat::Freely, Step::Next),
-            (Nothing, Retry::Elsewhere, Repeat::UnderItsId, Step::Next),
-            (Nothing, Retry::Elsewhere, Repeat::Never, Step::Next),
-            (Nothing, Retry::Later(pause), Repeat::UnderItsId, Step::Pause(pause)),
-            (Nothing, Retry::Later(pause), Repeat::Never, Step::Pause(pause)),
-            (Unknown, Retry::SameRequestId, Repeat::Freely, Step::Next),
-            (Unknown, Retry::SameRequestId, Repeat::UnderItsId, Step::Next),
-            (Unknown, Retry::SameRequestId, Repeat::Never, Step::GiveUp),
-            (Unknown, Retry::Later(pause), Repeat::Never, Step::GiveUp),
-            (Unknown, Retry::Elsewhere, Repeat::Never, Step::GiveUp),
-            (Unknown, Retry::Never, Repeat::UnderItsId, Step::GiveUp),
-            (Unknown, Retry::Later(pause), Repeat::UnderItsId, Step::Pause(pause)),
+            (Nothing, Retry::Never, RetryPolicy::Always, RetryStep::GiveUp),
+            (Nothing, Retry::Never, RetryPolicy::WithSameId, RetryStep::GiveUp),
+            (Nothing, Retry::Elsewhere, RetryPolicy::Always, RetryStep::Next),
+            (Nothing, Retry::Elsewhere, RetryPolicy::WithSameId, RetryStep::Next),
+            (Nothing, Retry::Elsewhere, RetryPolicy::Never, RetryStep::Next),
+            (Nothing, Retry::Later(pause), RetryPolicy::WithSameId, RetryStep::Pause(pause)),
+            (Nothing, Retry::Later(pause), RetryPolicy::Never, RetryStep::Pause(pause)),
+            (Unknown, Retry::SameRequestId, RetryPolicy::Always, RetryStep::Next),
+            (Unknown, Retry::SameRequestId, RetryPolicy::WithSameId, RetryStep::Next),
+            (Unknown, Retry::SameRequestId, RetryPolicy::Never, RetryStep::GiveUp),
+            (Unknown, Retry::Later(pause), RetryPolicy::Never, RetryStep::GiveUp),
+            (Unknown, Retry::Elsewhere, RetryPolicy::Never, RetryStep::GiveUp),
+            (Unknown, Retry::Never, RetryPolicy::WithSameId, RetryStep::GiveUp),
+            (Unknown, Retry::Later(pause), RetryPolicy::WithSameId, RetryStep::Pause(pause)),
         ];
-        for (effect, retry, repeat, expected) in table {
-            assert_eq!(next_step(&failure(effect, retry), repeat), expected, "{effect:?} {retry:?} {repeat:?}");
+        for (effect, retry, policy, expected) in table {
+            assert_eq!(next_step(&failure(effect, retry), policy), expected, "{effect:?} {retry:?} {policy:?}");
         }
     }
 
     #[test]
-    fn a_named_leader_is_asked_at_once() {
+    fn leader_hint_is_followed_immediately() {
         let leader = Some(Box::new(LeaderHint { node: NodeId(2), address: "n2".to_owned() }));
-        let told = Failure { leader, ..failure(Effect::None, Retry::Elsewhere) };
-        assert_eq!(next_step(&told, Repeat::UnderItsId), Step::Leader("n2".to_owned()));
+        let hinted = Failure { leader, ..failure(Effect::None, Retry::Elsewhere) };
+        assert_eq!(next_step(&hinted, RetryPolicy::WithSameId), RetryStep::Leader("n2".to_owned()));
     }
 
     #[test]
-    fn a_level_not_met_asks_the_next_replica_before_the_leader() {
+    fn unmet_level_tries_next_replica_before_leader() {
         let leader = Some(Box::new(LeaderHint { node: NodeId(2), address: "n2".to_owned() }));
-        let told = Failure { leader, reason: "TOO_STALE".to_owned(), ..failure(Effect::None, Retry::Elsewhere) };
-        assert_eq!(next_step(&told, Repeat::Freely), Step::Next);
+        let hinted = Failure { leader, reason: "TOO_STALE".to_owned(), ..failure(Effect::None, Retry::Elsewhere) };
+        assert_eq!(next_step(&hinted, RetryPolicy::Always), RetryStep::Next);
     }
 
     #[test]
-    fn the_own_limit_of_a_client_is_told_at_once() {
+    fn client_overload_is_not_retried() {
         let overloaded = Failure::overloaded("in_flight_bytes_max", 7, "n1");
-        assert_eq!(next_step(&overloaded, Repeat::UnderItsId), Step::GiveUp);
+        assert_eq!(next_step(&overloaded, RetryPolicy::WithSameId), RetryStep::GiveUp);
     }
 }

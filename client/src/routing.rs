@@ -48,12 +48,12 @@ pub(crate) enum Health {
     /// It refused the connection or broke it, which costs nothing to find out again.
     Failed,
     /// It let us wait.
-    Silent,
+    Unresponsive,
 }
 
 /// How one node looks from here.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Look {
+pub(crate) struct NodeStats {
     pub(crate) health: Health,
     /// Mean time to an answer; `None` = never measured.
     pub(crate) latency: Option<Duration>,
@@ -61,7 +61,7 @@ pub(crate) struct Look {
 
 /// What is known when an order is made.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Knowledge<'a> {
+pub(crate) struct SelectionInputs<'a> {
     /// Address of the shard's leader, as last heard.
     pub(crate) leader: Option<&'a Address>,
     /// Addresses of the shard's replicas.
@@ -69,57 +69,61 @@ pub(crate) struct Knowledge<'a> {
     /// Addresses the caller gave.
     pub(crate) endpoints: &'a [Address],
     /// Whose turn it is.
-    pub(crate) turn: usize,
+    pub(crate) rotation: usize,
 }
 
 /// The order of one round.
-pub(crate) fn order(route: Route, known: &Knowledge<'_>, look: impl Fn(&str) -> Look) -> VecDeque<Address> {
-    let start = known.turn % known.endpoints.len().max(1);
-    let endpoints = known.endpoints[start..].iter().chain(&known.endpoints[..start]);
-    let mut all: Vec<&Address> = Vec::with_capacity(1 + known.replicas.len() + known.endpoints.len());
+pub(crate) fn order(
+    route: Route,
+    inputs: &SelectionInputs<'_>,
+    stats: impl Fn(&str) -> NodeStats,
+) -> VecDeque<Address> {
+    let start = inputs.rotation % inputs.endpoints.len().max(1);
+    let endpoints = inputs.endpoints[start..].iter().chain(&inputs.endpoints[..start]);
+    let mut all: Vec<&Address> = Vec::with_capacity(1 + inputs.replicas.len() + inputs.endpoints.len());
     match route {
         Route::Leader => {
-            all.extend(known.leader);
-            all.extend(known.replicas);
+            all.extend(inputs.leader);
+            all.extend(inputs.replicas);
         }
         Route::Any => {
-            let (named, others) = known.replicas.iter().partition(|replica| known.endpoints.contains(replica));
-            all.extend(near_first(named, known.turn, &look));
-            all.extend(near_first(others, known.turn, &look));
-            all.extend(known.leader);
+            let (named, others) = inputs.replicas.iter().partition(|replica| inputs.endpoints.contains(replica));
+            all.extend(near_first(named, inputs.rotation, &stats));
+            all.extend(near_first(others, inputs.rotation, &stats));
+            all.extend(inputs.leader);
         }
         Route::Nearest => {
-            let (named, others) = known.replicas.iter().partition(|replica| known.endpoints.contains(replica));
-            all.extend(fastest_first(named, known.turn, &look));
-            all.extend(fastest_first(others, known.turn, &look));
+            let (named, others) = inputs.replicas.iter().partition(|replica| inputs.endpoints.contains(replica));
+            all.extend(fastest_first(named, inputs.rotation, &stats));
+            all.extend(fastest_first(others, inputs.rotation, &stats));
         }
     }
     all.extend(endpoints);
-    let mut sides: [VecDeque<Address>; 4] = Default::default();
-    for (place, address) in all.iter().enumerate() {
-        if !all[..place].contains(address) {
+    let mut by_health: [VecDeque<Address>; 4] = Default::default();
+    for (index, address) in all.iter().enumerate() {
+        if !all[..index].contains(address) {
             // Nobody else answers for a leader, so a slow one keeps its place.
-            let is_leader = route == Route::Leader && known.leader == Some(*address);
-            let side = match look(address).health {
+            let is_leader = route == Route::Leader && inputs.leader == Some(*address);
+            let bucket = match stats(address).health {
                 Health::Slow if is_leader => Health::Good,
                 health => health,
             };
-            sides[side as usize].push_back((*address).clone());
+            by_health[bucket as usize].push_back((*address).clone());
         }
     }
-    let [mut round, mut slow, mut failed, silent] = sides;
+    let [mut round, mut slow, mut failed, unresponsive] = by_health;
     round.append(&mut slow);
     round.append(&mut failed);
-    if round.is_empty() { silent } else { round }
+    if round.is_empty() { unresponsive } else { round }
 }
 
 /// The near ones in turn, then the others by latency. Who was never measured counts as near: else it never would be.
-fn near_first(replicas: Vec<&Address>, turn: usize, look: impl Fn(&str) -> Look) -> Vec<&Address> {
-    let latency = |address: &Address| look(address).latency.unwrap_or_default();
-    let measured = replicas.iter().filter_map(|address| look(address).latency);
+fn near_first(replicas: Vec<&Address>, rotation: usize, stats: impl Fn(&str) -> NodeStats) -> Vec<&Address> {
+    let latency = |address: &Address| stats(address).latency.unwrap_or_default();
+    let measured = replicas.iter().filter_map(|address| stats(address).latency);
     let near_max = measured.min().map_or(Duration::MAX, |best| best * 2 + Duration::from_micros(500));
     let (mut near, mut far): (Vec<_>, Vec<_>) = replicas.into_iter().partition(|address| latency(address) <= near_max);
-    let start = turn % near.len().max(1);
+    let start = rotation % near.len().max(1);
     near.rotate_left(start);
     far.sort_by_key(|address| latency(address));
     near.extend(far);
@@ -127,10 +131,10 @@ fn near_first(replicas: Vec<&Address>, turn: usize, look: impl Fn(&str) -> Look)
 }
 
 /// By latency. Who was not measured lately comes first, in turn: else nobody would learn that it is faster by now.
-fn fastest_first(mut replicas: Vec<&Address>, turn: usize, look: impl Fn(&str) -> Look) -> Vec<&Address> {
-    let start = turn % replicas.len().max(1);
+fn fastest_first(mut replicas: Vec<&Address>, rotation: usize, stats: impl Fn(&str) -> NodeStats) -> Vec<&Address> {
+    let start = rotation % replicas.len().max(1);
     replicas.rotate_left(start);
-    replicas.sort_by_key(|address| look(address).latency.unwrap_or_default());
+    replicas.sort_by_key(|address| stats(address).latency.unwrap_or_default());
     replicas
 }
 
@@ -142,32 +146,34 @@ mod tests {
         words.iter().map(|word| Address::from(*word)).collect()
     }
 
-    fn good(_: &str) -> Look {
-        Look::default()
+    fn good(_: &str) -> NodeStats {
+        NodeStats::default()
     }
 
     #[test]
-    fn the_leader_is_asked_first_and_nobody_twice() {
+    fn leader_comes_first_and_no_node_repeats() {
         let (replicas, endpoints) = (owned(&["a", "b", "c"]), owned(&["c", "x"]));
-        let known = Knowledge { leader: Some(&replicas[1]), replicas: &replicas, endpoints: &endpoints, turn: 1 };
-        assert_eq!(order(Route::Leader, &known, good), owned(&["b", "a", "c", "x"]));
+        let inputs =
+            SelectionInputs { leader: Some(&replicas[1]), replicas: &replicas, endpoints: &endpoints, rotation: 1 };
+        assert_eq!(order(Route::Leader, &inputs, good), owned(&["b", "a", "c", "x"]));
     }
 
     #[test]
-    fn who_failed_is_asked_last_and_who_kept_silent_only_when_all_do() {
+    fn failed_nodes_go_last_and_unresponsive_nodes_are_skipped() {
         let replicas = owned(&["a", "b", "c"]);
-        let known = Knowledge { leader: Some(&replicas[1]), replicas: &replicas, ..Knowledge::default() };
-        let one = |health| move |address: &str| if address == "b" { Look { health, latency: None } } else { good("") };
-        assert_eq!(order(Route::Leader, &known, one(Health::Failed)), owned(&["a", "c", "b"]));
-        assert_eq!(order(Route::Leader, &known, one(Health::Silent)), owned(&["a", "c"]));
-        assert_eq!(order(Route::Leader, &known, one(Health::Slow)), owned(&["b", "a", "c"]), "only it can answer");
-        assert_eq!(order(Route::Any, &known, one(Health::Slow)), owned(&["a", "c", "b"]));
-        let silent = |_: &str| Look { health: Health::Silent, latency: None };
-        assert_eq!(order(Route::Leader, &known, silent), owned(&["b", "a", "c"]));
+        let inputs = SelectionInputs { leader: Some(&replicas[1]), replicas: &replicas, ..SelectionInputs::default() };
+        let one =
+            |health| move |address: &str| if address == "b" { NodeStats { health, latency: None } } else { good("") };
+        assert_eq!(order(Route::Leader, &inputs, one(Health::Failed)), owned(&["a", "c", "b"]));
+        assert_eq!(order(Route::Leader, &inputs, one(Health::Unresponsive)), owned(&["a", "c"]));
+        assert_eq!(order(Route::Leader, &inputs, one(Health::Slow)), owned(&["b", "a", "c"]), "only it can answer");
+        assert_eq!(order(Route::Any, &inputs, one(Health::Slow)), owned(&["a", "c", "b"]));
+        let unresponsive = |_: &str| NodeStats { health: Health::Unresponsive, latency: None };
+        assert_eq!(order(Route::Leader, &inputs, unresponsive), owned(&["b", "a", "c"]));
     }
 
     #[test]
-    fn a_read_that_any_replica_may_answer_goes_to_the_named_and_the_near_in_turn() {
+    fn any_route_prefers_endpoints_then_rotates_near_replicas() {
         let (replicas, endpoints) = (owned(&["a", "b", "c", "d"]), owned(&["x", "d"]));
         let latency = |address: &str| {
             let ms = match address {
@@ -175,15 +181,19 @@ mod tests {
                 "b" => 30,
                 _ => 2,
             };
-            Look { health: Health::Good, latency: Some(Duration::from_millis(ms)) }
+            NodeStats { health: Health::Good, latency: Some(Duration::from_millis(ms)) }
         };
-        let known = Knowledge { leader: Some(&replicas[0]), replicas: &replicas, endpoints: &endpoints, turn: 0 };
-        assert_eq!(order(Route::Any, &known, latency), owned(&["d", "a", "c", "b", "x"]));
-        assert_eq!(order(Route::Any, &Knowledge { turn: 1, ..known }, latency), owned(&["d", "c", "a", "b", "x"]));
+        let inputs =
+            SelectionInputs { leader: Some(&replicas[0]), replicas: &replicas, endpoints: &endpoints, rotation: 0 };
+        assert_eq!(order(Route::Any, &inputs, latency), owned(&["d", "a", "c", "b", "x"]));
+        assert_eq!(
+            order(Route::Any, &SelectionInputs { rotation: 1, ..inputs }, latency),
+            owned(&["d", "c", "a", "b", "x"])
+        );
     }
 
     #[test]
-    fn the_nearest_replica_is_the_named_one_that_answered_fastest_or_was_not_asked_lately() {
+    fn nearest_route_prefers_endpoints_then_unmeasured_or_fastest() {
         let (replicas, endpoints) = (owned(&["a", "b", "c", "d"]), owned(&["x", "c", "b"]));
         let latency = |address: &str| {
             let ms = match address {
@@ -192,27 +202,27 @@ mod tests {
                 "c" => Some(2),
                 _ => None,
             };
-            Look { health: Health::Good, latency: ms.map(Duration::from_millis) }
+            NodeStats { health: Health::Good, latency: ms.map(Duration::from_millis) }
         };
-        let known = Knowledge { replicas: &replicas, endpoints: &endpoints, ..Knowledge::default() };
-        for turn in 0..3 {
-            let round = order(Route::Nearest, &Knowledge { turn, ..known }, latency);
+        let inputs = SelectionInputs { replicas: &replicas, endpoints: &endpoints, ..SelectionInputs::default() };
+        for rotation in 0..3 {
+            let round = order(Route::Nearest, &SelectionInputs { rotation, ..inputs }, latency);
             assert_eq!(round.range(..4).cloned().collect::<Vec<_>>(), owned(&["c", "b", "d", "a"]));
         }
         let broken = |address: &str| match address {
-            "c" => Look { health: Health::Silent, latency: None },
+            "c" => NodeStats { health: Health::Unresponsive, latency: None },
             other => latency(other),
         };
-        assert_eq!(order(Route::Nearest, &known, broken), owned(&["b", "d", "a", "x"]));
+        assert_eq!(order(Route::Nearest, &inputs, broken), owned(&["b", "d", "a", "x"]));
     }
 
     #[test]
-    fn knowing_nobody_is_an_empty_round() {
-        assert!(order(Route::Leader, &Knowledge::default(), good).is_empty());
+    fn round_is_empty_without_known_nodes() {
+        assert!(order(Route::Leader, &SelectionInputs::default(), good).is_empty());
     }
 
     #[test]
-    fn session_and_bounded_reads_may_be_answered_by_any_replica() {
+    fn any_replica_may_serve_session_and_bounded_reads() {
         for level in [ReadLevel::Session, ReadLevel::Bounded(Duration::ZERO), ReadLevel::Local, ReadLevel::One] {
             assert_eq!(Route::of(Some(level)), Route::Any);
         }

@@ -19,10 +19,10 @@ use crate::{
     inner::Inner,
     into_bytes::IntoBytes,
     map::Target,
-    progress::Progress,
-    read::Reading,
-    reply::{Entry, delivered_from, entry_from},
-    retry::{Repeat, run},
+    progress::RetryState,
+    read::ReadContext,
+    reply::{Entry, entry_from, meta_from},
+    retry::{RetryPolicy, run},
     shard_scan::ShardScan,
 };
 use bytes::Bytes;
@@ -36,7 +36,7 @@ use tonic::Streaming;
 #[must_use = "a scan is sent when it is awaited"]
 #[derive(Debug)]
 pub struct Scan {
-    pub(crate) reading: Reading,
+    pub(crate) context: ReadContext,
     pub(crate) request: proto::ScanRequest,
 }
 
@@ -94,14 +94,14 @@ impl Scan {
 
     /// How fresh the answer must be, per shard.
     pub fn level(mut self, level: ReadLevel) -> Self {
-        self.reading.level = Some(level);
+        self.context.level = Some(level);
         self
     }
 
     /// Time to the first message of each shard over all attempts, and the longest silence of the server after it. How
     /// long the whole scan takes is up to the reader.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.reading.timeout = timeout;
+        self.context.timeout = timeout;
         self
     }
 
@@ -115,7 +115,7 @@ impl Scan {
 
     /// Waits for the first message.
     async fn begin(&self) -> Result<ScanStream, ClientError> {
-        let sharding = known_sharding(&self.reading.inner, &self.reading).await?;
+        let sharding = known_sharding(&self.context.inner, &self.context).await?;
         if sharding == Sharding::Hash && self.is_bounded() && !self.request.full_scan {
             let problem = "a keyspace sharded by hash has no ranges of keys: say full_scan to read every shard for \
                            them, or scan without bounds";
@@ -123,9 +123,9 @@ impl Scan {
         }
         let mut stream = ScanStream {
             cursor: Cursor::begin(self, sharding),
-            left: (self.request.limit > 0).then_some(self.request.limit),
+            remaining: (self.request.limit > 0).then_some(self.request.limit),
             request: self.request.clone(),
-            reading: self.reading.clone(),
+            context: self.context.clone(),
             sharding,
             keyspace: None,
             open: None,
@@ -171,45 +171,45 @@ impl IntoFuture for Scan {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             self.check()?;
-            self.reading.check()?;
+            self.context.check()?;
             match self.begin().await {
                 // Nothing was read yet: the map was of a dropped keyspace of that name, and a new one is learnt.
                 Err(error) if error.failure().is_some_and(Failure::is_foreign_shard) => {
-                    self.reading.inner.nodes.maps.forget(&self.reading.keyspace);
+                    self.context.inner.pool.cache.evict(&self.context.keyspace);
                     self.begin().await
                 }
-                begun => begun,
+                started => started,
             }
         })
     }
 }
 
 /// Waits until the keyspace's map is known: without it nobody knows which shards there are.
-pub(crate) async fn known_sharding(inner: &Inner, reading: &Reading) -> Result<Sharding, ClientError> {
-    let deadline = Instant::now() + reading.timeout;
-    let (mut progress, mut reasons) = (Progress::new(&inner.options, reading.timeout), Vec::new());
-    if let Some((_, sharding)) = inner.nodes.maps.kind(&reading.keyspace) {
+pub(crate) async fn known_sharding(inner: &Inner, context: &ReadContext) -> Result<Sharding, ClientError> {
+    let deadline = Instant::now() + context.timeout;
+    let (mut state, mut reasons) = (RetryState::new(&inner.options, context.timeout), Vec::new());
+    if let Some((_, sharding)) = inner.pool.cache.id_and_sharding(&context.keyspace) {
         return Ok(sharding);
     }
-    for address in inner.nodes.addresses_silent_last() {
-        if let Some(sharding) = inner.nodes.maps.read(&reading.keyspace, |map| map.sharding) {
+    for address in inner.pool.addresses_unresponsive_last() {
+        if let Some(sharding) = inner.pool.cache.read(&context.keyspace, |map| map.sharding) {
             return Ok(sharding);
         }
-        let asked = Instant::now();
-        let left = deadline.saturating_duration_since(asked);
-        if let Err(failure) = inner.nodes.greeted(&address, Some(&reading.keyspace), left).await {
-            progress.failed(&inner.nodes, &address, asked, &failure, Repeat::Freely);
+        let started_at = Instant::now();
+        let remaining = deadline.saturating_duration_since(started_at);
+        if let Err(failure) = inner.pool.connect(&address, Some(&context.keyspace), remaining).await {
+            state.record_failure(&inner.pool, &address, started_at, &failure, RetryPolicy::Always);
             reasons.push(format!("{address}: {}", failure.message));
             if Instant::now() >= deadline {
                 break;
             }
         }
     }
-    match inner.nodes.maps.read(&reading.keyspace, |map| map.sharding) {
+    match inner.pool.cache.read(&context.keyspace, |map| map.sharding) {
         Some(sharding) => Ok(sharding),
         None if reasons.is_empty() => Ok(Sharding::Range),
         None => {
-            let message = format!("no node answered within {:?}: {}", reading.timeout, reasons.join("; "));
+            let message = format!("no node answered within {:?}: {}", context.timeout, reasons.join("; "));
             Err(Failure::not_sent("UNAVAILABLE", message, None).into())
         }
     }
@@ -219,9 +219,9 @@ pub(crate) async fn known_sharding(inner: &Inner, reading: &Reading) -> Result<S
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Cursor {
     /// The shard of this placement is next, upwards.
-    Up(Bytes),
+    Forward(Bytes),
     /// The shard that ends at this placement is next, downwards; `None` = the last.
-    Down(Option<Bytes>),
+    Backward(Option<Bytes>),
     End,
 }
 
@@ -235,12 +235,12 @@ impl Cursor {
         if scan.request.reverse {
             let end = Some(end).filter(|end| !end.is_empty());
             // Bytes order: what is left out sorts as larger than every key.
-            Cursor::Down(match (after, end) {
+            Cursor::Backward(match (after, end) {
                 (Some(after), Some(end)) => Some(after.min(end)),
                 (after, end) => after.or(end),
             })
         } else {
-            Cursor::Up(after.map_or(start.clone(), |after| after.max(start)))
+            Cursor::Forward(after.map_or(start.clone(), |after| after.max(start)))
         }
     }
 }
@@ -248,15 +248,15 @@ impl Cursor {
 /// Entries as they come. After an error or the end nothing follows.
 #[derive(Debug)]
 pub struct ScanStream {
-    reading: Reading,
+    context: ReadContext,
     request: proto::ScanRequest,
     sharding: Sharding,
     /// Its number, as the first answer told it.
     keyspace: Option<KeyspaceId>,
     cursor: Cursor,
     /// Entries that may still come; `None` = any number.
-    left: Option<u64>,
-    open: Option<Open>,
+    remaining: Option<u64>,
+    open: Option<OpenShard>,
     ready: VecDeque<proto::Entry>,
     receipts: Vec<Receipt>,
     position: Option<Bytes>,
@@ -264,7 +264,7 @@ pub struct ScanStream {
 
 /// The shard that is being read.
 #[derive(Debug)]
-struct Open {
+struct OpenShard {
     node: std::sync::Arc<str>,
     /// The same node, unless it may have forwarded the scan.
     served_at: Option<std::sync::Arc<str>>,
@@ -279,11 +279,11 @@ impl ScanStream {
     /// The stream broke: what came before stands, what was to follow is missing.
     pub async fn next(&mut self) -> Result<Option<Entry>, ClientError> {
         loop {
-            if self.left == Some(0) {
+            if self.remaining == Some(0) {
                 self.stop();
             }
             if let Some(entry) = self.ready.pop_front() {
-                self.left = self.left.map(|left| left - 1);
+                self.remaining = self.remaining.map(|remaining| remaining - 1);
                 self.position = Some(entry.key.clone());
                 return Ok(Some(entry_from(entry)));
             }
@@ -294,17 +294,17 @@ impl ScanStream {
                 self.open_next().await?;
                 continue;
             };
-            let silence_max = self.reading.timeout;
-            match timeout(silence_max, open.messages.message()).await {
-                Ok(Ok(Some(message))) => self.take(message)?,
+            let idle_timeout = self.context.timeout;
+            match timeout(idle_timeout, open.messages.message()).await {
+                Ok(Ok(Some(message))) => self.accept_message(message)?,
                 Ok(Ok(None)) => self.open = None,
                 Ok(Err(status)) => {
                     let failure = Failure::from_status(&status, &open.node);
-                    return Err(self.broken(failure));
+                    return Err(self.fail(failure));
                 }
                 Err(_elapsed) => {
-                    let failure = Failure::no_answer(&open.node, silence_max);
-                    return Err(self.broken(failure));
+                    let failure = Failure::no_answer(&open.node, idle_timeout);
+                    return Err(self.fail(failure));
                 }
             }
         }
@@ -330,24 +330,24 @@ impl ScanStream {
     /// Opens the shard at the cursor and moves the cursor behind it.
     async fn open_next(&mut self) -> Result<(), ClientError> {
         let (shard, placement) = self.shard_at_cursor();
-        let limit = self.left.unwrap_or(0);
+        let limit = self.remaining.unwrap_or(0);
         let call = ShardScan {
-            reading: self.reading.clone(),
+            context: self.context.clone(),
             target: Target::Placement(placement),
             request: proto::ScanRequest { shard, limit, ..self.request.clone() },
         };
-        let answered = match run(&self.reading.inner, &call, self.reading.timeout).await {
-            Ok(answered) => answered,
-            Err(lost) => {
+        let response = match run(&self.context.inner, &call, self.context.timeout).await {
+            Ok(response) => response,
+            Err(error) => {
                 self.stop();
-                return Err(Failure { effect: Effect::None, ..lost.failure }.into());
+                return Err(Failure { effect: Effect::None, ..error.failure }.into());
             }
         };
-        let served_at = answered.served_at();
-        let (first, messages) = answered.reply;
-        self.open = Some(Open { node: answered.node, served_at, messages, target: call.target });
+        let served_at = response.served_at();
+        let (first, messages) = response.reply;
+        self.open = Some(OpenShard { node: response.node, served_at, messages, target: call.target });
         match first {
-            Some(message) => self.take(message),
+            Some(message) => self.accept_message(message),
             None => {
                 self.open = None;
                 Ok(())
@@ -357,10 +357,10 @@ impl ScanStream {
 
     /// The shard to be read next, and a placement in it. Moves the cursor.
     fn shard_at_cursor(&mut self) -> (u64, Bytes) {
-        let found = self.reading.inner.nodes.maps.read(&self.reading.keyspace, |map| {
+        let found = self.context.inner.pool.cache.read(&self.context.keyspace, |map| {
             let entry = match &self.cursor {
-                Cursor::Up(placement) => map.shard_of(placement),
-                Cursor::Down(end) => map.shard_below(end.as_deref()),
+                Cursor::Forward(placement) => map.shard_of(placement),
+                Cursor::Backward(end) => map.shard_below(end.as_deref()),
                 Cursor::End => None,
             }?;
             Some((entry.id.0, entry.range.clone()))
@@ -370,12 +370,12 @@ impl ScanStream {
             self.cursor = Cursor::End;
             return (0, Bytes::new());
         };
-        self.cursor = self.behind(&range);
+        self.cursor = self.cursor_after(&range);
         (shard, range.start)
     }
 
     /// Where the cursor stands behind a shard.
-    fn behind(&self, range: &PlacementRange) -> Cursor {
+    fn cursor_after(&self, range: &PlacementRange) -> Cursor {
         // Only placements by range are bounded by keys.
         let (first, last) = match self.sharding {
             Sharding::Range => (self.request.start.clone(), self.request.end.clone()),
@@ -383,27 +383,27 @@ impl ScanStream {
         };
         match &range.end {
             _ if self.request.reverse && range.start <= first => Cursor::End,
-            _ if self.request.reverse => Cursor::Down(Some(range.start.clone())),
-            Some(end) if last.is_empty() || *end < last => Cursor::Up(end.clone()),
+            _ if self.request.reverse => Cursor::Backward(Some(range.start.clone())),
+            Some(end) if last.is_empty() || *end < last => Cursor::Forward(end.clone()),
             Some(_) | None => Cursor::End,
         }
     }
 
-    fn take(&mut self, message: proto::ScanReply) -> Result<(), ClientError> {
+    fn accept_message(&mut self, message: proto::ScanReply) -> Result<(), ClientError> {
         let Some(open) = &self.open else { return Ok(()) };
         if message.receipt.is_some() {
-            match delivered_from(message.receipt, &open.node) {
-                Ok(mut delivered) => {
-                    if *self.keyspace.get_or_insert(delivered.keyspace.unwrap_or_default())
-                        != delivered.keyspace.unwrap_or_default()
+            match meta_from(message.receipt, &open.node) {
+                Ok(mut meta) => {
+                    if *self.keyspace.get_or_insert(meta.keyspace.unwrap_or_default())
+                        != meta.keyspace.unwrap_or_default()
                     {
                         let text = "the keyspace was dropped and made anew while it was read".to_owned();
-                        return Err(self.broken(Failure::not_sent("UNKNOWN_KEYSPACE", text, None)));
+                        return Err(self.fail(Failure::not_sent("UNKNOWN_KEYSPACE", text, None)));
                     }
-                    self.reading.answered(&open.target, &mut delivered, open.served_at.as_deref());
-                    self.receipts.push(delivered.receipt);
+                    self.context.on_response(&open.target, &mut meta, open.served_at.as_deref());
+                    self.receipts.push(meta.receipt);
                 }
-                Err(failure) => return Err(self.broken(failure)),
+                Err(failure) => return Err(self.fail(failure)),
             }
         }
         self.ready.extend(message.entries);
@@ -416,10 +416,10 @@ impl ScanStream {
         self.ready.clear();
     }
 
-    fn broken(&mut self, failure: Failure) -> ClientError {
+    fn fail(&mut self, failure: Failure) -> ClientError {
         self.stop();
         if let Some(node) = &failure.node {
-            self.reading.inner.nodes.failed(node, &failure, Instant::now());
+            self.context.inner.pool.record_failure(node, &failure, Instant::now());
         }
         let message = format!("the scan broke off: {}: begin it again, or go on behind its position", failure.message);
         Failure { effect: Effect::None, message, ..failure }.into()
@@ -433,7 +433,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_prefix_ends_where_its_last_key_has_passed(
+        fn prefix_range_contains_exactly_the_prefixed_keys(
             prefix in prop::collection::vec(250_u8.., 1..4),
             rest in prop::collection::vec(any::<u8>(), 0..3),
             other in prop::collection::vec(250_u8.., 0..4),

@@ -9,7 +9,7 @@
 //! another client or process it goes on there. If the map is missing or of another keyspace than the token, the whole
 //! token travels: the server picks out its part, or refuses it, and never ignores it.
 
-use crate::{error::ClientError, keyspace::Keyspace, maps::Aim};
+use crate::{error::ClientError, keyspace::Keyspace, maps::ShardRoute};
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, ReadLevel, Receipt, Refused, SessionToken};
 use parking_lot::Mutex;
@@ -17,46 +17,46 @@ use std::{fmt, ops::Deref, sync::Arc};
 
 /// What one session has seen.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
+pub(crate) struct SessionState {
     token: Mutex<Option<SessionToken>>,
 }
 
-impl Memory {
+impl SessionState {
     /// Takes in a reply. A reply of another keyspace (the name was given anew) begins a new memory: the old one means
     /// nothing any more. One of a lower number is of a node that lags behind.
-    pub(crate) fn saw(&self, keyspace: KeyspaceId, receipt: &Receipt) {
-        let news = SessionToken::of(keyspace, receipt);
+    pub(crate) fn observe(&self, keyspace: KeyspaceId, receipt: &Receipt) {
+        let update = SessionToken::of(keyspace, receipt);
         let mut token = self.token.lock();
         match token.as_mut() {
-            Some(token) if token.keyspace == keyspace => drop(token.merge(&news)),
+            Some(token) if token.keyspace == keyspace => drop(token.merge(&update)),
             Some(token) if token.keyspace > keyspace => {}
-            Some(_) | None => *token = Some(news),
+            Some(_) | None => *token = Some(update),
         }
     }
 
     /// What a read of the shard that `aim` names must have seen.
-    pub(crate) fn for_read(&self, aim: Option<&Aim>) -> Bytes {
+    pub(crate) fn token_for(&self, route: Option<&ShardRoute>) -> Bytes {
         let token = self.token.lock();
         let Some(token) = token.as_ref() else {
-            return aim.map_or_else(Bytes::new, |aim| SessionToken::new(aim.keyspace).encode());
+            return route.map_or_else(Bytes::new, |route| SessionToken::new(route.keyspace).encode());
         };
-        let Some(aim) = aim.filter(|aim| aim.keyspace == token.keyspace) else { return token.encode() };
-        token.of_shard(aim.shard).encode()
+        let Some(route) = route.filter(|route| route.keyspace == token.keyspace) else { return token.encode() };
+        token.of_shard(route.shard).encode()
     }
 
-    /// As [`Memory::for_read`], of a handle that nobody asked to be a session: where its keyspace was made anew, it
+    /// As [`SessionState::token_for`], of a handle that nobody asked to be a session: where its keyspace was made anew, it
     /// begins anew.
-    pub(crate) fn for_read_anew(&self, aim: Option<&Aim>) -> Bytes {
-        match aim {
-            Some(aim) if self.keyspace().is_some_and(|seen| seen < aim.keyspace) => {
-                SessionToken::new(aim.keyspace).encode()
+    pub(crate) fn implicit_token_for(&self, route: Option<&ShardRoute>) -> Bytes {
+        match route {
+            Some(route) if self.keyspace().is_some_and(|seen| seen < route.keyspace) => {
+                SessionToken::new(route.keyspace).encode()
             }
-            aim => self.for_read(aim),
+            route => self.token_for(route),
         }
     }
 
     /// Has seen nothing.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn reset(&self) {
         *self.token.lock() = None;
     }
 
@@ -83,14 +83,14 @@ impl Memory {
 /// ```
 pub struct Session<M> {
     keyspace: Keyspace<M>,
-    memory: Arc<Memory>,
+    state: Arc<SessionState>,
 }
 
 impl<M> Session<M> {
-    pub(crate) fn begin(keyspace: &Keyspace<M>, memory: Memory) -> Self {
-        let memory = Arc::new(memory);
-        let keyspace = keyspace.clone().with_level(ReadLevel::Session).in_session(memory.clone());
-        Session { keyspace, memory }
+    pub(crate) fn begin(keyspace: &Keyspace<M>, state: SessionState) -> Self {
+        let state = Arc::new(state);
+        let keyspace = keyspace.clone().with_level(ReadLevel::Session).in_session(state.clone());
+        Session { keyspace, state }
     }
 
     /// Goes on with the session that gave the token, perhaps one of another process.
@@ -100,22 +100,22 @@ impl<M> Session<M> {
     /// reads and by writes.
     pub fn from_token(keyspace: &Keyspace<M>, token: &[u8]) -> Result<Self, ClientError> {
         let token = SessionToken::decode(token)
-            .map_err(|unreadable| Refused::Malformed { field: "session_token", problem: unreadable.to_string() })?;
+            .map_err(|error| Refused::Malformed { field: "session_token", problem: error.to_string() })?;
         // What is written next must win over what the session has seen, whoever's clock gave that its version.
-        keyspace.reading().inner.nodes.observe(token.stamp);
-        Ok(Self::begin(keyspace, Memory { token: Mutex::new(Some(token)) }))
+        keyspace.read_context().inner.pool.observe(token.stamp);
+        Ok(Self::begin(keyspace, SessionState { token: Mutex::new(Some(token)) }))
     }
 
     /// What the session has seen so far; empty: nothing.
     #[must_use]
     pub fn token(&self) -> Bytes {
-        self.memory.token.lock().as_ref().map(SessionToken::encode).unwrap_or_default()
+        self.state.token.lock().as_ref().map(SessionToken::encode).unwrap_or_default()
     }
 }
 
 impl<M> Clone for Session<M> {
     fn clone(&self) -> Self {
-        Session { keyspace: self.keyspace.clone(), memory: self.memory.clone() }
+        Session { keyspace: self.keyspace.clone(), state: self.state.clone() }
     }
 }
 
@@ -157,42 +157,42 @@ mod tests {
         }
     }
 
-    fn aim(shard: u64) -> Aim {
-        Aim { keyspace: KeyspaceId(7), shard: ShardId(shard), epoch: 1, leader: None, replicas: [].into() }
+    fn route_to(shard: u64) -> ShardRoute {
+        ShardRoute { keyspace: KeyspaceId(7), shard: ShardId(shard), epoch: 1, leader: None, replicas: [].into() }
     }
 
     #[test]
-    fn only_the_shard_asked_travels() {
-        let memory = Memory::default();
+    fn token_covers_only_the_target_shard() {
+        let state = SessionState::default();
         for (shard, index) in [(1, 5), (2, 9), (1, 4)] {
-            memory.saw(KeyspaceId(7), &receipt(shard, index));
+            state.observe(KeyspaceId(7), &receipt(shard, index));
         }
-        let token = SessionToken::decode(&memory.for_read(Some(&aim(1)))).unwrap();
+        let token = SessionToken::decode(&state.token_for(Some(&route_to(1)))).unwrap();
         assert_eq!((token.keyspace, token.shards.len(), token.stamp), (KeyspaceId(7), 1, Stamp(9)));
         assert_eq!(token.shards[&ShardId(1)].position.index, 5);
-        let unseen = SessionToken::decode(&memory.for_read(Some(&aim(3)))).unwrap();
+        let unseen = SessionToken::decode(&state.token_for(Some(&route_to(3)))).unwrap();
         assert!(unseen.shards.is_empty());
     }
 
     #[test]
-    fn a_keyspace_made_anew_begins_a_new_memory() {
-        let memory = Memory::default();
-        memory.saw(KeyspaceId(7), &receipt(1, 5));
-        memory.saw(KeyspaceId(8), &receipt(4, 1));
-        let token = memory.token.lock().clone().unwrap();
+    fn recreated_keyspace_resets_session() {
+        let state = SessionState::default();
+        state.observe(KeyspaceId(7), &receipt(1, 5));
+        state.observe(KeyspaceId(8), &receipt(4, 1));
+        let token = state.token.lock().clone().unwrap();
         assert_eq!((token.keyspace, token.shards.len()), (KeyspaceId(8), 1));
-        memory.saw(KeyspaceId(7), &receipt(1, 9));
-        assert_eq!(memory.token.lock().clone(), Some(token), "a node that lags behind answers of the dropped one");
+        state.observe(KeyspaceId(7), &receipt(1, 9));
+        assert_eq!(state.token.lock().clone(), Some(token), "a node that lags behind answers of the dropped one");
     }
 
     #[test]
-    fn without_a_map_of_its_keyspace_the_whole_token_travels() {
-        let memory = Memory::default();
-        assert!(memory.for_read(None).is_empty(), "nothing seen");
-        memory.saw(KeyspaceId(8), &receipt(4, 2));
-        memory.saw(KeyspaceId(8), &receipt(5, 2));
-        for aim in [None, Some(&aim(1))] {
-            let token = SessionToken::decode(&memory.for_read(aim)).unwrap();
+    fn whole_token_is_sent_without_matching_map() {
+        let state = SessionState::default();
+        assert!(state.token_for(None).is_empty(), "nothing seen");
+        state.observe(KeyspaceId(8), &receipt(4, 2));
+        state.observe(KeyspaceId(8), &receipt(5, 2));
+        for route in [None, Some(&route_to(1))] {
+            let token = SessionToken::decode(&state.token_for(route)).unwrap();
             assert_eq!((token.keyspace, token.shards.len()), (KeyspaceId(8), 2));
         }
     }

@@ -4,9 +4,9 @@ use crate::{
     failure::Failure,
     inner::Inner,
     map::Target,
-    read::Reading,
+    read::ReadContext,
     reply::level_to_proto,
-    retry::{Call, Repeat, Sending},
+    retry::{Attempt, Call, RetryPolicy},
     routing::Route,
 };
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use tonic::Streaming;
 /// One shard of a scan.
 #[derive(Debug)]
 pub(crate) struct ShardScan {
-    pub(crate) reading: Reading,
+    pub(crate) context: ReadContext,
     pub(crate) target: Target,
     pub(crate) request: proto::ScanRequest,
 }
@@ -26,7 +26,7 @@ impl Call for ShardScan {
     type Reply = (Option<proto::ScanReply>, Streaming<proto::ScanReply>);
 
     fn keyspace(&self) -> &Arc<str> {
-        &self.reading.keyspace
+        &self.context.keyspace
     }
 
     fn target(&self) -> &Target {
@@ -34,37 +34,37 @@ impl Call for ShardScan {
     }
 
     fn route(&self, default: Option<ReadLevel>) -> Route {
-        Route::of(self.reading.level.or(default))
+        Route::of(self.context.level.or(default))
     }
 
-    fn repeat(&self) -> Repeat {
-        Repeat::Freely
+    fn retry_policy(&self) -> RetryPolicy {
+        RetryPolicy::Always
     }
 
     fn bytes(&self) -> usize {
         self.request.start.len() + self.request.end.len()
     }
 
-    fn session_token(&self, sending: &Sending) -> Bytes {
-        self.reading.session_token(sending)
+    fn session_token(&self, attempt: &Attempt) -> Bytes {
+        self.context.session_token(attempt)
     }
 
-    async fn send(&self, inner: &Inner, sending: &Sending) -> Result<Self::Reply, Failure> {
-        let header = Some(inner.header(&self.reading.keyspace, sending.epoch(), self.session_token(sending)));
-        let level = Some(level_to_proto(self.reading.level_sent(sending.elapsed)));
-        open(sending, proto::ScanRequest { header, level, ..self.request.clone() }).await
+    async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
+        let header = Some(inner.header(&self.context.keyspace, attempt.epoch(), self.session_token(attempt)));
+        let level = Some(level_to_proto(self.context.level_sent(attempt.elapsed)));
+        open(attempt, proto::ScanRequest { header, level, ..self.request.clone() }).await
     }
 }
 
 /// Starts a scan on a node and waits for its first message.
 pub(crate) async fn open(
-    sending: &Sending,
+    attempt: &Attempt,
     request: proto::ScanRequest,
 ) -> Result<(Option<proto::ScanReply>, Streaming<proto::ScanReply>), Failure> {
     // The budget is for the first message, and `grpc-timeout` would end the whole stream: the caller waits, not the
     // server, and a stream that is dropped ends there too.
-    let failed = |status| Failure::from_status(&status, &sending.node.address);
-    let mut messages = sending.node.scans().scan(request).await.map_err(failed)?.into_inner();
-    let first = messages.message().await.map_err(failed)?;
+    let to_failure = |status| Failure::from_status(&status, &attempt.node.address);
+    let mut messages = attempt.node.scans().scan(request).await.map_err(to_failure)?.into_inner();
+    let first = messages.message().await.map_err(to_failure)?;
     Ok((first, messages))
 }

@@ -12,9 +12,9 @@
 //! gets no more to do.
 
 use crate::{
-    progress::Lost,
+    progress::CallFailure,
     read::Get,
-    retry::{Answered, Call, run},
+    retry::{Call, CallResponse, run},
 };
 use futures::future::{Either, select};
 use kvorum_api::Mode;
@@ -26,55 +26,55 @@ use std::{
 use tokio::time::{Instant, timeout};
 
 /// Reads that pay for one that is asked twice.
-const PRICE: u32 = 20;
+const READS_PER_HEDGE: u32 = 20;
 
 /// Of those that were never slow, so many are remembered.
-const SAVED_MAX: u32 = 10 * PRICE;
+const CREDIT_MAX: u32 = 10 * READS_PER_HEDGE;
 
 /// Longer than usual is so many times the mean of whoever answers fastest, and at least so long.
-const USUAL_TIMES: u32 = 4;
-const PATIENCE_MIN: Duration = Duration::from_millis(2);
+const HEDGE_DELAY_FACTOR: u32 = 4;
+const HEDGE_DELAY_MIN: Duration = Duration::from_millis(2);
 
 /// What there is for asking twice.
 #[derive(Debug, Default)]
-pub(crate) struct Savings(AtomicU32);
+pub(crate) struct HedgeBudget(AtomicU32);
 
-impl Savings {
+impl HedgeBudget {
     fn earn(&self) {
-        let more = |saved: u32| (saved < SAVED_MAX).then_some(saved + 1);
+        let more = |credit: u32| (credit < CREDIT_MAX).then_some(credit + 1);
         let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
     }
 
-    fn spend(&self) -> bool {
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |saved| saved.checked_sub(PRICE)).is_ok()
+    fn try_spend(&self) -> bool {
+        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |credit| credit.checked_sub(READS_PER_HEDGE)).is_ok()
     }
 }
 
 /// Sends a read, and if need be a second time to another replica.
-pub(crate) async fn run_get(get: &Get) -> Result<Answered<<Get as Call>::Reply>, Lost> {
-    let (inner, within) = (&get.reading.inner, get.reading.timeout);
-    let (nodes, began) = (&inner.nodes, Instant::now());
-    let mut first = pin!(run(inner, get, within));
-    if nodes.maps.mode(&get.reading.keyspace) != Some(Mode::Ap) {
+pub(crate) async fn run_get(get: &Get) -> Result<CallResponse<<Get as Call>::Reply>, CallFailure> {
+    let (inner, time_limit) = (&get.context.inner, get.context.timeout);
+    let (pool, started) = (&inner.pool, Instant::now());
+    let mut first = pin!(run(inner, get, time_limit));
+    if pool.cache.mode(&get.context.keyspace) != Some(Mode::Ap) {
         return first.await;
     }
-    inner.savings.earn();
-    let Some(usual) = nodes.usual_latency(&get.reading.keyspace, &get.target) else { return first.await };
-    if let Ok(answered) = timeout((usual * USUAL_TIMES).max(PATIENCE_MIN), &mut first).await {
-        return answered;
+    inner.hedge_budget.earn();
+    let Some(latency) = pool.best_latency(&get.context.keyspace, &get.target) else { return first.await };
+    if let Ok(response) = timeout((latency * HEDGE_DELAY_FACTOR).max(HEDGE_DELAY_MIN), &mut first).await {
+        return response;
     }
-    let other = get.asked_elsewhere();
-    if other.avoids().is_none() || !inner.savings.spend() {
+    let hedge = get.hedge();
+    if hedge.avoided_node().is_none() || !inner.hedge_budget.try_spend() {
         return first.await;
     }
-    tracing::debug!(slow = other.avoids().map(|address| &**address), "asks another replica as well");
-    let second = pin!(run(inner, &other, within.saturating_sub(began.elapsed())));
+    tracing::debug!(slow = hedge.avoided_node().map(|address| &**address), "asks another replica as well");
+    let second = pin!(run(inner, &hedge, time_limit.saturating_sub(started.elapsed())));
     match select(first, second).await {
-        Either::Left((Ok(answered), _)) => Ok(answered),
-        Either::Right((Ok(answered), _)) => {
+        Either::Left((Ok(response), _)) => Ok(response),
+        Either::Right((Ok(response), _)) => {
             // Its answer is not waited for, and so would say nothing of how slow it is.
-            other.avoids().iter().for_each(|slow| nodes.overtaken(slow, began.elapsed()));
-            Ok(answered)
+            hedge.avoided_node().iter().for_each(|slow| pool.record_overtaken(slow, started.elapsed()));
+            Ok(response)
         }
         Either::Left((Err(_), second)) => second.await,
         Either::Right((Err(_), first)) => first.await,
@@ -86,15 +86,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_read_in_twenty_is_asked_twice_at_most() {
-        let savings = Savings::default();
-        assert!(!savings.spend(), "nothing was saved yet");
+    fn at_most_one_read_in_twenty_is_hedged() {
+        let budget = HedgeBudget::default();
+        assert!(!budget.try_spend(), "nothing was saved yet");
         let spent = (0..10_000).filter(|_| {
-            savings.earn();
-            savings.spend()
+            budget.earn();
+            budget.try_spend()
         });
         assert_eq!(spent.count(), 500);
-        (0..10_000).for_each(|_| savings.earn());
-        assert_eq!((0..100).filter(|_| savings.spend()).count(), 10, "long calm does not pay for a flood");
+        (0..10_000).for_each(|_| budget.earn());
+        assert_eq!((0..100).filter(|_| budget.try_spend()).count(), 10, "long calm does not pay for a flood");
     }
 }

@@ -36,26 +36,26 @@ pub(crate) const OUTCOMES_AHEAD_LIMIT: &str = "outcomes_ahead_max";
 
 /// Gives sequences and knows the lowest unanswered one of each shard.
 #[derive(Debug)]
-pub(crate) struct Unanswered {
+pub(crate) struct InflightWrites {
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
     next: u64,
-    open: BTreeMap<u64, Place>,
+    open: BTreeMap<u64, Assignment>,
     /// Open ones that lie nowhere.
-    unplaced: BTreeSet<u64>,
-    lanes: BTreeMap<ShardId, Lane>,
-    ahead_max: usize,
+    unassigned: BTreeSet<u64>,
+    windows: BTreeMap<ShardId, ShardWindow>,
+    window_max: usize,
     /// The highest sequence given up per shard, and of those that lay nowhere any more.
     abandoned: BTreeMap<ShardId, u64>,
-    abandoned_somewhere: u64,
+    abandoned_unassigned: u64,
 }
 
 /// The writes of one shard.
 #[derive(Debug, Default)]
-struct Lane {
+struct ShardWindow {
     open: BTreeSet<u64>,
     /// Sent there after the oldest open one, and not open there any more.
     done: BTreeSet<u64>,
@@ -74,16 +74,16 @@ struct Waiter {
 
 /// A new write has to wait, behind those that came before it.
 #[derive(Debug)]
-pub(crate) struct NoRoom(pub(crate) Wait);
+pub(crate) struct WindowFull(pub(crate) WindowWait);
 
 /// A place in the line for room in a shard, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Wait {
-    tracker: Arc<Unanswered>,
+pub(crate) struct WindowWait {
+    tracker: Arc<InflightWrites>,
     granted: oneshot::Receiver<u64>,
 }
 
-impl Wait {
+impl WindowWait {
     /// The ticket of the write; `None` if the map has changed meanwhile, and it may belong elsewhere.
     pub(crate) async fn ticket(mut self) -> Option<Ticket> {
         let sequence = (&mut self.granted).await.ok()?;
@@ -91,197 +91,197 @@ impl Wait {
     }
 }
 
-impl Drop for Wait {
+impl Drop for WindowWait {
     fn drop(&mut self) {
         self.granted.close();
         if let Ok(sequence) = self.granted.try_recv() {
             // It was never sent.
-            self.tracker.state.lock().leave(sequence, false);
+            self.tracker.state.lock().release(sequence, false);
         }
     }
 }
 
 /// Where an open write was sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Place {
-    In {
+enum Assignment {
+    Shard {
         keyspace: Arc<str>,
         shard: ShardId,
     },
     /// To a shard that may not be its own any more, or that nobody knew.
-    Moved,
+    Unassigned,
 }
 
 /// What one shard is told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Floor {
+pub(crate) struct AckWatermark {
     /// Everything of this client below it has an outcome nobody will ask this shard for.
     pub(crate) lowest: u64,
     /// The highest sequence that was given up in it; 0 = none.
     pub(crate) abandoned: u64,
 }
 
-impl Unanswered {
+impl InflightWrites {
     pub(crate) fn new() -> Arc<Self> {
-        Self::with_ahead_max(OUTCOMES_AHEAD_MAX)
+        Self::with_window_max(OUTCOMES_AHEAD_MAX)
     }
 
-    fn with_ahead_max(ahead_max: usize) -> Arc<Self> {
+    fn with_window_max(window_max: usize) -> Arc<Self> {
         let state = State {
             next: 1,
             open: BTreeMap::new(),
-            unplaced: BTreeSet::new(),
-            lanes: BTreeMap::new(),
-            ahead_max,
+            unassigned: BTreeSet::new(),
+            windows: BTreeMap::new(),
+            window_max,
             abandoned: BTreeMap::new(),
-            abandoned_somewhere: 0,
+            abandoned_unassigned: 0,
         };
-        Arc::new(Unanswered { state: Mutex::new(state) })
+        Arc::new(InflightWrites { state: Mutex::new(state) })
     }
 
     /// The next sequence, unanswered until the ticket is dropped, of a write to this shard.
     ///
     /// # Errors
     /// Too many lie there between the oldest unanswered one and this one, or others wait already.
-    pub(crate) fn open_in(self: &Arc<Self>, keyspace: &Arc<str>, shard: ShardId) -> Result<Ticket, NoRoom> {
+    pub(crate) fn open_in(self: &Arc<Self>, keyspace: &Arc<str>, shard: ShardId) -> Result<Ticket, WindowFull> {
         let mut state = self.state.lock();
-        let ahead_max = state.ahead_max;
-        let lane = state.lanes.entry(shard).or_default();
-        if lane.ahead() >= ahead_max || !lane.waiting.is_empty() {
+        let window_max = state.window_max;
+        let window = state.windows.entry(shard).or_default();
+        if window.used() >= window_max || !window.waiting.is_empty() {
             let (grant, granted) = oneshot::channel();
-            lane.waiting.push_back(Waiter { keyspace: keyspace.clone(), granted: grant });
+            window.waiting.push_back(Waiter { keyspace: keyspace.clone(), granted: grant });
             // Those who came before may have gone.
-            state.tidy(shard);
+            state.advance(shard);
             drop(state);
-            return Err(NoRoom(Wait { tracker: self.clone(), granted }));
+            return Err(WindowFull(WindowWait { tracker: self.clone(), granted }));
         }
-        let sequence = state.open_lying_in(keyspace, shard);
+        let sequence = state.open_assigned(keyspace, shard);
         drop(state);
         Ok(Ticket { tracker: self.clone(), sequence })
     }
 
     /// The same of a write that goes to whoever answers: nobody knows yet which shard that is.
-    pub(crate) fn open_somewhere(self: &Arc<Self>) -> Ticket {
+    pub(crate) fn open_unassigned(self: &Arc<Self>) -> Ticket {
         let mut state = self.state.lock();
-        let sequence = state.open(Place::Moved);
-        state.unplaced.insert(sequence);
+        let sequence = state.open(Assignment::Unassigned);
+        state.unassigned.insert(sequence);
         drop(state);
         Ticket { tracker: self.clone(), sequence }
     }
 
     /// The floor of a shard; of `None`, the lowest of all.
-    pub(crate) fn floor(&self, shard: Option<ShardId>) -> Floor {
-        self.state.lock().floor(shard)
+    pub(crate) fn watermark(&self, shard: Option<ShardId>) -> AckWatermark {
+        self.state.lock().watermark(shard)
     }
 
     /// The floors of several shards at one moment.
-    pub(crate) fn floors(&self, shards: &BTreeSet<Option<ShardId>>) -> BTreeMap<Option<ShardId>, Floor> {
+    pub(crate) fn watermarks(&self, shards: &BTreeSet<Option<ShardId>>) -> BTreeMap<Option<ShardId>, AckWatermark> {
         let state = self.state.lock();
-        shards.iter().map(|shard| (*shard, state.floor(*shard))).collect()
+        shards.iter().map(|shard| (*shard, state.watermark(*shard))).collect()
     }
 
     /// The map of a keyspace changed: its open writes may belong elsewhere now. To be called before anybody routes by
     /// the new map.
-    pub(crate) fn unplace(&self, keyspace: &str) {
+    pub(crate) fn unassign(&self, keyspace: &str) {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         // Who waits for a place there may need one elsewhere, and asks again.
-        state.lanes.values_mut().for_each(|lane| lane.waiting.retain(|waiter| *waiter.keyspace != *keyspace));
-        for (sequence, place) in &mut state.open {
-            if let Place::In { keyspace: of, shard } = place
+        state.windows.values_mut().for_each(|window| window.waiting.retain(|waiter| *waiter.keyspace != *keyspace));
+        for (sequence, assignment) in &mut state.open {
+            if let Assignment::Shard { keyspace: of, shard } = assignment
                 && **of == *keyspace
             {
                 let shard = *shard;
-                *place = Place::Moved;
-                state.unplaced.insert(*sequence);
-                state.lanes.entry(shard).or_default().close(*sequence);
+                *assignment = Assignment::Unassigned;
+                state.unassigned.insert(*sequence);
+                state.windows.entry(shard).or_default().close(*sequence);
             }
         }
     }
 }
 
 impl State {
-    fn floor(&self, shard: Option<ShardId>) -> Floor {
+    fn watermark(&self, shard: Option<ShardId>) -> AckWatermark {
         let Some(shard) = shard else {
             let lowest = self.open.first_key_value().map_or(self.next, |(sequence, _)| *sequence);
             let abandoned = self.abandoned.values().copied().max().unwrap_or(0);
-            return Floor { lowest, abandoned: abandoned.max(self.abandoned_somewhere) };
+            return AckWatermark { lowest, abandoned: abandoned.max(self.abandoned_unassigned) };
         };
         let lowest = self.oldest(shard).unwrap_or(self.next);
-        let abandoned = self.abandoned.get(&shard).copied().unwrap_or(0).max(self.abandoned_somewhere);
-        Floor { lowest, abandoned }
+        let abandoned = self.abandoned.get(&shard).copied().unwrap_or(0).max(self.abandoned_unassigned);
+        AckWatermark { lowest, abandoned }
     }
 
-    fn leave(&mut self, sequence: u64, is_given_up: bool) {
-        let Some(place) = self.open.remove(&sequence) else { return };
-        match place {
-            Place::Moved => {
-                self.unplaced.remove(&sequence);
-                if is_given_up {
-                    self.abandoned_somewhere = self.abandoned_somewhere.max(sequence);
+    fn release(&mut self, sequence: u64, is_abandoned: bool) {
+        let Some(assignment) = self.open.remove(&sequence) else { return };
+        match assignment {
+            Assignment::Unassigned => {
+                self.unassigned.remove(&sequence);
+                if is_abandoned {
+                    self.abandoned_unassigned = self.abandoned_unassigned.max(sequence);
                 }
-                self.tidy_all();
+                self.advance_all();
             }
-            Place::In { shard, .. } => {
-                self.lanes.entry(shard).or_default().close(sequence);
-                if is_given_up {
+            Assignment::Shard { shard, .. } => {
+                self.windows.entry(shard).or_default().close(sequence);
+                if is_abandoned {
                     self.abandon(shard, sequence);
                 }
-                self.tidy(shard);
+                self.advance(shard);
             }
         }
     }
 
-    fn open(&mut self, place: Place) -> u64 {
+    fn open(&mut self, assignment: Assignment) -> u64 {
         let sequence = self.next;
         self.next += 1;
-        self.open.insert(sequence, place);
+        self.open.insert(sequence, assignment);
         sequence
     }
 
     /// The oldest one that may still be sent to this shard.
     fn oldest(&self, shard: ShardId) -> Option<u64> {
-        let in_shard = self.lanes.get(&shard).and_then(|lane| lane.open.first());
-        in_shard.into_iter().chain(self.unplaced.first()).min().copied()
+        let in_shard = self.windows.get(&shard).and_then(|window| window.open.first());
+        in_shard.into_iter().chain(self.unassigned.first()).min().copied()
     }
 
-    fn open_lying_in(&mut self, keyspace: &Arc<str>, shard: ShardId) -> u64 {
-        let sequence = self.open(Place::In { keyspace: keyspace.clone(), shard });
-        self.lanes.entry(shard).or_default().open.insert(sequence);
+    fn open_assigned(&mut self, keyspace: &Arc<str>, shard: ShardId) -> u64 {
+        let sequence = self.open(Assignment::Shard { keyspace: keyspace.clone(), shard });
+        self.windows.entry(shard).or_default().open.insert(sequence);
         sequence
     }
 
     /// Drops what does not count any more, and lets those go on who wait and for whom there is room.
-    fn tidy(&mut self, shard: ShardId) {
+    fn advance(&mut self, shard: ShardId) {
         loop {
             let oldest = self.oldest(shard).unwrap_or(self.next);
-            let Some(lane) = self.lanes.get_mut(&shard) else { return };
-            while lane.done.first().is_some_and(|first| *first < oldest) {
-                lane.done.pop_first();
+            let Some(window) = self.windows.get_mut(&shard) else { return };
+            while window.done.first().is_some_and(|first| *first < oldest) {
+                window.done.pop_first();
             }
-            if lane.open.is_empty() && lane.done.is_empty() && lane.waiting.is_empty() {
-                self.lanes.remove(&shard);
+            if window.open.is_empty() && window.done.is_empty() && window.waiting.is_empty() {
+                self.windows.remove(&shard);
                 return;
             }
-            if lane.ahead() >= self.ahead_max {
+            if window.used() >= self.window_max {
                 return;
             }
-            let Some(waiter) = lane.waiting.pop_front() else { return };
+            let Some(waiter) = window.waiting.pop_front() else { return };
             if waiter.granted.is_closed() {
                 continue;
             }
-            let sequence = self.open_lying_in(&waiter.keyspace, shard);
+            let sequence = self.open_assigned(&waiter.keyspace, shard);
             if waiter.granted.send(sequence).is_err() {
                 // It went just now, and nothing was ever sent under it.
                 self.open.remove(&sequence);
-                self.lanes.entry(shard).or_default().open.remove(&sequence);
+                self.windows.entry(shard).or_default().open.remove(&sequence);
             }
         }
     }
 
-    fn tidy_all(&mut self) {
-        let shards: Vec<ShardId> = self.lanes.keys().copied().collect();
-        shards.into_iter().for_each(|shard| self.tidy(shard));
+    fn advance_all(&mut self) {
+        let shards: Vec<ShardId> = self.windows.keys().copied().collect();
+        shards.into_iter().for_each(|shard| self.advance(shard));
     }
 
     fn abandon(&mut self, shard: ShardId, sequence: u64) {
@@ -290,8 +290,8 @@ impl State {
     }
 }
 
-impl Lane {
-    fn ahead(&self) -> usize {
+impl ShardWindow {
+    fn used(&self) -> usize {
         self.open.len() + self.done.len()
     }
 
@@ -305,7 +305,7 @@ impl Lane {
 /// Holds one sequence open.
 #[derive(Debug)]
 pub(crate) struct Ticket {
-    tracker: Arc<Unanswered>,
+    tracker: Arc<InflightWrites>,
     sequence: u64,
 }
 
@@ -315,41 +315,41 @@ impl Ticket {
     }
 
     /// Its write goes to this shard now.
-    pub(crate) fn place(&self, keyspace: &Arc<str>, shard: ShardId) {
+    pub(crate) fn assign(&self, keyspace: &Arc<str>, shard: ShardId) {
         let mut state = self.tracker.state.lock();
-        let Some(place) = state.open.get_mut(&self.sequence) else { return };
-        let before = std::mem::replace(place, Place::In { keyspace: keyspace.clone(), shard });
+        let Some(assignment) = state.open.get_mut(&self.sequence) else { return };
+        let before = std::mem::replace(assignment, Assignment::Shard { keyspace: keyspace.clone(), shard });
         match before {
-            Place::In { shard: same, .. } if same == shard => return,
+            Assignment::Shard { shard: same, .. } if same == shard => return,
             // A copy may still be on its way to the former shard.
-            Place::In { shard: former, .. } => {
-                state.lanes.entry(former).or_default().close(self.sequence);
+            Assignment::Shard { shard: former, .. } => {
+                state.windows.entry(former).or_default().close(self.sequence);
                 state.abandon(former, self.sequence);
-                state.tidy(former);
+                state.advance(former);
             }
-            Place::Moved => {
-                state.unplaced.remove(&self.sequence);
-                state.abandoned_somewhere = state.abandoned_somewhere.max(self.sequence);
+            Assignment::Unassigned => {
+                state.unassigned.remove(&self.sequence);
+                state.abandoned_unassigned = state.abandoned_unassigned.max(self.sequence);
             }
         }
-        let lane = state.lanes.entry(shard).or_default();
-        lane.done.remove(&self.sequence);
-        lane.open.insert(self.sequence);
-        if before == Place::Moved {
+        let window = state.windows.entry(shard).or_default();
+        window.done.remove(&self.sequence);
+        window.open.insert(self.sequence);
+        if before == Assignment::Unassigned {
             // It held every shard back.
-            state.tidy_all();
+            state.advance_all();
         }
     }
 
     /// Its outcome is known, or it provably never happens: dropping it then gives nothing up.
-    pub(crate) fn settle(&self) {
-        self.tracker.state.lock().leave(self.sequence, false);
+    pub(crate) fn complete(&self) {
+        self.tracker.state.lock().release(self.sequence, false);
     }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.tracker.state.lock().leave(self.sequence, true);
+        self.tracker.state.lock().release(self.sequence, true);
     }
 }
 

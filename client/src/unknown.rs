@@ -46,16 +46,16 @@ impl UnknownWrite {
         self.retry_within(timeout).await
     }
 
-    /// Asks again under the same id, for at most `within`.
+    /// Asks again under the same id, for at most `timeout`.
     ///
     /// # Errors
     /// As [`UnknownWrite::retry`].
-    pub async fn retry_within(self, within: Duration) -> Result<Written, ClientError> {
-        match self.call.send_until(within).await {
+    pub async fn retry_within(self, timeout: Duration) -> Result<Written, ClientError> {
+        match self.call.send_until(timeout).await {
             Ok(outcome) => outcome,
-            Err(lost) => {
-                let failure = Failure { effect: Effect::Unknown, ..lost.failure };
-                Err(ClientError::Unknown(Box::new(UnknownWrite { failure, timeout: within, ..self })))
+            Err(error) => {
+                let failure = Failure { effect: Effect::Unknown, ..error.failure };
+                Err(ClientError::Unknown(Box::new(UnknownWrite { failure, timeout, ..self })))
             }
         }
     }

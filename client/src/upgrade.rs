@@ -3,7 +3,7 @@
 use crate::{
     admin::{Admin, Stub},
     error::ClientError,
-    write::timed,
+    write::with_timeout,
 };
 use kvorum_api::proto;
 
@@ -16,7 +16,7 @@ impl Admin {
     /// Nobody answered.
     pub async fn upgrade_status(&self) -> Result<UpgradeReply, ClientError> {
         let request = proto::UpgradeStatusRequest {};
-        self.look_up(async |mut admin: Stub, budget| admin.upgrade_status(timed(request, budget)).await).await
+        self.lookup(async |mut admin: Stub, budget| admin.upgrade_status(with_timeout(request, budget)).await).await
     }
 
     /// Has the cluster apply the newest behaviour that every node can. It is not taken back.
@@ -25,6 +25,6 @@ impl Admin {
     /// Of kind [`crate::FailureKind::Request`] if a node does not answer or has not said what it can.
     pub async fn finalize_upgrade(&self) -> Result<UpgradeReply, ClientError> {
         let request = proto::FinalizeUpgradeRequest {};
-        self.change(async |mut admin: Stub, budget| admin.finalize_upgrade(timed(request, budget)).await).await
+        self.change(async |mut admin: Stub, budget| admin.finalize_upgrade(with_timeout(request, budget)).await).await
     }
 }

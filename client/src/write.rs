@@ -15,7 +15,7 @@ use crate::{
     operation::{Condition, Delete, Increment, Operation, Put, check_key, check_value},
     reply::{Incremented, Written, incremented_from},
     request_id::RequestId,
-    session::Memory,
+    session::SessionState,
 };
 use bytes::Bytes;
 use kvorum_api::{Refused, WriteAck, limits, proto};
@@ -27,23 +27,23 @@ use tonic::Request;
 #[must_use = "a write is sent when it is awaited"]
 #[derive(Debug)]
 pub struct Write<O, M = Cp> {
-    pub(crate) writing: Writing,
+    pub(crate) context: WriteContext,
     pub(crate) operation: O,
     pub(crate) mode: PhantomData<M>,
 }
 
 /// What every write of one keyspace shares.
 #[derive(Clone, Debug)]
-pub(crate) struct Writing {
+pub(crate) struct WriteContext {
     pub(crate) inner: Arc<Inner>,
     pub(crate) keyspace: Arc<str>,
     pub(crate) timeout: Duration,
     pub(crate) identity: Identity,
     /// `None` = the keyspace's own.
     pub(crate) ack: Option<WriteAck>,
-    pub(crate) session: Option<Arc<Memory>>,
+    pub(crate) session: Option<Arc<SessionState>>,
     /// Of the handle itself, for a keyspace that is read at level `session` unless said otherwise.
-    pub(crate) own: Arc<Memory>,
+    pub(crate) implicit_session: Arc<SessionState>,
 }
 
 /// Several operations of which all happen or none.
@@ -70,7 +70,7 @@ pub(crate) enum Body {
 impl<O, M> Write<O, M> {
     /// Total time over all attempts.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.writing.timeout = timeout;
+        self.context.timeout = timeout;
         self
     }
 
@@ -83,7 +83,7 @@ impl<O, M> Write<O, M> {
 impl<O> Write<O, Ap> {
     /// On how many replicas it must be durable before it is answered; the keyspace's own unless a write says so.
     pub fn ack(mut self, ack: WriteAck) -> Self {
-        self.writing.ack = Some(ack);
+        self.context.ack = Some(ack);
         self
     }
 }
@@ -93,13 +93,13 @@ impl<O> Write<O> {
     /// id it was sent with. If it had been applied, its first outcome is answered. The result stays unknown until it
     /// is answered, however the attempts end.
     pub fn request_id(mut self, id: RequestId) -> Self {
-        self.writing.identity = Identity::Given(id);
+        self.context.identity = Identity::Given(id);
         self
     }
 
     /// Sends it without a request id: once, never repeated after an unknown outcome, and nothing is remembered.
     pub fn without_request_id(mut self) -> Self {
-        self.writing.identity = Identity::None;
+        self.context.identity = Identity::None;
         self
     }
 }
@@ -176,82 +176,82 @@ impl Write<Batch> {
     }
 }
 
-type Sent<T> = Pin<Box<dyn Future<Output = Result<T, ClientError>> + Send>>;
+type WriteFuture<T> = Pin<Box<dyn Future<Output = Result<T, ClientError>> + Send>>;
 
 impl<M> IntoFuture for Write<Put, M> {
     type Output = Result<Written, ClientError>;
-    type IntoFuture = Sent<Written>;
+    type IntoFuture = WriteFuture<Written>;
 
     fn into_future(self) -> Self::IntoFuture {
         let body = Body::Put(self.operation.0);
-        Box::pin(start(self.writing, body))
+        Box::pin(start(self.context, body))
     }
 }
 
 impl<M> IntoFuture for Write<Delete, M> {
     type Output = Result<Written, ClientError>;
-    type IntoFuture = Sent<Written>;
+    type IntoFuture = WriteFuture<Written>;
 
     fn into_future(self) -> Self::IntoFuture {
         let body = Body::Delete(self.operation.0);
-        Box::pin(start(self.writing, body))
+        Box::pin(start(self.context, body))
     }
 }
 
 impl<M> IntoFuture for Write<Increment, M> {
     type Output = Result<Incremented, ClientError>;
-    type IntoFuture = Sent<Incremented>;
+    type IntoFuture = WriteFuture<Incremented>;
 
     fn into_future(self) -> Self::IntoFuture {
         let body = Body::Increment(self.operation.0);
-        Box::pin(async move { incremented_from(start(self.writing, body).await?) })
+        Box::pin(async move { incremented_from(start(self.context, body).await?) })
     }
 }
 
 impl IntoFuture for Write<Element, Ap> {
     type Output = Result<Written, ClientError>;
-    type IntoFuture = Sent<Written>;
+    type IntoFuture = WriteFuture<Written>;
 
     fn into_future(self) -> Self::IntoFuture {
         let body = Body::Batch(vec![self.operation.0]);
-        Box::pin(start(self.writing, body))
+        Box::pin(start(self.context, body))
     }
 }
 
 impl IntoFuture for Write<Batch> {
     type Output = Result<Written, ClientError>;
-    type IntoFuture = Sent<Written>;
+    type IntoFuture = WriteFuture<Written>;
 
     fn into_future(self) -> Self::IntoFuture {
         let body = Body::Batch(self.operation.0);
-        Box::pin(start(self.writing, body))
+        Box::pin(start(self.context, body))
     }
 }
 
 /// Sends a write, under an id of its own unless it was given one or asked for none.
-pub(crate) async fn start(writing: Writing, body: Body) -> Result<Written, ClientError> {
+pub(crate) async fn start(context: WriteContext, body: Body) -> Result<Written, ClientError> {
     check(&body)?;
-    let (within, began) = (writing.timeout, Instant::now());
-    let is_fresh = matches!(writing.identity, Identity::Fresh);
-    let mut call = WriteCall::new(writing, body);
-    let lost = match call.send_until(within).await {
+    let (timeout, started) = (context.timeout, Instant::now());
+    let is_fresh = matches!(context.identity, Identity::Fresh);
+    let mut call = WriteCall::new(context, body);
+    let error = match call.send_until(timeout).await {
         Ok(outcome) => return outcome,
-        Err(lost) => lost,
+        Err(error) => error,
     };
     // An id refused as too old at its very first sending was never executed: nothing else was sent under it. It happens
     // when this machine slept. New stamps, a new id, once.
-    if is_fresh && lost.sent == 1 && lost.failure.is(REQUEST_ID_EXPIRED) {
+    if is_fresh && error.sent == 1 && error.failure.is(REQUEST_ID_EXPIRED) {
         call.renew();
-        return match call.send_until(within.saturating_sub(began.elapsed())).await {
+        return match call.send_until(timeout.saturating_sub(started.elapsed())).await {
             Ok(outcome) => outcome,
-            Err(lost) => Err(call.lost(lost, within)),
+            Err(error) => Err(call.into_error(error, timeout)),
         };
     }
-    Err(call.lost(lost, within))
+    Err(call.into_error(error, timeout))
 }
 
 /// The request with its deadline in the `grpc-timeout` header.
-pub(crate) fn timed<T>(message: T, budget: Duration) -> Request<T> {
+pub(crate) fn with_timeout<T>(message: T, budget: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(budget);
     request

@@ -8,10 +8,10 @@
 //! ```
 
 use crate::{
-    args::{Batch, Form, Globals},
-    exit::{CONDITION_FAILED, Usage, complain},
+    args::{Batch, Globals, OutputFormat},
+    exit::{CONDITION_FAILED, Usage, print_stderr},
     output::{Output, batch_json, escaped, status_word},
-    session::Access,
+    session::KeyspaceAccess,
     text,
 };
 use anyhow::Context as _;
@@ -117,7 +117,7 @@ impl Conditions {
 
 pub async fn run(globals: &Globals, output: &Output, batch: Batch) -> anyhow::Result<ExitCode> {
     let operations = read(&batch.file)?;
-    let access = Access::open(globals)?;
+    let access = KeyspaceAccess::open(globals)?;
     let mut write = access.batch().operations(operations);
     if let Some(id) = globals.request_id {
         write = write.request_id(id);
@@ -125,23 +125,23 @@ pub async fn run(globals: &Globals, output: &Output, batch: Batch) -> anyhow::Re
     let (applied, written) = match write.await {
         Ok(written) => (true, written),
         Err(ClientError::NotApplied(refused)) => {
-            complain(&format!("error: {refused}; nothing of the batch happened"));
+            print_stderr(&format!("error: {refused}; nothing of the batch happened"));
             (false, refused.answer)
         }
-        Err(error) => return access.keeping(Err(error)),
+        Err(error) => return access.finish(Err(error)),
     };
-    access.keep()?;
+    access.save_session()?;
     output.receipt(&written.receipt);
-    match output.form {
-        Form::Json => output.json(&batch_json(applied, &written))?,
-        Form::Table | Form::Raw => output.line(&results_text(&written))?,
+    match output.format {
+        OutputFormat::Json => output.json(&batch_json(applied, &written))?,
+        OutputFormat::Table | OutputFormat::Raw => output.line(&results_text(&written))?,
     }
     Ok(if applied { ExitCode::SUCCESS } else { ExitCode::from(CONDITION_FAILED) })
 }
 
 fn results_text(written: &Written) -> String {
-    let line = |(place, result): (usize, &OperationResult)| {
-        let mut text = format!("{}\t{}", place + 1, status_word(result.status));
+    let line = |(index, result): (usize, &OperationResult)| {
+        let mut text = format!("{}\t{}", index + 1, status_word(result.status));
         if let Some(number) = result.number {
             text.push_str(&format!("\t{number}"));
         }
@@ -208,7 +208,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_lines_of_the_manual_are_read() {
+    fn documented_lines_parse() {
         let lines = [
             r#"{"op":"put", "key":"a", "value":"1", "ttl":"30s", "if_absent":true}"#,
             r#"{"op":"put", "key":{"b64":"/wA="}, "value":{"utf8":"x"}, "if_value":"old", "prev":true}"#,
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_says_something_else_is_refused() {
+    fn invalid_lines_are_rejected() {
         let lines = [
             r#"{"op":"put", "key":"a"}"#,
             r#"{"op":"put", "key":"a", "value":"1", "tttl":"30s"}"#,
@@ -239,17 +239,17 @@ mod tests {
 
     /// What is read names its operation and nothing unknown.
     #[test]
-    fn fuzz_any_line_is_refused_or_is_an_operation() {
-        let sound = [
+    fn fuzz_line_is_rejected_or_is_an_operation() {
+        let valid = [
             r#"{"op":"put","key":"a","value":"1","ttl":"30s","if_absent":true}"#,
             r#"{"op":"put","key":{"b64":"/wA="},"value":{"utf8":"x"},"if_value":"old","prev":true}"#,
             r#"{"op":"del","key":"b","if_version":"116139213283328000-1-1"}"#,
             r#"{"op":"incr","key":"n","by":-5}"#,
         ];
         bolero::check!().with_iterations(3_000).with_max_len(40).for_each(|input: &[u8]| {
-            let place = input.first().map_or(0, |byte| usize::from(*byte) % sound.len());
+            let index = input.first().map_or(0, |byte| usize::from(*byte) % valid.len());
             let rest = input.get(1..).unwrap_or_default();
-            for bytes in [input.to_vec(), crate::typed::miswritten(sound[place], rest)] {
+            for bytes in [input.to_vec(), crate::typed::mutate(valid[index], rest)] {
                 let line = String::from_utf8_lossy(&bytes);
                 if parse(&line).is_ok() {
                     let read: serde_json::Value = serde_json::from_str(&line).unwrap();
@@ -262,7 +262,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_line_makes_the_parser_panic(line in ".*") {
+        fn parser_never_panics(line in ".*") {
             let _ = parse(&line);
         }
     }

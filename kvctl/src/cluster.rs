@@ -4,12 +4,12 @@
 
 use crate::{
     TIMEOUT_DEFAULT,
-    args::{ClusterStatus, Form, Globals},
+    args::{ClusterStatus, Globals, OutputFormat},
     client,
-    exit::{UNAVAILABLE, complain},
-    facts::Facts,
+    exit::{UNAVAILABLE, print_stderr},
+    facts::ShardStatuses,
     output::Output,
-    status::{journal_text, leads, node_json, state_text},
+    status::{journal_text, leader_count, node_json, state_text},
     table::{or_dash, staleness_text, table, text_or_dash},
 };
 use kvorum_api::proto::{KeyspaceDescription, NodeStatusReply, ReplicaStatus};
@@ -27,26 +27,26 @@ pub async fn status(globals: &Globals, output: &Output, flags: ClusterStatus) ->
     let client = client(globals, TIMEOUT_DEFAULT)?;
     let mut reports = client.cluster_status().await;
     reports.sort_by_key(|report| report.status.as_ref().map_or(u64::MAX, |status| status.node));
-    let answered = reports.iter().filter(|report| report.status.is_ok()).count();
+    let responded = reports.iter().filter(|report| report.status.is_ok()).count();
     // The default endpoints fit a cluster of three: with fewer nodes, nobody misses the rest.
-    let strangers: Vec<NodeReport> = reports.extract_if(.., |report| answered > 0 && !report.is_member).collect();
-    match output.form {
-        Form::Json => {
+    let non_members: Vec<NodeReport> = reports.extract_if(.., |report| responded > 0 && !report.is_member).collect();
+    match output.format {
+        OutputFormat::Json => {
             let nodes: Vec<Value> = reports.iter().map(node_json).collect();
             output.json(&json!({ "nodes": nodes }))?;
         }
-        Form::Table | Form::Raw => {
+        OutputFormat::Table | OutputFormat::Raw => {
             output.line(&nodes_table(&reports))?;
             if flags.shards {
                 output.line(&format!("\n{}", replicas_table(&reports)))?;
             }
         }
     }
-    if answered == 0 {
-        complain("error: no node answered: are they started, and are the endpoints right?");
+    if responded == 0 {
+        print_stderr("error: no node answered: are they started, and are the endpoints right?");
         return Ok(ExitCode::from(UNAVAILABLE));
     }
-    warn(output, &reports, &strangers);
+    print_warnings(output, &reports, &non_members);
     if reports.len() >= REPLICAS_SAFE as usize {
         // The status is printed; a list that cannot be had only costs this advice.
         client.admin().keyspaces(&[]).await.unwrap_or_default().iter().for_each(warn_of_few_replicas);
@@ -57,40 +57,43 @@ pub async fn status(globals: &Globals, output: &Output, flags: ClusterStatus) ->
 fn warn_of_few_replicas(keyspace: &KeyspaceDescription) {
     if keyspace.wish.as_ref().is_some_and(|spec| spec.replicas < REPLICAS_SAFE) {
         let name = &keyspace.name;
-        complain(&format!(
+        print_stderr(&format!(
             "warning: keyspace {name} has 1 replica and is lost with one node, though the cluster could hold \
              {REPLICAS_SAFE}: run `kvctl keyspace alter {name} --replicas {REPLICAS_SAFE}`"
         ));
     }
 }
 
-fn warn(output: &Output, reports: &[NodeReport], strangers: &[NodeReport]) {
+fn print_warnings(output: &Output, reports: &[NodeReport], non_members: &[NodeReport]) {
     for report in reports {
         if let Err(failure) = &report.status {
-            complain(&format!("warning: {}: {}", report.address, failure.message));
+            print_stderr(&format!("warning: {}: {}", report.address, failure.message));
         }
     }
-    let diverged = Facts::of(reports).diverged();
+    let diverged = ShardStatuses::of(reports).diverged();
     if !diverged.is_empty() {
         let named: Vec<String> = diverged.iter().take(NAMED_MAX).map(u64::to_string).collect();
         let count = diverged.len();
-        complain(&format!(
+        print_stderr(&format!(
             "warning: replicas of {count} shard(s) hold different things at one position: {}",
             named.join(", ")
         ));
     }
-    for short in short(reports) {
-        complain(&format!("warning: {short}"));
+    for shard in under_replicated(reports) {
+        print_stderr(&format!("warning: {shard}"));
     }
     if !output.quiet {
-        for stranger in strangers {
-            complain(&format!("note: {} does not answer, and no node of this cluster names it", stranger.address));
+        for non_member in non_members {
+            print_stderr(&format!(
+                "note: {} does not answer, and no node of this cluster names it",
+                non_member.address
+            ));
         }
     }
 }
 
 /// Shards that have too few replicas, as the nodes see it: each once, by whoever has the newest map.
-pub fn short(reports: &[NodeReport]) -> Vec<String> {
+pub fn under_replicated(reports: &[NodeReport]) -> Vec<String> {
     let statuses = reports.iter().filter_map(|report| report.status.as_ref().ok());
     let newest = statuses.max_by_key(|status| (status.map_revision, status.short.len()));
     newest.map_or_else(Vec::new, |status| status.short.clone())
@@ -125,7 +128,7 @@ fn node_row(address: &str, status: &NodeStatusReply) -> [String; 12] {
         address.to_owned(),
         text_or_dash(&status.zone),
         status.replicas.len().to_string(),
-        leads(status).to_string(),
+        leader_count(status).to_string(),
         open().count().to_string(),
         if following().count() == 0 { "-".to_owned() } else { staleness_text(stalest.filter(|_| !is_unknown)) },
         status.map_revision.to_string(),

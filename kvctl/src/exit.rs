@@ -43,12 +43,12 @@ pub struct NotFound(pub String);
 /// What was asked was done, and what it was to lead to has not come yet.
 #[derive(Debug, Error)]
 #[error("{0}")]
-pub struct NotYet(pub String);
+pub struct Incomplete(pub String);
 
 /// What was asked was taken back or given up: everything is as it was.
 #[derive(Debug, Error)]
 #[error("{0}")]
-pub struct Undone(pub String);
+pub struct RolledBack(pub String);
 
 /// Prints the error, if there is one, and names the exit code.
 pub fn code_of(outcome: anyhow::Result<ExitCode>) -> ExitCode {
@@ -62,29 +62,29 @@ pub fn code_of(outcome: anyhow::Result<ExitCode>) -> ExitCode {
     }
     let client = error.chain().find_map(|cause| cause.downcast_ref::<ClientError>());
     // The library and the server name the field of the request, not the flag.
-    complain(&format!("error: {error:#}").replace("say full_scan", "say --full-scan"));
+    print_stderr(&format!("error: {error:#}").replace("say full_scan", "say --full-scan"));
     if let Some(id) = client.and_then(ClientError::request_id) {
-        complain(&format!(
+        print_stderr(&format!(
             "hint: it may have happened, or may still. The same command with --request-id {id} settles it: it is applied \
              at most once, and a first outcome is answered again (within ten minutes)"
         ));
     }
     if client.and_then(ClientError::failure).is_some_and(|failure| failure.reason == "UNKNOWN_KEYSPACE") {
-        complain("hint: choose one with -k NAME, or for good with KVCTL_KEYSPACE");
+        print_stderr("hint: choose one with -k NAME, or for good with KVCTL_KEYSPACE");
     }
     let code = match client {
         Some(client) => code_of_client(client),
         None if error.chain().any(|cause| cause.is::<Usage>()) => USAGE,
         None if error.chain().any(|cause| cause.is::<NotFound>()) => NOT_FOUND,
-        None if error.chain().any(|cause| cause.is::<NotYet>()) => UNKNOWN,
-        None if error.chain().any(|cause| cause.is::<Undone>()) => UNAVAILABLE,
+        None if error.chain().any(|cause| cause.is::<Incomplete>()) => UNKNOWN,
+        None if error.chain().any(|cause| cause.is::<RolledBack>()) => UNAVAILABLE,
         None => LOCAL,
     };
     ExitCode::from(code)
 }
 
 /// Writes lines on stderr, with other control characters escaped. A failure to write is ignored.
-pub fn complain(lines: &str) {
+pub fn print_stderr(lines: &str) {
     let shown = |letter: char| match letter.is_control() && letter != '\n' {
         true => letter.escape_default().to_string(),
         false => letter.to_string(),

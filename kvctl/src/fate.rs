@@ -6,30 +6,30 @@
 //! ```
 
 use crate::{
-    args::{Drain, Form},
-    exit::{NotYet, Usage, complain},
+    args::{Drain, OutputFormat},
+    exit::{Incomplete, Usage, print_stderr},
     foresee,
     node::node_state_text,
-    operator::held_up,
+    operator::blockers,
     output::Output,
 };
 use kvorum_api::proto::NodeDescription;
-use kvorum_client::{ClientError, NodeFate, NodeId, admin::Admin, operators::ChangeReply};
+use kvorum_client::{ClientError, NodeId, NodeState, admin::Admin, operators::ChangeReply};
 use serde_json::json;
 use std::{process::ExitCode, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// Between two looks at a node that is waited for.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Nodes that a new one is told of.
-const GUIDES_MAX: usize = 3;
+const SEEDS_MAX: usize = 3;
 
 pub async fn add(admin: &Admin, output: &Output, address: Option<String>) -> anyhow::Result<ExitCode> {
     let nodes = admin.nodes().await?;
     let member = address.as_ref().and_then(|address| {
-        let is_there = |node: &&NodeDescription| node.peer == *address || node.client == *address;
-        nodes.iter().find(is_there).map(|node| (node, address))
+        let has_address = |node: &&NodeDescription| node.peer == *address || node.client == *address;
+        nodes.iter().find(has_address).map(|node| (node, address))
     });
     if let Some((member, address)) = member {
         let (id, state) = (member.id, &member.liveness);
@@ -39,11 +39,11 @@ pub async fn add(admin: &Admin, output: &Output, address: Option<String>) -> any
         ))
         .into());
     }
-    let mut guides: Vec<&NodeDescription> = nodes.iter().filter(|node| node.state == "active").collect();
-    guides.sort_by_key(|node| (node.liveness != "alive", node.id));
-    let join: Vec<&str> = guides.iter().take(GUIDES_MAX).map(|node| node.peer.as_str()).collect();
+    let mut seeds: Vec<&NodeDescription> = nodes.iter().filter(|node| node.state == "active").collect();
+    seeds.sort_by_key(|node| (node.liveness != "alive", node.id));
+    let join: Vec<&str> = seeds.iter().take(SEEDS_MAX).map(|node| node.peer.as_str()).collect();
     let command = format!("kvd --config node.toml --join {} --cluster-key cluster.key", join.join(","));
-    if output.form == Form::Json {
+    if output.format == OutputFormat::Json {
         output.json(&json!({ "command": command, "join": join }))?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -58,34 +58,34 @@ pub async fn add(admin: &Admin, output: &Output, address: Option<String>) -> any
     Ok(ExitCode::SUCCESS)
 }
 
-pub async fn drain(admin: &Admin, output: &Output, wanted: Drain) -> anyhow::Result<ExitCode> {
-    let reply = admin.change_node(NodeId(wanted.id), NodeFate::Draining, wanted.dry_run).await?;
-    if wanted.dry_run {
+pub async fn drain(admin: &Admin, output: &Output, args: Drain) -> anyhow::Result<ExitCode> {
+    let reply = admin.change_node(NodeId(args.id), NodeState::Draining, args.dry_run).await?;
+    if args.dry_run {
         return foresee::show(output, &reply);
     }
-    let Some(patience) = wanted.waiting.wait else { return changed(output, wanted.id, &reply) };
+    let Some(timeout) = args.waiting.wait else { return changed(output, args.id, &reply) };
     let is_empty = |node: Option<&NodeDescription>| node.is_none_or(|node| node.replicas == 0 && !node.metadata_voter);
-    wait(admin, output, wanted.id, patience, is_empty).await?;
-    done(output, wanted.id, "drained", "is empty: it can be stopped, and then forgotten")
+    wait(admin, output, args.id, timeout, is_empty).await?;
+    done(output, args.id, "drained", "is empty: it can be stopped, and then forgotten")
 }
 
 pub async fn recommission(admin: &Admin, output: &Output, id: u64, is_dry_run: bool) -> anyhow::Result<ExitCode> {
-    let reply = admin.change_node(NodeId(id), NodeFate::Active, is_dry_run).await?;
+    let reply = admin.change_node(NodeId(id), NodeState::Active, is_dry_run).await?;
     if is_dry_run { foresee::show(output, &reply) } else { changed(output, id, &reply) }
 }
 
-pub async fn forget(admin: &Admin, output: &Output, wanted: Drain) -> anyhow::Result<ExitCode> {
-    let reply = admin.change_node(NodeId(wanted.id), NodeFate::Forgotten, wanted.dry_run).await?;
-    if wanted.dry_run {
+pub async fn forget(admin: &Admin, output: &Output, args: Drain) -> anyhow::Result<ExitCode> {
+    let reply = admin.change_node(NodeId(args.id), NodeState::Forgotten, args.dry_run).await?;
+    if args.dry_run {
         return foresee::show(output, &reply);
     }
-    match wanted.waiting.wait {
-        Some(patience) if reply.node.is_some() => {
-            wait(admin, output, wanted.id, patience, |node| node.is_none()).await?;
-            done(output, wanted.id, "forgotten", "is forgotten")
+    match args.waiting.wait {
+        Some(timeout) if reply.node.is_some() => {
+            wait(admin, output, args.id, timeout, |node| node.is_none()).await?;
+            done(output, args.id, "forgotten", "is forgotten")
         }
-        Some(_) => done(output, wanted.id, "forgotten", "is forgotten"),
-        None => changed(output, wanted.id, &reply),
+        Some(_) => done(output, args.id, "forgotten", "is forgotten"),
+        None => changed(output, args.id, &reply),
     }
 }
 
@@ -97,10 +97,10 @@ fn changed(output: &Output, id: u64, reply: &ChangeReply) -> anyhow::Result<Exit
     }
 }
 
-fn done(output: &Output, id: u64, state: &str, words: &str) -> anyhow::Result<ExitCode> {
-    match output.form {
-        Form::Json => output.json(&json!({ "node": id, "state": state }))?,
-        Form::Table | Form::Raw => output.line(&format!("node {id} {words}"))?,
+fn done(output: &Output, id: u64, state: &str, text: &str) -> anyhow::Result<ExitCode> {
+    match output.format {
+        OutputFormat::Json => output.json(&json!({ "node": id, "state": state }))?,
+        OutputFormat::Table | OutputFormat::Raw => output.line(&format!("node {id} {text}"))?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -110,28 +110,28 @@ async fn wait(
     admin: &Admin,
     output: &Output,
     id: u64,
-    patience: Duration,
+    timeout: Duration,
     is_done: impl Fn(Option<&NodeDescription>) -> bool,
 ) -> anyhow::Result<()> {
-    let began = Instant::now();
-    let mut told = String::new();
+    let started = Instant::now();
+    let mut last_state = String::new();
     loop {
-        let looked: Result<_, ClientError> = admin.nodes().await;
-        let nodes = looked?;
+        let listed: Result<_, ClientError> = admin.nodes().await;
+        let nodes = listed?;
         let node = nodes.iter().find(|node| node.id == id);
         if is_done(node) {
             return Ok(());
         }
         let state = node.map_or_else(|| "gone".to_owned(), node_state_text);
-        if began.elapsed() >= patience {
-            let held_up = held_up(admin).await;
-            let why = if held_up.is_empty() { String::new() } else { format!(". Held up: {}", held_up.join("; ")) };
-            return Err(NotYet(format!("node {id} is {state}, and it goes on by itself{why}")).into());
+        if started.elapsed() >= timeout {
+            let blockers = blockers(admin).await;
+            let why = if blockers.is_empty() { String::new() } else { format!(". Held up: {}", blockers.join("; ")) };
+            return Err(Incomplete(format!("node {id} is {state}, and it goes on by itself{why}")).into());
         }
-        if state != told && !output.quiet {
-            complain(&format!("node {id}: {state}"));
-            told = state;
+        if state != last_state && !output.quiet {
+            print_stderr(&format!("node {id}: {state}"));
+            last_state = state;
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,8 +1,8 @@
 //! What a change would lead to (`--dry-run`): what moves, how much that is, and what each shard could still lose.
 
 use crate::{
-    args::Form,
-    operator::task_words,
+    args::OutputFormat,
+    operator::format_task,
     output::Output,
     table::{or_dash, table},
     text,
@@ -13,9 +13,9 @@ use std::process::ExitCode;
 
 /// Prints it. Nothing was changed.
 pub fn show(output: &Output, reply: &ChangeReply) -> anyhow::Result<ExitCode> {
-    let bytes: u64 = reply.moves.iter().filter_map(|foreseen| foreseen.bytes).sum();
-    let unknown = reply.moves.iter().filter(|foreseen| foreseen.bytes.is_none()).count();
-    if output.form == Form::Json {
+    let bytes: u64 = reply.moves.iter().filter_map(|planned| planned.bytes).sum();
+    let unknown = reply.moves.iter().filter(|planned| planned.bytes.is_none()).count();
+    if output.format == OutputFormat::Json {
         let moves: Vec<Value> = reply.moves.iter().map(move_json).collect();
         output.json(&json!({
             "dry_run": true,
@@ -27,14 +27,14 @@ pub fn show(output: &Output, reply: &ChangeReply) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     if !reply.moves.is_empty() {
-        let rows = reply.moves.iter().map(|foreseen| {
+        let rows = reply.moves.iter().map(|planned| {
             [
-                foreseen.shard.to_string(),
-                foreseen.keyspace.clone(),
-                task_words(&foreseen.task, foreseen.from_node, foreseen.to_node),
-                or_dash(foreseen.bytes.map(text::bytes)),
-                foreseen.spare_before.to_string(),
-                format!("{}{}", foreseen.spare_meanwhile, if foreseen.spare_meanwhile == 0 { " !" } else { "" }),
+                planned.shard.to_string(),
+                planned.keyspace.clone(),
+                format_task(&planned.task, planned.from_node, planned.to_node),
+                or_dash(planned.bytes.map(text::bytes)),
+                planned.spare_before.to_string(),
+                format!("{}{}", planned.spare_meanwhile, if planned.spare_meanwhile == 0 { " !" } else { "" }),
             ]
         });
         output.line(&table(["SHARD", "KEYSPACE", "TASK", "BYTES", "CAN LOSE NOW", "MEANWHILE"], rows))?;
@@ -49,15 +49,15 @@ pub fn show(output: &Output, reply: &ChangeReply) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn move_json(foreseen: &ForeseenMove) -> Value {
+fn move_json(planned: &ForeseenMove) -> Value {
     json!({
-        "shard": foreseen.shard,
-        "keyspace": foreseen.keyspace,
-        "task": foreseen.task,
-        "from": foreseen.from_node,
-        "to": foreseen.to_node,
-        "bytes": foreseen.bytes,
-        "can_lose_now": foreseen.spare_before,
-        "can_lose_meanwhile": foreseen.spare_meanwhile,
+        "shard": planned.shard,
+        "keyspace": planned.keyspace,
+        "task": planned.task,
+        "from": planned.from_node,
+        "to": planned.to_node,
+        "bytes": planned.bytes,
+        "can_lose_now": planned.spare_before,
+        "can_lose_meanwhile": planned.spare_meanwhile,
     })
 }

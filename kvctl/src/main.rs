@@ -39,7 +39,7 @@ mod typed;
 mod upgrade;
 mod wellness;
 
-use args::{Cli, Command, Globals, Way};
+use args::{Cli, Command, Globals, TransportArg};
 use clap::{CommandFactory as _, FromArgMatches as _};
 use kvorum_client::{Client, ClientError, Options, Transport};
 use output::Output;
@@ -108,8 +108,8 @@ fn client(globals: &Globals, timeout_default: Duration) -> Result<Client, Client
     let timeout = globals.timeout.unwrap_or(timeout_default);
     let traceparent = std::env::var("TRACEPARENT").ok().filter(|text| !text.is_empty());
     let transport = match globals.transport {
-        Some(Way::Unary) => Transport::Unary,
-        Some(Way::Stream) => Transport::Stream,
+        Some(TransportArg::Unary) => Transport::Unary,
+        Some(TransportArg::Stream) => Transport::Stream,
         None => Transport::default(),
     };
     Client::new(globals.endpoints.iter().cloned(), Options { timeout, traceparent, transport, ..Options::default() })

@@ -3,10 +3,10 @@
 //! **Invariant.** Whoever is shown siblings is told with which context to replace them.
 
 use crate::{
-    args::{Element, Form, Globals, SetCommand},
-    exit::{CONFLICT, NOT_FOUND, complain},
+    args::{Element, Globals, OutputFormat, SetCommand},
+    exit::{CONFLICT, NOT_FOUND, print_stderr},
     output::{Output, bytes_json, escaped, receipt_json, single_json},
-    session::Access,
+    session::KeyspaceAccess,
     text,
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -30,23 +30,23 @@ async fn change(
     element: Element,
     change: fn(&Sets, Bytes, Bytes) -> Write<Change, Ap>,
 ) -> anyhow::Result<ExitCode> {
-    let access = Access::open(globals)?;
+    let access = KeyspaceAccess::open(globals)?;
     let mut write = change(&access.sets(), text::key(element.key).into(), text::value(&element.element)?);
     if let Some(ack) = element.ack {
         write = write.ack(ack);
     }
-    let written = access.keeping(write.await)?;
+    let written = access.finish(write.await)?;
     output.receipt(&written.receipt);
-    match output.form {
-        Form::Table => output.line("OK")?,
-        Form::Raw => {}
-        Form::Json => output.json(&single_json(true, &written))?,
+    match output.format {
+        OutputFormat::Table => output.line("OK")?,
+        OutputFormat::Raw => {}
+        OutputFormat::Json => output.json(&single_json(true, &written))?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Whether an answer is of a keyspace that keeps several values under a key.
-pub fn is_several(reply: &GetReply) -> bool {
+pub fn is_multi_value(reply: &GetReply) -> bool {
     !reply.context.is_empty() || reply.entry.as_ref().is_some_and(|entry| !entry.values.is_empty())
 }
 
@@ -54,25 +54,25 @@ pub fn is_several(reply: &GetReply) -> bool {
 pub fn print(output: &Output, key: &[u8], reply: &GetReply, wants_single: bool) -> anyhow::Result<ExitCode> {
     let (values, context) = (reply.values(), BASE64_STANDARD.encode(&reply.context));
     let is_conflict = wants_single && values.len() > 1;
-    match output.form {
-        Form::Json => output.json(&document(key, reply, &context))?,
-        Form::Table | Form::Raw if is_conflict => {
-            complain(&format!("error: {} values lie side by side under {}:", values.len(), escaped(key)));
-            values.iter().for_each(|value| complain(&escaped(value)));
+    match output.format {
+        OutputFormat::Json => output.json(&document(key, reply, &context))?,
+        OutputFormat::Table | OutputFormat::Raw if is_conflict => {
+            print_stderr(&format!("error: {} values lie side by side under {}:", values.len(), escaped(key)));
+            values.iter().for_each(|value| print_stderr(&escaped(value)));
         }
-        Form::Table => values.iter().try_for_each(|value| output.line(&escaped(value)))?,
-        Form::Raw => values.iter().try_for_each(|value| output.raw(&[value, &b"\n"[..]].concat()))?,
+        OutputFormat::Table => values.iter().try_for_each(|value| output.line(&escaped(value)))?,
+        OutputFormat::Raw => values.iter().try_for_each(|value| output.raw(&[value, &b"\n"[..]].concat()))?,
     }
-    if values.is_empty() && output.form != Form::Json {
-        complain(&format!("not found: {}", escaped(key)));
+    if values.is_empty() && output.format != OutputFormat::Json {
+        print_stderr(&format!("not found: {}", escaped(key)));
     }
-    if !context.is_empty() && output.form == Form::Table && (!output.quiet || is_conflict) {
+    if !context.is_empty() && output.format == OutputFormat::Table && (!output.quiet || is_conflict) {
         let what = match values.len() {
             0 => "to write the first value",
             1 => "to replace it",
             _ => "to replace them by one that takes all of them into account",
         };
-        complain(&format!("{what}: kvctl put {} VALUE --context {context}", escaped(key)));
+        print_stderr(&format!("{what}: kvctl put {} VALUE --context {context}", escaped(key)));
     }
     Ok(match values.len() {
         0 => ExitCode::from(NOT_FOUND),

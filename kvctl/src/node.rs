@@ -2,13 +2,13 @@
 
 use crate::{
     TIMEOUT_DEFAULT,
-    args::{Form, Globals, Node, Workers},
+    args::{Globals, Node, OutputFormat, Workers},
     client,
-    cluster::{nodes_table, replicas_table, short},
-    exit::{NotFound, UNAVAILABLE, complain},
+    cluster::{nodes_table, replicas_table, under_replicated},
+    exit::{NotFound, UNAVAILABLE, print_stderr},
     fate,
     output::Output,
-    status::{ago_text, leads, node_json, worker_json},
+    status::{ago_text, leader_count, node_json, worker_json},
     table::{or_dash, table, text_or_dash},
 };
 use kvorum_api::proto::{NodeDescription, NodeStatusReply};
@@ -31,8 +31,9 @@ pub async fn run(globals: &Globals, output: &Output, command: Node) -> anyhow::R
 async fn list(admin: &Admin, output: &Output) -> anyhow::Result<ExitCode> {
     let (nodes, reports) = (admin.nodes().await?, admin.node_status().await);
     let statuses: Vec<&NodeStatusReply> = reports.iter().filter_map(|report| report.status.as_ref().ok()).collect();
-    let leaders = |node: &NodeDescription| statuses.iter().find(|status| status.node == node.id).map(|it| leads(it));
-    if output.form == Form::Json {
+    let leaders =
+        |node: &NodeDescription| statuses.iter().find(|status| status.node == node.id).map(|it| leader_count(it));
+    if output.format == OutputFormat::Json {
         let nodes: Vec<Value> = nodes
             .iter()
             .map(|node| {
@@ -93,7 +94,7 @@ async fn list(admin: &Admin, output: &Output) -> anyhow::Result<ExitCode> {
 }
 
 /// Whether its replicas go elsewhere.
-fn is_to_go(node: &NodeDescription) -> bool {
+fn is_leaving(node: &NodeDescription) -> bool {
     matches!(node.state.as_str(), "draining" | "forgetting")
 }
 
@@ -114,8 +115,8 @@ async fn reports(admin: &Admin, id: Option<u64>) -> anyhow::Result<Vec<NodeRepor
     let mut reports = admin.node_status().await;
     if let Some(id) = id {
         // One that is silent is known by the address the others give it.
-        let is_silent = !reports.iter().any(|report| report.status.as_ref().is_ok_and(|status| status.node == id));
-        let nodes = if is_silent { admin.nodes().await? } else { Vec::new() };
+        let is_unreachable = !reports.iter().any(|report| report.status.as_ref().is_ok_and(|status| status.node == id));
+        let nodes = if is_unreachable { admin.nodes().await? } else { Vec::new() };
         let address = nodes.iter().find(|node| node.id == id).map(|node| node.client.clone());
         reports.retain(|report| match &report.status {
             Ok(status) => status.node == id,
@@ -125,8 +126,8 @@ async fn reports(admin: &Admin, id: Option<u64>) -> anyhow::Result<Vec<NodeRepor
             return Err(NotFound(format!("there is no node {id}: see `kvctl node list`")).into());
         }
     }
-    let has_answer = reports.iter().any(|report| report.status.is_ok());
-    reports.retain(|report| report.is_member || !has_answer);
+    let has_response = reports.iter().any(|report| report.status.is_ok());
+    reports.retain(|report| report.is_member || !has_response);
     reports.sort_by_key(|report| report.status.as_ref().map_or(u64::MAX, |status| status.node));
     Ok(reports)
 }
@@ -139,8 +140,8 @@ async fn status(admin: &Admin, output: &Output, id: Option<u64>) -> anyhow::Resu
         let status = report.status.as_ref().ok();
         nodes.iter().find(|node| status.map_or(node.client == report.address, |status| status.node == node.id))
     };
-    match output.form {
-        Form::Json => {
+    match output.format {
+        OutputFormat::Json => {
             let documents = reports.iter().map(|report| {
                 let mut document = node_json(report);
                 document["state"] = json!(of_report(report).map(|node| &node.state));
@@ -148,9 +149,9 @@ async fn status(admin: &Admin, output: &Output, id: Option<u64>) -> anyhow::Resu
             });
             output.json(&json!({ "nodes": documents.collect::<Vec<_>>() }))?;
         }
-        Form::Table | Form::Raw => {
+        OutputFormat::Table | OutputFormat::Raw => {
             output.line(&nodes_table(&reports))?;
-            for node in reports.iter().filter_map(of_report).filter(|node| is_to_go(node)) {
+            for node in reports.iter().filter_map(of_report).filter(|node| is_leaving(node)) {
                 output.line(&format!("! node {} is {}", node.id, node_state_text(node)))?;
             }
             if id.is_some() {
@@ -158,16 +159,16 @@ async fn status(admin: &Admin, output: &Output, id: Option<u64>) -> anyhow::Resu
             }
         }
     }
-    for short in short(&reports) {
-        complain(&format!("warning: {short}"));
+    for shard in under_replicated(&reports) {
+        print_stderr(&format!("warning: {shard}"));
     }
-    Ok(told(&reports))
+    Ok(report_unreachable(&reports))
 }
 
 pub async fn workers(globals: &Globals, output: &Output, workers: Workers) -> anyhow::Result<ExitCode> {
     let reports = reports(&client(globals, TIMEOUT_DEFAULT)?.admin(), workers.node).await?;
     let statuses = || reports.iter().filter_map(|report| report.status.as_ref().ok());
-    if output.form == Form::Json {
+    if output.format == OutputFormat::Json {
         let nodes: Vec<Value> = statuses()
             .map(|status| {
                 let workers: Vec<Value> = status.workers.iter().map(worker_json).collect();
@@ -175,7 +176,7 @@ pub async fn workers(globals: &Globals, output: &Output, workers: Workers) -> an
             })
             .collect();
         output.json(&json!({ "nodes": nodes }))?;
-        return Ok(told(&reports));
+        return Ok(report_unreachable(&reports));
     }
     let rows = statuses().flat_map(|status| {
         status.workers.iter().map(|worker| {
@@ -190,16 +191,16 @@ pub async fn workers(globals: &Globals, output: &Output, workers: Workers) -> an
         })
     });
     output.line(&table(["NODE", "WORKER", "STATE", "RUNS", "LAST ERROR", "FAILED"], rows))?;
-    Ok(told(&reports))
+    Ok(report_unreachable(&reports))
 }
 
 /// Names who is silent; without any answer the code says so.
-fn told(reports: &[NodeReport]) -> ExitCode {
+fn report_unreachable(reports: &[NodeReport]) -> ExitCode {
     for report in reports {
         if let Err(failure) = &report.status {
-            complain(&format!("warning: {}: {}", report.address, failure.message));
+            print_stderr(&format!("warning: {}: {}", report.address, failure.message));
         }
     }
-    let is_answered = reports.iter().any(|report| report.status.is_ok());
-    if is_answered { ExitCode::SUCCESS } else { ExitCode::from(UNAVAILABLE) }
+    let has_response = reports.iter().any(|report| report.status.is_ok());
+    if has_response { ExitCode::SUCCESS } else { ExitCode::from(UNAVAILABLE) }
 }

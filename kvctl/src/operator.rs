@@ -4,9 +4,9 @@
 
 use crate::{
     TIMEOUT_DEFAULT,
-    args::{Form, Globals, Operator, OperatorList},
+    args::{Globals, Operator, OperatorList, OutputFormat},
     client,
-    exit::{NotFound, NotYet, Undone},
+    exit::{Incomplete, NotFound, RolledBack},
     foresee,
     output::Output,
     table::{table, text_or_dash},
@@ -22,20 +22,20 @@ use std::{process::ExitCode, time::Duration};
 pub async fn run(globals: &Globals, output: &Output, command: Operator) -> anyhow::Result<ExitCode> {
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
     match command {
-        Operator::List(wanted) => list(&admin, output, wanted).await,
+        Operator::List(args) => list(&admin, output, args).await,
         Operator::Show { id } => show(&admin, output, id).await,
         Operator::Cancel { id, dry_run } => cancel(&admin, output, id, dry_run).await,
     }
 }
 
-async fn list(admin: &Admin, output: &Output, wanted: OperatorList) -> anyhow::Result<ExitCode> {
-    let OperatorList { all, shard, state } = wanted;
+async fn list(admin: &Admin, output: &Output, args: OperatorList) -> anyhow::Result<ExitCode> {
+    let OperatorList { all, shard, state } = args;
     let request = ListOperatorsRequest { ids: Vec::new(), all, shard, state: state.unwrap_or_default() };
     let operators = admin.operators(request).await?;
-    let held_up = held_up(admin).await;
-    if output.form == Form::Json {
+    let blockers = blockers(admin).await;
+    if output.format == OutputFormat::Json {
         let operators: Vec<Value> = operators.iter().map(operator_json).collect();
-        output.json(&json!({ "operators": operators, "held_up": held_up }))?;
+        output.json(&json!({ "operators": operators, "held_up": blockers }))?;
         return Ok(ExitCode::SUCCESS);
     }
     let rows = operators.iter().map(|operator| {
@@ -53,28 +53,28 @@ async fn list(admin: &Admin, output: &Output, wanted: OperatorList) -> anyhow::R
     });
     let header = ["OPERATOR", "SHARD", "KEYSPACE", "TASK", "BY", "STATE", "AGE", "WHY", "WAITS FOR"];
     output.line(&table(header, rows))?;
-    for why in &held_up {
+    for why in &blockers {
         output.line(&format!("! not done yet: {why}"))?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// What the balancer would do and cannot, by whoever leads the metadata.
-pub async fn held_up(admin: &Admin) -> Vec<String> {
+pub async fn blockers(admin: &Admin) -> Vec<String> {
     let reports = admin.node_status().await;
     let statuses = reports.into_iter().filter_map(|report| report.status.ok());
     statuses.map(|status| status.held_up).max_by_key(Vec::len).unwrap_or_default()
 }
 
-async fn one(admin: &Admin, id: u64) -> anyhow::Result<OperatorDescription> {
+async fn find_operator(admin: &Admin, id: u64) -> anyhow::Result<OperatorDescription> {
     let request = ListOperatorsRequest { ids: vec![id], ..ListOperatorsRequest::default() };
     let found = admin.operators(request).await?.into_iter().next();
     found.ok_or_else(|| NotFound(format!("there is no operator {id}: see `kvctl operator list --all`")).into())
 }
 
 async fn show(admin: &Admin, output: &Output, id: u64) -> anyhow::Result<ExitCode> {
-    let operator = one(admin, id).await?;
-    if output.form == Form::Json {
+    let operator = find_operator(admin, id).await?;
+    if output.format == OutputFormat::Json {
         output.json(&operator_json(&operator))?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -97,45 +97,45 @@ async fn cancel(admin: &Admin, output: &Output, id: u64, is_dry_run: bool) -> an
     if is_dry_run {
         return foresee::show(output, &reply);
     }
-    made(admin, output, reply, None).await
+    report_operator(admin, output, reply, None).await
 }
 
 /// Tells which operator was made or changed, after it has ended if it is to be waited for.
-pub async fn made(
+pub async fn report_operator(
     admin: &Admin,
     output: &Output,
     reply: ChangeReply,
     wait: Option<Duration>,
 ) -> anyhow::Result<ExitCode> {
     let operator = match wait {
-        Some(patience) => awaited(admin, &reply, Some(patience)).await?,
+        Some(timeout) => wait_for_operator(admin, &reply, Some(timeout)).await?,
         None => reply.operator.unwrap_or_default(),
     };
-    match output.form {
-        Form::Json => output.json(&operator_json(&operator))?,
-        Form::Table | Form::Raw => output.line(&format!("operator {}", operator_line(&operator)))?,
+    match output.format {
+        OutputFormat::Json => output.json(&operator_json(&operator))?,
+        OutputFormat::Table | OutputFormat::Raw => output.line(&format!("operator {}", operator_line(&operator)))?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// The operator that was made, once it is done.
-pub async fn awaited(
+pub async fn wait_for_operator(
     admin: &Admin,
     reply: &ChangeReply,
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
 ) -> anyhow::Result<OperatorDescription> {
     let id = reply.operator.as_ref().map_or(0, |operator| operator.id);
-    let operator = admin.operator_ended(OperatorId(id), patience).await?;
+    let operator = admin.wait_for_operator(OperatorId(id), timeout).await?;
     let line = operator_line(&operator);
     match operator.state.as_str() {
         "done" => Ok(operator),
-        "failed" | "cancelled" => Err(Undone(format!("operator {line}: everything is as it was")).into()),
+        "failed" | "cancelled" => Err(RolledBack(format!("operator {line}: everything is as it was")).into()),
         _ => {
             let why = match operator.waits_for.as_str() {
                 "" => String::new(),
                 waits_for => format!(", and waits for: {waits_for}"),
             };
-            Err(NotYet(format!("operator {line}{why}. It goes on by itself: kvctl operator show {id}")).into())
+            Err(Incomplete(format!("operator {line}{why}. It goes on by itself: kvctl operator show {id}")).into())
         }
     }
 }
@@ -149,11 +149,11 @@ pub fn operator_line(operator: &OperatorDescription) -> String {
 
 /// What it does.
 fn task_text(operator: &OperatorDescription) -> String {
-    task_words(&operator.task, operator.from_node, operator.to_node)
+    format_task(&operator.task, operator.from_node, operator.to_node)
 }
 
 /// The same of anything that has a task.
-pub fn task_words(task: &str, from: Option<u64>, to: Option<u64>) -> String {
+pub fn format_task(task: &str, from: Option<u64>, to: Option<u64>) -> String {
     let node = |node: Option<u64>| node.map_or_else(|| "?".to_owned(), |node| node.to_string());
     match task {
         "move" => format!("move {} -> {}", node(from), node(to)),

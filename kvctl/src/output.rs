@@ -3,8 +3,8 @@
 //! **Invariant.** stdout carries nothing but data, in the asked form. A reader that goes away ends the command quietly.
 
 use crate::{
-    args::{Cli, Form},
-    exit::complain,
+    args::{Cli, OutputFormat},
+    exit::print_stderr,
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use clap::CommandFactory as _;
@@ -26,7 +26,7 @@ pub struct OutputClosed;
 /// How to print.
 #[derive(Clone, Copy, Debug)]
 pub struct Output {
-    pub form: Form,
+    pub format: OutputFormat,
     pub quiet: bool,
 }
 
@@ -71,8 +71,8 @@ fn closed_or_error(error: io::Error) -> anyhow::Error {
 }
 
 impl Output {
-    pub fn new(form: Form, quiet: bool) -> Self {
-        Output { form, quiet }
+    pub fn new(format: OutputFormat, quiet: bool) -> Self {
+        Output { format, quiet }
     }
 
     /// One JSON document.
@@ -96,8 +96,8 @@ impl Output {
 
     /// What a reply guaranteed, on stderr, for people.
     pub fn receipt(&self, receipt: &Receipt) {
-        if self.form == Form::Table && !self.quiet {
-            complain(&receipt_text(receipt));
+        if self.format == OutputFormat::Table && !self.quiet {
+            print_stderr(&receipt_text(receipt));
         }
     }
 
@@ -110,9 +110,9 @@ impl Output {
 
     pub fn version(&self) -> anyhow::Result<ExitCode> {
         let version = env!("CARGO_PKG_VERSION");
-        match self.form {
-            Form::Json => self.json(&json!({ "name": "kvctl", "version": version }))?,
-            Form::Table | Form::Raw => self.line(&format!("kvctl {version}"))?,
+        match self.format {
+            OutputFormat::Json => self.json(&json!({ "name": "kvctl", "version": version }))?,
+            OutputFormat::Table | OutputFormat::Raw => self.line(&format!("kvctl {version}"))?,
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -282,7 +282,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_receipt_of_ap_says_how_many_replicas_have_it_and_knows_no_position() {
+    fn ap_receipt_shows_replica_count_and_no_position() {
         let receipt = Receipt {
             mode: Mode::Ap,
             level: None,
@@ -310,20 +310,20 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_text_where_they_can_be() {
+    fn bytes_are_utf8_where_possible() {
         assert_eq!(bytes_json("grüß".as_bytes()), json!({ "utf8": "grüß" }));
         assert_eq!(bytes_json(&[0xff, 0]), json!({ "b64": "/wA=" }));
     }
 
     #[test]
-    fn what_would_disturb_a_terminal_is_escaped() {
+    fn control_characters_are_escaped() {
         assert_eq!(escaped("a\tb\nc\\ü\u{1b}[2J".as_bytes()), "a\\tb\\nc\\\\ü\\u{1b}[2J");
         assert_eq!(escaped(&[b'a', 0xff, b'b']), "a\\xffb");
     }
 
     proptest! {
         #[test]
-        fn an_escaped_text_is_one_line_without_control_characters(bytes: Vec<u8>) {
+        fn escaped_text_has_no_control_characters(bytes: Vec<u8>) {
             prop_assert!(escaped(&bytes).chars().all(|letter| !letter.is_control()));
         }
     }

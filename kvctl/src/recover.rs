@@ -4,9 +4,9 @@
 
 use crate::{
     TIMEOUT_LONG,
-    args::{Execute, Form, Globals, Recover},
+    args::{Execute, Globals, OutputFormat, Recover},
     client,
-    exit::complain,
+    exit::print_stderr,
     output::Output,
     table::{table, text_or_dash},
 };
@@ -23,15 +23,15 @@ pub async fn run(globals: &Globals, output: &Output, command: Recover) -> anyhow
     let admin = client(globals, TIMEOUT_LONG)?.admin();
     match command {
         Recover::Plan(nodes) => plan(&admin, output, &nodes.lost).await,
-        Recover::Execute(wanted) => execute(&admin, output, wanted).await,
+        Recover::Execute(args) => execute(&admin, output, args).await,
         Recover::Report => report(&admin, output).await,
     }
 }
 
 async fn plan(admin: &Admin, output: &Output, lost: &[u64]) -> anyhow::Result<ExitCode> {
     let lost: Vec<NodeId> = lost.iter().copied().map(NodeId).collect();
-    let forecast = admin.foresee_recovery(&lost).await?;
-    if output.form == Form::Json {
+    let forecast = admin.plan_recovery(&lost).await?;
+    if output.format == OutputFormat::Json {
         output.json(&forecast_json(&forecast))?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -39,14 +39,14 @@ async fn plan(admin: &Admin, output: &Output, lost: &[u64]) -> anyhow::Result<Ex
         [
             shard.shard.to_string(),
             text_or_dash(&shard.keyspace),
-            fate_text(shard),
+            outcome_text(shard),
             text_or_dash(&shard.survivors.iter().map(survivor_text).collect::<Vec<_>>().join(", ")),
             missing_text(shard),
         ]
     });
     output.line(&table(["SHARD", "KEYSPACE", "STATE", "SURVIVORS (LOG UP TO)", "WHAT MAY BE MISSING"], rows))?;
     for why in &forecast.in_the_way {
-        complain(&format!("in the way: {why}"));
+        print_stderr(&format!("in the way: {why}"));
     }
     if forecast.in_the_way.is_empty() {
         let names = lost.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
@@ -58,8 +58,8 @@ async fn plan(admin: &Admin, output: &Output, lost: &[u64]) -> anyhow::Result<Ex
     Ok(ExitCode::SUCCESS)
 }
 
-async fn execute(admin: &Admin, output: &Output, wanted: Execute) -> anyhow::Result<ExitCode> {
-    let Execute { nodes, i_accept_data_loss, begin_empty } = wanted;
+async fn execute(admin: &Admin, output: &Output, args: Execute) -> anyhow::Result<ExitCode> {
+    let Execute { nodes, i_accept_data_loss, begin_empty } = args;
     let request = RecoverRequest { lost: nodes.lost, accept_data_loss: i_accept_data_loss, begin_empty };
     let done = admin.recover(request).await?;
     show(output, &[done])?;
@@ -68,7 +68,7 @@ async fn execute(admin: &Admin, output: &Output, wanted: Execute) -> anyhow::Res
 
 async fn report(admin: &Admin, output: &Output) -> anyhow::Result<ExitCode> {
     let recoveries = admin.recoveries().await?;
-    if recoveries.is_empty() && output.form != Form::Json {
+    if recoveries.is_empty() && output.format != OutputFormat::Json {
         output.line("nothing was ever recovered")?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -77,7 +77,7 @@ async fn report(admin: &Admin, output: &Output) -> anyhow::Result<ExitCode> {
 }
 
 fn show(output: &Output, recoveries: &[RecoveryDescription]) -> anyhow::Result<()> {
-    if output.form == Form::Json {
+    if output.format == OutputFormat::Json {
         let recoveries: Vec<Value> = recoveries.iter().map(recovery_json).collect();
         return output.json(&json!({ "recoveries": recoveries }));
     }
@@ -99,7 +99,7 @@ fn show(output: &Output, recoveries: &[RecoveryDescription]) -> anyhow::Result<(
     Ok(())
 }
 
-fn fate_text(shard: &ShardForecast) -> String {
+fn outcome_text(shard: &ShardForecast) -> String {
     let (lost, voters) = (shard.lost, shard.voters);
     match shard.fate.as_str() {
         "kept" => "has its majority, left alone".to_owned(),

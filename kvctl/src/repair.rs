@@ -2,9 +2,9 @@
 
 use crate::{
     TIMEOUT_DEFAULT,
-    args::{Form, Globals, Repair, RepairStart, RepairStatus},
+    args::{Globals, OutputFormat, Repair, RepairStart, RepairStatus},
     client,
-    exit::{NotYet, complain},
+    exit::{Incomplete, print_stderr},
     keyspace::{find, is_leaderless},
     output::Output,
     table::table,
@@ -21,75 +21,77 @@ use std::{collections::BTreeSet, process::ExitCode};
 pub async fn run(globals: &Globals, output: &Output, command: Repair) -> anyhow::Result<ExitCode> {
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
     match command {
-        Repair::Start(wanted) => start(&admin, output, &wanted).await,
-        Repair::Status(wanted) => status(&admin, output, &wanted).await,
+        Repair::Start(args) => start(&admin, output, &args).await,
+        Repair::Status(args) => status(&admin, output, &args).await,
     }
 }
 
-async fn start(admin: &Admin, output: &Output, wanted: &RepairStart) -> anyhow::Result<ExitCode> {
-    let shards: Vec<ShardId> = wanted.shards.iter().copied().map(ShardId).collect();
-    let answers = admin.repair(&wanted.name, &shards).await?;
-    let mut begun: BTreeSet<ShardId> = BTreeSet::new();
-    for answer in &answers {
-        match &answer.shards {
-            Ok(shards) => begun.extend(shards),
-            Err(failure) => complain(&format!("{}: {}: its replicas do not compare", answer.address, failure.message)),
+async fn start(admin: &Admin, output: &Output, args: &RepairStart) -> anyhow::Result<ExitCode> {
+    let shards: Vec<ShardId> = args.shards.iter().copied().map(ShardId).collect();
+    let responses = admin.repair(&args.name, &shards).await?;
+    let mut started: BTreeSet<ShardId> = BTreeSet::new();
+    for response in &responses {
+        match &response.shards {
+            Ok(shards) => started.extend(shards),
+            Err(failure) => {
+                print_stderr(&format!("{}: {}: its replicas do not compare", response.address, failure.message))
+            }
         }
     }
-    if output.form == Form::Json {
-        let shards: Vec<u64> = begun.iter().map(|shard| shard.0).collect();
-        output.json(&json!({ "keyspace": wanted.name, "shards": shards }))?;
+    if output.format == OutputFormat::Json {
+        let shards: Vec<u64> = started.iter().map(|shard| shard.0).collect();
+        output.json(&json!({ "keyspace": args.name, "shards": shards }))?;
     } else {
-        let plural = if begun.len() == 1 { "" } else { "s" };
+        let plural = if started.len() == 1 { "" } else { "s" };
         output.line(&format!(
             "the replicas of {} shard{plural} of {} compare everything: see `kvctl repair status {}`",
-            begun.len(),
-            wanted.name,
-            wanted.name
+            started.len(),
+            args.name,
+            args.name
         ))?;
     }
-    let silent: Vec<&str> =
-        answers.iter().filter(|answer| answer.shards.is_err()).map(|answer| &*answer.address).collect();
-    if silent.is_empty() {
+    let failed: Vec<&str> =
+        responses.iter().filter(|response| response.shards.is_err()).map(|response| &*response.address).collect();
+    if failed.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
-    Err(NotYet(format!("{} did not begin: repeat this once they answer", silent.join(", "))).into())
+    Err(Incomplete(format!("{} did not begin: repeat this once they answer", failed.join(", "))).into())
 }
 
 /// One replica, and how it stands with another one.
-struct Pair<'a> {
+struct ReplicaPair<'a> {
     node: u64,
     replica: &'a ReplicaStatus,
     other: &'a ApartStatus,
 }
 
-async fn status(admin: &Admin, output: &Output, wanted: &RepairStatus) -> anyhow::Result<ExitCode> {
-    if let Some(name) = &wanted.name
+async fn status(admin: &Admin, output: &Output, args: &RepairStatus) -> anyhow::Result<ExitCode> {
+    if let Some(name) = &args.name
         && !is_leaderless(&find(admin, name).await?)
     {
-        complain(&format!("{name} is a cp keyspace: its replicas apply one log, and have nothing to reconcile"));
+        print_stderr(&format!("{name} is a cp keyspace: its replicas apply one log, and have nothing to reconcile"));
     }
     let reports = admin.node_status().await;
     let mut pairs = Vec::new();
     for report in &reports {
         let Ok(status) = &report.status else {
-            complain(&format!("{} does not answer: what its replicas lack is seen by the others", report.address));
+            print_stderr(&format!("{} does not answer: what its replicas lack is seen by the others", report.address));
             continue;
         };
-        let is_asked_for = |replica: &&ReplicaStatus| wanted.name.as_ref().is_none_or(|name| *name == replica.keyspace);
-        for replica in status.replicas.iter().filter(is_asked_for) {
+        let is_selected = |replica: &&ReplicaStatus| args.name.as_ref().is_none_or(|name| *name == replica.keyspace);
+        for replica in status.replicas.iter().filter(is_selected) {
             let others = replica.reconciling.iter().flat_map(|reconciling| &reconciling.others);
-            pairs.extend(others.map(|other| Pair { node: status.node, replica, other }));
+            pairs.extend(others.map(|other| ReplicaPair { node: status.node, replica, other }));
         }
     }
     pairs.sort_by_key(|pair| (pair.replica.shard, pair.node, pair.other.node));
-    let (all, alike) = (pairs.len(), pairs.iter().filter(|pair| pair.other.equal).count());
-    if output.form == Form::Json {
+    let (all, in_sync) = (pairs.len(), pairs.iter().filter(|pair| pair.other.equal).count());
+    if output.format == OutputFormat::Json {
         let pairs: Vec<Value> = pairs.iter().map(pair_json).collect();
-        output.json(&json!({ "alike": alike, "pairs": pairs }))?;
+        output.json(&json!({ "alike": in_sync, "pairs": pairs }))?;
         return Ok(ExitCode::SUCCESS);
     }
-    pairs.retain(|pair| wanted.all || !pair.other.equal);
+    pairs.retain(|pair| args.all || !pair.other.equal);
     if !pairs.is_empty() {
         let rows = pairs.iter().map(|pair| {
             [
@@ -103,7 +105,7 @@ async fn status(admin: &Admin, output: &Output, wanted: &RepairStatus) -> anyhow
         });
         output.line(&table(["SHARD", "KEYSPACE", "NODE", "FOR NODE", "STATE", "SENT"], rows))?;
     }
-    output.line(&format!("{alike} of {all} pairs of replicas are alike"))?;
+    output.line(&format!("{in_sync} of {all} pairs of replicas are alike"))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -123,7 +125,7 @@ fn state_text(other: &ApartStatus, bytes: Option<u64>) -> String {
     if other.failure.is_empty() { state } else { format!("{state} ({})", other.failure) }
 }
 
-fn pair_json(pair: &Pair<'_>) -> Value {
+fn pair_json(pair: &ReplicaPair<'_>) -> Value {
     let other = pair.other;
     json!({
         "shard": pair.replica.shard,
@@ -145,16 +147,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pair_says_how_far_it_is() {
-        let said = |other: ApartStatus| state_text(&other, Some(200));
-        let apart = ApartStatus::default();
-        assert_eq!(said(ApartStatus { equal: true, ..apart.clone() }), "has everything");
-        assert_eq!(said(ApartStatus { owed_keys: 3, ..apart.clone() }), "owes 3 keys");
-        let walking = ApartStatus { doubted: true, compared_bytes: Some(50), ..apart.clone() };
-        assert_eq!(said(walking.clone()), "compares everything: 25 %");
-        assert_eq!(said(ApartStatus { compared_bytes: Some(900), ..walking }), "compares everything: 99 %");
-        let failed = ApartStatus { doubted: true, failure: "node 3 is lost".to_owned(), ..apart.clone() };
-        assert_eq!(said(failed), "will compare everything (node 3 is lost)");
-        assert_eq!(said(apart), "may lack something");
+    fn repair_state_is_described() {
+        let text = |other: ApartStatus| state_text(&other, Some(200));
+        let peer = ApartStatus::default();
+        assert_eq!(text(ApartStatus { equal: true, ..peer.clone() }), "has everything");
+        assert_eq!(text(ApartStatus { owed_keys: 3, ..peer.clone() }), "owes 3 keys");
+        let repairing = ApartStatus { doubted: true, compared_bytes: Some(50), ..peer.clone() };
+        assert_eq!(text(repairing.clone()), "compares everything: 25 %");
+        assert_eq!(text(ApartStatus { compared_bytes: Some(900), ..repairing }), "compares everything: 99 %");
+        let failed = ApartStatus { doubted: true, failure: "node 3 is lost".to_owned(), ..peer.clone() };
+        assert_eq!(text(failed), "will compare everything (node 3 is lost)");
+        assert_eq!(text(peer), "may lack something");
     }
 }

@@ -1,10 +1,10 @@
 //! `kvctl scan`: as much as there is, one message at a time in memory.
 
 use crate::{
-    args::{Form, Globals, Scan},
-    exit::complain,
+    args::{Globals, OutputFormat, Scan},
+    exit::print_stderr,
     output::{Output, Stdout, bytes_json, entry_json, escaped, receipt_json},
-    session::Access,
+    session::KeyspaceAccess,
     text,
 };
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use std::process::ExitCode;
 
 pub async fn run(globals: &Globals, output: &Output, scan: Scan) -> anyhow::Result<ExitCode> {
-    let access = Access::open(globals)?;
+    let access = KeyspaceAccess::open(globals)?;
     let mut request = access.scan();
     if let Some(level) = globals.level {
         request = request.level(level);
@@ -77,7 +77,12 @@ impl Source {
     }
 }
 
-async fn print_all(access: &Access, output: &Output, parts: Parts, mut stream: Source) -> anyhow::Result<ExitCode> {
+async fn print_all(
+    access: &KeyspaceAccess,
+    output: &Output,
+    parts: Parts,
+    mut stream: Source,
+) -> anyhow::Result<ExitCode> {
     let mut stdout = Stdout::new();
     let mut entries = 0_u64;
     loop {
@@ -91,26 +96,26 @@ async fn print_all(access: &Access, output: &Output, parts: Parts, mut stream: S
         };
         let Some(entry) = next else { break };
         entries += 1;
-        print(&mut stdout, output.form, parts, &entry)?;
+        print(&mut stdout, output.format, parts, &entry)?;
         // The first rows are shown at once, for people who wait.
         if entries == 1 {
             stdout.flush()?;
         }
     }
-    if output.form == Form::Json {
+    if output.format == OutputFormat::Json {
         let receipts: Vec<Value> = stream.receipts().iter().map(receipt_json).collect();
         stdout.json(&json!({ "entries": entries, "receipts": receipts }))?;
     }
     stdout.flush()?;
-    access.keep()?;
+    access.save_session()?;
     if let Source::Filtered(stream) = &stream {
         crate::columns::warn_of_skipped(stream.skipped());
     }
     for receipt in stream.receipts() {
         output.receipt(receipt);
     }
-    if output.form == Form::Table && !output.quiet {
-        complain(&format!("{entries} {}", if entries == 1 { "entry" } else { "entries" }));
+    if output.format == OutputFormat::Table && !output.quiet {
+        print_stderr(&format!("{entries} {}", if entries == 1 { "entry" } else { "entries" }));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -122,26 +127,28 @@ enum Parts {
     Both,
 }
 
-fn print(stdout: &mut Stdout, form: Form, parts: Parts, entry: &Entry) -> anyhow::Result<()> {
+fn print(stdout: &mut Stdout, format: OutputFormat, parts: Parts, entry: &Entry) -> anyhow::Result<()> {
     // Siblings and elements are a line each, as if each had the key for itself.
-    if !entry.values.is_empty() && form != Form::Json && parts != Parts::Keys {
+    if !entry.values.is_empty() && format != OutputFormat::Json && parts != Parts::Keys {
         let alone = |value: &Bytes| Entry { value: value.clone(), values: Vec::new(), ..entry.clone() };
-        return entry.values.iter().try_for_each(|value| print(stdout, form, parts, &alone(value)));
+        return entry.values.iter().try_for_each(|value| print(stdout, format, parts, &alone(value)));
     }
-    match (form, parts) {
-        (Form::Table, Parts::Keys) => stdout.line(&escaped(&entry.key)),
-        (Form::Table, Parts::Values) => stdout.line(&escaped(&entry.value)),
-        (Form::Table, Parts::Both) => stdout.line(&format!("{}\t{}", escaped(&entry.key), escaped(&entry.value))),
-        (Form::Raw, Parts::Keys) => line_of(stdout, &[&entry.key]),
-        (Form::Raw, Parts::Values) => line_of(stdout, &[&entry.value]),
-        (Form::Raw, Parts::Both) => line_of(stdout, &[&entry.key, b"\t", &entry.value]),
-        (Form::Json, Parts::Keys) => {
+    match (format, parts) {
+        (OutputFormat::Table, Parts::Keys) => stdout.line(&escaped(&entry.key)),
+        (OutputFormat::Table, Parts::Values) => stdout.line(&escaped(&entry.value)),
+        (OutputFormat::Table, Parts::Both) => {
+            stdout.line(&format!("{}\t{}", escaped(&entry.key), escaped(&entry.value)))
+        }
+        (OutputFormat::Raw, Parts::Keys) => line_of(stdout, &[&entry.key]),
+        (OutputFormat::Raw, Parts::Values) => line_of(stdout, &[&entry.value]),
+        (OutputFormat::Raw, Parts::Both) => line_of(stdout, &[&entry.key, b"\t", &entry.value]),
+        (OutputFormat::Json, Parts::Keys) => {
             stdout.json(&json!({ "key": bytes_json(&entry.key), "version": entry.version.to_string() }))
         }
-        (Form::Json, Parts::Values) => {
+        (OutputFormat::Json, Parts::Values) => {
             stdout.json(&json!({ "value": bytes_json(&entry.value), "version": entry.version.to_string() }))
         }
-        (Form::Json, Parts::Both) => stdout.json(&entry_json(entry)),
+        (OutputFormat::Json, Parts::Both) => stdout.json(&entry_json(entry)),
     }
 }
 

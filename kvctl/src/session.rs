@@ -9,7 +9,7 @@
 //! **Invariant.** What one command has read or written, the next one with the same file reads again, whichever node
 //! answers. The file is replaced as a whole; that it can be written is found out before anything is sent.
 
-use crate::{TIMEOUT_DEFAULT, args::Globals, client, exit::complain};
+use crate::{TIMEOUT_DEFAULT, args::Globals, client, exit::print_stderr};
 use anyhow::Context as _;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use kvorum_api::SessionToken;
@@ -22,39 +22,39 @@ use std::{
 };
 
 /// A keyspace, and the session it is used in.
-pub struct Access {
+pub struct KeyspaceAccess {
     keyspace: Keyspace<Cp>,
     session: Option<(Session<Cp>, PathBuf)>,
 }
 
-impl Access {
+impl KeyspaceAccess {
     pub fn open(globals: &Globals) -> anyhow::Result<Self> {
         let keyspace = client(globals, TIMEOUT_DEFAULT)?.keyspace(&globals.keyspace);
-        let Some(path) = &globals.session else { return Ok(Access { keyspace, session: None }) };
+        let Some(path) = &globals.session else { return Ok(KeyspaceAccess { keyspace, session: None }) };
         let session = match read(path)? {
             Some(token) => Session::from_token(&keyspace, &token.encode())?,
             None => keyspace.session(),
         };
         // Nothing is sent whose token could not be kept.
         write(path, &fs::read(path).unwrap_or_default())?;
-        Ok(Access { keyspace: Keyspace::clone(&session), session: Some((session, path.clone())) })
+        Ok(KeyspaceAccess { keyspace: Keyspace::clone(&session), session: Some((session, path.clone())) })
     }
 
     /// Keeps what the session has seen, then hands the outcome on. What the cluster said matters more than the file.
-    pub fn keeping<T>(&self, outcome: Result<T, ClientError>) -> anyhow::Result<T> {
-        match (outcome, self.keep()) {
-            (Ok(answer), Ok(())) => Ok(answer),
+    pub fn finish<T>(&self, outcome: Result<T, ClientError>) -> anyhow::Result<T> {
+        match (outcome, self.save_session()) {
+            (Ok(value), Ok(())) => Ok(value),
             (Ok(_), Err(error)) => Err(error),
             (Err(error), Ok(())) => Err(error.into()),
-            (Err(error), Err(not_kept)) => {
-                complain(&format!("warning: {not_kept:#}"));
+            (Err(error), Err(save_error)) => {
+                print_stderr(&format!("warning: {save_error:#}"));
                 Err(error.into())
             }
         }
     }
 
     /// Writes the token of the session, if there is one.
-    pub fn keep(&self) -> anyhow::Result<()> {
+    pub fn save_session(&self) -> anyhow::Result<()> {
         let Some((session, path)) = &self.session else { return Ok(()) };
         let seen = session.token();
         if seen.is_empty() {
@@ -62,12 +62,12 @@ impl Access {
         }
         let mut token = SessionToken::decode(&seen).context("the session's own token")?;
         // Another command may have gone on with the same session meanwhile.
-        if let Some(there) = read(path)? {
+        if let Some(stored) = read(path)? {
             anyhow::ensure!(
-                token.merge(&there),
+                token.merge(&stored),
                 "{} holds the session of another keyspace by now (number {}, not {}) and was left as it is",
                 path.display(),
-                there.keyspace,
+                stored.keyspace,
                 token.keyspace
             );
         }
@@ -75,7 +75,7 @@ impl Access {
     }
 }
 
-impl Deref for Access {
+impl Deref for KeyspaceAccess {
     type Target = Keyspace<Cp>;
 
     fn deref(&self) -> &Keyspace<Cp> {
@@ -93,16 +93,16 @@ fn read(path: &Path) -> anyhow::Result<Option<SessionToken>> {
     if text.trim().is_empty() {
         return Ok(None);
     }
-    let whose = || format!("{} holds no session token: name another file, or remove it", path.display());
-    let bytes = BASE64_STANDARD.decode(text.trim()).with_context(whose)?;
-    SessionToken::decode(&bytes).map(Some).with_context(whose)
+    let invalid = || format!("{} holds no session token: name another file, or remove it", path.display());
+    let bytes = BASE64_STANDARD.decode(text.trim()).with_context(invalid)?;
+    SessionToken::decode(&bytes).map(Some).with_context(invalid)
 }
 
 fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(".new");
-    fs::write(&beside, bytes)
-        .and_then(|()| fs::rename(&beside, path))
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".new");
+    fs::write(&temporary, bytes)
+        .and_then(|()| fs::rename(&temporary, path))
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
@@ -113,7 +113,7 @@ mod tests {
     use tempfile::TempDir;
 
     #[test]
-    fn a_token_is_read_as_it_was_written_and_other_text_is_refused() {
+    fn token_file_round_trips_and_rejects_other_text() {
         let folder = TempDir::new().unwrap();
         let path = folder.path().join("session");
         assert!(read(&path).unwrap().is_none());

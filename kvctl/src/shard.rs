@@ -2,10 +2,10 @@
 
 use crate::{
     TIMEOUT_DEFAULT,
-    args::{Form, Globals, MoveReplica, Shard, ShardName, Transfer},
+    args::{Globals, MoveReplica, OutputFormat, Shard, ShardName, Transfer},
     client,
     exit::NotFound,
-    facts::Facts,
+    facts::ShardStatuses,
     foresee,
     keyspace::{find, keyspace_json, range_text, shards_table},
     operator::{self, operator_json, operator_line},
@@ -41,27 +41,27 @@ pub async fn run(
             list(&admin, output, &keyspaces).await
         }
         Shard::Describe { id } => describe(&admin, output, id).await,
-        Shard::Move(wanted) => move_replica(&admin, output, wanted).await,
+        Shard::Move(args) => move_replica(&admin, output, args).await,
         Shard::TransferLeader(transfer) => transfer_leader(&admin, output, transfer).await,
     }
 }
 
 async fn list(admin: &Admin, output: &Output, keyspaces: &[KeyspaceDescription]) -> anyhow::Result<ExitCode> {
     let reports = admin.node_status().await;
-    let facts = Facts::of(&reports);
-    match output.form {
-        Form::Json => {
-            let shards = keyspaces.iter().flat_map(|keyspace| shards_json(keyspace, &facts));
+    let statuses = ShardStatuses::of(&reports);
+    match output.format {
+        OutputFormat::Json => {
+            let shards = keyspaces.iter().flat_map(|keyspace| shards_json(keyspace, &statuses));
             output.json(&json!({ "shards": shards.collect::<Vec<_>>() }))?;
         }
-        Form::Table | Form::Raw => output.line(&shards_table(keyspaces, &facts))?,
+        OutputFormat::Table | OutputFormat::Raw => output.line(&shards_table(keyspaces, &statuses))?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// The shards of a keyspace, each with the keyspace it is of.
-fn shards_json(keyspace: &KeyspaceDescription, facts: &Facts<'_>) -> Vec<Value> {
-    let mut document = keyspace_json(keyspace, Some(facts));
+fn shards_json(keyspace: &KeyspaceDescription, statuses: &ShardStatuses<'_>) -> Vec<Value> {
+    let mut document = keyspace_json(keyspace, Some(statuses));
     let mut shards = document["shards"].as_array_mut().map(std::mem::take).unwrap_or_default();
     for shard in &mut shards {
         shard["keyspace"] = json!(keyspace.name);
@@ -79,11 +79,11 @@ async fn describe(admin: &Admin, output: &Output, id: u64) -> anyhow::Result<Exi
         return Err(NotFound(format!("there is no shard {id}: see `kvctl shard list`")).into());
     };
     let reports = admin.node_status().await;
-    let facts = Facts::of(&reports);
-    let wanted = ListOperatorsRequest { shard: Some(id), ..ListOperatorsRequest::default() };
-    let operators = admin.operators(wanted).await?;
-    if output.form == Form::Json {
-        let mut described = shards_json(keyspace, &facts).pop().unwrap_or_default();
+    let statuses = ShardStatuses::of(&reports);
+    let request = ListOperatorsRequest { shard: Some(id), ..ListOperatorsRequest::default() };
+    let operators = admin.operators(request).await?;
+    if output.format == OutputFormat::Json {
+        let mut described = shards_json(keyspace, &statuses).pop().unwrap_or_default();
         described["operators"] = json!(operators.iter().map(operator_json).collect::<Vec<_>>());
         output.json(&described)?;
         return Ok(ExitCode::SUCCESS);
@@ -91,31 +91,31 @@ async fn describe(admin: &Admin, output: &Output, id: u64) -> anyhow::Result<Exi
     let range = range_text(keyspace, shard);
     let led = match shard.leader_wish {
         0 => "led by nobody: its replicas are equals".to_owned(),
-        wish => format!("led by {}, should be led by {wish}", or_dash(facts.leader(id).or(shard.leader))),
+        preferred => format!("led by {}, should be led by {preferred}", or_dash(statuses.leader(id).or(shard.leader))),
     };
-    let bytes = facts.bytes(id).map(|bytes| format!("about {}", text::bytes(bytes)));
+    let bytes = statuses.bytes(id).map(|bytes| format!("about {}", text::bytes(bytes)));
     let bytes = bytes.unwrap_or_else(|| "of unknown size".to_owned());
     output.line(&format!(
         "shard {id} of {}: {range}, {bytes}, {}, epoch {}, {led}\n",
         keyspace.name, shard.state, shard.epoch
     ))?;
-    output.line(&replicas(shard, &facts))?;
+    output.line(&replicas(shard, &statuses))?;
     for operator in &operators {
         output.line(&format!("operator {}", operator_line(operator)))?;
     }
-    for difference in facts.differences(keyspace, shard) {
+    for difference in statuses.differences(keyspace, shard) {
         output.line(&format!("! {difference}"))?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// One row per replica, as its node tells it.
-fn replicas(shard: &ShardDescription, facts: &Facts<'_>) -> String {
-    let rows = facts.of_shard(shard.id).iter().map(|fact| {
-        let replica = fact.replica;
+fn replicas(shard: &ShardDescription, statuses: &ShardStatuses<'_>) -> String {
+    let rows = statuses.of_shard(shard.id).iter().map(|entry| {
+        let replica = entry.replica;
         let placed = shard.replicas.iter().find(|placed| placed.id == replica.replica);
         [
-            fact.node.to_string(),
+            entry.node.to_string(),
             replica.replica.to_string(),
             placed.map_or_else(|| "gone".to_owned(), |placed| placed.standing.clone()),
             replica.role.clone(),
@@ -149,7 +149,7 @@ fn replicas(shard: &ShardDescription, facts: &Facts<'_>) -> String {
 }
 
 /// The shard of that name; a keyspace that is named must be its own.
-async fn named(admin: &Admin, name: &ShardName) -> anyhow::Result<ShardId> {
+async fn resolve_shard(admin: &Admin, name: &ShardName) -> anyhow::Result<ShardId> {
     if let Some(keyspace) = &name.keyspace {
         let found = find(admin, keyspace).await?;
         if !found.shards.iter().any(|shard| shard.id == name.id) {
@@ -163,30 +163,30 @@ async fn named(admin: &Admin, name: &ShardName) -> anyhow::Result<ShardId> {
     Ok(ShardId(name.id))
 }
 
-async fn move_replica(admin: &Admin, output: &Output, wanted: MoveReplica) -> anyhow::Result<ExitCode> {
-    let shard = named(admin, &wanted.shard).await?;
-    let seats = (NodeId(wanted.from), NodeId(wanted.to));
-    let reply = admin.move_replica(shard, seats, wanted.dry_run).await?;
-    if wanted.dry_run {
+async fn move_replica(admin: &Admin, output: &Output, args: MoveReplica) -> anyhow::Result<ExitCode> {
+    let shard = resolve_shard(admin, &args.shard).await?;
+    let nodes = (NodeId(args.from), NodeId(args.to));
+    let reply = admin.move_replica(shard, nodes, args.dry_run).await?;
+    if args.dry_run {
         return foresee::show(output, &reply);
     }
-    operator::made(admin, output, reply, wanted.waiting.wait).await
+    operator::report_operator(admin, output, reply, args.waiting.wait).await
 }
 
 async fn transfer_leader(admin: &Admin, output: &Output, transfer: Transfer) -> anyhow::Result<ExitCode> {
-    let shard = named(admin, &transfer.shard).await?;
+    let shard = resolve_shard(admin, &transfer.shard).await?;
     let reply = admin.transfer_leader(shard, transfer.to.map(NodeId), transfer.dry_run).await?;
     if transfer.dry_run {
         return foresee::show(output, &reply);
     }
     if transfer.no_wait {
-        return operator::made(admin, output, reply, None).await;
+        return operator::report_operator(admin, output, reply, None).await;
     }
-    let ended = operator::awaited(admin, &reply, Some(transfer.wait)).await?;
+    let ended = operator::wait_for_operator(admin, &reply, Some(transfer.wait)).await?;
     let leader = ended.to_node.unwrap_or_default();
-    match output.form {
-        Form::Json => output.json(&json!({ "shard": shard.0, "leader": leader, "operator": ended.id }))?,
-        Form::Table | Form::Raw => output.line(&format!("shard {shard} is led by node {leader}"))?,
+    match output.format {
+        OutputFormat::Json => output.json(&json!({ "shard": shard.0, "leader": leader, "operator": ended.id }))?,
+        OutputFormat::Table | OutputFormat::Raw => output.line(&format!("shard {shard} is led by node {leader}"))?,
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,11 +1,11 @@
 //! One key at a time: get, put, del, cas, incr.
 
 use crate::{
-    args::{CompareAndSet, Delete, Form, Get, Globals, If, Increment, Put},
-    exit::{CONDITION_FAILED, NOT_FOUND, Usage, complain},
+    args::{CompareAndSet, Delete, Get, Globals, If, Increment, OutputFormat, Put},
+    exit::{CONDITION_FAILED, NOT_FOUND, Usage, print_stderr},
     merged,
     output::{Output, bytes_json, entry_json, escaped, receipt_json, single_json},
-    session::Access,
+    session::KeyspaceAccess,
     text,
 };
 use bytes::Bytes;
@@ -15,39 +15,39 @@ use std::{future::IntoFuture, os::unix::ffi::OsStringExt as _, process::ExitCode
 
 pub async fn get(globals: &Globals, output: &Output, get: Get) -> anyhow::Result<ExitCode> {
     let key = text::key(get.key);
-    let access = Access::open(globals)?;
+    let access = KeyspaceAccess::open(globals)?;
     let mut request = access.get(&key);
     if let Some(level) = globals.level {
         request = request.level(level);
     }
-    let reply = access.keeping(request.await)?;
+    let reply = access.finish(request.await)?;
     output.receipt(&reply.receipt);
-    if merged::is_several(&reply) {
+    if merged::is_multi_value(&reply) {
         return merged::print(output, &key, &reply, get.single);
     }
-    match (&reply.entry, output.form) {
-        (Some(entry), Form::Table) => output.line(&escaped(&entry.value))?,
-        (Some(entry), Form::Raw) => output.raw(&entry.value)?,
-        (Some(entry), Form::Json) => {
+    match (&reply.entry, output.format) {
+        (Some(entry), OutputFormat::Table) => output.line(&escaped(&entry.value))?,
+        (Some(entry), OutputFormat::Raw) => output.raw(&entry.value)?,
+        (Some(entry), OutputFormat::Json) => {
             let mut document = entry_json(entry);
             document["found"] = json!(true);
             document["receipt"] = receipt_json(&reply.receipt);
             output.json(&document)?;
         }
-        (None, Form::Json) => {
+        (None, OutputFormat::Json) => {
             output.json(&json!({ "key": bytes_json(&key), "found": false, "receipt": receipt_json(&reply.receipt) }))?
         }
-        (None, Form::Table | Form::Raw) => complain(&format!("not found: {}", escaped(&key))),
+        (None, OutputFormat::Table | OutputFormat::Raw) => print_stderr(&format!("not found: {}", escaped(&key))),
     }
     Ok(if reply.entry.is_some() { ExitCode::SUCCESS } else { ExitCode::from(NOT_FOUND) })
 }
 
 pub async fn put(globals: &Globals, output: &Output, put: Put) -> anyhow::Result<ExitCode> {
-    let access = Access::open(globals)?;
+    let access = KeyspaceAccess::open(globals)?;
     let value = text::value(&put.value)?;
     let timeout = globals.timeout.unwrap_or(crate::TIMEOUT_DEFAULT + kvorum_api::limits::transfer_time(value.len()));
     if let Some(context) = put.context {
-        check_plain("--context", globals, put.prev, &put.condition)?;
+        check_ap_flags("--context", globals, put.prev, &put.condition)?;
         let mut write = access.siblings().put(text::key(put.key), value, context).timeout(timeout);
         if let Some(ack) = put.ack {
             write = write.ack(ack);
@@ -55,15 +55,15 @@ pub async fn put(globals: &Globals, output: &Output, put: Put) -> anyhow::Result
         if let Some(ttl) = put.ttl {
             write = write.ttl(ttl);
         }
-        return answer(output, false, &access, write.await);
+        return print_write(output, false, &access, write.await);
     }
     if let Some(ack) = put.ack {
-        check_plain("--ack", globals, put.prev, &put.condition)?;
+        check_ap_flags("--ack", globals, put.prev, &put.condition)?;
         let mut write = access.leaderless().put(text::key(put.key), value).timeout(timeout).ack(ack);
         if let Some(ttl) = put.ttl {
             write = write.ttl(ttl);
         }
-        return answer(output, false, &access, write.await);
+        return print_write(output, false, &access, write.await);
     }
     let mut write = access.put(text::key(put.key), value).timeout(timeout);
     if let Some(ttl) = put.ttl {
@@ -75,25 +75,25 @@ pub async fn put(globals: &Globals, output: &Output, put: Put) -> anyhow::Result
     if put.prev {
         write = write.return_previous();
     }
-    answer(output, put.prev, &access, identified(globals, write).await)
+    print_write(output, put.prev, &access, send_with_request_id(globals, write).await)
 }
 
 pub async fn delete(globals: &Globals, output: &Output, delete: Delete) -> anyhow::Result<ExitCode> {
     let Some(key) = delete.key.clone().map(text::key) else {
         return crate::commands::delete_range::run(globals, output, delete).await;
     };
-    let access = Access::open(globals)?;
+    let access = KeyspaceAccess::open(globals)?;
     if let Some(context) = delete.context {
-        check_plain("--context", globals, delete.prev, &delete.condition)?;
+        check_ap_flags("--context", globals, delete.prev, &delete.condition)?;
         let mut write = access.siblings().delete(key, context);
         if let Some(ack) = delete.ack {
             write = write.ack(ack);
         }
-        return answer(output, false, &access, write.await);
+        return print_write(output, false, &access, write.await);
     }
     if let Some(ack) = delete.ack {
-        check_plain("--ack", globals, delete.prev, &delete.condition)?;
-        return answer(output, false, &access, access.leaderless().delete(key).ack(ack).await);
+        check_ap_flags("--ack", globals, delete.prev, &delete.condition)?;
+        return print_write(output, false, &access, access.leaderless().delete(key).ack(ack).await);
     }
     let mut write = access.delete(key);
     if let Some(condition) = condition(delete.condition) {
@@ -102,54 +102,54 @@ pub async fn delete(globals: &Globals, output: &Output, delete: Delete) -> anyho
     if delete.prev {
         write = write.return_previous();
     }
-    answer(output, delete.prev, &access, identified(globals, write).await)
+    print_write(output, delete.prev, &access, send_with_request_id(globals, write).await)
 }
 
 pub async fn compare_and_set(globals: &Globals, output: &Output, cas: CompareAndSet) -> anyhow::Result<ExitCode> {
     if cas.old == "-" && cas.new == "-" {
         return Err(Usage("only one of OLD and NEW can come from stdin".to_owned()).into());
     }
-    let access = Access::open(globals)?;
+    let access = KeyspaceAccess::open(globals)?;
     let mut write = access.compare_and_set(text::key(cas.key), text::value(&cas.old)?, text::value(&cas.new)?);
     if let Some(ttl) = cas.ttl {
         write = write.ttl(ttl);
     }
-    answer(output, false, &access, identified(globals, write).await)
+    print_write(output, false, &access, send_with_request_id(globals, write).await)
 }
 
 pub async fn increment(globals: &Globals, output: &Output, increment: Increment) -> anyhow::Result<ExitCode> {
-    let access = Access::open(globals)?;
+    let access = KeyspaceAccess::open(globals)?;
     let (key, by) = (text::key(increment.key), increment.by);
     let counted = match increment.ack {
         Some(ack) => {
             let unconditional = If { if_absent: false, if_present: false, if_version: None, if_value: None };
-            check_plain("--ack", globals, increment.prev, &unconditional)?;
+            check_ap_flags("--ack", globals, increment.prev, &unconditional)?;
             access.counters().increment(key, by).ack(ack).await
         }
-        None if increment.prev => identified(globals, access.increment(key, by).return_previous()).await,
-        None => identified(globals, access.increment(key, by)).await,
+        None if increment.prev => send_with_request_id(globals, access.increment(key, by).return_previous()).await,
+        None => send_with_request_id(globals, access.increment(key, by)).await,
     };
     let incremented = match counted {
         Ok(incremented) => incremented,
-        Err(error) => return answer(output, false, &access, Err(error)),
+        Err(error) => return print_write(output, false, &access, Err(error)),
     };
-    access.keep()?;
+    access.save_session()?;
     let written = &incremented.written;
     output.receipt(&written.receipt);
-    match output.form {
-        Form::Table => {
+    match output.format {
+        OutputFormat::Table => {
             output.line(&incremented.number.to_string())?;
             if increment.prev {
-                complain(&previous_text(written));
+                print_stderr(&previous_text(written));
             }
         }
-        Form::Raw => output.raw(format!("{}\n", incremented.number).as_bytes())?,
-        Form::Json => output.json(&single_json(true, written))?,
+        OutputFormat::Raw => output.raw(format!("{}\n", incremented.number).as_bytes())?,
+        OutputFormat::Json => output.json(&single_json(true, written))?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn identified<O, T>(globals: &Globals, write: Write<O>) -> Result<T, ClientError>
+async fn send_with_request_id<O, T>(globals: &Globals, write: Write<O>) -> Result<T, ClientError>
 where
     Write<O>: IntoFuture<Output = Result<T, ClientError>>,
 {
@@ -160,7 +160,7 @@ where
 }
 
 /// Whoever names an acknowledgement or a context means an ap keyspace, where nothing depends on what is there.
-fn check_plain(given: &str, globals: &Globals, wants_previous: bool, condition: &If) -> Result<(), Usage> {
+fn check_ap_flags(given: &str, globals: &Globals, wants_previous: bool, condition: &If) -> Result<(), Usage> {
     let flag = match condition {
         _ if globals.request_id.is_some() => "--request-id",
         _ if wants_previous => "--prev",
@@ -185,42 +185,42 @@ fn condition(condition: If) -> Option<Condition> {
 }
 
 /// Prints the answer to a put or a delete, also when a condition did not hold: what is there is data, too.
-fn answer(
+fn print_write(
     output: &Output,
     wants_previous: bool,
-    access: &Access,
+    access: &KeyspaceAccess,
     outcome: Result<Written, ClientError>,
 ) -> anyhow::Result<ExitCode> {
     let (applied, written) = match outcome {
         Ok(written) => {
-            access.keep()?;
+            access.save_session()?;
             (true, written)
         }
         Err(ClientError::NotApplied(refused)) => {
-            access.keep()?;
-            if output.form != Form::Json {
-                complain(&format!("error: {refused}"));
+            access.save_session()?;
+            if output.format != OutputFormat::Json {
+                print_stderr(&format!("error: {refused}"));
             }
             (false, refused.answer)
         }
-        Err(error) => return access.keeping(Err(error)),
+        Err(error) => return access.finish(Err(error)),
     };
     output.receipt(&written.receipt);
-    match output.form {
-        Form::Json => output.json(&single_json(applied, &written))?,
-        Form::Table if applied => {
+    match output.format {
+        OutputFormat::Json => output.json(&single_json(applied, &written))?,
+        OutputFormat::Table if applied => {
             output.line(if written.repeated { "OK (applied before, under this id)" } else { "OK" })?;
             if wants_previous {
                 output.line(&previous_text(&written))?;
             }
         }
-        Form::Table => {
+        OutputFormat::Table => {
             if let Some(previous) = written.previous() {
                 output.line(&escaped(&previous.value))?;
             }
         }
-        Form::Raw if applied && !wants_previous => {}
-        Form::Raw => {
+        OutputFormat::Raw if applied && !wants_previous => {}
+        OutputFormat::Raw => {
             if let Some(previous) = written.previous() {
                 output.raw(&previous.value)?;
             }

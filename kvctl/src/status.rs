@@ -111,7 +111,7 @@ pub fn position_text(replica: &ReplicaStatus) -> String {
 }
 
 /// Replicas of a node that lead: by their own word, or by what a closed one remembers.
-pub fn leads(status: &NodeStatusReply) -> usize {
+pub fn leader_count(status: &NodeStatusReply) -> usize {
     let is_led_here = |replica: &&ReplicaStatus| match replica.role.as_str() {
         "leader" => true,
         "closed" => replica.leader_node == Some(status.node),
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_is_to_go_is_seen_to() {
+    fn leaving_node_shows_its_lifecycle_state() {
         let with = |ready, state: &str| {
             state_text(&NodeStatusReply { ready, state: state.to_owned(), ..NodeStatusReply::default() })
         };
@@ -157,9 +157,9 @@ mod tests {
     }
 
     #[test]
-    fn ages_are_said_roughly() {
-        let said = [0, 9_999, 10_000, 599_999, 600_000, 35_999_999, 36_000_000].map(ago_text);
+    fn ages_use_coarse_units() {
+        let texts = [0, 9_999, 10_000, 599_999, 600_000, 35_999_999, 36_000_000].map(ago_text);
         let expected = ["0 ms ago", "9999 ms ago", "10 s ago", "599 s ago", "10 min ago", "599 min ago", "10 h ago"];
-        assert_eq!(said, expected);
+        assert_eq!(texts, expected);
     }
 }

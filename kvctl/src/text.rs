@@ -184,13 +184,13 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn bytes_are_said_in_the_largest_unit_that_fits() {
-        let said = [0, 1_023, 1_024, 1_536, 1 << 20, (1 << 30) + (1 << 29), 3 << 40].map(super::bytes);
-        assert_eq!(said, ["0 B", "1023 B", "1.0 KiB", "1.5 KiB", "1.0 MiB", "1.5 GiB", "3.0 TiB"]);
+    fn sizes_are_formatted_in_largest_unit() {
+        let texts = [0, 1_023, 1_024, 1_536, 1 << 20, (1 << 30) + (1 << 29), 3 << 40].map(super::bytes);
+        assert_eq!(texts, ["0 B", "1023 B", "1.0 KiB", "1.5 KiB", "1.0 MiB", "1.5 GiB", "3.0 TiB"]);
     }
 
     #[test]
-    fn what_has_a_number_is_named_by_it() {
+    fn ids_are_parsed_and_errors_name_the_list_command() {
         assert_eq!((node("3"), shard("0"), operator("18446744073709551615")), (Ok(3), Ok(0), Ok(u64::MAX)));
         for wrong in ["", "0", "zwei", "-1", "1.5", "18446744073709551616"] {
             assert!(node(wrong).unwrap_err().contains("kvctl node list"), "{wrong}");
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_are_read_as_receipts_print_them() {
+    fn levels_parse_as_receipts_print_them() {
         for printed in ["linearizable", "session", "bounded(500ms)", "local", "one", "quorum", "all"] {
             assert_eq!(level(printed).unwrap().to_string(), printed);
         }
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_itself_or_a_file() {
+    fn value_is_literal_or_read_from_file() {
         assert_eq!(value(OsStr::new("plain")).unwrap(), "plain");
         assert_eq!(value(OsStr::new("@@at")).unwrap(), "@at");
         let error = value(OsStr::new("@/nowhere/at/all")).unwrap_err();
@@ -237,20 +237,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_version_reads_what_it_prints(stamp: u64, node: u64, start: u64) {
+        fn version_round_trips_through_text(stamp: u64, node: u64, start: u64) {
             let text = format!("{stamp}-{node}-{start}");
             prop_assert_eq!(version(&text).unwrap().to_string(), text);
         }
 
         #[test]
-        fn no_text_makes_the_parsers_panic(text in ".*") {
+        fn parsers_never_panic(text in ".*") {
             let _ = (duration(&text), level(&text), version(&text), size(&text));
         }
     }
 
     /// Whatever is read says the same when it is written down and read again.
     #[test]
-    fn fuzz_any_text_is_refused_or_read_as_what_it_says() {
+    fn fuzz_text_is_rejected_or_round_trips() {
         let pieces = [
             "0",
             "1",

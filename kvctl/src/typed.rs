@@ -14,24 +14,24 @@ pub fn texts(pieces: &[&str], input: &[u8]) -> [String; 2] {
 }
 
 /// A line of text with some of its bytes others: three bytes a deed, where and what.
-pub fn miswritten(line: &str, input: &[u8]) -> Vec<u8> {
+pub fn mutate(line: &str, input: &[u8]) -> Vec<u8> {
     let mut bytes = line.as_bytes().to_vec();
-    for deed in input.chunks_exact(3) {
-        let at = usize::from(deed[0]) % (bytes.len() + 1);
-        match deed[1] % 4 {
-            0 => bytes.insert(at, deed[2]),
+    for edit in input.chunks_exact(3) {
+        let at = usize::from(edit[0]) % (bytes.len() + 1);
+        match edit[1] % 4 {
+            0 => bytes.insert(at, edit[2]),
             1 => bytes.truncate(at.max(1)),
-            _ if at == bytes.len() => bytes.push(deed[2]),
+            _ if at == bytes.len() => bytes.push(edit[2]),
             2 => drop(bytes.remove(at)),
-            _ => bytes[at] = deed[2],
+            _ => bytes[at] = edit[2],
         }
     }
     bytes
 }
 
 #[test]
-fn the_input_decides() {
+fn output_depends_only_on_input() {
     assert_eq!(texts(&["5", "ms"], &[2, 1]), ["\u{2}\u{1}".to_owned(), "5ms".to_owned()]);
-    assert_eq!(miswritten("abc", &[]), b"abc");
-    assert_eq!(miswritten("abc", &[1, 0, b'x', 0, 3, b'y', 4, 2, b'!', 2, 1, 0]), b"yx");
+    assert_eq!(mutate("abc", &[]), b"abc");
+    assert_eq!(mutate("abc", &[1, 0, b'x', 0, 3, b'y', 4, 2, b'!', 2, 1, 0]), b"yx");
 }

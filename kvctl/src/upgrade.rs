@@ -2,9 +2,9 @@
 
 use crate::{
     TIMEOUT_DEFAULT,
-    args::{Form, Globals, Upgrade},
+    args::{Globals, OutputFormat, Upgrade},
     client,
-    exit::complain,
+    exit::print_stderr,
     output::Output,
     table::{or_dash, table, text_or_dash},
 };
@@ -21,16 +21,16 @@ pub async fn run(globals: &Globals, output: &Output, command: Upgrade) -> anyhow
     // A shard applies the new behaviour once its own log says so: how far that is, each node says of its replicas.
     let reports = admin.node_status().await;
     let statuses = reports.iter().filter_map(|report| report.status.as_ref().ok());
-    let is_behind = |behaviour: u32| behaviour > 0 && behaviour < reply.behaviour;
-    let behind: BTreeMap<u64, usize> = statuses
-        .map(|status| (status.node, status.replicas.iter().filter(|replica| is_behind(replica.behaviour)).count()))
+    let is_outdated = |version: u32| version > 0 && version < reply.behaviour;
+    let outdated: BTreeMap<u64, usize> = statuses
+        .map(|status| (status.node, status.replicas.iter().filter(|replica| is_outdated(replica.behaviour)).count()))
         .collect();
-    show(output, &reply, &behind)?;
+    show(output, &reply, &outdated)?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn show(output: &Output, reply: &UpgradeReply, behind: &BTreeMap<u64, usize>) -> anyhow::Result<()> {
-    if output.form == Form::Json {
+fn show(output: &Output, reply: &UpgradeReply, outdated: &BTreeMap<u64, usize>) -> anyhow::Result<()> {
+    if output.format == OutputFormat::Json {
         let nodes: Vec<Value> = reply
             .nodes
             .iter()
@@ -40,7 +40,7 @@ fn show(output: &Output, reply: &UpgradeReply, behind: &BTreeMap<u64, usize>) ->
                     "build": node.build,
                     "behaviour": node.behaviour,
                     "liveness": node.liveness,
-                    "replicas_behind": behind.get(&node.id),
+                    "replicas_behind": outdated.get(&node.id),
                 })
             })
             .collect();
@@ -59,19 +59,19 @@ fn show(output: &Output, reply: &UpgradeReply, behind: &BTreeMap<u64, usize>) ->
             text_or_dash(&node.build),
             node.behaviour.to_string(),
             reply.behaviour.to_string(),
-            or_dash(behind.get(&node.id)),
+            or_dash(outdated.get(&node.id)),
             text_or_dash(&node.liveness),
         ]
     });
     output.line(&table(["NODE", "BUILD", "CAN APPLY", "CLUSTER APPLIES", "REPLICAS BEHIND", "LIVENESS"], rows))?;
     for why in &reply.in_the_way {
-        complain(&format!("in the way: {why}"));
+        print_stderr(&format!("in the way: {why}"));
     }
-    let (standing, newest) = (reply.behaviour, reply.newest);
+    let (current, newest) = (reply.behaviour, reply.newest);
     if can_be_raised(reply) {
         output.line(&format!("every node can apply behaviour {newest}: kvctl cluster upgrade finalize"))
-    } else if newest <= standing {
-        output.line(&format!("the cluster applies behaviour {standing}, the newest that every node can"))
+    } else if newest <= current {
+        output.line(&format!("the cluster applies behaviour {current}, the newest that every node can"))
     } else {
         output.line(&format!("behaviour {newest} cannot be applied yet"))
     }

@@ -8,33 +8,33 @@ use kvorum_client::admin::{Admin, NodeDescription};
 use std::collections::BTreeMap;
 
 /// Entries that a replica may be behind its leader and still have caught up: writes go on while one looks.
-const BEHIND_MAX: u64 = 1_024;
+const LAG_MAX: u64 = 1_024;
 
 /// How every node was at one moment.
-pub struct Picture {
+pub struct HealthSnapshot {
     /// By the map of whoever answered; `None` = nobody did.
     nodes: Option<Vec<NodeDescription>>,
     statuses: BTreeMap<u64, NodeStatusReply>,
 }
 
-impl Picture {
+impl HealthSnapshot {
     /// Asks all of them.
-    pub async fn taken(admin: &Admin) -> Picture {
+    pub async fn collect(admin: &Admin) -> HealthSnapshot {
         let (nodes, reports) = tokio::join!(admin.nodes(), admin.node_status());
         let statuses = reports.into_iter().filter_map(|report| report.status.ok());
-        Picture { nodes: nodes.ok(), statuses: statuses.map(|status| (status.node, status)).collect() }
+        HealthSnapshot { nodes: nodes.ok(), statuses: statuses.map(|status| (status.node, status)).collect() }
     }
 
     /// In which of its lives a node is.
-    pub fn start_of(&self, node: u64) -> Option<u64> {
+    pub fn start_count_of(&self, node: u64) -> Option<u64> {
         self.statuses.get(&node).map(|status| status.start_count)
     }
 
     /// The first thing that is not as it should be.
-    pub fn trouble(&self) -> Option<String> {
+    pub fn problem(&self) -> Option<String> {
         let Some(nodes) = &self.nodes else { return Some("no node answers".to_owned()) };
-        if let Some(silent) = nodes.iter().find(|node| !self.statuses.contains_key(&node.id)) {
-            return Some(format!("node {} does not answer", silent.id));
+        if let Some(unreachable) = nodes.iter().find(|node| !self.statuses.contains_key(&node.id)) {
+            return Some(format!("node {} does not answer", unreachable.id));
         }
         for (node, status) in &self.statuses {
             if let Some(why) = status.degraded.first() {
@@ -43,15 +43,15 @@ impl Picture {
             if !status.ready {
                 return Some(format!("node {node} is not ready"));
             }
-            if let Some(short) = status.short.first() {
-                return Some(format!("as node {node} sees it, {short}"));
+            if let Some(under_replicated) = status.short.first() {
+                return Some(format!("as node {node} sees it, {under_replicated}"));
             }
         }
-        self.missing().or_else(|| self.laggard())
+        self.missing_replica().or_else(|| self.lagging_replica())
     }
 
     /// A replica that has not caught up, or a shard that nobody is seen to lead.
-    fn laggard(&self) -> Option<String> {
+    fn lagging_replica(&self) -> Option<String> {
         let mut shards: BTreeMap<u64, Vec<(u64, &ReplicaStatus)>> = BTreeMap::new();
         for (node, status) in &self.statuses {
             for replica in &status.replicas {
@@ -64,31 +64,33 @@ impl Picture {
             }
             // Nobody leads an ap shard: each replica says what the others may have missed of it.
             if replicas.iter().all(|(_, replica)| replica.role == "replica") {
-                return owed(shard, &replicas);
+                return pending_repair(shard, &replicas);
             }
             let leaders = replicas.iter().map(|(_, replica)| *replica).filter(|replica| replica.role == "leader");
             // One that was deposed may not have heard of it yet.
             let leader = leaders.max_by_key(|leader| leader.term);
-            let (level, tolerance) = match leader {
-                Some(leader) => (leader.committed_index, BEHIND_MAX),
+            let (target, tolerance) = match leader {
+                Some(leader) => (leader.committed_index, LAG_MAX),
                 // A shard that all have closed in agreement is level; one that was lost then may have come back since.
                 None if replicas.iter().all(|(_, replica)| replica.role == "closed") => {
                     (replicas.iter().map(|(_, replica)| replica.last_log_index).max().unwrap_or(0), 0)
                 }
                 None => return Some(format!("shard {shard}: nobody leads it")),
             };
-            let has = |replica: &ReplicaStatus| match leader {
+            let position = |replica: &ReplicaStatus| match leader {
                 Some(_) => replica.applied_index,
                 None => replica.last_log_index,
             };
             // Closed ones as well: a node that was just restarted begins with all of its replicas closed.
-            let behind = replicas.iter().find(|(_, replica)| has(replica) + tolerance < level);
-            behind.map(|(node, replica)| format!("shard {shard}: node {node} has {} of {level} entries", has(replica)))
+            let lagging = replicas.iter().find(|(_, replica)| position(replica) + tolerance < target);
+            lagging.map(|(node, replica)| {
+                format!("shard {shard}: node {node} has {} of {target} entries", position(replica))
+            })
         })
     }
 
     /// A replica that the answering node's map places somewhere, and that the node there does not have.
-    fn missing(&self) -> Option<String> {
+    fn missing_replica(&self) -> Option<String> {
         let held =
             |status: &NodeStatusReply| status.replicas.iter().filter(|replica| replica.shard != 0).count() as u64;
         self.nodes.iter().flatten().find_map(|node| {
@@ -101,16 +103,16 @@ impl Picture {
 }
 
 /// What a replica of an ap shard has not told another one yet.
-fn owed(shard: u64, replicas: &[(u64, &ReplicaStatus)]) -> Option<String> {
+fn pending_repair(shard: u64, replicas: &[(u64, &ReplicaStatus)]) -> Option<String> {
     replicas.iter().find_map(|(node, replica)| {
         let mut others = replica.reconciling.iter().flat_map(|reconciling| &reconciling.others);
-        let is_compared = |other: &ApartStatus| other.doubted || other.compared_bytes.is_some();
-        let behind = others.find(|other| is_compared(other) || other.owed_keys > BEHIND_MAX)?;
-        let what = match is_compared(behind) {
+        let needs_full_repair = |other: &ApartStatus| other.doubted || other.compared_bytes.is_some();
+        let lagging = others.find(|other| needs_full_repair(other) || other.owed_keys > LAG_MAX)?;
+        let what = match needs_full_repair(lagging) {
             true => "compares all it has with".to_owned(),
-            false => format!("owes {} keys to", behind.owed_keys),
+            false => format!("owes {} keys to", lagging.owed_keys),
         };
-        Some(format!("shard {shard}: node {node} {what} node {}", behind.node))
+        Some(format!("shard {shard}: node {node} {what} node {}", lagging.node))
     })
 }
 
@@ -138,66 +140,66 @@ mod tests {
         ReplicaStatus { last_log_index: last, ..replica(1, "closed", last, last) }
     }
 
-    fn picture(replicas: Vec<Vec<ReplicaStatus>>) -> Picture {
+    fn snapshot(replicas: Vec<Vec<ReplicaStatus>>) -> HealthSnapshot {
         let nodes = (1..=replicas.len() as u64).map(|id| NodeDescription { id, ..NodeDescription::default() });
         let status = |(node, replicas)| NodeStatusReply { node, ready: true, replicas, ..NodeStatusReply::default() };
-        Picture {
+        HealthSnapshot {
             nodes: Some(nodes.collect()),
             statuses: (1..).zip(replicas).map(|(node, replicas)| (node, status((node, replicas)))).collect(),
         }
     }
 
     #[test]
-    fn all_that_keeps_a_node_from_being_touched() {
-        let well =
-            || picture(vec![vec![replica(1, "leader", 9_000, 9_000)], vec![replica(1, "follower", 8_990, 8_990)]]);
-        assert_eq!(well().trouble(), None);
-        let mut silent = well();
-        silent.statuses.remove(&2);
-        let mut unready = well();
+    fn each_health_problem_blocks_a_restart() {
+        let healthy =
+            || snapshot(vec![vec![replica(1, "leader", 9_000, 9_000)], vec![replica(1, "follower", 8_990, 8_990)]]);
+        assert_eq!(healthy().problem(), None);
+        let mut unreachable = healthy();
+        unreachable.statuses.remove(&2);
+        let mut unready = healthy();
         unready.statuses.get_mut(&1).unwrap().ready = false;
-        let mut short = well();
-        short.statuses.get_mut(&1).unwrap().short = vec!["shard 1 of k has 2 of 3 replicas".to_owned()];
-        let mut degraded = well();
+        let mut under_replicated = healthy();
+        under_replicated.statuses.get_mut(&1).unwrap().short = vec!["shard 1 of k has 2 of 3 replicas".to_owned()];
+        let mut degraded = healthy();
         degraded.statuses.get_mut(&2).unwrap().degraded = vec!["disk_full: no room".to_owned()];
-        let mut installing = well();
+        let mut installing = healthy();
         installing.statuses.get_mut(&2).unwrap().replicas[0].installing = true;
-        let nobody = Picture { nodes: None, statuses: BTreeMap::new() };
-        let behind = picture(vec![vec![replica(1, "leader", 9_000, 9_000)], vec![replica(1, "follower", 10, 10)]]);
-        let headless = picture(vec![vec![replica(1, "follower", 10, 10)], vec![replica(1, "closed", 10, 10)]]);
-        let closed = |last| picture(vec![vec![logged(10)], vec![logged(last)]]);
-        assert_eq!(closed(10).trouble(), None, "closed in agreement");
-        let equals = picture(vec![vec![replica(1, "replica", 9_000, 0)], vec![replica(1, "replica", 10, 0)]]);
-        assert_eq!(equals.trouble(), None, "nobody leads an ap shard");
-        let owing = |owed_keys, doubted| {
+        let all_down = HealthSnapshot { nodes: None, statuses: BTreeMap::new() };
+        let lagging = snapshot(vec![vec![replica(1, "leader", 9_000, 9_000)], vec![replica(1, "follower", 10, 10)]]);
+        let leaderless = snapshot(vec![vec![replica(1, "follower", 10, 10)], vec![replica(1, "closed", 10, 10)]]);
+        let closed = |last| snapshot(vec![vec![logged(10)], vec![logged(last)]]);
+        assert_eq!(closed(10).problem(), None, "closed in agreement");
+        let ap_shard = snapshot(vec![vec![replica(1, "replica", 9_000, 0)], vec![replica(1, "replica", 10, 0)]]);
+        assert_eq!(ap_shard.problem(), None, "nobody leads an ap shard");
+        let with_hints = |owed_keys, doubted| {
             let others = vec![ApartStatus { node: 2, owed_keys, doubted, ..ApartStatus::default() }];
             let reconciling = Some(ReconcilingStatus { others, ..ReconcilingStatus::default() });
-            picture(vec![vec![ReplicaStatus { reconciling, ..replica(1, "replica", 10, 10) }]])
+            snapshot(vec![vec![ReplicaStatus { reconciling, ..replica(1, "replica", 10, 10) }]])
         };
-        assert_eq!(owing(3, false).trouble(), None, "writes go on while one looks");
-        let restarted = picture(vec![vec![replica(1, "leader", 9_000, 9_000)], vec![replica(1, "closed", 10, 10)]]);
-        let mut deposed = picture(vec![vec![replica(1, "leader", 10, 10)], vec![replica(1, "leader", 9_000, 9_000)]]);
+        assert_eq!(with_hints(3, false).problem(), None, "writes go on while one looks");
+        let restarted = snapshot(vec![vec![replica(1, "leader", 9_000, 9_000)], vec![replica(1, "closed", 10, 10)]]);
+        let mut deposed = snapshot(vec![vec![replica(1, "leader", 10, 10)], vec![replica(1, "leader", 9_000, 9_000)]]);
         deposed.statuses.get_mut(&2).unwrap().replicas[0].term = 2;
-        let mut lacking = well();
+        let mut lacking = healthy();
         lacking.nodes.as_mut().unwrap()[1].replicas = 2;
-        for (picture, part) in [
-            (silent, "node 2 does not answer"),
+        for (snapshot, part) in [
+            (unreachable, "node 2 does not answer"),
             (unready, "node 1 is not ready"),
-            (short, "2 of 3 replicas"),
+            (under_replicated, "2 of 3 replicas"),
             (degraded, "disk_full"),
             (installing, "installing"),
-            (nobody, "no node answers"),
-            (behind, "node 2 has 10 of 9000"),
+            (all_down, "no node answers"),
+            (lagging, "node 2 has 10 of 9000"),
             (restarted, "node 2 has 10 of 9000"),
             (deposed, "node 1 has 10 of 9000"),
             (closed(9), "node 2 has 9 of 10"),
             (lacking, "node 2 has 1 of the 2 replicas"),
-            (headless, "nobody leads it"),
-            (owing(9_000, false), "node 1 owes 9000 keys to node 2"),
-            (owing(0, true), "node 1 compares all it has with node 2"),
+            (leaderless, "nobody leads it"),
+            (with_hints(9_000, false), "node 1 owes 9000 keys to node 2"),
+            (with_hints(0, true), "node 1 compares all it has with node 2"),
         ] {
-            let trouble = picture.trouble().unwrap_or_default();
-            assert!(trouble.contains(part), "{part}: {trouble}");
+            let problem = snapshot.problem().unwrap_or_default();
+            assert!(problem.contains(part), "{part}: {problem}");
         }
     }
 }

@@ -25,27 +25,27 @@ fn file(directory: &tempfile::TempDir, name: &str, bytes: &[u8]) -> String {
 }
 
 /// stdout of a command that must succeed.
-fn answer(arguments: &[&str]) -> String {
+fn stdout_of(arguments: &[&str]) -> String {
     let out = kvctl(arguments);
     assert!(out.status.success(), "{arguments:?}: {}", text(&out.stderr));
     text(&out.stdout)
 }
 
 #[test]
-fn a_question_is_answered_in_every_form_and_by_every_executor() {
+fn query_runs_in_every_format_and_on_every_executor() {
     let sample = sample();
-    let ask = |more: &[&str]| {
-        let question = ["aggregate", "--from", &sample, "count() as n, max(distance)", "--where", "origin = 'JFK'"];
-        answer(&[&question[..], &["--group-by", "carrier"], more].concat())
+    let run = |more: &[&str]| {
+        let query = ["aggregate", "--from", &sample, "count() as n, max(distance)", "--where", "origin = 'JFK'"];
+        stdout_of(&[&query[..], &["--group-by", "carrier"], more].concat())
     };
-    let table = ask(&[]);
+    let table = run(&[]);
     assert!(table.lines().next().unwrap().contains("carrier"), "{table}");
-    let csv = ask(&["--as", "csv"]);
+    let csv = run(&["--as", "csv"]);
     assert!(csv.starts_with("carrier,n,max(distance)\n9E,"), "{csv}");
     for executor in ["cpu", "scalar"] {
-        assert_eq!(ask(&["--as", "csv", "--executor", executor]), csv);
+        assert_eq!(run(&["--as", "csv", "--executor", executor]), csv);
     }
-    let json: serde_json::Value = serde_json::from_str(&ask(&["-o", "json"])).unwrap();
+    let json: serde_json::Value = serde_json::from_str(&run(&["-o", "json"])).unwrap();
     assert_eq!(json.as_array().unwrap().len(), csv.lines().count() - 1);
     let arrow = kvctl(&["aggregate", "--from", &sample, "count()", "--as", "arrow"]);
     assert_eq!(arrow.stdout[..4], [0xFF; 4], "an Arrow IPC stream begins with a continuation mark");
@@ -58,22 +58,22 @@ fn explain_goes_to_stderr_and_kept_columns_are_read_back() {
     let sample = sample();
     let first = kvctl(&["aggregate", "--from", &sample, "sum(distance)", "--keep", &kept, "--explain"]);
     assert!(first.status.success(), "{}", text(&first.stderr));
-    let told = text(&first.stderr);
+    let stderr = text(&first.stderr);
     for word in ["executor", "rows      5027", "bytes", "skipped", "scan"] {
-        assert!(told.contains(word), "{word} is not in {told}");
+        assert!(stderr.contains(word), "{word} is not in {stderr}");
     }
-    assert_eq!(answer(&["aggregate", "--from", &kept, "sum(distance)"]), text(&first.stdout));
+    assert_eq!(stdout_of(&["aggregate", "--from", &kept, "sum(distance)"]), text(&first.stdout));
     let mut bytes = fs::read(&kept).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 4;
-    let spoiled = file(&directory, "spoiled.chunks", &bytes);
-    let refused = kvctl(&["aggregate", "--from", &spoiled, "count()"]);
+    let corrupt = file(&directory, "spoiled.chunks", &bytes);
+    let refused = kvctl(&["aggregate", "--from", &corrupt, "count()"]);
     assert_eq!(refused.status.code(), Some(2));
     assert!(text(&refused.stderr).contains("the checksum of chunk 0 does not match"), "{}", text(&refused.stderr));
 }
 
 #[test]
-fn bad_input_ends_with_2_and_one_line_that_names_the_place() {
+fn bad_input_exits_2_with_one_line_naming_the_location() {
     let directory = tempfile::tempdir().unwrap();
     let (sample, ragged) = (sample(), file(&directory, "ragged.csv", b"a,b\n1,2\n3\n"));
     let whole = fs::read(&sample).unwrap();
@@ -92,36 +92,36 @@ fn bad_input_ends_with_2_and_one_line_that_names_the_place() {
         (&["--from", &sample, "count()", "--as", "csv", "-o", "json"], "two forms at once"),
     ] {
         let out = kvctl(&[&["aggregate"], arguments].concat());
-        let told = text(&out.stderr);
-        assert_eq!(out.status.code(), Some(2), "{arguments:?}: {told}");
-        assert!(told.contains(expected), "{arguments:?}: {told}");
-        assert_eq!(told.lines().count(), 1, "{arguments:?}: {told}");
+        let stderr = text(&out.stderr);
+        assert_eq!(out.status.code(), Some(2), "{arguments:?}: {stderr}");
+        assert!(stderr.contains(expected), "{arguments:?}: {stderr}");
+        assert_eq!(stderr.lines().count(), 1, "{arguments:?}: {stderr}");
     }
     assert_eq!(kvctl(&["aggregate", "--from", "/nowhere.csv", "count()"]).status.code(), Some(1));
 }
 
 /// On a machine with a device it is used; on one without, the request is refused.
 #[test]
-fn an_executor_that_is_not_there_is_refused_in_one_line() {
+fn unavailable_executor_is_rejected_in_one_line() {
     let out = kvctl(&["aggregate", "--from", &sample(), "count()", "--executor", "cuda"]);
     if !out.status.success() {
-        let told = text(&out.stderr);
-        assert_eq!(out.status.code(), Some(2), "{told}");
-        assert!(told.starts_with("error: --executor cuda: ") && told.lines().count() == 1, "{told}");
+        let stderr = text(&out.stderr);
+        assert_eq!(out.status.code(), Some(2), "{stderr}");
+        assert!(stderr.starts_with("error: --executor cuda: ") && stderr.lines().count() == 1, "{stderr}");
     }
 }
 
 #[test]
-fn a_matrix_has_ones_on_its_diagonal_and_windows_have_their_date() {
+fn matrix_has_unit_diagonal_and_windows_are_dated() {
     let directory = tempfile::tempdir().unwrap();
     let row = |day: u32| format!("2020-01-{day:02},{},{},{}\n", day * day, 100 - day, 7 + day % 3);
     let csv: String = std::iter::once("date,up,down,other\n".to_owned()).chain((1..=20).map(row)).collect();
     let prices = file(&directory, "prices.csv", csv.as_bytes());
-    let json = answer(&["correlate", "--from", &prices, "--of", "levels", "-o", "json"]);
+    let json = stdout_of(&["correlate", "--from", &prices, "--of", "levels", "-o", "json"]);
     let rows: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!((rows[0]["up"].as_f64(), rows[1]["down"].as_f64()), (Some(1.0), Some(1.0)));
     assert!(rows[0]["down"].as_f64().unwrap() < -0.9, "{json}");
-    let windows = answer(&["correlate", "--from", &prices, "--columns", "up,down", "--window", "5", "--step", "5"]);
+    let windows = stdout_of(&["correlate", "--from", &prices, "--columns", "up,down", "--window", "5", "--step", "5"]);
     assert!(windows.contains("2020-01-20T00:00:00Z") && windows.contains("2020-01-15T00:00:00Z"), "{windows}");
     let refused = kvctl(&["correlate", "--from", &prices, "--window", "500"]);
     assert_eq!(refused.status.code(), Some(2));

@@ -5,7 +5,7 @@
 #[path = "../../client/tests/integration/fake/mod.rs"]
 mod fake;
 
-use fake::{Fake, Fault, Told};
+use fake::{Fake, Fault, ScriptedError};
 use flate2::{Compression, write::GzEncoder};
 use serde_json::{Value, json};
 use std::{
@@ -57,8 +57,8 @@ fn kvctl_with_input(fake: &Fake, args: &[&str], input: &[u8]) -> Run {
     Run::of(&child.wait_with_output().unwrap())
 }
 
-fn told(code: Code, effect: &'static str, retry: &'static str) -> Fault {
-    Fault::Refuse(Told::new(code, "SCRIPTED", &[("effect", effect), ("retry", retry)]))
+fn rejection(code: Code, effect: &'static str, retry: &'static str) -> Fault {
+    Fault::Refuse(ScriptedError::new(code, "SCRIPTED", &[("effect", effect), ("retry", retry)]))
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn data_goes_to_stdout_and_the_receipt_to_stderr() {
 }
 
 #[test]
-fn json_carries_the_receipt_and_says_what_the_bytes_are() {
+fn json_includes_receipt_and_byte_encoding() {
     let fake = Fake::start(3);
     kvctl_with_input(&fake, &["put", "bytes", "-"], &[0xff, 0x00]);
     let get = kvctl(&fake, &["-o", "json", "get", "bytes"]).json();
@@ -122,7 +122,7 @@ fn values_come_from_the_command_line_stdin_or_a_file() {
 }
 
 #[test]
-fn exit_codes_tell_what_happened() {
+fn exit_codes_match_outcomes() {
     let fake = Fake::start(1);
     assert_eq!(kvctl(&fake, &["get", "nothing"]).code, 3);
     assert_eq!(kvctl(&fake, &["put", "k", "1", "--if-present"]).code, 4);
@@ -135,9 +135,9 @@ fn exit_codes_tell_what_happened() {
     assert_eq!(kvctl(&fake, &["put", "", "v"]).code, 2);
     assert_eq!(kvctl(&fake, &["--endpoints", "nonsense", "get", "k"]).code, 2);
     let codes = [
-        (told(Code::Aborted, "none", "never"), 5),
-        (told(Code::PermissionDenied, "none", "never"), 8),
-        (told(Code::InvalidArgument, "none", "never"), 2),
+        (rejection(Code::Aborted, "none", "never"), 5),
+        (rejection(Code::PermissionDenied, "none", "never"), 8),
+        (rejection(Code::InvalidArgument, "none", "never"), 2),
     ];
     for (fault, code) in codes {
         fake.fault(0, fault);
@@ -145,14 +145,14 @@ fn exit_codes_tell_what_happened() {
     }
     // Later than the deadline, which therefore meets no attempt under way.
     let later = [("effect", "none"), ("retry", "later"), ("retry_after_ms", "60000")];
-    for (told, code) in [(Code::ResourceExhausted, 9), (Code::Unavailable, 6)] {
-        fake.fault(0, Fault::Refuse(Told::new(told, "SCRIPTED", &later)));
+    for (status, code) in [(Code::ResourceExhausted, 9), (Code::Unavailable, 6)] {
+        fake.fault(0, Fault::Refuse(ScriptedError::new(status, "SCRIPTED", &later)));
         assert_eq!(kvctl(&fake, &["put", "k", "v", "--timeout", "30s"]).code, code);
     }
 }
 
 #[test]
-fn a_cluster_that_is_down_is_six_and_names_every_endpoint() {
+fn unreachable_cluster_exits_6_and_names_every_endpoint() {
     let mut fake = Fake::start(3);
     fake.stop_all();
     for args in [&["put", "k", "v"][..], &["get", "k"], &["scan"], &["cluster", "status"]] {
@@ -165,14 +165,14 @@ fn a_cluster_that_is_down_is_six_and_names_every_endpoint() {
 
 /// I2 by hand: exit 7 prints the id; the same command with the id settles the write, applied once.
 #[test]
-fn an_unknown_write_prints_its_id_and_is_settled_with_it() {
+fn unknown_write_prints_id_and_is_resolved_with_it() {
     let fake = Fake::start(1);
     fake.fault(0, Fault::ApplyThenHang);
     let unknown = kvctl(&fake, &["incr", "n", "5", "--timeout", "2s"]);
     assert_eq!(unknown.code, 7, "{}", unknown.err);
     let id = unknown.err.split("--request-id ").nth(1).unwrap().split(' ').next().unwrap();
-    let settled = kvctl(&fake, &["incr", "n", "5", "--request-id", id, "-o", "json"]).json();
-    assert_eq!((&settled["number"], &settled["repeated"]), (&json!(5), &json!(true)));
+    let resolved = kvctl(&fake, &["incr", "n", "5", "--request-id", id, "-o", "json"]).json();
+    assert_eq!((&resolved["number"], &resolved["repeated"]), (&json!(5), &json!(true)));
     assert_eq!(fake.value("n").as_deref(), Some("5"));
     assert_eq!(kvctl(&fake, &["incr", "n", "5", "--request-id", "garbage"]).code, 2);
 }
@@ -189,7 +189,7 @@ fn cas_stores_only_over_the_old_value() {
 }
 
 #[test]
-fn incr_and_del_say_what_was_there() {
+fn incr_and_del_print_their_results() {
     let fake = Fake::start(1);
     assert_eq!(kvctl(&fake, &["incr", "n"]).out, "1\n");
     assert_eq!(kvctl(&fake, &["incr", "n", "-4", "-o", "raw"]).out, "-3\n");
@@ -205,7 +205,7 @@ fn incr_and_del_say_what_was_there() {
 }
 
 #[test]
-fn scan_lists_in_the_asked_form() {
+fn scan_prints_in_requested_format() {
     let fake = Fake::start(3);
     for key in ["a", "b1", "b2", "b3", "c"] {
         kvctl(&fake, &["put", key, "v\t1"]);
@@ -222,7 +222,7 @@ fn scan_lists_in_the_asked_form() {
 }
 
 #[test]
-fn a_scan_that_breaks_prints_what_came_and_fails() {
+fn broken_scan_prints_received_entries_and_fails() {
     let fake = Fake::start(1);
     for key in ["a", "b", "c", "d"] {
         kvctl(&fake, &["put", key, "v"]);
@@ -234,7 +234,7 @@ fn a_scan_that_breaks_prints_what_came_and_fails() {
 }
 
 #[test]
-fn a_reader_that_goes_away_is_not_an_error() {
+fn closed_pipe_is_not_an_error() {
     let fake = Fake::start(1);
     let value = "x".repeat(10_000);
     for key in 0..24 {
@@ -250,7 +250,7 @@ fn a_reader_that_goes_away_is_not_an_error() {
 }
 
 #[test]
-fn a_batch_happens_wholly_or_not_at_all() {
+fn batch_is_atomic() {
     let fake = Fake::start(1);
     let lines = concat!(
         r#"{"op":"put","key":"a","value":"1","if_absent":true}"#,
@@ -294,7 +294,7 @@ fn cluster_status_shows_every_node() {
 }
 
 #[test]
-fn how_often_a_node_was_started_is_told_only_where_it_is_known() {
+fn start_count_is_shown_only_where_known() {
     let fake = Fake::start(3);
     let listed = kvctl(&fake, &["node", "list", "-o", "json"]).json();
     let starts: Vec<&Value> = listed["nodes"].as_array().unwrap().iter().map(|node| &node["start_count"]).collect();
@@ -308,10 +308,10 @@ fn how_often_a_node_was_started_is_told_only_where_it_is_known() {
 }
 
 #[test]
-fn the_last_error_of_a_chore_comes_with_its_age() {
+fn worker_error_is_shown_with_its_age() {
     let fake = Fake::start(1);
-    let told = kvctl(&fake, &["workers", "-o", "json"]).json();
-    let workers = &told["nodes"][0]["workers"];
+    let document = kvctl(&fake, &["workers", "-o", "json"]).json();
+    let workers = &document["nodes"][0]["workers"];
     assert_eq!((&workers[0]["last_error"], &workers[0]["last_error_ms_ago"]), (&Value::Null, &Value::Null));
     assert_eq!(workers[1]["last_error"], json!("node 2 has not answered"));
     assert_eq!(workers[1]["last_error_ms_ago"], json!(3_600_000));
@@ -343,7 +343,7 @@ const FLIGHTS: &str = "carrier,flight,origin,tail,delay,hour\n\
     AA,1141,JFK,N619AA,,2013-01-01T10\n";
 
 #[test]
-fn import_stores_rows_as_json_and_tells_what_it_left_out() {
+fn import_stores_rows_as_json_and_reports_rejected_ones() {
     let fake = Fake::start(3);
     let folder = TempDir::new().unwrap();
     let path = folder.path().join("flights.csv.gz");
@@ -390,14 +390,14 @@ fn import_refuses_a_template_with_an_unknown_column() {
     let fake = Fake::start(1);
     let run = kvctl_with_input(&fake, &["import", "-", "--key", "{carrier}/{day}"], FLIGHTS.as_bytes());
     assert_eq!(run.code, 2);
-    let said = "unknown column \"day\": stdin has carrier, flight, origin, tail, delay, hour";
-    assert!(run.err.contains(said), "{}", run.err);
+    let expected = "unknown column \"day\": stdin has carrier, flight, origin, tail, delay, hour";
+    assert!(run.err.contains(expected), "{}", run.err);
     assert!(fake.seen("batch").is_empty());
 }
 
 /// The last row of a key wins, whatever runs at once and whatever is repeated on the way.
 #[test]
-fn the_last_row_of_a_key_wins_also_with_concurrency_and_lost_answers() {
+fn last_row_of_a_key_wins_despite_concurrency_and_retries() {
     let fake = Fake::start(1);
     let mut rows = String::from("key,n\n");
     for number in 0..3_000 {
@@ -418,7 +418,7 @@ fn the_last_row_of_a_key_wins_also_with_concurrency_and_lost_answers() {
 }
 
 #[test]
-fn a_row_over_the_limit_is_rejected_and_its_neighbours_are_stored() {
+fn oversized_row_is_rejected_and_other_rows_are_stored() {
     let fake = Fake::start(1);
     let rows = format!("key,n\na,1\n{},2\nc,3\nd,4\n", "k".repeat(5_000));
     let run = kvctl_with_input(&fake, &["import", "-", "--key", "{key}"], rows.as_bytes());
@@ -426,10 +426,13 @@ fn a_row_over_the_limit_is_rejected_and_its_neighbours_are_stored() {
     assert!(run.err.contains("line 3: key has 5000, the limit key_bytes_max is 4096"), "{}", run.err);
     assert!(fake.value("a").is_some() && fake.value("c").is_some() && fake.value("d").is_some());
     // The server's own limit is met by whoever is sent when it says so; a batch is then taken apart.
-    let told =
-        Told::new(Code::InvalidArgument, "OVER_LIMIT", &[("effect", "none"), ("retry", "never"), ("limit", "x")]);
+    let over_limit = ScriptedError::new(
+        Code::InvalidArgument,
+        "OVER_LIMIT",
+        &[("effect", "none"), ("retry", "never"), ("limit", "x")],
+    );
     for _ in 0..3 {
-        fake.fault(0, Fault::Refuse(told.clone()));
+        fake.fault(0, Fault::Refuse(over_limit.clone()));
     }
     let args = ["import", "-", "--key", "{key}", "--concurrency", "1", "-o", "json"];
     let run = kvctl_with_input(&fake, &args, b"key,n\na,5\nb,6\nc,7\nd,8\n");
@@ -438,7 +441,7 @@ fn a_row_over_the_limit_is_rejected_and_its_neighbours_are_stored() {
 }
 
 #[test]
-fn an_import_that_cannot_go_on_says_why_and_how_far_it_came() {
+fn failed_import_reports_cause_and_progress() {
     let mut fake = Fake::start(1);
     let run = kvctl_with_input(&fake, &["-k", "nowhere", "import", "-", "--key", "{carrier}"], FLIGHTS.as_bytes());
     assert_eq!(run.code, 2);
@@ -454,7 +457,7 @@ fn an_import_that_cannot_go_on_says_why_and_how_far_it_came() {
 
 /// Keys and values of any bytes, through a file, a gzipped file and a pipe.
 #[test]
-fn what_is_exported_is_imported_unchanged() {
+fn export_and_import_round_trip() {
     let (from, to) = (Fake::start(1), Fake::start(1));
     kvctl_with_input(&from, &["put", "text", "-"], "a\n\"b\"\u{0}ü".as_bytes());
     kvctl_with_input(&from, &["put", "bytes", "-"], &[0xff, 0x00, b'\n']);
@@ -484,7 +487,7 @@ fn what_is_exported_is_imported_unchanged() {
 
 /// A scan that breaks in the middle leaves a note, with which the export goes on.
 #[test]
-fn an_export_that_broke_off_is_gone_on_with() {
+fn interrupted_export_resumes() {
     let fake = Fake::start(1);
     for key in ["a", "b", "c", "d"] {
         kvctl(&fake, &["put", key, "v"]);
@@ -509,7 +512,7 @@ fn an_export_that_broke_off_is_gone_on_with() {
 
 /// An import that stops goes on behind what is certain; a file that was changed is refused.
 #[test]
-fn an_import_that_stopped_is_gone_on_with() {
+fn interrupted_import_resumes() {
     let fake = Fake::start(1);
     let folder = TempDir::new().unwrap();
     let path = folder.path().join("rows.csv");
@@ -539,7 +542,7 @@ fn an_import_that_stopped_is_gone_on_with() {
 }
 
 #[test]
-fn a_session_file_carries_the_token_from_command_to_command() {
+fn session_file_carries_token_between_commands() {
     let fake = Fake::start(3);
     let folder = TempDir::new().unwrap();
     let file = folder.path().join("session");
@@ -558,7 +561,7 @@ fn a_session_file_carries_the_token_from_command_to_command() {
 
 /// A token of another keyspace stops a write before it is sent, and the file keeps what it holds.
 #[test]
-fn a_session_of_another_keyspace_is_refused_before_anything_is_written() {
+fn session_of_another_keyspace_is_rejected_before_writing() {
     let fake = Fake::start(1);
     let folder = TempDir::new().unwrap();
     let file = folder.path().join("session");
@@ -576,7 +579,7 @@ fn a_session_of_another_keyspace_is_refused_before_anything_is_written() {
 }
 
 #[test]
-fn a_whole_file_is_not_touched_by_an_export_that_cannot_begin() {
+fn export_that_cannot_start_leaves_existing_file_intact() {
     let fake = Fake::sharded(1, kvorum_api::Sharding::Hash, kvorum_api::PlacementRange::of_hashes(2));
     kvctl(&fake, &["put", "a", "1"]);
     let folder = TempDir::new().unwrap();
@@ -589,7 +592,7 @@ fn a_whole_file_is_not_touched_by_an_export_that_cannot_begin() {
         assert!(again.code == 2 && again.err.contains("--overwrite"), "{}", again.err);
         let bounds = kvctl(&fake, &["export", shown, "--prefix", "a", "--overwrite"]);
         assert!(bounds.code == 2 && bounds.err.contains("--full-scan"), "{}", bounds.err);
-        fake.fault(0, told(Code::PermissionDenied, "none", "never"));
+        fake.fault(0, rejection(Code::PermissionDenied, "none", "never"));
         assert_eq!(kvctl(&fake, &["export", shown, "--overwrite"]).code, 8);
         assert_eq!(std::fs::read(&path).unwrap(), whole);
         kvctl(&fake, &["put", "b", "2"]);
@@ -601,7 +604,7 @@ fn a_whole_file_is_not_touched_by_an_export_that_cannot_begin() {
 }
 
 #[test]
-fn what_may_be_missing_is_said_before_and_after_a_recovery() {
+fn recovery_plan_and_report_state_possible_loss() {
     let fake = Fake::start(1);
     let plan = kvctl(&fake, &["recover", "plan", "--lost", "2,3"]);
     let parts = ["majority lost, 2 of 3", "node 1 (4.120, chosen)", "2023-11-14", "nothing is left", "--begin-empty"];
@@ -613,6 +616,6 @@ fn what_may_be_missing_is_said_before_and_after_a_recovery() {
     assert!(done.code == 0 && parts.iter().all(|part| done.out.contains(part)), "{}", done.out);
     let report = kvctl(&fake, &["recover", "report", "-o", "json"]).json();
     assert_eq!(report["recoveries"][0]["shards"][0]["index"], json!(120));
-    fake.fault(0, told(Code::InvalidArgument, "none", "never"));
+    fake.fault(0, rejection(Code::InvalidArgument, "none", "never"));
     assert_eq!(kvctl(&fake, &["recover", "execute", "--lost", "2"]).code, 2);
 }

@@ -216,10 +216,10 @@ impl<B: Backend> Cache<B> {
         }
     }
 
-    async fn load(&self, key: &[u8], asked: Instant, bound: Duration) -> Result<Reply, CacheError> {
+    async fn load(&self, key: &[u8], request: Instant, bound: Duration) -> Result<Reply, CacheError> {
         let shared = &self.owner.shared;
         shared.backend.check(key, None)?;
-        let (load, job) = match shared.table.miss(key, asked, bound)? {
+        let (load, job) = match shared.table.miss(key, request, bound)? {
             Miss::Answered(reply) => {
                 // A loop that reads a pending write would keep the flush task from running.
                 consume_budget().await;
@@ -231,7 +231,7 @@ impl<B: Backend> Cache<B> {
             shared.spawn_load(job);
         }
         let Record { value, version, .. } = load.result.await.map_err(|_| CacheError::Stopped)??;
-        Ok(Reply { value, version, source: Source::Backend, staleness: asked.saturating_duration_since(load.began) })
+        Ok(Reply { value, version, source: Source::Backend, staleness: request.saturating_duration_since(load.began) })
     }
 
     /// Reads a key within the cache's staleness bound without loading it: the read of cache-aside.

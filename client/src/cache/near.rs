@@ -45,14 +45,14 @@ impl<M> Keyspace<M> {
         prefix: impl IntoBytes,
         mut options: CacheOptions,
     ) -> Result<NearCache, CacheError> {
-        let reading = self.reading();
+        let reading = self.read_context();
         match reading.level {
             Some(ReadLevel::Bounded(bound)) => options.staleness_max = options.staleness_max.min(bound),
             Some(level) => return Err(CacheError::Level(level)),
             None => {}
         }
         // Keys may come from untrusted users, so the hash function must not be predictable.
-        let hash_seed = reading.inner.chance.lock().random();
+        let hash_seed = reading.inner.rng.lock().random();
         let backend = KeyspaceBackend {
             keyspace: Keyspace::new(reading.inner, &reading.keyspace).with_timeout(reading.timeout),
             prefix: prefix.into_bytes(),
@@ -66,8 +66,8 @@ impl<M> Keyspace<M> {
 impl KeyspaceBackend {
     /// The keyspace's mode, unless it cannot be cached. Checked for every call: a name can be dropped and reused.
     async fn mode(&self) -> Result<Mode, BackendError> {
-        let (reading, name) = (self.keyspace.reading(), self.keyspace.name());
-        let from_map = || reading.inner.nodes.maps.read(name, |map| (map.mode, map.merge.clone()));
+        let (reading, name) = (self.keyspace.read_context(), self.keyspace.name());
+        let from_map = || reading.inner.pool.cache.read(name, |map| (map.mode, map.merge.clone()));
         let mut known = from_map();
         if known.is_none() {
             // A read learns the map, and its refusal lists the keyspaces that exist.

@@ -5,7 +5,8 @@ use super::{
     call::{QueryCall, QueryRequest, header},
 };
 use crate::{
-    error::ClientError, failure::Failure, keyspace::Keyspace, read::Reading, reply::mismatched, retry::Sending,
+    error::ClientError, failure::Failure, keyspace::Keyspace, read::ReadContext, reply::unexpected_response,
+    retry::Attempt,
 };
 use kvorum_api::{
     ReadLevel,
@@ -49,7 +50,7 @@ pub enum Distribution {
 #[must_use = "an aggregate is sent when it is awaited"]
 #[derive(Debug)]
 pub struct Aggregate {
-    reading: Reading,
+    reading: ReadContext,
     request: proto::AggregateRequest,
     timeout: Option<Duration>,
 }
@@ -62,14 +63,14 @@ impl<M> Keyspace<M> {
     /// node that answers.
     pub fn aggregate(&self, aggregates: impl Into<String>) -> Aggregate {
         let request = proto::AggregateRequest { aggregates: aggregates.into(), ..Default::default() };
-        Aggregate { reading: self.reading(), request, timeout: None }
+        Aggregate { reading: self.read_context(), request, timeout: None }
     }
 
     /// Runs one `SELECT`, such as `SELECT carrier, count(*) FROM flights GROUP BY 1 ORDER BY 2 DESC LIMIT 5`. `FROM`
     /// names this keyspace or is left out. The clauses of [`Aggregate`] cannot be added to it.
     pub fn query(&self, statement: impl Into<String>) -> Aggregate {
         let request = proto::AggregateRequest { statement: statement.into(), ..Default::default() };
-        Aggregate { reading: self.reading(), request, timeout: None }
+        Aggregate { reading: self.read_context(), request, timeout: None }
     }
 }
 
@@ -163,7 +164,7 @@ impl Aggregate {
         }
         let rows: Option<Vec<Vec<Value>>> = rows.into_iter().collect();
         let rows = rows.filter(|rows| rows.iter().all(|row| row.len() == columns.len()));
-        let (rows, mut summary) = rows.zip(summary).ok_or_else(|| mismatched(&node))?;
+        let (rows, mut summary) = rows.zip(summary).ok_or_else(|| unexpected_response(&node))?;
         let reports = std::mem::take(&mut summary.shards).into_iter();
         let shards = reports.map(|report| ShardReport::read(report, &self.reading, &node)).collect::<Result<_, _>>()?;
         let estimates = std::mem::take(&mut summary.estimates);
@@ -178,7 +179,7 @@ impl IntoFuture for Aggregate {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             self.reading.check()?;
-            Ok(self.run().await.map_err(Failure::of_read)?)
+            Ok(self.run().await.map_err(Failure::without_effect)?)
         })
     }
 }
@@ -186,7 +187,7 @@ impl IntoFuture for Aggregate {
 impl QueryRequest for proto::AggregateRequest {
     type Reply = proto::AggregateReply;
 
-    fn prepare(&mut self, reading: &Reading, sending: &Sending) {
+    fn prepare(&mut self, reading: &ReadContext, sending: &Attempt) {
         (self.header, self.level) = header(reading, sending);
     }
 

@@ -1,6 +1,6 @@
 //! The results of queries.
 
-use crate::{failure::Failure, read::Reading, reply::delivered_from};
+use crate::{failure::Failure, read::ReadContext, reply::meta_from};
 use kvorum_api::{
     Receipt,
     proto::{self, query_value::Kind},
@@ -108,7 +108,7 @@ pub struct ShardReport {
 }
 
 impl ShardReport {
-    pub(super) fn read(report: proto::ShardReport, reading: &Reading, node: &str) -> Result<Self, Failure> {
+    pub(super) fn read(report: proto::ShardReport, reading: &ReadContext, node: &str) -> Result<Self, Failure> {
         let proto::ShardReport { receipt, source, source_reason, executor, fallbacks, rows, micros, rounds } = report;
         let (receipt, elapsed) = (note_receipt(receipt, reading, node)?, Duration::from_micros(micros));
         Ok(ShardReport { receipt, source, source_reason, executor, fallbacks, rows, elapsed, rounds })
@@ -116,9 +116,17 @@ impl ShardReport {
 }
 
 /// Decodes a receipt and adds it to the session.
-pub(super) fn note_receipt(receipt: Option<proto::Receipt>, reading: &Reading, node: &str) -> Result<Receipt, Failure> {
-    let (delivered, nodes) = (delivered_from(receipt, node)?, &reading.inner.nodes);
-    nodes.saw(&reading.keyspace, &delivered, nodes.memory(&reading.keyspace, reading.session.as_ref(), &reading.own));
+pub(super) fn note_receipt(
+    receipt: Option<proto::Receipt>,
+    reading: &ReadContext,
+    node: &str,
+) -> Result<Receipt, Failure> {
+    let (delivered, nodes) = (meta_from(receipt, node)?, &reading.inner.pool);
+    nodes.observe_response(
+        &reading.keyspace,
+        &delivered,
+        nodes.session_state(&reading.keyspace, reading.session.as_ref(), &reading.implicit_session),
+    );
     Ok(delivered.receipt)
 }
 

@@ -4,15 +4,15 @@
 //! not when it is slow.
 
 use crate::{
-    breaker::Trouble,
+    breaker::BreakerFailure,
     client::Client,
     failure::{DEADLINE_EXCEEDED, Failure},
     inner::Inner,
     keyspace_options::needs_upgrade,
     map::{Address, Target},
-    read::Reading,
+    read::ReadContext,
     reply::level_to_proto,
-    retry::{Call, Repeat, Sending, Step, next_step, run},
+    retry::{Attempt, Call, RetryPolicy, RetryStep, next_step, run},
     routing::Route,
 };
 use bytes::Bytes;
@@ -38,7 +38,7 @@ pub(super) trait QueryRequest: Clone + Send + Sync {
     type Reply: Send;
 
     /// Fills in what changes from attempt to attempt.
-    fn prepare(&mut self, reading: &Reading, sending: &Sending);
+    fn prepare(&mut self, reading: &ReadContext, sending: &Attempt);
 
     fn open(
         client: QueryClient<Channel>,
@@ -47,19 +47,22 @@ pub(super) trait QueryRequest: Clone + Send + Sync {
 }
 
 /// The header and level of a query for a coordinator.
-pub(super) fn header(reading: &Reading, sending: &Sending) -> (Option<proto::RequestHeader>, Option<proto::ReadLevel>) {
-    let maps = &reading.inner.nodes.maps;
+pub(super) fn header(
+    reading: &ReadContext,
+    sending: &Attempt,
+) -> (Option<proto::RequestHeader>, Option<proto::ReadLevel>) {
+    let maps = &reading.inner.pool.cache;
     // Without a token an AP keyspace answers at quorum, which also covers the writes of other clients.
     let uses_own = reading.level.is_none()
         && maps.mode(&reading.keyspace) == Some(Mode::Cp)
-        && reading.own.keyspace() == sending.aim.as_ref().map(|aim| aim.keyspace);
-    let memory = reading.session.as_ref().or(uses_own.then_some(&reading.own));
-    let token = memory.map(|memory| memory.for_read(None)).unwrap_or_default();
+        && reading.implicit_session.keyspace() == sending.shard_route.as_ref().map(|aim| aim.keyspace);
+    let memory = reading.session.as_ref().or(uses_own.then_some(&reading.implicit_session));
+    let token = memory.map(|memory| memory.token_for(None)).unwrap_or_default();
     (Some(reading.inner.header(&reading.keyspace, 0, token)), Some(level_to_proto(reading.level_sent(sending.elapsed))))
 }
 
 pub(super) struct QueryCall<Q> {
-    reading: Reading,
+    reading: ReadContext,
     request: Q,
     target: Target,
     preferred: Option<Address>,
@@ -83,23 +86,23 @@ impl<Q: QueryRequest> Call for QueryCall<Q> {
         Route::Any
     }
 
-    fn repeat(&self) -> Repeat {
-        Repeat::Freely
+    fn retry_policy(&self) -> RetryPolicy {
+        RetryPolicy::Always
     }
 
     fn bytes(&self) -> usize {
         0
     }
 
-    fn prefers(&self) -> Option<&Address> {
+    fn preferred_node(&self) -> Option<&Address> {
         self.preferred.as_ref()
     }
 
-    fn avoids(&self) -> Option<&Address> {
+    fn avoided_node(&self) -> Option<&Address> {
         self.avoided.as_ref()
     }
 
-    async fn send(&self, _inner: &Inner, sending: &Sending) -> Result<Self::Reply, Failure> {
+    async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
         let mut request = Request::new(self.request.clone());
         request.get_mut().prepare(&self.reading, sending);
         if let Some(deadline) = self.deadline {
@@ -134,8 +137,8 @@ impl<T> Replies<T> {
 
 impl<Q: QueryRequest> QueryCall<Q> {
     /// A call to any node that holds a part of the keyspace.
-    pub(super) fn to_coordinator(reading: Reading, request: Q, deadline: Option<Instant>) -> Self {
-        let placement: [u8; 2] = reading.inner.chance.lock().random();
+    pub(super) fn to_coordinator(reading: ReadContext, request: Q, deadline: Option<Instant>) -> Self {
+        let placement: [u8; 2] = reading.inner.rng.lock().random();
         let target = Target::Placement(Bytes::copy_from_slice(&placement));
         QueryCall { reading, request, target, preferred: None, avoided: None, deadline }
     }
@@ -156,7 +159,9 @@ impl<Q: QueryRequest> QueryCall<Q> {
         let message = format!("the query did not finish within {:?}: raise its timeout", self.reading.timeout);
         match outcome {
             // A node that is still computing looks silent.
-            Ok(Err(failure)) if failure.trouble() == Some(Trouble::Silent) && Instant::now() >= deadline => {
+            Ok(Err(failure))
+                if failure.breaker_failure() == Some(BreakerFailure::TimedOut) && Instant::now() >= deadline =>
+            {
                 Err(Failure { message: format!("{message} ({})", failure.message), ..failure })
             }
             Ok(outcome) => outcome,
@@ -167,7 +172,7 @@ impl<Q: QueryRequest> QueryCall<Q> {
     async fn collect_with_restarts(&mut self, started: Instant) -> Result<(Vec<Q::Reply>, Address), Failure> {
         let (inner, mut restarts) = (self.reading.inner.clone(), 0);
         loop {
-            let (mut replies, mut messages, asked) = (self.open().await?, Vec::new(), Instant::now());
+            let (mut replies, mut messages, request) = (self.open().await?, Vec::new(), Instant::now());
             let failure = loop {
                 match replies.next(inner.options.attempt_timeout.max(SILENCE_MIN)).await {
                     Ok(Some(message)) => messages.push(message),
@@ -175,13 +180,15 @@ impl<Q: QueryRequest> QueryCall<Q> {
                     Err(failure) => break failure,
                 }
             };
-            inner.nodes.failed(&replies.node, &failure, asked);
+            inner.pool.record_failure(&replies.node, &failure, request);
             restarts += 1;
             let has_time = |pause| started.elapsed() + pause < self.reading.timeout;
-            match next_step(&failure, Repeat::Freely) {
-                Step::Pause(pause) if has_time(pause) => sleep(pause).await,
-                Step::Next | Step::Leader(_) if restarts <= RESTARTS_MAX => {}
-                Step::GiveUp | Step::Pause(_) | Step::Next | Step::Leader(_) => return Err(failure),
+            match next_step(&failure, RetryPolicy::Always) {
+                RetryStep::Pause(pause) if has_time(pause) => sleep(pause).await,
+                RetryStep::Next | RetryStep::Leader(_) if restarts <= RESTARTS_MAX => {}
+                RetryStep::GiveUp | RetryStep::Pause(_) | RetryStep::Next | RetryStep::Leader(_) => {
+                    return Err(failure);
+                }
             }
             (self.preferred, self.avoided) = (None, Some(replies.node));
         }
@@ -191,7 +198,7 @@ impl<Q: QueryRequest> QueryCall<Q> {
 impl QueryRequest for proto::ShardQueryRequest {
     type Reply = proto::ShardQueryReply;
 
-    fn prepare(&mut self, _reading: &Reading, sending: &Sending) {
+    fn prepare(&mut self, _reading: &ReadContext, sending: &Attempt) {
         let header = self.rows.as_mut().and_then(|rows| rows.scan.as_mut()?.header.as_mut());
         header.into_iter().for_each(|header| header.epoch = sending.epoch());
     }
@@ -216,13 +223,13 @@ impl Client {
         preferred: Option<&str>,
         timeout: Duration,
     ) -> Result<Vec<proto::ShardQueryReply>, Failure> {
-        let reading = self.keyspace(keyspace).with_timeout(timeout).reading();
+        let reading = self.keyspace(keyspace).with_timeout(timeout).read_context();
         let (target, preferred) = (Target::Placement(placement), preferred.map(Address::from));
         let mut call = QueryCall { reading, request, target, preferred, avoided: None, deadline: None };
         let outcome = match call.collect_with_restarts(Instant::now()).await {
             // The cached routing table was of a dropped keyspace of the same name.
             Err(failure) if failure.is_foreign_shard() => {
-                self.inner.nodes.maps.forget(keyspace);
+                self.inner.pool.cache.evict(keyspace);
                 call.collect_with_restarts(Instant::now()).await
             }
             outcome => outcome,
@@ -234,5 +241,5 @@ impl Client {
 /// For `kvd` only: decodes the receipt in a reply of [`Client::run_shard_query`].
 #[must_use]
 pub fn read_receipt(receipt: Option<proto::Receipt>) -> Option<kvorum_api::Receipt> {
-    crate::reply::delivered_from(receipt, "").ok().map(|delivered| delivered.receipt)
+    crate::reply::meta_from(receipt, "").ok().map(|delivered| delivered.receipt)
 }

@@ -7,9 +7,9 @@ use super::{
 use crate::{
     error::ClientError,
     failure::Failure,
-    read::Reading,
+    read::ReadContext,
     reply::{Entry, entry_from},
-    retry::Sending,
+    retry::Attempt,
     scan::Scan,
 };
 use bytes::Bytes;
@@ -26,7 +26,7 @@ use tonic::{Request, Response, Status, Streaming, transport::Channel};
 #[must_use = "a scan is sent when it is awaited"]
 #[derive(Debug)]
 pub struct FilteredScan {
-    reading: Reading,
+    reading: ReadContext,
     request: proto::FilterRequest,
 }
 
@@ -35,7 +35,7 @@ impl Scan {
     pub fn filter(self, expression: impl Into<String>) -> FilteredScan {
         let request =
             proto::FilterRequest { scan: Some(self.request), filter: expression.into(), ..Default::default() };
-        FilteredScan { reading: self.reading, request }
+        FilteredScan { reading: self.context, request }
     }
 
     /// As [`FilteredScan::select`], of all rows.
@@ -67,7 +67,7 @@ impl IntoFuture for FilteredScan {
             let FilteredScan { reading, request } = self;
             reading.check()?;
             let call = QueryCall::to_coordinator(reading.clone(), request, None);
-            let replies = Some(call.open().await.map_err(Failure::of_read)?);
+            let replies = Some(call.open().await.map_err(Failure::without_effect)?);
             let (ready, receipts, skipped) = Default::default();
             Ok(FilteredStream { reading, replies, ready, receipts, skipped, position: None })
         })
@@ -77,7 +77,7 @@ impl IntoFuture for FilteredScan {
 /// Matching entries in the order of a scan. Nothing follows an error or the end.
 #[derive(Debug)]
 pub struct FilteredStream {
-    reading: Reading,
+    reading: ReadContext,
     replies: Option<Replies<proto::FilterReply>>,
     ready: VecDeque<proto::Entry>,
     receipts: Vec<Receipt>,
@@ -94,7 +94,7 @@ impl FilteredStream {
         while self.ready.is_empty() && self.replies.is_some() {
             if let Err(failure) = self.receive().await {
                 self.replies = None;
-                return Err(failure.of_read().into());
+                return Err(failure.without_effect().into());
             }
         }
         let entry = self.ready.pop_front().map(entry_from);
@@ -145,7 +145,7 @@ impl FilteredStream {
 impl QueryRequest for proto::FilterRequest {
     type Reply = proto::FilterReply;
 
-    fn prepare(&mut self, reading: &Reading, sending: &Sending) {
+    fn prepare(&mut self, reading: &ReadContext, sending: &Attempt) {
         let scan = self.scan.get_or_insert_default();
         (scan.header, scan.level) = header(reading, sending);
     }

@@ -1,6 +1,6 @@
 //! The state of a keyspace's columnar mirrors.
 
-use crate::{admin::Admin, cluster::ask_all, write::timed};
+use crate::{admin::Admin, cluster::broadcast, write::with_timeout};
 use kvorum_api::{
     NodeId, ShardId,
     proto::{self, query_client::QueryClient},
@@ -31,9 +31,11 @@ impl Admin {
     /// The mirrors of a keyspace, by shard and node. Nodes that do not answer are left out.
     pub async fn mirrors(&self, keyspace: &str) -> Vec<MirrorStatus> {
         let request = proto::MirrorsRequest { keyspace: keyspace.to_owned() };
-        let send = async |channel, budget| QueryClient::new(channel).mirrors(timed(request.clone(), budget)).await;
+        let send =
+            async |channel, budget| QueryClient::new(channel).mirrors(with_timeout(request.clone(), budget)).await;
         let mut mirrors = BTreeMap::new();
-        for reply in ask_all(self.inner(), self.timeout(), send).await.into_iter().filter_map(|(_, reply)| reply.ok()) {
+        for reply in broadcast(self.inner(), self.timeout(), send).await.into_iter().filter_map(|(_, reply)| reply.ok())
+        {
             for proto::MirrorStatus { shard, state, detail, rows, bytes, lag_micros } in reply.mirrors {
                 let (shard, node, lag) = (ShardId(shard), NodeId(reply.node), Duration::from_micros(lag_micros));
                 mirrors.insert((shard, node), MirrorStatus { shard, node, state, detail, rows, bytes, lag });

@@ -6,7 +6,7 @@ use crate::{
     inner::Inner,
     keyspace_options::needs_upgrade,
     map::{Address, Target},
-    progress::Progress,
+    progress::RetryState,
     routing::Route,
 };
 use kvorum_api::{KeyspaceId, Retry, proto};
@@ -90,15 +90,15 @@ impl Follower {
         let shared = self.shared.clone();
         let (inner, name, target) =
             (&shared.inner, &shared.request.keyspace, Target::Placement(self.shard.start.clone()));
-        let (deadline, mut retry) = (Instant::now() + shared.timeout, Progress::new(&inner.options, shared.timeout));
+        let (deadline, mut retry) = (Instant::now() + shared.timeout, RetryState::new(&inner.options, shared.timeout));
         let (mut oldest, mut reason) = (BTreeMap::new(), None::<Failure>);
         loop {
-            let mut round = inner.nodes.round(name, &target, Route::Leader);
+            let mut round = inner.pool.round(name, &target, Route::Leader);
             if retry.rounds > 0 {
                 // Every replica may have moved to nodes that the cached map does not name.
                 round.extend(
                     inner
-                        .nodes
+                        .pool
                         .routable_addresses()
                         .into_iter()
                         .filter(|address| !round.contains(address))
@@ -108,32 +108,32 @@ impl Follower {
             round.make_contiguous().sort_by_key(|address| Some(address) == self.avoid.as_ref());
             retry.begin_round(round, false);
             while let Some(address) = retry.round.pop_front() {
-                let asked = Instant::now();
+                let request = Instant::now();
                 match self.try_node(&address).await {
                     Ok(update) if update.truncated => drop(oldest.insert(address, update.position.unwrap_or_default())),
                     Ok(update) => return Ok(update),
                     Err(Interruption::Unavailable(failure)) => {
-                        inner.nodes.failed(&address, &failure, asked);
-                        inner.nodes.forget_greeting(&address);
+                        inner.pool.record_failure(&address, &failure, request);
+                        inner.pool.reset_handshake(&address);
                         // What a replica says explains more than a node that is down or holds none.
-                        let is_vague = failure.trouble().is_some() || failure.is(crate::failure::NOT_LEADER);
+                        let is_vague = failure.breaker_failure().is_some() || failure.is(crate::failure::NOT_LEADER);
                         reason = reason.filter(|_| is_vague).or(Some(*failure));
                     }
                     Err(interruption) => return Err(interruption),
                 }
             }
-            let replicas = inner.nodes.maps.aim(name, &target).map(|aim| aim.replicas).unwrap_or_default();
+            let replicas = inner.pool.cache.route(name, &target).map(|aim| aim.replicas).unwrap_or_default();
             let have_all_answered = replicas.iter().all(|address| oldest.contains_key(address));
             let is_decided = !oldest.is_empty() && (have_all_answered && retry.rounds > 1 || !wait_for_all);
-            if !is_decided && retry.may_go_on(inner, deadline).await {
+            if !is_decided && retry.back_off(inner, deadline).await {
                 // A map that was learned again may name a replica that reaches further back.
-                oldest.keys().for_each(|address| inner.nodes.forget_greeting(address));
+                oldest.keys().for_each(|address| inner.pool.reset_handshake(address));
                 continue;
             }
             let unknown = || Failure::not_sent("UNAVAILABLE", "no node is known".to_owned(), None);
             return Err(match oldest.into_values().min_by_key(|position| position.next_seq) {
                 Some(oldest) => Interruption::Truncated(oldest),
-                None => Interruption::Unavailable(Box::new(reason.unwrap_or_else(unknown).of_read())),
+                None => Interruption::Unavailable(Box::new(reason.unwrap_or_else(unknown).without_effect())),
             });
         }
     }
@@ -141,7 +141,7 @@ impl Follower {
     async fn try_node(&mut self, address: &Address) -> Result<proto::ShardUpdate, Interruption> {
         let Shared { inner, request, .. } = &*self.shared;
         let within = inner.options.attempt_timeout;
-        let node = inner.nodes.greeted_soon(address, &request.keyspace, within).await.map_err(classify)?;
+        let node = inner.pool.connect_fast(address, &request.keyspace, within).await.map_err(classify)?;
         self.check_map()?;
         let target = Target::Placement(self.shard.start.clone());
         let subscribed = async {
@@ -150,15 +150,15 @@ impl Follower {
                 incarnation: self.shard.incarnation,
                 from: self.position.clone(),
                 initial: request.initial && self.position.is_none(),
-                forward: inner.nodes.needs_forwarding(&request.keyspace, &target, || Route::Any),
+                forward: inner.pool.needs_forwarding(&request.keyspace, &target, || Route::Any),
                 ..request.clone()
             };
-            let mut subscription = inner.nodes.watch_connection(&node).await?.subscribe(request);
+            let mut subscription = inner.pool.watch_connection(&node).await?.subscribe(request);
             Ok((subscription.next().await?, subscription))
         };
         let (update, subscription) = timeout(within, subscribed)
             .await
-            .unwrap_or_else(|_| Err(Failure::unanswered(address, within)))
+            .unwrap_or_else(|_| Err(Failure::call_timed_out(address, within)))
             .map_err(classify)?;
         if !update.truncated {
             // The newest mark may have been lost with the last subscription.
@@ -173,7 +173,7 @@ impl Follower {
 
     /// Refuses to go on if the newest map shows another keyspace of that name, or another history of the shard.
     fn check_map(&self) -> Result<(), Interruption> {
-        let (maps, name) = (&self.shared.inner.nodes.maps, &self.shared.request.keyspace);
+        let (maps, name) = (&self.shared.inner.pool.cache, &self.shared.request.keyspace);
         let now = maps.read(name, |map| (map.id, map.shard_of(&self.shard.start).map(|shard| shard.incarnation)));
         match now {
             Some((keyspace, _)) if keyspace > self.shared.keyspace => {
@@ -190,6 +190,6 @@ impl Follower {
 fn classify(failure: Failure) -> Interruption {
     // In a rolling upgrade, another replica may know the service.
     let is_final = failure.retry == Retry::Never && !failure.is("UNIMPLEMENTED") || failure.is(UNKNOWN_KEYSPACE);
-    let failure = Box::new(needs_upgrade(failure).of_read());
+    let failure = Box::new(needs_upgrade(failure).without_effect());
     if is_final { Interruption::Refused(failure) } else { Interruption::Unavailable(failure) }
 }

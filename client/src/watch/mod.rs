@@ -27,7 +27,7 @@ mod stream;
 pub use cursor::{Cursor, CursorError};
 pub use stream::{Marker, WatchStream};
 
-use crate::{ClientError, Entry, Failure, IntoBytes, Keyspace, read::Reading};
+use crate::{ClientError, Entry, Failure, IntoBytes, Keyspace, read::ReadContext};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{KeyFilter, ShardId, Version};
@@ -178,7 +178,7 @@ pub enum WatchError {
 #[derive(Debug)]
 #[must_use = "a watch starts when it is awaited"]
 pub struct Watch {
-    reading: Reading,
+    reading: ReadContext,
     filter: KeyFilter,
     start: Start,
     initial: bool,
@@ -230,6 +230,13 @@ impl<M> Keyspace<M> {
     }
 
     fn watch_filter(&self, filter: KeyFilter) -> Watch {
-        Watch { reading: self.reading(), filter, start: Start::Now, initial: false, previous: false, keys_only: false }
+        Watch {
+            reading: self.read_context(),
+            filter,
+            start: Start::Now,
+            initial: false,
+            previous: false,
+            keys_only: false,
+        }
     }
 }

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     ClientError, Entry, Failure,
-    reply::{entry_from, mismatched},
+    reply::{entry_from, unexpected_response},
 };
 use futures::{
     Stream, StreamExt as _,
@@ -86,7 +86,7 @@ impl WatchStream {
         match Self::try_open(&watch).await {
             // The cached map may be that of a dropped keyspace, or older than a recovery.
             Err(WatchError::Cursor(_)) => {
-                watch.reading.inner.nodes.maps.forget(&watch.reading.keyspace);
+                watch.reading.inner.pool.cache.evict(&watch.reading.keyspace);
                 Self::try_open(&watch).await
             }
             opened => opened,
@@ -317,7 +317,7 @@ fn image(entry: Option<Entry>, exists: bool, is_requested: bool) -> Image {
 }
 
 fn damaged() -> WatchError {
-    ClientError::from(mismatched("a replica")).into()
+    ClientError::from(unexpected_response("a replica")).into()
 }
 
 fn position_of(position: Option<&proto::ShardPosition>) -> Result<WatchPosition, WatchError> {
@@ -356,8 +356,8 @@ async fn resolve(watch: &Watch) -> Result<(Scope, Mode, Sharding), ClientError> 
         );
     }
     let from_map = || {
-        let cluster = inner.nodes.cluster()?;
-        inner.nodes.maps.read(name, |map| {
+        let cluster = inner.pool.cluster()?;
+        inner.pool.cache.read(name, |map| {
             let range = filter.placement_range(map.sharding);
             let shards = map.shards_in(&range).map(|shard| ShardScope {
                 id: shard.id,

@@ -1,13 +1,13 @@
 //! The library against a scripted cluster with an ap keyspace: any replica will do, and nothing is written twice.
 
-use crate::fake::{Fake, Fault, Told};
+use crate::fake::{Fake, Fault, ScriptedError};
 use kvorum_api::SessionToken;
 use kvorum_client::{Ap, Client, ClientError, Effect, Keyspace, Options, Transport, WriteAck};
 use std::{collections::BTreeSet, time::Duration};
 use tonic::Code;
 
 /// Long enough for any machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Three nodes, the second of which leads what is led.
 fn fake() -> Fake {
@@ -20,13 +20,13 @@ fn fake() -> Fake {
 }
 
 async fn carts(fake: &Fake, transport: Transport) -> Keyspace<Ap> {
-    let options = Options { timeout: PATIENCE, attempt_timeout: PATIENCE, ..Options::default() };
+    let options = Options { timeout: LONG_TIMEOUT, attempt_timeout: LONG_TIMEOUT, ..Options::default() };
     let client = Client::connect(fake.endpoints(), options.transport(transport)).await.unwrap();
     client.keyspace("carts").leaderless()
 }
 
 #[tokio::test]
-async fn any_replica_takes_a_write_without_an_id_and_hears_what_it_waits_for() {
+async fn ap_write_has_no_id_and_carries_its_ack_level() {
     for transport in [Transport::Stream, Transport::Unary] {
         let fake = fake();
         let carts = carts(&fake, transport).await;
@@ -43,36 +43,36 @@ async fn any_replica_takes_a_write_without_an_id_and_hears_what_it_waits_for() {
 
 /// Whoever was not measured lately is tried; from then on the fastest is asked.
 #[tokio::test]
-async fn every_replica_is_measured_and_none_is_left_out() {
+async fn every_replica_gets_a_latency_sample() {
     let fake = fake();
     let carts = carts(&fake, Transport::Stream).await;
     for key in 0..12 {
         carts.put(key.to_string(), "v").await.unwrap();
     }
-    let asked: BTreeSet<usize> = fake.world.lock().seen.iter().map(|seen| seen.node).collect();
-    assert_eq!(asked.len(), 3, "{asked:?}");
+    let nodes: BTreeSet<usize> = fake.world.lock().seen.iter().map(|seen| seen.node).collect();
+    assert_eq!(nodes.len(), 3, "{nodes:?}");
 }
 
 /// Rule I4: nothing remembers a write of an ap keyspace, so one in doubt is the caller's to judge.
 #[tokio::test]
-async fn a_write_in_doubt_is_not_repeated() {
+async fn ap_write_with_unknown_outcome_is_not_retried() {
     for transport in [Transport::Stream, Transport::Unary] {
         let fake = fake();
         let carts = carts(&fake, transport).await;
         (0..3).for_each(|node| fake.fault(node, Fault::ApplyThenLose));
-        let lost = carts.put("k", "v").await.unwrap_err();
-        assert!(matches!(&lost, ClientError::Failed(failure) if failure.effect == Effect::Unknown), "{lost:?}");
-        assert_eq!((fake.applied(), fake.seen("put").len(), lost.request_id()), (1, 1, None), "{transport:?}");
+        let error = carts.put("k", "v").await.unwrap_err();
+        assert!(matches!(&error, ClientError::Failed(failure) if failure.effect == Effect::Unknown), "{error:?}");
+        assert_eq!((fake.applied(), fake.seen("put").len(), error.request_id()), (1, 1, None), "{transport:?}");
     }
 }
 
 #[tokio::test]
-async fn what_provably_was_not_written_goes_to_another_replica() {
+async fn ap_write_without_effect_is_retried_on_another_replica() {
     let mut fake = fake();
     let carts = carts(&fake, Transport::Stream).await;
-    let told = || Told::new(Code::Unavailable, "INSTALLING", &[("effect", "none"), ("retry", "elsewhere")]);
-    fake.fault(0, Fault::Refuse(told()));
-    fake.fault(2, Fault::Refuse(told()));
+    let error = || ScriptedError::new(Code::Unavailable, "INSTALLING", &[("effect", "none"), ("retry", "elsewhere")]);
+    fake.fault(0, Fault::Refuse(error()));
+    fake.fault(2, Fault::Refuse(error()));
     carts.put("k", "1").await.unwrap();
     assert_eq!(fake.applied(), 1);
     fake.stop(1);
@@ -83,7 +83,7 @@ async fn what_provably_was_not_written_goes_to_another_replica() {
 
 /// Who answers fastest is asked; when it does not answer, another one is asked as well.
 #[tokio::test]
-async fn a_read_that_takes_longer_than_usual_is_asked_of_another_replica() {
+async fn slow_read_is_hedged_to_another_replica() {
     let fake = fake();
     let carts = carts(&fake, Transport::Stream).await;
     carts.put("k", "v").await.unwrap();
@@ -107,7 +107,7 @@ async fn a_read_that_takes_longer_than_usual_is_asked_of_another_replica() {
 /// What a handle has seen may be gone with a node for ever: it is told so once. A session that was asked for is not
 /// weakened.
 #[tokio::test]
-async fn a_handle_that_cannot_have_what_it_saw_begins_anew() {
+async fn unmet_implicit_session_resets_but_explicit_one_does_not() {
     let fake = fake();
     fake.world.lock().read_level = "session";
     let carts = carts(&fake, Transport::Stream).await;
@@ -119,8 +119,10 @@ async fn a_handle_that_cannot_have_what_it_saw_begins_anew() {
         let has_token = || !SessionToken::decode(&fake.seen("get").last().unwrap().token).unwrap().shards.is_empty();
         get().await.unwrap();
         assert!(has_token());
-        let told = || Told::new(Code::FailedPrecondition, "SESSION_NOT_MET", &[("effect", "none"), ("retry", "never")]);
-        (0..3).for_each(|node| fake.fault(node, Fault::Refuse(told())));
+        let error = || {
+            ScriptedError::new(Code::FailedPrecondition, "SESSION_NOT_MET", &[("effect", "none"), ("retry", "never")])
+        };
+        (0..3).for_each(|node| fake.fault(node, Fault::Refuse(error())));
         get().await.unwrap_err();
         fake.world.lock().faults.clear();
         get().await.unwrap();

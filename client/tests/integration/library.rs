@@ -1,25 +1,25 @@
 //! The library against a scripted cluster: what is retried, what is not, and what the caller is told.
 
-use crate::fake::{Fake, Fault, Told, shard::START_MS};
+use crate::fake::{Fake, Fault, ScriptedError, shard::START_MS};
 use kvorum_client::{Client, ClientError, Condition, Effect, FailureKind, Options, Put, ReadLevel};
 use std::time::Duration;
 use tonic::Code;
 
 /// Long enough for any machine; tests that wait for a deadline choose their own.
-const PATIENCE: Duration = Duration::from_secs(30);
+const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 const SHORT: Duration = Duration::from_secs(2);
 
 async fn connected(fake: &Fake) -> Client {
-    let options = Options { timeout: PATIENCE, attempt_timeout: PATIENCE, ..Options::default() };
+    let options = Options { timeout: LONG_TIMEOUT, attempt_timeout: LONG_TIMEOUT, ..Options::default() };
     Client::connect(fake.endpoints(), options).await.unwrap()
 }
 
 fn refused(metadata: &[(&'static str, &'static str)]) -> Fault {
-    Fault::Refuse(Told::new(Code::Unavailable, "SCRIPTED", metadata))
+    Fault::Refuse(ScriptedError::new(Code::Unavailable, "SCRIPTED", metadata))
 }
 
 #[tokio::test]
-async fn every_operation_answers_with_a_receipt() {
+async fn every_operation_returns_a_receipt() {
     let fake = Fake::start(3);
     let client = connected(&fake).await;
     let orders = client.keyspace("orders");
@@ -49,29 +49,29 @@ async fn every_operation_answers_with_a_receipt() {
     // A scan lives as long as its reader: a deadline on the wire would end the stream half way.
     let seen = fake.world.lock().seen.clone();
     assert!(
-        seen.iter().all(|seen| seen.deadline_sent == (seen.what != "scan")),
+        seen.iter().all(|seen| seen.deadline_sent == (seen.method != "scan")),
         "every unary call carries its deadline"
     );
 }
 
 #[tokio::test]
-async fn a_condition_that_does_not_hold_is_an_answer_with_a_receipt() {
+async fn failed_condition_returns_a_receipt() {
     let fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
     orders.put("k", "old").await.unwrap();
     let error = orders.put("k", "new").if_absent().await.unwrap_err();
     assert_eq!(error.effect(), Effect::None);
-    let answer = error.not_applied().unwrap();
-    let (place, result) = answer.first().unwrap();
-    assert_eq!((place, &result.previous.as_ref().unwrap().value[..]), (0, &b"old"[..]));
-    assert_eq!(answer.answer.receipt.mode, kvorum_api::Mode::Cp);
+    let response = error.not_applied().unwrap();
+    let (index, result) = response.first().unwrap();
+    assert_eq!((index, &result.previous.as_ref().unwrap().value[..]), (0, &b"old"[..]));
+    assert_eq!(response.answer.receipt.mode, kvorum_api::Mode::Cp);
     let error = orders.increment("k", 1).await.unwrap_err();
     assert!(error.to_string().contains("not a decimal 64-bit signed integer"), "{error}");
     assert_eq!(fake.value("k").as_deref(), Some("old"));
 }
 
 #[tokio::test]
-async fn a_follower_names_the_leader_and_it_is_asked_at_once() {
+async fn leader_hint_is_followed_and_cached() {
     let fake = Fake::start(3);
     let client = connected(&fake).await;
     let orders = client.keyspace("orders");
@@ -79,12 +79,12 @@ async fn a_follower_names_the_leader_and_it_is_asked_at_once() {
     fake.world.lock().leader = Some(2);
     orders.put("a", "2").await.unwrap();
     orders.put("a", "3").await.unwrap();
-    let asked: Vec<usize> = fake.seen("put").iter().map(|seen| seen.node).collect();
-    assert_eq!(asked, [0, 0, 2, 2], "the old leader once, then the new one, remembered");
+    let nodes: Vec<usize> = fake.seen("put").iter().map(|seen| seen.node).collect();
+    assert_eq!(nodes, [0, 0, 2, 2], "the old leader once, then the new one, remembered");
 }
 
 #[tokio::test]
-async fn without_a_hint_the_others_are_asked_in_turn() {
+async fn nodes_are_tried_in_turn_without_a_hint() {
     let fake = Fake::start(3);
     fake.world.lock().hints = false;
     fake.world.lock().leader = Some(2);
@@ -94,11 +94,12 @@ async fn without_a_hint_the_others_are_asked_in_turn() {
 }
 
 #[tokio::test]
-async fn a_circle_of_hints_ends_at_the_deadline_without_effect() {
+async fn cycle_of_hints_ends_at_deadline_without_effect() {
     let fake = Fake::start(2);
     // The first pause would outlast the deadline, which therefore meets no attempt under way.
-    let pause = 3 * PATIENCE;
-    let options = Options { attempt_timeout: PATIENCE, backoff_min: pause, backoff_max: pause, ..Options::default() };
+    let pause = 3 * LONG_TIMEOUT;
+    let options =
+        Options { attempt_timeout: LONG_TIMEOUT, backoff_min: pause, backoff_max: pause, ..Options::default() };
     let orders = Client::connect(fake.endpoints(), options).await.unwrap().keyspace("orders");
     // Both say the other leads: nobody does.
     let elsewhere = |leader: String| {
@@ -110,14 +111,14 @@ async fn a_circle_of_hints_ends_at_the_deadline_without_effect() {
         fake.fault(0, elsewhere(fake.address(1)));
         fake.fault(1, elsewhere(fake.address(0)));
     }
-    let error = orders.put("a", "1").timeout(PATIENCE).await.unwrap_err();
+    let error = orders.put("a", "1").timeout(LONG_TIMEOUT).await.unwrap_err();
     assert_eq!(error.effect(), Effect::None);
     assert!(fake.seen("put").len() < 200, "{} attempts: the circle was not left by pauses", fake.seen("put").len());
 }
 
 /// What provably had no effect is tried again, also an increment.
 #[tokio::test]
-async fn an_attempt_without_effect_is_repeated_freely() {
+async fn attempt_without_effect_is_retried() {
     let fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
     fake.fault(0, refused(&[("effect", "none"), ("retry", "later"), ("retry_after_ms", "1")]));
@@ -127,7 +128,7 @@ async fn an_attempt_without_effect_is_repeated_freely() {
 }
 
 #[tokio::test]
-async fn what_is_at_fault_itself_is_not_tried_again() {
+async fn invalid_request_is_not_retried() {
     let fake = Fake::start(3);
     let client = connected(&fake).await;
     let error = client.keyspace("nowhere").put("a", "1").await.unwrap_err();
@@ -138,7 +139,7 @@ async fn what_is_at_fault_itself_is_not_tried_again() {
 
 /// I2: an unknown outcome is asked for again under the same id, so an increment happens once.
 #[tokio::test]
-async fn a_lost_acknowledgement_is_asked_for_again_under_the_same_id() {
+async fn lost_acknowledgement_is_retried_with_same_id() {
     let fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
     fake.fault(0, Fault::ApplyThenLose);
@@ -153,9 +154,9 @@ async fn a_lost_acknowledgement_is_asked_for_again_under_the_same_id() {
 
 /// A node that swallows a request is left after a while, and the request goes to another under the same id.
 #[tokio::test]
-async fn a_silent_node_does_not_hold_the_write_for_the_whole_deadline() {
+async fn hung_node_does_not_use_up_the_deadline() {
     let fake = Fake::start(2);
-    let options = Options { timeout: PATIENCE, attempt_timeout: Duration::from_millis(100), ..Options::default() };
+    let options = Options { timeout: LONG_TIMEOUT, attempt_timeout: Duration::from_millis(100), ..Options::default() };
     let orders = Client::connect(fake.endpoints(), options).await.unwrap().keyspace("orders");
     fake.fault(0, Fault::ApplyThenHang);
     assert_eq!(orders.increment("n", 1).await.unwrap().number, 1);
@@ -164,10 +165,10 @@ async fn a_silent_node_does_not_hold_the_write_for_the_whole_deadline() {
 
 /// A leader that hangs is asked once; while its followers still name it, they are asked until they elect another.
 #[tokio::test]
-async fn a_hanging_leader_is_passed_over_although_its_followers_name_it() {
+async fn hung_leader_is_skipped_despite_leader_hints() {
     let fake = Fake::start(3);
     fake.world.lock().frozen.insert(0);
-    let options = Options { timeout: PATIENCE, avoid: PATIENCE, ..Options::default() };
+    let options = Options { timeout: LONG_TIMEOUT, avoid: LONG_TIMEOUT, ..Options::default() };
     let orders = Client::new([fake.address(1)], options).unwrap().keyspace("orders");
     let world = fake.world.clone();
     let mut put = tokio::task::JoinSet::new();
@@ -178,12 +179,12 @@ async fn a_hanging_leader_is_passed_over_although_its_followers_name_it() {
     }
     world.lock().leader = Some(2);
     put.join_next().await.unwrap().unwrap().unwrap();
-    assert_eq!(world.lock().asked_frozen, [0]);
+    assert_eq!(world.lock().frozen_requests, [0]);
 }
 
 /// I3: a request without an id is never retried once its effect is unknown.
 #[tokio::test]
-async fn a_write_without_an_id_is_never_retried() {
+async fn write_without_id_is_not_retried_after_unknown_outcome() {
     let fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
     fake.fault(0, Fault::ApplyThenLose);
@@ -194,7 +195,7 @@ async fn a_write_without_an_id_is_never_retried() {
 
 /// I2: the handle keeps the id; retrying through it answers the first outcome.
 #[tokio::test]
-async fn an_unknown_write_is_settled_through_its_handle() {
+async fn unknown_write_is_resolved_through_its_handle() {
     let fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
     fake.fault(0, Fault::ApplyThenHang);
@@ -204,7 +205,7 @@ async fn an_unknown_write_is_settled_through_its_handle() {
     orders.put("other", "x").await.unwrap();
     assert_eq!(fake.seen("put").last().unwrap().lowest, 1);
     let id = unknown.request_id();
-    let written = unknown.retry_within(PATIENCE).await.unwrap();
+    let written = unknown.retry_within(LONG_TIMEOUT).await.unwrap();
     assert_eq!((written.repeated, written.request_id), (true, Some(id)));
     orders.put("other", "y").await.unwrap();
     assert_eq!(fake.seen("put").last().unwrap().lowest, 3, "settled: nothing older is unanswered");
@@ -212,7 +213,7 @@ async fn an_unknown_write_is_settled_through_its_handle() {
 
 /// I2: a dropped handle raises the floor, so that a late copy is refused and an awaited put is never overtaken.
 #[tokio::test]
-async fn an_awaited_put_is_never_overtaken_by_a_copy_of_an_earlier_one() {
+async fn late_copy_of_abandoned_write_cannot_overwrite_later_put() {
     let fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
     fake.fault(0, Fault::Hold);
@@ -230,7 +231,7 @@ async fn an_awaited_put_is_never_overtaken_by_a_copy_of_an_earlier_one() {
 
 /// I2: a cancelled call gives its id up like a dropped handle.
 #[tokio::test]
-async fn a_cancelled_write_cannot_come_back() {
+async fn late_copy_of_cancelled_write_is_rejected() {
     let fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
     fake.fault(0, Fault::Hold);
@@ -245,7 +246,7 @@ async fn a_cancelled_write_cannot_come_back() {
 
 /// The control of the two tests above: without a later write of the client a late copy is applied, as `Unknown` says.
 #[tokio::test]
-async fn until_the_next_write_a_late_copy_may_still_happen() {
+async fn late_copy_is_applied_before_the_next_write() {
     let fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
     fake.fault(0, Fault::Hold);
@@ -256,7 +257,7 @@ async fn until_the_next_write_a_late_copy_may_still_happen() {
 
 /// Once one attempt is in doubt, later refusals do not make the write a failure without effect.
 #[tokio::test]
-async fn a_refusal_after_a_lost_attempt_leaves_the_write_unknown() {
+async fn rejection_after_lost_attempt_leaves_write_unknown() {
     let fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
     fake.fault(0, Fault::ApplyThenLose);
@@ -268,12 +269,15 @@ async fn a_refusal_after_a_lost_attempt_leaves_the_write_unknown() {
 
 /// I1: an id that was refused as expired after it may have been executed stays unknown and is not sent again.
 #[tokio::test]
-async fn an_expired_id_that_was_sent_before_stays_unknown() {
+async fn expired_id_that_was_sent_before_stays_unknown() {
     let fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
     fake.fault(0, Fault::ApplyThenLose);
-    let expired =
-        Told::new(Code::FailedPrecondition, "REQUEST_ID_EXPIRED", &[("effect", "unknown"), ("retry", "never")]);
+    let expired = ScriptedError::new(
+        Code::FailedPrecondition,
+        "REQUEST_ID_EXPIRED",
+        &[("effect", "unknown"), ("retry", "never")],
+    );
     fake.fault(0, Fault::Refuse(expired));
     let error = orders.increment("n", 1).await.unwrap_err();
     assert_eq!(error.effect(), Effect::Unknown);
@@ -283,11 +287,14 @@ async fn an_expired_id_that_was_sent_before_stays_unknown() {
 
 /// I1: an id refused at its very first sending was never executed; the write goes out once more, newly stamped.
 #[tokio::test]
-async fn an_id_expired_before_its_first_sending_is_renewed_once() {
+async fn id_expired_on_first_send_is_renewed_once() {
     let fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
-    let expired =
-        Told::new(Code::FailedPrecondition, "REQUEST_ID_EXPIRED", &[("effect", "unknown"), ("retry", "never")]);
+    let expired = ScriptedError::new(
+        Code::FailedPrecondition,
+        "REQUEST_ID_EXPIRED",
+        &[("effect", "unknown"), ("retry", "never")],
+    );
     fake.fault(0, Fault::Refuse(expired.clone()));
     assert_eq!(orders.increment("n", 1).await.unwrap().number, 1);
     let sequences: Vec<u64> = fake.seen("increment").iter().map(|seen| seen.sequence).collect();
@@ -299,7 +306,7 @@ async fn an_id_expired_before_its_first_sending_is_renewed_once() {
 
 /// Another process repeats a write by its printed id.
 #[tokio::test]
-async fn another_client_settles_a_write_by_its_id() {
+async fn another_client_resolves_write_by_its_id() {
     let fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
     fake.fault(0, Fault::ApplyThenHang);
@@ -312,7 +319,7 @@ async fn another_client_settles_a_write_by_its_id() {
 
 /// A write repeated by id stays unknown when nobody can be asked: the earlier sending may have happened.
 #[tokio::test]
-async fn a_write_repeated_by_id_stays_unknown_when_nobody_answers() {
+async fn retry_by_id_stays_unknown_when_all_nodes_are_down() {
     let mut fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
     let written = orders.put("k", "v").await.unwrap();
@@ -322,7 +329,7 @@ async fn a_write_repeated_by_id_stays_unknown_when_nobody_answers() {
 }
 
 #[tokio::test]
-async fn when_all_nodes_are_down_a_write_provably_did_not_happen() {
+async fn write_has_no_effect_when_all_nodes_are_down() {
     let mut fake = Fake::start(3);
     let client = connected(&fake).await;
     let orders = client.keyspace("orders");
@@ -347,7 +354,7 @@ async fn when_all_nodes_are_down_a_write_provably_did_not_happen() {
 }
 
 #[tokio::test]
-async fn a_stopped_leader_is_passed_by() {
+async fn stopped_leader_is_skipped() {
     let mut fake = Fake::start(3);
     let orders = connected(&fake).await.keyspace("orders");
     orders.put("k", "1").await.unwrap();
@@ -358,7 +365,7 @@ async fn a_stopped_leader_is_passed_by() {
 }
 
 #[tokio::test]
-async fn a_local_read_is_answered_by_the_node_that_was_named() {
+async fn local_read_is_served_by_configured_endpoint() {
     let fake = Fake::start(3);
     let client = Client::connect([fake.address(1)], Options::default()).await.unwrap();
     let orders = client.keyspace("orders");
@@ -368,7 +375,7 @@ async fn a_local_read_is_answered_by_the_node_that_was_named() {
 }
 
 #[tokio::test]
-async fn a_read_is_repeated_elsewhere() {
+async fn failed_read_is_retried() {
     let fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
     fake.fault(0, Fault::Lose);
@@ -380,7 +387,7 @@ async fn a_read_is_repeated_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_scan_streams_in_order_and_within_its_bounds() {
+async fn scan_streams_in_order_within_bounds() {
     let fake = Fake::start(3);
     let orders = connected(&fake).await.keyspace("orders");
     for number in 0..9 {
@@ -400,7 +407,7 @@ async fn a_scan_streams_in_order_and_within_its_bounds() {
 }
 
 #[tokio::test]
-async fn a_scan_that_broke_after_its_first_message_is_not_patched_together() {
+async fn scan_is_not_retried_after_first_message() {
     let fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
     for number in 0..6 {
@@ -423,7 +430,7 @@ async fn a_scan_that_broke_after_its_first_message_is_not_patched_together() {
 
 /// T1: stamps come from servers; this machine's wall clock never leaves it.
 #[tokio::test]
-async fn a_client_sends_the_stamps_it_was_given() {
+async fn client_stamps_derive_from_server_stamps() {
     let fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
     orders.put("k", "v").await.unwrap();
@@ -436,7 +443,7 @@ async fn a_client_sends_the_stamps_it_was_given() {
 }
 
 #[tokio::test]
-async fn the_trace_context_travels_in_the_header() {
+async fn trace_context_is_sent_in_header() {
     let fake = Fake::start(1);
     let traceparent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     let options = Options { traceparent: Some(traceparent.to_owned()), ..Options::default() };
@@ -446,7 +453,7 @@ async fn the_trace_context_travels_in_the_header() {
 }
 
 #[tokio::test]
-async fn limits_that_hold_everywhere_are_refused_before_sending() {
+async fn global_limits_are_checked_before_sending() {
     let fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
     let errors = [
@@ -456,15 +463,15 @@ async fn limits_that_hold_everywhere_are_refused_before_sending() {
         orders.batch().await.unwrap_err(),
         orders.batch().operations((0..1_025).map(|n| Put::new(n.to_string(), "v").into())).await.unwrap_err(),
     ];
-    let said = ["key is empty", "key_bytes_max", "value_bytes_ceiling", "at least one", "batch_operations_max"];
-    for (error, said) in errors.iter().zip(said) {
-        assert!(matches!(error, ClientError::Refused(_)) && error.to_string().contains(said), "{error}");
+    let expected = ["key is empty", "key_bytes_max", "value_bytes_ceiling", "at least one", "batch_operations_max"];
+    for (error, expected) in errors.iter().zip(expected) {
+        assert!(matches!(error, ClientError::Refused(_)) && error.to_string().contains(expected), "{error}");
     }
     assert!(fake.world.lock().seen.is_empty(), "nothing was sent");
 }
 
 #[tokio::test]
-async fn the_cluster_reports_every_node_also_the_unreachable_one() {
+async fn cluster_status_includes_unreachable_nodes() {
     let mut fake = Fake::start(3);
     let client = Client::connect([fake.address(0)], Options::default()).await.unwrap();
     fake.stop(2);
@@ -490,11 +497,14 @@ async fn handles_are_shared_between_tasks() {
 
 /// The deadline is total, also over a write that went out once more under a new id.
 #[tokio::test]
-async fn a_renewed_write_has_what_is_left_of_its_time() {
+async fn renewed_write_gets_only_the_remaining_time() {
     let fake = Fake::start(1);
     let orders = connected(&fake).await.keyspace("orders");
-    let expired =
-        Told::new(Code::FailedPrecondition, "REQUEST_ID_EXPIRED", &[("effect", "unknown"), ("retry", "never")]);
+    let expired = ScriptedError::new(
+        Code::FailedPrecondition,
+        "REQUEST_ID_EXPIRED",
+        &[("effect", "unknown"), ("retry", "never")],
+    );
     let late = Duration::from_millis(400);
     fake.fault(0, Fault::RefuseLate(late, expired));
     assert_eq!(orders.increment("n", 1).await.unwrap().number, 1);

@@ -1,36 +1,36 @@
 //! What an operator asks through the library, against a scripted cluster.
 
-use crate::fake::{Fake, Fault, Told};
+use crate::fake::{Fake, Fault, ScriptedError};
 use kvorum_client::{
-    Client, Effect, FailureKind, NodeFate, NodeId, OperatorId, Options, ShardId, admin::KeyspaceWish,
+    Client, Effect, FailureKind, NodeId, NodeState, OperatorId, Options, ShardId, admin::KeyspaceWish,
     operators::ListOperatorsRequest, recovery::RecoverRequest,
 };
 use std::time::Duration;
 use tonic::Code;
 
 async fn connected(fake: &Fake) -> Client {
-    let patience = Duration::from_secs(30);
-    let options = Options { timeout: patience, attempt_timeout: patience, ..Options::default() };
+    let timeout = Duration::from_secs(30);
+    let options = Options { timeout, attempt_timeout: timeout, ..Options::default() };
     Client::connect(fake.endpoints(), options).await.unwrap()
 }
 
 #[tokio::test]
-async fn a_keyspace_is_created_used_altered_and_dropped() {
+async fn keyspace_is_created_used_altered_and_dropped() {
     let fake = Fake::start(3);
     let client = connected(&fake).await;
     let admin = client.admin();
-    let wish = KeyspaceWish { shards: 8, shard_by: "hash".to_owned(), ..KeyspaceWish::default() };
-    let created = admin.create_keyspace("carts", wish.clone()).await.unwrap();
-    assert_eq!((created.name.as_str(), created.wish), ("carts", Some(wish.clone())));
+    let spec = KeyspaceWish { shards: 8, shard_by: "hash".to_owned(), ..KeyspaceWish::default() };
+    let created = admin.create_keyspace("carts", spec.clone()).await.unwrap();
+    assert_eq!((created.name.as_str(), created.wish), ("carts", Some(spec.clone())));
     client.keyspace("carts").put("a", "1").await.unwrap();
     assert_eq!(admin.keyspaces(&["carts"]).await.unwrap().len(), 1);
     assert_eq!(admin.keyspaces(&[]).await.unwrap().len(), 3);
-    assert_eq!(admin.alter_keyspace("carts", wish.clone()).await.unwrap().wish, Some(wish.clone()));
+    assert_eq!(admin.alter_keyspace("carts", spec.clone()).await.unwrap().wish, Some(spec.clone()));
 
-    let error = admin.create_keyspace("carts", wish.clone()).await.unwrap_err();
+    let error = admin.create_keyspace("carts", spec.clone()).await.unwrap_err();
     assert_eq!((error.effect(), error.failure().unwrap().kind), (Effect::None, FailureKind::Conflict));
     assert_eq!(admin.drop_keyspace("carts").await.unwrap(), created.id);
-    let error = admin.alter_keyspace("carts", wish).await.unwrap_err();
+    let error = admin.alter_keyspace("carts", spec).await.unwrap_err();
     assert_eq!(
         (error.failure().unwrap().kind, error.failure().unwrap().reason.as_str()),
         (FailureKind::Request, "NOT_FOUND")
@@ -40,7 +40,7 @@ async fn a_keyspace_is_created_used_altered_and_dropped() {
 
 /// A change whose answer is lost may have been made: nobody asks for it again behind the caller's back.
 #[tokio::test]
-async fn a_change_in_doubt_is_asked_for_once() {
+async fn change_with_unknown_outcome_is_not_retried() {
     let fake = Fake::start(3);
     let admin = connected(&fake).await.admin();
     for node in 0..3 {
@@ -51,11 +51,11 @@ async fn a_change_in_doubt_is_asked_for_once() {
 }
 
 #[tokio::test]
-async fn a_change_the_metadata_cannot_decide_now_is_asked_for_until_it_can() {
+async fn change_is_retried_while_metadata_is_unavailable() {
     let fake = Fake::start(1);
     let admin = connected(&fake).await.admin();
     let metadata = [("effect", "none"), ("retry", "later"), ("retry_after_ms", "5")];
-    fake.fault(0, Fault::Refuse(Told::new(Code::Unavailable, "METADATA_UNAVAILABLE", &metadata)));
+    fake.fault(0, Fault::Refuse(ScriptedError::new(Code::Unavailable, "METADATA_UNAVAILABLE", &metadata)));
     admin.create_keyspace("carts", KeyspaceWish::default()).await.unwrap();
     assert_eq!(fake.world.lock().changes, 2);
     fake.fault(0, Fault::Lose);
@@ -63,44 +63,44 @@ async fn a_change_the_metadata_cannot_decide_now_is_asked_for_until_it_can() {
 }
 
 #[tokio::test]
-async fn a_leader_hands_over_wherever_one_asks() {
+async fn leader_transfer_works_through_any_node() {
     let fake = Fake::start(3);
     fake.world.lock().leader = Some(2);
     let client = connected(&fake).await;
     let admin = client.admin();
-    let made = admin.transfer_leader(ShardId(1), Some(NodeId(2)), false).await.unwrap().operator.unwrap();
-    let ended = admin.operator_ended(OperatorId(made.id), None).await.unwrap();
+    let created = admin.transfer_leader(ShardId(1), Some(NodeId(2)), false).await.unwrap().operator.unwrap();
+    let ended = admin.wait_for_operator(OperatorId(created.id), None).await.unwrap();
     assert_eq!((ended.state.as_str(), fake.world.lock().leader_of(1)), ("done", Some(1)));
     client.keyspace("orders").put("a", "1").await.unwrap();
 }
 
 /// What is foreseen changes nothing, what is under way is found, and who waits too long is told what it waits for.
 #[tokio::test]
-async fn operators_are_foreseen_made_awaited_and_cancelled() {
+async fn operator_dry_run_create_wait_and_cancel() {
     let fake = Fake::start(3);
     let admin = connected(&fake).await.admin();
-    let seats = (NodeId(1), NodeId(4));
-    let foreseen = admin.move_replica(ShardId(1), seats, true).await.unwrap();
-    assert_eq!((foreseen.operator, foreseen.moves[0].bytes), (None, Some(3 << 20)));
+    let nodes = (NodeId(1), NodeId(4));
+    let plan = admin.move_replica(ShardId(1), nodes, true).await.unwrap();
+    assert_eq!((plan.operator, plan.moves[0].bytes), (None, Some(3 << 20)));
     assert_eq!(admin.operators(ListOperatorsRequest::default()).await.unwrap(), []);
 
-    let made = admin.move_replica(ShardId(1), seats, false).await.unwrap().operator.unwrap();
-    let id = OperatorId(made.id);
-    let waited = admin.operator_ended(id, Some(Duration::from_millis(50))).await.unwrap();
+    let created = admin.move_replica(ShardId(1), nodes, false).await.unwrap().operator.unwrap();
+    let id = OperatorId(created.id);
+    let waited = admin.wait_for_operator(id, Some(Duration::from_millis(50))).await.unwrap();
     assert_eq!((waited.state.as_str(), waited.waits_for.as_str()), ("running", "replica 7 has not answered yet"));
     let cancelled = admin.cancel_operator(id, false).await.unwrap().operator.unwrap();
     assert_eq!(cancelled.state, "cancelled");
-    assert_eq!(admin.operator_ended(id, None).await.unwrap().state, "cancelled");
+    assert_eq!(admin.wait_for_operator(id, None).await.unwrap().state, "cancelled");
     let unknown = admin.cancel_operator(OperatorId(99), false).await.unwrap_err();
     assert_eq!(unknown.failure().unwrap().reason, "NOT_FOUND");
 
-    let drained = admin.change_node(NodeId(2), NodeFate::Draining, false).await.unwrap();
+    let drained = admin.change_node(NodeId(2), NodeState::Draining, false).await.unwrap();
     assert_eq!(drained.node.unwrap().state, "draining");
-    assert_eq!(admin.change_node(NodeId(2), NodeFate::Forgotten, false).await.unwrap().node, None);
+    assert_eq!(admin.change_node(NodeId(2), NodeState::Forgotten, false).await.unwrap().node, None);
 }
 
 #[tokio::test]
-async fn nodes_capabilities_and_their_status_are_listed() {
+async fn nodes_capabilities_and_status_are_listed() {
     let mut fake = Fake::start(3);
     let admin = connected(&fake).await.admin();
     assert_eq!(admin.nodes().await.unwrap().len(), 3);
@@ -112,11 +112,11 @@ async fn nodes_capabilities_and_their_status_are_listed() {
 
 /// Looking asks every node that is left, which takes its time; what was done is told as it was.
 #[tokio::test]
-async fn what_survived_is_foreseen_brought_back_and_told() {
+async fn recovery_is_planned_executed_and_listed() {
     let fake = Fake::start(1);
     let admin = connected(&fake).await.admin();
-    let foreseen = admin.foresee_recovery(&[NodeId(2), NodeId(3)]).await.unwrap();
-    assert_eq!(foreseen.shards.iter().map(|shard| shard.fate.as_str()).collect::<Vec<_>>(), ["lost", "gone"]);
+    let plan = admin.plan_recovery(&[NodeId(2), NodeId(3)]).await.unwrap();
+    assert_eq!(plan.shards.iter().map(|shard| shard.fate.as_str()).collect::<Vec<_>>(), ["lost", "gone"]);
     let request = RecoverRequest { lost: vec![2, 3], accept_data_loss: true, begin_empty: true };
     let done = admin.recover(request).await.unwrap();
     assert_eq!(done.lost, [2, 3]);

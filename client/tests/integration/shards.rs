@@ -1,7 +1,7 @@
 //! The library against a scripted cluster of many shards: who is asked, what travels together, what a session sees.
 
 use crate::fake;
-use crate::fake::{Fake, Fault, Seen, Told};
+use crate::fake::{Fake, Fault, ScriptedError, SeenRequest};
 use bytes::Bytes;
 use kvorum_api::{PlacementRange, Sharding};
 use kvorum_client::{Client, ClientError, Cp, Effect, FailureKind, Keyspace, Options, ReadLevel, Session, Transport};
@@ -10,13 +10,13 @@ use tokio::{task::JoinSet, time::Instant};
 use tonic::Code;
 
 /// Long enough for any machine; tests that wait for a deadline choose their own.
-const PATIENCE: Duration = Duration::from_secs(30);
+const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// For a call that is to run out of time, but not before it has been answered once on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(4);
 
-fn patient() -> Options {
-    Options { timeout: PATIENCE, attempt_timeout: PATIENCE, ..Options::default() }
+fn long_timeouts() -> Options {
+    Options { timeout: LONG_TIMEOUT, attempt_timeout: LONG_TIMEOUT, ..Options::default() }
 }
 
 async fn orders_of(fake: &Fake, options: Options) -> Keyspace<Cp> {
@@ -44,13 +44,13 @@ fn shard_of(fake: &Fake, key: &str) -> u64 {
 }
 
 fn stale(reason: &'static str, metadata: &[(&'static str, &'static str)]) -> Fault {
-    Fault::Refuse(Told::new(Code::FailedPrecondition, reason, metadata))
+    Fault::Refuse(ScriptedError::new(Code::FailedPrecondition, reason, metadata))
 }
 
 #[tokio::test]
-async fn every_key_goes_to_the_leader_of_its_shard_at_once() {
+async fn every_key_goes_directly_to_its_shard_leader() {
     let fake = eight_shards();
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     for key in keys(60) {
         orders.put(&key, "v").await.unwrap();
         let reply = orders.get(&key).await.unwrap();
@@ -65,9 +65,9 @@ async fn every_key_goes_to_the_leader_of_its_shard_at_once() {
 }
 
 #[tokio::test]
-async fn a_change_of_leaders_costs_one_hop_in_its_shard_alone() {
+async fn leader_change_costs_one_redirect_in_one_shard() {
     let fake = eight_shards();
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     let keys = keys(40);
     for key in &keys {
         orders.put(key, "1").await.unwrap();
@@ -77,7 +77,7 @@ async fn a_change_of_leaders_costs_one_hop_in_its_shard_alone() {
     for key in &keys {
         orders.put(key, "2").await.unwrap();
     }
-    let wrong: Vec<Seen> = {
+    let wrong: Vec<SeenRequest> = {
         let world = fake.world.lock();
         world.seen.iter().filter(|seen| world.leader_of(seen.shard) != Some(seen.node)).cloned().collect()
     };
@@ -85,25 +85,25 @@ async fn a_change_of_leaders_costs_one_hop_in_its_shard_alone() {
 }
 
 #[tokio::test]
-async fn an_old_epoch_takes_the_shard_from_the_error_without_a_greeting() {
+async fn stale_epoch_updates_shard_without_handshake() {
     let fake = eight_shards();
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     orders.put("key-1", "1").await.unwrap();
     let shard = shard_of(&fake, "key-1");
-    let greetings = fake.world.lock().handshakes;
+    let handshakes = fake.world.lock().handshakes;
     fake.world.lock().shards[shard as usize - 1].epoch = 7;
     fake.world.lock().seen.clear();
     assert_eq!(orders.put("key-1", "2").await.unwrap().receipt.epoch, 7);
     orders.put("key-1", "3").await.unwrap();
     assert_eq!(fake.seen("put").len(), 3, "refused once, then the new epoch is known");
-    assert_eq!(fake.world.lock().handshakes, greetings);
+    assert_eq!(fake.world.lock().handshakes, handshakes);
 }
 
 /// I2: a map that changes under a write costs a greeting, and the write happens once.
 #[tokio::test]
-async fn a_map_of_other_shards_is_learnt_anew_and_the_write_happens_once() {
+async fn changed_map_is_refetched_and_write_applies_once() {
     let fake = two_ranges(2);
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     orders.increment("a", 1).await.unwrap();
     {
         // The keyspace was dropped and made anew under its name, with one shard of another number.
@@ -113,27 +113,27 @@ async fn a_map_of_other_shards_is_learnt_anew_and_the_write_happens_once() {
         world.shards = vec![shard];
         (world.revision, world.keyspace) = (2, 2);
     }
-    let answer = orders.increment("a", 1).await.unwrap();
-    assert_eq!((answer.number, answer.written.receipt.shard.0), (1, 9));
+    let response = orders.increment("a", 1).await.unwrap();
+    assert_eq!((response.number, response.written.receipt.shard.0), (1, 9));
     assert_eq!(orders.increment("z", 1).await.unwrap().number, 1);
     assert_eq!(fake.applied(), 2);
 }
 
 #[tokio::test]
-async fn a_keyspace_a_node_has_not_heard_of_yet_is_asked_for_once_more() {
+async fn unknown_keyspace_is_retried_once() {
     let fake = Fake::start(1);
-    let client = Client::connect(fake.endpoints(), patient()).await.unwrap();
+    let client = Client::connect(fake.endpoints(), long_timeouts()).await.unwrap();
     client.keyspace("orders").put("a", "1").await.unwrap();
-    let unknown = Told::new(Code::NotFound, "UNKNOWN_KEYSPACE", &[("effect", "none"), ("retry", "never")]);
+    let unknown = ScriptedError::new(Code::NotFound, "UNKNOWN_KEYSPACE", &[("effect", "none"), ("retry", "never")]);
     fake.fault(0, Fault::Refuse(unknown));
     client.keyspace("orders").put("a", "2").await.unwrap();
     assert_eq!(fake.value("a").as_deref(), Some("2"));
 }
 
 #[tokio::test]
-async fn what_is_asked_at_once_rides_in_few_frames() {
+async fn put_many_is_batched_into_few_frames() {
     let fake = Fake::start(1);
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     let written = orders.put_many(keys(256).iter().map(|key| (key, "v"))).await;
     assert!(written.iter().all(Result::is_ok));
     let frames = fake.world.lock().frames.clone();
@@ -143,9 +143,9 @@ async fn what_is_asked_at_once_rides_in_few_frames() {
 }
 
 #[tokio::test]
-async fn tasks_that_run_at_once_share_frames_too() {
+async fn concurrent_tasks_share_frames() {
     let fake = Fake::start(1);
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     let mut tasks = JoinSet::new();
     for key in keys(256) {
         let orders = orders.clone();
@@ -162,9 +162,9 @@ async fn tasks_that_run_at_once_share_frames_too() {
 
 /// I1, I3: a stream that breaks in the middle loses no acknowledged write and doubles none.
 #[tokio::test]
-async fn a_stream_that_breaks_in_the_middle_loses_and_doubles_nothing() {
+async fn broken_stream_neither_loses_nor_duplicates_writes() {
     let fake = eight_shards();
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     for _ in 0..4 {
         for node in 0..3 {
             fake.fault(node, Fault::ApplyThenLose);
@@ -188,9 +188,9 @@ async fn a_stream_that_breaks_in_the_middle_loses_and_doubles_nothing() {
 
 /// I3: what a broken stream leaves in doubt is said so.
 #[tokio::test]
-async fn a_broken_stream_says_the_truth_about_each_write() {
+async fn broken_stream_reports_unknown_effect() {
     let fake = Fake::start(1);
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     fake.fault(0, Fault::ApplyThenLose);
     let error = orders.increment("n", 1).without_request_id().await.unwrap_err();
     assert_eq!(error.effect(), Effect::Unknown, "{error}");
@@ -200,28 +200,28 @@ async fn a_broken_stream_says_the_truth_about_each_write() {
 }
 
 #[tokio::test]
-async fn a_node_without_a_stream_is_asked_one_by_one() {
+async fn falls_back_to_unary_calls_without_stream() {
     let fake = eight_shards();
     fake.world.lock().offers_stream = false;
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     assert!(orders.put_many(keys(30).iter().map(|key| (key, "v"))).await.iter().all(Result::is_ok));
     assert!(orders.get_many(keys(30)).await.into_iter().all(|reply| reply.unwrap().entry.is_some()));
     assert!(fake.world.lock().frames.is_empty());
 }
 
 #[tokio::test]
-async fn unary_is_there_for_who_wants_it() {
+async fn unary_transport_sends_no_frames() {
     let fake = eight_shards();
-    let orders = orders_of(&fake, patient().transport(Transport::Unary)).await;
+    let orders = orders_of(&fake, long_timeouts().transport(Transport::Unary)).await;
     orders.put("a", "1").await.unwrap();
     assert_eq!(orders.increment("n", 2).await.unwrap().number, 2);
     assert!(fake.world.lock().frames.is_empty());
 }
 
 #[tokio::test]
-async fn one_silence_opens_the_breaker_and_nobody_waits_for_the_node_again() {
+async fn one_timeout_opens_breaker_and_node_is_skipped() {
     let fake = Fake::start(3);
-    let options = Options { attempt_timeout: DEADLINE / 2, avoid: PATIENCE, ..patient() };
+    let options = Options { attempt_timeout: DEADLINE / 2, avoid: LONG_TIMEOUT, ..long_timeouts() };
     let orders = orders_of(&fake, options).await;
     orders.put("a", "1").await.unwrap();
     fake.fault(0, Fault::Hang);
@@ -232,23 +232,23 @@ async fn one_silence_opens_the_breaker_and_nobody_waits_for_the_node_again() {
         orders.put("a", round.to_string()).await.unwrap();
         orders.get("a").level(ReadLevel::Local).await.unwrap();
     }
-    assert!(fake.world.lock().asked_frozen.is_empty());
+    assert!(fake.world.lock().frozen_requests.is_empty());
 }
 
 #[tokio::test]
-async fn a_node_that_is_back_is_found_by_a_probe() {
+async fn probe_detects_recovered_node() {
     let fake = Fake::start(2);
     let options = Options {
         attempt_timeout: Duration::from_millis(200),
         connect_timeout: Duration::from_millis(200),
         avoid: Duration::from_millis(100),
-        ..patient()
+        ..long_timeouts()
     };
     let orders = orders_of(&fake, options).await;
     fake.world.lock().leader = Some(1);
     fake.world.lock().frozen.insert(0);
     let read = async || orders.get("a").level(ReadLevel::Local).await.unwrap().receipt.node.0;
-    while !fake.world.lock().asked_frozen.contains(&0) {
+    while !fake.world.lock().frozen_requests.contains(&0) {
         assert_eq!(read().await, 2);
     }
     fake.world.lock().frozen.clear();
@@ -266,10 +266,10 @@ fn move_to(fake: &Fake, holders: [usize; 3], leader: usize) {
 
 /// Replicas move without a new epoch: what shows that a map is old is a leader where it places none.
 #[tokio::test]
-async fn a_leader_elsewhere_than_the_map_says_has_the_map_learnt_anew() {
+async fn leader_outside_cached_replicas_refreshes_map() {
     let fake = Fake::start(4);
     move_to(&fake, [1, 2, 3], 3);
-    let client = Client::connect([fake.address(0)], patient()).await.unwrap();
+    let client = Client::connect([fake.address(0)], long_timeouts()).await.unwrap();
     let orders = client.keyspace("orders");
     orders.put("a", "1").await.unwrap();
     for leader in 0..3 {
@@ -287,7 +287,7 @@ async fn a_leader_elsewhere_than_the_map_says_has_the_map_learnt_anew() {
 /// Found by the inspector: a node that had kept silent was emptied, and later led a shard again. A client whose map was
 /// of the time in between heard of it from everybody, and never asked it.
 #[tokio::test]
-async fn a_leader_that_kept_silent_once_is_found_though_the_map_does_not_place_it_there() {
+async fn hinted_leader_outside_map_is_probed_despite_open_breaker() {
     let fake = Fake::start(4);
     let options = Options {
         attempt_timeout: Duration::from_millis(200),
@@ -313,9 +313,9 @@ async fn a_leader_that_kept_silent_once_is_found_though_the_map_does_not_place_i
 }
 
 #[tokio::test]
-async fn more_than_a_node_may_hold_is_refused_with_the_limit_by_name() {
+async fn in_flight_limit_rejects_and_names_the_limit() {
     let fake = Fake::start(1);
-    let orders = orders_of(&fake, Options { in_flight_operations_max: 2, ..patient() }).await;
+    let orders = orders_of(&fake, Options { in_flight_operations_max: 2, ..long_timeouts() }).await;
     for _ in 0..2 {
         fake.fault(0, Fault::Hang);
     }
@@ -336,24 +336,24 @@ async fn more_than_a_node_may_hold_is_refused_with_the_limit_by_name() {
 }
 
 #[tokio::test]
-async fn a_session_goes_on_in_another_client() {
+async fn session_resumes_in_another_client() {
     let fake = eight_shards();
-    let session = orders_of(&fake, patient()).await.session();
+    let session = orders_of(&fake, long_timeouts()).await.session();
     assert!(session.token().is_empty(), "nothing seen yet");
     session.put("key-1", "1").await.unwrap();
     session.put("key-2", "2").await.unwrap();
     let token = session.token();
 
     // Replicas that are behind refuse what the token covers, and another one answers.
-    fake.world.lock().behind = BTreeSet::from([0, 1]);
-    let elsewhere = Session::from_token(&orders_of(&fake, patient()).await, &token).unwrap();
+    fake.world.lock().lagging = BTreeSet::from([0, 1]);
+    let elsewhere = Session::from_token(&orders_of(&fake, long_timeouts()).await, &token).unwrap();
     for (key, value) in [("key-1", "1"), ("key-2", "2")] {
-        fake.world.lock().behind.clear();
+        fake.world.lock().lagging.clear();
         let leader = {
             let shard = shard_of(&fake, key);
             let mut world = fake.world.lock();
             let leader = world.leader_of(shard).unwrap();
-            world.behind = (0..3).filter(|node| *node != leader).collect();
+            world.lagging = (0..3).filter(|node| *node != leader).collect();
             leader
         };
         for _ in 0..3 {
@@ -365,14 +365,14 @@ async fn a_session_goes_on_in_another_client() {
     assert!(reads.iter().all(|seen| seen.level == "Session(0)"));
     let tokens = reads.iter().map(|seen| kvorum_api::SessionToken::decode(&seen.token).unwrap());
     assert!(tokens.zip(&reads).all(|(token, seen)| token.shards.keys().all(|shard| shard.0 == seen.shard)));
-    let refused = Session::from_token(&orders_of(&fake, patient()).await, b"rubbish").unwrap_err();
+    let refused = Session::from_token(&orders_of(&fake, long_timeouts()).await, b"rubbish").unwrap_err();
     assert!(matches!(refused, ClientError::Refused(_)), "{refused}");
 }
 
 #[tokio::test]
-async fn a_session_remembers_what_it_read() {
+async fn session_token_covers_reads() {
     let fake = two_ranges(2);
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     orders.put("a", "1").await.unwrap();
     let session = orders.session();
     session.get("a").level(ReadLevel::Local).await.unwrap();
@@ -382,31 +382,31 @@ async fn a_session_remembers_what_it_read() {
 
 /// R1: what cannot be proven by one replica is asked of the next, then of the leader, for the same moment.
 #[tokio::test]
-async fn a_bounded_read_goes_to_the_next_replica_and_then_to_the_leader() {
+async fn bounded_read_tries_next_replica_then_leader() {
     let fake = Fake::start(3);
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     orders.put("a", "1").await.unwrap();
-    fake.world.lock().behind = BTreeSet::from([1, 2]);
+    fake.world.lock().lagging = BTreeSet::from([1, 2]);
     for _ in 0..6 {
         let reply = orders.get("a").level(ReadLevel::Bounded(Duration::from_millis(200))).await.unwrap();
         assert_eq!(reply.receipt.level, Some(ReadLevel::Bounded(Duration::from_millis(200))));
         assert_eq!(reply.receipt.node.0, 1);
     }
     let reads = fake.seen("get");
-    let asked: BTreeSet<usize> = reads.iter().map(|seen| seen.node).collect();
-    assert_eq!(asked, BTreeSet::from([0, 1, 2]), "replicas are asked in turn");
+    let nodes: BTreeSet<usize> = reads.iter().map(|seen| seen.node).collect();
+    assert_eq!(nodes, BTreeSet::from([0, 1, 2]), "replicas are asked in turn");
     let bounds = reads.iter().map(|seen| {
         let ms = seen.level.strip_prefix("Bounded(").unwrap().trim_end_matches(')');
         ms.parse::<u128>().unwrap()
     });
-    assert!(bounds.into_iter().all(|ms| (200..200 + PATIENCE.as_millis()).contains(&ms)));
+    assert!(bounds.into_iter().all(|ms| (200..200 + LONG_TIMEOUT.as_millis()).contains(&ms)));
 }
 
 #[tokio::test]
-async fn a_bounded_read_nobody_can_prove_fails_within_its_deadline() {
+async fn unservable_bounded_read_fails_within_deadline() {
     let fake = Fake::start(2);
-    let orders = orders_of(&fake, patient()).await;
-    fake.world.lock().behind = BTreeSet::from([0, 1]);
+    let orders = orders_of(&fake, long_timeouts()).await;
+    fake.world.lock().lagging = BTreeSet::from([0, 1]);
     let level = ReadLevel::Bounded(Duration::from_millis(10));
     let error = orders.get("a").level(level).timeout(DEADLINE).await.unwrap_err();
     assert_eq!(error.failure().unwrap().reason, "TOO_STALE");
@@ -414,11 +414,11 @@ async fn a_bounded_read_nobody_can_prove_fails_within_its_deadline() {
 
 /// T1: a stamp another server refuses as ahead of its clock is forgotten, and the next greeting gives another.
 #[tokio::test]
-async fn a_stamp_ahead_is_forgotten_and_the_write_goes_through() {
+async fn stamp_ahead_resets_clock_and_write_succeeds() {
     for transport in [Transport::Stream, Transport::Unary] {
         let fake = Fake::start(2);
         fake.world.lock().ahead_ms.insert(1, 3_600_000);
-        let orders = orders_of(&fake, patient().transport(transport)).await;
+        let orders = orders_of(&fake, long_timeouts().transport(transport)).await;
         // The clock that is ahead hands its stamp out.
         while orders.get("a").level(ReadLevel::Local).await.unwrap().receipt.node.0 != 2 {}
         assert_eq!(orders.increment("n", 1).await.unwrap().number, 1);
@@ -431,9 +431,9 @@ async fn a_stamp_ahead_is_forgotten_and_the_write_goes_through() {
 
 /// I2: an unknown write in one shard holds back no other shard, and in its own shard a late copy is refused.
 #[tokio::test]
-async fn a_write_in_doubt_holds_back_its_own_shard_alone() {
+async fn unknown_write_holds_back_only_its_own_shard() {
     let fake = two_ranges(1);
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     fake.fault(0, Fault::Hang);
     let error = orders.put("a", "doubt").timeout(DEADLINE / 2).await.unwrap_err();
     let ClientError::Unknown(unknown) = error else { panic!("{error}") };
@@ -445,13 +445,13 @@ async fn a_write_in_doubt_holds_back_its_own_shard_alone() {
     assert!(both.iter().all(Result::is_ok), "{both:?}");
     assert_eq!(fake.deliver_held(), 0, "the late copy must be refused");
     assert_eq!(fake.value("z").as_deref(), Some("later"));
-    assert!(unknown.retry_within(PATIENCE).await.is_ok(), "and what is in doubt can still be settled");
+    assert!(unknown.retry_within(LONG_TIMEOUT).await.is_ok(), "and what is in doubt can still be settled");
 }
 
 #[tokio::test]
-async fn a_scan_reads_shard_after_shard_in_placement_order_and_goes_on_behind_a_key() {
+async fn scan_reads_shards_in_placement_order_and_resumes() {
     for fake in [eight_shards(), two_ranges(3)] {
-        let orders = orders_of(&fake, patient()).await;
+        let orders = orders_of(&fake, long_timeouts()).await;
         let all: Vec<String> =
             (0..60).map(|number| format!("{}{number}", if number % 2 == 0 { "a" } else { "z" })).collect();
         assert!(orders.put_many(all.iter().map(|key| (key, "v"))).await.iter().all(Result::is_ok));
@@ -486,9 +486,9 @@ async fn a_scan_reads_shard_after_shard_in_placement_order_and_goes_on_behind_a_
 }
 
 #[tokio::test]
-async fn bounds_on_a_keyspace_by_hash_need_a_full_scan() {
+async fn bounded_scan_of_hash_keyspace_needs_full_scan() {
     let fake = eight_shards();
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     orders.put_many(keys(30).iter().map(|key| (key, "v"))).await;
     let error = orders.scan().prefix("key-1").await.unwrap_err();
     assert!(matches!(&error, ClientError::Refused(refused) if refused.to_string().contains("full_scan")), "{error}");
@@ -501,9 +501,9 @@ async fn bounds_on_a_keyspace_by_hash_need_a_full_scan() {
 }
 
 #[tokio::test]
-async fn a_scan_of_a_range_leaves_the_other_shards_alone() {
+async fn range_scan_skips_other_shards() {
     let fake = two_ranges(1);
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     orders.put_many([("a", "1"), ("b", "2"), ("n", "3")]).await;
     let mut scan = orders.scan().prefix("a").await.unwrap();
     assert_eq!(scan.next().await.unwrap().unwrap().key, "a");
@@ -512,9 +512,9 @@ async fn a_scan_of_a_range_leaves_the_other_shards_alone() {
 }
 
 #[tokio::test]
-async fn many_keys_answer_each_for_itself() {
+async fn multi_key_calls_return_independent_results() {
     let fake = eight_shards();
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     let operations = vec![
         kvorum_client::Put::new("a", "1").into(),
         kvorum_client::Increment::new("a", 1).into(),
@@ -530,23 +530,23 @@ async fn many_keys_answer_each_for_itself() {
 
 /// A circle of newer maps is left by a pause and ends at the deadline, without effect.
 #[tokio::test]
-async fn a_node_that_always_knows_better_is_given_up_in_time() {
+async fn endless_stale_epochs_end_at_deadline() {
     let fake = Fake::start(1);
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     for _ in 0..1_000 {
         fake.fault(0, stale("STALE_EPOCH", &[("effect", "none"), ("retry", "elsewhere")]));
     }
-    let began = Instant::now();
+    let started = Instant::now();
     let error = orders.put("a", "1").timeout(Duration::from_secs(2)).await.unwrap_err();
-    assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
     let reason = error.failure().unwrap().reason.clone();
-    let was_under_way = ["DEADLINE_EXCEEDED", "NO_ANSWER"].contains(&&*reason) && error.effect() == Effect::Unknown;
-    assert!((reason == "STALE_EPOCH" && error.effect() == Effect::None) || was_under_way, "{error:?}");
+    let was_in_flight = ["DEADLINE_EXCEEDED", "NO_ANSWER"].contains(&&*reason) && error.effect() == Effect::Unknown;
+    assert!((reason == "STALE_EPOCH" && error.effect() == Effect::None) || was_in_flight, "{error:?}");
     assert!(fake.seen("put").len() > 1, "it tried more than once");
 }
 
 /// The keyspace is dropped and made anew under its name by somebody else: other numbers, no epoch that is too old.
-fn make_anew(fake: &Fake) {
+fn recreate_keyspace(fake: &Fake) {
     let mut world = fake.world.lock();
     let (sharding, keyspace) = (world.sharding, world.keyspace);
     let ranges: Vec<PlacementRange> = world.shards.iter().map(|shard| shard.range.clone()).collect();
@@ -555,18 +555,18 @@ fn make_anew(fake: &Fake) {
     world.revision += 1;
 }
 
-fn token_of(seen: &Seen) -> kvorum_api::SessionToken {
+fn token_of(seen: &SeenRequest) -> kvorum_api::SessionToken {
     kvorum_api::SessionToken::decode(&seen.token).unwrap()
 }
 
 /// What a session wrote after its keyspace was made anew by somebody else, it asks for in the new one's shard.
 #[tokio::test]
-async fn a_session_reads_its_writes_also_in_a_keyspace_made_anew_by_somebody_else() {
+async fn session_reads_its_writes_in_recreated_keyspace() {
     for transport in [Transport::Stream, Transport::Unary] {
         let fake = two_ranges(2);
-        let orders = orders_of(&fake, patient().transport(transport)).await;
+        let orders = orders_of(&fake, long_timeouts().transport(transport)).await;
         orders.put("a", "old").await.unwrap();
-        make_anew(&fake);
+        recreate_keyspace(&fake);
         let session = orders.session();
         session.put("a", "new").await.unwrap();
         assert_eq!(session.get("a").await.unwrap().entry.unwrap().value, "new");
@@ -579,15 +579,15 @@ async fn a_session_reads_its_writes_also_in_a_keyspace_made_anew_by_somebody_els
 
 /// A token made by an old map is made once more; one that really saw another keyspace is refused, by writes too.
 #[tokio::test]
-async fn a_new_session_by_an_old_map_is_begun_anew_and_a_foreign_one_is_refused() {
+async fn new_session_survives_stale_map_and_foreign_one_is_rejected() {
     let fake = two_ranges(2);
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     let old = orders.session();
     old.put("a", "old").await.unwrap();
-    make_anew(&fake);
+    recreate_keyspace(&fake);
     assert_eq!(orders.session().get("a").await.unwrap().entry, None);
     let applied = fake.applied();
-    let fresh = orders_of(&fake, patient()).await;
+    let fresh = orders_of(&fake, long_timeouts()).await;
     let foreign = Session::from_token(&fresh, &old.token()).unwrap();
     for error in [foreign.get("a").await.unwrap_err(), foreign.put("a", "1").await.unwrap_err()] {
         let failure = error.failure().unwrap();
@@ -599,12 +599,12 @@ async fn a_new_session_by_an_old_map_is_begun_anew_and_a_foreign_one_is_refused(
 }
 
 #[tokio::test]
-async fn a_scan_by_an_old_map_is_begun_anew() {
+async fn scan_with_stale_map_restarts() {
     let fake = two_ranges(2);
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     orders.put("a", "old").await.unwrap();
-    make_anew(&fake);
-    let elsewhere = orders_of(&fake, patient()).await;
+    recreate_keyspace(&fake);
+    let elsewhere = orders_of(&fake, long_timeouts()).await;
     elsewhere.put_many([("b", "1"), ("z", "2")]).await;
     for scan in [orders.scan(), orders.session().scan()] {
         let mut scan = scan.await.unwrap();
@@ -617,13 +617,13 @@ async fn a_scan_by_an_old_map_is_begun_anew() {
 }
 
 #[tokio::test]
-async fn a_scan_is_of_one_keyspace_or_ends_with_an_error() {
+async fn scan_fails_if_keyspace_is_recreated() {
     let fake = two_ranges(1);
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     orders.put_many([("a", "1"), ("z", "2")]).await;
     let mut scan = orders.scan().await.unwrap();
     assert_eq!(scan.next().await.unwrap().unwrap().key, "a");
-    make_anew(&fake);
+    recreate_keyspace(&fake);
     // Another call of the client finds out.
     orders.put("z", "new").await.unwrap();
     orders.get("z").await.unwrap();
@@ -633,9 +633,9 @@ async fn a_scan_is_of_one_keyspace_or_ends_with_an_error() {
 
 /// I1: what a held write did is still known when it is asked for again, however much its client writes meanwhile.
 #[tokio::test]
-async fn a_write_in_doubt_is_settled_although_its_client_goes_on_writing() {
+async fn unknown_write_stays_resolvable_while_client_keeps_writing() {
     let fake = Fake::start(1);
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     fake.fault(0, Fault::ApplyThenHang);
     let error = orders.increment("n", 1).timeout(DEADLINE / 2).await.unwrap_err();
     let ClientError::Unknown(unknown) = error else { panic!("{error}") };
@@ -655,7 +655,7 @@ async fn a_write_in_doubt_is_settled_although_its_client_goes_on_writing() {
     // One that still waits goes on when the doubt ends.
     let mut waiting = JoinSet::new();
     waiting.spawn(orders.put("later", "v").into_future());
-    assert!(unknown.retry_within(PATIENCE).await.unwrap().repeated, "its outcome is remembered");
+    assert!(unknown.retry_within(LONG_TIMEOUT).await.unwrap().repeated, "its outcome is remembered");
     waiting.join_next().await.unwrap().unwrap().unwrap();
     assert_eq!(fake.value("n").as_deref(), Some("1"));
     for key in keys(1_100) {
@@ -665,9 +665,9 @@ async fn a_write_in_doubt_is_settled_although_its_client_goes_on_writing() {
 
 /// More writes at once than may lie in a shard behind its oldest unanswered one: they wait for each other.
 #[tokio::test]
-async fn many_writers_of_one_client_take_turns() {
+async fn writers_beyond_the_window_queue_up() {
     let fake = Fake::start(1);
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     let mut tasks = JoinSet::new();
     for key in keys(1_000) {
         let orders = orders.clone();
@@ -683,9 +683,9 @@ async fn many_writers_of_one_client_take_turns() {
 
 /// What readers of scans leave lying fills no window that others need.
 #[tokio::test]
-async fn scans_that_nobody_reads_on_stop_neither_writes_nor_other_scans() {
+async fn stalled_scans_block_neither_writes_nor_other_scans() {
     let fake = Fake::start(1);
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     for key in keys(8) {
         orders.put(&key, vec![b'v'; 1 << 20]).await.unwrap();
     }
@@ -705,9 +705,9 @@ async fn scans_that_nobody_reads_on_stop_neither_writes_nor_other_scans() {
 
 /// A server that has found nothing yet says so by a message without anything in it.
 #[tokio::test]
-async fn a_scan_that_finds_little_is_no_silent_node() {
+async fn empty_scan_messages_prevent_timeout() {
     let fake = Fake::start(1);
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     orders.put("a", "1").await.unwrap();
     fake.fault(0, Fault::IdleScan(8, Duration::from_millis(250)));
     let mut scan = orders.scan().timeout(Duration::from_millis(1_500)).await.unwrap();
@@ -717,9 +717,9 @@ async fn a_scan_that_finds_little_is_no_silent_node() {
 }
 
 #[tokio::test]
-async fn level_session_is_refused_outside_of_a_session() {
+async fn session_level_is_rejected_outside_a_session() {
     let fake = Fake::start(1);
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     let level = ReadLevel::Session;
     let refused = [
         orders.get("a").level(level).await.unwrap_err(),
@@ -734,16 +734,16 @@ async fn level_session_is_refused_outside_of_a_session() {
 
 /// Where the keyspace reads at level `session`, a handle is a session of its own.
 #[tokio::test]
-async fn a_handle_of_a_keyspace_read_by_session_reads_its_own_writes() {
+async fn implicit_session_reads_its_own_writes() {
     let fake = Fake::start(1);
     fake.world.lock().read_level = "session";
-    let orders = orders_of(&fake, patient()).await;
+    let orders = orders_of(&fake, long_timeouts()).await;
     orders.put("a", "1").await.unwrap();
     orders.clone().get("a").await.unwrap();
     let token = token_of(fake.seen("get").last().unwrap());
     assert_eq!(token.shards.keys().map(|shard| shard.0).collect::<Vec<_>>(), [1]);
     // Nobody asked for the session: a keyspace made anew is no reason to stop.
-    make_anew(&fake);
+    recreate_keyspace(&fake);
     assert_eq!(orders.get("a").await.unwrap().entry, None);
     orders.put("a", "2").await.unwrap();
     assert_eq!(orders.get("a").await.unwrap().entry.unwrap().value, "2");

@@ -7,7 +7,7 @@ mod example;
 use crate::fake::Fake;
 
 #[tokio::test]
-async fn the_tour_of_the_library_does_what_it_shows() {
+async fn tour_example_runs() {
     let fake = Fake::start(3);
     example::tour(fake.endpoints()).await.unwrap();
     assert!(fake.applied() > 10);

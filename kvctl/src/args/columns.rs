@@ -66,7 +66,7 @@ pub struct Execution {
     pub keep: Option<PathBuf>,
     /// Print the answer as CSV, or as an Arrow IPC stream, instead of a table
     #[arg(long = "as", value_enum, value_name = "FORM")]
-    pub form: Option<AnswerForm>,
+    pub form: Option<ResultFormat>,
 }
 
 #[derive(Debug, Args)]
@@ -121,7 +121,7 @@ pub enum Distribution {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum AnswerForm {
+pub enum ResultFormat {
     Csv,
     Arrow,
 }

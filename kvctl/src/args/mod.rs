@@ -14,14 +14,14 @@ mod repair;
 use crate::text;
 use clap::{ArgMatches, Args, Parser, Subcommand, ValueEnum, parser::ValueSource};
 pub use cluster::{Cluster, ClusterStatus, RollingRestart, Upgrade};
-pub use columns::{Aggregate, AnswerForm, Correlate, Distribution, Execution, Kernel, Measure, Query};
+pub use columns::{Aggregate, Correlate, Distribution, Execution, Kernel, Measure, Query, ResultFormat};
 pub use data::{Batch, CompareAndSet, Delete, Element, Get, If, Increment, Put, Scan, SetCommand};
 pub use files::{Export, Import};
 use kvorum_analytics::query::{Statement, Table};
 use kvorum_client::{ReadLevel, RequestId};
 pub use operator::{
-    Alter, Create, Drain, DropKeyspace, Keyspace, MoveReplica, Node, Operator, OperatorList, Shard, ShardName,
-    Transfer, Wish, Workers,
+    Alter, Create, Drain, DropKeyspace, Keyspace, KeyspaceFlags, MoveReplica, Node, Operator, OperatorList, Shard,
+    ShardName, Transfer, Workers,
 };
 pub use reading::Reading;
 pub use recover::{Execute, Recover};
@@ -68,8 +68,8 @@ pub struct Globals {
     #[arg(long, global = true, value_name = "TIME", value_parser = text::duration)]
     pub timeout: Option<Duration>,
     /// Form of the output
-    #[arg(short, long, global = true, value_enum, value_name = "FORM", default_value_t = Form::Table)]
-    pub output: Form,
+    #[arg(short, long, global = true, value_enum, value_name = "FORM", default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
     /// Repeat a write whose outcome is unknown under the id it was sent with: applied at most once
     #[arg(long, global = true, value_name = "ID")]
     pub request_id: Option<RequestId>,
@@ -78,14 +78,14 @@ pub struct Globals {
     pub session: Option<PathBuf>,
     /// How requests travel [default: stream]
     #[arg(long, global = true, value_enum, value_name = "WAY")]
-    pub transport: Option<Way>,
+    pub transport: Option<TransportArg>,
     /// No receipts and no progress on stderr; errors are still told
     #[arg(short, long, global = true)]
     pub quiet: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Form {
+pub enum OutputFormat {
     /// For people: text on stdout, receipts on stderr
     Table,
     /// For programs: everything, with the receipt
@@ -95,7 +95,7 @@ pub enum Form {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Way {
+pub enum TransportArg {
     /// One gRPC call per request
     Unary,
     /// Frames of many requests
@@ -230,7 +230,7 @@ pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
             "--level session needs --session FILE: without one nothing was seen that could be seen again".to_owned()
         );
     }
-    let is_raw = cli.globals.output == Form::Raw;
+    let is_raw = cli.globals.output == OutputFormat::Raw;
     let has_no_bytes = |command: &Command| {
         matches!(
             command,
@@ -271,12 +271,12 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_is_well_formed() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn a_flag_that_would_be_ignored_is_refused() {
+    fn unused_flags_are_rejected() {
         let ignored = [
             "kvctl put a b --level local",
             "kvctl --level local put a b",
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_users_type_is_understood() {
+    fn valid_command_lines_parse() {
         let lines = [
             "kvctl -k demo get greeting",
             "kvctl get greeting -k demo -o json --level bounded(500ms)",
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn what_contradicts_itself_is_refused() {
+    fn invalid_command_lines_exit_with_usage_error() {
         let lines = [
             "kvctl put a b --if-absent --if-present",
             "kvctl keyspace alter orders --replicas 0",

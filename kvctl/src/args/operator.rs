@@ -29,7 +29,7 @@ pub struct Name {
 
 /// What both a new and an old keyspace may be asked to be.
 #[derive(Debug, Default, Args)]
-pub struct Wish {
+pub struct KeyspaceFlags {
     /// Of a read that names none: linearizable, session, local, bounded:200ms; in ap session, one, quorum, all,
     /// bounded:200ms
     #[arg(long, value_name = "LEVEL", value_parser = text::level)]
@@ -79,7 +79,7 @@ pub struct Create {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub replicas: Option<u32>,
     #[command(flatten)]
-    pub wish: Wish,
+    pub wish: KeyspaceFlags,
 }
 
 #[derive(Debug, Args)]
@@ -90,7 +90,7 @@ pub struct Alter {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub replicas: Option<u32>,
     #[command(flatten)]
-    pub wish: Wish,
+    pub wish: KeyspaceFlags,
 }
 
 #[derive(Debug, Args)]
@@ -136,7 +136,7 @@ pub struct Drain {
     #[arg(value_name = "NODE", value_parser = text::node)]
     pub id: u64,
     #[command(flatten)]
-    pub waiting: Waiting,
+    pub waiting: WaitFlag,
     /// Say what would be moved, and change nothing
     #[arg(long, conflicts_with = "wait")]
     pub dry_run: bool,
@@ -144,7 +144,7 @@ pub struct Drain {
 
 /// Whether to wait until what was asked for is done.
 #[derive(Clone, Copy, Debug, Args)]
-pub struct Waiting {
+pub struct WaitFlag {
     /// Wait until it is done, at most TIME if one is given
     #[arg(
         long,
@@ -232,7 +232,7 @@ pub struct MoveReplica {
     #[arg(long, value_name = "NODE", value_parser = text::node)]
     pub to: u64,
     #[command(flatten)]
-    pub waiting: Waiting,
+    pub waiting: WaitFlag,
     /// Say what would be moved, and change nothing
     #[arg(long, conflicts_with = "wait")]
     pub dry_run: bool,

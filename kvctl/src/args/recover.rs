@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 #[derive(Debug, Subcommand)]
 pub enum Recover {
     /// What could be brought back without these nodes, from which survivor, and what may be missing; changes nothing
-    Plan(Lost),
+    Plan(LostNodes),
     /// Bring back what survived; writes that only the lost nodes had acknowledged are gone for ever
     Execute(Execute),
     /// What was brought back, when, from which replica, and what may be missing since
@@ -14,7 +14,7 @@ pub enum Recover {
 }
 
 #[derive(Debug, Args)]
-pub struct Lost {
+pub struct LostNodes {
     /// The nodes that are gone for good: never start them again
     #[arg(long, value_name = "NODES", required = true, value_delimiter = ',', value_parser = text::node)]
     pub lost: Vec<u64>,
@@ -23,7 +23,7 @@ pub struct Lost {
 #[derive(Debug, Args)]
 pub struct Execute {
     #[command(flatten)]
-    pub nodes: Lost,
+    pub nodes: LostNodes,
     /// Without it nothing is done
     #[arg(long)]
     pub i_accept_data_loss: bool,

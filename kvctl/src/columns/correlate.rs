@@ -2,8 +2,8 @@
 
 use super::{print::table, read, usage, warn};
 use crate::{
-    args::{Correlate, Form, Globals, Kernel, Measure},
-    exit::complain,
+    args::{Correlate, Globals, Kernel, Measure, OutputFormat},
+    exit::print_stderr,
     output::{Output, Stdout},
 };
 use kvorum_analytics::{
@@ -70,7 +70,7 @@ pub async fn run(globals: &Globals, output: &Output, correlate: &Correlate) -> a
     for first in starts {
         let (matrix, fallback) = computer.matrix(&series, first, window);
         if let Some(reason) = fallback.filter(|_| !std::mem::replace(&mut has_warned, true)) {
-            complain(&format!("warning: fell back to the CPU from cuda: {reason}"));
+            print_stderr(&format!("warning: fell back to the CPU from cuda: {reason}"));
         }
         let label = labels.get(first + window - 1 + shift).cloned().unwrap_or(Value::I64((first + window) as i64));
         rows.extend(rows_of(&matrix, &named, correlate.step.map(|_| label)));
@@ -80,8 +80,8 @@ pub async fn run(globals: &Globals, output: &Output, correlate: &Correlate) -> a
     names.extend(named);
     let answer = ResultSet::of_rows(names, rows);
     match globals.output {
-        Form::Json => output.json(&answer.json())?,
-        Form::Table | Form::Raw => {
+        OutputFormat::Json => output.json(&answer.json())?,
+        OutputFormat::Table | OutputFormat::Raw => {
             let mut stdout = Stdout::new();
             stdout.line(&table(&rounded(&answer)))?;
             stdout.flush()?;

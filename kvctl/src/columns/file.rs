@@ -3,7 +3,7 @@
 use super::{print::print, read, usage, warn, warn_of_estimates};
 use crate::{
     args::{Execution, Globals, Kernel, Reading},
-    exit::complain,
+    exit::print_stderr,
     output::Output,
     overwrite,
 };
@@ -77,7 +77,7 @@ pub fn run(
         outcome.explain.fallbacks.iter().for_each(|why| warn(&format!("fell back to the CPU from {why}")));
     }
     if flags.explain {
-        complain(&explanation(&outcome.explain, dataset.store().chunks().len(), loaded));
+        print_stderr(&explanation(&outcome.explain, dataset.store().chunks().len(), loaded));
     }
     Ok(())
 }

@@ -2,10 +2,10 @@
 
 use super::{correlate::Input, file::Request, not_blank, print::print, usage, warn_of_estimates};
 use crate::{
-    args::{Distribution, Execution, Form, Globals, Kernel, Reading},
-    exit::complain,
+    args::{Distribution, Execution, Globals, Kernel, OutputFormat, Reading},
+    exit::print_stderr,
     output::{Output, escaped, receipt_json},
-    session::Access,
+    session::KeyspaceAccess,
     table::{table, text_or_dash},
 };
 use kvorum_analytics::{
@@ -35,7 +35,7 @@ pub fn refuse_file_flags(reading: &Reading, others: &[(&'static str, bool)]) -> 
 }
 
 /// A keyspace has no fixed columns, so `*` is the fields of its first rows; for an object, the fields within it.
-async fn star_columns(globals: &Globals, access: &Access) -> anyhow::Result<Vec<String>> {
+async fn star_columns(globals: &Globals, access: &KeyspaceAccess) -> anyhow::Result<Vec<String>> {
     let scan = globals.level.into_iter().fold(access.scan(), |scan, level| scan.level(level));
     let (mut stream, mut names) = (scan.limit(STAR_ROWS).await?, Vec::<(String, bool)>::new());
     while let Some(entry) = stream.next().await? {
@@ -61,7 +61,7 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let (threads, keep) = (("--threads", flags.threads.is_some()), ("--keep", flags.keep.is_some()));
     refuse_file_flags(reading, &[threads, keep, ("--memory-max", flags.memory_max.is_some())])?;
-    let (access, started) = (Access::open(globals)?, Instant::now());
+    let (access, started) = (KeyspaceAccess::open(globals)?, Instant::now());
     let request = match request {
         Request::Sql(text, false) => access.query(text),
         Request::Sql(text, true) => access.query(text).star_columns(star_columns(globals, &access).await?),
@@ -90,7 +90,7 @@ pub async fn run(
     if let Some(timeout) = globals.timeout {
         request = request.timeout(timeout);
     }
-    let Aggregated { columns, rows, estimates, shards, skipped, .. } = access.keeping(request.await)?;
+    let Aggregated { columns, rows, estimates, shards, skipped, .. } = access.finish(request.await)?;
     let elapsed = started.elapsed();
     let rows = rows.into_iter().map(|row| row.into_iter().map(value).collect()).collect();
     print(globals, output, flags.form, &ResultSet::of_rows(columns, rows))?;
@@ -100,10 +100,10 @@ pub async fn run(
         warn_of_fallbacks(&shards);
     }
     if flags.explain {
-        complain(&format!("{}\ntotal {:.3} ms", explanation(&shards), elapsed.as_secs_f64() * 1e3));
+        print_stderr(&format!("{}\ntotal {:.3} ms", explanation(&shards), elapsed.as_secs_f64() * 1e3));
     }
     if !output.quiet {
-        complain(&receipt(output.form, &shards, &skipped));
+        print_stderr(&receipt(output.format, &shards, &skipped));
     }
     Ok(())
 }
@@ -123,7 +123,7 @@ fn value(cell: query::Value) -> Value {
 /// Printed even with `--quiet`: the answer is not what the user may take it for.
 pub fn warn_of_skipped(skipped: &Skipped) {
     if skipped.not_json > 0 {
-        complain(&format!("warning: values that are not JSON, whose fields count as null: {}", skipped.not_json));
+        print_stderr(&format!("warning: values that are not JSON, whose fields count as null: {}", skipped.not_json));
     }
     for mismatch in &skipped.mismatches {
         warn_of_mismatch(&mismatch.column, &mismatch.column_type, mismatch.values);
@@ -132,13 +132,13 @@ pub fn warn_of_skipped(skipped: &Skipped) {
 
 fn warn_of_mismatch(column: &str, kind: &str, values: u64) {
     let column = escaped(column.as_bytes());
-    complain(&format!("warning: values of `{column}` that are not {kind} and count as null: {values}"));
+    print_stderr(&format!("warning: values of `{column}` that are not {kind} and count as null: {values}"));
 }
 
 fn warn_of_fallbacks(shards: &[ShardReport]) {
     let reasons = shards.iter().flat_map(|shard| shard.fallbacks.iter().map(|why| (shard.receipt.node, why)));
     for (node, why) in reasons.collect::<BTreeSet<_>>() {
-        complain(&format!("warning: node {node} fell back to the CPU from {why}"));
+        print_stderr(&format!("warning: node {node} fell back to the CPU from {why}"));
     }
 }
 
@@ -162,9 +162,9 @@ fn explanation(shards: &[ShardReport]) -> String {
 }
 
 /// One line for stderr, so that stdout is the same as for a file.
-fn receipt(form: Form, shards: &[ShardReport], skipped: &Skipped) -> String {
+fn receipt(form: OutputFormat, shards: &[ShardReport], skipped: &Skipped) -> String {
     let rows: u64 = shards.iter().map(|shard| shard.rows).sum();
-    if form == Form::Json {
+    if form == OutputFormat::Json {
         let receipts: Vec<Json> = shards.iter().map(|shard| receipt_json(&shard.receipt)).collect();
         let mismatched: Map<_, _> = skipped.mismatches.iter().map(|it| (it.column.clone(), json!(it.values))).collect();
         return json!({ "rows": rows, "not_json": skipped.not_json, "mismatched": mismatched, "receipts": receipts })
@@ -210,7 +210,7 @@ fn collect_fields(fields: &mut BTreeMap<String, Field>, row: usize, prefix: &str
 /// The numeric columns of a keyspace in key order. A return depends on the previous row, which may be in another
 /// shard, so the rows are fetched; only the wanted columns travel.
 pub async fn series(globals: &Globals, output: &Output, wanted: &[String]) -> anyhow::Result<Input> {
-    let access = Access::open(globals)?;
+    let access = KeyspaceAccess::open(globals)?;
     let wanted: Vec<&str> = wanted.iter().map(|name| name.trim()).collect();
     let scan = globals.level.into_iter().fold(access.scan(), |scan, level| scan.level(level));
     let mut stream = scan.select(wanted.iter().copied()).await?;
@@ -227,7 +227,7 @@ pub async fn series(globals: &Globals, output: &Output, wanted: &[String]) -> an
             return Err(usage(format!("more than {limits}: name fewer --columns, or use aggregate 'corr(a, b)'")));
         }
     }
-    access.keep()?;
+    access.save_session()?;
     stream.receipts().iter().for_each(|receipt| output.receipt(receipt));
     skipped.not_json += stream.skipped().not_json;
     warn_of_skipped(&skipped);

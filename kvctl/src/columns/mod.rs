@@ -12,8 +12,8 @@ pub use correlate::run as correlate;
 pub use keyspace::warn_of_skipped;
 
 use crate::{
-    args::{Aggregate, Execution, Form, Globals, Query, Reading},
-    exit::{Usage, complain},
+    args::{Aggregate, Execution, Globals, OutputFormat, Query, Reading},
+    exit::{Usage, print_stderr},
     output::Output,
 };
 use file::Request;
@@ -67,7 +67,7 @@ async fn run(
     request: Request<'_>,
     flags: &Execution,
 ) -> anyhow::Result<ExitCode> {
-    if flags.form.is_some() && globals.output == Form::Json {
+    if flags.form.is_some() && globals.output == OutputFormat::Json {
         return Err(usage("--as and -o json ask for two forms at once: leave one out"));
     }
     match path {
@@ -95,7 +95,7 @@ fn not_blank<'a>(flag: &str, text: Option<&'a str>) -> anyhow::Result<&'a str> {
 }
 
 pub fn warn(message: &str) {
-    complain(&format!("warning: {message}"));
+    print_stderr(&format!("warning: {message}"));
 }
 
 fn warn_of_estimates(aggregates: &[String], limit: &str) {

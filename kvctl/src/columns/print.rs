@@ -2,7 +2,7 @@
 
 use super::usage;
 use crate::{
-    args::{AnswerForm, Form, Globals},
+    args::{Globals, OutputFormat, ResultFormat},
     output::{Output, Stdout, escaped},
 };
 use comfy_table::{CellAlignment, Table, presets};
@@ -12,18 +12,18 @@ use kvorum_analytics::{
 };
 use std::{collections::BTreeSet, io::IsTerminal as _};
 
-pub fn print(globals: &Globals, output: &Output, form: Option<AnswerForm>, answer: &ResultSet) -> anyhow::Result<()> {
+pub fn print(globals: &Globals, output: &Output, form: Option<ResultFormat>, answer: &ResultSet) -> anyhow::Result<()> {
     match (form, globals.output) {
-        (Some(AnswerForm::Csv), _) => output.raw(&csv(answer, std::io::stdout().is_terminal())?),
-        (Some(AnswerForm::Arrow), _) if std::io::stdout().is_terminal() => {
+        (Some(ResultFormat::Csv), _) => output.raw(&csv(answer, std::io::stdout().is_terminal())?),
+        (Some(ResultFormat::Arrow), _) if std::io::stdout().is_terminal() => {
             Err(usage("--as arrow is binary: redirect it to a file or a program"))
         }
-        (Some(AnswerForm::Arrow), _) => {
+        (Some(ResultFormat::Arrow), _) => {
             let mut bytes = Vec::new();
             answer.write_arrow(&mut bytes)?;
             output.raw(&bytes)
         }
-        (None, Form::Json) => {
+        (None, OutputFormat::Json) => {
             let mut names = BTreeSet::new();
             match answer.names().iter().find(|name| !names.insert(*name)) {
                 Some(name) => Err(usage(format!(
@@ -33,7 +33,7 @@ pub fn print(globals: &Globals, output: &Output, form: Option<AnswerForm>, answe
                 None => output.json(&answer.json()),
             }
         }
-        (None, Form::Table | Form::Raw) => {
+        (None, OutputFormat::Table | OutputFormat::Raw) => {
             let mut stdout = Stdout::new();
             stdout.line(&table(answer))?;
             stdout.flush()

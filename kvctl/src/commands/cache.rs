@@ -2,9 +2,9 @@
 
 use crate::{
     TIMEOUT_DEFAULT,
-    args::{Form, Globals},
+    args::{Globals, OutputFormat},
     client,
-    exit::complain,
+    exit::print_stderr,
     keyspace,
     output::Output,
     table::table,
@@ -42,7 +42,7 @@ pub async fn stats(globals: &Globals, output: &Output, is_keyspace_given: bool) 
     for node in &mut nodes {
         node.keyspaces.retain(|stats| !is_keyspace_given || stats.keyspace == globals.keyspace);
     }
-    if output.form == Form::Json {
+    if output.format == OutputFormat::Json {
         let unreachable: Vec<String> = failures.iter().map(ToString::to_string).collect();
         let nodes: Vec<Value> = nodes.iter().map(node_json).collect();
         output.json(&json!({ "nodes": nodes, "unreachable": unreachable }))?;
@@ -52,7 +52,7 @@ pub async fn stats(globals: &Globals, output: &Output, is_keyspace_given: bool) 
         let rows = nodes.iter().flat_map(|node| node.keyspaces.iter().map(|stats| row(node, stats)));
         output.line(&table(header, rows))?;
     }
-    failures.iter().for_each(|failure| complain(&format!("warning: a node is left out: {failure}")));
+    failures.iter().for_each(|failure| print_stderr(&format!("warning: a node is left out: {failure}")));
     Ok(ExitCode::SUCCESS)
 }
 

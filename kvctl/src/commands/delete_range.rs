@@ -2,12 +2,12 @@
 
 use crate::{
     TIMEOUT_LONG,
-    args::{Delete, Form, Globals},
+    args::{Delete, Globals, OutputFormat},
     client,
-    exit::{Usage, complain},
+    exit::{Usage, print_stderr},
     keyspace,
     output::{Output, Stdout, escaped},
-    session::Access,
+    session::KeyspaceAccess,
     text,
 };
 use anyhow::Context as _;
@@ -23,7 +23,7 @@ const PAGE_KEYS: u64 = 4_096;
 const CONCURRENT_DELETES_MAX: usize = 256;
 
 struct Deleter {
-    access: Access,
+    access: KeyspaceAccess,
     /// Sees every write that was acknowledged before the command started.
     level: ReadLevel,
     has_siblings: bool,
@@ -39,7 +39,7 @@ pub async fn run(globals: &Globals, output: &Output, flags: Delete) -> anyhow::R
         return Err(Usage(format!("--ack is for ap keyspaces, and {} is cp: leave it out", described.name)).into());
     }
     let deleter = Deleter {
-        access: Access::open(globals)?,
+        access: KeyspaceAccess::open(globals)?,
         level: if is_ap { ReadLevel::Quorum } else { ReadLevel::Linearizable },
         has_siblings: keyspace::merge_rule(&described) == Some(MergeRule::Siblings.as_str()),
         ack: flags.ack,
@@ -49,7 +49,7 @@ pub async fn run(globals: &Globals, output: &Output, flags: Delete) -> anyhow::R
         let page = deleter.page(&bounds, range.full_scan, after).await;
         let page = if count == 0 { page? } else { page.with_context(|| progress(count, range.dry_run))? };
         after = page.last().cloned();
-        if range.dry_run && output.form != Form::Json {
+        if range.dry_run && output.format != OutputFormat::Json {
             page.iter().try_for_each(|key| stdout.line(&escaped(key)))?;
         } else if !range.dry_run {
             deleter.delete_all(&page).await.with_context(|| progress(count, false))?;
@@ -61,15 +61,15 @@ pub async fn run(globals: &Globals, output: &Output, flags: Delete) -> anyhow::R
     }
     stdout.flush()?;
     drop(stdout);
-    deleter.access.keep()?;
+    deleter.access.save_session()?;
     let keys = if count == 1 { "key" } else { "keys" };
-    match (output.form, range.dry_run) {
-        (Form::Json, dry_run) => {
+    match (output.format, range.dry_run) {
+        (OutputFormat::Json, dry_run) => {
             output
                 .json(&json!({ "matched": count, "deleted": if dry_run { 0 } else { count }, "dry_run": dry_run }))?;
         }
-        (Form::Table | Form::Raw, true) => complain(&format!("would delete {count} {keys}")),
-        (Form::Table | Form::Raw, false) => output.line(&format!("deleted {count} {keys}"))?,
+        (OutputFormat::Table | OutputFormat::Raw, true) => print_stderr(&format!("would delete {count} {keys}")),
+        (OutputFormat::Table | OutputFormat::Raw, false) => output.line(&format!("deleted {count} {keys}"))?,
     }
     Ok(ExitCode::SUCCESS)
 }

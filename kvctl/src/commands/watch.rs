@@ -2,9 +2,9 @@
 
 use crate::{
     TIMEOUT_DEFAULT,
-    args::{Form, Globals},
+    args::{Globals, OutputFormat},
     client,
-    exit::{self, Usage, complain},
+    exit::{self, Usage, print_stderr},
     output::{Output, Stdout, bytes_json, escaped},
     text,
 };
@@ -44,11 +44,11 @@ pub struct Watch {
 }
 
 pub async fn run(globals: &Globals, output: &Output, args: Watch) -> anyhow::Result<ExitCode> {
-    if args.prev && output.form == Form::Raw {
+    if args.prev && output.format == OutputFormat::Raw {
         return Err(Usage("-o raw prints only keys and values: use --prev with -o table or -o json".to_owned()).into());
     }
     let start = start_of(&args.from)?;
-    let note = |text: &str| (!output.quiet).then(|| complain(text));
+    let note = |text: &str| (!output.quiet).then(|| print_stderr(text));
     if args.initial && matches!(start, Start::Cursor(_)) {
         note("note: with a cursor, --initial prints only the initial rows that its watch had not printed yet");
     }
@@ -66,11 +66,15 @@ pub async fn run(globals: &Globals, output: &Output, args: Watch) -> anyhow::Res
     }
     let mut stream = watch.await.map_err(explain)?;
     if stream.is_history_trimmed() {
-        complain("warning: older changes are no longer kept; starting with the oldest that is");
+        print_stderr("warning: older changes are no longer kept; starting with the oldest that is");
     }
     if args.count == Some(0) {
         let cursor = stream.cursor().to_string();
-        output.line(&if output.form == Form::Json { json!({ "cursor": cursor }).to_string() } else { cursor })?;
+        output.line(&if output.format == OutputFormat::Json {
+            json!({ "cursor": cursor }).to_string()
+        } else {
+            cursor
+        })?;
         return Ok(ExitCode::SUCCESS);
     }
     note(&format!("watching {}", globals.keyspace));
@@ -148,10 +152,10 @@ impl Printer<'_> {
                 }
                 Some(Some(Event::SnapshotDone)) if !self.output.quiet => {
                     self.stdout.flush()?;
-                    complain("all initial rows are printed; following changes");
+                    print_stderr("all initial rows are printed; following changes");
                 }
                 Some(Some(Event::Stalled(shard, failure))) => {
-                    complain(&format!("warning: shard {shard} cannot be followed, still trying: {failure}"));
+                    print_stderr(&format!("warning: shard {shard} cannot be followed, still trying: {failure}"));
                 }
                 Some(Some(_)) => {}
             }
@@ -163,19 +167,19 @@ impl Printer<'_> {
         for (side, image, images) in [(0, &change.entry, "new"), (1, &change.previous, "new_and_old")] {
             if *image == Image::NotKept && !std::mem::replace(&mut self.hinted[side], true) {
                 let (what, name) = (["values", "previous values"][side], self.keyspace);
-                complain(&format!(
+                print_stderr(&format!(
                     "warning: the changelog did not keep some {what} of replayed changes; to keep them from now on: \
                      kvctl keyspace alter {name} --changes {images}"
                 ));
             }
         }
-        let mut line = match self.output.form {
-            Form::Json => change_json(change).to_string().into_bytes(),
-            Form::Raw => match change.entry.entry() {
+        let mut line = match self.output.format {
+            OutputFormat::Json => change_json(change).to_string().into_bytes(),
+            OutputFormat::Raw => match change.entry.entry() {
                 Some(entry) => [&change.key[..], b"\t", &values(entry).join(&b'\t')].concat(),
                 None => change.key.to_vec(),
             },
-            Form::Table => {
+            OutputFormat::Table => {
                 let previous = if self.prev { format!("\t{}", image_text(&change.previous)) } else { String::new() };
                 let line =
                     format!("{}\t{}\t{}{previous}", change.kind, escaped(&change.key), image_text(&change.entry));

@@ -20,7 +20,7 @@ pub const LINE_BYTES_MAX: usize = 6 * (limits::VALUE_BYTES_CEILING + limits::KEY
 
 /// What a line says.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exported {
+pub struct ExportedEntry {
     pub key: Bytes,
     pub value: Bytes,
     /// Unix milliseconds at which the entry goes; `None` = it stays.
@@ -43,33 +43,33 @@ struct Line<'a> {
 }
 
 /// Appends the line of an entry, with its end.
-pub fn push(text: &mut Vec<u8>, entry: &Exported) {
-    let (key, key_base64) = written(&entry.key);
-    let (value, value_base64) = written(&entry.value);
+pub fn push(text: &mut Vec<u8>, entry: &ExportedEntry) {
+    let (key, key_base64) = encode(&entry.key);
+    let (value, value_base64) = encode(&entry.value);
     let line = Line { key, key_base64, value, value_base64, expires_ms: entry.expires_ms };
     serde_json::to_writer(&mut *text, &line).expect("text is always JSON, and a buffer takes all of it");
     text.push(b'\n');
 }
 
 /// Reads a line; the error says what is wrong with it.
-pub fn parse(line: &[u8]) -> Result<Exported, String> {
+pub fn parse(line: &[u8]) -> Result<ExportedEntry, String> {
     let line: Line<'_> = serde_json::from_slice(line)
         .map_err(|error| format!("no line of an export: {error}; rows of another kind need --key"))?;
-    Ok(Exported {
-        key: read("key", line.key, line.key_base64)?,
-        value: read("value", line.value, line.value_base64)?,
+    Ok(ExportedEntry {
+        key: decode("key", line.key, line.key_base64)?,
+        value: decode("value", line.value, line.value_base64)?,
         expires_ms: line.expires_ms,
     })
 }
 
-fn written(bytes: &[u8]) -> (Option<Cow<'_, str>>, Option<Cow<'_, str>>) {
+fn encode(bytes: &[u8]) -> (Option<Cow<'_, str>>, Option<Cow<'_, str>>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.into()), None),
         Err(_) => (None, Some(BASE64_STANDARD.encode(bytes).into())),
     }
 }
 
-fn read(field: &str, text: Option<Cow<'_, str>>, base64: Option<Cow<'_, str>>) -> Result<Bytes, String> {
+fn decode(field: &str, text: Option<Cow<'_, str>>, base64: Option<Cow<'_, str>>) -> Result<Bytes, String> {
     match (text, base64) {
         (Some(text), None) => Ok(Bytes::from(text.into_owned())),
         (None, Some(base64)) => BASE64_STANDARD
@@ -87,13 +87,13 @@ mod tests {
 
     fn line(key: &'static [u8], value: &'static [u8], expires_ms: Option<u64>) -> String {
         let mut text = Vec::new();
-        push(&mut text, &Exported { key: key.into(), value: value.into(), expires_ms });
+        push(&mut text, &ExportedEntry { key: key.into(), value: value.into(), expires_ms });
         String::from_utf8(text).unwrap()
     }
 
     /// Files of this form lie about for years: it never changes.
     #[test]
-    fn lines_are_what_they_were() {
+    fn line_format_golden_bytes() {
         assert_eq!(line(b"greeting", b"hello", None), "{\"key\":\"greeting\",\"value\":\"hello\"}\n");
         let binary = "{\"key_base64\":\"/wA=\",\"value\":\"{\\\"n\\\":1}\",\"expires_ms\":1700000000000}\n";
         assert_eq!(line(&[0xff, 0], b"{\"n\":1}", Some(1_700_000_000_000)), binary);
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_says_something_else_is_refused() {
+    fn invalid_lines_are_rejected() {
         let lines = [
             r#"{"key":"a"}"#,
             r#"{"value":"a"}"#,
@@ -119,10 +119,10 @@ mod tests {
     }
 
     #[test]
-    fn fuzz_any_line_is_refused_or_reads_back() {
-        let sound = r#"{"key_base64":"/wA=","value":"{\"n\":1}","expires_ms":1700000000000}"#;
+    fn fuzz_line_is_rejected_or_round_trips() {
+        let valid = r#"{"key_base64":"/wA=","value":"{\"n\":1}","expires_ms":1700000000000}"#;
         bolero::check!().with_iterations(3_000).with_max_len(40).for_each(|input: &[u8]| {
-            for line in [input.to_vec(), crate::typed::miswritten(sound, input)] {
+            for line in [input.to_vec(), crate::typed::mutate(valid, input)] {
                 let Ok(entry) = parse(&line) else { continue };
                 let mut again = Vec::new();
                 push(&mut again, &entry);
@@ -133,14 +133,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_come_back(
+        fn any_bytes_round_trip(
             key in proptest::collection::vec(any::<u8>(), 0..60),
             value in proptest::collection::vec(any::<u8>(), 0..200),
             text in "\\PC*|[\\x00-\\x7f]*",
             expires_ms: Option<u64>,
         ) {
             for value in [Bytes::from(value), Bytes::from(text)] {
-                let entry = Exported { key: key.clone().into(), value, expires_ms };
+                let entry = ExportedEntry { key: key.clone().into(), value, expires_ms };
                 let mut line = Vec::new();
                 push(&mut line, &entry);
                 prop_assert!(line.len() <= 6 * (entry.key.len() + entry.value.len()) + 1_024);
@@ -150,7 +150,7 @@ mod tests {
         }
 
         #[test]
-        fn no_line_makes_the_parser_panic(line: Vec<u8>) {
+        fn parser_never_panics(line: Vec<u8>) {
             let _ = parse(&line);
         }
     }

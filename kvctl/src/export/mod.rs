@@ -14,9 +14,9 @@ mod sink;
 
 use crate::{
     TIMEOUT_LONG,
-    args::{Export, Form, Globals},
+    args::{Export, Globals, OutputFormat},
     client,
-    exit::{INTERRUPTED, Usage, complain},
+    exit::{INTERRUPTED, Usage, print_stderr},
     keyspace::{merge_rule, target},
     output::{Output, Stdout},
     text,
@@ -26,10 +26,10 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use indicatif::{HumanCount, ProgressBar, ProgressDrawTarget};
 use kvorum_api::MergeRule;
 use kvorum_client::{Client, ScanStream};
-use line::Exported;
+use line::ExportedEntry;
 use serde_json::json;
 use sidecar::Sidecar;
-use sink::{Note, Parts, Scope, Sink};
+use sink::{ExportCheckpoint, PartWriter, Scope, Sink};
 use std::{ffi::OsString, fs, process::ExitCode};
 use tokio::time::Instant;
 
@@ -37,19 +37,19 @@ use tokio::time::Instant;
 const FORMAT: u32 = 1;
 
 /// Rows between two looks of the progress bar.
-const SHOWN_EVERY: u64 = 1_024;
+const PROGRESS_EVERY: u64 = 1_024;
 
 pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::Result<ExitCode> {
     let is_stdout = export.file.as_os_str() == "-";
     if is_stdout && (export.resume || export.overwrite) {
         return Err(Usage("--resume and --overwrite need a file: kvctl export FILE --resume".to_owned()).into());
     }
-    if is_stdout && output.form == Form::Json {
+    if is_stdout && output.format == OutputFormat::Json {
         return Err(Usage("stdout carries the lines already: -o json is for an export to a file".to_owned()).into());
     }
     let client = client(globals, TIMEOUT_LONG)?;
     check_values(&client, &globals.keyspace).await?;
-    let note = if is_stdout { None } else { Some(note_of(&client, globals, &export).await?) };
+    let checkpoint = if is_stdout { None } else { Some(load_checkpoint(&client, globals, &export).await?) };
     let mut scan = client.keyspace(&globals.keyspace).scan();
     if let Some(level) = globals.level {
         scan = scan.level(level);
@@ -66,7 +66,7 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
     if export.full_scan {
         scan = scan.full_scan();
     }
-    if let Some(last_key) = note.as_ref().and_then(|note| note.last_key.as_ref()) {
+    if let Some(last_key) = checkpoint.as_ref().and_then(|checkpoint| checkpoint.last_key.as_ref()) {
         let unreadable =
             || format!("the note beside {} cannot be read: --overwrite begins anew", export.file.display());
         scan = scan.after(BASE64_STANDARD.decode(last_key).with_context(unreadable)?);
@@ -74,32 +74,34 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
     let started = Instant::now();
     // The file is not touched before the cluster has begun to answer.
     let stream = scan.await?;
-    let mut sink = match note {
+    let mut sink = match checkpoint {
         None => Sink::Stdout(Stdout::new()),
-        Some(note) => Sink::File(Box::new(Parts::open(&export.file, sidecar_of(&export), note)?)),
+        Some(checkpoint) => Sink::File(Box::new(PartWriter::open(&export.file, sidecar_of(&export), checkpoint)?)),
     };
     let copied = copy(stream, &mut sink, output, is_stdout).await;
     let shown = export.file.display();
     let rows = match copied {
-        Ok(Ended::Whole(rows)) => rows,
-        Ok(Ended::Interrupted) => {
-            let certain = sink.interrupt()?.unwrap_or(0);
-            complain(&format!("interrupted: {certain} rows are certain. The same command with --resume goes on there"));
+        Ok(CopyOutcome::Complete(rows)) => rows,
+        Ok(CopyOutcome::Interrupted) => {
+            let saved = sink.interrupt()?.unwrap_or(0);
+            print_stderr(&format!(
+                "interrupted: {saved} rows are certain. The same command with --resume goes on there"
+            ));
             return Ok(ExitCode::from(INTERRUPTED));
         }
         Err(error) => {
-            if let Some(certain) = sink.interrupt()? {
-                complain(&format!("{shown} holds {certain} rows for certain: --resume goes on there"));
+            if let Some(saved) = sink.interrupt()? {
+                print_stderr(&format!("{shown} holds {saved} rows for certain: --resume goes on there"));
             }
             return Err(error);
         }
     };
     sink.finish()?;
     let seconds = started.elapsed().as_secs_f64();
-    if output.form == Form::Json {
+    if output.format == OutputFormat::Json {
         output.json(&json!({ "rows": rows, "seconds": seconds }))?;
     } else if !output.quiet {
-        complain(&format!("{} rows in {seconds:.1} s", HumanCount(rows)));
+        print_stderr(&format!("{} rows in {seconds:.1} s", HumanCount(rows)));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -118,13 +120,18 @@ async fn check_values(client: &Client, name: &str) -> Result<(), Usage> {
     }
 }
 
-enum Ended {
-    Whole(u64),
+enum CopyOutcome {
+    Complete(u64),
     Interrupted,
 }
 
 /// Carries the rows over until there are no more, or Ctrl-C.
-async fn copy(mut stream: ScanStream, sink: &mut Sink, output: &Output, is_stdout: bool) -> anyhow::Result<Ended> {
+async fn copy(
+    mut stream: ScanStream,
+    sink: &mut Sink,
+    output: &Output,
+    is_stdout: bool,
+) -> anyhow::Result<CopyOutcome> {
     let target = if output.quiet || is_stdout { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
     let bar = ProgressBar::with_draw_target(None, target);
     let interrupted = async {
@@ -142,20 +149,20 @@ async fn copy(mut stream: ScanStream, sink: &mut Sink, output: &Output, is_stdou
             biased;
             signal = &mut interrupted => {
                 signal.context("cannot listen for Ctrl-C")?;
-                return Ok(Ended::Interrupted);
+                return Ok(CopyOutcome::Interrupted);
             }
             next = stream.next() => next?,
         };
         let Some(entry) = next else { break };
-        sink.push(&Exported { key: entry.key, value: entry.value, expires_ms: entry.expires_ms })?;
+        sink.push(&ExportedEntry { key: entry.key, value: entry.value, expires_ms: entry.expires_ms })?;
         rows += 1;
-        if rows.is_multiple_of(SHOWN_EVERY) {
+        if rows.is_multiple_of(PROGRESS_EVERY) {
             bar.set_message(format!("{} rows", HumanCount(rows)));
             bar.tick();
         }
     }
     bar.finish_and_clear();
-    Ok(Ended::Whole(rows))
+    Ok(CopyOutcome::Complete(rows))
 }
 
 fn sidecar_of(export: &Export) -> Sidecar {
@@ -163,7 +170,7 @@ fn sidecar_of(export: &Export) -> Sidecar {
 }
 
 /// How far an export into this file has come: not at all, if it is a new one. Nothing is changed.
-async fn note_of(client: &Client, globals: &Globals, export: &Export) -> anyhow::Result<Note> {
+async fn load_checkpoint(client: &Client, globals: &Globals, export: &Export) -> anyhow::Result<ExportCheckpoint> {
     let bound = |key: &Option<OsString>| BASE64_STANDARD.encode(key.clone().map(text::key).unwrap_or_default());
     let prefix = export.prefix.as_ref().map(|_| format!("{}*", bound(&export.prefix)));
     let scope = Scope {
@@ -173,38 +180,40 @@ async fn note_of(client: &Client, globals: &Globals, export: &Export) -> anyhow:
         end: bound(&export.to),
     };
     let sidecar = sidecar_of(export);
-    let (shown, beside) = (export.file.display(), sidecar.path().display());
-    let left: Option<Note> = if export.overwrite { None } else { sidecar.read()? };
-    let note = match left {
+    let (shown, sidecar_path) = (export.file.display(), sidecar.path().display());
+    let existing: Option<ExportCheckpoint> = if export.overwrite { None } else { sidecar.read()? };
+    let checkpoint = match existing {
         Some(_) if !export.resume => {
             let problem = format!("an export into {shown} was interrupted: --resume goes on, --overwrite begins anew");
             return Err(Usage(problem).into());
         }
-        Some(note) if note.format != FORMAT => {
-            return Err(Usage(format!("{beside} is of another version of kvctl: --overwrite begins anew")).into());
+        Some(checkpoint) if checkpoint.format != FORMAT => {
+            return Err(Usage(format!("{sidecar_path} is of another version of kvctl: --overwrite begins anew")).into());
         }
-        Some(note) if note.scope != scope => {
-            let problem = if note.scope.keyspace_id == scope.keyspace_id {
+        Some(checkpoint) if checkpoint.scope != scope => {
+            let problem = if checkpoint.scope.keyspace_id == scope.keyspace_id {
                 "other bounds".to_owned()
             } else {
                 format!(
                     "keyspace {} with id {}, not {}",
-                    note.scope.keyspace, note.scope.keyspace_id, scope.keyspace_id
+                    checkpoint.scope.keyspace, checkpoint.scope.keyspace_id, scope.keyspace_id
                 )
             };
             return Err(Usage(format!("{shown} was begun with {problem}: --overwrite begins anew")).into());
         }
-        Some(note) => note,
+        Some(checkpoint) => checkpoint,
         None if export.resume && export.file.exists() => {
-            return Err(Usage(format!("{shown} is whole, or no export: there is no {beside} to go on with")).into());
+            return Err(
+                Usage(format!("{shown} is whole, or no export: there is no {sidecar_path} to go on with")).into()
+            );
         }
         None if !export.overwrite && fs::metadata(&export.file).is_ok_and(|file| file.len() > 0) => {
             return Err(Usage(format!("{shown} is there already and not empty: --overwrite replaces it")).into());
         }
-        None => Note { format: FORMAT, scope, rows: 0, bytes: 0, last_key: None },
+        None => ExportCheckpoint { format: FORMAT, scope, rows: 0, bytes: 0, last_key: None },
     };
-    if note.rows > 0 {
-        complain(&format!("going on after {} rows", HumanCount(note.rows)));
+    if checkpoint.rows > 0 {
+        print_stderr(&format!("going on after {} rows", HumanCount(checkpoint.rows)));
     }
-    Ok(note)
+    Ok(checkpoint)
 }

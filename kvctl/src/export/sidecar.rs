@@ -42,15 +42,15 @@ impl Sidecar {
     }
 
     /// Replaces what it says, durably.
-    pub fn write<T: Serialize>(&self, note: &T) -> anyhow::Result<()> {
-        let mut beside = self.path.clone().into_os_string();
-        beside.push(".new");
-        let text = serde_json::to_vec(note)?;
+    pub fn write<T: Serialize>(&self, checkpoint: &T) -> anyhow::Result<()> {
+        let mut temporary = self.path.clone().into_os_string();
+        temporary.push(".new");
+        let text = serde_json::to_vec(checkpoint)?;
         let write = || {
-            let mut file = File::create(&beside)?;
+            let mut file = File::create(&temporary)?;
             file.write_all(&text)?;
             file.sync_data()?;
-            fs::rename(&beside, &self.path)
+            fs::rename(&temporary, &self.path)
         };
         write().with_context(|| format!("cannot write {}", self.path.display()))
     }
@@ -72,7 +72,7 @@ mod tests {
     use tempfile::TempDir;
 
     #[test]
-    fn a_note_says_what_was_written_last() {
+    fn read_returns_last_written_checkpoint() {
         let folder = TempDir::new().unwrap();
         let sidecar = Sidecar::beside(&folder.path().join("rows.jsonl.gz"), "resume");
         assert!(sidecar.path().ends_with("rows.jsonl.gz.resume"));

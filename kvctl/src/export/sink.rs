@@ -8,7 +8,7 @@
 //! row numbers, so that an export that was resumed has the bytes of one that was not.
 
 use super::{
-    line::{Exported, push},
+    line::{ExportedEntry, push},
     sidecar::Sidecar,
 };
 use crate::output::Stdout;
@@ -40,7 +40,7 @@ pub struct Scope {
 
 /// How far an export has come.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Note {
+pub struct ExportCheckpoint {
     pub format: u32,
     pub scope: Scope,
     pub rows: u64,
@@ -53,15 +53,15 @@ pub struct Note {
 /// Where lines go.
 pub enum Sink {
     Stdout(Stdout),
-    File(Box<Parts>),
+    File(Box<PartWriter>),
 }
 
 /// A file that grows part by part.
-pub struct Parts {
+pub struct PartWriter {
     file: File,
     name: String,
     sidecar: Sidecar,
-    note: Note,
+    checkpoint: ExportCheckpoint,
     is_gzip: bool,
     /// Lines not handed to the file yet.
     text: Vec<u8>,
@@ -72,42 +72,56 @@ pub struct Parts {
     last_key: Option<String>,
 }
 
-impl Parts {
+impl PartWriter {
     /// Opens the file where `note` says that it ends; what is behind was not certain.
-    pub fn open(path: &Path, sidecar: Sidecar, note: Note) -> anyhow::Result<Self> {
+    pub fn open(path: &Path, sidecar: Sidecar, checkpoint: ExportCheckpoint) -> anyhow::Result<Self> {
         let name = path.display().to_string();
         let open = || -> std::io::Result<(File, u64)> {
             let mut file = File::options().create(true).read(true).write(true).truncate(false).open(path)?;
             let length = file.metadata()?.len();
-            if length >= note.bytes {
-                file.set_len(note.bytes)?;
+            if length >= checkpoint.bytes {
+                file.set_len(checkpoint.bytes)?;
                 file.seek(SeekFrom::End(0))?;
             }
             Ok((file, length))
         };
         let (file, length) = open().with_context(|| format!("cannot write {name}"))?;
-        if length < note.bytes {
-            anyhow::bail!("{name} has {length} bytes, and {} were written: it was changed, begin anew", note.bytes);
+        if length < checkpoint.bytes {
+            anyhow::bail!(
+                "{name} has {length} bytes, and {} were written: it was changed, begin anew",
+                checkpoint.bytes
+            );
         }
         let is_gzip = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("gz"));
-        sidecar.write(&note)?;
-        let (rows, bytes, last_key) = (note.rows, note.bytes, note.last_key.clone());
-        Ok(Parts { file, name, sidecar, note, is_gzip, text: Vec::new(), member: None, rows, bytes, last_key })
+        sidecar.write(&checkpoint)?;
+        let (rows, bytes, last_key) = (checkpoint.rows, checkpoint.bytes, checkpoint.last_key.clone());
+        Ok(PartWriter {
+            file,
+            name,
+            sidecar,
+            checkpoint,
+            is_gzip,
+            text: Vec::new(),
+            member: None,
+            rows,
+            bytes,
+            last_key,
+        })
     }
 
-    fn push(&mut self, entry: &Exported) -> anyhow::Result<()> {
+    fn push(&mut self, entry: &ExportedEntry) -> anyhow::Result<()> {
         push(&mut self.text, entry);
         self.rows += 1;
         self.last_key = Some(BASE64_STANDARD.encode(&entry.key));
         if self.rows.is_multiple_of(PART_ROWS) {
             self.end_part()?;
         } else if self.text.len() >= BUFFER_BYTES {
-            self.hand_over()?;
+            self.flush_buffer()?;
         }
         Ok(())
     }
 
-    fn hand_over(&mut self) -> anyhow::Result<()> {
+    fn flush_buffer(&mut self) -> anyhow::Result<()> {
         let name = &self.name;
         let text = std::mem::take(&mut self.text);
         let bytes = if self.is_gzip {
@@ -124,7 +138,7 @@ impl Parts {
 
     /// Makes everything so far durable, and notes it.
     fn end_part(&mut self) -> anyhow::Result<()> {
-        self.hand_over()?;
+        self.flush_buffer()?;
         let name = &self.name;
         if let Some(member) = self.member.take() {
             let rest = member.finish().with_context(|| format!("cannot write {name}"))?;
@@ -132,20 +146,25 @@ impl Parts {
             self.bytes += rest.len() as u64;
         }
         self.file.sync_data().with_context(|| format!("cannot write {name}"))?;
-        self.note = Note { rows: self.rows, bytes: self.bytes, last_key: self.last_key.clone(), ..self.note.clone() };
-        self.sidecar.write(&self.note)
+        self.checkpoint = ExportCheckpoint {
+            rows: self.rows,
+            bytes: self.bytes,
+            last_key: self.last_key.clone(),
+            ..self.checkpoint.clone()
+        };
+        self.sidecar.write(&self.checkpoint)
     }
 }
 
 impl Sink {
-    pub fn push(&mut self, entry: &Exported) -> anyhow::Result<()> {
+    pub fn push(&mut self, entry: &ExportedEntry) -> anyhow::Result<()> {
         match self {
             Sink::Stdout(stdout) => {
                 let mut text = Vec::new();
                 push(&mut text, entry);
                 stdout.write(&text)
             }
-            Sink::File(parts) => parts.push(entry),
+            Sink::File(writer) => writer.push(entry),
         }
     }
 
@@ -153,9 +172,9 @@ impl Sink {
     pub fn finish(&mut self) -> anyhow::Result<()> {
         match self {
             Sink::Stdout(stdout) => stdout.flush(),
-            Sink::File(parts) => {
-                parts.end_part()?;
-                parts.sidecar.remove()
+            Sink::File(writer) => {
+                writer.end_part()?;
+                writer.sidecar.remove()
             }
         }
     }
@@ -164,7 +183,7 @@ impl Sink {
     pub fn interrupt(&mut self) -> anyhow::Result<Option<u64>> {
         match self {
             Sink::Stdout(stdout) => stdout.flush().map(|()| None),
-            Sink::File(parts) => Ok(Some(parts.note.rows)),
+            Sink::File(writer) => Ok(Some(writer.checkpoint.rows)),
         }
     }
 }
@@ -176,41 +195,41 @@ mod tests {
     use std::io::Read as _;
     use tempfile::TempDir;
 
-    fn note() -> Note {
+    fn empty_checkpoint() -> ExportCheckpoint {
         let scope = Scope { keyspace: "k".to_owned(), keyspace_id: 7, start: String::new(), end: String::new() };
-        Note { format: 1, scope, rows: 0, bytes: 0, last_key: None }
+        ExportCheckpoint { format: 1, scope, rows: 0, bytes: 0, last_key: None }
     }
 
-    fn entry(number: u64) -> Exported {
-        Exported { key: format!("{number:08}").into(), value: "v".repeat(50).into(), expires_ms: None }
+    fn entry(number: u64) -> ExportedEntry {
+        ExportedEntry { key: format!("{number:08}").into(), value: "v".repeat(50).into(), expires_ms: None }
     }
 
-    /// Writes rows `from..to`, and ends in order if `is_whole`.
-    fn write(path: &Path, note: Note, to: u64, is_whole: bool) {
-        let from = note.rows;
-        let parts = Parts::open(path, Sidecar::beside(path, "resume"), note).unwrap();
-        let mut sink = Sink::File(Box::new(parts));
+    /// Writes rows `from..to`, and ends in order if `is_complete`.
+    fn write(path: &Path, checkpoint: ExportCheckpoint, to: u64, is_complete: bool) {
+        let from = checkpoint.rows;
+        let writer = PartWriter::open(path, Sidecar::beside(path, "resume"), checkpoint).unwrap();
+        let mut sink = Sink::File(Box::new(writer));
         (from..to).for_each(|number| sink.push(&entry(number)).unwrap());
-        if is_whole {
+        if is_complete {
             sink.finish().unwrap();
         }
     }
 
     #[test]
-    fn a_resumed_file_has_the_bytes_of_one_written_at_once() {
+    fn resumed_file_equals_uninterrupted_file() {
         for name in ["a.jsonl", "a.jsonl.gz"] {
             let folder = TempDir::new().unwrap();
             let (once, twice) = (folder.path().join(format!("once-{name}")), folder.path().join(name));
-            write(&once, note(), 3 * PART_ROWS + 5, true);
+            write(&once, empty_checkpoint(), 3 * PART_ROWS + 5, true);
             // Broken off in the middle of a part, and then in the middle of a row.
-            write(&twice, note(), 2 * PART_ROWS + 100, false);
+            write(&twice, empty_checkpoint(), 2 * PART_ROWS + 100, false);
             File::options().append(true).open(&twice).unwrap().write_all(b"{\"key\":\"half a").unwrap();
             let sidecar = Sidecar::beside(&twice, "resume");
-            let left: Note = sidecar.read().unwrap().unwrap();
-            assert_eq!((left.rows, left.last_key.clone()), (2 * PART_ROWS, Some("MDAwMDgxOTE=".to_owned())));
-            write(&twice, left, 3 * PART_ROWS + 5, true);
+            let saved: ExportCheckpoint = sidecar.read().unwrap().unwrap();
+            assert_eq!((saved.rows, saved.last_key.clone()), (2 * PART_ROWS, Some("MDAwMDgxOTE=".to_owned())));
+            write(&twice, saved, 3 * PART_ROWS + 5, true);
             assert_eq!(std::fs::read(&twice).unwrap(), std::fs::read(&once).unwrap());
-            assert_eq!(sidecar.read::<Note>().unwrap(), None, "what is whole has no note");
+            assert_eq!(sidecar.read::<ExportCheckpoint>().unwrap(), None, "what is whole has no note");
             let mut text = String::new();
             let bytes = std::fs::read(&twice).unwrap();
             match name.ends_with("gz") {
@@ -222,11 +241,11 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_became_shorter_is_not_gone_on_with() {
+    fn truncated_file_is_not_resumed() {
         let folder = TempDir::new().unwrap();
         let path = folder.path().join("a.jsonl");
-        let short = Note { rows: 9, bytes: 900, ..note() };
-        let error = Parts::open(&path, Sidecar::beside(&path, "resume"), short).err().unwrap();
+        let short = ExportCheckpoint { rows: 9, bytes: 900, ..empty_checkpoint() };
+        let error = PartWriter::open(&path, Sidecar::beside(&path, "resume"), short).err().unwrap();
         assert!(error.to_string().contains("was changed"), "{error}");
     }
 }

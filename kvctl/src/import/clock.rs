@@ -10,16 +10,20 @@ pub struct Clock(OnceCell<(u64, Instant)>);
 
 impl Clock {
     /// What is left of an entry's life; `None` = it is over.
-    pub async fn left(&self, keyspace: &Keyspace<Cp>, expires_ms: u64) -> Result<Option<Duration>, ClientError> {
-        let (told_ms, at) = self.0.get_or_try_init(|| ask(keyspace)).await?;
-        let passed_ms = u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let left_ms = expires_ms.saturating_sub(told_ms.saturating_add(passed_ms));
-        Ok((left_ms > 0).then(|| Duration::from_millis(left_ms)))
+    pub async fn remaining_ttl(
+        &self,
+        keyspace: &Keyspace<Cp>,
+        expires_ms: u64,
+    ) -> Result<Option<Duration>, ClientError> {
+        let (cluster_ms, at) = self.0.get_or_try_init(|| read_cluster_time(keyspace)).await?;
+        let elapsed_ms = u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let remaining_ms = expires_ms.saturating_sub(cluster_ms.saturating_add(elapsed_ms));
+        Ok((remaining_ms > 0).then(|| Duration::from_millis(remaining_ms)))
     }
 }
 
 /// Every reply carries the clock of whoever answers; the key need not be there.
-async fn ask(keyspace: &Keyspace<Cp>) -> Result<(u64, Instant), ClientError> {
+async fn read_cluster_time(keyspace: &Keyspace<Cp>) -> Result<(u64, Instant), ClientError> {
     let reply = keyspace.get("\0").await?;
     Ok((reply.receipt.stamp.0 >> 16, Instant::now()))
 }

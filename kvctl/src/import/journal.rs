@@ -10,7 +10,7 @@
 
 use super::rows::{Chunk, Row};
 use crate::{
-    exit::{Usage, complain},
+    exit::{Usage, print_stderr},
     export::sidecar::Sidecar,
 };
 use flate2::Crc;
@@ -23,11 +23,11 @@ use tokio::time::Instant;
 const FORMAT: u32 = 1;
 
 /// Longest time between two notes, while rows become certain.
-const NOTE_EVERY: Duration = Duration::from_millis(200);
+const SAVE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A place in the rows of a file, and what the rows before it were.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mark {
+pub struct ImportPosition {
     pub rows: u64,
     /// Of them were rejected.
     pub rejected: u64,
@@ -36,13 +36,13 @@ pub struct Mark {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Note {
+struct CheckpointFile {
     format: u32,
     keyspace: String,
     keyspace_id: u32,
     /// Bytes of the file.
     file_bytes: u64,
-    mark: Mark,
+    mark: ImportPosition,
 }
 
 /// What an import is of: it goes on with the same only.
@@ -55,7 +55,7 @@ pub struct Scope {
 
 /// The rows under way, and the note beside the file.
 #[derive(Debug)]
-pub struct Journal {
+pub struct Checkpointer {
     sidecar: Option<(Sidecar, Scope)>,
     state: Mutex<State>,
 }
@@ -63,28 +63,28 @@ pub struct Journal {
 #[derive(Debug)]
 struct State {
     window: Window,
-    noted: Option<(Instant, Mark)>,
+    last_saved: Option<(Instant, ImportPosition)>,
     is_broken: bool,
 }
 
-impl Journal {
+impl Checkpointer {
     /// Begins at `from`. Without a sidecar nothing is noted.
-    pub fn begin(sidecar: Option<(Sidecar, Scope)>, from: Mark) -> Self {
-        let state = State { window: Window::begin(from), noted: None, is_broken: false };
-        Journal { sidecar, state: Mutex::new(state) }
+    pub fn begin(sidecar: Option<(Sidecar, Scope)>, from: ImportPosition) -> Self {
+        let state = State { window: Window::begin(from), last_saved: None, is_broken: false };
+        Checkpointer { sidecar, state: Mutex::new(state) }
     }
 
     /// The mark that an interrupted import left.
-    pub fn left(sidecar: &Sidecar, scope: &Scope) -> anyhow::Result<Option<Mark>> {
-        let Some(note) = sidecar.read::<Note>()? else { return Ok(None) };
-        let problem = if note.format != FORMAT {
+    pub fn load(sidecar: &Sidecar, scope: &Scope) -> anyhow::Result<Option<ImportPosition>> {
+        let Some(saved) = sidecar.read::<CheckpointFile>()? else { return Ok(None) };
+        let problem = if saved.format != FORMAT {
             "is of another version of kvctl"
-        } else if note.keyspace_id != scope.keyspace_id {
+        } else if saved.keyspace_id != scope.keyspace_id {
             "is about a keyspace of that name that is gone"
-        } else if note.file_bytes != scope.file_bytes {
+        } else if saved.file_bytes != scope.file_bytes {
             "is about a file of another length: the input was changed"
         } else {
-            return Ok(Some(note.mark));
+            return Ok(Some(saved.mark));
         };
         let path = sidecar.path().display();
         Err(Usage(format!("{path} {problem}. Without --resume the import begins anew")).into())
@@ -98,29 +98,29 @@ impl Journal {
     }
 
     /// These rows have their outcome.
-    pub fn settled(&self, rows: &[Row], rejected: bool) {
+    pub fn complete(&self, rows: &[Row], rejected: bool) {
         let mut state = self.state.lock();
-        rows.iter().for_each(|row| state.window.settled(row.chunk, rejected));
+        rows.iter().for_each(|row| state.window.complete(row.chunk, rejected));
     }
 
     /// Every row up to here has its outcome.
-    pub fn certain(&self) -> Mark {
+    pub fn completed(&self) -> ImportPosition {
         self.state.lock().window.done
     }
 
     /// Notes how far it is, now and then. Blocks for as long as the disk does.
-    pub fn note_now_and_then(&self) {
+    pub fn save_if_due(&self) {
         let is_due = {
             let state = self.state.lock();
-            state.noted.is_none_or(|(at, mark)| at.elapsed() >= NOTE_EVERY && mark != state.window.done)
+            state.last_saved.is_none_or(|(at, mark)| at.elapsed() >= SAVE_INTERVAL && mark != state.window.done)
         };
         if is_due {
-            self.note();
+            self.save();
         }
     }
 
     /// Notes how far it is. That this is not possible is said once: the import goes on without.
-    pub fn note(&self) {
+    pub fn save(&self) {
         let Some((sidecar, scope)) = &self.sidecar else { return };
         let (mark, is_broken) = {
             let state = self.state.lock();
@@ -130,12 +130,12 @@ impl Journal {
             return;
         }
         let Scope { keyspace, keyspace_id, file_bytes } = scope.clone();
-        let written = sidecar.write(&Note { format: FORMAT, keyspace, keyspace_id, file_bytes, mark });
+        let written = sidecar.write(&CheckpointFile { format: FORMAT, keyspace, keyspace_id, file_bytes, mark });
         let mut state = self.state.lock();
-        state.noted = Some((Instant::now(), mark));
+        state.last_saved = Some((Instant::now(), mark));
         if let Err(error) = written {
             state.is_broken = true;
-            complain(&format!("warning: {error:#}: should it be interrupted, this import begins anew"));
+            print_stderr(&format!("warning: {error:#}: should it be interrupted, this import begins anew"));
         }
     }
 
@@ -176,46 +176,46 @@ impl Checksum {
 /// Chunks that were read and are not certain yet. Pure.
 #[derive(Debug)]
 struct Window {
-    done: Mark,
-    /// The number of the first of `waiting`.
+    done: ImportPosition,
+    /// The number of the first of `pending`.
     first: u64,
-    waiting: VecDeque<Waiting>,
+    pending: VecDeque<PendingChunk>,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingChunk {
     rows: u64,
     checksum: u32,
     rejected: u64,
     /// Rows without an outcome.
-    left: usize,
+    remaining: usize,
 }
 
 impl Window {
-    fn begin(done: Mark) -> Self {
-        Window { done, first: 0, waiting: VecDeque::new() }
+    fn begin(done: ImportPosition) -> Self {
+        Window { done, first: 0, pending: VecDeque::new() }
     }
 
-    fn read(&mut self, rows: u64, checksum: u32, left: usize, rejected: u64) -> u64 {
-        let number = self.first + self.waiting.len() as u64;
-        self.waiting.push_back(Waiting { rows, checksum, rejected, left });
+    fn read(&mut self, rows: u64, checksum: u32, remaining: usize, rejected: u64) -> u64 {
+        let number = self.first + self.pending.len() as u64;
+        self.pending.push_back(PendingChunk { rows, checksum, rejected, remaining });
         self.advance();
         number
     }
 
-    fn settled(&mut self, chunk: u64, rejected: bool) {
-        let place = chunk.checked_sub(self.first).and_then(|place| usize::try_from(place).ok());
-        let waiting = place.and_then(|place| self.waiting.get_mut(place));
-        let waiting = waiting.expect("a chunk stays until all its rows have an outcome");
-        waiting.left -= 1;
-        waiting.rejected += u64::from(rejected);
+    fn complete(&mut self, chunk: u64, rejected: bool) {
+        let index = chunk.checked_sub(self.first).and_then(|index| usize::try_from(index).ok());
+        let pending = index.and_then(|index| self.pending.get_mut(index));
+        let pending = pending.expect("a chunk stays until all its rows have an outcome");
+        pending.remaining -= 1;
+        pending.rejected += u64::from(rejected);
         self.advance();
     }
 
     fn advance(&mut self) {
-        while let Some(first) = self.waiting.pop_front_if(|first| first.left == 0) {
+        while let Some(first) = self.pending.pop_front_if(|first| first.remaining == 0) {
             let rejected = self.done.rejected + first.rejected;
-            self.done = Mark { rows: first.rows, rejected, checksum: first.checksum };
+            self.done = ImportPosition { rows: first.rows, rejected, checksum: first.checksum };
             self.first += 1;
         }
     }
@@ -228,45 +228,45 @@ mod tests {
     use tempfile::TempDir;
 
     #[test]
-    fn a_note_is_of_one_file_and_one_keyspace() {
+    fn checkpoint_is_tied_to_its_file_and_keyspace() {
         let folder = TempDir::new().unwrap();
         let sidecar = Sidecar::beside(&folder.path().join("a.csv"), "orders.import");
         let scope = Scope { keyspace: "orders".to_owned(), keyspace_id: 7, file_bytes: 90 };
-        assert_eq!(Journal::left(&sidecar, &scope).unwrap(), None);
-        let mark = Mark { rows: 5, rejected: 1, checksum: 9 };
-        Journal::begin(Some((sidecar.clone(), scope.clone())), mark).note();
-        assert_eq!(Journal::left(&sidecar, &scope).unwrap(), Some(mark));
+        assert_eq!(Checkpointer::load(&sidecar, &scope).unwrap(), None);
+        let mark = ImportPosition { rows: 5, rejected: 1, checksum: 9 };
+        Checkpointer::begin(Some((sidecar.clone(), scope.clone())), mark).save();
+        assert_eq!(Checkpointer::load(&sidecar, &scope).unwrap(), Some(mark));
         for other in [Scope { keyspace_id: 8, ..scope.clone() }, Scope { file_bytes: 91, ..scope }] {
-            assert!(Journal::left(&sidecar, &other).unwrap_err().is::<Usage>());
+            assert!(Checkpointer::load(&sidecar, &other).unwrap_err().is::<Usage>());
         }
     }
 
     proptest! {
         #[test]
-        fn no_row_is_certain_before_all_rows_up_to_it_have_an_outcome(
+        fn checkpoint_never_passes_a_row_without_outcome(
             chunks in proptest::collection::vec((0..4_usize, 0..3_u64), 1..12),
             order in proptest::collection::vec(any::<(u16, bool)>(), 64),
         ) {
-            let mut window = Window::begin(Mark::default());
+            let mut window = Window::begin(ImportPosition::default());
             let mut rows = 0;
             // Rows that have no outcome yet: the chunk, and where it begins.
-            let mut left = Vec::new();
+            let mut remaining = Vec::new();
             for (good, bad) in chunks {
                 let begin = rows;
                 rows += good as u64 + bad;
                 let number = window.read(rows, rows as u32, good, bad);
-                left.extend(std::iter::repeat_n((number, begin), good));
+                remaining.extend(std::iter::repeat_n((number, begin), good));
             }
             for (pick, rejected) in order {
-                let first_without = left.iter().map(|(_, begin)| *begin).min();
+                let first_without = remaining.iter().map(|(_, begin)| *begin).min();
                 prop_assert!(window.done.rows <= first_without.unwrap_or(rows));
                 prop_assert_eq!(u64::from(window.done.checksum), window.done.rows);
-                if left.is_empty() {
+                if remaining.is_empty() {
                     prop_assert_eq!(window.done.rows, rows);
                     break;
                 }
-                let (number, _) = left.swap_remove(usize::from(pick) % left.len());
-                window.settled(number, rejected);
+                let (number, _) = remaining.swap_remove(usize::from(pick) % remaining.len());
+                window.complete(number, rejected);
             }
         }
     }

@@ -7,8 +7,8 @@
 
 use super::{
     clock::Clock,
-    journal::Journal,
-    places::Places,
+    journal::Checkpointer,
+    places::ShardGrouping,
     report::Report,
     rows::{Bad, Row},
 };
@@ -33,32 +33,32 @@ const REQUEST_BYTES_MAX: usize = 1 << 20;
 const LOAD_REQUESTS_MAX: usize = 8;
 
 /// What all lanes share.
-pub struct Work {
+pub struct ImportContext {
     pub keyspace: Keyspace<Cp>,
-    pub places: Places,
+    pub grouping: ShardGrouping,
     pub report: Arc<Report>,
-    pub journal: Arc<Journal>,
+    pub checkpointer: Arc<Checkpointer>,
     pub clock: Clock,
     /// Rows of one request.
     pub batch_rows: usize,
     /// Whether the rows of one request are stored together.
-    pub way: Way,
+    pub mode: WriteMode,
 }
 
 /// How rows are stored.
-pub enum Way {
+pub enum WriteMode {
     /// Those of one request all or none, in one entry of the shard's log.
-    Together,
+    Batched,
     /// Each by itself, as an ap keyspace does it: with this acknowledgement, so many at once.
-    Apart(Option<WriteAck>, Semaphore),
+    Individual(Option<WriteAck>, Semaphore),
 }
 
-impl Way {
+impl WriteMode {
     /// Less than a node takes of one client.
-    const APART_MAX: usize = 512;
+    const IN_FLIGHT_MAX: usize = 512;
 
-    pub fn apart(ack: Option<WriteAck>) -> Self {
-        Way::Apart(ack, Semaphore::new(Self::APART_MAX))
+    pub fn individual(ack: Option<WriteAck>) -> Self {
+        WriteMode::Individual(ack, Semaphore::new(Self::IN_FLIGHT_MAX))
     }
 }
 
@@ -77,26 +77,26 @@ struct Lane {
 }
 
 impl Lanes {
-    pub fn start(work: &Arc<Work>, concurrency: u16) -> Self {
+    pub fn start(context: &Arc<ImportContext>, concurrency: u16) -> Self {
         let mut workers = JoinSet::new();
         let lanes = (0..concurrency).map(|_| {
             let (loads, queue) = mpsc::channel(1);
-            workers.spawn(carry(work.clone(), queue));
+            workers.spawn(run_lane(context.clone(), queue));
             Lane { waiting: Vec::new(), bytes: 0, loads }
         });
         let lanes = lanes.collect();
-        let requests = work.places.count().min(LOAD_REQUESTS_MAX);
-        Lanes { lanes, load_rows: work.batch_rows * requests, load_bytes: REQUEST_BYTES_MAX * requests, workers }
+        let requests = context.grouping.count().min(LOAD_REQUESTS_MAX);
+        Lanes { lanes, load_rows: context.batch_rows * requests, load_bytes: REQUEST_BYTES_MAX * requests, workers }
     }
 
     /// Takes rows in file order; waits while their lanes are busy. `false`: a lane has ended, nothing more is sent.
-    pub async fn take(&mut self, rows: Vec<Row>) -> bool {
+    pub async fn push(&mut self, rows: Vec<Row>) -> bool {
         for row in rows {
             let lane = lane_of(&row.key, self.lanes.len());
             let lane = &mut self.lanes[lane];
             let row_bytes = row.key.len() + row.value.len();
             let is_full = lane.waiting.len() >= self.load_rows || lane.bytes + row_bytes > self.load_bytes;
-            if is_full && !lane.hand_over().await {
+            if is_full && !lane.flush().await {
                 return false;
             }
             lane.bytes += row_bytes;
@@ -109,7 +109,7 @@ impl Lanes {
     pub async fn finish(mut self) -> Result<(), ClientError> {
         for lane in &mut self.lanes {
             // A lane that has ended tells why below.
-            let _has_ended = lane.hand_over().await;
+            let _has_ended = lane.flush().await;
         }
         self.stop().await
     }
@@ -139,7 +139,7 @@ fn worst(outcomes: impl IntoIterator<Item = Result<(), ClientError>>) -> Result<
 }
 
 impl Lane {
-    async fn hand_over(&mut self) -> bool {
+    async fn flush(&mut self) -> bool {
         self.bytes = 0;
         let rows = mem::take(&mut self.waiting);
         rows.is_empty() || self.loads.send(rows).await.is_ok()
@@ -153,14 +153,14 @@ fn lane_of(key: &[u8], lanes: usize) -> usize {
 }
 
 /// One lane: one load after the other.
-async fn carry(work: Arc<Work>, mut queue: mpsc::Receiver<Vec<Row>>) -> Result<(), ClientError> {
+async fn run_lane(context: Arc<ImportContext>, mut queue: mpsc::Receiver<Vec<Row>>) -> Result<(), ClientError> {
     while let Some(rows) = queue.recv().await {
         let mut shards: BTreeMap<usize, Vec<Row>> = BTreeMap::new();
         for row in rows {
-            shards.entry(work.places.place_of(&row.key)).or_default().push(row);
+            shards.entry(context.grouping.group_of(&row.key)).or_default().push(row);
         }
         // Two shards have no key in common: their order does not matter.
-        worst(join_all(shards.into_values().map(|rows| work.store_in_order(rows))).await)?;
+        worst(join_all(shards.into_values().map(|rows| context.store_in_order(rows))).await)?;
     }
     Ok(())
 }
@@ -185,7 +185,7 @@ fn requests(rows: Vec<Row>, batch_rows: usize) -> Vec<Vec<Row>> {
     requests
 }
 
-impl Work {
+impl ImportContext {
     async fn store_in_order(&self, rows: Vec<Row>) -> Result<(), ClientError> {
         // The last part is the next to go.
         let mut parts = requests(rows, self.batch_rows);
@@ -193,7 +193,7 @@ impl Work {
         while let Some(mut part) = parts.pop() {
             match self.store(&part).await {
                 Ok(()) => {}
-                Err(error) if !is_of_a_row(&error) => return Err(error),
+                Err(error) if !is_row_error(&error) => return Err(error),
                 // One row is over a limit, or they do not lie together: the halves tell which, and keep the order.
                 Err(_) if part.len() > 1 => {
                     let second = part.split_off(part.len() / 2);
@@ -201,8 +201,8 @@ impl Work {
                     parts.push(part);
                 }
                 Err(error) => {
-                    self.report.rejected(part.iter().map(|row| bad(row, &error)));
-                    self.journal.settled(&part, true);
+                    self.report.rejected(part.iter().map(|row| rejected_row(row, &error)));
+                    self.checkpointer.complete(&part, true);
                 }
             }
         }
@@ -217,15 +217,15 @@ impl Work {
         for row in newest.into_values() {
             match row.expires_ms {
                 None => puts.push((row, None)),
-                Some(expires_ms) => match self.clock.left(&self.keyspace, expires_ms).await? {
-                    Some(left) => puts.push((row, Some(left))),
+                Some(expires_ms) => match self.clock.remaining_ttl(&self.keyspace, expires_ms).await? {
+                    Some(remaining) => puts.push((row, Some(remaining))),
                     None => expired.push(row.clone()),
                 },
             }
         }
-        match &self.way {
-            Way::Together if puts.is_empty() => {}
-            Way::Together => {
+        match &self.mode {
+            WriteMode::Batched if puts.is_empty() => {}
+            WriteMode::Batched => {
                 let puts = puts.into_iter().map(|(row, ttl)| {
                     let put = Put::new(row.key.clone(), row.value.clone());
                     match ttl {
@@ -235,26 +235,26 @@ impl Work {
                 });
                 self.keyspace.batch().operations(puts).await?;
             }
-            Way::Apart(ack, turns) => {
-                worst(join_all(puts.into_iter().map(|(row, ttl)| self.store_apart(row, ttl, *ack, turns))).await)?;
+            WriteMode::Individual(ack, permits) => {
+                worst(join_all(puts.into_iter().map(|(row, ttl)| self.store_row(row, ttl, *ack, permits))).await)?;
             }
         }
         let is_expired = |row: &&Row| expired.iter().any(|expired| expired.line == row.line);
         let stored: Vec<Row> = rows.iter().filter(|row| !is_expired(row)).cloned().collect();
         self.report.stored(&stored);
         self.report.expired(&expired);
-        self.journal.settled(rows, false);
+        self.checkpointer.complete(rows, false);
         Ok(())
     }
 
-    async fn store_apart(
+    async fn store_row(
         &self,
         row: &Row,
         ttl: Option<Duration>,
         ack: Option<WriteAck>,
-        turns: &Semaphore,
+        permits: &Semaphore,
     ) -> Result<(), ClientError> {
-        let _turn = turns.acquire().await.expect("it is never closed");
+        let _permit = permits.acquire().await.expect("it is never closed");
         let mut write = self.keyspace.leaderless().put(row.key.clone(), row.value.clone());
         if let Some(ttl) = ttl {
             write = write.ttl(ttl);
@@ -267,7 +267,7 @@ impl Work {
 }
 
 /// Whether something about these rows was refused, rather than something that holds for all rows.
-fn is_of_a_row(error: &ClientError) -> bool {
+fn is_row_error(error: &ClientError) -> bool {
     match error {
         ClientError::Refused(_) => true,
         ClientError::Failed(failure) => {
@@ -278,7 +278,7 @@ fn is_of_a_row(error: &ClientError) -> bool {
     }
 }
 
-fn bad(row: &Row, error: &ClientError) -> Bad {
+fn rejected_row(row: &Row, error: &ClientError) -> Bad {
     let text = String::from_utf8_lossy(&row.value).chars().take(200).collect();
     Bad { line: row.line, problem: error.to_string(), text }
 }
@@ -290,14 +290,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_key_always_takes_the_same_lane(key: Vec<u8>, lanes in 1_usize..300) {
+        fn key_always_maps_to_same_lane(key: Vec<u8>, lanes in 1_usize..300) {
             let lane = lane_of(&key, lanes);
             prop_assert!(lane < lanes);
             prop_assert_eq!(lane, lane_of(&key, lanes));
         }
 
         #[test]
-        fn requests_keep_the_order_and_their_limits(
+        fn requests_keep_order_and_limits(
             sizes in proptest::collection::vec(prop_oneof![0..100_usize, 400_000..1_500_000_usize], 0..40),
             batch_rows in 1_usize..10,
         ) {

@@ -21,9 +21,9 @@ mod template;
 
 use crate::{
     TIMEOUT_LONG,
-    args::{Form, Globals, Import},
+    args::{Globals, Import, OutputFormat},
     client,
-    exit::{INTERRUPTED, LOCAL, Usage, complain},
+    exit::{INTERRUPTED, LOCAL, Usage, print_stderr},
     export::sidecar::Sidecar,
     keyspace::{is_leaderless, merge_rule},
     output::Output,
@@ -32,11 +32,11 @@ use crate::{
 use anyhow::Context as _;
 use clock::Clock;
 use indicatif::HumanCount;
-use journal::{Checksum, Journal, Mark, Scope};
+use journal::{Checkpointer, Checksum, ImportPosition, Scope};
 use kvorum_api::proto::KeyspaceDescription;
 use kvorum_client::Client;
-use lanes::{Lanes, Way, Work};
-use places::Places;
+use lanes::{ImportContext, Lanes, WriteMode};
+use places::ShardGrouping;
 use report::Report;
 use rows::{Chunk, Rows};
 use std::{path::Path, process::ExitCode, sync::Arc};
@@ -55,23 +55,23 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
     let report = Arc::new(Report::start(output, &rows.reader, import.errors.as_deref())?);
     let client = client(globals, TIMEOUT_LONG)?;
     let described = describe(&client, &globals.keyspace).await;
-    let (journal, from) = open_journal(globals, &import, file_bytes, described.as_ref())?;
-    let work = Arc::new(Work {
+    let (checkpointer, from) = open_checkpointer(globals, &import, file_bytes, described.as_ref())?;
+    let context = Arc::new(ImportContext {
         keyspace: client.keyspace(&globals.keyspace),
-        places: Places::of(described.as_ref()),
+        grouping: ShardGrouping::of(described.as_ref()),
         report: report.clone(),
-        journal: journal.clone(),
+        checkpointer: checkpointer.clone(),
         clock: Clock::default(),
         batch_rows: usize::from(import.batch),
-        way: way_of(globals, &import, described.as_ref())?,
+        mode: write_mode(globals, &import, described.as_ref())?,
     });
 
     let (chunks, parsed) = mpsc::channel::<Chunk>(CHUNKS_WAITING_MAX);
     let reader = {
-        let (journal, name) = (journal.clone(), name_of(&import.file));
-        tokio::task::spawn_blocking(move || read(rows, from, &journal, &chunks, &name))
+        let (checkpointer, name) = (checkpointer.clone(), name_of(&import.file));
+        tokio::task::spawn_blocking(move || read(rows, from, &checkpointer, &chunks, &name))
     };
-    let mut lanes = Lanes::start(&work, import.concurrency);
+    let mut lanes = Lanes::start(&context, import.concurrency);
     let is_interrupted = feed(parsed, &mut lanes, &report).await?;
     let sent = match is_interrupted {
         true => stop(lanes).await?,
@@ -81,12 +81,12 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
     let summary = report.finish()?;
     summary.print(output)?;
     if is_interrupted || sent.is_err() || read.is_err() {
-        journal.note();
-        let certain = HumanCount(journal.certain().rows);
-        if journal.can_resume() && journal.certain().rows > 0 {
-            complain(&format!("{certain} rows have their outcome: the same command with --resume goes on there"));
+        checkpointer.save();
+        let completed = HumanCount(checkpointer.completed().rows);
+        if checkpointer.can_resume() && checkpointer.completed().rows > 0 {
+            print_stderr(&format!("{completed} rows have their outcome: the same command with --resume goes on there"));
         } else if is_interrupted {
-            complain("interrupted: importing the file again is safe");
+            print_stderr("interrupted: importing the file again is safe");
         }
     }
     sent?;
@@ -94,8 +94,8 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
     if is_interrupted {
         return Ok(ExitCode::from(INTERRUPTED));
     }
-    journal.remove()?;
-    let is_clean = journal.certain().rejected == 0 || import.lenient;
+    checkpointer.remove()?;
+    let is_clean = checkpointer.completed().rejected == 0 || import.lenient;
     Ok(if is_clean { ExitCode::SUCCESS } else { ExitCode::from(LOCAL) })
 }
 
@@ -106,7 +106,7 @@ async fn describe(client: &Client, name: &str) -> Option<KeyspaceDescription> {
 }
 
 /// Rows of a cp keyspace are stored in batches; an ap keyspace has none, and lets one choose what is acknowledged.
-fn way_of(globals: &Globals, import: &Import, described: Option<&KeyspaceDescription>) -> Result<Way, Usage> {
+fn write_mode(globals: &Globals, import: &Import, described: Option<&KeyspaceDescription>) -> Result<WriteMode, Usage> {
     if let Some(rule) = described.and_then(merge_rule) {
         return Err(Usage(format!(
             "{} merges by {rule}, and a file has whole values: import into a keyspace of mode cp, or of mode ap that merges \
@@ -119,40 +119,40 @@ fn way_of(globals: &Globals, import: &Import, described: Option<&KeyspaceDescrip
             "--ack: {} is a cp keyspace, which acknowledges by a majority, always: leave it out",
             globals.keyspace
         ))),
-        Some(false) => Ok(Way::Together),
-        None if import.ack.is_none() => Ok(Way::Together),
-        Some(true) | None => Ok(Way::apart(import.ack)),
+        Some(false) => Ok(WriteMode::Batched),
+        None if import.ack.is_none() => Ok(WriteMode::Batched),
+        Some(true) | None => Ok(WriteMode::individual(import.ack)),
     }
 }
 
 /// Where the import begins, and where it notes how far it is.
-fn open_journal(
+fn open_checkpointer(
     globals: &Globals,
     import: &Import,
     file_bytes: Option<u64>,
     described: Option<&KeyspaceDescription>,
-) -> anyhow::Result<(Arc<Journal>, Mark)> {
+) -> anyhow::Result<(Arc<Checkpointer>, ImportPosition)> {
     let (Some(file_bytes), Some(described)) = (file_bytes, described) else {
         if import.resume {
             let name = &globals.keyspace;
             return Err(Usage(format!("--resume: no node could say what keyspace {name} is")).into());
         }
-        return Ok((Arc::new(Journal::begin(None, Mark::default())), Mark::default()));
+        return Ok((Arc::new(Checkpointer::begin(None, ImportPosition::default())), ImportPosition::default()));
     };
     let sidecar = Sidecar::beside(&import.file, &format!("{}.import", globals.keyspace));
     let scope = Scope { keyspace: globals.keyspace.clone(), keyspace_id: described.id, file_bytes };
-    let mut from = Mark::default();
+    let mut from = ImportPosition::default();
     if import.resume {
-        from = Journal::left(&sidecar, &scope)?.unwrap_or_default();
+        from = Checkpointer::load(&sidecar, &scope)?.unwrap_or_default();
         match from.rows {
-            0 => complain("there is nothing to go on with: beginning with the first row"),
-            rows => complain(&format!("going on after {} rows", HumanCount(rows))),
+            0 => print_stderr("there is nothing to go on with: beginning with the first row"),
+            rows => print_stderr(&format!("going on after {} rows", HumanCount(rows))),
         }
     } else {
         // What an earlier import left is not about this one.
         sidecar.remove()?;
     }
-    Ok((Arc::new(Journal::begin(Some((sidecar, scope)), from)), from))
+    Ok((Arc::new(Checkpointer::begin(Some((sidecar, scope)), from)), from))
 }
 
 /// Hands the rows to the lanes until there are no more, a lane ends, or Ctrl-C (`true`).
@@ -163,7 +163,7 @@ async fn feed(mut parsed: mpsc::Receiver<Chunk>, lanes: &mut Lanes, report: &Rep
         let taken = async {
             let Some(chunk) = parsed.recv().await else { return false };
             report.read(&chunk);
-            lanes.take(chunk.rows).await
+            lanes.push(chunk.rows).await
         };
         tokio::select! {
             // Who wants to stop is heard first, however fast rows come.
@@ -172,8 +172,8 @@ async fn feed(mut parsed: mpsc::Receiver<Chunk>, lanes: &mut Lanes, report: &Rep
                 signal.context("cannot listen for Ctrl-C")?;
                 return Ok(true);
             }
-            goes_on = taken => {
-                if !goes_on {
+            has_more = taken => {
+                if !has_more {
                     // A reader that waits to hand over its next chunk learns by this end that nobody takes it.
                     return Ok(false);
                 }
@@ -184,7 +184,7 @@ async fn feed(mut parsed: mpsc::Receiver<Chunk>, lanes: &mut Lanes, report: &Rep
 
 /// Waits for what is under way, unless Ctrl-C comes once more.
 async fn stop(lanes: Lanes) -> anyhow::Result<Result<(), kvorum_client::ClientError>> {
-    complain("interrupted: waiting for the outcome of what is under way; Ctrl-C again does not wait");
+    print_stderr("interrupted: waiting for the outcome of what is under way; Ctrl-C again does not wait");
     tokio::select! {
         biased;
         signal = ctrl_c() => {
@@ -196,7 +196,13 @@ async fn stop(lanes: Lanes) -> anyhow::Result<Result<(), kvorum_client::ClientEr
 }
 
 /// Parses until the end, an error, or until nobody takes the rows any more. Rows before `from` are read and left out.
-fn read(mut rows: Rows, from: Mark, journal: &Journal, chunks: &mpsc::Sender<Chunk>, name: &str) -> anyhow::Result<()> {
+fn read(
+    mut rows: Rows,
+    from: ImportPosition,
+    checkpointer: &Checkpointer,
+    chunks: &mpsc::Sender<Chunk>,
+    name: &str,
+) -> anyhow::Result<()> {
     let changed = || {
         let problem =
             format!("{name} is not what it was: its first {} rows are others. Import it without --resume", from.rows);
@@ -217,11 +223,11 @@ fn read(mut rows: Rows, from: Mark, journal: &Journal, chunks: &mpsc::Sender<Chu
         if count - (chunk.len() as u64) < from.rows {
             return Err(changed());
         }
-        journal.read(&mut chunk, count, checksum.sum());
+        checkpointer.read(&mut chunk, count, checksum.sum());
         if chunks.blocking_send(chunk).is_err() {
             return Ok(());
         }
-        journal.note_now_and_then();
+        checkpointer.save_if_due();
     }
     if count < from.rows { Err(changed()) } else { Ok(()) }
 }
@@ -233,5 +239,5 @@ pub fn name_of(path: &Path) -> String {
 
 /// Whether the summary is data (JSON) or a line for people.
 fn is_json(output: &Output) -> bool {
-    output.form == Form::Json
+    output.format == OutputFormat::Json
 }

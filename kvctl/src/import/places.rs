@@ -8,13 +8,13 @@ use kvorum_api::{Sharding, proto::KeyspaceDescription};
 
 /// Where the shards of a keyspace begin, as the cluster told at the start.
 #[derive(Clone, Debug)]
-pub struct Places {
+pub struct ShardGrouping {
     sharding: Sharding,
     /// In placement order.
     starts: Vec<Bytes>,
 }
 
-impl Places {
+impl ShardGrouping {
     /// Without a description everything is taken to lie together.
     pub fn of(keyspace: Option<&KeyspaceDescription>) -> Self {
         let sharding = keyspace.and_then(|keyspace| Sharding::parse(&keyspace.wish.as_ref()?.shard_by));
@@ -22,11 +22,11 @@ impl Places {
             .map(|keyspace| keyspace.shards.iter().map(|shard| shard.start.clone()).collect())
             .unwrap_or_default();
         starts.sort();
-        Places { sharding: sharding.unwrap_or(Sharding::Range), starts }
+        ShardGrouping { sharding: sharding.unwrap_or(Sharding::Range), starts }
     }
 
     /// A number that keys of one shard have in common.
-    pub fn place_of(&self, key: &Bytes) -> usize {
+    pub fn group_of(&self, key: &Bytes) -> usize {
         let placement = self.sharding.placement_key(key);
         self.starts.partition_point(|start| *start <= placement)
     }
@@ -46,7 +46,7 @@ mod tests {
     };
 
     #[test]
-    fn keys_of_one_shard_have_one_place() {
+    fn keys_of_one_shard_share_a_group() {
         let shards = PlacementRange::of_hashes(8).into_iter();
         let shards = shards.map(|range| ShardDescription { start: range.start, ..ShardDescription::default() });
         let keyspace = KeyspaceDescription {
@@ -54,15 +54,15 @@ mod tests {
             shards: shards.collect(),
             ..KeyspaceDescription::default()
         };
-        let places = Places::of(Some(&keyspace));
-        assert_eq!(places.count(), 8);
+        let grouping = ShardGrouping::of(Some(&keyspace));
+        assert_eq!(grouping.count(), 8);
         let ranges = PlacementRange::of_hashes(8);
         for number in 0..1_000 {
             let key = Bytes::from(format!("key-{number}"));
-            let place = places.place_of(&key) - 1;
-            assert!(ranges[place].contains(&Sharding::Hash.placement_key(&key)));
+            let index = grouping.group_of(&key) - 1;
+            assert!(ranges[index].contains(&Sharding::Hash.placement_key(&key)));
         }
-        let unknown = Places::of(None);
-        assert_eq!((unknown.count(), unknown.place_of(&Bytes::from("a"))), (1, unknown.place_of(&Bytes::from("z"))));
+        let unknown = ShardGrouping::of(None);
+        assert_eq!((unknown.count(), unknown.group_of(&Bytes::from("a"))), (1, unknown.group_of(&Bytes::from("z"))));
     }
 }

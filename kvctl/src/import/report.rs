@@ -5,7 +5,7 @@ use super::{
     is_json,
     rows::{Bad, Chunk, Row},
 };
-use crate::{columns::warn, exit::complain, output::Output, overwrite};
+use crate::{columns::warn, exit::print_stderr, output::Output, overwrite};
 use anyhow::Context as _;
 use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use kvorum_analytics::reader::Reader;
@@ -116,7 +116,7 @@ impl Report {
         for bad in bad {
             rejections.count += 1;
             if rejections.count <= SHOWN_MAX {
-                self.bar.suspend(|| complain(&format!("line {}: {}", bad.line, bad.problem)));
+                self.bar.suspend(|| print_stderr(&format!("line {}: {}", bad.line, bad.problem)));
             }
             let line = json!({ "line": bad.line, "problem": bad.problem, "text": bad.text });
             if let Some(file) = &mut rejections.file
@@ -132,11 +132,11 @@ impl Report {
         let mut rejections = self.rejections.lock();
         if rejections.count > SHOWN_MAX {
             let rest = rejections.count - SHOWN_MAX;
-            complain(&format!("and {rest} more rejected rows: --errors FILE writes all of them"));
+            print_stderr(&format!("and {rest} more rejected rows: --errors FILE writes all of them"));
         }
         let flushed = rejections.file.as_mut().map_or(Ok(()), BufWriter::flush);
         if let Some(error) = rejections.file_error.take().or(flushed.err()) {
-            complain(&format!("warning: the file of rejected rows is not complete: {error}"));
+            print_stderr(&format!("warning: the file of rejected rows is not complete: {error}"));
         }
         let replaced = std::mem::take(&mut *self.duplicates.lock()).count();
         let replaced = replaced.inspect_err(|error| warn(&format!("repeated keys were not counted: TMPDIR: {error}")));
@@ -172,7 +172,7 @@ impl Summary {
             }));
         }
         let replaced = self.replaced.filter(|count| *count > 0).map(HumanCount);
-        complain(&format!(
+        print_stderr(&format!(
             "{} rows: {} imported, {} rejected{}{}; {} of keys and values in {:.1} s, {} rows/s",
             HumanCount(self.rows),
             HumanCount(self.imported),

@@ -307,7 +307,7 @@ mod tests {
             [("f.csv", "a,b\n1,x\n\"2\",\"y \"\"q\"\"\"\n3,NA\r\n,5\n"), ("f.json", "[{\"a\":1},\n{\"a\":\"}\"}]")];
         bolero::check!().with_iterations(1_000).with_max_len(60).for_each(|input: &[u8]| {
             for (name, sample) in samples {
-                let rows = read(name, &crate::typed::miswritten(sample, input), &["--key", "k{a}"]).unwrap_or_default();
+                let rows = read(name, &crate::typed::mutate(sample, input), &["--key", "k{a}"]).unwrap_or_default();
                 for (_, value) in
                     rows.iter().filter(|row| row.starts_with('k')).filter_map(|row| row.split_once(" = {"))
                 {

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_are_filled_in_and_the_rest_stands() {
+    fn placeholders_are_substituted() {
         assert_eq!(rendered("{time_hour}/{carrier}{flight}/{origin}").unwrap(), "TIME_HOUR/CARRIERFLIGHT/ORIGIN");
         assert_eq!(rendered("{{{a b}}}é").unwrap(), "{A B}é");
         assert_eq!(rendered("{a}{missing}").unwrap_err(), "column missing is empty");
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_that_cannot_be_meant_is_refused() {
+    fn invalid_templates_are_rejected() {
         for bad in ["", "plain", "{", "{a", "{}", "a}", "{a{b}", "{{a}}"] {
             assert!(Template::parse(bad).is_err(), "{bad:?}");
         }
@@ -109,7 +109,7 @@ mod tests {
 
     /// Written down again, its parts are the same template.
     #[test]
-    fn fuzz_any_template_is_refused_or_reads_back() {
+    fn fuzz_template_is_rejected_or_round_trips() {
         let pieces = ["{", "}", "{{", "}}", "{a}", "a", "/", "\u{e9}", " "];
         bolero::check!().with_iterations(4_000).with_max_len(12).for_each(|input: &[u8]| {
             for text in crate::typed::texts(&pieces, input) {
@@ -125,13 +125,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn braces_written_twice_are_braces(text in "[a-z{}]{0,12}") {
+        fn doubled_braces_are_literal(text in "[a-z{}]{0,12}") {
             let template = format!("{}{{x}}", text.replace('{', "{{").replace('}', "}}"));
             prop_assert_eq!(rendered(&template).unwrap(), format!("{text}X"));
         }
 
         #[test]
-        fn no_template_makes_the_parser_panic(text in ".*") {
+        fn parser_never_panics(text in ".*") {
             let _ = Template::parse(&text);
         }
     }

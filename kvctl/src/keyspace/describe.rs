@@ -3,9 +3,9 @@
 use super::{find, is_leaderless, merge_rule};
 use crate::{
     TIMEOUT_DEFAULT,
-    args::{Form, Globals},
+    args::{Globals, OutputFormat},
     client,
-    facts::Facts,
+    facts::ShardStatuses,
     output::{Output, bytes_json, escaped},
     status::{position_text, replica_json},
     table::{or_dash, staleness_text, table, text_or_dash},
@@ -16,16 +16,16 @@ use serde_json::{Value, json};
 use std::process::ExitCode;
 
 /// Letters of a split point that are shown.
-const POINT_LETTERS_MAX: usize = 24;
+const POINT_CHARS_MAX: usize = 24;
 
 pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Result<ExitCode> {
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
     let keyspace = find(&admin, name).await?;
     let reports = admin.node_status().await;
-    let (facts, options) = (Facts::of(&reports), super::options::of(&admin, name).await?);
+    let (statuses, options) = (ShardStatuses::of(&reports), super::options::of(&admin, name).await?);
     let mirrors = super::mirrors::of(&admin, name, &options).await;
-    if output.form == Form::Json {
-        let document = super::options::add_to(keyspace_json(&keyspace, Some(&facts)), &options);
+    if output.format == OutputFormat::Json {
+        let document = super::options::add_to(keyspace_json(&keyspace, Some(&statuses)), &options);
         output.json(&super::mirrors::add_to(document, mirrors.as_deref()))?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -34,18 +34,18 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
         keyspace.name,
         keyspace.id,
         keyspace.map_revision,
-        wish_text(&keyspace) + &super::options::text(&options)
+        spec_text(&keyspace) + &super::options::text(&options)
     ))?;
-    output.line(&shards_table([&keyspace], &facts))?;
+    output.line(&shards_table([&keyspace], &statuses))?;
     if let Some(mirrors) = &mirrors {
         output.line(&format!("\n{}", super::mirrors::text(mirrors)))?;
     }
     if is_last_writer_wins(&keyspace) {
-        let lost = facts.lost_updates(&keyspace);
+        let lost = statuses.lost_updates(&keyspace);
         output.line(&format!("\nlost updates: at least {lost}, replaced by writes that had not seen them"))?;
     }
     let differences = keyspace.shards.iter().flat_map(|shard| {
-        let differences = facts.differences(&keyspace, shard);
+        let differences = statuses.differences(&keyspace, shard);
         (!differences.is_empty()).then(|| format!("! shard {}: {}", shard.id, differences.join("; ")))
     });
     let differences: Vec<String> = differences.collect();
@@ -62,52 +62,52 @@ fn is_last_writer_wins(keyspace: &KeyspaceDescription) -> bool {
 }
 
 /// The level as it is typed.
-pub fn level_text(wish: &KeyspaceWish) -> String {
-    match wish.staleness_ms_max {
-        0 => wish.read_level.clone(),
-        bound_ms => format!("{}:{bound_ms}ms", wish.read_level),
+pub fn level_text(spec: &KeyspaceWish) -> String {
+    match spec.staleness_ms_max {
+        0 => spec.read_level.clone(),
+        bound_ms => format!("{}:{bound_ms}ms", spec.read_level),
     }
 }
 
 /// What a write that names nothing waits for.
-pub fn write_ack(wish: &KeyspaceWish) -> &str {
-    if wish.write_ack.is_empty() { "majority" } else { &wish.write_ack }
+pub fn write_ack(spec: &KeyspaceWish) -> &str {
+    if spec.write_ack.is_empty() { "majority" } else { &spec.write_ack }
 }
 
 /// The wish in one line.
-pub fn wish_text(keyspace: &KeyspaceDescription) -> String {
-    let wish = keyspace.wish.clone().unwrap_or_default();
+pub fn spec_text(keyspace: &KeyspaceDescription) -> String {
+    let spec = keyspace.wish.clone().unwrap_or_default();
     let shards = keyspace.shards.len();
-    let leases = if wish.leases == Some(true) { ", leases" } else { "" };
-    let changes = if wish.changes.is_empty() { String::new() } else { format!(", changes {}", wish.changes) };
-    let interval = wish.interval_ms.filter(|interval_ms| *interval_ms > 0);
-    let behind = interval.map(|interval_ms| format!(", durable within {interval_ms} ms")).unwrap_or_default();
-    let merged = if wish.merge.is_empty() { String::new() } else { format!(", merges by {}", wish.merge) };
-    let acknowledged = match wish.write_ack.as_str() {
+    let leases = if spec.leases == Some(true) { ", leases" } else { "" };
+    let changes = if spec.changes.is_empty() { String::new() } else { format!(", changes {}", spec.changes) };
+    let interval = spec.interval_ms.filter(|interval_ms| *interval_ms > 0);
+    let durability = interval.map(|interval_ms| format!(", durable within {interval_ms} ms")).unwrap_or_default();
+    let merge = if spec.merge.is_empty() { String::new() } else { format!(", merges by {}", spec.merge) };
+    let acknowledged = match spec.write_ack.as_str() {
         "" => String::new(),
         ack => format!(", writes {ack}"),
     };
     format!(
-        "mode {}, {shards} shard{} by {}, {} replica{}, reads {}{acknowledged}{merged}{behind}, values up to {} bytes{changes}{leases}",
-        wish.mode,
+        "mode {}, {shards} shard{} by {}, {} replica{}, reads {}{acknowledged}{merge}{durability}, values up to {} bytes{changes}{leases}",
+        spec.mode,
         if shards == 1 { "" } else { "s" },
-        wish.shard_by,
-        wish.replicas,
-        if wish.replicas == 1 { "" } else { "s" },
-        level_text(&wish),
-        wish.value_bytes_max,
+        spec.shard_by,
+        spec.replicas,
+        if spec.replicas == 1 { "" } else { "s" },
+        level_text(&spec),
+        spec.value_bytes_max,
     )
 }
 
 /// The part of the keyspace a shard holds, for people: keys by range, hashes in hexadecimal.
 pub fn range_text(keyspace: &KeyspaceDescription, shard: &ShardDescription) -> String {
-    let is_hash = keyspace.wish.as_ref().is_some_and(|wish| wish.shard_by == "hash");
+    let is_hash = keyspace.wish.as_ref().is_some_and(|spec| spec.shard_by == "hash");
     let point = |bytes: &[u8]| {
         if is_hash {
             return bytes.iter().take(2).map(|byte| format!("{byte:02x}")).collect::<String>();
         }
         let text = escaped(bytes);
-        match text.char_indices().nth(POINT_LETTERS_MAX) {
+        match text.char_indices().nth(POINT_CHARS_MAX) {
             Some((cut, _)) => format!("{}…", &text[..cut]),
             None => text,
         }
@@ -116,10 +116,13 @@ pub fn range_text(keyspace: &KeyspaceDescription, shard: &ShardDescription) -> S
 }
 
 /// One row per shard; what is not as wished is marked.
-pub fn shards_table<'a>(keyspaces: impl IntoIterator<Item = &'a KeyspaceDescription>, facts: &Facts<'_>) -> String {
+pub fn shards_table<'a>(
+    keyspaces: impl IntoIterator<Item = &'a KeyspaceDescription>,
+    statuses: &ShardStatuses<'_>,
+) -> String {
     let mut rows = Vec::new();
     for keyspace in keyspaces {
-        rows.extend(keyspace.shards.iter().map(|shard| row(keyspace, shard, facts)));
+        rows.extend(keyspace.shards.iter().map(|shard| row(keyspace, shard, statuses)));
     }
     table(
         [
@@ -141,31 +144,31 @@ pub fn shards_table<'a>(keyspaces: impl IntoIterator<Item = &'a KeyspaceDescript
     )
 }
 
-fn row(keyspace: &KeyspaceDescription, shard: &ShardDescription, facts: &Facts<'_>) -> [String; 13] {
-    let replicas = facts.of_shard(shard.id);
-    let leader = facts.leader(shard.id).or(shard.leader);
-    let leads = |node: u64| replicas.iter().find(|fact| fact.node == node).map(|fact| fact.replica);
-    let shown = leader.and_then(leads).or_else(|| replicas.first().map(|fact| fact.replica));
-    let staleness = replicas.iter().map(|fact| fact.replica.staleness_ms).max().flatten();
-    let is_unknown = replicas.iter().any(|fact| fact.replica.staleness_ms.is_none());
+fn row(keyspace: &KeyspaceDescription, shard: &ShardDescription, statuses: &ShardStatuses<'_>) -> [String; 13] {
+    let replicas = statuses.of_shard(shard.id);
+    let leader = statuses.leader(shard.id).or(shard.leader);
+    let leads = |node: u64| replicas.iter().find(|entry| entry.node == node).map(|entry| entry.replica);
+    let shown = leader.and_then(leads).or_else(|| replicas.first().map(|entry| entry.replica));
+    let staleness = replicas.iter().map(|entry| entry.replica.staleness_ms).max().flatten();
+    let is_unknown = replicas.iter().any(|entry| entry.replica.staleness_ms.is_none());
     // In ap nobody should lead, and nobody does.
-    let is_led_as_wished = leader.unwrap_or_default() == shard.leader_wish;
-    let is_as_wished = facts.differences(keyspace, shard).is_empty();
+    let has_preferred_leader = leader.unwrap_or_default() == shard.leader_wish;
+    let is_as_desired = statuses.differences(keyspace, shard).is_empty();
     [
         shard.id.to_string(),
         keyspace.name.clone(),
         range_text(keyspace, shard),
         shard.state.clone(),
-        format!("{}{}", or_dash(leader), if is_led_as_wished { "" } else { "!" }),
+        format!("{}{}", or_dash(leader), if has_preferred_leader { "" } else { "!" }),
         shard.replicas.iter().map(node_text).collect::<Vec<_>>().join(","),
-        facts.bytes(shard.id).map_or_else(|| "-".to_owned(), text::bytes),
+        statuses.bytes(shard.id).map_or_else(|| "-".to_owned(), text::bytes),
         shown.map_or_else(|| "-".to_owned(), position_text),
         staleness_text(staleness.filter(|_| !is_unknown)),
         // A replica of ap has no settings of its own: what the map says holds.
         shown.map(|replica| replica.epoch).filter(|epoch| *epoch > 0).unwrap_or(shard.epoch).to_string(),
         shown.map_or_else(|| "-".to_owned(), |replica| text_or_dash(&replica.changes)),
         shown.map_or("-", |replica| if replica.leases { "yes" } else { "no" }).to_owned(),
-        if is_as_wished { String::new() } else { "!".to_owned() },
+        if is_as_desired { String::new() } else { "!".to_owned() },
     ]
 }
 
@@ -179,23 +182,23 @@ fn node_text(replica: &ShardReplica) -> String {
     format!("{mark}{}", replica.node)
 }
 
-/// Everything that is known of a keyspace; with `facts` what its replicas are, too.
-pub fn keyspace_json(keyspace: &KeyspaceDescription, facts: Option<&Facts<'_>>) -> Value {
-    let wish = keyspace.wish.clone().unwrap_or_default();
+/// Everything that is known of a keyspace; with `statuses` what its replicas are, too.
+pub fn keyspace_json(keyspace: &KeyspaceDescription, statuses: Option<&ShardStatuses<'_>>) -> Value {
+    let spec = keyspace.wish.clone().unwrap_or_default();
     let shard = |shard: &ShardDescription| {
         let mut document = shard_json(shard);
-        if let Some(facts) = facts {
-            let replicas = facts.of_shard(shard.id).iter();
-            document["leader"] = json!(facts.leader(shard.id).or(shard.leader));
-            document["bytes"] = json!(facts.bytes(shard.id));
+        if let Some(statuses) = statuses {
+            let replicas = statuses.of_shard(shard.id).iter();
+            document["leader"] = json!(statuses.leader(shard.id).or(shard.leader));
+            document["bytes"] = json!(statuses.bytes(shard.id));
             document["fact"] = replicas
-                .map(|fact| {
-                    let mut replica = replica_json(fact.replica);
-                    replica["node"] = json!(fact.node);
+                .map(|entry| {
+                    let mut replica = replica_json(entry.replica);
+                    replica["node"] = json!(entry.node);
                     replica
                 })
                 .collect();
-            document["differences"] = json!(facts.differences(keyspace, shard));
+            document["differences"] = json!(statuses.differences(keyspace, shard));
         }
         document
     };
@@ -205,20 +208,20 @@ pub fn keyspace_json(keyspace: &KeyspaceDescription, facts: Option<&Facts<'_>>) 
         "map_revision": keyspace.map_revision,
         "created_ms": keyspace.created_ms,
         "wish": {
-            "mode": wish.mode,
-            "shard_by": wish.shard_by,
-            "shards": wish.shards,
-            "split_at": wish.split_at.iter().map(|point| bytes_json(point)).collect::<Vec<_>>(),
-            "replicas": wish.replicas,
-            "read_level": level_text(&wish),
-            "write_ack": write_ack(&wish),
-            "merge": (!wish.merge.is_empty()).then_some(&wish.merge),
-            "interval_ms": wish.interval_ms,
-            "value_bytes_max": wish.value_bytes_max,
-            "changes": (!wish.changes.is_empty()).then_some(&wish.changes),
-            "leases": wish.leases,
+            "mode": spec.mode,
+            "shard_by": spec.shard_by,
+            "shards": spec.shards,
+            "split_at": spec.split_at.iter().map(|point| bytes_json(point)).collect::<Vec<_>>(),
+            "replicas": spec.replicas,
+            "read_level": level_text(&spec),
+            "write_ack": write_ack(&spec),
+            "merge": (!spec.merge.is_empty()).then_some(&spec.merge),
+            "interval_ms": spec.interval_ms,
+            "value_bytes_max": spec.value_bytes_max,
+            "changes": (!spec.changes.is_empty()).then_some(&spec.changes),
+            "leases": spec.leases,
         },
-        "lost_updates": facts.filter(|_| is_last_writer_wins(keyspace)).map(|facts| facts.lost_updates(keyspace)),
+        "lost_updates": statuses.filter(|_| is_last_writer_wins(keyspace)).map(|statuses| statuses.lost_updates(keyspace)),
         "shards": keyspace.shards.iter().map(shard).collect::<Vec<_>>(),
     })
 }

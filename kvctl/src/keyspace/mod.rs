@@ -8,9 +8,9 @@ mod wish;
 
 use crate::{
     TIMEOUT_DEFAULT, TIMEOUT_LONG,
-    args::{Alter, Create, DropKeyspace, Form, Globals, Keyspace},
+    args::{Alter, Create, DropKeyspace, Globals, Keyspace, OutputFormat},
     client,
-    exit::{NotFound, Usage, complain},
+    exit::{NotFound, Usage, print_stderr},
     output::Output,
     table::table,
 };
@@ -36,12 +36,12 @@ pub async fn run(globals: &Globals, output: &Output, command: Keyspace) -> anyho
 
 /// Whether it is of mode ap.
 pub fn is_leaderless(keyspace: &KeyspaceDescription) -> bool {
-    keyspace.wish.as_ref().is_some_and(|wish| wish.mode == Mode::Ap.as_str())
+    keyspace.wish.as_ref().is_some_and(|spec| spec.mode == Mode::Ap.as_str())
 }
 
 /// Its merge rule, if that is another one than the last writer's: rows of a file mean something else there.
 pub fn merge_rule(keyspace: &KeyspaceDescription) -> Option<&str> {
-    keyspace.wish.as_ref().map(|wish| wish.merge.as_str()).filter(|rule| !["", MergeRule::Lww.as_str()].contains(rule))
+    keyspace.wish.as_ref().map(|spec| spec.merge.as_str()).filter(|rule| !["", MergeRule::Lww.as_str()].contains(rule))
 }
 
 /// The keyspace of that name.
@@ -66,14 +66,14 @@ pub async fn target(admin: &Admin, name: &str) -> anyhow::Result<KeyspaceDescrip
 async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::Result<ExitCode> {
     let name = create.keyspace.name.clone();
     let options = create.wish.options.to_options();
-    let wish = wish::of_create(create).map_err(Usage)?;
+    let spec = wish::of_create(create).map_err(Usage)?;
     let timeout = globals.timeout.unwrap_or(TIMEOUT_LONG);
     let admin = client(globals, TIMEOUT_LONG)?.admin();
-    let created = admin.create_keyspace_with(&name, wish, options.clone()).await?;
+    let created = admin.create_keyspace_with(&name, spec, options.clone()).await?;
     let ready = ready::wait(&admin, created, timeout, output).await?;
-    match output.form {
-        Form::Json => output.json(&options::add_to(keyspace_json(&ready, None), &options))?,
-        Form::Table | Form::Raw => {
+    match output.format {
+        OutputFormat::Json => output.json(&options::add_to(keyspace_json(&ready, None), &options))?,
+        OutputFormat::Table | OutputFormat::Raw => {
             let shards = ready.shards.len();
             let plural = if shards == 1 { "" } else { "s" };
             let how = if is_leaderless(&ready) { "ready" } else { "ready and led" };
@@ -85,21 +85,21 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
 
 async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Result<ExitCode> {
     let options = alter.wish.options.to_options();
-    let wish = wish::of_alter(alter.wish, alter.replicas).map_err(Usage)?;
+    let spec = wish::of_alter(alter.wish, alter.replicas).map_err(Usage)?;
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
-    let altered = admin.alter_keyspace_with(&alter.keyspace.name, wish, options.clone()).await?;
+    let altered = admin.alter_keyspace_with(&alter.keyspace.name, spec, options.clone()).await?;
     // The change is made: a failure to read the other options back must not hide that.
     let options = options::of(&admin, &altered.name).await.unwrap_or(options);
-    match output.form {
-        Form::Json => output.json(&options::add_to(keyspace_json(&altered, None), &options))?,
-        Form::Table | Form::Raw => {
-            let settings = describe::wish_text(&altered) + &options::text(&options);
+    match output.format {
+        OutputFormat::Json => output.json(&options::add_to(keyspace_json(&altered, None), &options))?,
+        OutputFormat::Table | OutputFormat::Raw => {
+            let settings = describe::spec_text(&altered) + &options::text(&options);
             output.line(&format!("altered {} (id {}): {settings}", altered.name, altered.id))?;
         }
     }
     let is_changing = |count| altered.shards.iter().any(|shard| shard.replicas.len() != count as usize);
     if alter.replicas.is_some_and(is_changing) && !output.quiet {
-        complain(&format!(
+        print_stderr(&format!(
             "note: the balancer adds or removes the replicas in the background; `kvctl keyspace describe {}` shows them",
             altered.name
         ));
@@ -109,24 +109,24 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
 
 async fn list(globals: &Globals, output: &Output) -> anyhow::Result<ExitCode> {
     let keyspaces = client(globals, TIMEOUT_DEFAULT)?.admin().keyspaces(&[]).await?;
-    if output.form == Form::Json {
+    if output.format == OutputFormat::Json {
         let keyspaces: Vec<Value> = keyspaces.iter().map(|keyspace| keyspace_json(keyspace, None)).collect();
         output.json(&json!({ "keyspaces": keyspaces }))?;
         return Ok(ExitCode::SUCCESS);
     }
     let rows = keyspaces.iter().map(|keyspace| {
-        let wish = keyspace.wish.clone().unwrap_or_default();
+        let spec = keyspace.wish.clone().unwrap_or_default();
         let ready = keyspace.shards.iter().filter(|shard| shard.state == "ready").count();
         [
             keyspace.name.clone(),
             keyspace.id.to_string(),
-            wish.mode.clone(),
-            wish.shard_by.clone(),
+            spec.mode.clone(),
+            spec.shard_by.clone(),
             keyspace.shards.len().to_string(),
             ready.to_string(),
-            wish.replicas.to_string(),
-            describe::level_text(&wish),
-            describe::write_ack(&wish).to_owned(),
+            spec.replicas.to_string(),
+            describe::level_text(&spec),
+            describe::write_ack(&spec).to_owned(),
         ]
     });
     let header = ["KEYSPACE", "ID", "MODE", "SHARD BY", "SHARDS", "READY", "REPLICAS", "READ LEVEL", "WRITE ACK"];
@@ -140,9 +140,9 @@ async fn drop_keyspace(globals: &Globals, output: &Output, drop: DropKeyspace) -
         confirm(name)?;
     }
     let id = client(globals, TIMEOUT_DEFAULT)?.admin().drop_keyspace(name).await?;
-    match output.form {
-        Form::Json => output.json(&json!({ "name": name, "id": id, "dropped": true }))?,
-        Form::Table | Form::Raw => output.line(&format!("dropped {name} (id {id})"))?,
+    match output.format {
+        OutputFormat::Json => output.json(&json!({ "name": name, "id": id, "dropped": true }))?,
+        OutputFormat::Table | OutputFormat::Raw => output.line(&format!("dropped {name} (id {id})"))?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -152,7 +152,7 @@ fn confirm(name: &str) -> anyhow::Result<()> {
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Err(Usage(format!("dropping {name} drops everything in it: say --yes")).into());
     }
-    complain(&format!("dropping {name} drops everything in it. Type its name to go on:"));
+    print_stderr(&format!("dropping {name} drops everything in it. Type its name to go on:"));
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
     if line.trim_end_matches(['\r', '\n']) == name {
@@ -163,7 +163,7 @@ fn confirm(name: &str) -> anyhow::Result<()> {
 
 async fn capabilities(globals: &Globals, output: &Output) -> anyhow::Result<ExitCode> {
     let rows = client(globals, TIMEOUT_DEFAULT)?.admin().capabilities().await?;
-    if output.form == Form::Json {
+    if output.format == OutputFormat::Json {
         let rows: Vec<Value> =
             rows.iter().map(|row| json!({ "feature": row.feature, "cp": row.cp, "ap": row.ap })).collect();
         output.json(&json!({ "capabilities": rows }))?;

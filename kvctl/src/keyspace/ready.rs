@@ -1,8 +1,8 @@
 //! Waiting until every shard of a new keyspace is ready and led; in ap, until its replicas are made.
 
 use crate::{
-    exit::{NotYet, complain},
-    facts::Facts,
+    exit::{Incomplete, print_stderr},
+    facts::ShardStatuses,
     output::Output,
 };
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -15,7 +15,7 @@ use std::{
 use tokio::time::{Instant, sleep};
 
 /// How often the cluster is asked how far it is.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub async fn wait(
     admin: &Admin,
@@ -36,13 +36,13 @@ pub async fn wait(
         if Instant::now() >= deadline {
             progress.bar.finish_and_clear();
             let (name, shards) = (&keyspace.name, keyspace.shards.len());
-            return Err(NotYet(format!(
+            return Err(Incomplete(format!(
                 "{name} is created, and after {timeout:?} {ready} of {shards} shards are ready: `kvctl keyspace \
                  describe {name}` shows how it goes on"
             ))
             .into());
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
         match super::find(admin, &keyspace.name).await {
             Ok(found) => keyspace = found,
             // A node may be a moment behind; the deadline decides.
@@ -55,16 +55,16 @@ async fn count_ready(admin: &Admin, keyspace: &KeyspaceDescription) -> usize {
     let ready = || keyspace.shards.iter().filter(|shard| shard.state == "ready");
     if super::is_leaderless(keyspace) {
         let reports = admin.node_status().await;
-        let facts = Facts::of(&reports);
-        return ready().filter(|shard| facts.is_held(shard)).count();
+        let statuses = ShardStatuses::of(&reports);
+        return ready().filter(|shard| statuses.is_held(shard)).count();
     }
     if ready().all(|shard| shard.leader.is_some()) {
         return ready().count();
     }
     // The node asked may hold no replica of a shard: then its nodes know who leads.
     let reports = admin.node_status().await;
-    let facts = Facts::of(&reports);
-    ready().filter(|shard| shard.leader.is_some() || facts.leader(shard.id).is_some()).count()
+    let statuses = ShardStatuses::of(&reports);
+    ready().filter(|shard| shard.leader.is_some() || statuses.leader(shard.id).is_some()).count()
 }
 
 /// A bar on a terminal, lines elsewhere.
@@ -88,7 +88,7 @@ impl Progress {
     fn show(&self, ready: usize, shards: usize) {
         self.bar.set_position(ready as u64);
         if self.has_lines && self.shown.replace(Some(ready)) != Some(ready) {
-            complain(&format!("{ready} of {shards} shards ready"));
+            print_stderr(&format!("{ready} of {shards} shards ready"));
         }
     }
 }

@@ -3,7 +3,7 @@
 //! **Invariant.** What this build cannot be is refused before anything is sent, with the nearest thing that works.
 //! Whether the cluster can be it, the cluster says.
 
-use crate::args::{Create, Wish};
+use crate::args::{Create, KeyspaceFlags};
 use kvorum_api::{MergeRule, Mode, capabilities::offer_of_level, placement::SHARDS_MAX, proto::KeyspaceWish};
 use kvorum_client::ReadLevel;
 use std::os::unix::ffi::OsStringExt;
@@ -30,30 +30,30 @@ pub fn of_create(create: Create) -> Result<KeyspaceWish, String> {
     } else {
         check_splits(&split_at, shards)?;
     }
-    let mut wish = common(create.wish)?;
-    wish.replicas = create.replicas.unwrap_or(0);
-    wish.mode = create.mode;
-    wish.merge = create.merge.unwrap_or_default();
-    wish.interval_ms = create.durability;
-    wish.shard_by = shard_by.to_owned();
-    wish.shards = shards.unwrap_or(0);
-    wish.split_at = split_at.into_iter().map(Into::into).collect();
-    Ok(wish)
+    let mut spec = common(create.wish)?;
+    spec.replicas = create.replicas.unwrap_or(0);
+    spec.mode = create.mode;
+    spec.merge = create.merge.unwrap_or_default();
+    spec.interval_ms = create.durability;
+    spec.shard_by = shard_by.to_owned();
+    spec.shards = shards.unwrap_or(0);
+    spec.split_at = split_at.into_iter().map(Into::into).collect();
+    Ok(spec)
 }
 
-pub fn of_alter(wish: Wish, replicas: Option<u32>) -> Result<KeyspaceWish, String> {
-    let has_options = wish.options.to_options() != Default::default();
-    let wish = KeyspaceWish { replicas: replicas.unwrap_or(0), ..common(wish)? };
-    if wish == KeyspaceWish::default() && !has_options {
-        let flags =
+pub fn of_alter(flags: KeyspaceFlags, replicas: Option<u32>) -> Result<KeyspaceWish, String> {
+    let has_options = flags.options.to_options() != Default::default();
+    let flags = KeyspaceWish { replicas: replicas.unwrap_or(0), ..common(flags)? };
+    if flags == KeyspaceWish::default() && !has_options {
+        let flag_names =
             "--replicas, --read-level, --write-ack, --value-bytes-max, --changes, --leases, --columnar or --row-cache";
-        return Err(format!("nothing to alter: say {flags}. Mode and sharding cannot be changed"));
+        return Err(format!("nothing to alter: say {flag_names}. Mode and sharding cannot be changed"));
     }
-    Ok(wish)
+    Ok(flags)
 }
 
-fn common(wish: Wish) -> Result<KeyspaceWish, String> {
-    let (read_level, staleness_ms_max) = match wish.read_level {
+fn common(flags: KeyspaceFlags) -> Result<KeyspaceWish, String> {
+    let (read_level, staleness_ms_max) = match flags.read_level {
         None => ("", 0),
         Some(ReadLevel::Bounded(bound)) => {
             let bound_ms = u32::try_from(bound.as_millis()).map_err(|_too_long| {
@@ -63,17 +63,17 @@ fn common(wish: Wish) -> Result<KeyspaceWish, String> {
         }
         Some(level) => (level.as_str(), 0),
     };
-    let changes = wish.changes.unwrap_or_default();
+    let changes = flags.changes.unwrap_or_default();
     if !["", "keys", "new", "new_and_old", "off"].contains(&changes.as_str()) {
         return Err(format!("--changes {changes:?} is none: use keys, new or new_and_old; in ap also off"));
     }
     Ok(KeyspaceWish {
         read_level: read_level.to_owned(),
         staleness_ms_max,
-        value_bytes_max: wish.value_bytes_max.unwrap_or(0),
+        value_bytes_max: flags.value_bytes_max.unwrap_or(0),
         changes,
-        leases: wish.leases,
-        write_ack: wish.write_ack.map(|ack| ack.to_string()).unwrap_or_default(),
+        leases: flags.leases,
+        write_ack: flags.write_ack.map(|ack| ack.to_string()).unwrap_or_default(),
         ..KeyspaceWish::default()
     })
 }
@@ -94,9 +94,9 @@ fn check_mode(create: &Create) -> Result<(), String> {
                     --mode ap"
             .to_owned());
     }
-    if let Some(word) = &create.merge {
-        match MergeRule::parse(word) {
-            None => return Err(format!("--merge {word:?} is none: use lww, siblings, counter or set")),
+    if let Some(name) = &create.merge {
+        match MergeRule::parse(name) {
+            None => return Err(format!("--merge {name:?} is none: use lww, siblings, counter or set")),
             Some(rule) if mode == Mode::Cp => {
                 let problem =
                     "a cp keyspace agrees on every write, and has nothing to merge: leave it out, or use --mode ap";
@@ -168,22 +168,22 @@ mod tests {
     }
 
     #[test]
-    fn flags_become_a_wish() {
-        let wish = created("--shard-by hash:8 --replicas 3 --read-level bounded:200ms --changes new --leases").unwrap();
-        assert_eq!((wish.mode.as_str(), wish.shard_by.as_str(), wish.shards, wish.replicas), ("cp", "hash", 8, 3));
-        assert_eq!((wish.read_level.as_str(), wish.staleness_ms_max), ("bounded", 200));
-        assert_eq!((wish.changes.as_str(), wish.leases), ("new", Some(true)));
-        let wish = created("--split-at g --split-at p --value-bytes-max 2MiB").unwrap();
-        assert_eq!((wish.shard_by.as_str(), wish.split_at.len(), wish.shards), ("range", 2, 0));
-        assert_eq!((wish.value_bytes_max, wish.leases), (2 << 20, None));
+    fn flags_become_a_spec() {
+        let spec = created("--shard-by hash:8 --replicas 3 --read-level bounded:200ms --changes new --leases").unwrap();
+        assert_eq!((spec.mode.as_str(), spec.shard_by.as_str(), spec.shards, spec.replicas), ("cp", "hash", 8, 3));
+        assert_eq!((spec.read_level.as_str(), spec.staleness_ms_max), ("bounded", 200));
+        assert_eq!((spec.changes.as_str(), spec.leases), ("new", Some(true)));
+        let spec = created("--split-at g --split-at p --value-bytes-max 2MiB").unwrap();
+        assert_eq!((spec.shard_by.as_str(), spec.split_at.len(), spec.shards), ("range", 2, 0));
+        assert_eq!((spec.value_bytes_max, spec.leases), (2 << 20, None));
         assert_eq!(created("--shard-by hash --shards 4").unwrap().shards, 4);
         assert_eq!(created("--mode ap --merge set").unwrap().merge, "set");
-        let wish = created("--mode ap --write-ack one --read-level quorum").unwrap();
-        assert_eq!((wish.mode.as_str(), wish.write_ack.as_str(), wish.read_level.as_str()), ("ap", "one", "quorum"));
+        let spec = created("--mode ap --write-ack one --read-level quorum").unwrap();
+        assert_eq!((spec.mode.as_str(), spec.write_ack.as_str(), spec.read_level.as_str()), ("ap", "one", "quorum"));
     }
 
     #[test]
-    fn what_cannot_be_is_refused_with_the_nearest_thing_that_works() {
+    fn invalid_flags_are_rejected_with_nearest_alternative() {
         let refusals = [
             ("--mode eventual", "ap (answers first)"),
             ("--write-ack one", "--mode ap"),
@@ -211,9 +211,9 @@ mod tests {
     }
 
     #[test]
-    fn an_alteration_alters_something() {
-        assert!(of_alter(Wish::default(), None).unwrap_err().contains("nothing to alter"));
-        let wish = of_alter(Wish { leases: Some(false), ..Wish::default() }, None).unwrap();
-        assert_eq!(wish.leases, Some(false));
+    fn alter_requires_at_least_one_change() {
+        assert!(of_alter(KeyspaceFlags::default(), None).unwrap_err().contains("nothing to alter"));
+        let spec = of_alter(KeyspaceFlags { leases: Some(false), ..KeyspaceFlags::default() }, None).unwrap();
+        assert_eq!(spec.leases, Some(false));
     }
 }

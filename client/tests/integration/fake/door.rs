@@ -1,6 +1,6 @@
 //! The doors of the scripted cluster: services that consult the script first.
 
-use super::{Fault, Seen, Told, World, shard::Frame};
+use super::{FakeState, Fault, ScriptedError, SeenRequest, shard::WireWrite};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
@@ -13,43 +13,43 @@ use tonic::{Code, Request, Response, Status};
 use tonic_types::{ErrorInfo, StatusExt as _};
 
 #[derive(Clone)]
-pub struct Door {
+pub struct FakeNode {
     pub node: usize,
-    pub world: Arc<Mutex<World>>,
+    pub world: Arc<Mutex<FakeState>>,
     /// Held by every task of this node.
     pub alive: Arc<()>,
 }
 
-impl Told {
+impl ScriptedError {
     pub fn status(&self) -> Status {
         let nothing: [(String, String); 0] = [];
         let mut info = ErrorInfo::new(self.reason, "kvorum", nothing);
-        info.metadata.extend(self.metadata.iter().map(|(name, word)| ((*name).to_owned(), (*word).to_owned())));
+        info.metadata.extend(self.metadata.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
         Status::with_error_details_vec(self.code, self.message, [info.into()])
     }
 }
 
 fn malformed(field: &'static str) -> Status {
     let metadata = [("effect", "none"), ("retry", "never"), ("field", field)];
-    Told::new(Code::InvalidArgument, "MALFORMED", &metadata).status()
+    ScriptedError::new(Code::InvalidArgument, "MALFORMED", &metadata).status()
 }
 
-fn lost() -> Status {
+fn connection_lost() -> Status {
     Status::unavailable("connection lost by the script")
 }
 
-impl Door {
-    fn note(&self, seen: Seen) {
-        self.world.lock().seen.push(Seen { node: self.node, ..seen });
+impl FakeNode {
+    fn record(&self, seen: SeenRequest) {
+        self.world.lock().seen.push(SeenRequest { node: self.node, ..seen });
     }
 
     /// A frozen node takes the connection and answers nothing.
-    async fn thaw(&self) {
+    async fn hang_if_frozen(&self) {
         let is_frozen = {
             let mut world = self.world.lock();
             let is_frozen = world.frozen.contains(&self.node);
             if is_frozen {
-                world.asked_frozen.push(self.node);
+                world.frozen_requests.push(self.node);
             }
             is_frozen
         };
@@ -62,8 +62,11 @@ impl Door {
     fn check(&self, header: &proto::RequestHeader, key: &Bytes) -> Result<(), Status> {
         let mut world = self.world.lock();
         if !world.keyspaces.iter().any(|(name, _)| *name == header.keyspace) {
-            let told = Told::new(Code::NotFound, "UNKNOWN_KEYSPACE", &[("effect", "none"), ("retry", "never")]);
-            return Err(Told { message: "unknown keyspace: this cluster has default, orders", ..told }.status());
+            let error =
+                ScriptedError::new(Code::NotFound, "UNKNOWN_KEYSPACE", &[("effect", "none"), ("retry", "never")]);
+            return Err(
+                ScriptedError { message: "unknown keyspace: this cluster has default, orders", ..error }.status()
+            );
         }
         if !header.session_token.is_empty() {
             let token = SessionToken::decode(&header.session_token).unwrap();
@@ -72,20 +75,21 @@ impl Door {
             }
         }
         if (header.stamp >> 16) > (world.stamp_of(self.node) >> 16) + 500 {
-            let told = Told::new(Code::InvalidArgument, "STAMP_AHEAD", &[("effect", "none"), ("retry", "never")]);
-            return Err(told.status());
+            let error =
+                ScriptedError::new(Code::InvalidArgument, "STAMP_AHEAD", &[("effect", "none"), ("retry", "never")]);
+            return Err(error.status());
         }
         let id = world.shard_of(key).id;
         let shard = world.shards.iter().find(|shard| shard.id == id).unwrap();
         if header.epoch != 0 && header.epoch < shard.epoch {
             let entry = STANDARD.encode(self.shard(&world, id).encode_to_vec()).leak() as &str;
             let metadata = [("effect", "none"), ("retry", "elsewhere"), ("shard_entry", entry)];
-            return Err(Told::new(Code::FailedPrecondition, "STALE_EPOCH", &metadata).status());
+            return Err(ScriptedError::new(Code::FailedPrecondition, "STALE_EPOCH", &metadata).status());
         }
         Ok(())
     }
 
-    fn shard(&self, world: &World, id: u64) -> proto::Shard {
+    fn shard(&self, world: &FakeState, id: u64) -> proto::Shard {
         let shard = world.shards.iter().find(|shard| shard.id == id).unwrap();
         let replica = |(node, address): (usize, &String)| {
             let id = node as u64 + 1;
@@ -103,9 +107,9 @@ impl Door {
         }
     }
 
-    fn not_led(&self, code: Code, reason: &'static str, shard: u64) -> Status {
+    fn redirect(&self, code: Code, reason: &'static str, shard: u64) -> Status {
         let world = self.world.lock();
-        let mut status = Told::new(code, reason, &[("effect", "none"), ("retry", "elsewhere")]);
+        let mut status = ScriptedError::new(code, reason, &[("effect", "none"), ("retry", "elsewhere")]);
         if let (Some(leader), true) = (world.leader_of(shard), world.hints) {
             let address: &'static str = world.addresses[leader].clone().leak();
             status
@@ -119,7 +123,7 @@ impl Door {
         if self.world.lock().leader_of(shard) == Some(self.node) {
             return Ok(());
         }
-        Err(self.not_led(Code::FailedPrecondition, "NOT_LEADER", shard))
+        Err(self.redirect(Code::FailedPrecondition, "NOT_LEADER", shard))
     }
 
     pub fn next_fault(&self) -> Option<Fault> {
@@ -128,22 +132,22 @@ impl Door {
 
     pub async fn write(
         &self,
-        what: &'static str,
+        method: &'static str,
         header: proto::RequestHeader,
-        frame: Frame,
+        frame: WireWrite,
         deadline_ms: u64,
     ) -> Result<proto::WriteReply, Status> {
-        self.thaw().await;
+        self.hang_if_frozen().await;
         let key = operation_key(&frame.operations[0]).clone();
         let shard = self.world.lock().shard_of(&key).id;
-        self.note(Seen {
-            what,
+        self.record(SeenRequest {
+            method,
             shard,
             sequence: frame.id.as_ref().map_or(0, |id| id.sequence),
             lowest: frame.id.as_ref().map_or(0, |id| id.lowest_unanswered),
             deadline_sent: deadline_ms > 0,
             deadline_ms,
-            ..Seen::of(&header)
+            ..SeenRequest::of(&header)
         });
         let apply = || {
             let mut world = self.world.lock();
@@ -151,31 +155,32 @@ impl Door {
             let shard = world.shard_of(&key);
             let reply = shard.write(&frame).map_err(|_expired| {
                 let metadata = [("effect", "unknown"), ("retry", "never")];
-                Told::new(Code::FailedPrecondition, "REQUEST_ID_EXPIRED", &metadata).status()
+                ScriptedError::new(Code::FailedPrecondition, "REQUEST_ID_EXPIRED", &metadata).status()
             })?;
             let receipt = shard.receipt(self.node, keyspace, stamp);
             let receipt = proto::Receipt { ack: "majority".to_owned(), durable_replicas: 2, ..receipt };
             Ok(proto::WriteReply { receipt: Some(receipt), ..reply })
         };
-        if let Some(left) = self.world.lock().refuses_batches_after.as_mut().filter(|_| what == "batch") {
+        if let Some(left) = self.world.lock().refuses_batches_after.as_mut().filter(|_| method == "batch") {
             if *left == 0 {
-                let told = Told::new(Code::PermissionDenied, "SCRIPTED", &[("effect", "none"), ("retry", "never")]);
-                return Err(told.status());
+                let error =
+                    ScriptedError::new(Code::PermissionDenied, "SCRIPTED", &[("effect", "none"), ("retry", "never")]);
+                return Err(error.status());
             }
             *left -= 1;
         }
         match self.next_fault() {
             None | Some(Fault::BreakScan | Fault::IdleScan(..)) => {}
-            Some(Fault::Refuse(told)) => return Err(told.status()),
-            Some(Fault::RefuseLate(after, told)) => {
+            Some(Fault::Refuse(error)) => return Err(error.status()),
+            Some(Fault::RefuseLate(after, error)) => {
                 tokio::time::sleep(after).await;
-                return Err(told.status());
+                return Err(error.status());
             }
-            Some(Fault::Lose) => return Err(lost()),
-            Some(Fault::ApplyThenLose) => return apply().and(Err(lost())),
+            Some(Fault::Lose) => return Err(connection_lost()),
+            Some(Fault::ApplyThenLose) => return apply().and(Err(connection_lost())),
             Some(Fault::Hold) => {
                 self.world.lock().held.push((shard, frame.clone()));
-                return Err(lost());
+                return Err(connection_lost());
             }
             Some(Fault::Hang) => return std::future::pending().await,
             Some(Fault::ApplyThenHang) => {
@@ -198,27 +203,27 @@ impl Door {
         level: Option<&proto::ReadLevel>,
     ) -> Result<proto::Receipt, Status> {
         match self.next_fault() {
-            Some(Fault::Refuse(told) | Fault::RefuseLate(_, told)) => return Err(told.status()),
+            Some(Fault::Refuse(error) | Fault::RefuseLate(_, error)) => return Err(error.status()),
             Some(Fault::Hang | Fault::ApplyThenHang) => return std::future::pending().await,
-            Some(Fault::Lose | Fault::ApplyThenLose | Fault::Hold) => return Err(lost()),
+            Some(Fault::Lose | Fault::ApplyThenLose | Fault::Hold) => return Err(connection_lost()),
             None | Some(Fault::BreakScan | Fault::IdleScan(..)) => {}
         }
         self.check(header, key)?;
         let shard = self.world.lock().shard_of(key).id;
-        let is_behind = self.world.lock().behind.contains(&self.node);
+        let is_lagging = self.world.lock().lagging.contains(&self.node);
         let (level, staleness_ms) = match level.map_or(read_level::Kind::Default, |level| level.kind()) {
             read_level::Kind::Local => ("local".to_owned(), Some(40)),
             read_level::Kind::Session => {
                 let token = SessionToken::decode(&header.session_token).unwrap();
-                if is_behind && token.shards.keys().any(|seen| seen.0 == shard) {
-                    return Err(self.not_led(Code::FailedPrecondition, "SESSION_NOT_MET", shard));
+                if is_lagging && token.shards.keys().any(|seen| seen.0 == shard) {
+                    return Err(self.redirect(Code::FailedPrecondition, "SESSION_NOT_MET", shard));
                 }
                 ("session".to_owned(), None)
             }
             read_level::Kind::Default if self.world.lock().read_level == "session" => ("session".to_owned(), None),
             read_level::Kind::Bounded => {
-                if is_behind {
-                    return Err(self.not_led(Code::FailedPrecondition, "TOO_STALE", shard));
+                if is_lagging {
+                    return Err(self.redirect(Code::FailedPrecondition, "TOO_STALE", shard));
                 }
                 let bound_ms = level.map_or(0, |level| level.staleness_ms_max);
                 (format!("bounded({bound_ms}ms)"), Some(u64::from(bound_ms)))
@@ -243,16 +248,17 @@ impl Door {
         level: Option<&proto::ReadLevel>,
         deadline_ms: u64,
     ) -> Result<proto::GetReply, Status> {
-        self.thaw().await;
+        self.hang_if_frozen().await;
         let shard = self.world.lock().shard_of(key).id;
-        let asked = level.map_or_else(String::new, |level| format!("{:?}({})", level.kind(), level.staleness_ms_max));
-        self.note(Seen {
-            what: "get",
+        let requested =
+            level.map_or_else(String::new, |level| format!("{:?}({})", level.kind(), level.staleness_ms_max));
+        self.record(SeenRequest {
+            method: "get",
             shard,
             deadline_sent: deadline_ms > 0,
             deadline_ms,
-            level: asked,
-            ..Seen::of(&header)
+            level: requested,
+            ..SeenRequest::of(&header)
         });
         let receipt = self.read(&header, key, level).await?;
         let entry = self.world.lock().shard_of(key).entries.get(key).cloned();
@@ -260,11 +266,11 @@ impl Door {
     }
 }
 
-impl Seen {
+impl SeenRequest {
     fn of(header: &proto::RequestHeader) -> Self {
-        Seen {
+        SeenRequest {
             node: 0,
-            what: "",
+            method: "",
             stamp: header.stamp,
             traceparent: header.traceparent.clone(),
             sequence: 0,
@@ -290,24 +296,25 @@ fn operation_key(operation: &proto::Operation) -> &Bytes {
 }
 
 /// 0: none was sent.
-fn timed<T>(request: &Request<T>) -> u64 {
+fn timeout_flag<T>(request: &Request<T>) -> u64 {
     u64::from(request.metadata().contains_key("grpc-timeout"))
 }
 
 #[tonic::async_trait]
-impl Kv for Door {
+impl Kv for FakeNode {
     async fn handshake(
         &self,
         request: Request<proto::HandshakeRequest>,
     ) -> Result<Response<proto::HandshakeReply>, Status> {
-        self.thaw().await;
+        self.hang_if_frozen().await;
         let request = request.into_inner();
         let mut world = self.world.lock();
         world.handshakes += 1;
         let ids: Vec<u64> = world.shards.iter().map(|shard| shard.id).collect();
         let keyspaces = world.keyspaces.iter().map(|(name, mode)| {
-            let is_asked = request.keyspaces.is_empty() || request.keyspaces.iter().any(|asked| asked == name);
-            let ids = ids.iter().filter(|_| is_asked);
+            let is_requested =
+                request.keyspaces.is_empty() || request.keyspaces.iter().any(|requested| requested == name);
+            let ids = ids.iter().filter(|_| is_requested);
             proto::Keyspace {
                 name: (*name).to_owned(),
                 id: world.keyspace,
@@ -337,54 +344,59 @@ impl Kv for Door {
     }
 
     async fn get(&self, request: Request<proto::GetRequest>) -> Result<Response<proto::GetReply>, Status> {
-        let timed = timed(&request);
+        let timeout_flag = timeout_flag(&request);
         let get = request.into_inner();
         let header = get.header.unwrap_or_default();
-        Ok(Response::new(self.read_key(header, &get.key, get.level.as_ref(), timed).await?))
+        Ok(Response::new(self.read_key(header, &get.key, get.level.as_ref(), timeout_flag).await?))
     }
 
     async fn put(&self, request: Request<proto::PutRequest>) -> Result<Response<proto::WriteReply>, Status> {
-        let timed = timed(&request);
+        let timeout_flag = timeout_flag(&request);
         let put = request.into_inner();
         let operations = vec![proto::Operation { kind: put.put.map(Kind::Put) }];
-        let frame = Frame { id: put.request_id, operations };
-        Ok(Response::new(self.write("put", put.header.unwrap_or_default(), frame, timed).await?))
+        let frame = WireWrite { id: put.request_id, operations };
+        Ok(Response::new(self.write("put", put.header.unwrap_or_default(), frame, timeout_flag).await?))
     }
 
     async fn delete(&self, request: Request<proto::DeleteRequest>) -> Result<Response<proto::WriteReply>, Status> {
-        let timed = timed(&request);
+        let timeout_flag = timeout_flag(&request);
         let delete = request.into_inner();
         let operations = vec![proto::Operation { kind: delete.delete.map(Kind::Delete) }];
-        let frame = Frame { id: delete.request_id, operations };
-        Ok(Response::new(self.write("delete", delete.header.unwrap_or_default(), frame, timed).await?))
+        let frame = WireWrite { id: delete.request_id, operations };
+        Ok(Response::new(self.write("delete", delete.header.unwrap_or_default(), frame, timeout_flag).await?))
     }
 
     async fn increment(
         &self,
         request: Request<proto::IncrementRequest>,
     ) -> Result<Response<proto::WriteReply>, Status> {
-        let timed = timed(&request);
+        let timeout_flag = timeout_flag(&request);
         let increment = request.into_inner();
         let operations = vec![proto::Operation { kind: increment.increment.map(Kind::Increment) }];
-        let frame = Frame { id: increment.request_id, operations };
-        Ok(Response::new(self.write("increment", increment.header.unwrap_or_default(), frame, timed).await?))
+        let frame = WireWrite { id: increment.request_id, operations };
+        Ok(Response::new(self.write("increment", increment.header.unwrap_or_default(), frame, timeout_flag).await?))
     }
 
     async fn batch(&self, request: Request<proto::BatchRequest>) -> Result<Response<proto::WriteReply>, Status> {
-        let timed = timed(&request);
+        let timeout_flag = timeout_flag(&request);
         let batch = request.into_inner();
-        let frame = Frame { id: batch.request_id, operations: batch.operations };
-        Ok(Response::new(self.write("batch", batch.header.unwrap_or_default(), frame, timed).await?))
+        let frame = WireWrite { id: batch.request_id, operations: batch.operations };
+        Ok(Response::new(self.write("batch", batch.header.unwrap_or_default(), frame, timeout_flag).await?))
     }
 
     type ScanStream = Pin<Box<dyn Stream<Item = Result<proto::ScanReply, Status>> + Send>>;
 
     async fn scan(&self, request: Request<proto::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
-        let timed = timed(&request);
+        let timeout_flag = timeout_flag(&request);
         let scan = request.into_inner();
         let header = scan.header.unwrap_or_default();
-        self.thaw().await;
-        self.note(Seen { what: "scan", shard: scan.shard, deadline_sent: timed > 0, ..Seen::of(&header) });
+        self.hang_if_frozen().await;
+        self.record(SeenRequest {
+            method: "scan",
+            shard: scan.shard,
+            deadline_sent: timeout_flag > 0,
+            ..SeenRequest::of(&header)
+        });
         let fault = self.world.lock().faults.get(&self.node).and_then(|faults| faults.front().cloned());
         let (sharding, start) = {
             let world = self.world.lock();
@@ -409,8 +421,8 @@ impl Kv for Door {
         entries.sort_by_key(|entry| sharding.placement_key(&entry.key));
         if !scan.after.is_empty() {
             let after = sharding.placement_key(&scan.after);
-            let is_behind = |placement: Bytes| if scan.reverse { placement < after } else { placement > after };
-            entries.retain(|entry| is_behind(sharding.placement_key(&entry.key)));
+            let is_after = |placement: Bytes| if scan.reverse { placement < after } else { placement > after };
+            entries.retain(|entry| is_after(sharding.placement_key(&entry.key)));
         }
         if scan.reverse {
             entries.reverse();
@@ -421,7 +433,7 @@ impl Kv for Door {
         if scan.keys_only {
             entries.iter_mut().for_each(|entry| entry.value.clear());
         }
-        let parts = entries.chunks(world.entries_a_message.max(1)).map(<[_]>::to_vec);
+        let parts = entries.chunks(world.entries_per_message.max(1)).map(<[_]>::to_vec);
         let mut messages: Vec<Result<proto::ScanReply, Status>> =
             parts.map(|entries| Ok(proto::ScanReply { receipt: None, entries })).collect();
         if messages.is_empty() {
@@ -432,7 +444,7 @@ impl Kv for Door {
         }
         if let Some(Fault::BreakScan) = fault {
             messages.truncate(1);
-            messages.push(Err(lost()));
+            messages.push(Err(connection_lost()));
         }
         let messages = stream::iter(messages);
         if let Some(Fault::IdleScan(count, every)) = fault {

@@ -17,7 +17,7 @@ use kvorum_api::{
     proto::{admin_server::AdminServer, kv_server::KvServer, kv_stream_server::KvStreamServer},
 };
 use parking_lot::Mutex;
-use shard::{Frame, START_MS, Shard};
+use shard::{START_MS, Shard, WireWrite};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::{Arc, Weak},
@@ -30,7 +30,7 @@ use tonic::{Code, transport::server::TcpIncoming};
 #[derive(Clone, Debug)]
 pub enum Fault {
     /// Not applied, and the server says so.
-    Refuse(Told),
+    Refuse(ScriptedError),
     /// Not applied, and the connection says nothing of use.
     Lose,
     /// Applied, and the connection says nothing of use.
@@ -46,29 +46,29 @@ pub enum Fault {
     /// So many messages without anything in them come first in a scan, one each time span.
     IdleScan(usize, Duration),
     /// As [`Fault::Refuse`], after a while.
-    RefuseLate(Duration, Told),
+    RefuseLate(Duration, ScriptedError),
 }
 
 /// An error with our details.
 #[derive(Clone, Debug)]
-pub struct Told {
+pub struct ScriptedError {
     pub code: Code,
     pub reason: &'static str,
     pub message: &'static str,
     pub metadata: Vec<(&'static str, &'static str)>,
 }
 
-impl Told {
+impl ScriptedError {
     pub fn new(code: Code, reason: &'static str, metadata: &[(&'static str, &'static str)]) -> Self {
-        Told { code, reason, message: "told by the script", metadata: metadata.to_vec() }
+        ScriptedError { code, reason, message: "told by the script", metadata: metadata.to_vec() }
     }
 }
 
 /// One write or read as a node saw it.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct SeenRequest {
     pub node: usize,
-    pub what: &'static str,
+    pub method: &'static str,
     pub stamp: u64,
     pub traceparent: String,
     pub sequence: u64,
@@ -82,7 +82,7 @@ pub struct Seen {
     pub ack: String,
 }
 
-pub struct World {
+pub struct FakeState {
     started: Instant,
     pub sharding: Sharding,
     pub shards: Vec<Shard>,
@@ -103,29 +103,29 @@ pub struct World {
     /// How far these nodes' clocks are ahead, milliseconds.
     pub ahead_ms: BTreeMap<usize, u64>,
     /// These replicas have not applied anything yet.
-    pub behind: BTreeSet<usize>,
+    pub lagging: BTreeSet<usize>,
     pub addresses: Vec<String>,
     /// Of reads that name none.
     pub read_level: &'static str,
     pub faults: BTreeMap<usize, VecDeque<Fault>>,
-    pub seen: Vec<Seen>,
-    pub held: Vec<(u64, Frame)>,
+    pub seen: Vec<SeenRequest>,
+    pub held: Vec<(u64, WireWrite)>,
     pub handshakes: usize,
     /// Keyspaces somebody asked to create.
     pub changes: usize,
     pub keyspaces: Vec<(&'static str, &'static str)>,
     /// What was asked to be done to shards.
     pub operators: Vec<kvorum_api::proto::OperatorDescription>,
-    pub entries_a_message: usize,
+    pub entries_per_message: usize,
     /// As many more batches are taken, then each is refused for good.
     pub refuses_batches_after: Option<usize>,
     /// These take connections and answer nothing.
     pub frozen: BTreeSet<usize>,
     /// Who was asked while it was frozen.
-    pub asked_frozen: Vec<usize>,
+    pub frozen_requests: Vec<usize>,
 }
 
-impl World {
+impl FakeState {
     pub fn now_ms(&self) -> u64 {
         START_MS + u64::try_from(self.started.elapsed().as_millis()).unwrap()
     }
@@ -154,14 +154,14 @@ impl World {
 }
 
 pub struct Fake {
-    pub world: Arc<Mutex<World>>,
+    pub world: Arc<Mutex<FakeState>>,
     processes: Vec<Process>,
 }
 
 /// One node's tasks, in a runtime of their own: its end ends the connections too.
 struct Process {
     runtime: Option<Runtime>,
-    door: Weak<()>,
+    alive: Weak<()>,
 }
 
 impl Drop for Process {
@@ -185,7 +185,7 @@ impl Fake {
             listeners.push(std::net::TcpListener::bind("127.0.0.1:0").unwrap());
         }
         let addresses = listeners.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect();
-        let world = World {
+        let world = FakeState {
             started: Instant::now(),
             sharding,
             shards: ranges.into_iter().zip(1..).map(|(range, id)| Shard::new(id, range)).collect(),
@@ -198,7 +198,7 @@ impl Fake {
             offers_stream: true,
             frames: Vec::new(),
             ahead_ms: BTreeMap::new(),
-            behind: BTreeSet::new(),
+            lagging: BTreeSet::new(),
             addresses,
             read_level: "linearizable",
             faults: BTreeMap::new(),
@@ -208,10 +208,10 @@ impl Fake {
             changes: 0,
             keyspaces: vec![("default", "cp"), ("orders", "cp")],
             operators: Vec::new(),
-            entries_a_message: 2,
+            entries_per_message: 2,
             refuses_batches_after: None,
             frozen: BTreeSet::new(),
-            asked_frozen: Vec::new(),
+            frozen_requests: Vec::new(),
         };
         let mut fake = Fake { world: Arc::new(Mutex::new(world)), processes: Vec::new() };
         for (node, listener) in listeners.into_iter().enumerate() {
@@ -222,19 +222,19 @@ impl Fake {
 
     fn serve(&mut self, node: usize, listener: std::net::TcpListener) {
         let alive = Arc::new(());
-        let gone = Arc::downgrade(&alive);
-        let door = door::Door { node, world: self.world.clone(), alive };
+        let weak_alive = Arc::downgrade(&alive);
+        let service = door::FakeNode { node, world: self.world.clone(), alive };
         let server = tonic::transport::Server::builder()
-            .add_service(KvServer::new(door.clone()).max_decoding_message_size(64 << 20))
-            .add_service(KvStreamServer::new(door.clone()).max_decoding_message_size(64 << 20))
-            .add_service(AdminServer::new(door));
+            .add_service(KvServer::new(service.clone()).max_decoding_message_size(64 << 20))
+            .add_service(KvStreamServer::new(service.clone()).max_decoding_message_size(64 << 20))
+            .add_service(AdminServer::new(service));
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         listener.set_nonblocking(true).unwrap();
         let inside = runtime.enter();
         let listener = TcpListener::from_std(listener).unwrap();
         runtime.spawn(async move { server.serve_with_incoming(TcpIncoming::from(listener)).await.unwrap() });
         drop(inside);
-        self.processes.push(Process { runtime: Some(runtime), door: gone });
+        self.processes.push(Process { runtime: Some(runtime), alive: weak_alive });
     }
 
     pub fn address(&self, node: usize) -> String {
@@ -255,7 +255,7 @@ impl Fake {
         if let Some(runtime) = self.processes[node].runtime.take() {
             runtime.shutdown_background();
         }
-        while self.processes[node].door.upgrade().is_some() {
+        while self.processes[node].alive.upgrade().is_some() {
             std::thread::yield_now();
         }
     }
@@ -270,7 +270,7 @@ impl Fake {
     pub fn deliver_held(&self) -> usize {
         let mut world = self.world.lock();
         let held = std::mem::take(&mut world.held);
-        let mut arrive = |(shard, frame): &(u64, Frame)| {
+        let mut arrive = |(shard, frame): &(u64, WireWrite)| {
             let shard = world.shards.iter_mut().find(|known| known.id == *shard).unwrap();
             shard.write(frame).is_ok_and(|reply| reply.applied)
         };
@@ -288,7 +288,7 @@ impl Fake {
         self.world.lock().shards.iter().map(|shard| shard.applied).sum()
     }
 
-    pub fn seen(&self, what: &str) -> Vec<Seen> {
-        self.world.lock().seen.iter().filter(|seen| seen.what == what).cloned().collect()
+    pub fn seen(&self, method: &str) -> Vec<SeenRequest> {
+        self.world.lock().seen.iter().filter(|seen| seen.method == method).cloned().collect()
     }
 }

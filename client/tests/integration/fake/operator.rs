@@ -1,12 +1,12 @@
 //! What an operator is told by the scripted cluster.
 
-use super::{Fault, Told, World, door::Door, recovery};
+use super::{FakeState, Fault, ScriptedError, door::FakeNode, recovery};
 use kvorum_api::proto;
 use proto::admin_server::Admin;
 use tonic::{Code, Request, Response, Status};
 
 #[tonic::async_trait]
-impl Admin for Door {
+impl Admin for FakeNode {
     async fn node_status(
         &self,
         _request: Request<proto::NodeStatusRequest>,
@@ -63,11 +63,11 @@ impl Admin for Door {
         let names = request.into_inner().names;
         // Commands look up their keyspace first: the script is about what they do then.
         if names.is_empty() {
-            self.scripted()?;
+            self.apply_fault()?;
         }
         let world = self.world.lock();
-        let is_asked = |name: &str| names.is_empty() || names.iter().any(|asked| asked == name);
-        let keyspaces = world.keyspaces.iter().filter(|(name, _)| is_asked(name));
+        let is_requested = |name: &str| names.is_empty() || names.iter().any(|requested| requested == name);
+        let keyspaces = world.keyspaces.iter().filter(|(name, _)| is_requested(name));
         let keyspaces = keyspaces.map(|(name, _)| describe(&world, name)).collect();
         Ok(Response::new(proto::ListKeyspacesReply { keyspaces, map_revision: world.revision }))
     }
@@ -100,10 +100,12 @@ impl Admin for Door {
     ) -> Result<Response<proto::KeyspaceDescription>, Status> {
         let request = request.into_inner();
         self.world.lock().changes += 1;
-        self.scripted()?;
+        self.apply_fault()?;
         let mut world = self.world.lock();
         if world.keyspaces.iter().any(|(name, _)| *name == request.name) {
-            return Err(Told::new(Code::AlreadyExists, "EXISTS", &[("effect", "none"), ("retry", "never")]).status());
+            return Err(
+                ScriptedError::new(Code::AlreadyExists, "EXISTS", &[("effect", "none"), ("retry", "never")]).status()
+            );
         }
         world.keyspaces.push((request.name.clone().leak(), "cp"));
         world.revision += 1;
@@ -116,7 +118,7 @@ impl Admin for Door {
     ) -> Result<Response<proto::KeyspaceDescription>, Status> {
         let request = request.into_inner();
         let world = self.world.lock();
-        known(&world, &request.name)?;
+        require_keyspace(&world, &request.name)?;
         Ok(Response::new(proto::KeyspaceDescription { wish: request.wish, ..describe(&world, &request.name) }))
     }
 
@@ -126,7 +128,7 @@ impl Admin for Door {
     ) -> Result<Response<proto::DropKeyspaceReply>, Status> {
         let request = request.into_inner();
         let mut world = self.world.lock();
-        known(&world, &request.name)?;
+        require_keyspace(&world, &request.name)?;
         world.keyspaces.retain(|(name, _)| *name != request.name);
         world.revision += 1;
         Ok(Response::new(proto::DropKeyspaceReply { id: world.keyspace, map_revision: world.revision }))
@@ -138,11 +140,11 @@ impl Admin for Door {
     ) -> Result<Response<proto::ListOperatorsReply>, Status> {
         let request = request.into_inner();
         let world = self.world.lock();
-        let is_asked = |operator: &&proto::OperatorDescription| {
+        let is_requested = |operator: &&proto::OperatorDescription| {
             let is_named = request.ids.is_empty() || request.ids.contains(&operator.id);
             is_named && (request.all || !request.ids.is_empty() || operator.ended_ms.is_none())
         };
-        let operators = world.operators.iter().filter(is_asked).cloned().collect();
+        let operators = world.operators.iter().filter(is_requested).cloned().collect();
         Ok(Response::new(proto::ListOperatorsReply { operators, map_revision: world.revision }))
     }
 
@@ -150,27 +152,27 @@ impl Admin for Door {
         &self,
         request: Request<proto::MoveReplicaRequest>,
     ) -> Result<Response<proto::ChangeReply>, Status> {
-        self.scripted()?;
+        self.apply_fault()?;
         let request = request.into_inner();
         if request.dry_run {
-            return Ok(Response::new(foreseen(&request)));
+            return Ok(Response::new(dry_run_reply(&request)));
         }
         // It waits for its leader until somebody cancels it.
-        Ok(Response::new(self.operate("move", request.shard, (Some(request.from_node), request.to_node), false)))
+        Ok(Response::new(self.add_operator("move", request.shard, (Some(request.from_node), request.to_node), false)))
     }
 
     async fn transfer_leader(
         &self,
         request: Request<proto::TransferLeaderRequest>,
     ) -> Result<Response<proto::ChangeReply>, Status> {
-        self.scripted()?;
+        self.apply_fault()?;
         let request = request.into_inner();
         if request.dry_run {
             return Ok(Response::new(proto::ChangeReply::default()));
         }
         let to = request.to_node.max(1);
         self.world.lock().leaders.insert(request.shard, usize::try_from(to).unwrap() - 1);
-        Ok(Response::new(self.operate("lead", request.shard, (None, to), true)))
+        Ok(Response::new(self.add_operator("lead", request.shard, (None, to), true)))
     }
 
     async fn upgrade_status(
@@ -184,7 +186,7 @@ impl Admin for Door {
         &self,
         _: Request<proto::FinalizeUpgradeRequest>,
     ) -> Result<Response<proto::UpgradeReply>, Status> {
-        self.scripted()?;
+        self.apply_fault()?;
         Ok(Response::new(proto::UpgradeReply { behaviour: 1, newest: 1, ..Default::default() }))
     }
 
@@ -199,7 +201,7 @@ impl Admin for Door {
         &self,
         request: Request<proto::RecoverRequest>,
     ) -> Result<Response<proto::RecoveryDescription>, Status> {
-        self.scripted()?;
+        self.apply_fault()?;
         Ok(Response::new(recovery::description(request.into_inner().lost)))
     }
 
@@ -217,8 +219,8 @@ impl Admin for Door {
     ) -> Result<Response<proto::StartRepairReply>, Status> {
         let request = request.into_inner();
         if !self.world.lock().is_leaderless(&request.keyspace) {
-            let told = Told::new(Code::InvalidArgument, "INVALID", &[("effect", "none"), ("retry", "never")]);
-            return Err(told.status());
+            let error = ScriptedError::new(Code::InvalidArgument, "INVALID", &[("effect", "none"), ("retry", "never")]);
+            return Err(error.status());
         }
         let shards = if request.shards.is_empty() { vec![1] } else { request.shards };
         Ok(Response::new(proto::StartRepairReply { shards }))
@@ -231,7 +233,9 @@ impl Admin for Door {
         let id = request.into_inner().id;
         let mut world = self.world.lock();
         let Some(operator) = world.operators.iter_mut().find(|operator| operator.id == id) else {
-            return Err(Told::new(Code::NotFound, "NOT_FOUND", &[("effect", "none"), ("retry", "never")]).status());
+            return Err(
+                ScriptedError::new(Code::NotFound, "NOT_FOUND", &[("effect", "none"), ("retry", "never")]).status()
+            );
         };
         (operator.state, operator.ended_ms) = ("cancelled".to_owned(), Some(2));
         let operator = Some(operator.clone());
@@ -242,7 +246,7 @@ impl Admin for Door {
         &self,
         request: Request<proto::ChangeNodeRequest>,
     ) -> Result<Response<proto::ChangeReply>, Status> {
-        self.scripted()?;
+        self.apply_fault()?;
         let request = request.into_inner();
         let node = proto::NodeDescription { id: request.node, state: request.state.clone(), ..Default::default() };
         let node = Some(node).filter(|_| request.state != "forgotten" && !request.dry_run);
@@ -251,7 +255,7 @@ impl Admin for Door {
 }
 
 /// What a dry run of a move is told.
-fn foreseen(request: &proto::MoveReplicaRequest) -> proto::ChangeReply {
+fn dry_run_reply(request: &proto::MoveReplicaRequest) -> proto::ChangeReply {
     let one = proto::ForeseenMove {
         shard: request.shard,
         keyspace: "default".to_owned(),
@@ -265,16 +269,16 @@ fn foreseen(request: &proto::MoveReplicaRequest) -> proto::ChangeReply {
     proto::ChangeReply { moves: vec![one], held_up: vec!["shard 9: waits its turn".to_owned()], ..Default::default() }
 }
 
-impl Door {
-    fn operate(&self, task: &str, shard: u64, seats: (Option<u64>, u64), is_done: bool) -> proto::ChangeReply {
+impl FakeNode {
+    fn add_operator(&self, task: &str, shard: u64, nodes: (Option<u64>, u64), is_done: bool) -> proto::ChangeReply {
         let mut world = self.world.lock();
         let operator = proto::OperatorDescription {
             id: world.operators.len() as u64 + 1,
             shard,
             keyspace: "default".to_owned(),
             task: task.to_owned(),
-            from_node: seats.0,
-            to_node: Some(seats.1),
+            from_node: nodes.0,
+            to_node: Some(nodes.1),
             origin: "user".to_owned(),
             cause: "asked for".to_owned(),
             state: if is_done { "done" } else { "running" }.to_owned(),
@@ -288,23 +292,23 @@ impl Door {
     }
 
     /// What the script says of the next request of an operator.
-    fn scripted(&self) -> Result<(), Status> {
+    fn apply_fault(&self) -> Result<(), Status> {
         match self.next_fault() {
-            Some(Fault::Refuse(told)) => Err(told.status()),
+            Some(Fault::Refuse(error)) => Err(error.status()),
             Some(_) => Err(Status::unavailable("connection lost by the script")),
             None => Ok(()),
         }
     }
 }
 
-fn known(world: &World, name: &str) -> Result<(), Status> {
+fn require_keyspace(world: &FakeState, name: &str) -> Result<(), Status> {
     if world.keyspaces.iter().any(|(known, _)| *known == name) {
         return Ok(());
     }
-    Err(Told::new(Code::NotFound, "NOT_FOUND", &[("effect", "none"), ("retry", "never")]).status())
+    Err(ScriptedError::new(Code::NotFound, "NOT_FOUND", &[("effect", "none"), ("retry", "never")]).status())
 }
 
-fn describe(world: &World, name: &str) -> proto::KeyspaceDescription {
+fn describe(world: &FakeState, name: &str) -> proto::KeyspaceDescription {
     proto::KeyspaceDescription {
         name: name.to_owned(),
         id: world.keyspace,

@@ -14,10 +14,10 @@ pub fn forecast(lost: &[u64]) -> proto::RecoveryForecast {
         written_ms: WRITTEN_MS,
         chosen: true,
     };
-    let shard = |shard, fate: &str, survivors| proto::ShardForecast {
+    let shard = |shard, outcome: &str, survivors| proto::ShardForecast {
         shard,
         keyspace: "default".to_owned(),
-        fate: fate.to_owned(),
+        fate: outcome.to_owned(),
         voters: 3,
         lost: lost.len() as u32,
         survivors,

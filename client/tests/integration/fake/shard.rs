@@ -15,7 +15,7 @@ const OUTCOMES_MAX: usize = limits::REQUEST_OUTCOMES_MAX as usize;
 
 /// A write as it was on the wire.
 #[derive(Clone, Debug)]
-pub struct Frame {
+pub struct WireWrite {
     pub id: Option<proto::RequestId>,
     pub operations: Vec<proto::Operation>,
 }
@@ -30,7 +30,7 @@ pub struct Shard {
     pub range: PlacementRange,
     pub epoch: u64,
     pub entries: BTreeMap<Bytes, proto::Entry>,
-    pub floors: BTreeMap<Bytes, u64>,
+    pub watermarks: BTreeMap<Bytes, u64>,
     pub outcomes: BTreeMap<(Bytes, u64), proto::WriteReply>,
     pub index: u64,
     /// How many writes changed something.
@@ -60,34 +60,34 @@ impl Shard {
     }
 
     /// Applies a write once, or answers its first outcome.
-    pub fn write(&mut self, frame: &Frame) -> Result<proto::WriteReply, Expired> {
-        if let Some(id) = &frame.id {
-            let floor = self.floors.entry(id.client.clone()).or_default();
-            *floor = (*floor).max(id.lowest_unanswered);
-            if id.sequence < *floor {
+    pub fn write(&mut self, write: &WireWrite) -> Result<proto::WriteReply, Expired> {
+        if let Some(id) = &write.id {
+            let watermark = self.watermarks.entry(id.client.clone()).or_default();
+            *watermark = (*watermark).max(id.lowest_unanswered);
+            if id.sequence < *watermark {
                 return Err(Expired);
             }
             if let Some(outcome) = self.outcomes.get(&(id.client.clone(), id.sequence)) {
                 return Ok(proto::WriteReply { repeated_request: true, ..outcome.clone() });
             }
         }
-        let reply = self.apply(&frame.operations);
-        if let Some(id) = &frame.id {
+        let reply = self.apply(&write.operations);
+        if let Some(id) = &write.id {
             self.outcomes.insert((id.client.clone(), id.sequence), reply.clone());
-            self.forget(&id.client);
+            self.evict(&id.client);
         }
         Ok(reply)
     }
 
     /// Outcomes below the client's floor, then the oldest of too many: the floor rises above them.
-    fn forget(&mut self, client: &Bytes) {
-        let floor = self.floors.entry(client.clone()).or_default();
-        self.outcomes.retain(|(of, sequence), _| of != client || *sequence >= *floor);
+    fn evict(&mut self, client: &Bytes) {
+        let watermark = self.watermarks.entry(client.clone()).or_default();
+        self.outcomes.retain(|(of, sequence), _| of != client || *sequence >= *watermark);
         let of_client = self.outcomes.keys().filter(|(of, _)| of == client).map(|(_, sequence)| *sequence);
         let (count, lowest) = (of_client.clone().count(), of_client.min());
         if let Some(lowest) = lowest.filter(|_| count > OUTCOMES_MAX) {
             self.outcomes.remove(&(client.clone(), lowest));
-            *floor = (*floor).max(lowest + 1);
+            *watermark = (*watermark).max(lowest + 1);
         }
     }
 
@@ -116,13 +116,13 @@ impl Shard {
             Operation::Increment(increment) => (&increment.key, None, increment.return_previous),
             Operation::Add(_) | Operation::Remove(_) => panic!("nothing is a set here"),
         };
-        let there = self.entries.get(key).cloned();
+        let existing = self.entries.get(key).cloned();
         let failed = |status: Status| proto::OperationResult {
             status: status.into(),
-            previous: there.clone(),
+            previous: existing.clone(),
             ..Default::default()
         };
-        if !condition.is_none_or(|condition| holds(condition, there.as_ref())) {
+        if !condition.is_none_or(|condition| holds(condition, existing.as_ref())) {
             return failed(Status::ConditionFailed);
         }
         let mut number = None;
@@ -130,7 +130,7 @@ impl Shard {
             Operation::Put(put) => Some(put.value.clone()),
             Operation::Delete(_) => None,
             Operation::Increment(increment) => {
-                let text = there.as_ref().map_or("0", |entry| std::str::from_utf8(&entry.value).unwrap_or("?"));
+                let text = existing.as_ref().map_or("0", |entry| std::str::from_utf8(&entry.value).unwrap_or("?"));
                 let Ok(current) = text.parse::<i64>() else { return failed(Status::NotANumber) };
                 let Some(sum) = current.checked_add(increment.delta) else { return failed(Status::Overflow) };
                 number = Some(sum);
@@ -149,17 +149,17 @@ impl Shard {
             }
             None => drop(self.entries.remove(key)),
         }
-        let previous = there.filter(|_| wants_previous);
+        let previous = existing.filter(|_| wants_previous);
         proto::OperationResult { status: Status::Applied.into(), previous, number, version, ..Default::default() }
     }
 }
 
-fn holds(condition: &proto::Condition, there: Option<&proto::Entry>) -> bool {
+fn holds(condition: &proto::Condition, existing: Option<&proto::Entry>) -> bool {
     match condition.kind.as_ref().unwrap() {
-        Condition::Absent(_) => there.is_none(),
-        Condition::Present(_) => there.is_some(),
-        Condition::Version(version) => there.is_some_and(|entry| entry.version.as_ref() == Some(version)),
-        Condition::Value(value) => there.is_some_and(|entry| entry.value == *value),
+        Condition::Absent(_) => existing.is_none(),
+        Condition::Present(_) => existing.is_some(),
+        Condition::Version(version) => existing.is_some_and(|entry| entry.version.as_ref() == Some(version)),
+        Condition::Value(value) => existing.is_some_and(|entry| entry.value == *value),
         Condition::Context(_) => panic!("nothing has siblings here"),
     }
 }

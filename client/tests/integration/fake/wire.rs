@@ -1,6 +1,6 @@
 //! The stream of the scripted cluster: frames in, the doors behind, answers as they become ready.
 
-use super::{door::Door, shard::Frame};
+use super::{door::FakeNode, shard::WireWrite};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use kvorum_api::{
@@ -16,56 +16,56 @@ use tonic_types::StatusExt as _;
 type Frames = Pin<Box<dyn Stream<Item = Result<StreamFrame, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl KvStream for Door {
+impl KvStream for FakeNode {
     type ExchangeStream = Frames;
 
     async fn exchange(&self, request: Request<Streaming<StreamFrame>>) -> Result<Response<Frames>, Status> {
         if !self.world.lock().offers_stream {
             return Err(Status::unimplemented("no stream by the script"));
         }
-        let (answers, outgoing) = mpsc::channel(1_024);
-        let door = self.clone();
+        let (responses, outgoing) = mpsc::channel(1_024);
+        let node = self.clone();
         let mut tasks = JoinSet::new();
-        tasks.spawn(async move { door.take_frames(request.into_inner(), answers).await });
+        tasks.spawn(async move { node.read_frames(request.into_inner(), responses).await });
         // The tasks end with the stream that holds them.
         let frames = futures::stream::unfold((outgoing, tasks), |(mut outgoing, tasks)| async move {
-            let answer: Result<StreamFrame, Status> = outgoing.recv().await?;
-            Some((answer, (outgoing, tasks)))
+            let response: Result<StreamFrame, Status> = outgoing.recv().await?;
+            Some((response, (outgoing, tasks)))
         });
         // Nothing follows an error.
-        let frames = frames.scan(false, |is_over, answer| {
-            let ended = std::mem::replace(is_over, answer.is_err());
-            futures::future::ready((!ended).then_some(answer))
+        let frames = frames.scan(false, |is_over, response| {
+            let ended = std::mem::replace(is_over, response.is_err());
+            futures::future::ready((!ended).then_some(response))
         });
         Ok(Response::new(frames.boxed()))
     }
 }
 
-type Answers = mpsc::Sender<Result<StreamFrame, Status>>;
+type ResponseSender = mpsc::Sender<Result<StreamFrame, Status>>;
 
-impl Door {
-    async fn take_frames(&self, mut frames: Streaming<StreamFrame>, answers: Answers) {
+impl FakeNode {
+    async fn read_frames(&self, mut frames: Streaming<StreamFrame>, responses: ResponseSender) {
         let mut calls = JoinSet::new();
         while let Ok(Some(frame)) = frames.message().await {
             let request = frame::Request::decode(frame.body).unwrap();
             self.world.lock().frames.push((self.node, request.calls.len()));
             for call in &request.calls {
-                let (door, answers, call) = (self.clone(), answers.clone(), call.clone());
+                let (node, responses, call) = (self.clone(), responses.clone(), call.clone());
                 let head = frame::Request { calls: Vec::new(), ..request.clone() };
-                calls.spawn(async move { door.answer(head, call, answers).await });
+                calls.spawn(async move { node.respond(head, call, responses).await });
             }
         }
         // Who hangs, hangs.
         calls.join_all().await;
     }
 
-    async fn answer(&self, head: frame::Request, call: frame::Call, answers: Answers) {
+    async fn respond(&self, head: frame::Request, call: frame::Call, responses: ResponseSender) {
         let id = call.id;
         let outcome = match self.call(&head, call).await {
             Ok(outcome) => outcome,
             // A connection that is lost takes the whole stream with it.
             Err(status) => match status.get_details_error_info() {
-                None => return drop(answers.send(Err(status)).await),
+                None => return drop(responses.send(Err(status)).await),
                 Some(info) => frame::Outcome::Failed(frame::Failure {
                     code: u8::try_from(i32::from(status.code())).unwrap(),
                     reason: info.reason,
@@ -75,9 +75,9 @@ impl Door {
             },
         };
         let stamp = Stamp(self.world.lock().stamp_of(self.node));
-        let answers_of = vec![frame::Response { id, outcome }];
-        let reply = frame::ResponseFrame { node: NodeId(self.node as u64 + 1), stamp, answers: answers_of };
-        drop(answers.send(Ok(StreamFrame { body: reply.encode(frame::ReplyFormat::Whole) })).await);
+        let batch = vec![frame::Response { id, outcome }];
+        let reply = frame::ResponseFrame { node: NodeId(self.node as u64 + 1), stamp, answers: batch };
+        drop(responses.send(Ok(StreamFrame { body: reply.encode(frame::ReplyFormat::Whole) })).await);
     }
 
     async fn call(&self, head: &frame::Request, call: frame::Call) -> Result<frame::Outcome, Status> {
@@ -89,23 +89,23 @@ impl Door {
             session_token: head.session_token.clone(),
             write_ack: call.ack.map_or_else(String::new, |ack| ack.to_string()),
         };
-        let timed = u64::from(call.deadline_ms);
-        let (what, request, operations) = match call.body {
+        let deadline_ms = u64::from(call.deadline_ms);
+        let (method, request, operations) = match call.body {
             frame::Body::Get { key, level } => {
-                let reply = self.read_key(header, &key, Some(&level_of(level)), timed).await?;
+                let reply = self.read_key(header, &key, Some(&level_of(level)), deadline_ms).await?;
                 let entry = reply.entry.map(entry_of);
                 let delivered = delivered_of(&reply.receipt.unwrap());
                 return Ok(frame::Outcome::Found { delivered, entry, context: reply.context });
             }
             frame::Body::Single { request, operation } => {
-                let what = match operation {
+                let method = match operation {
                     frame::Operation::Put { .. } => "put",
                     frame::Operation::Delete { .. } => "delete",
                     frame::Operation::Increment { .. } => "increment",
                     frame::Operation::Add { .. } => "add",
                     frame::Operation::Remove { .. } => "remove",
                 };
-                (what, request, vec![operation_of(operation)])
+                (method, request, vec![operation_of(operation)])
             }
             frame::Body::Batch { request, operations } => {
                 ("batch", request, operations.into_iter().map(operation_of).collect())
@@ -117,7 +117,7 @@ impl Door {
             first_sent: parts.first_sent.0,
             lowest_unanswered: head.lowest_unanswered,
         });
-        let reply = self.write(what, header, Frame { id, operations }, timed).await?;
+        let reply = self.write(method, header, WireWrite { id, operations }, deadline_ms).await?;
         Ok(frame::Outcome::Written {
             delivered: delivered_of(&reply.receipt.unwrap()),
             applied: reply.applied,
