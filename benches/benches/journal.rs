@@ -44,12 +44,12 @@ fn append(journal: &dyn Journal, indexes: std::ops::Range<u64>) {
         journal.append_meta(GROUP, mark, Completion::None).expect("the disk holds a bench");
     }
     let entries = indexes.map(|index| LogRecord { index, term: 1, payload: payload(RECORD_BYTES, index) }).collect();
-    let (tell, told) = mpsc::sync_channel(1);
+    let (sender, receiver) = mpsc::sync_channel(1);
     let done = Completion::Signal(Box::new(move |result| {
-        tell.send(result).expect("the bench waits");
+        sender.send(result).expect("the bench waits");
     }));
     journal.append(GROUP, entries, done).expect("the disk holds a bench");
-    told.recv().expect("the journal answers").expect("the disk holds a bench");
+    receiver.recv().expect("the journal answers").expect("the disk holds a bench");
 }
 
 #[cfg(feature = "rocks")]

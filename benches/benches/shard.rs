@@ -3,7 +3,7 @@
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use kvorum_api::{KeyspaceId, LogPosition, ShardId};
-use kvorum_benches::{proposal, requested};
+use kvorum_benches::{proposal, put_with_request_id};
 use kvorum_storage::{
     CpShard, Engine,
     command::{ChangeImages, Command, Settings},
@@ -36,7 +36,7 @@ impl Log {
         }
     }
 
-    fn founding(&mut self) -> LoggedEntry {
+    fn initial_config(&mut self) -> LoggedEntry {
         let settings = Settings {
             feature_version: FEATURE_VERSION,
             images: ChangeImages::New,
@@ -52,7 +52,7 @@ impl Log {
     fn puts(&mut self, count: u64) -> LoggedEntry {
         let first = self.row;
         self.row += count;
-        self.entry((first..first + count).map(|row| requested(row * 7_919 % ROWS, row)).collect())
+        self.entry((first..first + count).map(|row| put_with_request_id(row * 7_919 % ROWS, row)).collect())
     }
 }
 
@@ -63,7 +63,7 @@ fn apply(criterion: &mut Criterion, engine_name: &str, open: &dyn Fn() -> Arc<dy
         let spec = ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(1) };
         let shard = CpShard::open(Arc::clone(&engine), spec).expect("an empty engine opens");
         let mut log = Log::default();
-        shard.apply(&[log.founding()]).expect("the founding entry applies");
+        shard.apply(&[log.initial_config()]).expect("the founding entry applies");
         group.throughput(Throughput::Elements(batch));
         group.bench_function(BenchmarkId::from_parameter(format!("batch={batch}")), |bencher| {
             // Building the entry is the leader's work, not `apply`'s. Criterion runs a group of setups and then their
@@ -89,7 +89,7 @@ fn over_memory(criterion: &mut Criterion) {
     apply(criterion, "mem", &|| MemEngine::fresh());
 }
 
-fn over_a_buffer(criterion: &mut Criterion) {
+fn over_buffer(criterion: &mut Criterion) {
     let options = BufferOptions { memtable_bytes: 1 << 20, row_bytes: 4 << 20 };
     apply(criterion, "buffer", &|| Arc::new(Buffer::inline(MemEngine::fresh(), options)));
 }
@@ -102,13 +102,13 @@ fn over_rocksdb(criterion: &mut Criterion) {
     let number = std::cell::Cell::new(0);
     apply(criterion, "rocks", &|| {
         number.set(number.get() + 1);
-        let place = directory.path().join(number.get().to_string());
-        Arc::new(RocksEngine::open(&place, &RocksOptions::default()).expect("an empty directory opens"))
+        let path = directory.path().join(number.get().to_string());
+        Arc::new(RocksEngine::open(&path, &RocksOptions::default()).expect("an empty directory opens"))
     });
 }
 
 #[cfg(feature = "rocks")]
-criterion_group!(applies, over_memory, over_a_buffer, over_rocksdb);
+criterion_group!(applies, over_memory, over_buffer, over_rocksdb);
 #[cfg(not(feature = "rocks"))]
-criterion_group!(applies, over_memory, over_a_buffer);
+criterion_group!(applies, over_memory, over_buffer);
 criterion_main!(applies);

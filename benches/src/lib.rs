@@ -51,7 +51,7 @@ pub fn put(number: u64) -> Command {
 
 /// The same as the `sequence`th request of a client that has 64 under way.
 #[must_use]
-pub fn requested(number: u64, sequence: u64) -> Command {
+pub fn put_with_request_id(number: u64, sequence: u64) -> Command {
     let Command::Write(write) = put(number) else { unreachable!("a put is a write") };
     let first_sent = Stamp::from_ms(TIME_MS);
     let request = RequestId { client: 7, sequence, first_sent, lowest_unanswered: sequence.saturating_sub(64) };

@@ -9,7 +9,7 @@
 //!
 //! **Deliberately absent.** What only a running node has: sockets, the runtime, the disk. `kvload` measures those.
 
-use crate::{RECORD_BYTES, TIME_MS, VALUE_BYTES, payload, proposal, put, requested};
+use crate::{RECORD_BYTES, TIME_MS, VALUE_BYTES, payload, proposal, put, put_with_request_id};
 use bytes::Bytes;
 use kvorum_api::{
     Actor, ClusterId, Dot, GroupId, KeyspaceId, LogPosition, MergeRule, NodeId, PlacementRange, ReplicaId, ShardId,
@@ -33,7 +33,7 @@ use kvorum_storage::{
 use std::{hint::black_box, sync::Arc};
 
 /// Commands, records or writes of one round.
-const AT_ONCE: u64 = 16;
+const BATCH: u64 = 16;
 
 /// Rows that are there.
 const ROWS: u64 = 1_000;
@@ -53,34 +53,34 @@ pub const PATHS: &[Path] = &[
     ("journal::append", journal_append),
     ("shard::apply", shard_apply),
     ("shard::get", shard_get),
-    ("merging::merge", merging_merge),
-    ("merging::digest", merging_digest),
+    ("merging::merge", ap_merge),
+    ("merging::digest", ap_digest),
 ];
 
 /// 16 puts of a client's callers, queued and cut into one frame.
 fn client_batch() -> Round {
-    let puts: Vec<_> = (0..AT_ONCE).map(|row| (format!("row/{row:012}").into(), payload(VALUE_BYTES, row))).collect();
+    let puts: Vec<_> = (0..BATCH).map(|row| (format!("row/{row:012}").into(), payload(VALUE_BYTES, row))).collect();
     Box::new(move || assert_eq!(black_box(kvorum_client::bench::batch(&puts)).len(), 1, "they share a frame"))
 }
 
 /// 16 keys, each from the name of its keyspace to one of 256 shards.
 fn router_route() -> Round {
     let node = NodeRow::of_this_build(NodeId(1), "node:1".to_owned(), "node:2".to_owned(), String::new(), 0);
-    let wish = KeyspaceSpec { sharding: Some(Sharding::Hash), shards: Some(256), ..KeyspaceSpec::default() };
-    let founding = BootstrapConfig { nodes: vec![node], keyspaces: vec![("orders".to_owned(), wish)] };
+    let spec = KeyspaceSpec { sharding: Some(Sharding::Hash), shards: Some(256), ..KeyspaceSpec::default() };
+    let bootstrap = BootstrapConfig { nodes: vec![node], keyspaces: vec![("orders".to_owned(), spec)] };
     let mut map = ClusterMap { revision: 1, ..ClusterMap::default() };
-    plan::plan_bootstrap(&founding, TIME_MS)
+    plan::plan_bootstrap(&bootstrap, TIME_MS)
         .expect("an ordinary cluster")
         .edits
         .into_iter()
         .for_each(|edit| map.apply(edit));
     let router = Router::new(NodeId(1), Arc::new(|_| None));
     router.update(&Arc::new(map));
-    let keys: Vec<Bytes> = (0..AT_ONCE).map(|row| format!("row/{row:012}").into()).collect();
+    let keys: Vec<Bytes> = (0..BATCH).map(|row| format!("row/{row:012}").into()).collect();
     Box::new(move || {
         for key in &keys {
-            let hall = router.table();
-            let keyspace = hall.keyspace(black_box("orders")).expect("it was founded");
+            let table = router.table();
+            let keyspace = table.keyspace(black_box("orders")).expect("it was founded");
             black_box(keyspace.shard_of(&keyspace.row.sharding.placement_key(key)));
         }
     })
@@ -88,7 +88,7 @@ fn router_route() -> Round {
 
 /// 16 puts, encoded as a leader does and decoded as every replica does.
 fn codec_proposal() -> Round {
-    let proposal = proposal((0..AT_ONCE).map(put).collect());
+    let proposal = proposal((0..BATCH).map(put).collect());
     Box::new(move || {
         let bytes = encode_proposal(black_box(&proposal));
         black_box(decode_proposal(bytes)).expect("what was encoded reads back");
@@ -123,8 +123,8 @@ fn journal_append() -> Round {
     let journal = MemJournal::open(MemDisk::new(), JournalOptions::default()).expect("an empty disk opens");
     let mut next = 1;
     Box::new(move || {
-        let indexes = next..next + AT_ONCE;
-        next += AT_ONCE;
+        let indexes = next..next + BATCH;
+        next += BATCH;
         let records =
             indexes.map(|index| LogRecord { index, term: 1, payload: payload(RECORD_BYTES, index) }).collect();
         journal.append(GroupId(1), records, Completion::None).expect("memory holds a bench");
@@ -135,7 +135,7 @@ fn buffered() -> Arc<dyn Engine> {
     Arc::new(Buffer::inline(MemEngine::fresh(), BufferOptions { memtable_bytes: 64 << 20, row_bytes: 1 << 20 }))
 }
 
-fn entry_of_log(index: u64, commands: Vec<Command>) -> LoggedEntry {
+fn log_entry(index: u64, commands: Vec<Command>) -> LoggedEntry {
     let position = LogPosition { term: 1, index };
     LoggedEntry { position, batch: BatchNumber(index), payload: LogPayload::Commands(proposal(commands)) }
 }
@@ -153,9 +153,9 @@ fn shard() -> (Arc<CpShard>, u64) {
         epoch: 1,
         has_leases: false,
     };
-    let founding = entry_of_log(1, vec![Command::Configure(settings)]);
-    let rows = entry_of_log(2, (0..ROWS).map(put).collect());
-    shard.apply(&[founding, rows]).expect("ordinary writes apply");
+    let config = log_entry(1, vec![Command::Configure(settings)]);
+    let rows = log_entry(2, (0..ROWS).map(put).collect());
+    shard.apply(&[config, rows]).expect("ordinary writes apply");
     (shard, 3)
 }
 
@@ -164,9 +164,10 @@ fn shard_apply() -> Round {
     let (shard, mut index) = shard();
     let mut sequence = 0;
     Box::new(move || {
-        let commands = (sequence..sequence + AT_ONCE).map(|sequence| requested(sequence % ROWS, sequence)).collect();
-        shard.apply(&[entry_of_log(index, commands)]).expect("ordinary writes apply");
-        (index, sequence) = (index + 1, sequence + AT_ONCE);
+        let commands =
+            (sequence..sequence + BATCH).map(|sequence| put_with_request_id(sequence % ROWS, sequence)).collect();
+        shard.apply(&[log_entry(index, commands)]).expect("ordinary writes apply");
+        (index, sequence) = (index + 1, sequence + BATCH);
     })
 }
 
@@ -181,7 +182,7 @@ fn shard_get() -> Round {
 }
 
 /// A leaderless replica with rows, the index of its next record, and the number of the next write.
-fn merging() -> (Arc<ApShard>, u64, u64) {
+fn ap_shard() -> (Arc<ApShard>, u64, u64) {
     let spec =
         ApShardSpec { shard: ShardId(1), keyspace: KeyspaceId(1), range: PlacementRange::all(), node: NodeId(1) };
     let shard = ApShard::open(buffered(), spec).expect("an empty engine opens");
@@ -203,17 +204,17 @@ fn record(number: u64, count: u64) -> ApRecord {
 }
 
 /// 16 writes, each newer than the row that is there.
-fn merging_merge() -> Round {
-    let (shard, mut index, mut number) = merging();
+fn ap_merge() -> Round {
+    let (shard, mut index, mut number) = ap_shard();
     Box::new(move || {
-        shard.merge(&[(index, record(number, AT_ONCE))]).expect("ordinary writes merge");
-        (index, number) = (index + 1, number + AT_ONCE);
+        shard.merge(&[(index, record(number, BATCH))]).expect("ordinary writes merge");
+        (index, number) = (index + 1, number + BATCH);
     })
 }
 
 /// The digest of a thousand rows, as two replicas compare them.
-fn merging_digest() -> Round {
-    let (shard, ..) = merging();
+fn ap_digest() -> Round {
+    let (shard, ..) = ap_shard();
     Box::new(move || {
         black_box(shard.digest(&PlacementRange::all(), u32::MAX)).expect("memory can be read");
     })

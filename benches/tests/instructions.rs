@@ -18,12 +18,12 @@ const SLACK: f64 = 1.05;
 const ROUNDS: [u64; 2] = [50, 150];
 
 /// How a run is told what to do.
-const WANTED: &str = "KVORUM_HOT_PATH";
+const PATH_VARIABLE: &str = "KVORUM_HOT_PATH";
 
 /// What Valgrind runs. Without a wish it does nothing.
 #[test]
 fn one_path() {
-    let Ok(wanted) = env::var(WANTED) else { return };
+    let Ok(wanted) = env::var(PATH_VARIABLE) else { return };
     let (name, rounds) = wanted.split_once(' ').unwrap();
     let (_, prepare) = PATHS.iter().find(|(known, _)| *known == name).unwrap();
     let mut round = prepare();
@@ -36,19 +36,19 @@ fn instructions(name: &str, rounds: u64) -> u64 {
         .args(["--tool=cachegrind", "--cache-sim=no", "--cachegrind-out-file=/dev/null"])
         .arg(env::current_exe().expect("a test has a file"))
         .args(["--exact", "one_path", "--test-threads=1"])
-        .env(WANTED, format!("{name} {rounds}"))
+        .env(PATH_VARIABLE, format!("{name} {rounds}"))
         .output()
         .expect("it ran a moment ago");
-    let told = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{name}: {told}{}", String::from_utf8_lossy(&output.stdout));
-    let line = told.lines().find(|line| line.contains("I   refs:") || line.contains("I refs:"));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{name}: {stderr}{}", String::from_utf8_lossy(&output.stdout));
+    let line = stderr.lines().find(|line| line.contains("I   refs:") || line.contains("I refs:"));
     let count = line.and_then(|line| line.rsplit(' ').next()).map(|count| count.replace(',', ""));
-    count.and_then(|count| count.parse().ok()).unwrap_or_else(|| panic!("{name}: no count in {told}"))
+    count.and_then(|count| count.parse().ok()).unwrap_or_else(|| panic!("{name}: no count in {stderr}"))
 }
 
 #[test]
-fn no_hot_path_needs_more_instructions_than_noted() {
-    if env::var(WANTED).is_ok() {
+fn hot_paths_stay_within_recorded_instruction_counts() {
+    if env::var(PATH_VARIABLE).is_ok() {
         return;
     }
     if !cfg!(debug_assertions) {
@@ -73,11 +73,11 @@ fn no_hot_path_needs_more_instructions_than_noted() {
         counted.iter().for_each(|(name, count)| writeln!(text, "\"{name}\" = {count}").unwrap());
         fs::write(&file, text).unwrap();
     }
-    let noted: BTreeMap<String, u64> = toml::from_str(&fs::read_to_string(&file).unwrap()).unwrap();
-    assert!(noted.keys().eq(counted.keys()), "{} names other paths", file.display());
+    let recorded: BTreeMap<String, u64> = toml::from_str(&fs::read_to_string(&file).unwrap()).unwrap();
+    assert!(recorded.keys().eq(counted.keys()), "{} names other paths", file.display());
     let mut grown = String::new();
     for (name, count) in &counted {
-        let before = noted[*name];
+        let before = recorded[*name];
         println!("{name}: {count} instructions a round, {before} noted");
         if *count as f64 > before as f64 * SLACK {
             writeln!(grown, "{name}: {count} instructions a round instead of {before}").unwrap();

@@ -30,34 +30,37 @@ fn text(bytes: &[u8]) -> String {
 
 /// Ends before anything has been started, and says all of that.
 #[track_caller]
-fn refused(suite: &str, parts: &[&str]) {
+fn assert_rejected(suite: &str, parts: &[&str]) {
     let home = tempfile::tempdir().unwrap();
     let output = kvload(home.path(), suite, &[]);
-    let said = text(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{said}");
+    let stderr = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
     for part in parts {
-        assert!(said.contains(part), "{part:?} is not said: {said}");
+        assert!(stderr.contains(part), "{part:?} is not said: {stderr}");
     }
     assert!(!home.path().join("out").exists(), "it began");
 }
 
 #[test]
-fn what_cannot_run_is_said_before_anything_runs() {
+fn invalid_suite_is_rejected_before_anything_runs() {
     let cell = |rest: &str| format!("[peers.etcd]\n[[cells]]\nname = \"a\"\n{rest}\n");
-    refused(&cell("workload = \"putt\"\ndrivers = [\"etcd\"]"), &["no workload \"putt\"", "ycsb-a", "cell \"a\""]);
-    refused(&cell("workload = \"put\"\ndrivers = [\"etcd\"]\nclinets = 1"), &["clinets", "clients"]);
-    refused(&cell("workload = \"scan\"\ndrivers = [\"redis\"]"), &["redis has no scan"]);
+    assert_rejected(
+        &cell("workload = \"putt\"\ndrivers = [\"etcd\"]"),
+        &["no workload \"putt\"", "ycsb-a", "cell \"a\""],
+    );
+    assert_rejected(&cell("workload = \"put\"\ndrivers = [\"etcd\"]\nclinets = 1"), &["clinets", "clients"]);
+    assert_rejected(&cell("workload = \"scan\"\ndrivers = [\"redis\"]"), &["redis has no scan"]);
 }
 
 #[test]
-fn who_is_not_installed_is_left_out_with_the_command_that_installs_it() {
+fn missing_system_is_skipped_with_its_install_command() {
     let suite = "[peers.etcd]\nprogram = \"/no/such/etcd\"\n[[cells]]\nname = \"a\"\nworkload = \"put\"\n\
                  drivers = [\"etcd\"]\n";
-    refused(suite, &["etcd is left out", "apt-get install -y etcd-server", "nobody is left"]);
+    assert_rejected(suite, &["etcd is left out", "apt-get install -y etcd-server", "nobody is left"]);
 }
 
 #[test]
-fn a_port_in_use_and_a_rate_beyond_the_generator_are_refused() {
+fn port_in_use_and_unattainable_rate_are_rejected() {
     // Any program that has a version will do: it is not started.
     let etcd = |started: &str, cell: &str| {
         format!(
@@ -68,8 +71,11 @@ fn a_port_in_use_and_a_rate_beyond_the_generator_are_refused() {
     };
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    refused(&etcd(&format!("first_port = {port}"), ""), &["etcd cannot be started", &format!("port {port}"), "in use"]);
-    refused(&etcd("", "rate = 9000000"), &["cell \"a\"", "more than this generator can keep"]);
+    assert_rejected(
+        &etcd(&format!("first_port = {port}"), ""),
+        &["etcd cannot be started", &format!("port {port}"), "in use"],
+    );
+    assert_rejected(&etcd("", "rate = 9000000"), &["cell \"a\"", "more than this generator can keep"]);
 }
 
 fn has_kvd() -> bool {
@@ -81,7 +87,7 @@ fn has_kvd() -> bool {
 }
 
 #[test]
-fn the_time_that_is_announced_includes_filling() {
+fn estimated_duration_includes_preloading() {
     let minutes = |keys: u64| {
         let suite = format!(
             "[peers.etcd]\nprogram = \"{}\"\n[[cells]]\nname = \"a\"\nworkload = \"get\"\ndrivers = [\"etcd\"]\n\
@@ -95,7 +101,7 @@ fn the_time_that_is_announced_includes_filling() {
 }
 
 #[test]
-fn writes_come_before_gets_and_a_suite_that_fails_keeps_what_it_had() {
+fn writes_run_before_gets_and_failed_suite_keeps_its_results() {
     if !has_kvd() {
         return;
     }
@@ -118,7 +124,7 @@ fn writes_come_before_gets_and_a_suite_that_fails_keeps_what_it_had() {
 }
 
 #[test]
-fn a_suite_on_real_nodes_gives_lines_a_report_and_a_part_of_a_document() {
+fn suite_writes_json_lines_report_and_document_section() {
     if !has_kvd() {
         return;
     }

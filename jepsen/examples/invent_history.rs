@@ -5,7 +5,7 @@
 //! ```
 
 use anyhow::{Context, Result};
-use kvorum_jepsen::history::{Shape, invent, write_jsonl};
+use kvorum_jepsen::history::{HistorySpec, generate, write_jsonl};
 use std::{fs::File, io::BufWriter};
 
 fn main() -> Result<()> {
@@ -15,8 +15,8 @@ fn main() -> Result<()> {
     let operations = number(100_000)? as usize;
     let swaps_percent = number(0)?;
     let values_max = if swaps_percent > 0 { Some(5) } else { None };
-    let shape = Shape { operations, keys: 100, clients: 8, swaps_percent, unknown_percent: 0, values_max };
+    let shape = HistorySpec { operations, keys: 100, clients: 8, swaps_percent, unknown_percent: 0, values_max };
     let mut writer = BufWriter::new(File::create(&file).with_context(|| file.clone())?);
-    write_jsonl(&mut writer, &invent(1, shape))?;
+    write_jsonl(&mut writer, &generate(1, shape))?;
     Ok(())
 }

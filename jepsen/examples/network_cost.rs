@@ -9,7 +9,7 @@
 #![allow(clippy::print_stdout, reason = "figures are what this program is for")]
 
 use anyhow::{Context, Result, ensure};
-use kvorum_jepsen::real::fabric::{self, Choice};
+use kvorum_jepsen::real::fabric::{self, NetworkKind};
 use std::{
     net::SocketAddr,
     process::{Child, Stdio},
@@ -22,8 +22,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-const QUESTIONS: usize = 5_000;
-const QUESTION_BYTES: usize = 100;
+const ROUND_TRIPS: usize = 5_000;
+const REQUEST_BYTES: usize = 100;
 const BULK_BYTES: usize = 256 << 20;
 
 #[tokio::main]
@@ -32,24 +32,26 @@ async fn main() -> Result<()> {
         return serve(address.parse()?).await;
     }
     println!("{:28} {:>12} {:>12} {:>12}", "", "median, µs", "p99, µs", "MB/s");
-    for (choice, is_direct) in [(Choice::Proxies, true), (Choice::Proxies, false), (Choice::Namespaces, false)] {
-        let fabric = match fabric::make(choice, 3, 1).await {
-            Ok(made) => made.fabric,
-            Err(refused) => {
-                println!("{refused:#}");
+    for (choice, is_direct) in
+        [(NetworkKind::Proxies, true), (NetworkKind::Proxies, false), (NetworkKind::Namespaces, false)]
+    {
+        let network = match fabric::create(choice, 3, 1).await {
+            Ok(made) => made.network,
+            Err(error) => {
+                println!("{error:#}");
                 continue;
             }
         };
-        let addresses = fabric.addresses(1);
-        let mut command = fabric.command(1, &std::env::current_exe()?);
+        let addresses = network.addresses(1);
+        let mut command = network.command(1, &std::env::current_exe()?);
         let server = Server(command.arg(addresses.listen_client.to_string()).stdout(Stdio::null()).spawn()?);
         // Readiness is asked beside the fabric, as a run asks it.
         connect(addresses.watch).await?;
         let (name, address) = match is_direct {
             true => ("loopback, nothing between", addresses.watch),
-            false => (fabric.name(), addresses.client),
+            false => (network.name(), addresses.client),
         };
-        let (median, high) = questions(address).await?;
+        let (median, high) = round_trips(address).await?;
         println!("{name:28} {median:12.0} {high:12.0} {:12.0}", bulk(address).await?);
         drop(server);
     }
@@ -99,19 +101,19 @@ async fn connect(address: SocketAddr) -> Result<TcpStream> {
 }
 
 /// Microseconds from a question to its answer: half are below the first, one in a hundred above the second.
-async fn questions(address: SocketAddr) -> Result<(f64, f64)> {
+async fn round_trips(address: SocketAddr) -> Result<(f64, f64)> {
     let mut stream = connect(address).await?;
     stream.write_u8(b'e').await?;
-    let (question, mut answer) = ([7; QUESTION_BYTES], [0; QUESTION_BYTES]);
-    let mut times = Vec::with_capacity(QUESTIONS);
-    for _ in 0..QUESTIONS {
-        let asked = Instant::now();
-        stream.write_all(&question).await?;
-        stream.read_exact(&mut answer).await?;
-        times.push(asked.elapsed().as_secs_f64() * 1e6);
+    let (request, mut response) = ([7; REQUEST_BYTES], [0; REQUEST_BYTES]);
+    let mut times = Vec::with_capacity(ROUND_TRIPS);
+    for _ in 0..ROUND_TRIPS {
+        let sent = Instant::now();
+        stream.write_all(&request).await?;
+        stream.read_exact(&mut response).await?;
+        times.push(sent.elapsed().as_secs_f64() * 1e6);
     }
     times.sort_by(f64::total_cmp);
-    Ok((times[QUESTIONS / 2], times[QUESTIONS * 99 / 100]))
+    Ok((times[ROUND_TRIPS / 2], times[ROUND_TRIPS * 99 / 100]))
 }
 
 /// Megabytes a second.
@@ -119,12 +121,12 @@ async fn bulk(address: SocketAddr) -> Result<f64> {
     let mut stream = connect(address).await?;
     stream.write_u8(b's').await?;
     stream.write_u64(BULK_BYTES as u64).await?;
-    let piece = vec![7; 64 << 10];
-    let begun = Instant::now();
-    for _ in 0..BULK_BYTES / piece.len() {
-        stream.write_all(&piece).await?;
+    let block = vec![7; 64 << 10];
+    let started = Instant::now();
+    for _ in 0..BULK_BYTES / block.len() {
+        stream.write_all(&block).await?;
     }
     let arrived = stream.read_u64().await?;
     ensure!(arrived == BULK_BYTES as u64, "{arrived} of {BULK_BYTES} bytes arrived");
-    Ok(BULK_BYTES as f64 / 1e6 / begun.elapsed().as_secs_f64())
+    Ok(BULK_BYTES as f64 / 1e6 / started.elapsed().as_secs_f64())
 }

@@ -6,12 +6,12 @@ use kvorum_jepsen::{
     campaign::command::{self as campaigns, Campaign},
     check::{
         Verdict,
-        command::{self, Request},
+        command::{self, CheckRequest},
     },
     experiment::command as experiments,
     history::Format,
     planted::command::{self as planting, RANGES},
-    real::{directory::HOME, fabric::Choice},
+    real::{directory::HOME, fabric::NetworkKind},
     sim::{
         command as simulation,
         replay::{self, Options},
@@ -75,7 +75,7 @@ struct Run {
     out: Option<PathBuf>,
     /// What connects nodes and clients.
     #[arg(long, value_enum, default_value_t)]
-    network: Choice,
+    network: NetworkKind,
 }
 
 #[derive(Args)]
@@ -110,7 +110,7 @@ struct CampaignArguments {
     shim: Option<PathBuf>,
     /// What connects nodes and clients.
     #[arg(long, value_enum, default_value_t)]
-    network: Choice,
+    network: NetworkKind,
     /// The ledger: a line is appended for every fifty seeds and every run.
     #[arg(long, default_value = LEDGER)]
     ledger: PathBuf,
@@ -225,29 +225,31 @@ enum Seeds {
 pub fn main() -> Result<ExitCode> {
     let arguments = Arguments::parse();
     if let Err(unknown) = planted::active() {
-        return Ok(tell(Err(unknown.into())));
+        return Ok(report(Err(unknown.into())));
     }
     match arguments.command {
         Command::Sim(sim) => simulate(&sim),
-        Command::Check(check) => Ok(judge(check)),
-        Command::Run(run) => Ok(attack(run)),
+        Command::Check(check) => Ok(check_history(check)),
+        Command::Run(run) => Ok(run_on_real_nodes(run)),
         Command::Campaign(arguments) => Ok(campaign(arguments)),
-        Command::Planted(arguments) => Ok(hunt(arguments)),
-        Command::Ledger(LedgerArguments { file }) => Ok(tell(campaigns::totals(&file).map(|text| (text, Verdict::Ok)))),
+        Command::Planted(arguments) => Ok(find_planted_bugs(arguments)),
+        Command::Ledger(LedgerArguments { file }) => {
+            Ok(report(campaigns::totals(&file).map(|text| (text, Verdict::Ok))))
+        }
         Command::List => {
-            line(&experiments::list());
+            print_line(&experiments::list());
             Ok(ExitCode::SUCCESS)
         }
         Command::Clean(clean) => {
             let cleaned = experiments::clean_up(&clean.dir)?;
-            line(&format!("{cleaned} killed runs cleaned up"));
+            print_line(&format!("{cleaned} killed runs cleaned up"));
             Ok(ExitCode::SUCCESS)
         }
     }
 }
 
 /// What went wrong before there was a verdict must not look like one.
-fn judge(check: Check) -> ExitCode {
+fn check_history(check: Check) -> ExitCode {
     let format = match check.format {
         FormatName::Auto => Format::Auto,
         FormatName::Jsonl => Format::Jsonl,
@@ -255,7 +257,7 @@ fn judge(check: Check) -> ExitCode {
         FormatName::PorcupineEtcd => Format::PorcupineEtcd,
         FormatName::PorcupineKv => Format::PorcupineKv,
     };
-    let request = Request {
+    let request = CheckRequest {
         file: check.file,
         models: check.models,
         format,
@@ -264,15 +266,15 @@ fn judge(check: Check) -> ExitCode {
         time_max: check.seconds.map(Duration::from_secs),
         is_json: check.output == Output::Json,
     };
-    tell(command::run(&request).map(|answer| (answer.text, answer.verdict)))
+    report(command::run(&request).map(|outcome| (outcome.text, outcome.verdict)))
 }
 
 /// A verdict is the exit code; a failure of the harness is none.
 #[expect(clippy::print_stderr, reason = "why there is no verdict is told where verdicts are not")]
-fn tell(answer: Result<(String, Verdict)>) -> ExitCode {
-    match answer {
+fn report(outcome: Result<(String, Verdict)>) -> ExitCode {
+    match outcome {
         Ok((text, verdict)) => {
-            line(&text);
+            print_line(&text);
             ExitCode::from(verdict.exit_code())
         }
         Err(error) => {
@@ -283,14 +285,14 @@ fn tell(answer: Result<(String, Verdict)>) -> ExitCode {
 }
 
 /// What goes wrong in the harness must not look like a verdict.
-fn attack(run: Run) -> ExitCode {
+fn run_on_real_nodes(run: Run) -> ExitCode {
     let Run { experiment, seconds, seed, nodes, kvd, shim, out, network } = run;
-    let wish = experiments::Wish { experiment, seconds, seed, nodes, kvd, shim, out, network };
+    let spec = experiments::RunArgs { experiment, seconds, seed, nodes, kvd, shim, out, network };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let answer = runtime
+    let outcome = runtime
         .context("no threads to run on")
-        .and_then(|runtime| runtime.block_on(experiments::run_experiment(&wish)));
-    tell(answer.map(|answer| (answer.text, answer.verdict)))
+        .and_then(|runtime| runtime.block_on(experiments::run_experiment(&spec)));
+    report(outcome.map(|outcome| (outcome.text, outcome.verdict)))
 }
 
 /// Something without verdict among the results is no verdict, but all are told.
@@ -310,23 +312,24 @@ fn campaign(arguments: CampaignArguments) -> ExitCode {
         ledger: arguments.ledger,
     };
     if campaign.seeds.is_none() && campaign.runs == 0 {
-        return tell(Err(anyhow!("nothing to do: say how many --seeds to simulate, how many --runs on real nodes")));
+        return report(Err(anyhow!("nothing to do: say how many --seeds to simulate, how many --runs on real nodes")));
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let done =
-        runtime.context("no threads to run on").and_then(|runtime| runtime.block_on(campaigns::run(&campaign, &line)));
+    let done = runtime
+        .context("no threads to run on")
+        .and_then(|runtime| runtime.block_on(campaigns::run(&campaign, &print_line)));
     match done {
-        Ok((text, Some(verdict))) => tell(Ok((text, verdict))),
+        Ok((text, Some(verdict))) => report(Ok((text, verdict))),
         Ok((text, None)) => {
-            line(&text);
-            tell(Err(anyhow!("some runs have no verdict: see above")))
+            print_line(&text);
+            report(Err(anyhow!("some runs have no verdict: see above")))
         }
-        Err(error) => tell(Err(error)),
+        Err(error) => report(Err(error)),
     }
 }
 
 /// A bug that is not found is a violation of what the harness promises.
-fn hunt(arguments: Planted) -> ExitCode {
+fn find_planted_bugs(arguments: Planted) -> ExitCode {
     let options = Options { length: Duration::from_secs(arguments.seconds), prints: false };
     let request = planting::Request {
         bugs: arguments.bugs,
@@ -334,10 +337,10 @@ fn hunt(arguments: Planted) -> ExitCode {
         simulation: simulation::Request { options, is_once: true, out: None },
         jobs: arguments.jobs.unwrap_or_else(simulation::jobs),
     };
-    match planting::run(&request, COMPILED_IN, &line) {
+    match planting::run(&request, COMPILED_IN, &print_line) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
-        Err(error) => tell(Err(error)),
+        Err(error) => report(Err(error)),
     }
 }
 
@@ -356,11 +359,11 @@ fn simulate(sim: &Sim) -> Result<ExitCode> {
     let is_clean = match seeds {
         Seeds::One(seed) => {
             let limits = sim.cpu_seconds_max.map(|cpu_s_max| simulation::Limits { cpu_s_max });
-            simulation::one(seed, &request, limits, &line)?
+            simulation::run_seed(seed, &request, limits, &print_line)?
         }
         Seeds::Many(seeds) => {
             let jobs = sim.jobs.unwrap_or_else(simulation::jobs);
-            simulation::many(seeds, &request, jobs, &line)?.failed.is_empty()
+            simulation::run_seeds(seeds, &request, jobs, &print_line)?.failed.is_empty()
         }
     };
     Ok(if is_clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -379,18 +382,18 @@ fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>> {
     let number = |text: &str| text.parse::<u64>().with_context(|| format!("{text:?} is not a number"));
     match text.split_once("..") {
         None => Ok(1..=number(text)?),
-        Some((first, beyond)) => {
-            let (first, beyond) = (number(first)?, number(beyond)?);
-            if beyond <= first {
+        Some((first, end)) => {
+            let (first, end) = (number(first)?, number(end)?);
+            if end <= first {
                 bail!("{text:?} names no seed: the second number is the first one that does not run");
             }
-            Ok(first..=beyond - 1)
+            Ok(first..=end - 1)
         }
     }
 }
 
 #[expect(clippy::print_stdout, reason = "the report is what this program is for")]
-fn line(text: &str) {
+fn print_line(text: &str) {
     println!("{text}");
 }
 
@@ -399,7 +402,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_are_counted_or_named() {
+    fn seeds_parse_as_count_or_range() {
         assert_eq!(parse_seeds("5").unwrap(), 1..=5);
         assert_eq!(parse_seeds("7..9").unwrap(), 7..=8);
         assert!(parse_seeds("9..9").is_err());
@@ -415,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn planted_bugs_are_hunted_in_three_ranges_unless_others_are_named() {
+    fn planted_defaults_to_three_seed_ranges() {
         assert_eq!(planted(&[]).unwrap().ranges, [1..=200, 1001..=1200, 2001..=2200]);
         let narrow = planted(&["--ranges", "5..7,9..10", "--bug", "a,b", "--bug", "c", "--seconds", "3"]).unwrap();
         assert_eq!(narrow.ranges, [5..=6, 9..=9]);

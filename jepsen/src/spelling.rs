@@ -20,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn letters_that_differ_are_counted() {
+    fn distance_counts_edits() {
         assert_eq!([distance("kill", "kill"), distance("kil", "kill"), distance("", "abc")], [0, 1, 3]);
         assert_eq!(distance("registre", "register"), 2);
     }

@@ -11,7 +11,7 @@ use kvorum_client::{Client, Options, admin::KeyspaceWish};
 use kvorum_jepsen::real::{
     cluster::Cluster,
     directory::RunDirectory,
-    fabric::{self, Choice, Link, Weather},
+    fabric::{self, Link, LinkFaults, NetworkKind},
     namespace::Host,
     shim::Preload,
 };
@@ -51,7 +51,7 @@ fn left_running(directory: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_killed_and_an_isolated_leader_cost_no_acknowledged_write() {
+fn leader_kill_and_partition_lose_no_acknowledged_write() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
     let output = jepsen(home.path(), &["run", "smoke", "--seed", "3", "--out", "run"]);
@@ -94,7 +94,7 @@ fn result_of(run: &Path) -> Value {
 }
 
 #[test]
-fn a_node_that_is_not_heard_in_a_network_of_packets_stops_nobody() {
+fn one_way_partition_in_namespaces_drops_packets_and_passes() {
     let Some(_kvd) = kvd() else { return };
     if let Err(refused) = Host::here().ip() {
         println!("SKIPPED: {refused:#}");
@@ -119,7 +119,7 @@ fn a_node_that_is_not_heard_in_a_network_of_packets_stops_nobody() {
 }
 
 #[test]
-fn packets_cannot_go_astray_between_proxies_and_that_is_said() {
+fn packet_faults_are_skipped_with_proxies_and_reported() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
     let arguments = ["run", "astray", "--seed", "1", "--seconds", "9", "--network", "proxies", "--out", "run"];
@@ -131,7 +131,7 @@ fn packets_cannot_go_astray_between_proxies_and_that_is_said() {
     assert_eq!(result["network"]["instead_because"], Value::Null, "that is what was asked for");
 }
 
-const DARK: &str = "
+const POWER_LOSS_EXPERIMENT: &str = "
 name: dark
 about: Power is lost, a sync fails, a clock is wrong.
 seconds: 9
@@ -146,10 +146,10 @@ hypothesis: [{probe: availability_percent, above: 1}]
 ";
 
 #[test]
-fn what_was_acknowledged_survives_the_loss_of_power() {
+fn acknowledged_writes_survive_power_loss() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
-    fs::write(home.path().join("dark.yaml"), DARK).unwrap();
+    fs::write(home.path().join("dark.yaml"), POWER_LOSS_EXPERIMENT).unwrap();
     let output = jepsen(home.path(), &["run", "dark.yaml", "--seed", "2", "--out", "run"]);
     let (out, err) = (text(&output.stdout), text(&output.stderr));
     assert_eq!(output.status.code(), Some(0), "{out}\n{err}");
@@ -162,10 +162,10 @@ fn what_was_acknowledged_survives_the_loss_of_power() {
 }
 
 #[test]
-fn without_the_shim_its_faults_are_skipped_and_the_run_shows_nothing() {
+fn shim_faults_are_skipped_without_shim_and_run_is_vacuous() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
-    fs::write(home.path().join("dark.yaml"), DARK).unwrap();
+    fs::write(home.path().join("dark.yaml"), POWER_LOSS_EXPERIMENT).unwrap();
     let output =
         jepsen(home.path(), &["run", "dark.yaml", "--seed", "2", "--shim", "/nowhere/shim.so", "--out", "run"]);
     let err = text(&output.stderr);
@@ -174,7 +174,7 @@ fn without_the_shim_its_faults_are_skipped_and_the_run_shows_nothing() {
 }
 
 #[test]
-fn what_cannot_be_run_has_no_verdict_and_says_why() {
+fn invalid_run_exits_without_verdict_and_explains() {
     let home = tempfile::tempdir().unwrap();
     fs::write(home.path().join("wrong.yaml"), "name: wrong\nabout: x\nseconds: 5\nworkloads: [{workload: registr}]\n")
         .unwrap();
@@ -194,7 +194,7 @@ fn what_cannot_be_run_has_no_verdict_and_says_why() {
 }
 
 #[test]
-fn a_campaign_writes_down_whatever_ran_and_adds_it_up() {
+fn campaign_records_runs_and_ledger_sums_them() {
     let home = tempfile::tempdir().unwrap();
     let mut arguments =
         vec!["campaign", "--seeds", "3..5", "--seconds", "4", "--jobs", "1", "--ledger", "ledger.jsonl"];
@@ -218,7 +218,7 @@ fn a_campaign_writes_down_whatever_ran_and_adds_it_up() {
 }
 
 #[test]
-fn a_campaign_that_cannot_begin_says_why() {
+fn invalid_campaign_explains_why() {
     let home = tempfile::tempdir().unwrap();
     fs::write(home.path().join("torn"), "{\"commit\": \"a").unwrap();
     for (arguments, why) in [
@@ -229,9 +229,9 @@ fn a_campaign_that_cannot_begin_says_why() {
         (&["ledger", "torn"], "torn: line 1"),
     ] {
         let output = jepsen(home.path(), arguments);
-        let said = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {said}");
-        assert!(said.contains(why), "{arguments:?}: {said}");
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {stderr}");
+        assert!(stderr.contains(why), "{arguments:?}: {stderr}");
     }
 }
 
@@ -247,12 +247,12 @@ fn forwarded_requests_hold_under_leader_kills() {
 async fn largest_write_commits_over_slow_and_distant_links() {
     let Some(kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
-    let fabric = fabric::make(Choice::Proxies, 3, 1).await.unwrap().fabric;
-    let directory = RunDirectory::take(&home.path().join("run")).unwrap();
-    let cluster = Cluster::start(directory, fabric.clone(), (&kvd, &Preload::NotWanted), (3, 0), false).await.unwrap();
-    let weather = Weather { delay: Duration::from_millis(150), bandwidth_mbit: 20.0, ..Weather::default() };
+    let network = fabric::create(NetworkKind::Proxies, 3, 1).await.unwrap().network;
+    let directory = RunDirectory::claim(&home.path().join("run")).unwrap();
+    let cluster = Cluster::start(directory, network.clone(), (&kvd, &Preload::NotWanted), (3, 0), false).await.unwrap();
+    let faults = LinkFaults { delay: Duration::from_millis(150), bandwidth_mbit: 20.0, ..LinkFaults::default() };
     let links = (1..=3).flat_map(|from| (1..=3).map(move |to| Link::between(from, to)));
-    links.for_each(|link| fabric.degrade(link, weather));
+    links.for_each(|link| network.degrade(link, faults));
     let options = Options { timeout: Duration::from_secs(60), ..Options::default() };
     let client = Client::connect(cluster.endpoints(), options).await.unwrap();
     let largest = Bytes::from(vec![7; limits::VALUE_BYTES_CEILING]);
@@ -262,10 +262,10 @@ async fn largest_write_commits_over_slow_and_distant_links() {
         let keyspace =
             client.keyspace(mode).with_level(if mode == "cp" { ReadLevel::Linearizable } else { ReadLevel::Quorum });
         while keyspace.put("small", "v").await.is_err() {}
-        let before = fabric.observed();
+        let before = network.stats();
         assert!(keyspace.put("large", largest.clone()).await.unwrap().receipt.durable_replicas >= 2);
         assert_eq!(keyspace.get("small").await.unwrap().values(), ["v"]);
-        let sent = fabric.observed().into_iter().map(|(link, carried)| carried.since(&before[&link]).passed_bytes);
+        let sent = network.stats().into_iter().map(|(link, carried)| carried.since(&before[&link]).passed_bytes);
         assert!(sent.max().unwrap() < 2 * largest.len() as u64, "nothing is sent again and again");
     };
     write("cp").await;

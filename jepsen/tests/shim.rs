@@ -18,12 +18,12 @@ use std::{
 };
 
 /// A data directory and a shim before it.
-struct Place {
+struct Fixture {
     root: tempfile::TempDir,
     shim: Shim,
 }
 
-impl Place {
+impl Fixture {
     /// `None` = it cannot be tried here.
     fn new() -> Option<Self> {
         let shell = Path::new("/bin/sh");
@@ -41,7 +41,7 @@ impl Place {
         let home = root.path().canonicalize().unwrap();
         fs::create_dir_all(home.join("data/journal")).unwrap();
         let shim = Shim::prepare(&path, home.join("shim"), home.join("data"), true).unwrap();
-        Some(Place { root, shim })
+        Some(Fixture { root, shim })
     }
 
     fn data(&self) -> PathBuf {
@@ -51,18 +51,18 @@ impl Place {
     /// A script, in the data directory.
     fn run(&self, script: &str) -> Output {
         let mut command = Command::new("/bin/sh");
-        self.shim.dress(&mut command).unwrap();
+        self.shim.apply_to(&mut command).unwrap();
         command.arg("-c").arg(script).current_dir(self.data()).output().unwrap()
     }
 
-    fn done(&self, script: &str) {
+    fn run_ok(&self, script: &str) {
         let output = self.run(script);
         assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
     fn lose_power(&self, seed: u64) {
         assert_eq!(self.shim.check(), None);
-        assert_eq!(self.shim.is_not_covered(), None);
+        assert_eq!(self.shim.coverage_gap(), None);
         self.shim.lose_power(seed.is_multiple_of(3), &mut SmallRng::seed_from_u64(seed)).unwrap();
     }
 
@@ -72,13 +72,16 @@ impl Place {
 }
 
 /// What is found after each of many losses of power.
-fn after(script: &str, found: impl Fn(&Place) -> Option<String>) -> Option<BTreeSet<Option<String>>> {
+fn outcomes_after_power_loss(
+    script: &str,
+    found: impl Fn(&Fixture) -> Option<String>,
+) -> Option<BTreeSet<Option<String>>> {
     let mut all = BTreeSet::new();
     for seed in 0..24 {
-        let place = Place::new()?;
-        place.done(script);
-        place.lose_power(seed);
-        all.insert(found(&place));
+        let fixture = Fixture::new()?;
+        fixture.run_ok(script);
+        fixture.lose_power(seed);
+        all.insert(found(&fixture));
     }
     Some(all)
 }
@@ -88,40 +91,43 @@ fn set(texts: &[Option<&str>]) -> BTreeSet<Option<String>> {
 }
 
 #[test]
-fn what_was_synced_stays_and_what_was_written_later_may_go() {
+fn synced_data_survives_and_later_writes_may_be_lost() {
     let script = "printf old > f && sync f && sync . && printf new | dd of=f conv=notrunc 2>/dev/null";
-    let Some(found) = after(script, |place| place.read("f")) else { return };
+    let Some(found) = outcomes_after_power_loss(script, |fixture| fixture.read("f")) else { return };
     assert_eq!(found, set(&[Some("old"), Some("new")]));
     let synced = format!("{script} && sync f");
-    assert_eq!(after(&synced, |place| place.read("f")).unwrap(), set(&[Some("new")]));
+    assert_eq!(outcomes_after_power_loss(&synced, |fixture| fixture.read("f")).unwrap(), set(&[Some("new")]));
 }
 
 #[test]
-fn a_name_whose_directory_was_not_synced_may_go_although_its_file_was() {
+fn synced_file_may_vanish_if_directory_is_unsynced() {
     let script = "printf x > f && sync f";
-    let Some(found) = after(script, |place| place.read("f")) else { return };
+    let Some(found) = outcomes_after_power_loss(script, |fixture| fixture.read("f")) else { return };
     assert_eq!(found, set(&[None, Some("x")]));
-    assert_eq!(after(&format!("{script} && sync ."), |place| place.read("f")).unwrap(), set(&[Some("x")]));
+    assert_eq!(
+        outcomes_after_power_loss(&format!("{script} && sync ."), |fixture| fixture.read("f")).unwrap(),
+        set(&[Some("x")])
+    );
 }
 
 #[test]
-fn removed_and_replaced_files_come_back() {
+fn unsynced_removal_and_rename_may_be_undone() {
     let script = "printf one > a && printf two > b && sync a b && sync . && mv a b && rm b";
-    let names = |place: &Place| {
-        let (a, b) = (place.read("a"), place.read("b"));
+    let names = |fixture: &Fixture| {
+        let (a, b) = (fixture.read("a"), fixture.read("b"));
         Some(format!("{} {}", a.as_deref().unwrap_or("-"), b.as_deref().unwrap_or("-")))
     };
-    let Some(found) = after(script, names) else { return };
+    let Some(found) = outcomes_after_power_loss(script, names) else { return };
     assert_eq!(found, set(&[Some("one two"), Some("- one"), Some("- -")]));
 }
 
 /// Most file systems give the second directory the number of the first.
 #[test]
-fn a_removed_directory_comes_back_with_its_files_whoever_has_its_number() {
+fn removed_directory_is_restored_despite_inode_reuse() {
     let script = "mkdir one && printf old > one/a && sync one/a one . && rm one/a && rmdir one && mkdir two && \
                   printf new > two/x && sync two/x two";
-    let both = |place: &Place| Some(format!("{:?} {:?}", place.read("one/a"), place.read("two/x")));
-    let Some(found) = after(script, both) else { return };
+    let both = |fixture: &Fixture| Some(format!("{:?} {:?}", fixture.read("one/a"), fixture.read("two/x")));
+    let Some(found) = outcomes_after_power_loss(script, both) else { return };
     let whole = Some("Some(\"old\") None".to_owned());
     let later = Some("None Some(\"new\")".to_owned());
     assert!(found.contains(&whole) && found.contains(&later), "{found:?}");
@@ -129,127 +135,127 @@ fn a_removed_directory_comes_back_with_its_files_whoever_has_its_number() {
 }
 
 #[test]
-fn sectors_of_one_write_are_lost_one_by_one() {
+fn sectors_of_one_write_are_lost_independently() {
     let zeros = "head -c 4096 /dev/zero > journal/s && sync journal/s journal && sync .";
     let script =
         format!("{zeros} && tr '\\0' x < /dev/zero | head -c 2048 | dd of=journal/s bs=2048 conv=notrunc 2>/dev/null");
-    let sectors = |place: &Place| {
-        let bytes = fs::read(place.data().join("journal/s")).unwrap();
+    let sectors = |fixture: &Fixture| {
+        let bytes = fs::read(fixture.data().join("journal/s")).unwrap();
         assert_eq!(bytes.len(), 4096);
         let is_whole = |sector: &[u8]| sector.iter().all(|byte| *byte == sector[0]);
         assert!(bytes.chunks(512).all(is_whole), "a sector is written or it is not");
         Some(bytes.chunks(512).map(|sector| if sector[0] == 0 { '.' } else { 'x' }).collect())
     };
-    let Some(found) = after(&script, sectors) else { return };
+    let Some(found) = outcomes_after_power_loss(&script, sectors) else { return };
     assert!(found.contains(&Some("........".to_owned())) && found.len() > 3, "{found:?}");
     assert!(found.iter().flatten().all(|text| text.ends_with("....")), "{found:?}");
 }
 
 #[test]
-fn a_cut_file_and_a_directory_that_was_made_may_come_back_and_go() {
+fn unsynced_truncate_and_mkdir_may_be_undone() {
     let script = "printf 12345 > f && sync f && sync . && : > f && mkdir d && printf x > d/x && sync d d/x";
-    let both = |place: &Place| Some(format!("{:?} {:?}", place.read("f"), place.read("d/x")));
-    let Some(found) = after(script, both) else { return };
+    let both = |fixture: &Fixture| Some(format!("{:?} {:?}", fixture.read("f"), fixture.read("d/x")));
+    let Some(found) = outcomes_after_power_loss(script, both) else { return };
     let text = |f: &str, x: &str| Some(format!("{f} {x}"));
     let (full, cut, there, gone) = ("Some(\"12345\")", "Some(\"\")", "Some(\"x\")", "None");
     assert_eq!(found, [text(full, there), text(full, gone), text(cut, there), text(cut, gone)].into());
 }
 
 #[test]
-fn a_sync_fails_as_often_as_told_and_what_it_should_have_covered_stays_unsynced() {
+fn failed_sync_leaves_its_data_unsynced() {
     let mut found = BTreeSet::new();
     for seed in 0..24 {
-        let Some(place) = Place::new() else { return };
-        place.done("printf old > f && sync f && sync . && printf new | dd of=f conv=notrunc 2>/dev/null");
-        place.shim.arm(Fault::FailSync, Part::Other as u64, Some(1), 0).unwrap();
-        let output = place.run("sync f");
+        let Some(fixture) = Fixture::new() else { return };
+        fixture.run_ok("printf old > f && sync f && sync . && printf new | dd of=f conv=notrunc 2>/dev/null");
+        fixture.shim.arm(Fault::FailSync, Part::Other as u64, Some(1), 0).unwrap();
+        let output = fixture.run("sync f");
         assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains("Input/output error"));
-        place.done("sync f");
-        assert_eq!(place.shim.count(Counter::SyncsFailed), 1);
-        assert_eq!(place.read("f").as_deref(), Some("new"), "the cache shows it nevertheless");
-        place.lose_power(seed);
-        found.insert(place.read("f"));
+        fixture.run_ok("sync f");
+        assert_eq!(fixture.shim.count(Counter::SyncsFailed), 1);
+        assert_eq!(fixture.read("f").as_deref(), Some("new"), "the cache shows it nevertheless");
+        fixture.lose_power(seed);
+        found.insert(fixture.read("f"));
     }
     assert_eq!(found, set(&[Some("old"), Some("new")]), "the sync that went well covered nothing");
 }
 
 #[test]
-fn a_full_disk_takes_what_needs_no_room() {
-    let Some(place) = Place::new() else { return };
-    place.done("printf 12345 > f");
-    place.shim.arm(Fault::DiskFull, ALL_PARTS, None, 0).unwrap();
+fn full_disk_still_allows_overwrites() {
+    let Some(fixture) = Fixture::new() else { return };
+    fixture.run_ok("printf 12345 > f");
+    fixture.shim.arm(Fault::DiskFull, ALL_PARTS, None, 0).unwrap();
     for script in ["printf x > g", "printf x | dd of=f oflag=append conv=notrunc", "mkdir d", "truncate -s 10 f"] {
-        let output = place.run(script);
+        let output = fixture.run(script);
         assert!(String::from_utf8_lossy(&output.stderr).contains("No space left"), "{script}: {output:?}");
     }
-    place.done("printf 54321 | dd of=f conv=notrunc 2>/dev/null");
-    assert_eq!((place.read("f").as_deref(), place.shim.count(Counter::RoomRefused)), (Some("54321"), 4));
-    place.shim.heal().unwrap();
-    place.done("printf x > g");
+    fixture.run_ok("printf 54321 | dd of=f conv=notrunc 2>/dev/null");
+    assert_eq!((fixture.read("f").as_deref(), fixture.shim.count(Counter::RoomRefused)), (Some("54321"), 4));
+    fixture.shim.heal().unwrap();
+    fixture.run_ok("printf x > g");
 }
 
 #[test]
-fn writes_fail_in_the_part_that_is_named() {
-    let Some(place) = Place::new() else { return };
-    place.shim.arm(Fault::FailWrite, Part::Journal as u64, None, 0).unwrap();
-    place.done("printf x > f");
-    let output = place.run("printf x | dd of=journal/f");
+fn write_fault_applies_only_to_named_part() {
+    let Some(fixture) = Fixture::new() else { return };
+    fixture.shim.arm(Fault::FailWrite, Part::Journal as u64, None, 0).unwrap();
+    fixture.run_ok("printf x > f");
+    let output = fixture.run("printf x | dd of=journal/f");
     assert!(String::from_utf8_lossy(&output.stderr).contains("Input/output error"), "{output:?}");
-    assert_eq!(place.shim.count(Counter::WritesRefused), 1);
+    assert_eq!(fixture.shim.count(Counter::WritesRefused), 1);
 }
 
 #[test]
-fn a_sync_takes_as_long_as_told() {
-    let Some(place) = Place::new() else { return };
-    place.shim.arm(Fault::SlowSync, ALL_PARTS, Some(1), 300_000_000).unwrap();
-    let begun = tokio::time::Instant::now();
-    place.done("printf x > f && sync f");
-    assert!(begun.elapsed().as_millis() >= 300);
-    assert_eq!((place.shim.count(Counter::SyncsDelayed), place.shim.seen(Part::Other).0), (1, 1));
+fn slow_sync_fault_delays_sync() {
+    let Some(fixture) = Fixture::new() else { return };
+    fixture.shim.arm(Fault::SlowSync, ALL_PARTS, Some(1), 300_000_000).unwrap();
+    let started = tokio::time::Instant::now();
+    fixture.run_ok("printf x > f && sync f");
+    assert!(started.elapsed().as_millis() >= 300);
+    assert_eq!((fixture.shim.count(Counter::SyncsDelayed), fixture.shim.io_counts(Part::Other).0), (1, 1));
 }
 
 #[test]
-fn the_time_of_day_is_off_by_what_is_told_and_the_other_clock_is_not() {
-    let Some(place) = Place::new() else { return };
+fn wall_clock_follows_offset_and_strobe() {
+    let Some(fixture) = Fixture::new() else { return };
     let seconds = |script: &str| -> i64 {
-        let output = place.run(script);
+        let output = fixture.run(script);
         String::from_utf8_lossy(&output.stdout).trim().parse().unwrap()
     };
     let (now, day) = (seconds("date +%s"), 86_400);
-    place.shim.set_clock(-day * 1_000_000_000, 0, 0).unwrap();
+    fixture.shim.set_clock(-day * 1_000_000_000, 0, 0).unwrap();
     assert!((seconds("date +%s") + day - now).abs() < 60);
-    assert!(place.shim.count(Counter::ClockReads) > 0);
-    place.shim.set_clock(0, day * 1_000_000_000, 1_000_000).unwrap();
-    let told: BTreeSet<bool> = (0..40).map(|_| seconds("date +%s") > now + day / 2).collect();
-    assert_eq!(told.len(), 2, "to and fro");
-    place.shim.heal().unwrap();
+    assert!(fixture.shim.count(Counter::ClockReads) > 0);
+    fixture.shim.set_clock(0, day * 1_000_000_000, 1_000_000).unwrap();
+    let is_shifted: BTreeSet<bool> = (0..40).map(|_| seconds("date +%s") > now + day / 2).collect();
+    assert_eq!(is_shifted.len(), 2, "to and fro");
+    fixture.shim.heal().unwrap();
     assert!((seconds("date +%s") - now).abs() < 60);
 }
 
 #[test]
-fn what_cannot_be_undone_is_counted() {
-    let Some(place) = Place::new() else { return };
-    place.done("ln -s f link");
-    let why = place.shim.is_not_covered().unwrap();
+fn unmodelled_changes_are_counted() {
+    let Some(fixture) = Fixture::new() else { return };
+    fixture.run_ok("ln -s f link");
+    let why = fixture.shim.coverage_gap().unwrap();
     assert_eq!(why, "1 calls cannot be undone, the first was a symbolic link");
 }
 
 #[test]
-fn a_stream_over_an_open_file_is_counted_unless_it_is_the_log_of_the_engine() {
-    let Some(place) = Place::new() else { return };
-    let source = place.root.path().join("stream.c");
+fn stdio_stream_is_counted_unless_it_is_the_engine_log() {
+    let Some(fixture) = Fixture::new() else { return };
+    let source = fixture.root.path().join("stream.c");
     let program = "#include <fcntl.h>\n#include <stdio.h>\nint main(int count, char **name) {\n\
                    FILE *stream = fdopen(open(name[1], O_RDWR | O_CREAT, 0600), name[2]);\n\
                    if (*name[2] != 'r') fputs(\"x\", stream);\nreturn fclose(stream);\n}\n";
     fs::write(&source, program).unwrap();
-    let compiled = Command::new("cc").args(["-o", "stream", "stream.c"]).current_dir(place.root.path()).status();
+    let compiled = Command::new("cc").args(["-o", "stream", "stream.c"]).current_dir(fixture.root.path()).status();
     if !compiled.is_ok_and(|status| status.success()) {
         println!("SKIPPED: there is no compiler for C");
         return;
     }
-    place.done("../stream f r && ../stream LOG w");
-    assert_eq!(place.shim.is_not_covered(), None);
-    place.done("../stream f w");
-    let why = place.shim.is_not_covered().unwrap();
+    fixture.run_ok("../stream f r && ../stream LOG w");
+    assert_eq!(fixture.shim.coverage_gap(), None);
+    fixture.run_ok("../stream f w");
+    let why = fixture.shim.coverage_gap().unwrap();
     assert_eq!(why, "1 calls cannot be undone, the first was a stream of the C library");
 }

@@ -20,7 +20,7 @@ const OPTIONS: Options = Options { length: LENGTH, prints: false };
 
 /// Each seed runs twice: it must pass, and leave the same trace.
 #[test]
-fn seeds_pass_and_repeat_to_the_last_event() {
+fn seeds_pass_and_are_deterministic() {
     if HAS_BUG {
         return;
     }
@@ -49,24 +49,24 @@ fn seeds_crash_nodes() {
 
 /// Groups fall asleep and wake up while things go wrong, not only in quiet worlds.
 #[test]
-fn seeds_close_and_open_groups() {
+fn seeds_hibernate_and_wake_groups() {
     let reports: Vec<_> = (1..=6).map(|seed| replay::run(seed, OPTIONS)).collect();
-    let (closings, openings) =
-        reports.iter().fold((0, 0), |sum, report| (sum.0 + report.closings, sum.1 + report.openings));
-    assert!(closings > 20 && openings > 20, "{closings} closings and {openings} openings in six seeds");
+    let (hibernations, wakes) =
+        reports.iter().fold((0, 0), |sum, report| (sum.0 + report.hibernations, sum.1 + report.wakeups));
+    assert!(hibernations > 20 && wakes > 20, "{hibernations} closings and {wakes} openings in six seeds");
 }
 
 /// Entries leave in convoys while things go wrong (rule G23).
 #[test]
-fn crowded_worlds_send_convoys() {
+fn high_load_seeds_use_cross_shard_batches() {
     let options = Options { length: Duration::from_secs(8), prints: false };
-    let lulls: usize = [8, 18].map(|seed| replay::run(seed, options).lulls).iter().sum();
-    assert!(lulls > 100 || HAS_BUG, "{lulls} convoys in two seeds");
+    let batches: usize = [8, 18].map(|seed| replay::run(seed, options).idle_waits).iter().sum();
+    assert!(batches > 100 || HAS_BUG, "{batches} convoys in two seeds");
 }
 
 /// Readers of diaries are handed changes, and fall off, not only in worlds in which nothing is trimmed.
 #[test]
-fn seeds_read_diaries_and_fall_off_them() {
+fn seeds_read_changelogs_and_resync() {
     let reports: Vec<_> = (1..=6).map(|seed| replay::run(seed, OPTIONS)).collect();
     let (changes, resyncs) =
         reports.iter().fold((0, 0), |sum, report| (sum.0 + report.changes, sum.1 + report.resyncs));
@@ -102,7 +102,7 @@ fn seeds_exercise_every_feed_workload() {
         for (file, records) in replay::run(seed, options).histories {
             let Some(model) = missing.get(file) else { continue };
             let history = History::from_records(records).unwrap();
-            if (check::find(model).unwrap().judge)(&history, &check::Options::default()).unwrap().coverage.judged > 5 {
+            if (check::find(model).unwrap().run)(&history, &check::Options::default()).unwrap().coverage.checked > 5 {
                 missing.remove(file);
             }
         }

@@ -76,17 +76,17 @@ fn shift_ns(state: &State) -> i128 {
 }
 
 fn shifted(time: timespec, shift_ns: i128) -> timespec {
-    let told = (i128::from(time.tv_sec) * SECOND_NS + i128::from(time.tv_nsec) + shift_ns).max(0);
-    timespec { tv_sec: (told / SECOND_NS) as time_t, tv_nsec: (told % SECOND_NS) as libc::c_long }
+    let reported = (i128::from(time.tv_sec) * SECOND_NS + i128::from(time.tv_nsec) + shift_ns).max(0);
+    timespec { tv_sec: (reported / SECOND_NS) as time_t, tv_nsec: (reported % SECOND_NS) as libc::c_long }
 }
 
 /// # Safety
 /// As `clock_gettime`.
 pub unsafe fn get_time(clock: clockid_t, time: *mut timespec) -> c_int {
     // SAFETY: the caller's.
-    let answer = unsafe { true_time(clock, time) };
+    let result = unsafe { true_time(clock, time) };
     let can_be_set = [libc::CLOCK_REALTIME, libc::CLOCK_REALTIME_COARSE, libc::CLOCK_TAI].contains(&clock);
-    if answer == 0
+    if result == 0
         && can_be_set
         && let Some(state) = state()
     {
@@ -97,7 +97,7 @@ pub unsafe fn get_time(clock: clockid_t, time: *mut timespec) -> c_int {
             unsafe { *time = shifted(*time, shift) };
         }
     }
-    answer
+    result
 }
 
 /// The time of day as told.
@@ -149,7 +149,7 @@ pub unsafe fn timed_wait(condition: *mut pthread_cond_t, mutex: *mut pthread_mut
         if shift == 0 || until.is_null() || (*until).tv_sec < TIME_OF_DAY_SECONDS_MIN {
             return wait(condition, mutex, until);
         }
-        let truly = shifted(*until, -shift);
-        wait(condition, mutex, &raw const truly)
+        let true_deadline = shifted(*until, -shift);
+        wait(condition, mutex, &raw const true_deadline)
     }
 }

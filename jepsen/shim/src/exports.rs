@@ -69,7 +69,7 @@ exported! {
     fn copy_file_range(
         from: c_int, from_offset: *mut off_t, to: c_int, to_offset: *mut off_t, count: size_t, flags: c_uint,
     ) -> ssize_t {
-        match is_known(to) {
+        match is_tracked(to) {
             true => system::fail(libc::ENOSYS) as ssize_t,
             false => {
                 let call = libc::SYS_copy_file_range;
@@ -78,7 +78,7 @@ exported! {
         }
     }
     fn sendfile(to: c_int, from: c_int, offset: *mut off_t, count: size_t) -> ssize_t {
-        match is_known(to) {
+        match is_tracked(to) {
             true => system::fail(libc::EINVAL) as ssize_t,
             false => libc::syscall(libc::SYS_sendfile, to, from, offset, count) as ssize_t,
         }
@@ -90,7 +90,7 @@ exported! {
     fn ftruncate(file: c_int, length: off_t) -> c_int { files::set_length(file, length) }
     fn ftruncate64(file: c_int, length: off_t) -> c_int { files::set_length(file, length) }
     fn truncate(path: *const c_char, length: off_t) -> c_int {
-        count_if_below(AT_FDCWD, path, Unmodelled::TruncateByName);
+        count_if_in_data_dir(AT_FDCWD, path, Unmodelled::TruncateByName);
         libc::syscall(libc::SYS_truncate, path, length) as c_int
     }
     fn truncate64(path: *const c_char, length: off_t) -> c_int { truncate(path, length) }
@@ -131,7 +131,7 @@ exported! {
         symlinkat(target, AT_FDCWD, path)
     }
     fn symlinkat(target: *const c_char, directory: c_int, path: *const c_char) -> c_int {
-        count_if_below(directory, path, Unmodelled::Link);
+        count_if_in_data_dir(directory, path, Unmodelled::Link);
         libc::syscall(libc::SYS_symlinkat, target, directory, path) as c_int
     }
     fn mkdir(path: *const c_char, mode: mode_t) -> c_int { names::make_directory(AT_FDCWD, path, mode) }
@@ -139,14 +139,14 @@ exported! {
         names::make_directory(directory, path, mode)
     }
 
-    fn fopen(path: *const c_char, mode: *const c_char) -> *mut FILE { stream(path, mode, c"fopen") }
-    fn fopen64(path: *const c_char, mode: *const c_char) -> *mut FILE { stream(path, mode, c"fopen64") }
-    fn fdopen(file: c_int, mode: *const c_char) -> *mut FILE { stream_of(file, mode) }
+    fn fopen(path: *const c_char, mode: *const c_char) -> *mut FILE { open_stream(path, mode, c"fopen") }
+    fn fopen64(path: *const c_char, mode: *const c_char) -> *mut FILE { open_stream(path, mode, c"fopen64") }
+    fn fdopen(file: c_int, mode: *const c_char) -> *mut FILE { open_fd_stream(file, mode) }
     fn mmap(
         address: *mut c_void, length: size_t, protection: c_int, flags: c_int, file: c_int, offset: off_t,
     ) -> *mut c_void {
         let is_written = flags & libc::MAP_SHARED != 0 && protection & libc::PROT_WRITE != 0;
-        if file >= 0 && is_written && is_known(file) {
+        if file >= 0 && is_written && is_tracked(file) {
             state().inspect(|state| state.unmodelled(Unmodelled::Mapping));
         }
         libc::syscall(libc::SYS_mmap, address, length, protection, flags, file, offset) as *mut c_void
@@ -167,16 +167,16 @@ exported! {
     }
 }
 
-fn is_known(file: c_int) -> bool {
-    state().is_some_and(|state| state.known(file).is_some())
+fn is_tracked(file: c_int) -> bool {
+    state().is_some_and(|state| state.tracked(file).is_some())
 }
 
 /// # Safety
 /// `path` ends with a zero.
-unsafe fn count_if_below(directory: c_int, path: *const c_char, kind: Unmodelled) {
+unsafe fn count_if_in_data_dir(directory: c_int, path: *const c_char, kind: Unmodelled) {
     if let Some(state) = state() {
         // SAFETY: the caller's.
-        if unsafe { state.place(directory, path) }.is_some() {
+        if unsafe { state.resolve(directory, path) }.is_some() {
             state.unmodelled(kind);
         }
     }
@@ -185,7 +185,7 @@ unsafe fn count_if_below(directory: c_int, path: *const c_char, kind: Unmodelled
 /// # Safety
 /// As `pwritev2`.
 unsafe fn write_with_flags(file: c_int, parts: *const iovec, count: c_int, offset: off_t, flags: c_int) -> ssize_t {
-    if flags != 0 && is_known(file) {
+    if flags != 0 && is_tracked(file) {
         state().inspect(|state| state.unmodelled(Unmodelled::SyncedWrites));
     }
     // SAFETY: the caller's. Flags are advice, but for those that were counted.
@@ -194,11 +194,11 @@ unsafe fn write_with_flags(file: c_int, parts: *const iovec, count: c_int, offse
 
 /// # Safety
 /// As `fopen`; `name` is `fopen` or the same under another name.
-unsafe fn stream(path: *const c_char, mode: *const c_char, name: &std::ffi::CStr) -> *mut FILE {
+unsafe fn open_stream(path: *const c_char, mode: *const c_char, name: &std::ffi::CStr) -> *mut FILE {
     // SAFETY: the caller's; what is found by that name has that type.
     unsafe {
-        if is_written(mode) {
-            count_if_below(AT_FDCWD, path, Unmodelled::Stream);
+        if is_write_mode(mode) {
+            count_if_in_data_dir(AT_FDCWD, path, Unmodelled::Stream);
         }
         let found = libc::dlsym(libc::RTLD_NEXT, name.as_ptr());
         if found.is_null() {
@@ -214,10 +214,10 @@ unsafe fn stream(path: *const c_char, mode: *const c_char, name: &std::ffi::CStr
 ///
 /// # Safety
 /// As `fdopen`.
-unsafe fn stream_of(file: c_int, mode: *const c_char) -> *mut FILE {
+unsafe fn open_fd_stream(file: c_int, mode: *const c_char) -> *mut FILE {
     // SAFETY: the caller's; what is found by that name has that type.
     unsafe {
-        if is_written(mode) && is_known(file) {
+        if is_write_mode(mode) && is_tracked(file) {
             let is_log = system::directory_path(file).is_some_and(|path| path.ends_with(b"/LOG"));
             state().filter(|_| !is_log).inspect(|state| state.unmodelled(Unmodelled::Stream));
         }
@@ -233,7 +233,7 @@ unsafe fn stream_of(file: c_int, mode: *const c_char) -> *mut FILE {
 
 /// # Safety
 /// `mode` ends with a zero.
-unsafe fn is_written(mode: *const c_char) -> bool {
+unsafe fn is_write_mode(mode: *const c_char) -> bool {
     // SAFETY: the caller's.
     unsafe { std::ffi::CStr::from_ptr(mode) }.to_bytes().iter().any(|letter| b"wa+".contains(letter))
 }

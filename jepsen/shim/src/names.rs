@@ -15,25 +15,25 @@ use libc::{c_char, c_int, c_uint, mode_t};
 /// As `unlinkat`.
 pub unsafe fn remove(directory: c_int, path: *const c_char, flags: c_int) -> c_int {
     // SAFETY: the caller's, here and below.
-    let plain = || unsafe { libc::syscall(libc::SYS_unlinkat, directory, path, flags) as c_int };
-    let found = state().and_then(|state| unsafe { Some((state, state.place(directory, path)?)) });
-    let Some((state, place)) = found else { return plain() };
+    let passthrough = || unsafe { libc::syscall(libc::SYS_unlinkat, directory, path, flags) as c_int };
+    let found = state().and_then(|state| unsafe { Some((state, state.resolve(directory, path)?)) });
+    let Some((state, data_path)) = found else { return passthrough() };
     let mut inner = state.lock();
-    if let Some(found) = system::stat_at(&place.path).filter(|_| state.is_recording()) {
-        let (of, file) = (place.directory(), found.st_ino);
+    if let Some(found) = system::stat_at(&data_path.path).filter(|_| state.is_recording()) {
+        let (of, file) = (data_path.directory(), found.st_ino);
         let is_directory = flags & libc::AT_REMOVEDIR != 0;
         if !is_directory {
-            state.hold(&mut inner, &place.path, file, of);
+            state.hold(&mut inner, &data_path.path, file, of);
         }
-        state.record(&mut inner, &Record::Removed { directory: of, name: place.name(), file, is_directory });
-        let done = plain();
+        state.record(&mut inner, &Record::Removed { directory: of, name: data_path.name(), file, is_directory });
+        let done = passthrough();
         if done == 0 && is_directory {
             // The next directory may get its number, and must not let go what was held for this one.
-            State::pass_on(&mut inner, file, of);
+            State::reassign_held(&mut inner, file, of);
         }
         return done;
     }
-    plain()
+    passthrough()
 }
 
 /// # Safety
@@ -46,19 +46,20 @@ pub unsafe fn rename(
     flags: c_uint,
 ) -> c_int {
     // SAFETY: the caller's, here and below.
-    let plain =
+    let passthrough =
         || unsafe { libc::syscall(libc::SYS_renameat2, from_directory, from, to_directory, to, flags) as c_int };
-    let found = state()
-        .and_then(|state| unsafe { Some((state, state.place(from_directory, from)?, state.place(to_directory, to)?)) });
-    let Some((state, old, new)) = found else { return plain() };
+    let found = state().and_then(|state| unsafe {
+        Some((state, state.resolve(from_directory, from)?, state.resolve(to_directory, to)?))
+    });
+    let Some((state, old, new)) = found else { return passthrough() };
     if flags & libc::RENAME_EXCHANGE != 0 {
         state.unmodelled(Unmodelled::Exchange);
-        return plain();
+        return passthrough();
     }
     let mut inner = state.lock();
     let existing = system::stat_at(&new.path);
     if existing.is_some() && flags & libc::RENAME_NOREPLACE != 0 {
-        return plain();
+        return passthrough();
     }
     if let Some(found) = system::stat_at(&old.path).filter(|_| state.is_recording()) {
         let replaced = existing.map_or(0, |existing| existing.st_ino);
@@ -74,7 +75,7 @@ pub unsafe fn rename(
         };
         state.record(&mut inner, &record);
     }
-    plain()
+    passthrough()
 }
 
 /// # Safety
@@ -87,43 +88,45 @@ pub unsafe fn link(
     flags: c_int,
 ) -> c_int {
     // SAFETY: the caller's, here and below.
-    let plain = || unsafe { libc::syscall(libc::SYS_linkat, from_directory, from, to_directory, to, flags) as c_int };
-    let found = state()
-        .and_then(|state| unsafe { Some((state, state.place(from_directory, from)?, state.place(to_directory, to)?)) });
-    let Some((state, old, new)) = found else { return plain() };
+    let passthrough =
+        || unsafe { libc::syscall(libc::SYS_linkat, from_directory, from, to_directory, to, flags) as c_int };
+    let found = state().and_then(|state| unsafe {
+        Some((state, state.resolve(from_directory, from)?, state.resolve(to_directory, to)?))
+    });
+    let Some((state, old, new)) = found else { return passthrough() };
     let mut inner = state.lock();
     let file = system::stat_at(&old.path).map(|found| found.st_ino);
     if let (Some(file), None) = (file, system::stat_at(&new.path)) {
         state.record(&mut inner, &Record::Linked { directory: new.directory(), name: new.name(), file });
     }
-    plain()
+    passthrough()
 }
 
 /// # Safety
 /// As `mkdirat`.
 pub unsafe fn make_directory(directory: c_int, path: *const c_char, mode: mode_t) -> c_int {
     // SAFETY: the caller's, here and below.
-    let plain = || unsafe { libc::syscall(libc::SYS_mkdirat, directory, path, mode) as c_int };
-    let found = state().and_then(|state| unsafe { Some((state, state.place(directory, path)?)) });
-    let Some((state, place)) = found else { return plain() };
+    let passthrough = || unsafe { libc::syscall(libc::SYS_mkdirat, directory, path, mode) as c_int };
+    let found = state().and_then(|state| unsafe { Some((state, state.resolve(directory, path)?)) });
+    let Some((state, data_path)) = found else { return passthrough() };
     let mut inner = state.lock();
-    if system::stat_at(&place.path).is_some() {
-        return plain();
+    if system::stat_at(&data_path.path).is_some() {
+        return passthrough();
     }
-    if state.strikes(Fault::DiskFull, place.part).is_some() {
+    if state.fires(Fault::DiskFull, data_path.part).is_some() {
         state.count(Counter::RoomRefused, 1);
         return system::fail(libc::ENOSPC);
     }
     // The data directory itself stands in a directory that nobody here may undo.
-    if place.directory() != 0 && !state.is_data(&place) {
-        let (directory, name) = (place.directory(), place.name());
+    if data_path.directory() != 0 && !state.is_data(&data_path) {
+        let (directory, name) = (data_path.directory(), data_path.name());
         state.record(&mut inner, &Record::Created { directory, name, is_directory: true });
-        let done = plain();
-        if let Some(made) = system::stat_at(&place.path).filter(|_| done == 0) {
+        let done = passthrough();
+        if let Some(created) = system::stat_at(&data_path.path).filter(|_| done == 0) {
             // From here on its number is this directory's, whatever had it before.
-            state.record(&mut inner, &Record::Born { file: made.st_ino });
+            state.record(&mut inner, &Record::Born { file: created.st_ino });
         }
         return done;
     }
-    plain()
+    passthrough()
 }

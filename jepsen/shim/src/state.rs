@@ -58,20 +58,20 @@ pub struct State {
 #[derive(Default)]
 pub struct Inner {
     /// Files and directories below the data directory that were opened, by number.
-    known: BTreeMap<Inode, Part>,
+    tracked: BTreeMap<Inode, Part>,
     /// Held files, with the directory whose sync lets them go.
     held: Vec<(Inode, Inode)>,
 }
 
 /// A name below the data directory.
-pub struct Place {
+pub struct DataPath {
     /// The whole path.
     pub path: CString,
     /// Which part it belongs to.
     pub part: Part,
 }
 
-impl Place {
+impl DataPath {
     /// The last name in it.
     pub fn name(&self) -> Vec<u8> {
         let path = self.path.to_bytes();
@@ -95,7 +95,7 @@ fn variable(name: &str) -> Option<Vec<u8>> {
     }
 }
 
-fn below(directory: &[u8], name: &str) -> CString {
+fn join_path(directory: &[u8], name: &str) -> CString {
     // A path from the environment has no zero inside.
     CString::new([directory, b"/", name.as_bytes()].concat()).unwrap_or_default()
 }
@@ -120,18 +120,18 @@ fn map(path: &CStr) -> Option<&'static [AtomicU64]> {
 impl State {
     fn open() -> Option<State> {
         let (home, data) = (variable(HOME_VARIABLE)?, variable(DATA_VARIABLE)?);
-        let page = map(&below(&home, crate::layout::CONTROL))?;
+        let page = map(&join_path(&home, crate::layout::CONTROL))?;
         if page[Word::Magic as usize].load(Ordering::Acquire) != MAGIC {
             return None;
         }
         let is_recording = page[Word::Recording as usize].load(Ordering::Acquire) == 1;
         let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_APPEND | libc::O_CLOEXEC;
         // SAFETY: the path ends with a zero.
-        let log = unsafe { system::openat(AT_FDCWD, below(&home, LOG).as_ptr(), flags, 0o600) };
+        let log = unsafe { system::openat(AT_FDCWD, join_path(&home, LOG).as_ptr(), flags, 0o600) };
         let state = State {
             page,
             data,
-            held: below(&home, HELD).into_bytes(),
+            held: join_path(&home, HELD).into_bytes(),
             log,
             is_recording,
             inner: Mutex::default(),
@@ -177,7 +177,7 @@ impl State {
     }
 
     /// Whether a fault strikes now, and its parameter.
-    pub fn strikes(&self, fault: Fault, part: Part) -> Option<u64> {
+    pub fn fires(&self, fault: Fault, part: Part) -> Option<u64> {
         if !self.is_armed(fault, part) {
             return None;
         }
@@ -196,7 +196,7 @@ impl State {
     ///
     /// # Safety
     /// `path` is null or ends with a zero.
-    pub unsafe fn place(&self, directory: c_int, path: *const c_char) -> Option<Place> {
+    pub unsafe fn resolve(&self, directory: c_int, path: *const c_char) -> Option<DataPath> {
         if path.is_null() {
             return None;
         }
@@ -215,22 +215,22 @@ impl State {
             self.unmodelled(Unmodelled::Path);
         }
         let part = Part::of(rest);
-        Some(Place { path: CString::new(whole).ok()?, part })
+        Some(DataPath { path: CString::new(whole).ok()?, part })
     }
 
     /// Whether a place is the data directory itself.
-    pub fn is_data(&self, place: &Place) -> bool {
-        place.path.to_bytes() == self.data.as_slice()
+    pub fn is_data(&self, data_path: &DataPath) -> bool {
+        data_path.path.to_bytes() == self.data.as_slice()
     }
 
     /// A file below the data directory, by its open number.
-    pub fn known(&self, file: c_int) -> Option<(Inode, Part)> {
+    pub fn tracked(&self, file: c_int) -> Option<(Inode, Part)> {
         let found = system::stat_of(file)?;
         let kind = found.st_mode & libc::S_IFMT;
         if kind != libc::S_IFREG && kind != libc::S_IFDIR {
             return None;
         }
-        let part = *self.lock().known.get(&found.st_ino)?;
+        let part = *self.lock().tracked.get(&found.st_ino)?;
         Some((found.st_ino, part))
     }
 
@@ -265,7 +265,7 @@ impl State {
         if !self.is_recording {
             return;
         }
-        if !system::link(path, &below(&self.held, &file.to_string())) && system::errno() != libc::EEXIST {
+        if !system::link(path, &join_path(&self.held, &file.to_string())) && system::errno() != libc::EEXIST {
             self.count(Counter::RecordFailures, 1);
         }
         inner.held.push((file, directory));
@@ -277,14 +277,14 @@ impl State {
     }
 
     /// A directory is gone: what was held for it is held until the sync of the one it stood in.
-    pub fn pass_on(inner: &mut Inner, from: Inode, to: Inode) {
+    pub fn reassign_held(inner: &mut Inner, from: Inode, to: Inode) {
         inner.held.iter_mut().filter(|(_, of)| *of == from).for_each(|(_, of)| *of = to);
     }
 
     /// The directory is synced: these are gone for good.
-    pub fn let_go(&self, inner: &mut Inner, files: &[Inode]) {
+    pub fn release_held(&self, inner: &mut Inner, files: &[Inode]) {
         for file in files {
-            system::unlink(&below(&self.held, &file.to_string()));
+            system::unlink(&join_path(&self.held, &file.to_string()));
         }
         inner.held.retain(|(file, _)| !files.contains(file));
     }
@@ -297,9 +297,9 @@ impl State {
 
 impl Inner {
     /// Remembers what an open file is.
-    pub fn learn(&mut self, file: c_int, part: Part) -> Option<Inode> {
+    pub fn track(&mut self, file: c_int, part: Part) -> Option<Inode> {
         let file = system::stat_of(file)?.st_ino;
-        self.known.insert(file, part);
+        self.tracked.insert(file, part);
         Some(file)
     }
 }

@@ -3,16 +3,16 @@
 //! **Invariant.** The worst that came of anything is what the campaign ends with.
 
 use super::{
-    ledger::{self, Line, Sum, Sweep, What},
+    ledger::{self, Line, LineKind, Sweep, Totals},
     tally::Run,
 };
 use crate::{
     check::Verdict,
     experiment::{
-        command::{self as experiments, Wish},
+        command::{self as experiments, RunArgs},
         library::LIBRARY,
     },
-    real::{cluster::find_kvd, fabric::Choice, names},
+    real::{cluster::find_kvd, fabric::NetworkKind, names},
     sim::command as simulation,
 };
 use anyhow::{Context, Result, bail};
@@ -50,7 +50,7 @@ pub struct Campaign {
     /// The library for faults of disks and clocks, if it does not lie beside this program.
     pub shim: Option<PathBuf>,
     /// Which network.
-    pub network: Choice,
+    pub network: NetworkKind,
     /// Where every result goes.
     pub ledger: PathBuf,
 }
@@ -59,11 +59,11 @@ pub struct Campaign {
 ///
 /// # Errors
 /// The ledger cannot be written, an experiment is not known, or this program cannot be started again.
-pub async fn run(campaign: &Campaign, say: &(dyn Fn(&str) + Sync)) -> Result<(String, Option<Verdict>)> {
+pub async fn run(campaign: &Campaign, print: &(dyn Fn(&str) + Sync)) -> Result<(String, Option<Verdict>)> {
     let experiments = chosen(&campaign.experiments)?;
     let here = Checkout::of_this_directory(campaign);
     let mut lines = Vec::new();
-    let mut note = |what| {
+    let mut append = |what| {
         let line = here.line(what);
         let written = ledger::append(&campaign.ledger, &line);
         lines.push(line);
@@ -72,15 +72,21 @@ pub async fn run(campaign: &Campaign, say: &(dyn Fn(&str) + Sync)) -> Result<(St
     if let Some(seeds) = &campaign.seeds {
         for first in (*seeds.start()..=*seeds.end()).step_by(SEEDS_PER_LINE as usize) {
             let last = (first + SEEDS_PER_LINE - 1).min(*seeds.end());
-            let swept = simulation::many(first..=last, &campaign.simulation, campaign.jobs, say)?;
+            let sweep = simulation::run_seeds(first..=last, &campaign.simulation, campaign.jobs, print)?;
             let seconds = campaign.simulation.options.length.as_secs();
-            note(What::Simulated(Sweep { first, last, seconds, failed: swept.failed, took_s: swept.took.as_secs() }))?;
+            append(LineKind::Simulated(Sweep {
+                first,
+                last,
+                seconds,
+                failed: sweep.failed,
+                took_s: sweep.took.as_secs(),
+            }))?;
         }
     }
     for (number, experiment) in (0..campaign.runs).zip(experiments.iter().cycle()) {
         let run = one_run(campaign, experiment, campaign.first_seed + number).await;
         let reason = run.reason.as_deref().map(|reason| format!(": {reason}")).unwrap_or_default();
-        say(&format!(
+        print(&format!(
             "run {} of {}: {} seed {}: {}{reason}",
             number + 1,
             campaign.runs,
@@ -88,9 +94,9 @@ pub async fn run(campaign: &Campaign, say: &(dyn Fn(&str) + Sync)) -> Result<(St
             run.seed,
             run.verdict
         ));
-        note(What::Real(run))?;
+        append(LineKind::Real(run))?;
     }
-    let text = format!("this campaign, written to {}\n{}", campaign.ledger.display(), Sum::of(&lines));
+    let text = format!("this campaign, written to {}\n{}", campaign.ledger.display(), Totals::of(&lines));
     Ok((text, worst(&lines)))
 }
 
@@ -105,7 +111,7 @@ fn chosen(wanted: &[String]) -> Result<Vec<String>> {
 
 /// One run; a failure of the harness is a run without verdict, and the next one goes on.
 async fn one_run(campaign: &Campaign, experiment: &str, seed: u64) -> Run {
-    let wish = Wish {
+    let args = RunArgs {
         experiment: experiment.to_owned(),
         seconds: Some(campaign.run_seconds),
         seed: Some(seed),
@@ -115,8 +121,8 @@ async fn one_run(campaign: &Campaign, experiment: &str, seed: u64) -> Run {
         out: None,
         network: campaign.network,
     };
-    let run = match experiments::run_experiment(&wish).await {
-        Ok(answer) => result_of(&answer.directory),
+    let run = match experiments::run_experiment(&args).await {
+        Ok(summary) => result_of(&summary.directory),
         Err(error) => Err(error),
     };
     run.unwrap_or_else(|error| Run {
@@ -140,9 +146,9 @@ fn worst(lines: &[Line]) -> Option<Verdict> {
     let verdicts: Vec<&str> = lines
         .iter()
         .map(|line| match &line.what {
-            What::Simulated(sweep) if sweep.failed.is_empty() => "ok",
-            What::Simulated(_) => "violation",
-            What::Real(run) => run.verdict.as_str(),
+            LineKind::Simulated(sweep) if sweep.failed.is_empty() => "ok",
+            LineKind::Simulated(_) => "violation",
+            LineKind::Real(run) => run.verdict.as_str(),
         })
         .collect();
     let has = |verdict: Verdict| verdicts.contains(&verdict.as_str());
@@ -161,7 +167,7 @@ fn worst(lines: &[Line]) -> Option<Verdict> {
 /// # Errors
 /// It cannot be read.
 pub fn totals(ledger: &Path) -> Result<String> {
-    Ok(ledger::told(&ledger::read(ledger)?))
+    Ok(ledger::format_totals(&ledger::read(ledger)?))
 }
 
 /// The checkout in which this runs, as far as git tells.
@@ -182,18 +188,18 @@ impl Checkout {
         // The ledger itself changes while a campaign goes on.
         let ledger = campaign.ledger.to_string_lossy();
         let is_unchanged = changes.is_some_and(|changes| changes.lines().all(|line| line.ends_with(&*ledger)));
-        let coded = git(&["log", "-1", "--format=%ct", "--", "*.rs", "*.toml", "*.lock"]);
-        let coded_unix_s = coded.and_then(|coded| coded.parse().ok()).unwrap_or(u64::MAX);
+        let committed = git(&["log", "-1", "--format=%ct", "--", "*.rs", "*.toml", "*.lock"]);
+        let committed_unix_s = committed.and_then(|committed| committed.parse().ok()).unwrap_or(u64::MAX);
         let kvd = if campaign.runs > 0 { find_kvd(campaign.kvd.as_deref()).ok() } else { None };
         let programs = env::current_exe().ok().into_iter().chain(kvd);
-        let is_clean = is_unchanged && programs.into_iter().all(|program| built_unix_s(&program) >= coded_unix_s);
+        let is_clean = is_unchanged && programs.into_iter().all(|program| built_unix_s(&program) >= committed_unix_s);
         let commit = git(&["rev-parse", "--short=12", "HEAD"]).unwrap_or_else(|| "unknown".to_owned());
         let processors = thread::available_parallelism().map_or(1, usize::from);
         Checkout { commit, is_clean, processors }
     }
 
     #[expect(clippy::disallowed_methods, reason = "people want to know when; nothing is decided by it")]
-    fn line(&self, what: What) -> Line {
+    fn line(&self, what: LineKind) -> Line {
         let ended = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         Line {
             commit: self.commit.clone(),
@@ -218,12 +224,13 @@ mod tests {
     fn lines(verdicts: &[&str], failed: &[u64]) -> Vec<Line> {
         let here = Checkout { commit: "c".into(), is_clean: true, processors: 1 };
         let sweep = Sweep { first: 1, last: 9, seconds: 60, failed: failed.to_vec(), took_s: 1 };
-        let runs = verdicts.iter().map(|verdict| What::Real(Run { verdict: (*verdict).to_owned(), ..Run::default() }));
-        runs.chain([What::Simulated(sweep)]).map(|what| here.line(what)).collect()
+        let runs =
+            verdicts.iter().map(|verdict| LineKind::Real(Run { verdict: (*verdict).to_owned(), ..Run::default() }));
+        runs.chain([LineKind::Simulated(sweep)]).map(|what| here.line(what)).collect()
     }
 
     #[test]
-    fn a_campaign_ends_with_the_worst_there_was() {
+    fn campaign_result_is_the_worst_verdict() {
         assert_eq!(worst(&lines(&["ok"], &[])), Some(Verdict::Ok));
         assert_eq!(worst(&lines(&["ok", "vacuous", "unknown"], &[])), Some(Verdict::Unknown));
         assert_eq!(worst(&lines(&["ok", "none", "unknown"], &[])), None);
@@ -232,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn an_experiment_that_nobody_knows_is_refused_before_anything_runs() {
+    fn unknown_experiment_is_rejected_up_front() {
         let refused = chosen(&["smoke".to_owned(), "leader-kiled".to_owned()]).unwrap_err().to_string();
         assert!(refused.contains("did you mean leader-killed"), "{refused}");
         assert_eq!(chosen(&[]).unwrap().len(), LIBRARY.len());

@@ -26,13 +26,13 @@ pub struct Line {
     pub processors: usize,
     /// What ran.
     #[serde(flatten)]
-    pub what: What,
+    pub what: LineKind,
 }
 
 /// What ran.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub enum What {
+pub enum LineKind {
     /// Simulated worlds.
     Simulated(Sweep),
     /// Real nodes.
@@ -90,7 +90,7 @@ pub fn read(path: &Path) -> Result<Vec<Line>> {
 
 /// What lines add up to.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Sum {
+pub struct Totals {
     seeds: u64,
     simulated_s: u64,
     failed_seeds: Vec<u64>,
@@ -104,23 +104,23 @@ pub struct Sum {
     never_recovered: u64,
 }
 
-impl Sum {
+impl Totals {
     /// Adds lines up.
     #[must_use]
     pub fn of<'l>(lines: impl IntoIterator<Item = &'l Line>) -> Self {
-        let mut sum = Sum::default();
+        let mut totals = Totals::default();
         for line in lines {
             match &line.what {
-                What::Simulated(sweep) => {
-                    sum.seeds += sweep.seeds();
-                    sum.simulated_s += sweep.seeds() * sweep.seconds;
-                    sum.failed_seeds.extend(&sweep.failed);
+                LineKind::Simulated(sweep) => {
+                    totals.seeds += sweep.seeds();
+                    totals.simulated_s += sweep.seeds() * sweep.seconds;
+                    totals.failed_seeds.extend(&sweep.failed);
                 }
-                What::Real(run) => sum.add(run),
+                LineKind::Real(run) => totals.add(run),
             }
         }
-        sum.recoveries_ms.sort_unstable();
-        sum
+        totals.recoveries_ms.sort_unstable();
+        totals
     }
 
     fn add(&mut self, run: &Run) {
@@ -136,12 +136,12 @@ impl Sum {
 
     /// The time within which so many of a hundred killed leaders had a successor that acknowledged a write.
     fn recovery_ms(&self, percentile: usize) -> Option<u64> {
-        let place = (self.recoveries_ms.len() * percentile).div_ceil(100).saturating_sub(1);
-        self.recoveries_ms.get(place).copied()
+        let index = (self.recoveries_ms.len() * percentile).div_ceil(100).saturating_sub(1);
+        self.recoveries_ms.get(index).copied()
     }
 }
 
-impl fmt::Display for Sum {
+impl fmt::Display for Totals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |counts: &BTreeMap<String, u64>| {
             counts.iter().map(|(name, count)| format!("{count} {name}")).collect::<Vec<_>>().join(", ")
@@ -168,7 +168,7 @@ impl fmt::Display for Sum {
 
 /// Totals by commit, in the order in which commits first appear, then of all.
 #[must_use]
-pub fn told(lines: &[Line]) -> String {
+pub fn format_totals(lines: &[Line]) -> String {
     let mut commits: Vec<&str> = Vec::new();
     for line in lines.iter().filter(|line| line.is_clean) {
         if !commits.contains(&line.commit.as_str()) {
@@ -177,11 +177,11 @@ pub fn told(lines: &[Line]) -> String {
     }
     let mut text = String::new();
     for commit in commits {
-        let sum = Sum::of(lines.iter().filter(|line| line.is_clean && line.commit == commit));
-        let _ = writeln!(text, "{commit}\n{sum}");
+        let totals = Totals::of(lines.iter().filter(|line| line.is_clean && line.commit == commit));
+        let _ = writeln!(text, "{commit}\n{totals}");
     }
     let unclean = lines.iter().filter(|line| !line.is_clean).count();
-    let _ = write!(text, "all {} lines, {unclean} of checkouts with changes\n{}", lines.len(), Sum::of(lines));
+    let _ = write!(text, "all {} lines, {unclean} of checkouts with changes\n{}", lines.len(), Totals::of(lines));
     text
 }
 
@@ -189,16 +189,16 @@ pub fn told(lines: &[Line]) -> String {
 mod tests {
     use super::*;
 
-    fn line(commit: &str, what: What) -> Line {
+    fn line(commit: &str, what: LineKind) -> Line {
         Line { commit: commit.into(), is_clean: true, ended_unix_s: 1, processors: 2, what }
     }
 
-    fn sweep(first: u64, last: u64, failed: &[u64]) -> What {
-        What::Simulated(Sweep { first, last, seconds: 60, failed: failed.to_vec(), took_s: 9 })
+    fn sweep(first: u64, last: u64, failed: &[u64]) -> LineKind {
+        LineKind::Simulated(Sweep { first, last, seconds: 60, failed: failed.to_vec(), took_s: 9 })
     }
 
-    fn run(verdict: &str, recoveries: &[Option<u64>]) -> What {
-        What::Real(Run {
+    fn run(verdict: &str, recoveries: &[Option<u64>]) -> LineKind {
+        LineKind::Real(Run {
             experiment: "leader-killed".into(),
             seed: 7,
             seconds: 60,
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_line_is_named() {
+    fn torn_line_error_gives_its_number() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("ledger");
         append(&path, &line("a", sweep(1, 1, &[]))).unwrap();
@@ -250,9 +250,9 @@ mod tests {
             line("b", run("violation", &[None])),
             dirty,
         ];
-        let told = told(&lines);
-        assert!(told.starts_with("a\n  simulated: 50 seeds, 0.8 h, 1 failed\n    failed: [7]\n"), "{told}");
-        let of_b = &told[told.find("\nb\n").unwrap()..told.find("all 5 lines, 1 of checkouts").unwrap()];
+        let summary = format_totals(&lines);
+        assert!(summary.starts_with("a\n  simulated: 50 seeds, 0.8 h, 1 failed\n    failed: [7]\n"), "{summary}");
+        let of_b = &summary[summary.find("\nb\n").unwrap()..summary.find("all 5 lines, 1 of checkouts").unwrap()];
         for part in [
             "simulated: 50 seeds, 0.8 h, 0 failed",
             "real nodes: 2 runs, 120 s of faults: 1 ok, 1 violation",
@@ -261,6 +261,6 @@ mod tests {
         ] {
             assert!(of_b.contains(part), "{part} is not in {of_b}");
         }
-        assert!(told[told.find("all 5").unwrap()..].contains("simulated: 109 seeds"), "{told}");
+        assert!(summary[summary.find("all 5").unwrap()..].contains("simulated: 109 seeds"), "{summary}");
     }
 }

@@ -81,13 +81,13 @@ impl Run {
 
     fn count(&mut self, fault: &Json) {
         let name = fault["fault"].as_str().unwrap_or_default();
-        let place = match fault["outcome"].as_str() {
+        let column = match fault["outcome"].as_str() {
             Some("installed") => 0,
             Some("skipped") => 1,
             _ => 2,
         };
-        self.faults.entry(name.to_owned()).or_default()[place] += 1;
-        if place != 0 {
+        self.faults.entry(name.to_owned()).or_default()[column] += 1;
+        if column != 0 {
             return;
         }
         let nodes = fault["told"]["nodes"].as_array().map_or(0, |nodes| nodes.len() as u64);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_took_hold_is_counted() {
+    fn only_installed_faults_count_as_kills() {
         let run = Run::of(&result(&json!([
             {"fault": "kill leader", "outcome": "installed", "told": {"nodes": ["n2"]}, "leader_of_shards": [1],
              "recovery_ms": 850},
@@ -145,15 +145,15 @@ mod tests {
     }
 
     #[test]
-    fn operators_are_counted_by_what_they_were_for() {
-        let mut told = result(&json!([]));
-        assert!(Run::of(&told).unwrap().operators.is_empty());
-        told["operators"] = json!([{"what": "move lead", "count": 4, "done": 2, "failed": 1, "cancelled": 1}]);
-        assert_eq!(Run::of(&told).unwrap().operators["move lead"], [4, 2, 1, 1]);
+    fn operators_are_counted_by_purpose() {
+        let mut value = result(&json!([]));
+        assert!(Run::of(&value).unwrap().operators.is_empty());
+        value["operators"] = json!([{"what": "move lead", "count": 4, "done": 2, "failed": 1, "cancelled": 1}]);
+        assert_eq!(Run::of(&value).unwrap().operators["move lead"], [4, 2, 1, 1]);
     }
 
     #[test]
-    fn a_result_without_faults_is_no_result() {
+    fn result_without_faults_is_rejected() {
         let mut broken = result(&json!([]));
         broken.as_object_mut().unwrap().remove("faults");
         assert!(Run::of(&broken).unwrap_err().to_string().contains("faults"));

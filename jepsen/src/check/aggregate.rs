@@ -9,7 +9,7 @@
 
 use super::{
     coverage::Coverage,
-    report::{Finding, Options, Report, Unfit},
+    report::{Finding, InvalidHistory, Options, Report},
     writes::{Write, Writes, unfit},
 };
 use crate::history::{History, Operation, Value};
@@ -47,7 +47,7 @@ struct Answer<'a> {
 }
 
 /// Judges the aggregates of a history.
-pub fn check(history: &History, _options: &Options) -> Result<Report, Unfit> {
+pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
     let (writes, mut findings, mut judged) = (Writes::of(history)?, Vec::new(), 0);
     let points: Vec<_> = history.operations.iter().map(|operation| Point::of(&operation.result)).collect();
     let mut groups: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -68,7 +68,7 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, Unfit> {
             }
         }
     }
-    Ok(Report::weigh("aggregate", Coverage::of(history, judged, "group of an aggregate"), findings, Vec::new()))
+    Ok(Report::new("aggregate", Coverage::of(history, judged, "group of an aggregate"), findings, Vec::new()))
 }
 
 impl<'a> Answer<'a> {

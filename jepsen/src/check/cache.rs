@@ -10,7 +10,7 @@
 
 use super::{
     coverage::Coverage,
-    report::{Finding, Options, Report, Unfit},
+    report::{Finding, InvalidHistory, Options, Report},
     writes::{Write, Writes, number, rank, unfit},
 };
 use crate::history::{History, Operation, Rank, Value};
@@ -25,7 +25,7 @@ struct Answer<'a> {
 }
 
 /// Judges the reads of a history.
-pub fn check(history: &History, _options: &Options) -> Result<Report, Unfit> {
+pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
     let (writes, mut findings, mut hits) = (Writes::of(history)?, Vec::new(), 0);
     let is_read = |operation: &&Operation| operation.is_ok() && matches!(operation.name.as_str(), "get" | "read");
     for operation in history.operations.iter().filter(is_read) {
@@ -33,7 +33,7 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, Unfit> {
         hits += usize::from(operation.result.field("source").and_then(Value::as_text) == Some("cache"));
         findings.extend(answer.judge(&writes));
     }
-    Ok(Report::weigh("cache", Coverage::of(history, hits, "cache hit"), findings, Vec::new()))
+    Ok(Report::new("cache", Coverage::of(history, hits, "cache hit"), findings, Vec::new()))
 }
 
 impl<'a> Answer<'a> {

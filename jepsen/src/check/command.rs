@@ -7,7 +7,7 @@
 //! **Invariant.** What cannot be read is never given a verdict.
 
 use super::{
-    registry::{Check, REGISTRY, find, fitting},
+    registry::{Check, REGISTRY, detect, find},
     report::{Options, Report, Verdict},
     timeline::timeline,
     window::window,
@@ -25,7 +25,7 @@ const FINDINGS_MAX: usize = 5;
 
 /// What to check, and how.
 #[derive(Clone, Debug)]
-pub struct Request {
+pub struct CheckRequest {
     /// The history.
     pub file: PathBuf,
     /// By which checks; none = the one that fits.
@@ -44,7 +44,7 @@ pub struct Request {
 
 /// What to print, and what to end with.
 #[derive(Debug)]
-pub struct Answer {
+pub struct CheckOutput {
     /// Several lines.
     pub text: String,
     /// The worst of all checks.
@@ -52,23 +52,23 @@ pub struct Answer {
 }
 
 /// Reads, judges, draws.
-pub fn run(request: &Request) -> Result<Answer> {
-    let checks = named(&request.models)?;
+pub fn run(request: &CheckRequest) -> Result<CheckOutput> {
+    let checks = find_checks(&request.models)?;
     let name = request.file.display().to_string();
     let history = load(&request.file, request.format).with_context(|| name.clone())?;
     let checks = match checks.as_slice() {
-        [] => vec![fitting(&history).with_context(|| no_fit(&name, &history))?],
+        [] => vec![detect(&history).with_context(|| no_model_message(&name, &history))?],
         _ => checks,
     };
     let options =
         Options { memory_bytes_max: request.memory_bytes_max, time_max: request.time_max, ..Options::default() };
-    let begun = now();
+    let started = now();
     let mut reports = Vec::new();
     for check in checks {
-        let report = (check.judge)(&history, &options);
+        let report = (check.run)(&history, &options);
         reports.push(report.with_context(|| format!("{name}: not a history for the model {}", check.name))?);
     }
-    let took = now().duration_since(begun);
+    let took = now().duration_since(started);
     if let Some(html) = &request.html {
         write_page(html, &name, &history, &reports)?;
     }
@@ -78,7 +78,7 @@ pub fn run(request: &Request) -> Result<Answer> {
     } else {
         to_text(&name, &history, &reports, took)
     };
-    Ok(Answer { text, verdict })
+    Ok(CheckOutput { text, verdict })
 }
 
 #[expect(clippy::disallowed_methods, reason = "how long a check takes is told, never judged")]
@@ -86,11 +86,11 @@ fn now() -> Instant {
     Instant::now()
 }
 
-fn named(models: &[String]) -> Result<Vec<&'static Check>> {
+fn find_checks(models: &[String]) -> Result<Vec<&'static Check>> {
     models.iter().map(|name| Ok(find(name)?)).collect()
 }
 
-fn no_fit(name: &str, history: &History) -> String {
+fn no_model_message(name: &str, history: &History) -> String {
     let mut operations: Vec<&str> = history.operations.iter().map(|operation| operation.name.as_str()).collect();
     operations.sort_unstable();
     operations.dedup();
@@ -116,7 +116,7 @@ fn to_text(name: &str, history: &History, reports: &[Report], took: Duration) ->
             history.operations.len(),
             coverage.keys,
             coverage.keys_with_overlap,
-            coverage.judged,
+            coverage.checked,
             coverage.faults,
             took.as_millis(),
         ));
@@ -149,7 +149,7 @@ fn to_json(name: &str, history: &History, reports: &[Report], verdict: Verdict, 
 fn report_to_json(history: &History, report: &Report) -> serde_json::Value {
     let coverage = &report.coverage;
     let ended: serde_json::Map<String, serde_json::Value> = coverage
-        .ended
+        .outcomes
         .iter()
         .map(|(name, ended)| (name.clone(), json!({"ok": ended.ok, "fail": ended.fail, "unknown": ended.unknown})))
         .collect();
@@ -176,7 +176,7 @@ fn report_to_json(history: &History, report: &Report) -> serde_json::Value {
             "operations": ended,
             "keys": coverage.keys,
             "keys_with_overlap": coverage.keys_with_overlap,
-            "answers_judged": coverage.judged,
+            "answers_judged": coverage.checked,
         },
     })
 }
@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_given_in_units() {
+    fn parse_bytes_accepts_units() {
         assert_eq!(parse_bytes("1GiB").unwrap(), 1 << 30);
         assert_eq!(parse_bytes("3 KiB").unwrap(), 3072);
         assert_eq!(parse_bytes("77").unwrap(), 77);

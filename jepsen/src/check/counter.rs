@@ -14,7 +14,7 @@
 
 use super::{
     coverage::Coverage,
-    report::{Finding, Options, Report, Unfit},
+    report::{Finding, InvalidHistory, Options, Report},
 };
 use crate::{
     history::{History, Operation},
@@ -24,11 +24,11 @@ use std::collections::BTreeMap;
 
 /// Sums of steps by the moment from which they count.
 #[derive(Default)]
-struct Sums {
+struct PrefixSums {
     steps: Vec<(u64, i64)>,
 }
 
-impl Sums {
+impl PrefixSums {
     fn add(&mut self, time_ns: u64, step: i64) {
         self.steps.push((time_ns, step));
     }
@@ -51,37 +51,37 @@ impl Sums {
 
 #[derive(Default)]
 struct Counter<'a> {
-    certain_up: Sums,
-    certain_down: Sums,
-    possible_up: Sums,
-    possible_down: Sums,
+    certain_up: PrefixSums,
+    certain_down: PrefixSums,
+    possible_up: PrefixSums,
+    possible_down: PrefixSums,
     /// Whoever was told a number, and which.
-    told: Vec<(&'a Operation, i64)>,
+    observed: Vec<(&'a Operation, i64)>,
 }
 
 /// Judges every counter of a history.
-pub fn check(history: &History, _options: &Options) -> Result<Report, Unfit> {
+pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
     let mut counters: BTreeMap<Option<&str>, Counter<'_>> = BTreeMap::new();
     for operation in &history.operations {
-        take(counters.entry(operation.key.as_deref()).or_default(), operation)?;
+        record(counters.entry(operation.key.as_deref()).or_default(), operation)?;
     }
     let mut findings = Vec::new();
-    let mut told = 0;
+    let mut observed = 0;
     for (key, mut counter) in counters {
-        told += counter.told.len();
+        observed += counter.observed.len();
         let Counter { certain_up, certain_down, possible_up, possible_down, .. } = &mut counter;
-        [certain_up, certain_down, possible_up, possible_down].into_iter().for_each(Sums::accumulate);
+        [certain_up, certain_down, possible_up, possible_down].into_iter().for_each(PrefixSums::accumulate);
         out_of_bounds(key, &counter, &mut findings);
-        told_twice(key, &counter, &mut findings);
+        duplicate_results(key, &counter, &mut findings);
     }
-    Ok(Report::weigh("counter", Coverage::of(history, told, "read that was answered"), findings, Vec::new()))
+    Ok(Report::new("counter", Coverage::of(history, observed, "read that was answered"), findings, Vec::new()))
 }
 
-fn take<'a>(counter: &mut Counter<'a>, operation: &'a Operation) -> Result<(), Unfit> {
+fn record<'a>(counter: &mut Counter<'a>, operation: &'a Operation) -> Result<(), InvalidHistory> {
     match operation.name.as_str() {
         "read" | "get" => {
             if operation.is_ok() {
-                counter.told.push((operation, number_of(operation)?.unwrap_or(0)));
+                counter.observed.push((operation, number_of(operation)?.unwrap_or(0)));
             }
         }
         "increment" | "add" => {
@@ -96,24 +96,24 @@ fn take<'a>(counter: &mut Counter<'a>, operation: &'a Operation) -> Result<(), U
                 if operation.name == "increment"
                     && let Some(number) = number_of(operation)?
                 {
-                    counter.told.push((operation, number));
+                    counter.observed.push((operation, number));
                 }
             }
         }
         other => {
             let reason = format!("line {}: operation: {other:?} is none of increment, add, read, get", operation.line);
-            return Err(Unfit(reason));
+            return Err(InvalidHistory(reason));
         }
     }
     Ok(())
 }
 
 fn out_of_bounds(key: Option<&str>, counter: &Counter<'_>, findings: &mut Vec<Finding>) {
-    for (operation, number) in &counter.told {
-        let begun_ns = operation.invoked_ns;
+    for (operation, number) in &counter.observed {
+        let started_ns = operation.invoked_ns;
         let ended_ns = operation.ended_ns.unwrap_or(u64::MAX).saturating_add(1);
-        let lowest = counter.certain_up.before(begun_ns).saturating_add(counter.possible_down.before(ended_ns));
-        let highest = counter.possible_up.before(ended_ns).saturating_add(counter.certain_down.before(begun_ns));
+        let lowest = counter.certain_up.before(started_ns).saturating_add(counter.possible_down.before(ended_ns));
+        let highest = counter.possible_up.before(ended_ns).saturating_add(counter.certain_down.before(started_ns));
         if *number < lowest {
             let what = format!("increments are missing: {operation}, and at least {lowest} was acknowledged before");
             findings.push(Finding::new(key, what, &[operation.id]));
@@ -125,14 +125,14 @@ fn out_of_bounds(key: Option<&str>, counter: &Counter<'_>, findings: &mut Vec<Fi
 }
 
 /// As long as a counter only grows, every increment makes a number of its own.
-fn told_twice(key: Option<&str>, counter: &Counter<'_>, findings: &mut Vec<Finding>) {
+fn duplicate_results(key: Option<&str>, counter: &Counter<'_>, findings: &mut Vec<Finding>) {
     if !counter.possible_down.steps.is_empty() {
         return;
     }
-    let mut told: BTreeMap<i64, &Operation> = BTreeMap::new();
+    let mut observed: BTreeMap<i64, &Operation> = BTreeMap::new();
     let grows = |operation: &Operation| operation.name == "increment" && step_of(operation).is_ok_and(|step| step > 0);
-    for (operation, number) in counter.told.iter().filter(|(operation, _)| grows(operation)) {
-        if let Some(other) = told.insert(*number, operation) {
+    for (operation, number) in counter.observed.iter().filter(|(operation, _)| grows(operation)) {
+        if let Some(other) = observed.insert(*number, operation) {
             let what = format!("two increments made {number}: {other} and {operation}");
             findings.push(Finding::new(key, what, &[other.id, operation.id]));
         }
@@ -144,27 +144,31 @@ mod tests {
     use super::super::testing::{history, reasons};
     use super::*;
 
-    fn judge(lines: &str) -> Vec<String> {
+    fn findings_of(lines: &str) -> Vec<String> {
         reasons(check(&history(lines), &Options::default()).unwrap())
     }
 
     #[test]
-    fn numbers_within_their_bounds_are_fine() {
-        assert!(judge("1-2 c1 increment 5 ok\n3-4 c1 increment 2 ?\n5-6 c2 read - 5\n7-8 c2 read - 7").is_empty());
-        assert!(judge("1-9 c1 increment 5 ok\n3-4 c2 read - 0\n5-6 c2 read - 5").is_empty());
-        assert!(judge("1-2 c1 increment 5 ok\n3-4 c1 increment -2 ?\n5-6 c2 read - 3\n7-8 c2 read - 5").is_empty());
+    fn values_within_bounds_pass() {
+        assert!(
+            findings_of("1-2 c1 increment 5 ok\n3-4 c1 increment 2 ?\n5-6 c2 read - 5\n7-8 c2 read - 7").is_empty()
+        );
+        assert!(findings_of("1-9 c1 increment 5 ok\n3-4 c2 read - 0\n5-6 c2 read - 5").is_empty());
+        assert!(
+            findings_of("1-2 c1 increment 5 ok\n3-4 c1 increment -2 ?\n5-6 c2 read - 3\n7-8 c2 read - 5").is_empty()
+        );
     }
 
     #[test]
-    fn a_missing_and_a_doubled_increment_are_found() {
-        assert!(judge("1-2 c1 increment 5 ok\n3-4 c2 read - 4")[0].contains("at least 5"));
-        assert!(judge("1-2 c1 increment 5 ok\n3-4 c2 read - 10")[0].contains("at most 5"));
-        assert!(judge("1-2 c1 increment 5 fail\n3-4 c2 read - 5")[0].contains("at most 0"));
+    fn lost_and_duplicated_increments_are_detected() {
+        assert!(findings_of("1-2 c1 increment 5 ok\n3-4 c2 read - 4")[0].contains("at least 5"));
+        assert!(findings_of("1-2 c1 increment 5 ok\n3-4 c2 read - 10")[0].contains("at most 5"));
+        assert!(findings_of("1-2 c1 increment 5 fail\n3-4 c2 read - 5")[0].contains("at most 0"));
         assert!(
-            judge("1-2 c1 increment - 1\n1-3 c2 increment - 1")
+            findings_of("1-2 c1 increment - 1\n1-3 c2 increment - 1")
                 .iter()
                 .any(|what| what.contains("two increments made 1"))
         );
-        assert!(judge("1-2 c1 increment -5 ok\n3-4 c2 read - -4")[0].contains("at most -5"));
+        assert!(findings_of("1-2 c1 increment -5 ok\n3-4 c2 read - -4")[0].contains("at most -5"));
     }
 }

@@ -1,19 +1,19 @@
 //! What there was to judge: a check of nothing must not pass.
 //!
-//! **Invariant.** Counts only; which of them a check needs is its `needs`.
+//! **Invariant.** Counts only; which of them a check needs is its `evidence`.
 
 use crate::history::{History, Operation, Outcome};
 use std::collections::BTreeMap;
 
 /// Fewer answered operations of a kind than this in a hundred say nothing about it, once it was tried often.
-const ANSWERED_PERCENT_MIN: usize = 5;
+const OK_PERCENT_MIN: usize = 5;
 
 /// How often is often.
-const TRIED_MIN: usize = 20;
+const ATTEMPTS_MIN: usize = 20;
 
 /// How the operations of one name ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ended {
+pub struct OutcomeCounts {
     /// With their effect.
     pub ok: usize,
     /// Proven without.
@@ -26,30 +26,30 @@ pub struct Ended {
 #[derive(Clone, Debug, Default)]
 pub struct Coverage {
     /// By name of the operation.
-    pub ended: BTreeMap<String, Ended>,
+    pub outcomes: BTreeMap<String, OutcomeCounts>,
     /// How many keys there are; operations without a key share one.
     pub keys: usize,
     /// On how many of them two operations overlapped.
     pub keys_with_overlap: usize,
     /// How many answers this check judged.
-    pub judged: usize,
+    pub checked: usize,
     /// Faults in the history.
     pub faults: usize,
-    needs: &'static str,
+    evidence: &'static str,
 }
 
 impl Coverage {
-    /// Counts. `judged` answers bore on the verdict, and `needs` says what they are, for people.
+    /// Counts. `checked` answers bore on the verdict, and `evidence` says what they are, for people.
     #[must_use]
-    pub fn of(history: &History, judged: usize, needs: &'static str) -> Self {
-        let mut coverage = Coverage { judged, faults: history.faults.len(), needs, ..Coverage::default() };
+    pub fn of(history: &History, checked: usize, evidence: &'static str) -> Self {
+        let mut coverage = Coverage { checked, faults: history.faults.len(), evidence, ..Coverage::default() };
         let mut keys: BTreeMap<Option<&str>, (u64, bool)> = BTreeMap::new();
         for operation in &history.operations {
-            let ended = coverage.ended.entry(operation.name.clone()).or_default();
+            let outcomes = coverage.outcomes.entry(operation.name.clone()).or_default();
             match operation.outcome {
-                Outcome::Ok => ended.ok += 1,
-                Outcome::Fail => ended.fail += 1,
-                Outcome::Unknown => ended.unknown += 1,
+                Outcome::Ok => outcomes.ok += 1,
+                Outcome::Fail => outcomes.fail += 1,
+                Outcome::Unknown => outcomes.unknown += 1,
             }
             let (until_ns, has_overlap) = keys.entry(operation.key.as_deref()).or_default();
             *has_overlap |= *until_ns > operation.invoked_ns;
@@ -63,21 +63,21 @@ impl Coverage {
     /// Why this history shows nothing; empty if it shows something.
     #[must_use]
     pub fn vacuous(&self) -> Vec<String> {
-        if self.ended.is_empty() {
+        if self.outcomes.is_empty() {
             return vec!["the history is empty".to_owned()];
         }
-        if self.judged == 0 {
-            return vec![format!("there is nothing to judge: no {}", self.needs)];
+        if self.checked == 0 {
+            return vec![format!("there is nothing to judge: no {}", self.evidence)];
         }
-        let is_silent = |ended: &Ended| {
-            let tried = ended.ok + ended.fail + ended.unknown;
-            tried >= TRIED_MIN && ended.ok * 100 < tried * ANSWERED_PERCENT_MIN
+        let rarely_succeeds = |outcomes: &OutcomeCounts| {
+            let attempts = outcomes.ok + outcomes.fail + outcomes.unknown;
+            attempts >= ATTEMPTS_MIN && outcomes.ok * 100 < attempts * OK_PERCENT_MIN
         };
-        let silent = self.ended.iter().filter(|(_, ended)| is_silent(ended));
+        let silent = self.outcomes.iter().filter(|(_, outcomes)| rarely_succeeds(outcomes));
         silent
-            .map(|(name, ended)| {
-                let tried = ended.ok + ended.fail + ended.unknown;
-                format!("only {} of {tried} operations {name:?} ended well: too few to show anything", ended.ok)
+            .map(|(name, outcomes)| {
+                let attempts = outcomes.ok + outcomes.fail + outcomes.unknown;
+                format!("only {} of {attempts} operations {name:?} ended well: too few to show anything", outcomes.ok)
             })
             .collect()
     }
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_history_that_shows_nothing_is_vacuous() {
+    fn history_without_evidence_is_vacuous() {
         assert_eq!(Coverage::of(&history(&[]), 0, "read").vacuous(), ["the history is empty"]);
         let one = history(&[(1, 1, "invoke", "write"), (2, 1, "ok", "write")]);
         assert_eq!(Coverage::of(&one, 0, "read").vacuous(), ["there is nothing to judge: no read"]);
@@ -114,7 +114,7 @@ mod tests {
     fn overlaps_are_counted_by_key() {
         let overlap = history(&[(1, 1, "invoke", "read"), (2, 2, "invoke", "read"), (3, 1, "ok", "read")]);
         assert_eq!(Coverage::of(&overlap, 1, "").keys_with_overlap, 1);
-        let apart = history(&[(1, 1, "invoke", "read"), (2, 1, "ok", "read"), (3, 2, "invoke", "read")]);
-        assert_eq!((Coverage::of(&apart, 1, "").keys, Coverage::of(&apart, 1, "").keys_with_overlap), (1, 0));
+        let sequential = history(&[(1, 1, "invoke", "read"), (2, 1, "ok", "read"), (3, 2, "invoke", "read")]);
+        assert_eq!((Coverage::of(&sequential, 1, "").keys, Coverage::of(&sequential, 1, "").keys_with_overlap), (1, 0));
     }
 }

@@ -13,7 +13,7 @@
 
 use super::{
     coverage::Coverage,
-    report::{Finding, Options, Report, Unfit},
+    report::{Finding, InvalidHistory, Options, Report},
 };
 use crate::history::{History, Operation, Rank, Value};
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ struct Change {
 }
 
 #[derive(Default)]
-struct Diary<'a> {
+struct Changelog<'a> {
     /// Per reader: the seq it was handed last.
     readers: BTreeMap<String, (u64, &'a Operation)>,
     /// Per seq: the change, and who saw it first.
@@ -35,35 +35,35 @@ struct Diary<'a> {
 }
 
 /// Judges every diary of a history.
-pub fn check(history: &History, _options: &Options) -> Result<Report, Unfit> {
-    let mut diaries: BTreeMap<Option<&str>, Diary<'_>> = BTreeMap::new();
+pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
+    let mut changelogs: BTreeMap<Option<&str>, Changelog<'_>> = BTreeMap::new();
     let mut findings = Vec::new();
-    let mut judged = 0;
+    let mut checked = 0;
     for operation in history.operations.iter().filter(|operation| operation.is_ok()) {
         let shard = operation.key.as_deref();
-        let diary = diaries.entry(shard).or_default();
+        let changelog = changelogs.entry(shard).or_default();
         match operation.name.as_str() {
             "read-changes" => {
                 let changes = changes(operation)?;
-                judged += changes.len();
-                follow(diary, operation, &changes, &mut findings);
+                checked += changes.len();
+                check_reader(changelog, operation, &changes, &mut findings);
             }
             "resync" => {
-                diary.readers.remove(&operation.session_name());
+                changelog.readers.remove(&operation.session_name());
             }
             _ => {}
         }
     }
-    for (shard, diary) in &diaries {
-        versions_grow(*shard, diary, &mut findings);
+    for (shard, changelog) in &changelogs {
+        check_versions_increase(*shard, changelog, &mut findings);
     }
-    Ok(Report::weigh("diary", Coverage::of(history, judged, "change that was handed out"), findings, Vec::new()))
+    Ok(Report::new("diary", Coverage::of(history, checked, "change that was handed out"), findings, Vec::new()))
 }
 
-fn changes(operation: &Operation) -> Result<Vec<Change>, Unfit> {
-    let unfit = |value: &Value| {
+fn changes(operation: &Operation) -> Result<Vec<Change>, InvalidHistory> {
+    let invalid = |value: &Value| {
         let line = operation.line;
-        Unfit(format!(
+        InvalidHistory(format!(
             "line {line}: value: {value} of read-changes is not a list of [seq, key, version (, \"expire\")]"
         ))
     };
@@ -80,19 +80,24 @@ fn changes(operation: &Operation) -> Result<Vec<Change>, Unfit> {
         };
         Some(Change { seq: number(seq)?, key: key.as_text()?.to_owned(), version: rank(version)?, is_expiry })
     };
-    let told = match &operation.result {
+    let result = match &operation.result {
         Value::Nil => return Ok(Vec::new()),
-        told => told.as_list().ok_or_else(|| unfit(told))?,
+        result => result.as_list().ok_or_else(|| invalid(result))?,
     };
-    told.iter().map(|value| change(value).ok_or_else(|| unfit(value))).collect()
+    result.iter().map(|value| change(value).ok_or_else(|| invalid(value))).collect()
 }
 
-fn follow<'a>(diary: &mut Diary<'a>, operation: &'a Operation, changes: &[Change], findings: &mut Vec<Finding>) {
+fn check_reader<'a>(
+    changelog: &mut Changelog<'a>,
+    operation: &'a Operation,
+    changes: &[Change],
+    findings: &mut Vec<Finding>,
+) {
     let shard = operation.key.as_deref();
     let reader = operation.session_name();
     for (at, change) in changes.iter().enumerate() {
         let seq = change.seq;
-        if let Some((last, earlier)) = diary.readers.get(&reader).copied() {
+        if let Some((last, earlier)) = changelog.readers.get(&reader).copied() {
             if seq > last + 1 {
                 let what = format!("a gap: {reader} was handed seq {seq} after {last}");
                 findings.push(Finding::new(shard, what, &[earlier.id, operation.id]));
@@ -101,10 +106,10 @@ fn follow<'a>(diary: &mut Diary<'a>, operation: &'a Operation, changes: &[Change
                 findings.push(Finding::new(shard, what, &[operation.id]));
             }
         }
-        diary.readers.insert(reader.clone(), (seq, operation));
-        match diary.changes.get(&seq) {
+        changelog.readers.insert(reader.clone(), (seq, operation));
+        match changelog.changes.get(&seq) {
             None => {
-                diary.changes.insert(seq, (change.clone(), operation));
+                changelog.changes.insert(seq, (change.clone(), operation));
             }
             Some((known, other)) if known != change => {
                 let what = format!(
@@ -118,9 +123,9 @@ fn follow<'a>(diary: &mut Diary<'a>, operation: &'a Operation, changes: &[Change
     }
 }
 
-fn versions_grow(shard: Option<&str>, diary: &Diary<'_>, findings: &mut Vec<Finding>) {
+fn check_versions_increase(shard: Option<&str>, changelog: &Changelog<'_>, findings: &mut Vec<Finding>) {
     let mut newest: BTreeMap<&str, (&Change, &Operation)> = BTreeMap::new();
-    for (change, operation) in diary.changes.values() {
+    for (change, operation) in changelog.changes.values() {
         if let Some((before, earlier)) = newest.insert(&change.key, (change, operation))
             && (change.version < before.version || change.version == before.version && !change.is_expiry)
         {
@@ -138,23 +143,23 @@ mod tests {
     use super::super::testing::{history, reasons};
     use super::*;
 
-    fn judge(lines: &str) -> Vec<String> {
+    fn findings_of(lines: &str) -> Vec<String> {
         reasons(check(&history(lines), &Options::default()).unwrap())
     }
 
     const FIRST: &str = r#"1-2 c1 read-changes:s - [[5,"x",[1,1]],[6,"y",[1,2]]]"#;
 
     #[test]
-    fn a_diary_without_gaps_is_fine() {
+    fn changelog_without_gaps_passes() {
         let again = r#"3-4 c1 read-changes:s - [[6,"y",[1,2]],[7,"x",[2,1]]]"#;
-        assert!(judge(&format!("{FIRST}\n{again}")).is_empty(), "handed out again after reconnecting");
-        let anew = "3-4 c1 resync:s - ok\n5-6 c1 read-changes:s - [[90,\"x\",[9,1]]]";
-        assert!(judge(&format!("{FIRST}\n{anew}")).is_empty());
+        assert!(findings_of(&format!("{FIRST}\n{again}")).is_empty(), "handed out again after reconnecting");
+        let resynced = "3-4 c1 resync:s - ok\n5-6 c1 read-changes:s - [[90,\"x\",[9,1]]]";
+        assert!(findings_of(&format!("{FIRST}\n{resynced}")).is_empty());
     }
 
     #[test]
-    fn what_expires_has_the_version_of_what_was_there() {
-        let then = |line: &str| judge(&format!("{FIRST}\n3-4 {line}")).join("\n");
+    fn expiry_carries_the_version_of_the_expired_entry() {
+        let then = |line: &str| findings_of(&format!("{FIRST}\n3-4 {line}")).join("\n");
         assert_eq!(then(r#"c1 read-changes:s - [[7,"x",[1,1],"expire"],[8,"x",[3,1]]]"#), "");
         assert!(then(r#"c1 read-changes:s - [[7,"x",[1,0],"expire"]]"#).starts_with("a version went back: x has 1.1"));
         assert!(then(r#"c1 read-changes:s - [[7,"x",[1,1],"expire"],[8,"x",[1,1]]]"#).contains("went back"));
@@ -162,8 +167,8 @@ mod tests {
     }
 
     #[test]
-    fn gaps_disorder_disagreement_and_old_versions_are_found() {
-        let then = |line: &str| judge(&format!("{FIRST}\n3-4 {line}")).join("\n");
+    fn gaps_reordering_conflicts_and_old_versions_are_detected() {
+        let then = |line: &str| findings_of(&format!("{FIRST}\n3-4 {line}")).join("\n");
         assert!(then(r#"c1 read-changes:s - [[8,"x",[2,1]]]"#).starts_with("a gap: client 1 was handed seq 8 after 6"));
         assert!(then(r#"c2 read-changes:s - [[7,"x",[2,1]],[7,"x",[2,1]]]"#).starts_with("out of order"));
         assert!(then(r#"c2 read-changes:s - [[6,"z",[1,2]]]"#).starts_with("two changes have seq 6"));

@@ -6,13 +6,13 @@
 
 use super::{
     coverage::Coverage,
-    report::{Finding, Options, Report, Unfit},
+    report::{Finding, InvalidHistory, Options, Report},
 };
 use crate::history::{History, Operation, Rank};
 use std::collections::BTreeMap;
 
 /// Judges every hash of a history.
-pub fn check(history: &History, _options: &Options) -> Result<Report, Unfit> {
+pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
     let mut known: BTreeMap<(Option<&str>, &Rank), &Operation> = BTreeMap::new();
     let mut findings = Vec::new();
     let mut compared = 0;
@@ -20,7 +20,7 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, Unfit> {
     for operation in history.operations.iter().filter(is_hash) {
         let receipt = operation.receipt.as_ref();
         let Some(position) = receipt.and_then(|receipt| receipt.position.as_ref()) else {
-            return Err(Unfit(format!(
+            return Err(InvalidHistory(format!(
                 "line {}: receipt: a hash without a position cannot be compared",
                 operation.line
             )));
@@ -40,7 +40,7 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, Unfit> {
             findings.push(Finding::new(shard, what, &[other.id, operation.id]));
         }
     }
-    Ok(Report::weigh("hashes", Coverage::of(history, compared, "two hashes at one position"), findings, Vec::new()))
+    Ok(Report::new("hashes", Coverage::of(history, compared, "two hashes at one position"), findings, Vec::new()))
 }
 
 fn node(operation: &Operation) -> &str {
@@ -53,13 +53,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replicas_that_differ_are_found() {
-        let judge = |lines: &str| reasons(check(&history(lines), &Options::default()).unwrap());
+    fn diverging_replicas_are_detected() {
+        let findings_of = |lines: &str| reasons(check(&history(lines), &Options::default()).unwrap());
         let one = "1-2 c1 hash:s - 77 position=2.9 node=n1";
-        assert_eq!(judge(one), ["there is nothing to judge: no two hashes at one position"]);
-        assert!(judge(&format!("{one}\n3-4 c1 hash:s - 77 position=2.9 node=n2")).is_empty());
+        assert_eq!(findings_of(one), ["there is nothing to judge: no two hashes at one position"]);
+        assert!(findings_of(&format!("{one}\n3-4 c1 hash:s - 77 position=2.9 node=n2")).is_empty());
         let differs = format!("{one}\n3-4 c1 hash:s - 78 position=2.9 node=n2");
-        assert_eq!(judge(&differs), ["replicas differ at position 2.9: 77 on n1, 78 on n2"]);
-        assert!(judge(&format!("{one}\n3-4 c1 hash:t - 78 position=2.9 node=n2"))[0].contains("nothing to judge"));
+        assert_eq!(findings_of(&differs), ["replicas differ at position 2.9: 77 on n1, 78 on n2"]);
+        assert!(
+            findings_of(&format!("{one}\n3-4 c1 hash:t - 78 position=2.9 node=n2"))[0].contains("nothing to judge")
+        );
     }
 }

@@ -11,10 +11,10 @@
 
 use super::{
     coverage::Coverage,
-    meter::{Limit, Meter},
-    report::{Finding, Options, Report, Unfit},
-    search::{Found, Timed, search},
-    shrink::{Suspect, shrink},
+    meter::{Limit, SearchBudget},
+    report::{Finding, InvalidHistory, Options, Report},
+    search::{SearchResult, TimedCall, search},
+    shrink::{Counterexample, shrink},
     zones,
 };
 use crate::{
@@ -40,127 +40,141 @@ pub enum Method {
 }
 
 /// The calls of one key, by invocation.
-pub struct Part<C> {
+pub struct KeyHistory<C> {
     /// The key; operations without one share a part.
     pub key: Option<String>,
     /// What happened to it.
-    pub calls: Vec<Timed<C>>,
+    pub calls: Vec<TimedCall<C>>,
 }
 
 /// What one key says.
 enum Decision {
-    Explained,
-    Convicted(Finding),
-    Open(Limit),
+    Linearizable,
+    Violation(Finding),
+    Undecided(Limit),
 }
 
 /// Judges a history of registers.
-pub fn register(name: &str, history: &History, method: Method, options: &Options) -> Result<Report, Unfit> {
+pub fn register(name: &str, history: &History, method: Method, options: &Options) -> Result<Report, InvalidHistory> {
     let model = RegisterModel::default();
     let parts = split(&model, history)?;
-    let decide = |part: &Part<_>, meter: &Meter| {
+    let decide = |part: &KeyHistory<_>, budget: &SearchBudget| {
         if method == Method::Search {
-            return decide_by_search(&model, history, part, meter, options);
+            return decide_by_search(&model, history, part, budget, options);
         }
         match zones::decide(&model.initial, &part.calls) {
-            None => decide_by_search(&model, history, part, meter, options),
-            Some(Ok(())) => Decision::Explained,
+            None => decide_by_search(&model, history, part, budget, options),
+            Some(Ok(())) => Decision::Linearizable,
             Some(Err(conflict)) => {
-                meter.stop();
+                budget.cancel();
                 let calls = conflict.calls.iter().map(|at| part.calls[*at].clone()).collect();
-                let suspect = Suspect {
+                let counterexample = Counterexample {
                     key: part.key.as_deref(),
                     starts: [model.initial()].into(),
                     calls,
-                    of: part.calls.len(),
+                    key_operations: part.calls.len(),
                     history,
                 };
-                let mut finding = shrink(&model, suspect, options);
+                let mut finding = shrink(&model, counterexample, options);
                 finding.because.push(conflict.because);
-                Decision::Convicted(finding)
+                Decision::Violation(finding)
             }
         }
     };
-    Ok(judge(name, &model, history, &parts, options, decide))
+    Ok(check_keys(name, &model, history, &parts, options, decide))
 }
 
 /// Judges a history of any objects, one per key.
-pub fn linearizable<M: Model>(name: &str, model: &M, history: &History, options: &Options) -> Result<Report, Unfit> {
+pub fn linearizable<M: Model>(
+    name: &str,
+    model: &M,
+    history: &History,
+    options: &Options,
+) -> Result<Report, InvalidHistory> {
     let parts = split(model, history)?;
-    let decide = |part: &Part<M::Call>, meter: &Meter| decide_by_search(model, history, part, meter, options);
-    Ok(judge(name, model, history, &parts, options, decide))
+    let decide =
+        |part: &KeyHistory<M::Call>, budget: &SearchBudget| decide_by_search(model, history, part, budget, options);
+    Ok(check_keys(name, model, history, &parts, options, decide))
 }
 
 /// The calls of every key, longest first, so that no thread ends long after the others.
-pub fn split<M: Model>(model: &M, history: &History) -> Result<Vec<Part<M::Call>>, Unfit> {
-    let mut parts: BTreeMap<Option<&str>, Vec<Timed<M::Call>>> = BTreeMap::new();
+pub fn split<M: Model>(model: &M, history: &History) -> Result<Vec<KeyHistory<M::Call>>, InvalidHistory> {
+    let mut parts: BTreeMap<Option<&str>, Vec<TimedCall<M::Call>>> = BTreeMap::new();
     for operation in &history.operations {
-        if !is_held_to_it(operation) {
+        if !must_be_linearizable(operation) {
             continue;
         }
         if let Some(call) = model.call(operation)? {
             let until_ns = if operation.outcome == Outcome::Ok { operation.ended_ns } else { None };
-            let timed = Timed { operation: operation.id, call, from_ns: operation.invoked_ns, until_ns };
+            let timed = TimedCall { operation: operation.id, call, from_ns: operation.invoked_ns, until_ns };
             parts.entry(operation.key.as_deref()).or_default().push(timed);
         }
     }
-    let part = |(key, calls): (Option<&str>, Vec<_>)| Part { key: key.map(str::to_owned), calls };
-    let mut parts: Vec<Part<M::Call>> = parts.into_iter().map(part).collect();
+    let part = |(key, calls): (Option<&str>, Vec<_>)| KeyHistory { key: key.map(str::to_owned), calls };
+    let mut parts: Vec<KeyHistory<M::Call>> = parts.into_iter().map(part).collect();
     parts.sort_by_key(|part| std::cmp::Reverse(part.calls.len()));
     Ok(parts)
 }
 
-fn is_held_to_it(operation: &Operation) -> bool {
+fn must_be_linearizable(operation: &Operation) -> bool {
     matches!(operation.level, None | Some(ReadLevel::Linearizable))
 }
 
 fn decide_by_search<M: Model>(
     model: &M,
     history: &History,
-    part: &Part<M::Call>,
-    meter: &Meter,
+    part: &KeyHistory<M::Call>,
+    budget: &SearchBudget,
     options: &Options,
 ) -> Decision {
-    match search(model, [model.initial()].into(), &part.calls, meter, u64::MAX) {
-        Found::Order => Decision::Explained,
-        Found::GaveUp(limit) => Decision::Open(limit),
-        Found::NoOrder(stuck) => {
-            meter.stop();
+    match search(model, [model.initial()].into(), &part.calls, budget, u64::MAX) {
+        SearchResult::Order => Decision::Linearizable,
+        SearchResult::GaveUp(limit) => Decision::Undecided(limit),
+        SearchResult::NoOrder(stuck) => {
+            budget.cancel();
             // Whatever began after the last moment any order reaches has nothing to do with it.
             let end_ns = part.calls[stuck.call].until_ns.unwrap_or(history.end_ns);
             let reached = part.calls[stuck.first..].iter().filter(|call| call.from_ns <= end_ns);
             let calls = reached
-                .map(|call| Timed { until_ns: call.until_ns.filter(|until_ns| *until_ns <= end_ns), ..call.clone() })
+                .map(|call| TimedCall {
+                    until_ns: call.until_ns.filter(|until_ns| *until_ns <= end_ns),
+                    ..call.clone()
+                })
                 .collect();
-            let suspect =
-                Suspect { key: part.key.as_deref(), starts: stuck.before, calls, of: part.calls.len(), history };
-            Decision::Convicted(shrink(model, suspect, options))
+            let counterexample = Counterexample {
+                key: part.key.as_deref(),
+                starts: stuck.before,
+                calls,
+                key_operations: part.calls.len(),
+                history,
+            };
+            Decision::Violation(shrink(model, counterexample, options))
         }
     }
 }
 
 /// Decides the parts with a few threads, until one is convicted.
-fn judge<M: Model>(
+fn check_keys<M: Model>(
     name: &str,
     model: &M,
     history: &History,
-    parts: &[Part<M::Call>],
+    parts: &[KeyHistory<M::Call>],
     options: &Options,
-    decide: impl Fn(&Part<M::Call>, &Meter) -> Decision + Sync,
+    decide: impl Fn(&KeyHistory<M::Call>, &SearchBudget) -> Decision + Sync,
 ) -> Report {
-    let meter = Meter::new(options.memory_bytes_max, options.time_max);
+    let budget = SearchBudget::new(options.memory_bytes_max, options.time_max);
     let next = AtomicUsize::new(0);
     let decisions: Mutex<(Vec<Finding>, Vec<String>)> = Mutex::default();
     let work = || {
         while let Some(part) = parts.get(next.fetch_add(1, Ordering::Relaxed)) {
-            match decide(part, &meter) {
-                Decision::Explained | Decision::Open(Limit::Unwanted) => {}
-                Decision::Convicted(finding) => {
+            match decide(part, &budget) {
+                Decision::Linearizable | Decision::Undecided(Limit::Cancelled) => {}
+                Decision::Violation(finding) => {
                     decisions.lock().0.push(finding);
                     next.store(parts.len(), Ordering::Relaxed);
-                    meter.stop();
+                    budget.cancel();
                 }
-                Decision::Open(limit) => decisions.lock().1.push(undecided(part.key.as_deref(), limit, options)),
+                Decision::Undecided(limit) => decisions.lock().1.push(undecided(part.key.as_deref(), limit, options)),
             }
         }
     };
@@ -174,20 +188,20 @@ fn judge<M: Model>(
             }
         });
     }
-    let answers = |part: &Part<M::Call>| {
+    let completed_reads = |part: &KeyHistory<M::Call>| {
         part.calls.iter().filter(|timed| timed.until_ns.is_some() && model.is_read(&timed.call)).count()
     };
-    let told = parts.iter().map(answers).sum::<usize>() + told_by_writes(history);
+    let checked = parts.iter().map(completed_reads).sum::<usize>() + observing_writes(history);
     let (findings, limits) = decisions.into_inner();
-    Report::weigh(name, Coverage::of(history, told, "read that was answered"), findings, limits)
+    Report::new(name, Coverage::of(history, checked, "read that was answered"), findings, limits)
 }
 
 /// Writes whose answer says what was there: a swap, an increment that names the new number.
-fn told_by_writes(history: &History) -> usize {
-    let tells = |operation: &&Operation| {
+fn observing_writes(history: &History) -> usize {
+    let observes = |operation: &&Operation| {
         operation.is_ok() && (operation.name == "cas" || (operation.name == "increment" && !operation.result.is_nil()))
     };
-    history.operations.iter().filter(tells).count()
+    history.operations.iter().filter(observes).count()
 }
 
 fn undecided(key: Option<&str>, limit: Limit, options: &Options) -> String {
@@ -195,6 +209,6 @@ fn undecided(key: Option<&str>, limit: Limit, options: &Options) -> String {
     match limit {
         Limit::Memory => format!("{key} needs more memory than the {} bytes allowed", options.memory_bytes_max),
         Limit::Time => format!("{key} needs more time than allowed"),
-        Limit::Tries | Limit::Unwanted => format!("{key} was not decided"),
+        Limit::Tries | Limit::Cancelled => format!("{key} was not decided"),
     }
 }

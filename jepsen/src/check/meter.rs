@@ -18,33 +18,33 @@ pub enum Limit {
     /// It tried more than its caller wanted.
     Tries,
     /// Another key was convicted: nobody waits for this one.
-    Unwanted,
+    Cancelled,
 }
 
 /// What is left.
-pub struct Meter {
+pub struct SearchBudget {
     used_bytes: AtomicU64,
     memory_bytes_max: u64,
     deadline: Option<Instant>,
-    is_unwanted: AtomicBool,
+    is_cancelled: AtomicBool,
     tried: AtomicU64,
 }
 
-impl Meter {
+impl SearchBudget {
     /// Starts the clock.
     pub fn new(memory_bytes_max: u64, time_max: Option<Duration>) -> Self {
-        Meter {
+        SearchBudget {
             used_bytes: AtomicU64::new(0),
             memory_bytes_max,
             deadline: time_max.map(|time_max| Instant::now() + time_max),
-            is_unwanted: AtomicBool::new(false),
+            is_cancelled: AtomicBool::new(false),
             tried: AtomicU64::new(0),
         }
     }
 
     /// Asks every search to end.
-    pub fn stop(&self) {
-        self.is_unwanted.store(true, Ordering::Relaxed);
+    pub fn cancel(&self) {
+        self.is_cancelled.store(true, Ordering::Relaxed);
     }
 
     /// Situations tried by searches that ended.
@@ -53,41 +53,41 @@ impl Meter {
     }
 
     /// Nothing borrowed so far.
-    pub fn loan(&self) -> Loan<'_> {
-        Loan { meter: self, bytes: 0, tried: 0 }
+    pub fn reserve(&self) -> Reservation<'_> {
+        Reservation { budget: self, bytes: 0, tried: 0 }
     }
 }
 
 /// What one search has borrowed; given back when it ends.
-pub struct Loan<'a> {
-    meter: &'a Meter,
+pub struct Reservation<'a> {
+    budget: &'a SearchBudget,
     bytes: u64,
     /// Situations tried; the search counts them.
     pub tried: u64,
 }
 
-impl Loan<'_> {
+impl Reservation<'_> {
     /// Borrows memory, and looks at the clock.
     pub fn charge(&mut self, bytes: u64) -> Result<(), Limit> {
-        let meter = self.meter;
+        let budget = self.budget;
         self.bytes += bytes;
-        if meter.used_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > meter.memory_bytes_max {
+        if budget.used_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > budget.memory_bytes_max {
             return Err(Limit::Memory);
         }
-        if meter.is_unwanted.load(Ordering::Relaxed) {
-            return Err(Limit::Unwanted);
+        if budget.is_cancelled.load(Ordering::Relaxed) {
+            return Err(Limit::Cancelled);
         }
-        match meter.deadline {
+        match budget.deadline {
             Some(deadline) if Instant::now() > deadline => Err(Limit::Time),
             _ => Ok(()),
         }
     }
 }
 
-impl Drop for Loan<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.meter.used_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.meter.tried.fetch_add(self.tried, Ordering::Relaxed);
+        self.budget.used_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.budget.tried.fetch_add(self.tried, Ordering::Relaxed);
     }
 }
 
@@ -96,28 +96,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_shared_and_given_back() {
-        let meter = Meter::new(100, None);
-        let mut first = meter.loan();
+    fn memory_is_shared_and_released() {
+        let budget = SearchBudget::new(100, None);
+        let mut first = budget.reserve();
         assert_eq!(first.charge(60), Ok(()));
-        assert_eq!(meter.loan().charge(60), Err(Limit::Memory));
+        assert_eq!(budget.reserve().charge(60), Err(Limit::Memory));
         drop(first);
-        assert_eq!(meter.loan().charge(60), Ok(()));
+        assert_eq!(budget.reserve().charge(60), Ok(()));
     }
 
     #[test]
-    fn a_search_nobody_wants_ends() {
-        let meter = Meter::new(100, Some(Duration::from_secs(3600)));
-        assert_eq!(meter.loan().charge(1), Ok(()));
-        meter.stop();
-        assert_eq!(meter.loan().charge(1), Err(Limit::Unwanted));
+    fn cancelled_search_stops() {
+        let budget = SearchBudget::new(100, Some(Duration::from_secs(3600)));
+        assert_eq!(budget.reserve().charge(1), Ok(()));
+        budget.cancel();
+        assert_eq!(budget.reserve().charge(1), Err(Limit::Cancelled));
     }
 
     #[test]
-    fn time_runs_out() {
-        let meter = Meter::new(100, Some(Duration::ZERO));
-        let begun = Instant::now();
-        while Instant::now() == begun {}
-        assert_eq!(meter.loan().charge(1), Err(Limit::Time));
+    fn deadline_stops_the_search() {
+        let budget = SearchBudget::new(100, Some(Duration::ZERO));
+        let started = Instant::now();
+        while Instant::now() == started {}
+        assert_eq!(budget.reserve().charge(1), Err(Limit::Time));
     }
 }

@@ -46,7 +46,7 @@ mod zones;
 
 pub use coverage::Coverage;
 pub use linearizable::{Method, linearizable, register};
-pub use registry::{Check, REGISTRY, UnknownModel, find, fitting};
-pub use report::{Finding, Options, Report, Role, Row, Unfit, Verdict};
+pub use registry::{Check, REGISTRY, UnknownModel, detect, find};
+pub use report::{Finding, InvalidHistory, Options, Report, Role, Row, Verdict};
 pub use timeline::timeline;
 pub use window::window;

@@ -4,52 +4,54 @@
 
 use super::{
     coverage::Coverage,
-    report::{Finding, Options, Report, Unfit},
+    report::{Finding, InvalidHistory, Options, Report},
 };
 use crate::history::{History, Operation, Rank, Value};
 use std::collections::BTreeMap;
 
 /// What can be compared. Absent comes before everything; versions and numbers never meet on one key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Shown {
-    Nothing,
+enum Observed {
+    Absent,
     Number(i64),
     Version(Rank),
 }
 
 /// Judges a history of keys that only grow.
-pub fn check(history: &History, _options: &Options) -> Result<Report, Unfit> {
-    let mut seen: BTreeMap<(u64, Option<&str>), (&Operation, Shown)> = BTreeMap::new();
+pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
+    let mut seen: BTreeMap<(u64, Option<&str>), (&Operation, Observed)> = BTreeMap::new();
     let mut findings = Vec::new();
-    let mut judged = 0;
+    let mut checked = 0;
     for operation in history.operations.iter().filter(|operation| operation.is_ok()) {
         if !["read", "get"].contains(&operation.name.as_str()) {
             continue;
         }
-        judged += 1;
-        let shown = shown(operation)?;
+        checked += 1;
+        let observed = observed_by(operation)?;
         let key = operation.key.as_deref();
-        let place = (operation.process, key);
-        if let Some((earlier, before)) = seen.get(&place)
-            && shown < *before
+        let client_key = (operation.process, key);
+        if let Some((earlier, before)) = seen.get(&client_key)
+            && observed < *before
         {
             let what = format!("client {} went back: {operation} after {earlier}", operation.process);
             findings.push(Finding::new(key, what, &[earlier.id, operation.id]));
             continue;
         }
-        seen.insert(place, (operation, shown));
+        seen.insert(client_key, (operation, observed));
     }
-    Ok(Report::weigh("monotonic-reads", Coverage::of(history, judged, "read that was answered"), findings, Vec::new()))
+    Ok(Report::new("monotonic-reads", Coverage::of(history, checked, "read that was answered"), findings, Vec::new()))
 }
 
-fn shown(operation: &Operation) -> Result<Shown, Unfit> {
+fn observed_by(operation: &Operation) -> Result<Observed, InvalidHistory> {
     if let Some(version) = operation.receipt.as_ref().and_then(|receipt| receipt.version.clone()) {
-        return Ok(Shown::Version(version));
+        return Ok(Observed::Version(version));
     }
     match &operation.result {
-        Value::Nil => Ok(Shown::Nothing),
-        Value::Int(number) => Ok(Shown::Number(*number)),
-        other => Err(Unfit(format!("line {}: value: {other} has no version and is no number", operation.line))),
+        Value::Nil => Ok(Observed::Absent),
+        Value::Int(number) => Ok(Observed::Number(*number)),
+        other => {
+            Err(InvalidHistory(format!("line {}: value: {other} has no version and is no number", operation.line)))
+        }
     }
 }
 
@@ -59,12 +61,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_that_goes_back_is_found() {
-        let judge = |lines: &str| reasons(check(&history(lines), &Options::default()).unwrap());
-        assert!(judge("1-2 c1 read - 1\n3-4 c2 read - 0\n5-6 c1 read - 1\n7-8 c1 read - 2").is_empty());
-        assert!(judge("1-2 c1 read - 2\n5-6 c1 read - 1")[0].starts_with("client 1 went back"));
-        assert!(judge("1-2 c1 read - 2\n5-6 c1 read - null")[0].starts_with("client 1 went back"));
+    fn non_monotonic_read_is_detected() {
+        let findings_of = |lines: &str| reasons(check(&history(lines), &Options::default()).unwrap());
+        assert!(findings_of("1-2 c1 read - 1\n3-4 c2 read - 0\n5-6 c1 read - 1\n7-8 c1 read - 2").is_empty());
+        assert!(findings_of("1-2 c1 read - 2\n5-6 c1 read - 1")[0].starts_with("client 1 went back"));
+        assert!(findings_of("1-2 c1 read - 2\n5-6 c1 read - null")[0].starts_with("client 1 went back"));
         let versions = "1-2 c1 read - \"b\" version=2\n5-6 c1 read - \"a\" version=1";
-        assert!(judge(versions)[0].starts_with("client 1 went back"));
+        assert!(findings_of(versions)[0].starts_with("client 1 went back"));
     }
 }

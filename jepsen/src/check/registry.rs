@@ -6,7 +6,7 @@ use super::{
     aggregate, cache, counter, diary, hashes,
     linearizable::{Method, linearizable, register},
     monotonic, receipts,
-    report::{Options, Report, Unfit},
+    report::{InvalidHistory, Options, Report},
     sessions, set, unique_ids, versions, watch,
 };
 use crate::{
@@ -23,7 +23,7 @@ pub struct Check {
     /// What it judges, for people.
     pub about: &'static str,
     /// Judges.
-    pub judge: fn(&History, &Options) -> Result<Report, Unfit>,
+    pub run: fn(&History, &Options) -> Result<Report, InvalidHistory>,
 }
 
 /// All of them.
@@ -31,56 +31,56 @@ pub const REGISTRY: &[Check] = &[
     Check {
         name: "register",
         about: "linearizable: read, write, delete per key; unique values are decided without a search",
-        judge: |history, options| register("register", history, Method::Fastest, options),
+        run: |history, options| register("register", history, Method::Fastest, options),
     },
     Check {
         name: "cas-register",
         about: "linearizable: read, write, delete and cas [from to] per key",
-        judge: |history, options| register("cas-register", history, Method::Fastest, options),
+        run: |history, options| register("cas-register", history, Method::Fastest, options),
     },
     Check {
         name: "kv",
         about: "linearizable: get, put, append on texts per key",
-        judge: |history, options| linearizable("kv", &KvModel, history, options),
+        run: |history, options| linearizable("kv", &KvModel, history, options),
     },
     Check {
         name: "linearizable-counter",
         about: "linearizable: increment (told the new number or nothing) and read",
-        judge: |history, options| linearizable("linearizable-counter", &CounterModel, history, options),
+        run: |history, options| linearizable("linearizable-counter", &CounterModel, history, options),
     },
     Check {
         name: "linearizable-set",
         about: "linearizable: add, remove, and read of all elements",
-        judge: |history, options| linearizable("linearizable-set", &SetModel, history, options),
+        run: |history, options| linearizable("linearizable-set", &SetModel, history, options),
     },
-    Check { name: "set", about: "add and read of all elements: nothing lost, stale, unexpected", judge: set::check },
-    Check { name: "counter", about: "increment and read, by bounds", judge: counter::check },
-    Check { name: "unique-ids", about: "generate: no id twice", judge: unique_ids::check },
-    Check { name: "monotonic-reads", about: "no client sees a key go back", judge: monotonic::check },
+    Check { name: "set", about: "add and read of all elements: nothing lost, stale, unexpected", run: set::check },
+    Check { name: "counter", about: "increment and read, by bounds", run: counter::check },
+    Check { name: "unique-ids", about: "generate: no id twice", run: unique_ids::check },
+    Check { name: "monotonic-reads", about: "no client sees a key go back", run: monotonic::check },
     Check {
         name: "sessions",
         about: "read your writes, monotonic reads and writes, writes follow reads",
-        judge: sessions::check,
+        run: sessions::check,
     },
-    Check { name: "diary", about: "read-changes: no gap, versions grow, readers agree", judge: diary::check },
-    Check { name: "hashes", about: "hash: replicas at one position have the same", judge: hashes::check },
-    Check { name: "versions", about: "versions in receipts name writes and grow with time", judge: versions::check },
-    Check { name: "receipts", about: "replies deliver the level and the staleness they claim", judge: receipts::check },
+    Check { name: "diary", about: "read-changes: no gap, versions grow, readers agree", run: diary::check },
+    Check { name: "hashes", about: "hash: replicas at one position have the same", run: hashes::check },
+    Check { name: "versions", about: "versions in receipts name writes and grow with time", run: versions::check },
+    Check { name: "receipts", about: "replies deliver the level and the staleness they claim", run: receipts::check },
     Check {
         name: "watch",
         about: "a CP watch delivers every change once and in order",
-        judge: |history, _| watch::check(Mode::Cp, history),
+        run: |history, _| watch::check(Mode::Cp, history),
     },
     Check {
         name: "ap-watch",
         about: "an AP watch never goes back, and converges",
-        judge: |history, _| watch::check(Mode::Ap, history),
+        run: |history, _| watch::check(Mode::Ap, history),
     },
-    Check { name: "cache", about: "cached reads keep their bound; flushed writes are stored", judge: cache::check },
+    Check { name: "cache", about: "cached reads keep their bound; flushed writes are stored", run: cache::check },
     Check {
         name: "aggregate",
         about: "totals are those of the rows at the receipt's positions",
-        judge: aggregate::check,
+        run: aggregate::check,
     },
 ];
 
@@ -106,7 +106,7 @@ pub fn find(name: &str) -> Result<&'static Check, UnknownModel> {
 
 /// The check that fits the operations of a history, if they leave no doubt.
 #[must_use]
-pub fn fitting(history: &History) -> Option<&'static Check> {
+pub fn detect(history: &History) -> Option<&'static Check> {
     let has = |name: &str| history.operations.iter().any(|operation| operation.name == name);
     let is_list_read =
         history.operations.iter().any(|operation| operation.result.as_list().is_some() && operation.name == "read");
@@ -139,16 +139,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_name_is_answered_with_the_nearest() {
-        let refused = find("registr").err().unwrap();
-        assert_eq!(refused.nearest[0], "register");
-        assert!(refused.to_string().starts_with("there is no model \"registr\"; nearest: register"));
+    fn unknown_name_suggests_the_nearest() {
+        let error = find("registr").err().unwrap();
+        assert_eq!(error.nearest[0], "register");
+        assert!(error.to_string().starts_with("there is no model \"registr\"; nearest: register"));
         assert!(find("monotonic").err().unwrap().nearest.contains(&"monotonic-reads"));
         assert_eq!(find("kv").map(|check| check.name), Ok("kv"));
     }
 
     #[test]
-    fn names_are_given_once() {
+    fn check_names_are_unique() {
         let mut names = names();
         names.sort_unstable();
         names.dedup();
@@ -156,8 +156,8 @@ mod tests {
     }
 
     #[test]
-    fn the_operations_say_which_check_fits() {
-        let fits = |lines| fitting(&history(lines)).map(|check| check.name);
+    fn check_is_inferred_from_the_operations() {
+        let fits = |lines| detect(&history(lines)).map(|check| check.name);
         assert_eq!(fits("1-2 c1 read:x - 1\n1-3 c2 write:x 1 ok"), Some("register"));
         assert_eq!(fits("1-2 c1 cas:x [1,2] ok"), Some("cas-register"));
         assert_eq!(fits("1-2 c1 add 1 ok\n3-4 c1 read - [1]"), Some("set"));

@@ -58,13 +58,13 @@ pub struct Options {
     /// How many keys are searched at once.
     pub threads: usize,
     /// Situations to try for making a violation short, after it was found. Fewer say the same at greater length.
-    pub explaining_tries_max: u64,
+    pub shrink_tries_max: u64,
 }
 
 impl Default for Options {
     fn default() -> Self {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        Options { memory_bytes_max: 1 << 30, time_max: None, threads: threads.min(8), explaining_tries_max: 500_000 }
+        Options { memory_bytes_max: 1 << 30, time_max: None, threads: threads.min(8), shrink_tries_max: 500_000 }
     }
 }
 
@@ -118,11 +118,11 @@ impl Finding {
 /// Why a history cannot be judged by a model: an operation it does not have, or a value it cannot read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Unfit(pub String);
+pub struct InvalidHistory(pub String);
 
-impl From<String> for Unfit {
+impl From<String> for InvalidHistory {
     fn from(reason: String) -> Self {
-        Unfit(reason)
+        InvalidHistory(reason)
     }
 }
 
@@ -144,7 +144,7 @@ pub struct Report {
 impl Report {
     /// Weighs findings, limits and evidence.
     #[must_use]
-    pub fn weigh(model: &str, coverage: Coverage, findings: Vec<Finding>, limits: Vec<String>) -> Self {
+    pub fn new(model: &str, coverage: Coverage, findings: Vec<Finding>, limits: Vec<String>) -> Self {
         let vacuous = coverage.vacuous();
         let (verdict, reasons) = if !findings.is_empty() {
             (Verdict::Violation, findings.iter().map(|finding| finding.what.clone()).collect())

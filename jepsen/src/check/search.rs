@@ -20,7 +20,7 @@
 //!
 //! Wing and Gong, 1993; Lowe, "Testing for linearizability", 2017; Porcupine for the list.
 
-use super::meter::{Limit, Loan, Meter};
+use super::meter::{Limit, Reservation, SearchBudget};
 use crate::model::Model;
 use std::{
     collections::BTreeSet,
@@ -29,7 +29,7 @@ use std::{
 
 /// A call and when it took effect: after `from_ns`, and before `until_ns` if that is known.
 #[derive(Clone, Debug)]
-pub struct Timed<C> {
+pub struct TimedCall<C> {
     /// Its place among the operations of the history.
     pub operation: usize,
     /// What was asked and told.
@@ -42,7 +42,7 @@ pub struct Timed<C> {
 
 /// No order, and how far any order gets.
 #[derive(Clone, Debug)]
-pub struct Stuck<S> {
+pub struct DeadEnd<S> {
     /// What the object may have held before `first`.
     pub before: BTreeSet<S>,
     /// The first call of the part in which no order was found: everything before it is explained.
@@ -53,11 +53,11 @@ pub struct Stuck<S> {
 
 /// The answer of a search.
 #[derive(Clone, Debug)]
-pub enum Found<S> {
+pub enum SearchResult<S> {
     /// There is an order.
     Order,
     /// There is none.
-    NoOrder(Stuck<S>),
+    NoOrder(DeadEnd<S>),
     /// A limit was reached.
     GaveUp(Limit),
 }
@@ -66,28 +66,28 @@ pub enum Found<S> {
 const TRIES_BEFORE_CUT_MAX: u64 = 4096;
 
 /// How much one remembered situation takes, with the slack of a table that grows by doubling.
-const SITUATION_BYTES: u64 = 40;
+const CONFIGURATION_BYTES: u64 = 40;
 
 /// Between two looks at the meter.
-const SITUATIONS_PER_LOOK: u64 = 1024;
+const CONFIGURATIONS_PER_CHARGE: u64 = 1024;
 
 /// Searches one object. `calls` are sorted by invocation.
 pub fn search<M: Model>(
     model: &M,
     starts: BTreeSet<M::State>,
-    calls: &[Timed<M::Call>],
-    meter: &Meter,
+    calls: &[TimedCall<M::Call>],
+    budget: &SearchBudget,
     tries_max: u64,
-) -> Found<M::State> {
+) -> SearchResult<M::State> {
     let mut starts = starts;
     let mut rest = calls;
     let mut first = 0;
     while !rest.is_empty() {
         let cut = quiescence(rest);
         if cut < rest.len() {
-            let mut walk = Walk::new(model, &rest[..cut], meter, TRIES_BEFORE_CUT_MAX);
-            match walk.every_end(&starts) {
-                Ok(ends) if ends.is_empty() => return stuck(starts, first, walk.stuck_call()),
+            let mut searcher = Searcher::new(model, &rest[..cut], budget, TRIES_BEFORE_CUT_MAX);
+            match searcher.every_end(&starts) {
+                Ok(ends) if ends.is_empty() => return stuck(starts, first, searcher.stuck_call()),
                 Ok(ends) => {
                     starts = ends;
                     rest = &rest[cut..];
@@ -95,25 +95,25 @@ pub fn search<M: Model>(
                     continue;
                 }
                 Err(Limit::Tries) => {}
-                Err(limit) => return Found::GaveUp(limit),
+                Err(limit) => return SearchResult::GaveUp(limit),
             }
         }
-        let mut walk = Walk::new(model, rest, meter, tries_max);
-        return match walk.any_end(&starts) {
-            Ok(true) => Found::Order,
-            Ok(false) => stuck(starts, first, walk.stuck_call()),
-            Err(limit) => Found::GaveUp(limit),
+        let mut searcher = Searcher::new(model, rest, budget, tries_max);
+        return match searcher.any_end(&starts) {
+            Ok(true) => SearchResult::Order,
+            Ok(false) => stuck(starts, first, searcher.stuck_call()),
+            Err(limit) => SearchResult::GaveUp(limit),
         };
     }
-    Found::Order
+    SearchResult::Order
 }
 
-fn stuck<S>(before: BTreeSet<S>, first: usize, call: usize) -> Found<S> {
-    Found::NoOrder(Stuck { before, first, call: first + call })
+fn stuck<S>(before: BTreeSet<S>, first: usize, call: usize) -> SearchResult<S> {
+    SearchResult::NoOrder(DeadEnd { before, first, call: first + call })
 }
 
 /// How many calls lie before the first moment at which nothing is under way; all of them if there is no such moment.
-fn quiescence<C>(calls: &[Timed<C>]) -> usize {
+fn quiescence<C>(calls: &[TimedCall<C>]) -> usize {
     let mut until_ns = 0;
     for (at, call) in calls.iter().enumerate() {
         if at > 0 && until_ns < call.from_ns {
@@ -129,7 +129,7 @@ fn quiescence<C>(calls: &[Timed<C>]) -> usize {
 
 /// Why there is no order among a few calls, for people.
 #[derive(Clone, Debug)]
-pub struct Explained<S> {
+pub struct Explanation<S> {
     /// Per call: what the object may hold right after it.
     pub after: Vec<BTreeSet<S>>,
     /// The order that gets furthest: calls with the states they lead to.
@@ -144,21 +144,22 @@ pub struct Explained<S> {
 pub fn explain<M: Model>(
     model: &M,
     starts: &BTreeSet<M::State>,
-    calls: &[Timed<M::Call>],
-    meter: &Meter,
+    calls: &[TimedCall<M::Call>],
+    budget: &SearchBudget,
     tries_max: u64,
-) -> Option<Explained<M::State>> {
-    let mut walk = Walk::new(model, calls, meter, tries_max);
-    walk.notes = Some(Notes { after: vec![BTreeSet::new(); calls.len()], longest: Vec::new(), last: BTreeSet::new() });
-    if walk.any_end(starts) != Ok(false) {
+) -> Option<Explanation<M::State>> {
+    let mut searcher = Searcher::new(model, calls, budget, tries_max);
+    searcher.trace =
+        Some(Trace { after: vec![BTreeSet::new(); calls.len()], longest: Vec::new(), last: BTreeSet::new() });
+    if searcher.any_end(starts) != Ok(false) {
         return None;
     }
-    let stuck = walk.stuck_call();
-    let notes = walk.notes.take()?;
-    Some(Explained { after: notes.after, longest: notes.longest, last: notes.last, stuck })
+    let stuck = searcher.stuck_call();
+    let trace = searcher.trace.take()?;
+    Some(Explanation { after: trace.after, longest: trace.longest, last: trace.last, stuck })
 }
 
-struct Notes<S> {
+struct Trace<S> {
     after: Vec<BTreeSet<S>>,
     longest: Vec<(usize, S)>,
     last: BTreeSet<S>,
@@ -175,24 +176,24 @@ struct Node {
 }
 
 /// One walk through the orders of a few calls.
-struct Walk<'a, M: Model> {
+struct Searcher<'a, M: Model> {
     model: &'a M,
-    calls: &'a [Timed<M::Call>],
+    calls: &'a [TimedCall<M::Call>],
     nodes: Vec<Node>,
     /// Per call: its node, and its return's.
-    places: Vec<(u32, Option<u32>)>,
+    node_indices: Vec<(u32, Option<u32>)>,
     returns_left: usize,
     states: States<M::State>,
-    seen: Seen,
-    loan: Loan<'a>,
+    visited: Visited,
+    reservation: Reservation<'a>,
     tries_max: u64,
     /// The latest return that was a dead end.
     furthest: usize,
-    notes: Option<Notes<M::State>>,
+    trace: Option<Trace<M::State>>,
 }
 
-impl<'a, M: Model> Walk<'a, M> {
-    fn new(model: &'a M, calls: &'a [Timed<M::Call>], meter: &'a Meter, tries_max: u64) -> Self {
+impl<'a, M: Model> Searcher<'a, M> {
+    fn new(model: &'a M, calls: &'a [TimedCall<M::Call>], budget: &'a SearchBudget, tries_max: u64) -> Self {
         let mut events: Vec<(u64, bool, u32)> = Vec::with_capacity(calls.len() * 2);
         for (call, timed) in calls.iter().enumerate() {
             events.push((timed.from_ns, false, call as u32));
@@ -200,39 +201,39 @@ impl<'a, M: Model> Walk<'a, M> {
         }
         // At the same instant calls come before returns: they overlap.
         events.sort_unstable();
-        let mut places = vec![(0, None); calls.len()];
+        let mut node_indices = vec![(0, None); calls.len()];
         let last = events.len() as u32 + 1;
         let mut nodes = vec![Node { call: u32::MAX, is_return: false, next: 1, previous: 0 }];
         for (_, is_return, call) in events {
             let at = nodes.len() as u32;
             if is_return {
-                places[call as usize].1 = Some(at);
+                node_indices[call as usize].1 = Some(at);
             } else {
-                places[call as usize].0 = at;
+                node_indices[call as usize].0 = at;
             }
             nodes.push(Node { call, is_return, next: at + 1, previous: at - 1 });
         }
         nodes.push(Node { call: u32::MAX, is_return: true, next: last, previous: last - 1 });
-        let returns_left = places.iter().filter(|(_, until)| until.is_some()).count();
-        Walk {
+        let returns_left = node_indices.iter().filter(|(_, until)| until.is_some()).count();
+        Searcher {
             model,
             calls,
             nodes,
-            places,
+            node_indices,
             returns_left,
             states: States::default(),
-            seen: Seen::default(),
-            loan: meter.loan(),
+            visited: Visited::default(),
+            reservation: budget.reserve(),
             tries_max,
             furthest: HEAD,
-            notes: None,
+            trace: None,
         }
     }
 
     /// Whether any order leads from any of the states to an end.
     fn any_end(&mut self, starts: &BTreeSet<M::State>) -> Result<bool, Limit> {
         for start in starts {
-            if self.walk(start, None)? {
+            if self.search_from(start, None)? {
                 return Ok(true);
             }
         }
@@ -243,7 +244,7 @@ impl<'a, M: Model> Walk<'a, M> {
     fn every_end(&mut self, starts: &BTreeSet<M::State>) -> Result<BTreeSet<M::State>, Limit> {
         let mut ends = BTreeSet::new();
         for start in starts {
-            self.walk(start, Some(&mut ends))?;
+            self.search_from(start, Some(&mut ends))?;
         }
         Ok(ends)
     }
@@ -253,7 +254,7 @@ impl<'a, M: Model> Walk<'a, M> {
         self.nodes[self.furthest].call as usize
     }
 
-    fn walk(&mut self, start: &M::State, mut ends: Option<&mut BTreeSet<M::State>>) -> Result<bool, Limit> {
+    fn search_from(&mut self, start: &M::State, mut ends: Option<&mut BTreeSet<M::State>>) -> Result<bool, Limit> {
         let mut state = self.intern(start.clone())?;
         let mut taken: Vec<(u32, u32)> = Vec::new();
         let mut fingerprint = 0u128;
@@ -263,7 +264,7 @@ impl<'a, M: Model> Walk<'a, M> {
             if self.returns_left == 0 {
                 match &mut ends {
                     None => {
-                        self.put_all_back(&taken);
+                        self.unlift_all(&taken);
                         return Ok(true);
                     }
                     Some(ends) => {
@@ -272,21 +273,21 @@ impl<'a, M: Model> Walk<'a, M> {
                     }
                 }
             } else if self.nodes[at].is_return {
-                self.note_dead_end(at, &taken, state);
+                self.record_dead_end(at, &taken, state);
                 is_dead_end = true;
             }
             if is_dead_end {
                 let Some((call, earlier)) = taken.pop() else { return Ok(false) };
                 self.unlift(call);
-                fingerprint ^= word_of(u64::from(call));
+                fingerprint ^= random_word(u64::from(call));
                 state = earlier;
-                at = self.nodes[self.places[call as usize].0 as usize].next as usize;
+                at = self.nodes[self.node_indices[call as usize].0 as usize].next as usize;
                 continue;
             }
             let call = self.nodes[at].call;
             if let Some(next) = self.try_call(call, state, fingerprint)? {
                 taken.push((call, state));
-                fingerprint ^= word_of(u64::from(call));
+                fingerprint ^= random_word(u64::from(call));
                 state = next;
                 self.lift(call);
                 at = self.nodes[HEAD].next as usize;
@@ -304,19 +305,19 @@ impl<'a, M: Model> Walk<'a, M> {
         if timed.until_ns.is_none() && next == state {
             return Ok(None); // Nobody misses a call of unknown outcome that changes nothing.
         }
-        if let Some(notes) = &mut self.notes {
-            notes.after[call as usize].insert(self.states.get(next).clone());
+        if let Some(trace) = &mut self.trace {
+            trace.after[call as usize].insert(self.states.get(next).clone());
         }
-        let situation = fingerprint ^ word_of(u64::from(call)) ^ word_of(u64::from(next) | 1 << 63);
-        if !self.seen.insert(situation) {
+        let configuration = fingerprint ^ random_word(u64::from(call)) ^ random_word(u64::from(next) | 1 << 63);
+        if !self.visited.insert(configuration) {
             return Ok(None);
         }
-        self.loan.tried += 1;
-        if self.loan.tried > self.tries_max {
+        self.reservation.tried += 1;
+        if self.reservation.tried > self.tries_max {
             return Err(Limit::Tries);
         }
-        if self.loan.tried.is_multiple_of(SITUATIONS_PER_LOOK) {
-            self.loan.charge(SITUATION_BYTES * SITUATIONS_PER_LOOK)?;
+        if self.reservation.tried.is_multiple_of(CONFIGURATIONS_PER_CHARGE) {
+            self.reservation.charge(CONFIGURATION_BYTES * CONFIGURATIONS_PER_CHARGE)?;
         }
         Ok(Some(next))
     }
@@ -324,32 +325,32 @@ impl<'a, M: Model> Walk<'a, M> {
     fn intern(&mut self, state: M::State) -> Result<u32, Limit> {
         let (number, is_new) = self.states.intern(state);
         if is_new {
-            self.loan.charge(self.model.state_bytes(self.states.get(number)))?;
+            self.reservation.charge(self.model.state_bytes(self.states.get(number)))?;
         }
         Ok(number)
     }
 
-    fn note_dead_end(&mut self, at: usize, taken: &[(u32, u32)], state: u32) {
+    fn record_dead_end(&mut self, at: usize, taken: &[(u32, u32)], state: u32) {
         let is_further = at > self.furthest;
         self.furthest = self.furthest.max(at);
-        let Some(notes) = &mut self.notes else { return };
+        let Some(trace) = &mut self.trace else { return };
         if is_further {
-            notes.last.clear();
+            trace.last.clear();
         }
         if at < self.furthest {
             return;
         }
-        notes.last.insert(self.states.get(state).clone());
-        if is_further || taken.len() > notes.longest.len() {
+        trace.last.insert(self.states.get(state).clone());
+        if is_further || taken.len() > trace.longest.len() {
             let after = taken.iter().skip(1).map(|(_, state)| *state).chain([state]);
             let longest =
                 taken.iter().zip(after).map(|((call, _), state)| (*call as usize, self.states.get(state).clone()));
-            notes.longest = longest.collect();
+            trace.longest = longest.collect();
         }
     }
 
     fn lift(&mut self, call: u32) {
-        let (begin, end) = self.places[call as usize];
+        let (begin, end) = self.node_indices[call as usize];
         self.unlink(begin);
         if let Some(end) = end {
             self.unlink(end);
@@ -358,7 +359,7 @@ impl<'a, M: Model> Walk<'a, M> {
     }
 
     fn unlift(&mut self, call: u32) {
-        let (begin, end) = self.places[call as usize];
+        let (begin, end) = self.node_indices[call as usize];
         if let Some(end) = end {
             self.relink(end);
             self.returns_left += 1;
@@ -366,7 +367,7 @@ impl<'a, M: Model> Walk<'a, M> {
         self.relink(begin);
     }
 
-    fn put_all_back(&mut self, taken: &[(u32, u32)]) {
+    fn unlift_all(&mut self, taken: &[(u32, u32)]) {
         for (call, _) in taken.iter().rev() {
             self.unlift(*call);
         }
@@ -386,7 +387,7 @@ impl<'a, M: Model> Walk<'a, M> {
 }
 
 /// 128 random bits for a number, the same in every run: two rounds of splitmix.
-fn word_of(number: u64) -> u128 {
+fn random_word(number: u64) -> u128 {
     let mix = |seed: u64| {
         let mut word = number.wrapping_add(seed).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         word = (word ^ (word >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -397,13 +398,13 @@ fn word_of(number: u64) -> u128 {
 }
 
 #[expect(clippy::disallowed_types, reason = "asked for members, never for their order")]
-type Seen = std::collections::HashSet<u128, BuildHasherDefault<Fold>>;
+type Visited = std::collections::HashSet<u128, BuildHasherDefault<FoldHasher>>;
 
 /// A fingerprint is as random as any hash of it.
 #[derive(Default)]
-struct Fold(u64);
+struct FoldHasher(u64);
 
-impl Hasher for Fold {
+impl Hasher for FoldHasher {
     fn write(&mut self, bytes: &[u8]) {
         for byte in bytes {
             self.0 = self.0.rotate_left(8) ^ u64::from(*byte);

@@ -11,7 +11,7 @@
 
 use super::{
     coverage::Coverage,
-    report::{Finding, Options, Report, Unfit},
+    report::{Finding, InvalidHistory, Options, Report},
 };
 use crate::history::{History, Operation, Outcome, Value};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,18 +29,21 @@ struct Set<'a> {
 }
 
 /// Judges every set of a history.
-pub fn check(history: &History, _options: &Options) -> Result<Report, Unfit> {
+pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
     let mut findings = Vec::new();
     let mut reads = 0;
     for (key, set) in sets(history, &mut findings)? {
         reads += set.reads.len();
-        unexpected(key, &set, &mut findings);
-        missing(key, &set, &mut findings);
+        check_unexpected(key, &set, &mut findings);
+        check_missing(key, &set, &mut findings);
     }
-    Ok(Report::weigh("set", Coverage::of(history, reads, "read that was answered"), findings, Vec::new()))
+    Ok(Report::new("set", Coverage::of(history, reads, "read that was answered"), findings, Vec::new()))
 }
 
-fn sets<'a>(history: &'a History, findings: &mut Vec<Finding>) -> Result<BTreeMap<Option<&'a str>, Set<'a>>, Unfit> {
+fn sets<'a>(
+    history: &'a History,
+    findings: &mut Vec<Finding>,
+) -> Result<BTreeMap<Option<&'a str>, Set<'a>>, InvalidHistory> {
     let mut sets: BTreeMap<Option<&str>, Set<'_>> = BTreeMap::new();
     for operation in &history.operations {
         let key = operation.key.as_deref();
@@ -48,9 +51,9 @@ fn sets<'a>(history: &'a History, findings: &mut Vec<Finding>) -> Result<BTreeMa
         match operation.name.as_str() {
             "add" => set.adds.entry(&operation.argument).or_default().push(operation),
             "read" | "get" if operation.is_ok() => {
-                let told = crate::model::elements(operation)?;
-                let elements: BTreeSet<&Value> = told.iter().collect();
-                if elements.len() < told.len() {
+                let returned = crate::model::elements(operation)?;
+                let elements: BTreeSet<&Value> = returned.iter().collect();
+                if elements.len() < returned.len() {
                     let what = format!("a read shows an element more than once: {operation}");
                     findings.push(Finding::new(key, what, &[operation.id]));
                 }
@@ -58,7 +61,10 @@ fn sets<'a>(history: &'a History, findings: &mut Vec<Finding>) -> Result<BTreeMa
             }
             "read" | "get" => {}
             other => {
-                return Err(Unfit(format!("line {}: operation: {other:?} is none of add, read, get", operation.line)));
+                return Err(InvalidHistory(format!(
+                    "line {}: operation: {other:?} is none of add, read, get",
+                    operation.line
+                )));
             }
         }
     }
@@ -66,7 +72,7 @@ fn sets<'a>(history: &'a History, findings: &mut Vec<Finding>) -> Result<BTreeMa
 }
 
 /// Elements that nobody can have added.
-fn unexpected(key: Option<&str>, set: &Set<'_>, findings: &mut Vec<Finding>) {
+fn check_unexpected(key: Option<&str>, set: &Set<'_>, findings: &mut Vec<Finding>) {
     let mut reported = BTreeSet::new();
     for read in &set.reads {
         for element in &read.elements {
@@ -76,19 +82,19 @@ fn unexpected(key: Option<&str>, set: &Set<'_>, findings: &mut Vec<Finding>) {
             if adds.iter().any(|add| is_possible(&add)) || !reported.insert(*element) {
                 continue;
             }
-            let why = match adds.first() {
+            let reason = match adds.first() {
                 None => "nobody added",
                 Some(add) if add.outcome == Outcome::Fail => "was refused with proof",
                 Some(_) => "nobody had begun to add",
             };
             let ids: Vec<usize> = adds.iter().map(|add| add.id).chain([read.operation.id]).collect();
-            findings.push(Finding::new(key, format!("unexpected: a read shows {element}, which {why}"), &ids));
+            findings.push(Finding::new(key, format!("unexpected: a read shows {element}, which {reason}"), &ids));
         }
     }
 }
 
 /// Elements that are known and not shown.
-fn missing(key: Option<&str>, set: &Set<'_>, findings: &mut Vec<Finding>) {
+fn check_missing(key: Option<&str>, set: &Set<'_>, findings: &mut Vec<Finding>) {
     let mut known: BTreeMap<&Value, &Operation> = BTreeMap::new();
     let mut proofs: Vec<(u64, &Value, &Operation)> = Vec::new();
     for (element, adds) in &set.adds {
@@ -110,8 +116,8 @@ fn missing(key: Option<&str>, set: &Set<'_>, findings: &mut Vec<Finding>) {
                 continue;
             }
             let comes_back = set.reads[at + 1..].iter().any(|later| later.elements.contains(element));
-            let word = if comes_back { "stale" } else { "lost" };
-            let what = format!("{word}: a read misses {element}, which was there before it began: {proof}");
+            let anomaly = if comes_back { "stale" } else { "lost" };
+            let what = format!("{anomaly}: a read misses {element}, which was there before it began: {proof}");
             findings.push(Finding::new(key, what, &[proof.id, read.operation.id]));
         }
     }
@@ -122,26 +128,26 @@ mod tests {
     use super::super::testing::{history, reasons};
     use super::*;
 
-    fn judge(lines: &str) -> Vec<String> {
+    fn findings_of(lines: &str) -> Vec<String> {
         reasons(check(&history(lines), &Options::default()).unwrap())
     }
 
     #[test]
-    fn what_was_added_is_there_and_what_is_open_may_be() {
-        assert!(judge("1-2 c1 add 1 ok\n3-4 c1 add 2 ?\n5-6 c2 read - [1]\n7-8 c2 read - [1,2]").is_empty());
-        assert!(judge("1-9 c1 add 1 ok\n3-4 c2 read - []").is_empty(), "a read beside an add may miss it");
+    fn acknowledged_adds_are_present_and_indeterminate_ones_optional() {
+        assert!(findings_of("1-2 c1 add 1 ok\n3-4 c1 add 2 ?\n5-6 c2 read - [1]\n7-8 c2 read - [1,2]").is_empty());
+        assert!(findings_of("1-9 c1 add 1 ok\n3-4 c2 read - []").is_empty(), "a read beside an add may miss it");
     }
 
     #[test]
-    fn what_is_lost_stale_or_unexpected_is_found() {
-        assert!(judge("1-2 c1 add 1 ok\n3-4 c2 read - []")[0].starts_with("lost: a read misses 1"));
-        let stale = judge("1-2 c1 add 1 ok\n3-4 c2 read - []\n5-6 c2 read - [1]");
+    fn lost_stale_and_unexpected_elements_are_detected() {
+        assert!(findings_of("1-2 c1 add 1 ok\n3-4 c2 read - []")[0].starts_with("lost: a read misses 1"));
+        let stale = findings_of("1-2 c1 add 1 ok\n3-4 c2 read - []\n5-6 c2 read - [1]");
         assert!(stale[0].starts_with("stale: a read misses 1"));
-        let seen = judge("1-2 c1 add 1 ?\n3-4 c2 read - [1]\n5-6 c3 read - []");
+        let seen = findings_of("1-2 c1 add 1 ?\n3-4 c2 read - [1]\n5-6 c3 read - []");
         assert!(seen[0].starts_with("lost: a read misses 1"), "seen once, it is known");
-        assert!(judge("1-2 c2 read - [1]")[0].contains("nobody added"));
-        assert!(judge("1-2 c1 add 1 fail\n3-4 c2 read - [1]")[0].contains("refused with proof"));
-        assert!(judge("1-2 c2 read - [1]\n3-4 c1 add 1 ok")[0].contains("nobody had begun"));
-        assert!(judge("1-2 c1 add 1 ok\n3-4 c2 read - [1,1]")[0].contains("more than once"));
+        assert!(findings_of("1-2 c2 read - [1]")[0].contains("nobody added"));
+        assert!(findings_of("1-2 c1 add 1 fail\n3-4 c2 read - [1]")[0].contains("refused with proof"));
+        assert!(findings_of("1-2 c2 read - [1]\n3-4 c1 add 1 ok")[0].contains("nobody had begun"));
+        assert!(findings_of("1-2 c1 add 1 ok\n3-4 c2 read - [1,1]")[0].contains("more than once"));
     }
 }

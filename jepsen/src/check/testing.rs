@@ -10,13 +10,13 @@
 //! ```
 
 use super::report::Report;
-use crate::history::{History, Kind, Process, Rank, Receipt, Record, Value, parse_level};
+use crate::history::{History, Process, Rank, Receipt, Record, RecordKind, Value, parse_level};
 
 /// Records of every line, by time.
 pub fn records(lines: &str) -> Vec<Record> {
     let mut records: Vec<Record> =
         lines.lines().map(str::trim).filter(|line| !line.is_empty()).flat_map(record_pair).collect();
-    records.sort_by_key(|record| (record.time_ns, record.kind == Kind::Invoke));
+    records.sort_by_key(|record| (record.time_ns, record.kind == RecordKind::Invoke));
     records
 }
 
@@ -46,13 +46,13 @@ fn record_pair(line: &str) -> [Record; 2] {
         level,
         session,
         value,
-        ..Record::new(from.parse().unwrap(), process, Kind::Invoke, name)
+        ..Record::new(from.parse().unwrap(), process, RecordKind::Invoke, name)
     };
     let (kind, value) = match result {
-        "?" => (Kind::Info, Value::Nil),
-        "fail" => (Kind::Fail, Value::Nil),
-        "ok" => (Kind::Ok, Value::Nil),
-        result => (Kind::Ok, json(result)),
+        "?" => (RecordKind::Info, Value::Nil),
+        "fail" => (RecordKind::Fail, Value::Nil),
+        "ok" => (RecordKind::Ok, Value::Nil),
+        result => (RecordKind::Ok, json(result)),
     };
     let rank = |text: &str| {
         Some(text)

@@ -17,7 +17,7 @@ const LEFT: usize = 110;
 const WIDTH: usize = 1180;
 
 /// Operations drawn around a finding.
-const AROUND_MAX: usize = 300;
+const CONTEXT_MAX: usize = 300;
 
 /// Findings drawn; the page says how many there are.
 const FINDINGS_MAX: usize = 20;
@@ -60,7 +60,7 @@ pub fn timeline(title: &str, history: &History, reports: &[Report]) -> String {
 
 fn draw(page: &mut String, history: &History, finding: &Finding) {
     let rows: BTreeMap<usize, &Row> = finding.rows.iter().map(|row| (row.operation, row)).collect();
-    let shown = around(history, finding, &rows);
+    let shown = with_context(history, finding, &rows);
     let axis = Axis::of(history, &shown, &rows);
     let lanes = clients(shown.iter().copied());
     let height = LANE_HEIGHT * (lanes.len() + 1);
@@ -83,7 +83,7 @@ fn draw(page: &mut String, history: &History, finding: &Finding) {
 }
 
 /// The operations of the finding, and what else touched the key meanwhile.
-fn around<'a>(history: &'a History, finding: &Finding, rows: &BTreeMap<usize, &Row>) -> Vec<&'a Operation> {
+fn with_context<'a>(history: &'a History, finding: &Finding, rows: &BTreeMap<usize, &Row>) -> Vec<&'a Operation> {
     let facts = || rows.values().map(|row| &history.operations[row.operation]);
     let from_ns = facts().map(|operation| operation.invoked_ns).min().unwrap_or_default();
     let until_ns = facts().filter_map(|operation| operation.ended_ns).max().unwrap_or(history.end_ns);
@@ -93,7 +93,7 @@ fn around<'a>(history: &'a History, finding: &Finding, rows: &BTreeMap<usize, &R
             && operation.ended_ns.is_none_or(|ended_ns| ended_ns >= from_ns)
             && !rows.contains_key(&operation.id)
     };
-    let mut shown: Vec<&Operation> = history.operations.iter().filter(is_near).take(AROUND_MAX).collect();
+    let mut shown: Vec<&Operation> = history.operations.iter().filter(is_near).take(CONTEXT_MAX).collect();
     shown.extend(facts());
     shown.sort_by_key(|operation| operation.id);
     shown
@@ -125,8 +125,8 @@ impl Axis {
     }
 
     fn x(&self, time_ns: u64) -> usize {
-        let place = self.events_ns.partition_point(|event_ns| *event_ns < time_ns);
-        LEFT + place.min(self.events_ns.len()) * WIDTH / self.events_ns.len().max(1)
+        let index = self.events_ns.partition_point(|event_ns| *event_ns < time_ns);
+        LEFT + index.min(self.events_ns.len()) * WIDTH / self.events_ns.len().max(1)
     }
 }
 
@@ -193,18 +193,19 @@ fn escape(text: &str) -> String {
 mod tests {
     use super::super::{REGISTRY, report::Options, testing::records};
     use super::*;
-    use crate::history::{Kind, Process, Record, Value};
+    use crate::history::{Process, Record, RecordKind, Value};
 
     #[test]
-    fn a_violation_is_drawn_with_its_faults_and_texts_are_escaped() {
+    fn timeline_draws_violation_and_faults_and_escapes_text() {
         let mut records = records("1-2 c1 write:x \"<b>\" ok\n4-5 c1 write:x \"b\" ok\n7-8 c2 read:x - \"<b>\"");
         let phase = |word: &str| Value::Map(BTreeMap::from([("phase".to_owned(), Value::from(word))]));
-        let nemesis =
-            |time_ns, word| Record::new(time_ns, Process::Nemesis, Kind::Info, "partition").with_value(phase(word));
+        let nemesis = |time_ns, word| {
+            Record::new(time_ns, Process::Nemesis, RecordKind::Info, "partition").with_value(phase(word))
+        };
         records.extend([nemesis(3, "start"), nemesis(6, "stop")]);
         records.sort_by_key(|record| record.time_ns);
         let history = History::from_records(records).unwrap();
-        let report = (REGISTRY[0].judge)(&history, &Options::default()).unwrap();
+        let report = (REGISTRY[0].run)(&history, &Options::default()).unwrap();
         let page = timeline("x & y", &history, &[report]);
         assert_eq!(page.matches("class=\"fact\"").count(), 3, "{page}");
         assert_eq!(page.matches("class=\"fault\"").count(), 1);

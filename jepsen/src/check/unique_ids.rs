@@ -2,24 +2,27 @@
 
 use super::{
     coverage::Coverage,
-    report::{Finding, Options, Report, Unfit},
+    report::{Finding, InvalidHistory, Options, Report},
 };
 use crate::history::{History, Operation, Value};
 use std::collections::BTreeMap;
 
 /// Judges a history of ids.
-pub fn check(history: &History, _options: &Options) -> Result<Report, Unfit> {
+pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
     let mut owners: BTreeMap<(Option<&str>, &Value), &Operation> = BTreeMap::new();
     let mut findings = Vec::new();
-    let mut judged = 0;
+    let mut checked = 0;
     for operation in &history.operations {
         if operation.name != "generate" {
-            return Err(Unfit(format!("line {}: operation: {:?} is not generate", operation.line, operation.name)));
+            return Err(InvalidHistory(format!(
+                "line {}: operation: {:?} is not generate",
+                operation.line, operation.name
+            )));
         }
         if !operation.is_ok() {
             continue;
         }
-        judged += 1;
+        checked += 1;
         let key = operation.key.as_deref();
         match owners.get(&(key, &operation.result)) {
             None => {
@@ -31,7 +34,7 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, Unfit> {
             }
         }
     }
-    Ok(Report::weigh("unique-ids", Coverage::of(history, judged, "id"), findings, Vec::new()))
+    Ok(Report::new("unique-ids", Coverage::of(history, checked, "id"), findings, Vec::new()))
 }
 
 #[cfg(test)]
@@ -40,10 +43,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_given_out_twice_is_found() {
-        let judge = |lines: &str| reasons(check(&history(lines), &Options::default()).unwrap());
-        assert!(judge("1-2 c1 generate - 1\n1-3 c2 generate - 2\n4-5 c1 generate - ?").is_empty());
-        assert_eq!(judge("1-2 c1 generate - 1\n1-3 c2 generate - 1"), ["1 was given out twice"]);
-        assert_eq!(judge("1-2 c1 generate - ?"), ["there is nothing to judge: no id"]);
+    fn duplicate_id_is_detected() {
+        let findings_of = |lines: &str| reasons(check(&history(lines), &Options::default()).unwrap());
+        assert!(findings_of("1-2 c1 generate - 1\n1-3 c2 generate - 2\n4-5 c1 generate - ?").is_empty());
+        assert_eq!(findings_of("1-2 c1 generate - 1\n1-3 c2 generate - 1"), ["1 was given out twice"]);
+        assert_eq!(findings_of("1-2 c1 generate - ?"), ["there is nothing to judge: no id"]);
     }
 }

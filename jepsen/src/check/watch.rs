@@ -10,7 +10,7 @@
 
 use super::{
     coverage::Coverage,
-    report::{Finding, Report, Unfit},
+    report::{Finding, InvalidHistory, Report},
     writes::{Write, Writes, number, rank, unfit},
 };
 use crate::history::{History, Operation, Rank, Value};
@@ -61,7 +61,7 @@ struct Watcher<'a> {
 }
 
 /// Judges the watchers of a history, by the guarantee of one mode.
-pub fn check(mode: Mode, history: &History) -> Result<Report, Unfit> {
+pub fn check(mode: Mode, history: &History) -> Result<Report, InvalidHistory> {
     let (writes, mut watchers, mut findings) = (Writes::of(history)?, BTreeMap::new(), Vec::new());
     let mut acked: Vec<&Write<'_>> = writes.0.values().flatten().filter(|write| write.acked_ns.is_some()).collect();
     acked.sort_by_key(|write| write.acked_ns);
@@ -81,7 +81,7 @@ pub fn check(mode: Mode, history: &History) -> Result<Report, Unfit> {
         }
     }
     let name = if mode == Mode::Cp { "watch" } else { "ap-watch" };
-    Ok(Report::weigh(name, Coverage::of(history, judged, "confirmed poll after an event"), findings, Vec::new()))
+    Ok(Report::new(name, Coverage::of(history, judged, "confirmed poll after an event"), findings, Vec::new()))
 }
 
 impl<'a> Watcher<'a> {

@@ -39,9 +39,9 @@ fn line(operation: &Operation, row: &Row, scale: &Scale) -> String {
         [] => String::new(),
         states => format!("   leaves {}", states.join(" or ")),
     };
-    let doubt = if row.role == Role::Source { "   (whenever it happened, if it did)" } else { "" };
+    let caveat = if row.role == Role::Source { "   (whenever it happened, if it did)" } else { "" };
     let (id, process, at) = (operation.id, operation.process, operation.line);
-    format!("  {:>6} client {process:<4} line {at:<6} {bar} {operation}{states}{doubt}", format!("#{id}"))
+    format!("  {:>6} client {process:<4} line {at:<6} {bar} {operation}{states}{caveat}", format!("#{id}"))
 }
 
 /// Events at equal distances: a pause of a minute must not flatten what happened in a microsecond.
@@ -65,14 +65,14 @@ impl Scale {
     }
 
     fn column(&self, time_ns: u64) -> usize {
-        let place = self.events_ns.partition_point(|event_ns| *event_ns < time_ns);
-        place * (COLUMNS - 1) / self.events_ns.len().saturating_sub(1).max(1)
+        let index = self.events_ns.partition_point(|event_ns| *event_ns < time_ns);
+        index * (COLUMNS - 1) / self.events_ns.len().saturating_sub(1).max(1)
     }
 
     fn bar(&self, from_ns: u64, until_ns: Option<u64>) -> String {
         let from = self.column(from_ns);
         let until = until_ns.map_or(COLUMNS - 1, |until_ns| self.column(until_ns));
-        let letter = |column: usize| match column {
+        let symbol = |column: usize| match column {
             _ if column < from || column > until => ' ',
             _ if column == from => '├',
             _ if column == until => {
@@ -84,6 +84,6 @@ impl Scale {
             }
             _ => '─',
         };
-        (0..COLUMNS).map(letter).collect()
+        (0..COLUMNS).map(symbol).collect()
     }
 }

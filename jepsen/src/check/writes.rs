@@ -7,7 +7,7 @@
 //!
 //! Values are unique. Writes are acknowledged by a majority, so real time orders them in AP too.
 
-use super::report::Unfit;
+use super::report::InvalidHistory;
 use crate::history::{History, Operation, Rank, Value};
 use std::collections::BTreeMap;
 
@@ -55,7 +55,7 @@ impl Write<'_> {
 pub(super) struct Writes<'a>(pub(super) BTreeMap<&'a str, Vec<Write<'a>>>);
 
 impl<'a> Writes<'a> {
-    pub(super) fn of(history: &'a History) -> Result<Self, Unfit> {
+    pub(super) fn of(history: &'a History) -> Result<Self, InvalidHistory> {
         let (mut writes, mut next_flush) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
         for operation in history.operations.iter().rev() {
             let acked_ns = match operation.name.as_str() {
@@ -94,6 +94,6 @@ pub(super) fn rank(value: &Value) -> Option<Rank> {
     value.as_list()?.iter().map(|part| u64::try_from(part.as_int()?).ok()).collect::<Option<_>>().map(Rank)
 }
 
-pub(super) fn unfit(operation: &Operation, problem: &str) -> Unfit {
-    Unfit(format!("line {}: this {} {problem}: see docs/checking.md", operation.line, operation.name))
+pub(super) fn unfit(operation: &Operation, problem: &str) -> InvalidHistory {
+    InvalidHistory(format!("line {}: this {} {problem}: see docs/checking.md", operation.line, operation.name))
 }

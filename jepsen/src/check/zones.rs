@@ -17,7 +17,7 @@
 //!
 //! Gibbons and Korach, "Testing shared memories", 1997.
 
-use super::search::Timed;
+use super::search::TimedCall;
 use crate::{history::Value, model::RegisterCall};
 use std::collections::BTreeMap;
 
@@ -31,16 +31,16 @@ pub struct Conflict {
 }
 
 /// All that touches one value. Moments are ranks among the events of the history; 0 is before them all.
-struct Cluster<'a> {
+struct ValueCluster<'a> {
     value: &'a Value,
     write: Option<usize>,
-    writes_from: u64,
+    write_begin: u64,
     earliest_end: (u64, Option<usize>),
     latest_begin: (u64, Option<usize>),
     has_read: bool,
 }
 
-impl Cluster<'_> {
+impl ValueCluster<'_> {
     fn is_forward(&self) -> bool {
         self.earliest_end.0 < self.latest_begin.0
     }
@@ -51,14 +51,14 @@ impl Cluster<'_> {
 }
 
 /// Decides; `None` if this history is not for zones.
-pub fn decide(initial: &Value, calls: &[Timed<RegisterCall>]) -> Option<Result<(), Conflict>> {
-    let mut clusters: BTreeMap<&Value, Cluster<'_>> = BTreeMap::new();
-    clusters.insert(initial, beginning(initial));
-    let moments = ranks(calls);
+pub fn decide(initial: &Value, calls: &[TimedCall<RegisterCall>]) -> Option<Result<(), Conflict>> {
+    let mut clusters: BTreeMap<&Value, ValueCluster<'_>> = BTreeMap::new();
+    clusters.insert(initial, initial_cluster(initial));
+    let ranks_of_calls = ranks(calls);
     for (at, timed) in calls.iter().enumerate() {
         match &timed.call {
             RegisterCall::Write(value) => {
-                if clusters.insert(value, written(value, at, moments[at])).is_some() {
+                if clusters.insert(value, write_cluster(value, at, ranks_of_calls[at])).is_some() {
                     return None;
                 }
             }
@@ -68,45 +68,52 @@ pub fn decide(initial: &Value, calls: &[Timed<RegisterCall>]) -> Option<Result<(
     }
     for (at, timed) in calls.iter().enumerate() {
         if let RegisterCall::Read(value) = &timed.call
-            && let Err(conflict) = add_read(&mut clusters, value, at, moments[at])
+            && let Err(conflict) = add_read(&mut clusters, value, at, ranks_of_calls[at])
         {
             return Some(Err(conflict));
         }
     }
     // A write nobody read fits right before the next one, and one of unknown outcome need not have happened.
-    let is_seen = |cluster: &Cluster<'_>| cluster.has_read || cluster.earliest_end.0 != u64::MAX;
-    Some(compare(clusters.into_values().filter(is_seen).collect()))
+    let is_seen = |cluster: &ValueCluster<'_>| cluster.has_read || cluster.earliest_end.0 != u64::MAX;
+    Some(check_zones(clusters.into_values().filter(is_seen).collect()))
 }
 
 /// Begin and end of each call, no two the same: at the same instant calls come before returns.
-fn ranks<C>(calls: &[Timed<C>]) -> Vec<(u64, u64)> {
+fn ranks<C>(calls: &[TimedCall<C>]) -> Vec<(u64, u64)> {
     let mut events: Vec<(u64, bool, usize)> = Vec::with_capacity(calls.len() * 2);
     for (at, timed) in calls.iter().enumerate() {
         events.push((timed.from_ns, false, at));
         events.extend(timed.until_ns.map(|until_ns| (until_ns, true, at)));
     }
     events.sort_unstable();
-    let mut moments = vec![(0, u64::MAX); calls.len()];
+    let mut ranks_of_calls = vec![(0, u64::MAX); calls.len()];
     for (rank, (_, is_end, at)) in (1..).zip(events) {
         if is_end {
-            moments[at].1 = rank;
+            ranks_of_calls[at].1 = rank;
         } else {
-            moments[at].0 = rank;
+            ranks_of_calls[at].0 = rank;
         }
     }
-    moments
+    ranks_of_calls
 }
 
 /// What the register holds at first, as if it had been written before everything.
-fn beginning(value: &Value) -> Cluster<'_> {
-    Cluster { value, write: None, writes_from: 0, earliest_end: (0, None), latest_begin: (0, None), has_read: false }
+fn initial_cluster(value: &Value) -> ValueCluster<'_> {
+    ValueCluster {
+        value,
+        write: None,
+        write_begin: 0,
+        earliest_end: (0, None),
+        latest_begin: (0, None),
+        has_read: false,
+    }
 }
 
-fn written(value: &Value, at: usize, (begin, end): (u64, u64)) -> Cluster<'_> {
-    Cluster {
+fn write_cluster(value: &Value, at: usize, (begin, end): (u64, u64)) -> ValueCluster<'_> {
+    ValueCluster {
         value,
         write: Some(at),
-        writes_from: begin,
+        write_begin: begin,
         earliest_end: (end, Some(at)),
         latest_begin: (begin, Some(at)),
         has_read: false,
@@ -114,7 +121,7 @@ fn written(value: &Value, at: usize, (begin, end): (u64, u64)) -> Cluster<'_> {
 }
 
 fn add_read<'a>(
-    clusters: &mut BTreeMap<&'a Value, Cluster<'a>>,
+    clusters: &mut BTreeMap<&'a Value, ValueCluster<'a>>,
     value: &Value,
     at: usize,
     (begin, end): (u64, u64),
@@ -122,7 +129,7 @@ fn add_read<'a>(
     let Some(cluster) = clusters.get_mut(value) else {
         return Err(Conflict { calls: vec![at], because: format!("nobody wrote {value}") });
     };
-    if end < cluster.writes_from {
+    if end < cluster.write_begin {
         let calls = cluster.write.into_iter().chain([at]).collect();
         return Err(Conflict { calls, because: format!("{value} was read before its write began") });
     }
@@ -132,9 +139,9 @@ fn add_read<'a>(
     Ok(())
 }
 
-fn compare(clusters: Vec<Cluster<'_>>) -> Result<(), Conflict> {
-    let (mut forward, backward): (Vec<Cluster<'_>>, Vec<Cluster<'_>>) =
-        clusters.into_iter().partition(Cluster::is_forward);
+fn check_zones(clusters: Vec<ValueCluster<'_>>) -> Result<(), Conflict> {
+    let (mut forward, backward): (Vec<ValueCluster<'_>>, Vec<ValueCluster<'_>>) =
+        clusters.into_iter().partition(ValueCluster::is_forward);
     forward.sort_by_key(|cluster| cluster.earliest_end.0);
     for pair in forward.windows(2) {
         let [first, second] = pair else { continue };
@@ -155,7 +162,7 @@ fn compare(clusters: Vec<Cluster<'_>>) -> Result<(), Conflict> {
     Ok(())
 }
 
-fn witnesses(one: &Cluster<'_>, other: &Cluster<'_>) -> Vec<usize> {
+fn witnesses(one: &ValueCluster<'_>, other: &ValueCluster<'_>) -> Vec<usize> {
     let mut calls: Vec<usize> = one.witnesses().chain(other.witnesses()).collect();
     calls.sort_unstable();
     calls.dedup();
@@ -166,15 +173,15 @@ fn witnesses(one: &Cluster<'_>, other: &Cluster<'_>) -> Vec<usize> {
 mod tests {
     use super::*;
 
-    fn write(value: i64, from_ns: u64, until_ns: Option<u64>) -> Timed<RegisterCall> {
-        Timed { operation: 0, call: RegisterCall::Write(value.into()), from_ns, until_ns }
+    fn write(value: i64, from_ns: u64, until_ns: Option<u64>) -> TimedCall<RegisterCall> {
+        TimedCall { operation: 0, call: RegisterCall::Write(value.into()), from_ns, until_ns }
     }
 
-    fn read(value: impl Into<Value>, from_ns: u64, until_ns: u64) -> Timed<RegisterCall> {
-        Timed { operation: 0, call: RegisterCall::Read(value.into()), from_ns, until_ns: Some(until_ns) }
+    fn read(value: impl Into<Value>, from_ns: u64, until_ns: u64) -> TimedCall<RegisterCall> {
+        TimedCall { operation: 0, call: RegisterCall::Read(value.into()), from_ns, until_ns: Some(until_ns) }
     }
 
-    fn because(calls: &[Timed<RegisterCall>]) -> String {
+    fn because(calls: &[TimedCall<RegisterCall>]) -> String {
         match decide(&Value::Nil, calls).expect("unique values") {
             Ok(()) => String::new(),
             Err(conflict) => conflict.because,
@@ -182,14 +189,14 @@ mod tests {
     }
 
     #[test]
-    fn zones_that_fit_are_fine() {
+    fn compatible_zones_pass() {
         assert_eq!(because(&[read(Value::Nil, 1, 2), write(1, 3, Some(8)), read(1, 4, 5), read(1, 9, 10)]), "");
         assert_eq!(because(&[write(1, 1, None), read(Value::Nil, 5, 6), read(1, 7, 8)]), "");
         assert_eq!(because(&[write(1, 1, Some(9)), write(2, 2, Some(8)), read(2, 3, 4), read(1, 5, 6)]), "");
     }
 
     #[test]
-    fn zones_that_do_not_fit_are_found() {
+    fn conflicting_zones_are_detected() {
         let stale = [write(1, 1, Some(2)), write(2, 3, Some(4)), read(1, 5, 6)];
         assert!(because(&stale).contains("2 fits only where 1 was there all the time"));
         let torn =
@@ -202,11 +209,13 @@ mod tests {
     }
 
     #[test]
-    fn what_zones_cannot_decide_they_do_not_take_on() {
+    fn repeated_values_and_cas_are_declined() {
         assert!(decide(&Value::Nil, &[write(1, 1, Some(2)), write(1, 3, Some(4))]).is_none());
         let swap = RegisterCall::Swap(1.into(), 2.into());
-        assert!(decide(&Value::Nil, &[Timed { operation: 0, call: swap, from_ns: 1, until_ns: Some(2) }]).is_none());
-        let delete = Timed { operation: 0, call: RegisterCall::Write(Value::Nil), from_ns: 1, until_ns: Some(2) };
+        assert!(
+            decide(&Value::Nil, &[TimedCall { operation: 0, call: swap, from_ns: 1, until_ns: Some(2) }]).is_none()
+        );
+        let delete = TimedCall { operation: 0, call: RegisterCall::Write(Value::Nil), from_ns: 1, until_ns: Some(2) };
         assert!(decide(&Value::Nil, &[delete]).is_none(), "nothing there at first, and again");
     }
 }

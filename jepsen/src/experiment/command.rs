@@ -8,7 +8,7 @@
 //! in them.
 
 use super::{
-    judge::judge,
+    judge::evaluate,
     library::LIBRARY,
     progress,
     report::page,
@@ -21,7 +21,7 @@ use crate::{
     real::{
         cluster::find_kvd,
         directory::{self, HOME, RunDirectory},
-        fabric::Choice,
+        fabric::NetworkKind,
         names, namespace,
     },
 };
@@ -36,7 +36,7 @@ use std::{
 
 /// What the command line says.
 #[derive(Clone, Debug, Default)]
-pub struct Wish {
+pub struct RunArgs {
     /// A name of the library, or a file.
     pub experiment: String,
     /// Seconds of faults instead of the experiment's.
@@ -52,12 +52,12 @@ pub struct Wish {
     /// Where the run lies.
     pub out: Option<PathBuf>,
     /// Which network.
-    pub network: Choice,
+    pub network: NetworkKind,
 }
 
 /// What to print, and what to end with.
 #[derive(Debug)]
-pub struct Answer {
+pub struct RunSummary {
     /// Several lines.
     pub text: String,
     /// The verdict.
@@ -70,68 +70,69 @@ pub struct Answer {
 ///
 /// # Errors
 /// Whatever is not a verdict.
-pub async fn run_experiment(wish: &Wish) -> Result<Answer> {
-    let mut experiment = find(&wish.experiment)?;
-    if let Some(nodes) = wish.nodes {
+pub async fn run_experiment(args: &RunArgs) -> Result<RunSummary> {
+    let mut experiment = find(&args.experiment)?;
+    if let Some(nodes) = args.nodes {
         experiment.set_nodes(nodes)?;
     }
-    if let Some(seconds) = wish.seconds {
+    if let Some(seconds) = args.seconds {
         experiment.set_length(Duration::from_secs(seconds))?;
     }
-    let kvd = find_kvd(wish.kvd.as_deref())?;
+    let kvd = find_kvd(args.kvd.as_deref())?;
     clean_up_directories(Path::new(HOME))?;
     // Somebody else's leftovers that we may not remove are no reason not to run.
     if let Err(refused) = clean_up_namespaces() {
         progress::line(&format!("{refused:#}"));
     }
-    let seed = wish.seed.unwrap_or_else(|| u64::from(SmallRng::from_os_rng().random::<u32>()));
-    let directory = match &wish.out {
-        Some(out) => RunDirectory::take(out)?,
-        None => RunDirectory::take_new(Path::new(HOME), &format!("{}-{seed}", experiment.name))?,
+    let seed = args.seed.unwrap_or_else(|| u64::from(SmallRng::from_os_rng().random::<u32>()));
+    let directory = match &args.out {
+        Some(out) => RunDirectory::claim(out)?,
+        None => RunDirectory::claim_new(Path::new(HOME), &format!("{}-{seed}", experiment.name))?,
     };
-    let request = Request { experiment, seed, kvd, shim: wish.shim.clone(), network: wish.network, is_told: true };
+    let request =
+        Request { experiment, seed, kvd, shim: args.shim.clone(), network: args.network, prints_progress: true };
     progress::line(&format!("{}: {}", request.experiment.name, request.experiment.about));
     progress::line(&format!("seed {seed}, in {}; again: {}", directory.path().display(), replay(&request)));
     // Listened for before anything is started that would have to be stopped.
     let interrupted = interruption().context("signals cannot be listened for")?;
-    let mut shown = tokio::select! {
+    let mut data = tokio::select! {
         biased;
-        shown = run(&request, directory) => shown?,
-        word = interrupted => bail!("interrupted by {word}: everything was stopped, there is no verdict"),
+        data = run(&request, directory) => data?,
+        signal_name = interrupted => bail!("interrupted by {signal_name}: everything was stopped, there is no verdict"),
     };
     progress::line("judging");
-    let (request, shown, judgement) = tokio::task::spawn_blocking(move || {
-        let judgement = judge(&request.experiment, &mut shown)?;
-        anyhow::Ok((request, shown, judgement))
+    let (request, data, evaluation) = tokio::task::spawn_blocking(move || {
+        let evaluation = evaluate(&request.experiment, &mut data)?;
+        anyhow::Ok((request, data, evaluation))
     })
     .await??;
-    let directory = shown.directory.clone();
+    let directory = data.directory.clone();
     let write = |name: &str, text: String| {
         let path = directory.join(name);
         fs::write(&path, text).with_context(|| path.display().to_string())
     };
-    write("result.json", format!("{:#}\n", to_json(&request, &shown, &judgement)))?;
-    write("report.html", page(&request, &shown, &judgement))?;
-    let verdict = judgement.verdict;
+    write("result.json", format!("{:#}\n", to_json(&request, &data, &evaluation)))?;
+    write("report.html", page(&request, &data, &evaluation))?;
+    let verdict = evaluation.verdict;
     let mut text = format!("{}: {} (seed {seed})\n", request.experiment.name, verdict.as_str().to_uppercase());
-    for (verdict, reason) in &judgement.reasons {
+    for (verdict, reason) in &evaluation.reasons {
         let _ = writeln!(text, "  {verdict}: {reason}");
     }
-    for judged in &judgement.judged {
-        let findings = judged.reports.iter().flat_map(|report| report.findings.first());
+    for checked in &evaluation.checked {
+        let findings = checked.reports.iter().flat_map(|report| report.findings.first());
         for finding in findings {
-            text.push_str(&check::window(&judged.history, finding));
+            text.push_str(&check::window(&checked.history, finding));
         }
-        if judged.reports.iter().any(|report| report.verdict == Verdict::Violation) {
-            let page = check::timeline(&judged.name, &judged.history, &judged.reports);
-            write(&format!("timeline-{}.html", judged.name), page)?;
+        if checked.reports.iter().any(|report| report.verdict == Verdict::Violation) {
+            let page = check::timeline(&checked.name, &checked.history, &checked.reports);
+            write(&format!("timeline-{}.html", checked.name), page)?;
         }
     }
     if verdict == Verdict::Ok {
         directory::remove_data(&directory)?;
     }
     let _ = write!(text, "report: {}", directory.join("report.html").display());
-    Ok(Answer { text, verdict, directory })
+    Ok(RunSummary { text, verdict, directory })
 }
 
 /// A name of the library, or a file.
@@ -192,13 +193,13 @@ pub fn clean_up(home: &Path) -> Result<usize> {
 fn clean_up_directories(home: &Path) -> Result<usize> {
     let cleaned = directory::clean(home)?;
     for run in &cleaned {
-        progress::line(&format!("cleaned up {}: {} processes ended", run.path.display(), run.ended));
+        progress::line(&format!("cleaned up {}: {} processes ended", run.path.display(), run.killed));
     }
     Ok(cleaned.len())
 }
 
 fn clean_up_namespaces() -> Result<()> {
-    let namespace::Cleaned { namespaces, ended } = namespace::clean(&namespace::Host::here())?;
+    let namespace::Cleaned { namespaces, killed: ended } = namespace::clean(&namespace::Host::here())?;
     if namespaces > 0 {
         progress::line(&format!("cleaned up {namespaces} network namespaces: {ended} more processes ended"));
     }
@@ -210,14 +211,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_experiment_nobody_knows_is_refused_with_the_nearest() {
+    fn unknown_experiment_is_rejected_with_suggestion() {
         let refused = find("leader-kiled").err().unwrap().to_string();
         assert!(refused.contains("did you mean leader-killed"), "{refused}");
         assert!(find("nowhere.yaml").err().unwrap().to_string().contains("nowhere.yaml"));
     }
 
     #[test]
-    fn the_list_names_everything() {
+    fn list_includes_every_category() {
         let list = list();
         for name in ["leader-killed", "cas-register", "flip-journal", "availability_percent"] {
             assert!(list.contains(name), "{name}");

@@ -46,7 +46,7 @@ mod tests {
     use crate::experiment::Experiment;
 
     #[test]
-    fn every_file_is_in_the_library_and_can_be_run() {
+    fn every_experiment_file_is_listed_and_valid() {
         let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("experiments");
         let mut files: Vec<String> = std::fs::read_dir(directory)
             .unwrap()

@@ -3,13 +3,13 @@
 //! **Invariant.** Everything that was begun is ended, also when a later fault cannot be tried. No fault lasts shorter
 //! than drawn because another one took long to begin: the rest of the schedule waits with it.
 
-use super::run::Clockwork;
+use super::run::RunLog;
 use crate::{
     history::Value,
     real::{
         cluster::Cluster,
-        nemesis::{Nemesis, Outcome, Seen},
-        schedule::{Event, Recurring},
+        nemesis::{Nemesis, Observation, Outcome},
+        schedule::{Event, RecurringFault},
     },
 };
 use anyhow::{Context, Result};
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep_until};
 
 /// One fault that was tried.
 #[derive(Clone, Debug)]
-pub struct Tried {
+pub struct FaultAttempt {
     /// Its place among the faults of the experiment.
     pub fault: usize,
     /// `kill leader`.
@@ -27,7 +27,7 @@ pub struct Tried {
     /// When it began.
     pub from_ns: u64,
     /// When it struck: of a fault in several steps, when the one began that ended nodes for good.
-    pub struck_ns: u64,
+    pub effective_ns: u64,
     /// When it had been undone.
     pub until_ns: u64,
     /// What became of it.
@@ -38,7 +38,7 @@ pub struct Tried {
     pub shards: Vec<u64>,
 }
 
-impl Tried {
+impl FaultAttempt {
     /// Whether it took hold.
     #[must_use]
     pub fn is_installed(&self) -> bool {
@@ -46,10 +46,10 @@ impl Tried {
     }
 
     /// What was seen until the end decides what became of it.
-    fn end(&mut self, seen: Seen) {
+    fn end(&mut self, seen: Observation) {
         self.seen = seen.value;
-        if let (Some(doubt), Outcome::Installed(_)) = (seen.doubt, &self.outcome) {
-            self.outcome = Outcome::Indeterminate(doubt);
+        if let (Some(inconclusive), Outcome::Installed(_)) = (seen.inconclusive, &self.outcome) {
+            self.outcome = Outcome::Indeterminate(inconclusive);
             // What nobody can say took hold has nothing to recover from.
             self.shards.clear();
         }
@@ -57,7 +57,7 @@ impl Tried {
 }
 
 /// Begins or ends.
-struct Move {
+struct Step {
     at: Duration,
     event: usize,
     begins: bool,
@@ -67,60 +67,63 @@ struct Move {
 const LATE_MAX: Duration = Duration::from_secs(1);
 
 /// Carries the whole schedule out, counting from `begun`.
-pub async fn carry_out(
+pub async fn run_schedule(
     cluster: &mut Cluster,
-    faults: &[Recurring],
+    faults: &[RecurringFault],
     events: &[Event],
     begun: Instant,
-    clockwork: &Clockwork,
-) -> Result<Vec<Tried>> {
-    let mut moves: Vec<Move> = Vec::new();
-    for (place, event) in events.iter().enumerate() {
-        moves.push(Move { at: event.begin, event: place, begins: true });
-        moves.push(Move { at: event.begin + event.hold, event: place, begins: false });
+    log: &RunLog,
+) -> Result<Vec<FaultAttempt>> {
+    let mut steps: Vec<Step> = Vec::new();
+    for (index, event) in events.iter().enumerate() {
+        steps.push(Step { at: event.begin, event: index, begins: true });
+        steps.push(Step { at: event.begin + event.hold, event: index, begins: false });
     }
-    moves.sort_by_key(|step| (step.at, step.begins));
-    let mut open: BTreeMap<usize, (Box<dyn Nemesis>, Tried)> = BTreeMap::new();
-    let mut tried = Vec::new();
-    let mut put_off = Duration::ZERO;
-    for Move { at, event, begins } in moves {
-        let due = begun + at + put_off;
+    steps.sort_by_key(|step| (step.at, step.begins));
+    let mut open: BTreeMap<usize, (Box<dyn Nemesis>, FaultAttempt)> = BTreeMap::new();
+    let mut attempts = Vec::new();
+    let mut postponed = Duration::ZERO;
+    for Step { at, event, begins } in steps {
+        let due = begun + at + postponed;
         let waited_from = Instant::now();
         sleep_until(due).await;
         let fault = &faults[events[event].fault];
         let name = fault.plan.name();
         if begins {
-            let chance = SmallRng::seed_from_u64(events[event].seed);
-            let mut nemesis = (fault.plan.kind.draw)(&fault.plan.wish, &fault.plan.target, chance)?;
+            let rng = SmallRng::seed_from_u64(events[event].seed);
+            let mut nemesis = (fault.plan.kind.build)(&fault.plan.spec, &fault.plan.target, rng)?;
             let leaders = cluster.observer.leaders();
-            let from_ns = clockwork.note(&name, phase("start", []));
+            let from_ns = log.record_fault(&name, phase("start", []));
             let outcome = nemesis.start(cluster).await.with_context(|| format!("{name} cannot begin"))?;
             let shards = leaders.iter().filter(|(_, leader)| is_hit(&outcome, **leader)).map(|(shard, _)| *shard);
             // Whoever was lost for good is hit, and then: people ask and wait before.
-            let (struck_ns, shards) = match std::mem::take(&mut cluster.affairs.losses).pop() {
-                Some(loss) => (clockwork.at_ns(loss.at), loss.shards),
+            let (effective_ns, shards) = match std::mem::take(&mut cluster.pending_ops.losses).pop() {
+                Some(loss) => (log.at_ns(loss.at), loss.shards),
                 None => (from_ns, shards.collect()),
             };
-            clockwork.say(&told(&name, &outcome));
+            log.progress(&describe(&name, &outcome));
             let (fault, until_ns, seen) = (events[event].fault, from_ns, Value::Nil);
-            open.insert(event, (nemesis, Tried { fault, name, from_ns, struck_ns, until_ns, outcome, seen, shards }));
+            open.insert(
+                event,
+                (nemesis, FaultAttempt { fault, name, from_ns, effective_ns, until_ns, outcome, seen, shards }),
+            );
         } else if let Some((mut nemesis, mut fault)) = open.remove(&event) {
             let seen = nemesis.stop(cluster).await.with_context(|| format!("{name} cannot be ended"))?;
             fault.end(seen);
-            let word = Value::from(word(&fault.outcome));
-            fault.until_ns = clockwork.note(&name, phase("stop", [("outcome", word), ("seen", fault.seen.clone())]));
-            clockwork.say(&format!("{name} over: {}", fault.seen));
+            let word = Value::from(outcome_name(&fault.outcome));
+            fault.until_ns = log.record_fault(&name, phase("stop", [("outcome", word), ("seen", fault.seen.clone())]));
+            log.progress(&format!("{name} over: {}", fault.seen));
             if let Outcome::Indeterminate(_) = &fault.outcome {
-                clockwork.say(&told(&name, &fault.outcome));
+                log.progress(&describe(&name, &fault.outcome));
             }
-            tried.push(fault);
+            attempts.push(fault);
         }
         let took = Instant::now() - due.max(waited_from);
         if took > LATE_MAX {
-            put_off += took;
+            postponed += took;
         }
     }
-    Ok(tried)
+    Ok(attempts)
 }
 
 fn phase<const N: usize>(word: &str, more: [(&str, Value); N]) -> Value {
@@ -130,7 +133,7 @@ fn phase<const N: usize>(word: &str, more: [(&str, Value); N]) -> Value {
 
 /// Installed, skipped, indeterminate.
 #[must_use]
-pub fn word(outcome: &Outcome) -> &'static str {
+pub fn outcome_name(outcome: &Outcome) -> &'static str {
     match outcome {
         Outcome::Installed(_) => "installed",
         Outcome::Skipped(_) => "skipped",
@@ -138,7 +141,7 @@ pub fn word(outcome: &Outcome) -> &'static str {
     }
 }
 
-fn told(name: &str, outcome: &Outcome) -> String {
+fn describe(name: &str, outcome: &Outcome) -> String {
     match outcome {
         Outcome::Installed(seen) => format!("{name}: {seen}"),
         Outcome::Skipped(reason) => format!("{name} skipped: {reason}"),
@@ -157,23 +160,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_in_doubt_at_its_end_did_not_take_hold() {
+    fn inconclusive_observation_downgrades_installed_fault() {
         let installed = Outcome::Installed(Value::Nil);
-        let end = |outcome: &Outcome, doubt: Option<&str>| {
+        let end = |outcome: &Outcome, inconclusive: Option<&str>| {
             let (name, outcome) = ("partition one".to_owned(), outcome.clone());
-            let mut tried = Tried {
+            let mut attempt = FaultAttempt {
                 fault: 0,
                 name,
                 from_ns: 0,
-                struck_ns: 0,
+                effective_ns: 0,
                 until_ns: 0,
                 outcome,
                 seen: Value::Nil,
                 shards: Vec::new(),
             };
-            tried.end(Seen { value: Value::Bool(true), doubt: doubt.map(str::to_owned) });
-            assert_eq!(tried.seen, Value::Bool(true));
-            tried.outcome
+            attempt.end(Observation { value: Value::Bool(true), inconclusive: inconclusive.map(str::to_owned) });
+            assert_eq!(attempt.seen, Value::Bool(true));
+            attempt.outcome
         };
         assert_eq!(end(&installed, None), installed);
         assert_eq!(end(&installed, Some("bytes passed")), Outcome::Indeterminate("bytes passed".to_owned()));
@@ -182,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_named_was_hit_and_a_skipped_fault_hits_nobody() {
+    fn only_nodes_named_by_an_installed_fault_are_hit() {
         let nodes = Value::Map([("nodes".to_owned(), Value::List(vec!["n2".into()]))].into());
         assert!(is_hit(&Outcome::Installed(nodes.clone()), 2));
         assert!(!is_hit(&Outcome::Installed(nodes), 1));

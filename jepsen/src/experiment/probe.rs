@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** A probe without anything to measure has no value: its claim is neither kept nor broken.
 
-use super::measure::Stretch;
+use super::measure::Window;
 use crate::real::names;
 use anyhow::{Result, bail};
 use serde::Deserialize;
@@ -72,18 +72,18 @@ impl Probe {
 
     /// Measures.
     #[must_use]
-    pub fn value(self, stretch: &Stretch) -> Option<f64> {
+    pub fn value(self, window: &Window) -> Option<f64> {
         match self {
-            Probe::P50Ms => stretch.latency_ms(50, |_| true),
-            Probe::P99Ms => stretch.latency_ms(99, |_| true),
-            Probe::WriteP99Ms => stretch.latency_ms(99, |sample| sample.is_write),
-            Probe::ReadP99Ms => stretch.latency_ms(99, |sample| !sample.is_write),
-            Probe::ErrorPercent => stretch.error_percent(),
-            Probe::UnknownPercent => stretch.unknown_percent(),
-            Probe::Throughput => stretch.throughput(),
-            Probe::AvailabilityPercent => stretch.availability_percent(),
-            Probe::RecoveryMaxMs => stretch.recoveries_ms.last().copied(),
-            Probe::RecoveryMedianMs => stretch.recoveries_ms.get(stretch.recoveries_ms.len() / 2).copied(),
+            Probe::P50Ms => window.latency_ms(50, |_| true),
+            Probe::P99Ms => window.latency_ms(99, |_| true),
+            Probe::WriteP99Ms => window.latency_ms(99, |sample| sample.is_write),
+            Probe::ReadP99Ms => window.latency_ms(99, |sample| !sample.is_write),
+            Probe::ErrorPercent => window.error_percent(),
+            Probe::UnknownPercent => window.unknown_percent(),
+            Probe::Throughput => window.throughput(),
+            Probe::AvailabilityPercent => window.availability_percent(),
+            Probe::RecoveryMaxMs => window.recoveries_ms.last().copied(),
+            Probe::RecoveryMedianMs => window.recoveries_ms.get(window.recoveries_ms.len() / 2).copied(),
         }
     }
 }
@@ -91,7 +91,7 @@ impl Probe {
 /// A claim as an experiment writes it.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ClaimWish {
+pub struct ClaimSpec {
     probe: String,
     below: Option<f64>,
     above: Option<f64>,
@@ -99,7 +99,7 @@ pub struct ClaimWish {
 
 /// On which side of a number a measurement must be.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Side {
+enum Threshold {
     Below(f64),
     Above(f64),
 }
@@ -109,50 +109,54 @@ enum Side {
 pub struct Claim {
     /// What is measured.
     pub probe: Probe,
-    side: Side,
+    threshold: Threshold,
 }
 
 /// A claim and what was measured.
 #[derive(Clone, Debug)]
-pub struct Measured {
+pub struct ClaimResult {
     /// The claim, for people.
     pub claim: String,
     /// What was measured, if there was anything.
     pub value: Option<f64>,
     /// Whether the claim was kept; `None` = there was nothing to measure.
-    pub is_kept: Option<bool>,
+    pub holds: Option<bool>,
 }
 
 impl Claim {
     /// Refuses what cannot be probed.
-    pub fn of(wish: &ClaimWish) -> Result<Self> {
-        let Some(probe) = Probe::ALL.into_iter().find(|probe| probe.name() == wish.probe) else {
-            bail!(names::unknown("probe", &wish.probe, Probe::ALL.iter().map(|probe| probe.name())));
+    pub fn of(spec: &ClaimSpec) -> Result<Self> {
+        let Some(probe) = Probe::ALL.into_iter().find(|probe| probe.name() == spec.probe) else {
+            bail!(names::unknown("probe", &spec.probe, Probe::ALL.iter().map(|probe| probe.name())));
         };
-        let side = match (wish.below, wish.above) {
-            (Some(below), None) => Side::Below(below),
-            (None, Some(above)) => Side::Above(above),
-            _ => bail!("{}: say below or above, one of them", wish.probe),
+        let threshold = match (spec.below, spec.above) {
+            (Some(below), None) => Threshold::Below(below),
+            (None, Some(above)) => Threshold::Above(above),
+            _ => bail!("{}: say below or above, one of them", spec.probe),
         };
-        Ok(Claim { probe, side })
+        Ok(Claim { probe, threshold })
     }
 
     /// Holds a stretch of time against it.
     #[must_use]
-    pub fn measure(&self, stretch: &Stretch) -> Measured {
-        let value = self.probe.value(stretch);
-        let (claim, is_kept) = match self.side {
-            Side::Below(limit) => (format!("{} below {limit}", self.probe.name()), value.map(|value| value < limit)),
-            Side::Above(limit) => (format!("{} above {limit}", self.probe.name()), value.map(|value| value > limit)),
+    pub fn measure(&self, window: &Window) -> ClaimResult {
+        let value = self.probe.value(window);
+        let (claim, holds) = match self.threshold {
+            Threshold::Below(limit) => {
+                (format!("{} below {limit}", self.probe.name()), value.map(|value| value < limit))
+            }
+            Threshold::Above(limit) => {
+                (format!("{} above {limit}", self.probe.name()), value.map(|value| value > limit))
+            }
         };
-        Measured { claim, value, is_kept }
+        ClaimResult { claim, value, holds }
     }
 }
 
-impl Measured {
+impl ClaimResult {
     /// For people: `p99_ms below 100: 41.2`.
     #[must_use]
-    pub fn sentence(&self) -> String {
+    pub fn describe(&self) -> String {
         let value = self.value.map_or("nothing to measure".to_owned(), |value| format!("{value:.1}"));
         format!("{}: {value}", self.claim)
     }

@@ -1,7 +1,7 @@
 //! What is told on stderr while an experiment runs: a line a second.
 
-use super::measure::Stretch;
-use crate::{history::Kind, workload::Recorder};
+use super::measure::Window;
+use crate::{history::RecordKind, workload::Recorder};
 use std::{io::IsTerminal as _, sync::Arc, time::Duration};
 use tokio::{
     sync::watch,
@@ -28,23 +28,23 @@ pub async fn watch(recorders: Vec<Arc<Recorder>>, begun: Instant, mut is_over: w
             _ = is_over.wait_for(|is_over| *is_over) => return,
             _ = seconds.tick() => {}
         }
-        let mut stretch = Stretch::default();
+        let mut window = Window::default();
         for (recorder, known) in recorders.iter().zip(&mut known) {
             let fresh = recorder.samples_from(*known);
             *known += fresh.len();
-            stretch.samples.extend(fresh);
+            window.samples.extend(fresh);
         }
-        line(&format!("{:5.1} s  {}", begun.elapsed().as_secs_f64(), sentence(&stretch)));
+        line(&format!("{:5.1} s  {}", begun.elapsed().as_secs_f64(), describe(&window)));
     }
 }
 
-fn sentence(stretch: &Stretch) -> String {
-    let latency = stretch.latency_ms(99, |_| true).map(|ms| format!(", p99 {ms:.0} ms")).unwrap_or_default();
+fn describe(window: &Window) -> String {
+    let latency = window.latency_ms(99, |_| true).map(|ms| format!(", p99 {ms:.0} ms")).unwrap_or_default();
     format!(
         "{} answered, {} failed, {} unknown{latency}",
-        stretch.count(Kind::Ok),
-        stretch.count(Kind::Fail),
-        stretch.count(Kind::Info),
+        window.count(RecordKind::Ok),
+        window.count(RecordKind::Fail),
+        window.count(RecordKind::Info),
     )
 }
 
@@ -54,10 +54,10 @@ mod tests {
     use crate::workload::Sample;
 
     #[test]
-    fn a_second_is_told_in_a_line() {
-        let sample = Sample { invoked_ns: 0, ended_ns: 7_000_000, kind: Kind::Ok, is_write: true, shard: None };
-        let stretch = Stretch { samples: vec![sample, Sample { kind: Kind::Info, ..sample }], ..Stretch::default() };
-        assert_eq!(sentence(&stretch), "1 answered, 0 failed, 1 unknown, p99 7 ms");
-        assert_eq!(sentence(&Stretch::default()), "0 answered, 0 failed, 0 unknown");
+    fn progress_line_summarizes_a_window() {
+        let sample = Sample { invoked_ns: 0, ended_ns: 7_000_000, kind: RecordKind::Ok, is_write: true, shard: None };
+        let window = Window { samples: vec![sample, Sample { kind: RecordKind::Info, ..sample }], ..Window::default() };
+        assert_eq!(describe(&window), "1 answered, 0 failed, 1 unknown, p99 7 ms");
+        assert_eq!(describe(&Window::default()), "0 answered, 0 failed, 0 unknown");
     }
 }

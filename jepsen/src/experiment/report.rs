@@ -5,15 +5,15 @@
 //! ```
 
 use super::{
-    judge::Judgement,
-    measure::Stretch,
-    nemeses::{Tried, word},
-    probe::Measured,
+    judge::Evaluation,
+    measure::Window,
+    nemeses::{FaultAttempt, outcome_name},
+    probe::ClaimResult,
     result::replay,
-    run::{Request, Shown},
+    run::{Request, RunData},
     svg::{Series, Shade, escape, plot},
 };
-use crate::{check, history::Kind, real::nemesis::Outcome};
+use crate::{check, history::RecordKind, real::nemesis::Outcome};
 use std::fmt::Write as _;
 
 const STYLE: &str = "body{font:15px system-ui,sans-serif;max-width:1040px;margin:2em auto;color:#222}\
@@ -25,9 +25,9 @@ const STYLE: &str = "body{font:15px system-ui,sans-serif;max-width:1040px;margin
 
 /// Writes it.
 #[must_use]
-pub fn page(request: &Request, shown: &Shown, judgement: &Judgement) -> String {
+pub fn page(request: &Request, data: &RunData, evaluation: &Evaluation) -> String {
     let experiment = &request.experiment;
-    let verdict = judgement.verdict.as_str();
+    let verdict = evaluation.verdict.as_str();
     let mut page = format!(
         "<!doctype html><meta charset=utf-8><title>{name}: {verdict}</title><style>{STYLE}</style>\
          <h1>{name} <span class=\"verdict {verdict}\">{verdict}</span></h1><p>{about}</p>",
@@ -40,62 +40,62 @@ pub fn page(request: &Request, shown: &Shown, judgement: &Judgement) -> String {
         experiment.nodes,
         request.seed,
         experiment.length.as_secs(),
-        escape(&shown.network.sentence()),
+        escape(&data.network.describe()),
         escape(&replay(request)),
     );
-    if let Some(shim) = &shown.shim {
+    if let Some(shim) = &data.shim {
         let _ = write!(page, "<p>Disks and clocks, through a shim between kvd and the C library: {}</p>", escape(shim));
     }
-    if !judgement.reasons.is_empty() {
+    if !evaluation.reasons.is_empty() {
         page.push_str("<h2>Why</h2><ul>");
-        for (verdict, reason) in &judgement.reasons {
+        for (verdict, reason) in &evaluation.reasons {
             let _ = write!(page, "<li><b>{verdict}</b>: {}</li>", escape(reason));
         }
         page.push_str("</ul>");
     }
-    claims(&mut page, judgement);
-    plots(&mut page, shown);
-    faults(&mut page, &shown.tried, shown);
-    checks(&mut page, judgement);
+    claims(&mut page, evaluation);
+    plots(&mut page, data);
+    faults(&mut page, &data.attempts, data);
+    checks(&mut page, evaluation);
     page
 }
 
-fn claims(page: &mut String, judgement: &Judgement) {
-    let [before, after, hypothesis] = &judgement.claims;
+fn claims(page: &mut String, evaluation: &Evaluation) {
+    let [before, after, hypothesis] = &evaluation.claims;
     page.push_str("<h2>Claims</h2><table><tr><th>when<th>claim<th>measured<th>kept</tr>");
     let groups =
         [("steady state, before", before), ("hypothesis, during faults", hypothesis), ("steady state, after", after)];
     for (when, claims) in groups {
-        for Measured { claim, value, is_kept } in claims {
+        for ClaimResult { claim, value, holds } in claims {
             let value = value.map_or("nothing".to_owned(), |value| format!("{value:.1}"));
-            let kept = is_kept.map_or("?", |is_kept| if is_kept { "yes" } else { "NO" });
+            let kept = holds.map_or("?", |holds| if holds { "yes" } else { "NO" });
             let _ = write!(page, "<tr><td>{when}<td>{}<td>{value}<td>{kept}</tr>", escape(claim));
         }
     }
     page.push_str("</table>");
 }
 
-fn plots(page: &mut String, shown: &Shown) {
-    let end_ns = shown.samples.last().map_or(0, |sample| sample.ended_ns);
+fn plots(page: &mut String, data: &RunData) {
+    let end_ns = data.samples.last().map_or(0, |sample| sample.ended_ns);
     let seconds = (end_ns / 1_000_000_000 + 1) as usize;
-    let bins: Vec<Stretch> = (0..seconds as u64)
-        .map(|second| Stretch::of(&shown.samples, second * 1_000_000_000, (second + 1) * 1_000_000_000))
+    let bins: Vec<Window> = (0..seconds as u64)
+        .map(|second| Window::of(&data.samples, second * 1_000_000_000, (second + 1) * 1_000_000_000))
         .collect();
-    let over = |value: &dyn Fn(&Stretch) -> Option<f64>| bins.iter().map(value).collect::<Vec<_>>();
-    let shades: Vec<Shade> = shown
-        .tried
+    let over = |value: &dyn Fn(&Window) -> Option<f64>| bins.iter().map(value).collect::<Vec<_>>();
+    let shades: Vec<Shade> = data
+        .attempts
         .iter()
-        .filter(|tried| tried.is_installed())
-        .map(|tried| Shade {
-            from_s: tried.from_ns as f64 / 1e9,
-            until_s: tried.until_ns as f64 / 1e9,
-            text: tried.name.clone(),
+        .filter(|attempt| attempt.is_installed())
+        .map(|attempt| Shade {
+            from_s: attempt.from_ns as f64 / 1e9,
+            until_s: attempt.until_ns as f64 / 1e9,
+            text: attempt.name.clone(),
         })
         .collect();
-    let counted = |kind| over(&|stretch: &Stretch| Some(stretch.count(kind) as f64));
-    let answered = Series { name: "answered", colour: "green", values: counted(Kind::Ok) };
-    let failed = Series { name: "failed", colour: "orange", values: counted(Kind::Fail) };
-    let unknown = Series { name: "unknown", colour: "red", values: counted(Kind::Info) };
+    let counted = |kind| over(&|window: &Window| Some(window.count(kind) as f64));
+    let answered = Series { name: "answered", colour: "green", values: counted(RecordKind::Ok) };
+    let failed = Series { name: "failed", colour: "orange", values: counted(RecordKind::Fail) };
+    let unknown = Series { name: "unknown", colour: "red", values: counted(RecordKind::Info) };
     let half = Series { name: "median", colour: "steelblue", values: over(&|bin| bin.latency_ms(50, |_| true)) };
     let high = Series { name: "p99", colour: "navy", values: over(&|bin| bin.latency_ms(99, |_| true)) };
     page.push_str("<h2>Over time</h2>");
@@ -105,72 +105,72 @@ fn plots(page: &mut String, shown: &Shown) {
     page.push_str(&plot("Latency of what was answered", "ms", length, &[half, high], &shades));
 }
 
-fn faults(page: &mut String, tried: &[Tried], shown: &Shown) {
-    let attacked = &shown.phases[1];
-    let availability = attacked.availability_percent().map_or("?".to_owned(), |percent| format!("{percent:.0} %"));
-    let recoveries: Vec<String> = attacked.recoveries_ms.iter().map(|ms| format!("{ms:.0}")).collect();
+fn faults(page: &mut String, attempts: &[FaultAttempt], data: &RunData) {
+    let faulty = &data.phases[1];
+    let availability = faulty.availability_percent().map_or("?".to_owned(), |percent| format!("{percent:.0} %"));
+    let recoveries: Vec<String> = faulty.recoveries_ms.iter().map(|ms| format!("{ms:.0}")).collect();
     let _ = write!(
         page,
         "<h2>Faults</h2><p>Seconds with an acknowledged write while faults happened: {availability}. From a leader's \
          fault to the next acknowledged write on one of its shards, ms: {}. From healing to the end of a while \
          in which every write was acknowledged: {} ms.</p>",
         if recoveries.is_empty() { "no leader was hit".to_owned() } else { recoveries.join(", ") },
-        shown.calm_after_ms,
+        data.stable_after_ms,
     );
     page.push_str("<table><tr><th>from<th>until<th>fault<th>outcome<th>seen</tr>");
-    for tried in tried {
-        let told = match &tried.outcome {
+    for attempts in attempts {
+        let detail = match &attempts.outcome {
             Outcome::Installed(seen) => seen.to_string(),
             Outcome::Skipped(reason) | Outcome::Indeterminate(reason) => reason.clone(),
         };
         let _ = write!(
             page,
             "<tr><td>{:.1} s<td>{:.1} s<td>{}<td>{}<td>{}<br>{}</tr>",
-            tried.from_ns as f64 / 1e9,
-            tried.until_ns as f64 / 1e9,
-            escape(&tried.name),
-            word(&tried.outcome),
-            escape(&told),
-            escape(&tried.seen.to_string()),
+            attempts.from_ns as f64 / 1e9,
+            attempts.until_ns as f64 / 1e9,
+            escape(&attempts.name),
+            outcome_name(&attempts.outcome),
+            escape(&detail),
+            escape(&attempts.seen.to_string()),
         );
     }
     page.push_str("</table>");
-    if !shown.operators.is_empty() {
+    if !data.operators.is_empty() {
         page.push_str("<p>Operators, by what they were for:</p><ul>");
-        for (what, endings) in &shown.operators {
-            let _ = write!(page, "<li>{}: {}</li>", escape(what), escape(&endings.sentence()));
+        for (what, outcomes) in &data.operators {
+            let _ = write!(page, "<li>{}: {}</li>", escape(what), escape(&outcomes.summary()));
         }
         page.push_str("</ul>");
     }
-    if !shown.downfalls.is_empty() {
+    if !data.crashes.is_empty() {
         page.push_str("<p>Nodes that ended although nobody ended them, or promised nothing more:</p><ul>");
-        for downfall in &shown.downfalls {
-            let _ = write!(page, "<li>{}</li>", escape(&downfall.sentence()));
+        for crash in &data.crashes {
+            let _ = write!(page, "<li>{}</li>", escape(&crash.describe()));
         }
         page.push_str("</ul>");
     }
 }
 
-fn checks(page: &mut String, judgement: &Judgement) {
+fn checks(page: &mut String, evaluation: &Evaluation) {
     page.push_str("<h2>Checks</h2><table><tr><th>history<th>operations<th>check<th>verdict<th>answers judged</tr>");
-    for judged in &judgement.judged {
-        let file = judged.path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-        for report in &judged.reports {
+    for checked in &evaluation.checked {
+        let file = checked.path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+        for report in &checked.reports {
             let verdict = report.verdict.as_str();
             let _ = write!(
                 page,
                 "<tr><td><a href=\"{file}\">{file}</a><td>{}<td>{}<td><span class=\"verdict {verdict}\">{verdict}</span>\
                  <td>{}</tr>",
-                judged.history.operations.len(),
+                checked.history.operations.len(),
                 escape(&report.model),
-                report.coverage.judged,
+                report.coverage.checked,
             );
         }
     }
     page.push_str("</table>");
-    for judged in &judgement.judged {
-        for finding in judged.reports.iter().flat_map(|report| report.findings.iter().take(3)) {
-            let _ = write!(page, "<pre>{}</pre>", escape(&check::window(&judged.history, finding)));
+    for checked in &evaluation.checked {
+        for finding in checked.reports.iter().flat_map(|report| report.findings.iter().take(3)) {
+            let _ = write!(page, "<pre>{}</pre>", escape(&check::window(&checked.history, finding)));
         }
     }
 }

@@ -1,59 +1,59 @@
 //! `result.json`: the verdict and everything it rests on, for programs.
 
 use super::{
-    judge::{Judged, Judgement},
-    measure::{Stretch, recovery_ms},
-    nemeses::{Tried, word},
-    probe::Measured,
-    run::{Request, Shown},
+    judge::{CheckedHistory, Evaluation},
+    measure::{Window, recovery_ms},
+    nemeses::{FaultAttempt, outcome_name},
+    probe::ClaimResult,
+    run::{Request, RunData},
 };
 use crate::{
     check::Report,
-    history::Kind,
-    real::{affairs::Endings, fabric::Choice, nemesis::Outcome, node::Downfall, schedule::Event},
+    history::RecordKind,
+    real::{affairs::OperatorOutcomes, fabric::NetworkKind, nemesis::Outcome, node::Crash, schedule::Event},
 };
 use serde_json::{Value as Json, json};
 
 /// All of it.
 #[must_use]
-pub fn to_json(request: &Request, shown: &Shown, judgement: &Judgement) -> Json {
+pub fn to_json(request: &Request, data: &RunData, evaluation: &Evaluation) -> Json {
     let experiment = &request.experiment;
-    let reasons: Vec<Json> = judgement
+    let reasons: Vec<Json> = evaluation
         .reasons
         .iter()
         .map(|(verdict, reason)| json!({"verdict": verdict.as_str(), "reason": reason}))
         .collect();
-    let [before, after, hypothesis] = &judgement.claims;
+    let [before, after, hypothesis] = &evaluation.claims;
     json!({
         "experiment": experiment.name,
         "seed": request.seed,
         "replay": replay(request),
-        "verdict": judgement.verdict.as_str(),
+        "verdict": evaluation.verdict.as_str(),
         "reasons": reasons,
         "nodes": experiment.nodes,
         "seconds": experiment.length.as_secs(),
         "kvd": request.kvd.display().to_string(),
         "network": {
-            "name": shown.network.name,
-            "weaker_because": shown.network.weaker_because,
-            "instead_because": shown.network.instead_because,
+            "name": data.network.name,
+            "weaker_because": data.network.limitations,
+            "instead_because": data.network.fallback_reason,
         },
-        "shim": shown.shim,
+        "shim": data.shim,
         "steady_state": {"before": claims(before), "after": claims(after)},
         "hypothesis": claims(hypothesis),
-        "histories": judgement.judged.iter().map(history).collect::<Vec<_>>(),
-        "schedule": shown.events.iter().map(|event| scheduled(request, event)).collect::<Vec<_>>(),
-        "downfalls": shown.downfalls.iter().map(downfall).collect::<Vec<_>>(),
-        "faults": shown.tried.iter().map(|tried| fault(shown, tried)).collect::<Vec<_>>(),
+        "histories": evaluation.checked.iter().map(history).collect::<Vec<_>>(),
+        "schedule": data.events.iter().map(|event| scheduled(request, event)).collect::<Vec<_>>(),
+        "downfalls": data.crashes.iter().map(crash).collect::<Vec<_>>(),
+        "faults": data.attempts.iter().map(|attempt| fault(data, attempt)).collect::<Vec<_>>(),
         "operations": {
-            "ok": count(shown, Kind::Ok),
-            "fail": count(shown, Kind::Fail),
-            "unknown": count(shown, Kind::Info),
+            "ok": count(data, RecordKind::Ok),
+            "fail": count(data, RecordKind::Fail),
+            "unknown": count(data, RecordKind::Info),
         },
-        "operators": operators(shown),
-        "recoveries_ms": shown.phases[1].recoveries_ms,
-        "calm_after_ms": shown.calm_after_ms,
-        "availability_percent": shown.phases[1].availability_percent(),
+        "operators": operators(data),
+        "recoveries_ms": data.phases[1].recoveries_ms,
+        "calm_after_ms": data.stable_after_ms,
+        "availability_percent": data.phases[1].availability_percent(),
     })
 }
 
@@ -62,9 +62,9 @@ pub fn to_json(request: &Request, shown: &Shown, judgement: &Judgement) -> Json 
 pub fn replay(request: &Request) -> String {
     let experiment = &request.experiment;
     let network = match request.network {
-        Choice::Auto => "",
-        Choice::Namespaces => " --network namespaces",
-        Choice::Proxies => " --network proxies",
+        NetworkKind::Auto => "",
+        NetworkKind::Namespaces => " --network namespaces",
+        NetworkKind::Proxies => " --network proxies",
     };
     format!(
         "jepsen run {} --seed {} --seconds {} --nodes {}{network}",
@@ -75,16 +75,16 @@ pub fn replay(request: &Request) -> String {
     )
 }
 
-fn count(shown: &Shown, kind: Kind) -> usize {
-    shown.samples.iter().filter(|sample| sample.kind == kind).count()
+fn count(data: &RunData, kind: RecordKind) -> usize {
+    data.samples.iter().filter(|sample| sample.kind == kind).count()
 }
 
-fn operators(shown: &Shown) -> Json {
-    let ended = shown.operators.iter().map(|(what, endings)| {
-        let Endings { is_asked_for, count, done, failed, cancelled, why } = endings;
+fn operators(data: &RunData) -> Json {
+    let ended = data.operators.iter().map(|(what, outcomes)| {
+        let OperatorOutcomes { is_requested, count, done, failed, cancelled, why } = outcomes;
         json!({
             "what": what,
-            "asked_for": is_asked_for,
+            "asked_for": is_requested,
             "count": count,
             "done": done,
             "failed": failed,
@@ -95,29 +95,29 @@ fn operators(shown: &Shown) -> Json {
     ended.collect()
 }
 
-fn claims(measured: &[Measured]) -> Json {
+fn claims(measured: &[ClaimResult]) -> Json {
     let claim =
-        |measured: &Measured| json!({"claim": measured.claim, "value": measured.value, "kept": measured.is_kept});
+        |measured: &ClaimResult| json!({"claim": measured.claim, "value": measured.value, "kept": measured.holds});
     measured.iter().map(claim).collect()
 }
 
-fn history(judged: &Judged) -> Json {
+fn history(checked: &CheckedHistory) -> Json {
     let check = |report: &Report| {
         let coverage = &report.coverage;
         json!({
             "check": report.model,
             "verdict": report.verdict.as_str(),
             "reasons": report.reasons,
-            "answers_judged": coverage.judged,
+            "answers_judged": coverage.checked,
             "keys": coverage.keys,
             "keys_with_overlap": coverage.keys_with_overlap,
         })
     };
     json!({
-        "workload": judged.name,
-        "file": judged.path.file_name().map(|name| name.to_string_lossy()),
-        "operations": judged.history.operations.len(),
-        "checks": judged.reports.iter().map(check).collect::<Vec<_>>(),
+        "workload": checked.name,
+        "file": checked.path.file_name().map(|name| name.to_string_lossy()),
+        "operations": checked.history.operations.len(),
+        "checks": checked.reports.iter().map(check).collect::<Vec<_>>(),
     })
 }
 
@@ -129,28 +129,28 @@ fn scheduled(request: &Request, event: &Event) -> Json {
     })
 }
 
-fn downfall(downfall: &Downfall) -> Json {
-    json!({"node": format!("n{}", downfall.node), "how": downfall.how, "excuse": downfall.excuse})
+fn crash(crash: &Crash) -> Json {
+    json!({"node": format!("n{}", crash.node), "how": crash.how, "excuse": crash.expected_because})
 }
 
-fn fault(shown: &Shown, tried: &Tried) -> Json {
-    let recovery_ms = recovery_ms(&shown.samples, tried.struck_ns, &tried.shards).map(|ms| ms.round() as u64);
-    let meanwhile = Stretch::of(&shown.samples, tried.from_ns, tried.until_ns);
-    let told = match &tried.outcome {
+fn fault(data: &RunData, attempt: &FaultAttempt) -> Json {
+    let recovery_ms = recovery_ms(&data.samples, attempt.effective_ns, &attempt.shards).map(|ms| ms.round() as u64);
+    let window = Window::of(&data.samples, attempt.from_ns, attempt.until_ns);
+    let detail = match &attempt.outcome {
         Outcome::Installed(seen) => seen.to_json(),
         Outcome::Skipped(reason) | Outcome::Indeterminate(reason) => json!(reason),
     };
     json!({
-        "fault": tried.name,
-        "from_ms": tried.from_ns / 1_000_000,
-        "struck_ms": tried.struck_ns / 1_000_000,
-        "until_ms": tried.until_ns / 1_000_000,
-        "outcome": word(&tried.outcome),
-        "told": told,
-        "seen": tried.seen.to_json(),
-        "leader_of_shards": tried.shards,
+        "fault": attempt.name,
+        "from_ms": attempt.from_ns / 1_000_000,
+        "struck_ms": attempt.effective_ns / 1_000_000,
+        "until_ms": attempt.until_ns / 1_000_000,
+        "outcome": outcome_name(&attempt.outcome),
+        "told": detail,
+        "seen": attempt.seen.to_json(),
+        "leader_of_shards": attempt.shards,
         "recovery_ms": recovery_ms,
-        "operations": meanwhile.samples.len(),
-        "not_answered": meanwhile.samples.len() - meanwhile.count(Kind::Ok),
+        "operations": window.samples.len(),
+        "not_answered": window.samples.len() - window.count(RecordKind::Ok),
     })
 }

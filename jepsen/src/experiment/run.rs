@@ -9,25 +9,25 @@
 //! future of the run.
 
 use super::{
-    measure::{Stretch, has_writes, recovery_ms},
-    nemeses::{Tried, carry_out},
+    measure::{Window, has_writes, recovery_ms},
+    nemeses::{FaultAttempt, run_schedule},
     progress,
     spec::{Experiment, Load},
 };
 use crate::{
-    history::{Kind, Process, Rank, Receipt, Record, Value, write_jsonl},
+    history::{Process, Rank, Receipt, Record, RecordKind, Value, write_jsonl},
     real::{
-        affairs::Endings,
-        cluster::{Cluster, PATIENCE},
+        affairs::OperatorOutcomes,
+        cluster::{Cluster, NODE_TIMEOUT},
         directory::RunDirectory,
-        fabric::{self, Choice, Made},
-        nemesis::Needs,
-        node::Downfall,
-        observer::{Hash, Observer},
+        fabric::{self, CreatedNetwork, NetworkKind},
+        nemesis::Requirement,
+        node::Crash,
+        observer::{Observer, ReplicaHash},
         schedule::{self, Event},
         shim::{Preload, layout::Part},
     },
-    workload::{Caller, Recorder, Sample, Setting, Workload},
+    workload::{Caller, CallerConfig, Recorder, Sample, Workload},
 };
 use anyhow::{Context, Result};
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
@@ -45,10 +45,10 @@ use tokio::{
 };
 
 /// How long replicas have, once nobody writes any more, to show their hashes at one position.
-const SETTLE: Duration = Duration::from_secs(2);
+const HASH_SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// So much longer than an operation may take is calm: none that began in trouble is still to end.
-const CALM_MORE: Duration = Duration::from_millis(500);
+const STABLE_MARGIN: Duration = Duration::from_millis(500);
 
 /// What to run.
 pub struct Request {
@@ -59,41 +59,41 @@ pub struct Request {
     /// The program.
     pub kvd: PathBuf,
     /// Which network.
-    pub network: Choice,
+    pub network: NetworkKind,
     /// The library that faults of disks and clocks need; the one beside this program, unless given.
     pub shim: Option<PathBuf>,
     /// Whether what happens is told on stderr.
-    pub is_told: bool,
+    pub prints_progress: bool,
 }
 
 /// The network a run had.
 #[derive(Clone, Debug)]
-pub struct Network {
+pub struct NetworkInfo {
     /// The fabric's name.
     pub name: String,
     /// What a real network does that it cannot, if anything.
-    pub weaker_because: Option<String>,
+    pub limitations: Option<String>,
     /// Why it is not the stronger one, although that would have been taken.
-    pub instead_because: Option<String>,
+    pub fallback_reason: Option<String>,
 }
 
-impl Network {
+impl NetworkInfo {
     /// `loopback proxies, because …; weaker than a network: …`.
     #[must_use]
-    pub fn sentence(&self) -> String {
-        let mut sentence = self.name.clone();
-        if let Some(why) = &self.instead_because {
-            sentence.push_str(&format!(", and not network namespaces because {why}"));
+    pub fn describe(&self) -> String {
+        let mut description = self.name.clone();
+        if let Some(why) = &self.fallback_reason {
+            description.push_str(&format!(", and not network namespaces because {why}"));
         }
-        if let Some(why) = &self.weaker_because {
-            sentence.push_str(&format!("; weaker than a network: {why}"));
+        if let Some(why) = &self.limitations {
+            description.push_str(&format!("; weaker than a network: {why}"));
         }
-        sentence
+        description
     }
 }
 
 /// One workload, done.
-pub struct Done {
+pub struct WorkloadHistory {
     /// What clients did.
     pub load: Load,
     /// The file with the history.
@@ -103,31 +103,31 @@ pub struct Done {
 }
 
 /// What a run has to show.
-pub struct Shown {
+pub struct RunData {
     /// Where it lies.
     pub directory: PathBuf,
     /// What connected nodes and clients.
-    pub network: Network,
+    pub network: NetworkInfo,
     /// The schedule as drawn.
     pub events: Vec<Event>,
     /// By workload.
-    pub done: Vec<Done>,
+    pub histories: Vec<WorkloadHistory>,
     /// Of all workloads, by end.
     pub samples: Vec<Sample>,
     /// Every fault that was tried.
-    pub tried: Vec<Tried>,
+    pub attempts: Vec<FaultAttempt>,
     /// What the shim stood before, if faults needed it.
     pub shim: Option<String>,
     /// Before, during and after the faults.
-    pub phases: [Stretch; 3],
+    pub phases: [Window; 3],
     /// The history of hashes, and its file.
     pub hashes: (PathBuf, Vec<Record>),
     /// From healing to the end of a while, longer than any operation takes, in which every write was acknowledged.
-    pub calm_after_ms: u64,
+    pub stable_after_ms: u64,
     /// How operators ended, by what they were for; none if nobody asked anything of the cluster.
-    pub operators: BTreeMap<String, Endings>,
+    pub operators: BTreeMap<String, OperatorOutcomes>,
     /// Nodes that ended although nobody ended them, or promised nothing more.
-    pub downfalls: Vec<Downfall>,
+    pub crashes: Vec<Crash>,
     /// What nodes and clients could not do although everything was whole again.
     pub failures: Vec<String>,
     /// Lines of logs that no node should ever write.
@@ -135,22 +135,22 @@ pub struct Shown {
 }
 
 /// The one clock of a run, and all its histories.
-pub struct Clockwork {
+pub struct RunLog {
     begun: Instant,
     recorders: Vec<Arc<Recorder>>,
-    is_told: bool,
+    prints_progress: bool,
 }
 
-impl Clockwork {
+impl RunLog {
     /// Writes what the nemesis did into every history; says when.
-    pub fn note(&self, name: &str, value: Value) -> u64 {
-        let times = self.recorders.iter().map(|recorder| recorder.note_fault(name, value.clone()));
+    pub fn record_fault(&self, name: &str, value: Value) -> u64 {
+        let times = self.recorders.iter().map(|recorder| recorder.record_fault(name, value.clone()));
         times.min().unwrap_or_else(|| self.now_ns())
     }
 
     /// Tells whoever watches.
-    pub fn say(&self, text: &str) {
-        if self.is_told {
+    pub fn progress(&self, text: &str) {
+        if self.prints_progress {
             progress::line(&format!("{:5.1} s  {text}", self.begun.elapsed().as_secs_f64()));
         }
     }
@@ -176,73 +176,75 @@ impl Clockwork {
 ///
 /// # Errors
 /// Something in the harness, the machine or the programs; nothing of it is a verdict.
-pub async fn run(request: &Request, directory: RunDirectory) -> Result<Shown> {
+pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> {
     let Request { experiment, seed, .. } = request;
     let events = schedule::draw(*seed, &experiment.faults, experiment.length, experiment.may_overlap);
-    let Made { fabric, instead_because } =
-        fabric::make(request.network, experiment.nodes + experiment.joiners, *seed).await?;
+    let CreatedNetwork { network: test_network, fallback_reason } =
+        fabric::create(request.network, experiment.nodes + experiment.joiners, *seed).await?;
     let network =
-        Network { name: fabric.name().to_owned(), weaker_because: fabric.is_weaker_because(), instead_because };
-    if request.is_told {
-        progress::line(&format!("network: {}", network.sentence()));
+        NetworkInfo { name: test_network.name().to_owned(), limitations: test_network.limitations(), fallback_reason };
+    if request.prints_progress {
+        progress::line(&format!("network: {}", network.describe()));
     }
     let preload = preload(request);
     let program = (request.kvd.as_path(), &preload);
     let count = (experiment.nodes, experiment.joiners);
-    let mut cluster = Cluster::start(directory, fabric, program, count, experiment.has_leases).await?;
-    let mut crew = Crew::gather(experiment, *seed, &cluster, request.is_told)?;
+    let mut cluster = Cluster::start(directory, test_network, program, count, experiment.has_leases).await?;
+    let mut clients = Clients::new(experiment, *seed, &cluster, request.prints_progress)?;
     if let Preload::Missing(why) = &preload {
-        crew.clockwork.say(&format!("faults of disks and clocks will be skipped: {why}"));
+        clients.log.progress(&format!("faults of disks and clocks will be skipped: {why}"));
     }
-    crew.prepare().await?;
-    let begun_ns = crew.clockwork.now_ns();
-    crew.set_to_work();
-    crew.clockwork.say(&format!("warm-up of {} s", experiment.warm_up.as_secs()));
+    clients.prepare().await?;
+    let begun_ns = clients.log.now_ns();
+    clients.start();
+    clients.log.progress(&format!("warm-up of {} s", experiment.warm_up.as_secs()));
     sleep(experiment.warm_up).await;
 
-    let attacked_ns = crew.clockwork.now_ns();
-    let attacked = Instant::now();
-    crew.clockwork.say(&format!("{} faults over {} s", events.len(), experiment.length.as_secs()));
+    let faults_from_ns = clients.log.now_ns();
+    let faults_from = Instant::now();
+    clients.log.progress(&format!("{} faults over {} s", events.len(), experiment.length.as_secs()));
     for event in &events {
         let (at, hold) = (event.begin.as_secs_f64(), event.hold.as_secs_f64());
-        crew.clockwork.say(&format!("  at +{at:.1} s for {hold:.1} s: {}", experiment.faults[event.fault].plan.name()));
+        clients
+            .log
+            .progress(&format!("  at +{at:.1} s for {hold:.1} s: {}", experiment.faults[event.fault].plan.name()));
     }
-    let tried = carry_out(&mut cluster, &experiment.faults, &events, attacked, &crew.clockwork).await?;
-    sleep_until(attacked + experiment.length).await;
+    let attempts = run_schedule(&mut cluster, &experiment.faults, &events, faults_from, &clients.log).await?;
+    sleep_until(faults_from + experiment.length).await;
     let mut failures = cluster.heal().await?;
-    let healed_ns = crew.clockwork.now_ns();
-    for (what, endings) in &cluster.affairs.endings {
-        crew.clockwork.say(&format!("operators, {what}: {}", endings.sentence()));
+    let healed_ns = clients.log.now_ns();
+    for (what, outcomes) in &cluster.pending_ops.outcomes {
+        clients.log.progress(&format!("operators, {what}: {}", outcomes.summary()));
     }
-    crew.clockwork.say(&format!("healed, quiet for {} s", experiment.quiet.as_secs()));
+    clients.log.progress(&format!("healed, quiet for {} s", experiment.quiet.as_secs()));
     // Elections and reconnections that healing caused come to an end, and how soon is a figure of its own.
-    failures.extend(crew.until_calm(healed_ns).await);
-    let quiet_ns = crew.clockwork.now_ns();
-    crew.clockwork.say(&format!("calm after {} ms", (quiet_ns - healed_ns) / 1_000_000));
+    failures.extend(clients.wait_until_stable(healed_ns).await);
+    let quiet_ns = clients.log.now_ns();
+    clients.log.progress(&format!("calm after {} ms", (quiet_ns - healed_ns) / 1_000_000));
     sleep(experiment.quiet).await;
-    let ended_ns = crew.clockwork.now_ns();
+    let ended_ns = clients.log.now_ns();
 
-    failures.extend(crew.stop().await?);
-    sleep(SETTLE).await;
-    cluster.look().await?;
-    let samples = crew.clockwork.samples();
-    let mut phases = [(begun_ns, attacked_ns), (attacked_ns, healed_ns), (quiet_ns, ended_ns)]
-        .map(|(from_ns, until_ns)| Stretch::of(&samples, from_ns, until_ns));
-    phases[1].recoveries_ms = recoveries(&samples, &tried);
+    failures.extend(clients.stop().await?);
+    sleep(HASH_SETTLE_TIME).await;
+    cluster.check_nodes().await?;
+    let samples = clients.log.samples();
+    let mut phases = [(begun_ns, faults_from_ns), (faults_from_ns, healed_ns), (quiet_ns, ended_ns)]
+        .map(|(from_ns, until_ns)| Window::of(&samples, from_ns, until_ns));
+    phases[1].recoveries_ms = recoveries(&samples, &attempts);
     let path = cluster.path().to_owned();
-    Ok(Shown {
+    Ok(RunData {
         network,
         events,
-        done: crew.finish()?,
+        histories: clients.finish()?,
         samples,
-        tried,
-        shim: covered(&cluster, &preload),
+        attempts,
+        shim: shim_coverage(&cluster, &preload),
         phases,
         hashes: hashes(&path, &cluster.observer)?,
-        calm_after_ms: (quiet_ns - healed_ns) / 1_000_000,
+        stable_after_ms: (quiet_ns - healed_ns) / 1_000_000,
         failures,
-        operators: cluster.affairs.endings.clone(),
-        downfalls: cluster.nodes.iter().flat_map(|node| node.downfalls().to_vec()).collect(),
+        operators: cluster.pending_ops.outcomes.clone(),
+        crashes: cluster.nodes.iter().flat_map(|node| node.crashes().to_vec()).collect(),
         panics: cluster.nodes.iter().flat_map(|node| node.panics()).collect(),
         directory: path,
     })
@@ -251,27 +253,29 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<Shown> {
 /// How nodes are started, so that every fault of the experiment can happen.
 fn preload(request: &Request) -> Preload {
     let needs = request.experiment.faults.iter().map(|fault| fault.plan.kind.needs).max();
-    match needs.unwrap_or(Needs::Nothing) {
-        Needs::Nothing => Preload::NotWanted,
-        needs => Preload::find(request.shim.as_deref(), &request.kvd, needs == Needs::Recording),
+    match needs.unwrap_or(Requirement::Nothing) {
+        Requirement::Nothing => Preload::NotWanted,
+        needs => Preload::find(request.shim.as_deref(), &request.kvd, needs == Requirement::Recording),
     }
 }
 
 /// Which parts of nodes the shim stood before, for the report.
-fn covered(cluster: &Cluster, preload: &Preload) -> Option<String> {
+fn shim_coverage(cluster: &Cluster, preload: &Preload) -> Option<String> {
     match preload {
         Preload::NotWanted => None,
         Preload::Missing(why) => Some(why.clone()),
         Preload::Library { is_recording, .. } => {
             let shims: Vec<_> = cluster.nodes.iter().filter_map(|node| node.shim().ok()).collect();
             let part = |name: &str, part| {
-                let seen =
-                    shims.iter().map(|shim| shim.seen(part)).fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1));
+                let seen = shims
+                    .iter()
+                    .map(|shim| shim.io_counts(part))
+                    .fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1));
                 format!("{name}: {} syncs and {} writes", seen.0, seen.1)
             };
             let parts = [("journal", Part::Journal), ("engine", Part::Engine), ("other files", Part::Other)];
             let parts = parts.map(|(name, of)| part(name, of)).join(", ");
-            let gap = shims.iter().find_map(|shim| shim.is_not_covered()).map(|why| format!("; not covered: {why}"));
+            let gap = shims.iter().find_map(|shim| shim.coverage_gap()).map(|why| format!("; not covered: {why}"));
             let recorded = if *is_recording { ", whatever was not synced written down" } else { "" };
             Some(format!(
                 "in {} of {} nodes{recorded}; {parts}{}",
@@ -283,23 +287,24 @@ fn covered(cluster: &Cluster, preload: &Preload) -> Option<String> {
     }
 }
 
-fn recoveries(samples: &[Sample], tried: &[Tried]) -> Vec<f64> {
-    let stopped = tried.iter().filter(|fault| has_writes(samples, &fault.shards) && !fault.name.starts_with("weather"));
+fn recoveries(samples: &[Sample], attempts: &[FaultAttempt]) -> Vec<f64> {
+    let stopped =
+        attempts.iter().filter(|fault| has_writes(samples, &fault.shards) && !fault.name.starts_with("weather"));
     let mut recoveries: Vec<f64> =
-        stopped.map(|fault| recovery_ms(samples, fault.struck_ns, &fault.shards).unwrap_or(f64::INFINITY)).collect();
+        stopped.map(|fault| recovery_ms(samples, fault.effective_ns, &fault.shards).unwrap_or(f64::INFINITY)).collect();
     recoveries.sort_by(f64::total_cmp);
     recoveries
 }
 
 /// Rolling hashes as a history: no operation, only what was told.
 fn hashes(directory: &Path, observer: &Observer) -> Result<(PathBuf, Vec<Record>)> {
-    let record = |(time, hash): (usize, Hash)| {
+    let record = |(time, hash): (usize, ReplicaHash)| {
         let receipt = Receipt {
             position: Some(Rank(vec![hash.applied_index])),
             node: Some(format!("n{}", hash.node)),
             ..Receipt::default()
         };
-        let record = Record::new(time as u64, Process::Client(hash.node), Kind::Ok, "hash");
+        let record = Record::new(time as u64, Process::Client(hash.node), RecordKind::Ok, "hash");
         Record { receipt: Some(receipt), ..record.with_key(&format!("s{}", hash.shard)).with_value(hash.hash.as_str()) }
     };
     let records: Vec<Record> = observer.hashes().into_iter().enumerate().map(record).collect();
@@ -310,7 +315,7 @@ fn hashes(directory: &Path, observer: &Observer) -> Result<(PathBuf, Vec<Record>
 }
 
 /// One workload and its clients.
-struct Gang {
+struct ClientGroup {
     load: Load,
     workload: Arc<dyn Workload>,
     recorder: Arc<Recorder>,
@@ -320,27 +325,27 @@ struct Gang {
 }
 
 /// Everybody who works.
-struct Crew {
-    gangs: Vec<Gang>,
+struct Clients {
+    groups: Vec<ClientGroup>,
     /// Longest wait for one operation.
     deadline: Duration,
-    clockwork: Clockwork,
-    at_work: JoinSet<()>,
+    log: RunLog,
+    tasks: JoinSet<()>,
     is_over: watch::Sender<bool>,
 }
 
-impl Crew {
-    fn gather(experiment: &Experiment, seed: u64, cluster: &Cluster, is_told: bool) -> Result<Self> {
+impl Clients {
+    fn new(experiment: &Experiment, seed: u64, cluster: &Cluster, prints_progress: bool) -> Result<Self> {
         let begun = Instant::now();
-        let mut chance = SmallRng::seed_from_u64(seed);
-        let mut gangs = Vec::new();
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let mut groups = Vec::new();
         for load in &experiment.loads {
             let name = match experiment.loads.len() {
                 1 => "history.jsonl".to_owned(),
                 _ => format!("history-{}.jsonl", load.kind.name),
             };
             let recorder = Arc::new(Recorder::create(&cluster.path().join(name), begun)?);
-            let setting = Setting {
+            let config = CallerConfig {
                 endpoints: cluster.endpoints(),
                 // Where nodes go for good, nobody lives by one address.
                 knows_all: experiment.joiners > 0,
@@ -349,94 +354,105 @@ impl Crew {
                 recorder: recorder.clone(),
                 callers: load.clients + 1,
             };
-            let mut caller = |number| Caller::new(number, SmallRng::seed_from_u64(chance.random()), setting.clone());
+            let mut caller = |number| Caller::new(number, SmallRng::seed_from_u64(rng.random()), config.clone());
             let first = caller(load.clients)?;
             let others = (0..load.clients).map(caller).collect::<Result<_>>()?;
-            gangs.push(Gang { load: load.clone(), workload: (load.kind.make)().into(), recorder, first, others });
+            groups.push(ClientGroup {
+                load: load.clone(),
+                workload: (load.kind.make)().into(),
+                recorder,
+                first,
+                others,
+            });
         }
-        let recorders = gangs.iter().map(|gang| gang.recorder.clone()).collect();
-        let clockwork = Clockwork { begun, recorders, is_told };
-        Ok(Crew {
-            gangs,
+        let recorders = groups.iter().map(|group| group.recorder.clone()).collect();
+        let log = RunLog { begun, recorders, prints_progress };
+        Ok(Clients {
+            groups,
             deadline: experiment.deadline,
-            clockwork,
-            at_work: JoinSet::new(),
+            log,
+            tasks: JoinSet::new(),
             is_over: watch::Sender::new(false),
         })
     }
 
     async fn prepare(&mut self) -> Result<()> {
-        for gang in &mut self.gangs {
-            let prepared = gang.workload.prepare(&mut gang.first).await;
-            prepared.with_context(|| format!("{} cannot be prepared", gang.load.kind.name))?;
+        for group in &mut self.groups {
+            let prepared = group.workload.prepare(&mut group.first).await;
+            prepared.with_context(|| format!("{} cannot be prepared", group.load.kind.name))?;
         }
         Ok(())
     }
 
-    fn set_to_work(&mut self) {
-        for gang in &mut self.gangs {
-            let interval = Duration::from_secs_f64(gang.load.clients as f64 / gang.load.rate);
-            for caller in gang.others.drain(..) {
-                let (workload, is_over) = (gang.workload.clone(), self.is_over.subscribe());
-                self.at_work.spawn(work(workload, caller, interval, is_over));
+    fn start(&mut self) {
+        for group in &mut self.groups {
+            let interval = Duration::from_secs_f64(group.load.clients as f64 / group.load.rate);
+            for caller in group.others.drain(..) {
+                let (workload, is_over) = (group.workload.clone(), self.is_over.subscribe());
+                self.tasks.spawn(client_loop(workload, caller, interval, is_over));
             }
         }
-        if self.clockwork.is_told {
-            let (recorders, begun) = (self.clockwork.recorders.clone(), self.clockwork.begun);
-            self.at_work.spawn(progress::watch(recorders, begun, self.is_over.subscribe()));
+        if self.log.prints_progress {
+            let (recorders, begun) = (self.log.recorders.clone(), self.log.begun);
+            self.tasks.spawn(progress::watch(recorders, begun, self.is_over.subscribe()));
         }
     }
 
     /// Waits for a while after a moment in which writes were acknowledged, and all of them; says so if there is none.
-    async fn until_calm(&self, from_ns: u64) -> Option<String> {
-        let until = Instant::now() + PATIENCE;
-        let calm = self.deadline + CALM_MORE;
-        let calm_ns = u64::try_from(calm.as_nanos()).unwrap_or(u64::MAX);
+    async fn wait_until_stable(&self, from_ns: u64) -> Option<String> {
+        let until = Instant::now() + NODE_TIMEOUT;
+        let period = self.deadline + STABLE_MARGIN;
+        let period_ns = u64::try_from(period.as_nanos()).unwrap_or(u64::MAX);
         while Instant::now() < until {
             sleep(Duration::from_millis(50)).await;
-            let now_ns = self.clockwork.now_ns();
-            let latest = Stretch::of(&self.clockwork.samples(), now_ns.saturating_sub(calm_ns), now_ns);
+            let now_ns = self.log.now_ns();
+            let latest = Window::of(&self.log.samples(), now_ns.saturating_sub(period_ns), now_ns);
             let mut writes = latest.samples.iter().filter(|sample| sample.is_write).peekable();
-            let is_calm = writes.peek().is_some() && writes.all(|sample| sample.kind == Kind::Ok);
-            if is_calm && now_ns >= from_ns + calm_ns {
+            let is_stable = writes.peek().is_some() && writes.all(|sample| sample.kind == RecordKind::Ok);
+            if is_stable && now_ns >= from_ns + period_ns {
                 return None;
             }
         }
-        let (seconds, calm) = (PATIENCE.as_secs(), calm.as_secs_f64());
-        Some(format!("within {seconds} s of healing there were no {calm} s in which every write was acknowledged"))
+        let (seconds, period) = (NODE_TIMEOUT.as_secs(), period.as_secs_f64());
+        Some(format!("within {seconds} s of healing there were no {period} s in which every write was acknowledged"))
     }
 
     /// Sends everybody home; then the last reads. What was not answered is told.
     async fn stop(&mut self) -> Result<Vec<String>> {
         self.is_over.send_replace(true);
-        while let Some(ended) = self.at_work.join_next().await {
+        while let Some(ended) = self.tasks.join_next().await {
             ended.context("a client of the harness failed")?;
         }
-        let mut unanswered = Vec::new();
-        for gang in &mut self.gangs {
-            if let Err(error) = gang.workload.last(&mut gang.first).await {
-                unanswered.push(format!("{}: after everything was whole again: {error:#}", gang.load.kind.name));
+        let mut failures = Vec::new();
+        for group in &mut self.groups {
+            if let Err(error) = group.workload.final_reads(&mut group.first).await {
+                failures.push(format!("{}: after everything was whole again: {error:#}", group.load.kind.name));
             }
         }
-        Ok(unanswered)
+        Ok(failures)
     }
 
-    fn finish(self) -> Result<Vec<Done>> {
-        let done = self.gangs.into_iter().map(|gang| {
-            let path = gang.recorder.path().to_owned();
-            Ok(Done { load: gang.load, path, records: gang.recorder.finish()? })
+    fn finish(self) -> Result<Vec<WorkloadHistory>> {
+        let histories = self.groups.into_iter().map(|group| {
+            let path = group.recorder.path().to_owned();
+            Ok(WorkloadHistory { load: group.load, path, records: group.recorder.finish()? })
         });
-        done.collect()
+        histories.collect()
     }
 }
 
 /// One client: an operation about every `interval`, however long the last one took.
-async fn work(workload: Arc<dyn Workload>, mut caller: Caller, interval: Duration, is_over: watch::Receiver<bool>) {
-    let mut next = Instant::now() + interval.mul_f64(caller.chance.random());
+async fn client_loop(
+    workload: Arc<dyn Workload>,
+    mut caller: Caller,
+    interval: Duration,
+    is_over: watch::Receiver<bool>,
+) {
+    let mut next = Instant::now() + interval.mul_f64(caller.rng.random());
     while !*is_over.borrow() {
         sleep_until(next).await;
         workload.step(&mut caller).await;
         // Who was held up does not catch up in a burst.
-        next = (next + interval.mul_f64(caller.chance.random_range(0.5..1.5))).max(Instant::now());
+        next = (next + interval.mul_f64(caller.rng.random_range(0.5..1.5))).max(Instant::now());
     }
 }

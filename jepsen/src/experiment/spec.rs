@@ -3,12 +3,12 @@
 //! **Invariant.** An [`Experiment`] can be run: every name in it is known, every quantity has been read, and what it
 //! claims can be measured.
 
-use super::probe::{Claim, ClaimWish, Probe};
+use super::probe::{Claim, ClaimSpec, Probe};
 use crate::{
     real::{
         names,
-        nemesis::{Plan, Wish},
-        schedule::Recurring,
+        nemesis::{FaultPlan, NemesisSpec},
+        schedule::RecurringFault,
         units,
     },
     workload,
@@ -22,7 +22,7 @@ use std::time::Duration;
 const NODES: std::ops::RangeInclusive<u64> = 3..=5;
 
 /// Faults after which a leader still leads.
-const STOPS_NOBODY: [&str; 7] = ["weather", "slow-sync", "clock-offset", "clock-strobe", "join", "move", "drain"];
+const LEADER_SAFE_FAULTS: [&str; 7] = ["weather", "slow-sync", "clock-offset", "clock-strobe", "join", "move", "drain"];
 
 /// Operations a second of one workload, unless the experiment says otherwise.
 const RATE: f64 = 100.0;
@@ -49,18 +49,18 @@ struct File {
     leases: bool,
     #[serde(default)]
     forward: bool,
-    workloads: Vec<WorkloadWish>,
+    workloads: Vec<WorkloadSpec>,
     #[serde(default)]
-    faults: Vec<Wish>,
+    faults: Vec<NemesisSpec>,
     #[serde(default)]
-    steady_state: Vec<ClaimWish>,
+    steady_state: Vec<ClaimSpec>,
     #[serde(default)]
-    hypothesis: Vec<ClaimWish>,
+    hypothesis: Vec<ClaimSpec>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct WorkloadWish {
+struct WorkloadSpec {
     workload: String,
     clients: Option<u64>,
     rate: Option<f64>,
@@ -82,7 +82,7 @@ fn five_seconds() -> String {
 #[derive(Clone)]
 pub struct Load {
     /// What they do.
-    pub kind: &'static workload::Kind,
+    pub kind: &'static workload::WorkloadKind,
     /// How many.
     pub clients: u64,
     /// Operations a second, all of them together.
@@ -117,7 +117,7 @@ pub struct Experiment {
     /// What clients do.
     pub loads: Vec<Load>,
     /// What is done to nodes and links.
-    pub faults: Vec<Recurring>,
+    pub faults: Vec<RecurringFault>,
     /// What holds while nothing bad happens.
     pub steady_state: Vec<Claim>,
     /// What holds nevertheless.
@@ -215,20 +215,20 @@ impl Experiment {
         if let Some(claim) = self.steady_state.iter().find(|claim| claim.probe.needs_faults()) {
             bail!("steady_state: {} needs faults: it can only be claimed in the hypothesis", claim.probe.name());
         }
-        let has_victims = self.faults.iter().any(|fault| !STOPS_NOBODY.contains(&fault.plan.kind.name));
-        if let Some(claim) = self.hypothesis.iter().find(|claim| claim.probe.needs_faults() && !has_victims) {
+        let stops_leader = self.faults.iter().any(|fault| !LEADER_SAFE_FAULTS.contains(&fault.plan.kind.name));
+        if let Some(claim) = self.hypothesis.iter().find(|claim| claim.probe.needs_faults() && !stops_leader) {
             bail!("hypothesis: {} cannot be probed: no fault stops a leader", claim.probe.name());
         }
         Ok(())
     }
 }
 
-fn load(wish: &WorkloadWish) -> Result<Load> {
-    let Some(kind) = workload::KINDS.iter().find(|kind| kind.name == wish.workload) else {
+fn load(spec: &WorkloadSpec) -> Result<Load> {
+    let Some(kind) = workload::KINDS.iter().find(|kind| kind.name == spec.workload) else {
         let known = workload::KINDS.iter().map(|kind| kind.name);
-        bail!("workloads: {}", names::unknown("workload", &wish.workload, known));
+        bail!("workloads: {}", names::unknown("workload", &spec.workload, known));
     };
-    let (clients, rate) = (wish.clients.unwrap_or(kind.clients), wish.rate.unwrap_or(RATE));
+    let (clients, rate) = (spec.clients.unwrap_or(kind.clients), spec.rate.unwrap_or(RATE));
     if !(1..=100).contains(&clients) {
         bail!("workloads: {}: clients: {clients}: write 1 to 100", kind.name);
     }
@@ -238,14 +238,14 @@ fn load(wish: &WorkloadWish) -> Result<Load> {
     Ok(Load { kind, clients, rate })
 }
 
-fn recurring(wish: &Wish) -> Result<Recurring> {
-    let plan = Plan::of(wish)?;
-    let every = units::duration(&wish.every).with_context(|| format!("faults: {}: every", plan.name()))?;
-    let hold = units::duration_range(&wish.hold).with_context(|| format!("faults: {}: hold", plan.name()))?;
+fn recurring(spec: &NemesisSpec) -> Result<RecurringFault> {
+    let plan = FaultPlan::of(spec)?;
+    let every = units::duration(&spec.every).with_context(|| format!("faults: {}: every", plan.name()))?;
+    let hold = units::duration_range(&spec.hold).with_context(|| format!("faults: {}: hold", plan.name()))?;
     if every < Duration::from_millis(100) {
         bail!("faults: {}: every: at least 100ms", plan.name());
     }
-    Ok(Recurring { plan, every, hold })
+    Ok(RecurringFault { plan, every, hold })
 }
 
 /// Whether a claim is about something an experiment can measure; for people.
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_one_is_read_with_its_defaults() {
+    fn valid_experiment_gets_defaults() {
         let faults = "faults: [{fault: kill, target: leader, every: 5s, hold: 1s..2s}]\n";
         let claims =
             "steady_state: [{probe: p99_ms, below: 500}]\nhypothesis: [{probe: recovery_max_ms, below: 9000}]\n";
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_run_is_refused_with_a_reason() {
+    fn invalid_experiment_is_rejected_with_a_reason() {
         assert!(refused("nods: 3\n").contains("nods"));
         assert!(refused("nodes: 2\n").contains("3 to 5"));
         assert!(refused("deadline: 60s\n").contains("100ms to 10s"));
@@ -290,11 +290,11 @@ mod tests {
     }
 
     #[test]
-    fn a_hypothesis_that_cannot_be_probed_is_refused() {
+    fn unmeasurable_claim_is_rejected() {
         let claim = "hypothesis: [{probe: recovery_max_ms, below: 9000}]\n";
         assert!(refused(claim).contains("cannot be probed: no fault stops a leader"));
-        let weather = "faults: [{fault: weather, delay: 5ms, every: 5s, hold: 1s}]\n";
-        assert!(refused(&format!("{weather}{claim}")).contains("cannot be probed"));
+        let link_faults = "faults: [{fault: weather, delay: 5ms, every: 5s, hold: 1s}]\n";
+        assert!(refused(&format!("{link_faults}{claim}")).contains("cannot be probed"));
         assert!(refused("hypothesis: [{probe: p98_ms, below: 1}]\n").contains("did you mean p99_ms"));
         assert!(refused("hypothesis: [{probe: p99_ms}]\n").contains("below or above"));
         assert!(refused("steady_state: [{probe: recovery_max_ms, below: 1}]\n").contains("needs faults"));

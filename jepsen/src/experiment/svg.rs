@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gaps_are_not_drawn_over_and_texts_are_only_text() {
+    fn gaps_break_the_line_and_text_is_escaped() {
         let same = |value: f64| value;
         assert_eq!(path(&[Some(1.0), None, Some(2.0)], same, same).matches('M').count(), 2);
         let shade = Shade { from_s: 0.0, until_s: 1.0, text: "<b>".to_owned() };

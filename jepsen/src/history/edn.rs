@@ -74,15 +74,15 @@ impl fmt::Display for Edn {
 
 fn write_text(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
     f.write_char('"')?;
-    for letter in text.chars() {
-        match letter {
+    for ch in text.chars() {
+        match ch {
             '"' => f.write_str("\\\"")?,
             '\\' => f.write_str("\\\\")?,
             '\n' => f.write_str("\\n")?,
             '\r' => f.write_str("\\r")?,
             '\t' => f.write_str("\\t")?,
             control if control.is_control() => write!(f, "\\u{:04x}", u32::from(control))?,
-            letter => f.write_char(letter)?,
+            ch => f.write_char(ch)?,
         }
     }
     f.write_char('"')
@@ -90,48 +90,48 @@ fn write_text(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
 
 /// The maps of a history with their lines: one after another, or all in one list.
 pub fn read_forms(text: &str) -> Result<Vec<(usize, Edn)>, Malformed> {
-    let mut parser = Parser { letters: text.chars().collect(), at: 0, line: 1 };
+    let mut parser = Parser { chars: text.chars().collect(), at: 0, line: 1 };
     let mut forms = Vec::new();
-    let is_list = parser.next_letter()?.is_some_and(|letter| letter == '[' || letter == '(');
+    let is_list = parser.peek()?.is_some_and(|ch| ch == '[' || ch == '(');
     if is_list {
         parser.at += 1;
     }
-    while let Some(letter) = parser.next_letter()? {
-        if is_list && (letter == ']' || letter == ')') {
+    while let Some(ch) = parser.peek()? {
+        if is_list && (ch == ']' || ch == ')') {
             parser.at += 1;
-            return match parser.next_letter()? {
+            return match parser.peek()? {
                 None => Ok(forms),
-                Some(letter) => Err(parser.refuse(format!("{letter:?} after the end of the list"))),
+                Some(ch) => Err(parser.error(format!("{ch:?} after the end of the list"))),
             };
         }
         let line = parser.line;
         forms.push((line, parser.form(0)?));
     }
-    if is_list { Err(parser.cut()) } else { Ok(forms) }
+    if is_list { Err(parser.truncated()) } else { Ok(forms) }
 }
 
 struct Parser {
-    letters: Vec<char>,
+    chars: Vec<char>,
     at: usize,
     line: usize,
 }
 
 impl Parser {
     /// The next letter that means something; it is not taken.
-    fn next_letter(&mut self) -> Result<Option<char>, Malformed> {
+    fn peek(&mut self) -> Result<Option<char>, Malformed> {
         loop {
-            match self.letters.get(self.at) {
+            match self.chars.get(self.at) {
                 Some('\n') => {
                     self.line += 1;
                     self.at += 1;
                 }
-                Some(letter) if letter.is_whitespace() || *letter == ',' => self.at += 1,
+                Some(ch) if ch.is_whitespace() || *ch == ',' => self.at += 1,
                 Some(';') => {
-                    while self.letters.get(self.at).is_some_and(|letter| *letter != '\n') {
+                    while self.chars.get(self.at).is_some_and(|ch| *ch != '\n') {
                         self.at += 1;
                     }
                 }
-                Some('#') if self.letters.get(self.at + 1) == Some(&'_') => {
+                Some('#') if self.chars.get(self.at + 1) == Some(&'_') => {
                     self.at += 2;
                     self.form(1)?;
                 }
@@ -142,14 +142,14 @@ impl Parser {
 
     fn form(&mut self, depth: usize) -> Result<Edn, Malformed> {
         if depth > DEPTH_MAX {
-            return Err(self.refuse(format!("nested deeper than {DEPTH_MAX}")));
+            return Err(self.error(format!("nested deeper than {DEPTH_MAX}")));
         }
-        let Some(letter) = self.next_letter()? else { return Err(self.cut()) };
-        match letter {
+        let Some(ch) = self.peek()? else { return Err(self.truncated()) };
+        match ch {
             '"' => self.text(),
             '[' | '(' => Ok(Edn::List(self.members(depth)?)),
             '{' => self.map(depth),
-            '#' if self.letters.get(self.at + 1) == Some(&'{') => {
+            '#' if self.chars.get(self.at + 1) == Some(&'{') => {
                 self.at += 1;
                 Ok(Edn::List(self.members(depth)?))
             }
@@ -160,18 +160,18 @@ impl Parser {
             }
             '\\' => {
                 self.at += 1;
-                let first = *self.letters.get(self.at).ok_or_else(|| self.cut())?;
+                let first = *self.chars.get(self.at).ok_or_else(|| self.truncated())?;
                 self.at += 1;
                 Ok(Edn::Text(format!("{first}{}", self.word())))
             }
-            ']' | ')' | '}' => Err(self.refuse(format!("{letter:?} closes nothing"))),
+            ']' | ')' | '}' => Err(self.error(format!("{ch:?} closes nothing"))),
             _ => self.atom(),
         }
     }
 
     /// What stands between the bracket here and the one that closes it.
     fn members(&mut self, depth: usize) -> Result<Vec<Edn>, Malformed> {
-        let closing = match self.letters[self.at] {
+        let closing = match self.chars[self.at] {
             '[' => ']',
             '(' => ')',
             _ => '}',
@@ -179,9 +179,9 @@ impl Parser {
         self.at += 1;
         let mut members = Vec::new();
         loop {
-            match self.next_letter()? {
-                None => return Err(self.cut()),
-                Some(letter) if letter == closing => {
+            match self.peek()? {
+                None => return Err(self.truncated()),
+                Some(ch) if ch == closing => {
                     self.at += 1;
                     return Ok(members);
                 }
@@ -194,7 +194,7 @@ impl Parser {
         let mut members = self.members(depth)?.into_iter();
         let mut pairs = Vec::new();
         while let Some(key) = members.next() {
-            let Some(member) = members.next() else { return Err(self.refuse("a map with a key and no value")) };
+            let Some(member) = members.next() else { return Err(self.error("a map with a key and no value")) };
             pairs.push((key, member));
         }
         Ok(Edn::Map(pairs))
@@ -204,41 +204,41 @@ impl Parser {
         self.at += 1;
         let mut text = String::new();
         loop {
-            let letter = *self.letters.get(self.at).ok_or_else(|| self.cut())?;
+            let ch = *self.chars.get(self.at).ok_or_else(|| self.truncated())?;
             self.at += 1;
-            match letter {
+            match ch {
                 '"' => return Ok(Edn::Text(text)),
                 '\\' => text.push(self.escaped()?),
-                letter => {
-                    self.line += usize::from(letter == '\n');
-                    text.push(letter);
+                ch => {
+                    self.line += usize::from(ch == '\n');
+                    text.push(ch);
                 }
             }
         }
     }
 
     fn escaped(&mut self) -> Result<char, Malformed> {
-        let letter = *self.letters.get(self.at).ok_or_else(|| self.cut())?;
+        let ch = *self.chars.get(self.at).ok_or_else(|| self.truncated())?;
         self.at += 1;
-        match letter {
+        match ch {
             'n' => Ok('\n'),
             'r' => Ok('\r'),
             't' => Ok('\t'),
             'u' => {
-                let digits: String = self.letters.iter().skip(self.at).take(4).collect();
+                let digits: String = self.chars.iter().skip(self.at).take(4).collect();
                 self.at += digits.chars().count();
-                let letter = u32::from_str_radix(&digits, 16).ok().and_then(char::from_u32);
-                letter.ok_or_else(|| self.refuse(format!("\\u{digits} is no letter")))
+                let ch = u32::from_str_radix(&digits, 16).ok().and_then(char::from_u32);
+                ch.ok_or_else(|| self.error(format!("\\u{digits} is no letter")))
             }
-            '"' | '\\' => Ok(letter),
-            other => Err(self.refuse(format!("\\{other} in a text"))),
+            '"' | '\\' => Ok(ch),
+            other => Err(self.error(format!("\\{other} in a text"))),
         }
     }
 
     /// Letters up to the next delimiter.
     fn word(&mut self) -> String {
-        let ends = |letter: &char| letter.is_whitespace() || ",\"[](){};".contains(*letter);
-        let word: String = self.letters[self.at..].iter().take_while(|letter| !ends(letter)).collect();
+        let ends = |ch: &char| ch.is_whitespace() || ",\"[](){};".contains(*ch);
+        let word: String = self.chars[self.at..].iter().take_while(|ch| !ends(ch)).collect();
         self.at += word.chars().count();
         word
     }
@@ -246,7 +246,7 @@ impl Parser {
     fn atom(&mut self) -> Result<Edn, Malformed> {
         let word = self.word();
         Ok(match word.as_str() {
-            "" => return Err(self.refuse("an empty name")),
+            "" => return Err(self.error("an empty name")),
             "nil" => Edn::Nil,
             "true" => Edn::Bool(true),
             "false" => Edn::Bool(false),
@@ -258,11 +258,11 @@ impl Parser {
         })
     }
 
-    fn cut(&self) -> Malformed {
-        self.refuse("truncated in the middle of a form")
+    fn truncated(&self) -> Malformed {
+        self.error("truncated in the middle of a form")
     }
 
-    fn refuse(&self, reason: impl Into<String>) -> Malformed {
+    fn error(&self, reason: impl Into<String>) -> Malformed {
         Malformed::new(self.line, "record", reason)
     }
 }
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_of_the_notation_is_read() {
+    fn every_edn_form_is_parsed() {
         assert_eq!(one("{:a nil, \"b\" [1 -2 3N]}").to_string(), "{:a nil, \"b\" [1 -2 3]}");
         assert_eq!(one("{:set #{1} :list (1 true) :char \\a}").to_string(), "{:set [1], :list [1 true], :char \"a\"}");
         assert_eq!(one("; a remark\n#_ignored {:x 1.5}").to_string(), "{:x 1.5}");
@@ -286,32 +286,32 @@ mod tests {
     }
 
     #[test]
-    fn forms_come_in_a_list_or_one_after_another() {
+    fn forms_may_be_top_level_or_in_one_list() {
         let lines = |text| read_forms(text).unwrap().into_iter().map(|(line, _)| line).collect::<Vec<_>>();
         assert_eq!(lines("{:a 1}\n{:a 2}\n"), [1, 2]);
         assert_eq!(lines("[{:a 1}\n\n {:a 2}]\n"), [1, 3]);
     }
 
     #[test]
-    fn what_is_malformed_is_refused_with_its_line() {
-        let refusal = |text: &str| read_forms(text).unwrap_err().to_string();
-        assert_eq!(refusal("{:a 1}\n{:a"), "line 2: record: truncated in the middle of a form");
-        assert_eq!(refusal("[{:a 1}\n"), "line 2: record: truncated in the middle of a form");
-        assert_eq!(refusal("{:a}"), "line 1: record: a map with a key and no value");
-        assert_eq!(refusal("{:a 1}]"), "line 1: record: ']' closes nothing");
-        assert_eq!(refusal("[1] 2"), "line 1: record: '2' after the end of the list");
-        assert!(refusal(&"{".repeat(10_000)).contains("nested deeper"));
+    fn parse_errors_name_the_line() {
+        let error_of = |text: &str| read_forms(text).unwrap_err().to_string();
+        assert_eq!(error_of("{:a 1}\n{:a"), "line 2: record: truncated in the middle of a form");
+        assert_eq!(error_of("[{:a 1}\n"), "line 2: record: truncated in the middle of a form");
+        assert_eq!(error_of("{:a}"), "line 1: record: a map with a key and no value");
+        assert_eq!(error_of("{:a 1}]"), "line 1: record: ']' closes nothing");
+        assert_eq!(error_of("[1] 2"), "line 1: record: '2' after the end of the list");
+        assert!(error_of(&"{".repeat(10_000)).contains("nested deeper"));
     }
 
     /// Letters of the notation and of nothing else get further than any letters.
-    const LETTERS: &[u8] = b"[]{}()#:;\"\\abcu0123456789_-^@, \n";
+    const ALPHABET: &[u8] = b"[]{}()#:;\"\\abcu0123456789_-^@, \n";
 
     #[test]
-    fn fuzz_any_text_is_refused_or_read_as_what_it_says() {
-        let sound = br#"[{:a 1 :b [nil true -2 3.5 "t\n" \c] :c #{x/y} :d #inst "2020"} (1 2)]"#;
+    fn fuzz_parse_fails_or_round_trips() {
+        let valid = br#"[{:a 1 :b [nil true -2 3.5 "t\n" \c] :c #{x/y} :d #inst "2020"} (1 2)]"#;
         bolero::check!().with_iterations(3_000).with_max_len(60).for_each(|input: &[u8]| {
-            let letters: Vec<u8> = input.iter().map(|byte| LETTERS[usize::from(*byte) % LETTERS.len()]).collect();
-            for bytes in raw_and_mutated(sound, input).into_iter().chain([letters.into()]) {
+            let chars: Vec<u8> = input.iter().map(|byte| ALPHABET[usize::from(*byte) % ALPHABET.len()]).collect();
+            for bytes in raw_and_mutated(valid, input).into_iter().chain([chars.into()]) {
                 for (_, form) in read_forms(&String::from_utf8_lossy(&bytes)).unwrap_or_default() {
                     let again = read_forms(&format!("[{form}]")).unwrap();
                     assert_eq!(again.into_iter().map(|(_, form)| form).collect::<Vec<_>>(), [form]);

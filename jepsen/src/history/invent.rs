@@ -9,14 +9,14 @@
 //! told: such a history is linearizable by construction. The same seed, the same history.
 
 use super::{
-    record::{Kind, Process, Record},
+    record::{Process, Record, RecordKind},
     value::Value,
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 /// What kind of history.
 #[derive(Clone, Copy, Debug)]
-pub struct Shape {
+pub struct HistorySpec {
     /// How many operations are invoked.
     pub operations: usize,
     /// On how many registers.
@@ -32,17 +32,17 @@ pub struct Shape {
 }
 
 #[derive(Clone)]
-enum Stage {
+enum ClientState {
     Idle,
     Invoked { name: &'static str, key: usize, argument: Value },
     Done { name: &'static str, key: usize, result: Value },
 }
 
-struct World {
-    shape: Shape,
-    chance: SmallRng,
+struct Generator {
+    spec: HistorySpec,
+    rng: SmallRng,
     registers: Vec<Value>,
-    clients: Vec<(u64, Stage)>,
+    clients: Vec<(u64, ClientState)>,
     next_process: u64,
     next_value: i64,
     records: Vec<Record>,
@@ -50,38 +50,38 @@ struct World {
 
 /// Invents a history.
 #[must_use]
-pub fn invent(seed: u64, shape: Shape) -> Vec<Record> {
-    let mut world = World {
-        shape,
-        chance: SmallRng::seed_from_u64(seed),
-        registers: vec![Value::Nil; shape.keys],
-        clients: (0..shape.clients as u64).map(|process| (process, Stage::Idle)).collect(),
-        next_process: shape.clients as u64,
+pub fn generate(seed: u64, spec: HistorySpec) -> Vec<Record> {
+    let mut generator = Generator {
+        spec,
+        rng: SmallRng::seed_from_u64(seed),
+        registers: vec![Value::Nil; spec.keys],
+        clients: (0..spec.clients as u64).map(|process| (process, ClientState::Idle)).collect(),
+        next_process: spec.clients as u64,
         next_value: 0,
-        records: Vec::with_capacity(shape.operations * 2),
+        records: Vec::with_capacity(spec.operations * 2),
     };
     let mut invoked = 0;
-    while invoked < shape.operations || world.clients.iter().any(|(_, stage)| !matches!(stage, Stage::Idle)) {
-        let client = world.chance.random_range(0..world.clients.len());
-        match world.clients[client].1.clone() {
-            Stage::Idle if invoked == shape.operations => {}
-            Stage::Idle => {
+    while invoked < spec.operations || generator.clients.iter().any(|(_, state)| !matches!(state, ClientState::Idle)) {
+        let client = generator.rng.random_range(0..generator.clients.len());
+        match generator.clients[client].1.clone() {
+            ClientState::Idle if invoked == spec.operations => {}
+            ClientState::Idle => {
                 invoked += 1;
-                world.invoke(client);
+                generator.invoke(client);
             }
-            Stage::Invoked { name, key, argument } => world.take_effect(client, name, key, argument),
-            Stage::Done { name, key, result } => world.tell(client, name, key, result),
+            ClientState::Invoked { name, key, argument } => generator.take_effect(client, name, key, argument),
+            ClientState::Done { name, key, result } => generator.complete(client, name, key, result),
         }
     }
-    world.records
+    generator.records
 }
 
-impl World {
+impl Generator {
     fn invoke(&mut self, client: usize) {
-        let key = self.chance.random_range(0..self.shape.keys);
-        let name = match self.chance.random_range(0..100) {
-            roll if roll < self.shape.swaps_percent => "cas",
-            roll if roll % 2 == 0 => "read",
+        let key = self.rng.random_range(0..self.spec.keys);
+        let name = match self.rng.random_range(0..100) {
+            draw if draw < self.spec.swaps_percent => "cas",
+            draw if draw % 2 == 0 => "read",
             _ => "write",
         };
         let argument = match name {
@@ -93,18 +93,18 @@ impl World {
             "write" => self.value(),
             _ => Value::Nil,
         };
-        self.note(client, Kind::Invoke, name, key, argument.clone());
-        self.clients[client].1 = Stage::Invoked { name, key, argument };
+        self.record(client, RecordKind::Invoke, name, key, argument.clone());
+        self.clients[client].1 = ClientState::Invoked { name, key, argument };
     }
 
     fn value(&mut self) -> Value {
         self.next_value += 1;
-        Value::Int(self.shape.values_max.map_or(self.next_value, |values_max| self.next_value % values_max))
+        Value::Int(self.spec.values_max.map_or(self.next_value, |values_max| self.next_value % values_max))
     }
 
     fn take_effect(&mut self, client: usize, name: &'static str, key: usize, argument: Value) {
         if self.is_lost() {
-            return self.leave_open(client, name, key);
+            return self.abandon(client, name, key);
         }
         let register = &mut self.registers[key];
         let result = match (name, &argument) {
@@ -121,28 +121,28 @@ impl World {
             }
             _ => register.clone(),
         };
-        self.clients[client].1 = Stage::Done { name, key, result };
+        self.clients[client].1 = ClientState::Done { name, key, result };
     }
 
-    fn tell(&mut self, client: usize, name: &'static str, key: usize, result: Value) {
+    fn complete(&mut self, client: usize, name: &'static str, key: usize, result: Value) {
         if self.is_lost() {
-            return self.leave_open(client, name, key);
+            return self.abandon(client, name, key);
         }
-        self.note(client, Kind::Ok, name, key, result);
-        self.clients[client].1 = Stage::Idle;
+        self.record(client, RecordKind::Ok, name, key, result);
+        self.clients[client].1 = ClientState::Idle;
     }
 
     fn is_lost(&mut self) -> bool {
-        self.chance.random_range(0..200) < self.shape.unknown_percent
+        self.rng.random_range(0..200) < self.spec.unknown_percent
     }
 
-    fn leave_open(&mut self, client: usize, name: &'static str, key: usize) {
-        self.note(client, Kind::Info, name, key, Value::Nil);
-        self.clients[client] = (self.next_process, Stage::Idle);
+    fn abandon(&mut self, client: usize, name: &'static str, key: usize) {
+        self.record(client, RecordKind::Info, name, key, Value::Nil);
+        self.clients[client] = (self.next_process, ClientState::Idle);
         self.next_process += 1;
     }
 
-    fn note(&mut self, client: usize, kind: Kind, name: &str, key: usize, value: Value) {
+    fn record(&mut self, client: usize, kind: RecordKind, name: &str, key: usize, value: Value) {
         let time_ns = (self.records.len() as u64 + 1) * 1_000;
         let process = Process::Client(self.clients[client].0);
         self.records.push(Record::new(time_ns, process, kind, name).with_key(&format!("k{key}")).with_value(value));
@@ -155,11 +155,17 @@ mod tests {
     use crate::history::History;
 
     #[test]
-    fn the_same_seed_invents_the_same_history() {
-        let shape =
-            Shape { operations: 50, keys: 2, clients: 4, swaps_percent: 20, unknown_percent: 10, values_max: None };
-        assert_eq!(invent(3, shape), invent(3, shape));
-        assert_ne!(invent(3, shape), invent(4, shape));
-        assert_eq!(History::from_records(invent(3, shape)).unwrap().operations.len(), 50);
+    fn same_seed_generates_the_same_history() {
+        let spec = HistorySpec {
+            operations: 50,
+            keys: 2,
+            clients: 4,
+            swaps_percent: 20,
+            unknown_percent: 10,
+            values_max: None,
+        };
+        assert_eq!(generate(3, spec), generate(3, spec));
+        assert_ne!(generate(3, spec), generate(4, spec));
+        assert_eq!(History::from_records(generate(3, spec)).unwrap().operations.len(), 50);
     }
 }

@@ -16,7 +16,7 @@ use super::{
     edn::{Edn, read_forms},
     error::Malformed,
     jsonl::effect_word,
-    record::{Kind, Process, Rank, Receipt, Record, parse_level},
+    record::{Process, Rank, Receipt, Record, RecordKind, parse_level},
     value::Value,
 };
 use kvorum_api::{Effect, ReadLevel};
@@ -33,7 +33,7 @@ pub fn read_edn(text: &str) -> Result<Vec<(usize, Record)>, Malformed> {
     let mut records: Vec<(usize, Record)> = Vec::with_capacity(forms.len());
     for (at, (line, form)) in forms.into_iter().enumerate() {
         let time_ns = if has_time { None } else { Some(at as u64) };
-        let mut record = Form { line, form: &form }.record(time_ns)?;
+        let mut record = RecordForm { line, form: &form }.record(time_ns)?;
         // Equal times would count as concurrent, so each line is put after the one before it.
         if let Some((_, Record { time_ns: last, .. })) = records.last().filter(|_| goes_back) {
             record.time_ns = record.time_ns.max(last.saturating_add(1));
@@ -43,27 +43,27 @@ pub fn read_edn(text: &str) -> Result<Vec<(usize, Record)>, Malformed> {
     Ok(records)
 }
 
-struct Form<'a> {
+struct RecordForm<'a> {
     line: usize,
     form: &'a Edn,
 }
 
-impl Form<'_> {
+impl RecordForm<'_> {
     fn record(&self, time_ns: Option<u64>) -> Result<Record, Malformed> {
         let unwrapped = if let Edn::Tagged(_, inside) = self.form { inside } else { self.form };
         if !matches!(unwrapped, Edn::Map(_)) {
-            return Err(self.refuse("record", format!("{unwrapped} is not a map")));
+            return Err(self.error("record", format!("{unwrapped} is not a map")));
         }
         let (key, value) = self.key_and_value();
-        let kind = self.word("type")?.ok_or_else(|| self.refuse("type", "missing"))?;
+        let kind = self.word("type")?.ok_or_else(|| self.error("type", "missing"))?;
         Ok(Record {
             time_ns: match time_ns {
                 Some(time_ns) => time_ns,
-                None => self.number("time")?.ok_or_else(|| self.refuse("time", "missing"))?,
+                None => self.number("time")?.ok_or_else(|| self.error("time", "missing"))?,
             },
             process: self.process()?,
-            kind: Kind::parse(&kind)
-                .ok_or_else(|| self.refuse("type", format!(":{kind} is none of :invoke, :ok, :fail, :info")))?,
+            kind: RecordKind::parse(&kind)
+                .ok_or_else(|| self.error("type", format!(":{kind} is none of :invoke, :ok, :fail, :info")))?,
             operation: self.word("f")?.unwrap_or_else(|| TRANSACTION.to_owned()),
             key,
             value,
@@ -73,7 +73,7 @@ impl Form<'_> {
                 None => None,
                 Some("none") => Some(Effect::None),
                 Some("unknown") => Some(Effect::Unknown),
-                Some(word) => return Err(self.refuse("effect", format!(":{word} is neither :none nor :unknown"))),
+                Some(word) => return Err(self.error("effect", format!(":{word} is neither :none nor :unknown"))),
             },
             receipt: self.receipt()?,
             session: self.word("session")?,
@@ -84,11 +84,11 @@ impl Form<'_> {
         match self.form.field("process") {
             Some(Edn::Int(number)) => match u64::try_from(*number) {
                 Ok(number) => Ok(Process::Client(number)),
-                Err(_) => Err(self.refuse("process", format!("{number} is below 0"))),
+                Err(_) => Err(self.error("process", format!("{number} is below 0"))),
             },
             Some(Edn::Keyword(_)) => Ok(Process::Nemesis),
-            Some(other) => Err(self.refuse("process", format!("{other} is neither a number nor a keyword"))),
-            None => Err(self.refuse("process", "missing")),
+            Some(other) => Err(self.error("process", format!("{other} is neither a number nor a keyword"))),
+            None => Err(self.error("process", "missing")),
         }
     }
 
@@ -106,7 +106,7 @@ impl Form<'_> {
 
     fn receipt(&self) -> Result<Option<Receipt>, Malformed> {
         let Some(form @ Edn::Map(_)) = self.form.field("receipt") else { return Ok(None) };
-        let inside = Form { line: self.line, form };
+        let inside = RecordForm { line: self.line, form };
         Ok(Some(Receipt {
             level: inside.level("level")?,
             within_ms: inside.number("within-ms")?,
@@ -119,7 +119,7 @@ impl Form<'_> {
 
     fn level(&self, name: &str) -> Result<Option<ReadLevel>, Malformed> {
         let Some(word) = self.word(name)? else { return Ok(None) };
-        parse_level(&word).map(Some).ok_or_else(|| self.refuse(name, format!("{word:?} is no level")))
+        parse_level(&word).map(Some).ok_or_else(|| self.error(name, format!("{word:?} is no level")))
     }
 
     fn rank(&self, name: &str) -> Result<Option<Rank>, Malformed> {
@@ -132,16 +132,16 @@ impl Form<'_> {
         let numbers: Option<Vec<u64>> = numbers.iter().map(number).collect();
         numbers
             .map(|numbers| Some(Rank(numbers)))
-            .ok_or_else(|| self.refuse(name, "neither a number nor a list of them"))
+            .ok_or_else(|| self.error(name, "neither a number nor a list of them"))
     }
 
     fn number(&self, name: &str) -> Result<Option<u64>, Malformed> {
         match self.form.field(name) {
             None | Some(Edn::Nil) => Ok(None),
             Some(Edn::Int(number)) => {
-                u64::try_from(*number).map(Some).map_err(|_| self.refuse(name, format!("{number} is below 0")))
+                u64::try_from(*number).map(Some).map_err(|_| self.error(name, format!("{number} is below 0")))
             }
-            Some(other) => Err(self.refuse(name, format!("{other} is not a whole number"))),
+            Some(other) => Err(self.error(name, format!("{other} is not a whole number"))),
         }
     }
 
@@ -149,11 +149,11 @@ impl Form<'_> {
         match self.form.field(name) {
             None | Some(Edn::Nil) => Ok(None),
             Some(Edn::Keyword(word) | Edn::Symbol(word) | Edn::Text(word)) => Ok(Some(word.clone())),
-            Some(other) => Err(self.refuse(name, format!("{other} is not a word"))),
+            Some(other) => Err(self.error(name, format!("{other} is not a word"))),
         }
     }
 
-    fn refuse(&self, field: &str, reason: impl Into<String>) -> Malformed {
+    fn error(&self, field: &str, reason: impl Into<String>) -> Malformed {
         Malformed::new(self.line, field, reason)
     }
 }
@@ -234,8 +234,8 @@ fn receipt_form(receipt: &Receipt) -> Edn {
 
 /// A word that can be a keyword is one, as other checkers expect of names.
 fn word_form(word: &str) -> Edn {
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.?!*+".contains(letter);
-    let is_keyword = word.starts_with(|letter: char| letter.is_ascii_alphabetic()) && word.chars().all(is_plain);
+    let is_plain = |ch: char| ch.is_ascii_alphanumeric() || "-_.?!*+".contains(ch);
+    let is_keyword = word.starts_with(|ch: char| ch.is_ascii_alphabetic()) && word.chars().all(is_plain);
     if is_keyword { Edn::Keyword(word.to_owned()) } else { Edn::Text(word.to_owned()) }
 }
 
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fixture_is_read_and_comes_back() {
+    fn edn_fixture_round_trips() {
         let text = r#"[{:process 0, :type :invoke, :f :cas, :value [1 2], :time 10, :index 0}
             #jepsen.history.Op{:process 0, :type :info, :f :cas, :value [1 2], :time 12, :error [:timeout "x"]}
             {:process :nemesis, :type :info, :f :start-partition, :value {:n1 ["n2"]}, :time 13}
@@ -297,7 +297,7 @@ mod tests {
              :receipt {:level "bounded(9ms)", :version [4 5], :within-ms 9, :shard "s", :position 3, :node "n1"}}]"#;
         let read = records(text);
         assert_eq!(read[0].value, Value::List(vec![Value::Int(1), Value::Int(2)]));
-        assert_eq!((read[1].kind, read[1].error.as_deref()), (Kind::Info, Some("[:timeout \"x\"]")));
+        assert_eq!((read[1].kind, read[1].error.as_deref()), (RecordKind::Info, Some("[:timeout \"x\"]")));
         assert_eq!(read[2].process, Process::Nemesis);
         assert_eq!((read[3].key.as_deref(), &read[3].value), (Some("7"), &Value::Nil));
         assert_eq!(read[4].receipt.as_ref().unwrap().position, Some(Rank(vec![3])));
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_come_back_as_elle_knows_them() {
+    fn transactions_round_trip_in_elle_format() {
         let text = "{:process 0, :type :ok, :value [[:append :x 1] [:r :y nil] [:r :z [1 2]]]}\n";
         let read = records(text);
         assert_eq!(read[0].operation, "txn");
@@ -314,27 +314,27 @@ mod tests {
     }
 
     #[test]
-    fn lines_keep_their_order_where_time_goes_back() {
+    fn line_order_wins_when_time_goes_backwards() {
         let text = "{:process 0, :type :invoke, :f :write, :value 1, :time 100}
                     {:process 0, :type :ok, :f :write, :value 1, :time 205}
                     {:process 1, :type :invoke, :f :read, :value nil, :time 200}
                     {:process 1, :type :ok, :f :read, :value nil, :time 300}";
         assert_eq!(records(text).iter().map(|record| record.time_ns).collect::<Vec<_>>(), [100, 205, 206, 300]);
         let history = crate::history::parse(text, crate::history::Format::Auto).unwrap();
-        let report = (crate::check::find("cas-register").unwrap().judge)(&history, &Default::default()).unwrap();
+        let report = (crate::check::find("cas-register").unwrap().run)(&history, &Default::default()).unwrap();
         assert_eq!(report.verdict.as_str(), "violation", "the read began after the write ended");
     }
 
     #[test]
-    fn what_is_malformed_is_refused_with_line_and_field() {
-        let refusal = |text: &str| read_edn(text).unwrap_err().to_string();
-        assert_eq!(refusal("{:process 0, :f :read}"), "line 1: type: missing");
+    fn malformed_record_error_names_line_and_field() {
+        let error_of = |text: &str| read_edn(text).unwrap_err().to_string();
+        assert_eq!(error_of("{:process 0, :f :read}"), "line 1: type: missing");
         assert_eq!(
-            refusal("{:process 0, :type :done, :f :read}"),
+            error_of("{:process 0, :type :done, :f :read}"),
             "line 1: type: :done is none of :invoke, :ok, :fail, :info"
         );
-        assert_eq!(refusal("{:type :ok, :f :read}"), "line 1: process: missing");
-        assert_eq!(refusal("{:process -1, :type :ok}"), "line 1: process: -1 is below 0");
-        assert_eq!(refusal("{:process 0, :type :ok}\n7"), "line 2: record: 7 is not a map");
+        assert_eq!(error_of("{:type :ok, :f :read}"), "line 1: process: missing");
+        assert_eq!(error_of("{:process -1, :type :ok}"), "line 1: process: -1 is below 0");
+        assert_eq!(error_of("{:process 0, :type :ok}\n7"), "line 2: record: 7 is not a map");
     }
 }

@@ -8,7 +8,7 @@
 
 use super::{
     error::{HistoryError, Malformed},
-    record::{Kind, Process, Rank, Receipt, Record, parse_level},
+    record::{Process, Rank, Receipt, Record, RecordKind, parse_level},
     value::Value,
 };
 use kvorum_api::{Effect, ReadLevel};
@@ -43,12 +43,12 @@ impl<R: BufRead> JsonLines<R> {
             if self.buffer.len() > LINE_BYTES_MAX {
                 return Err(self.malformed(format!("longer than {LINE_BYTES_MAX} bytes")).into());
             }
-            let is_whole = self.buffer.last() == Some(&b'\n');
+            let has_newline = self.buffer.last() == Some(&b'\n');
             let Ok(text) = std::str::from_utf8(&self.buffer) else {
                 return Err(self.malformed("not UTF-8").into());
             };
             if !text.trim().is_empty() {
-                return Ok(Some((self.line, parse_line(self.line, text, is_whole)?)));
+                return Ok(Some((self.line, parse_line(self.line, text, has_newline)?)));
             }
         }
     }
@@ -66,13 +66,13 @@ impl<R: BufRead> Iterator for JsonLines<R> {
     }
 }
 
-fn parse_line(line: usize, text: &str, is_whole: bool) -> Result<Record, Malformed> {
+fn parse_line(line: usize, text: &str, has_newline: bool) -> Result<Record, Malformed> {
     let json: Json = serde_json::from_str(text).map_err(|error| {
-        let cut = if is_whole && !error.is_eof() { "" } else { "truncated in the middle of a record: " };
+        let cut = if has_newline && !error.is_eof() { "" } else { "truncated in the middle of a record: " };
         Malformed::new(line, "record", format!("{cut}{error}"))
     })?;
     match json {
-        Json::Object(fields) => Fields { line, at: "", fields }.record(),
+        Json::Object(fields) => Fields { line, prefix: "", fields }.record(),
         _ => Err(Malformed::new(line, "record", "a record is a JSON object")),
     }
 }
@@ -81,7 +81,7 @@ fn parse_line(line: usize, text: &str, is_whole: bool) -> Result<Record, Malform
 struct Fields {
     line: usize,
     /// The object's own name with a dot, if it lies in another.
-    at: &'static str,
+    prefix: &'static str,
     fields: Map<String, Json>,
 }
 
@@ -92,13 +92,13 @@ impl Fields {
             Some(Json::String(word)) if word == "nemesis" => Process::Nemesis,
             Some(json) => match json.as_u64() {
                 Some(number) => Process::Client(number),
-                None => return Err(self.refuse("process", format!("{json} is neither a number nor \"nemesis\""))),
+                None => return Err(self.error("process", format!("{json} is neither a number nor \"nemesis\""))),
             },
             None => return Err(self.missing("process")),
         };
         let kind = self.text("kind")?.ok_or_else(|| self.missing("kind"))?;
-        let Some(kind) = Kind::parse(&kind) else {
-            return Err(self.refuse("kind", format!("{kind:?} is none of invoke, ok, fail, info")));
+        let Some(kind) = RecordKind::parse(&kind) else {
+            return Err(self.error("kind", format!("{kind:?} is none of invoke, ok, fail, info")));
         };
         let record = Record {
             time_ns,
@@ -120,9 +120,9 @@ impl Fields {
         let fields = match self.fields.remove("receipt") {
             None | Some(Json::Null) => return Ok(None),
             Some(Json::Object(fields)) => fields,
-            Some(other) => return Err(self.refuse("receipt", format!("{other} is not an object"))),
+            Some(other) => return Err(self.error("receipt", format!("{other} is not an object"))),
         };
-        let mut inside = Fields { line: self.line, at: "receipt.", fields };
+        let mut inside = Fields { line: self.line, prefix: "receipt.", fields };
         let receipt = Receipt {
             level: inside.level()?,
             within_ms: inside.number("within_ms")?,
@@ -136,7 +136,7 @@ impl Fields {
 
     fn value(&mut self) -> Result<Value, Malformed> {
         let json = self.fields.remove("value").unwrap_or_default();
-        Value::from_json(json).map_err(|reason| self.refuse("value", reason))
+        Value::from_json(json).map_err(|reason| self.error("value", reason))
     }
 
     fn level(&mut self) -> Result<Option<ReadLevel>, Malformed> {
@@ -144,7 +144,7 @@ impl Fields {
         let level = parse_level(&word);
         level
             .map(Some)
-            .ok_or_else(|| self.refuse("level", format!("{word:?} is no level, such as session, bounded(250ms)")))
+            .ok_or_else(|| self.error("level", format!("{word:?} is no level, such as session, bounded(250ms)")))
     }
 
     fn effect(&mut self) -> Result<Option<Effect>, Malformed> {
@@ -152,7 +152,7 @@ impl Fields {
             None => Ok(None),
             Some("none") => Ok(Some(Effect::None)),
             Some("unknown") => Ok(Some(Effect::Unknown)),
-            Some(word) => Err(self.refuse("effect", format!("{word:?} is neither none nor unknown"))),
+            Some(word) => Err(self.error("effect", format!("{word:?} is neither none nor unknown"))),
         }
     }
 
@@ -160,7 +160,7 @@ impl Fields {
         match self.fields.remove(name) {
             None | Some(Json::Null) => Ok(None),
             Some(Json::String(text)) => Ok(Some(text)),
-            Some(other) => Err(self.refuse(name, format!("{other} is not a text"))),
+            Some(other) => Err(self.error(name, format!("{other} is not a text"))),
         }
     }
 
@@ -169,7 +169,7 @@ impl Fields {
             None | Some(Json::Null) => Ok(None),
             Some(json) => match json.as_u64() {
                 Some(number) => Ok(Some(number)),
-                None => Err(self.refuse(name, format!("{json} is not a whole number from 0 on"))),
+                None => Err(self.error(name, format!("{json} is not a whole number from 0 on"))),
             },
         }
     }
@@ -183,22 +183,22 @@ impl Fields {
         };
         match numbers.iter().map(Json::as_u64).collect() {
             Some(numbers) => Ok(Some(Rank(numbers))),
-            None => Err(self.refuse(name, "neither a whole number nor a list of them")),
+            None => Err(self.error(name, "neither a whole number nor a list of them")),
         }
     }
 
     fn missing(&self, name: &str) -> Malformed {
-        self.refuse(name, "missing")
+        self.error(name, "missing")
     }
 
-    fn refuse(&self, name: &str, reason: impl Into<String>) -> Malformed {
-        Malformed::new(self.line, &format!("{}{name}", self.at), reason)
+    fn error(&self, name: &str, reason: impl Into<String>) -> Malformed {
+        Malformed::new(self.line, &format!("{}{name}", self.prefix), reason)
     }
 
     fn finish(self) -> Result<(), Malformed> {
         match self.fields.keys().next() {
             None => Ok(()),
-            Some(name) => Err(self.refuse(name, "no such field")),
+            Some(name) => Err(self.error(name, "no such field")),
         }
     }
 }
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fixture_of_the_format_is_read() {
+    fn jsonl_fixture_round_trips() {
         let text = r#"{"time_ns":12,"process":3,"kind":"invoke","operation":"read","key":"x","level":"session"}
 {"time_ns":19,"process":3,"kind":"ok","operation":"read","key":"x","value":4,"session":"a","receipt":{}}
 {"time_ns":20,"process":3,"kind":"invoke","operation":"read","key":"x"}
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_malformed_is_refused_with_line_and_field() {
+    fn malformed_record_error_names_line_and_field() {
         let good = "{\"time_ns\":1,\"process\":3,\"kind\":\"invoke\",\"operation\":\"read\"}\n";
         let cases = [
             (r#"{"process":3,"kind":"ok","operation":"read"}"#, "line 2: time_ns: missing"),
@@ -314,19 +314,19 @@ mod tests {
             ("{\"time_ns\":1,\"proc", "line 2: record: truncated in the middle of a record"),
         ];
         for (line, expected) in cases {
-            let refused = read(&format!("{good}{line}")).unwrap_err();
-            assert!(refused.starts_with(expected), "{refused:?} should begin with {expected:?}");
+            let message = read(&format!("{good}{line}")).unwrap_err();
+            assert!(message.starts_with(expected), "{message:?} should begin with {expected:?}");
         }
     }
 
     #[test]
-    fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
-        let sound = r#"{"time_ns":12,"process":3,"kind":"invoke","operation":"read","key":"x","level":"bounded(20ms)"}
+    fn fuzz_parse_fails_or_round_trips() {
+        let valid = r#"{"time_ns":12,"process":3,"kind":"invoke","operation":"read","key":"x","level":"bounded(20ms)"}
 {"time_ns":22,"process":3,"kind":"ok","operation":"read","value":[1,null,"a"],"session":"a","receipt":{"version":[7,1]}}
 {"time_ns":30,"process":"nemesis","kind":"info","operation":"partition","value":{"phase":"start"}}
 "#;
         bolero::check!().with_iterations(2_000).with_max_len(200).for_each(|input: &[u8]| {
-            for bytes in raw_and_mutated(sound.as_bytes(), input) {
+            for bytes in raw_and_mutated(valid.as_bytes(), input) {
                 let Ok(records) = JsonLines::new(&bytes[..]).collect::<Result<Vec<_>, _>>() else { continue };
                 let records: Vec<Record> = records.into_iter().map(|(_, record)| record).collect();
                 let mut written = Vec::new();

@@ -6,7 +6,7 @@ use super::{
     error::HistoryError,
     jepsen::read_edn,
     jsonl::JsonLines,
-    operation::{History, Pairing},
+    operation::{History, HistoryBuilder},
     porcupine::read_etcd_log,
     record::Record,
 };
@@ -44,13 +44,13 @@ pub fn parse(text: &str, format: Format) -> Result<History, HistoryError> {
 
 fn read(mut reader: impl BufRead, format: Format) -> Result<History, HistoryError> {
     let mut start = Vec::new();
-    let format = if format == Format::Auto { told_by_first_line(&mut reader, &mut start)? } else { format };
+    let format = if format == Format::Auto { detect_format(&mut reader, &mut start)? } else { format };
     let mut reader = start.as_slice().chain(reader);
-    let mut pairing = Pairing::default();
+    let mut pairing = HistoryBuilder::default();
     if format == Format::Jsonl {
         for next in JsonLines::new(reader) {
             let (line, record) = next?;
-            pairing.admit(line, record)?;
+            pairing.push(line, record)?;
         }
         return Ok(pairing.finish());
     }
@@ -59,13 +59,13 @@ fn read(mut reader: impl BufRead, format: Format) -> Result<History, HistoryErro
     let records: Vec<(usize, Record)> =
         if format == Format::PorcupineEtcd { read_etcd_log(&text)? } else { read_edn(&text)? };
     for (line, record) in records {
-        pairing.admit(line, record)?;
+        pairing.push(line, record)?;
     }
     Ok(pairing.finish())
 }
 
 /// Takes lines from the reader into `start` until one says what this is. An empty file is an empty history of ours.
-fn told_by_first_line(reader: &mut impl BufRead, start: &mut Vec<u8>) -> Result<Format, HistoryError> {
+fn detect_format(reader: &mut impl BufRead, start: &mut Vec<u8>) -> Result<Format, HistoryError> {
     let mut line = 0;
     loop {
         line += 1;
@@ -96,7 +96,7 @@ mod tests {
 
     /// What one format reads, as a file of that format or as a file that says itself what it is.
     #[test]
-    fn fuzz_any_file_is_refused_or_read() {
+    fn fuzz_load_never_panics() {
         let edn = "[{:process 1, :type :invoke, :f :cas, :value [1 2], :time 5}\n{:process 1, :type :ok, :f :cas}\n\
                    {:process :nemesis, :type :info, :f :start, :value nil}]";
         let log = "INFO  jepsen.util - 1\t:invoke\t:cas\t[1 2]\nINFO  jepsen.util - 1\t:fail\t:cas\t[1 2]\n\
@@ -105,7 +105,7 @@ mod tests {
                     {\"time_ns\":2,\"process\":1,\"kind\":\"ok\",\"operation\":\"read\",\"value\":4}\n";
         let formats = [Format::Auto, Format::Jsonl, Format::Edn, Format::PorcupineEtcd, Format::PorcupineKv];
         bolero::check!().with_iterations(1_000).with_max_len(100).for_each(|input: &[u8]| {
-            for bytes in [edn, log, json].iter().flat_map(|sound| raw_and_mutated(sound.as_bytes(), input)) {
+            for bytes in [edn, log, json].iter().flat_map(|valid| raw_and_mutated(valid.as_bytes(), input)) {
                 for format in formats {
                     let Ok(history) = read(&bytes[..], format) else { continue };
                     let lines = bytes.split(|byte| *byte == b'\n' || *byte == b'{').count();
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_is_told_by_the_first_line() {
+    fn format_is_detected_from_the_first_line() {
         let json = "\n{\"time_ns\":1,\"process\":1,\"kind\":\"invoke\",\"operation\":\"read\"}\n";
         let edn = "; recorded yesterday\n[{:process 1, :type :invoke, :f :read, :value nil}]";
         let log = "INFO  jepsen.util - 1\t:invoke\t:read\tnil\n";
@@ -128,8 +128,8 @@ mod tests {
             assert_eq!(parse(text, Format::Auto).unwrap().operations.len(), 1, "{text}");
         }
         assert!(parse("", Format::Auto).unwrap().operations.is_empty());
-        let refused = parse("\nhello", Format::Auto).unwrap_err().to_string();
-        assert!(refused.starts_with("line 2: this is neither JSON Lines"), "{refused}");
+        let error = parse("\nhello", Format::Auto).unwrap_err().to_string();
+        assert!(error.starts_with("line 2: this is neither JSON Lines"), "{error}");
         assert!(parse(edn, Format::Jsonl).unwrap_err().to_string().starts_with("line 1: record:"));
     }
 }

@@ -28,12 +28,12 @@ mod validate;
 mod value;
 
 pub use error::{HistoryError, Malformed};
-pub use invent::{Shape, invent};
+pub use invent::{HistorySpec, generate};
 pub use jepsen::{read_edn, write_edn};
 pub use jsonl::{JsonLines, to_json, write_jsonl};
 pub use load::{Format, load, parse};
-pub use operation::{Fault, History, Operation, Outcome, Pairing};
+pub use operation::{Fault, History, HistoryBuilder, Operation, Outcome};
 pub use porcupine::read_etcd_log;
-pub use record::{Kind, Process, Rank, Receipt, Record, parse_level};
+pub use record::{Process, Rank, Receipt, Record, RecordKind, parse_level};
 pub use validate::Validator;
 pub use value::Value;

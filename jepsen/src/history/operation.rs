@@ -10,7 +10,7 @@
 
 use super::{
     error::Malformed,
-    record::{Kind, Process, Receipt, Record},
+    record::{Process, Receipt, Record, RecordKind},
     validate::Validator,
     value::Value,
 };
@@ -141,30 +141,30 @@ pub struct History {
 impl History {
     /// From records in the order they were written; the line of each is its place, counted from 1.
     pub fn from_records(records: impl IntoIterator<Item = Record>) -> Result<History, Malformed> {
-        let mut pairing = Pairing::default();
+        let mut builder = HistoryBuilder::default();
         for (at, record) in records.into_iter().enumerate() {
-            pairing.admit(at + 1, record)?;
+            builder.push(at + 1, record)?;
         }
-        Ok(pairing.finish())
+        Ok(builder.finish())
     }
 }
 
 /// Joins records as they come.
 #[derive(Default)]
-pub struct Pairing {
+pub struct HistoryBuilder {
     validator: Validator,
     open: BTreeMap<u64, usize>,
     history: History,
 }
 
-impl Pairing {
+impl HistoryBuilder {
     /// Takes the next record, or refuses it.
-    pub fn admit(&mut self, line: usize, record: Record) -> Result<(), Malformed> {
-        self.validator.admit(line, &record)?;
+    pub fn push(&mut self, line: usize, record: Record) -> Result<(), Malformed> {
+        self.validator.validate(line, &record)?;
         self.history.end_ns = record.time_ns;
         match (record.process, record.kind) {
-            (Process::Nemesis, _) => self.note_fault(record),
-            (Process::Client(process), Kind::Invoke) => {
+            (Process::Nemesis, _) => self.record_fault(record),
+            (Process::Client(process), RecordKind::Invoke) => {
                 self.open.insert(process, self.history.operations.len());
                 self.begin(line, process, record);
             }
@@ -206,12 +206,12 @@ impl Pairing {
     }
 
     /// `start` and `stop` of the same name make an interval; anything else is a moment.
-    fn note_fault(&mut self, record: Record) {
+    fn record_fault(&mut self, record: Record) {
         let (name, phase) = fault_phase(&record);
         let (from_ns, value) = (record.time_ns, record.value);
         match phase {
             Phase::Start => self.history.faults.push(Fault { name, value, from_ns, until_ns: None }),
-            Phase::Moment => self.history.faults.push(Fault { name, value, from_ns, until_ns: Some(from_ns) }),
+            Phase::Instant => self.history.faults.push(Fault { name, value, from_ns, until_ns: Some(from_ns) }),
             Phase::Stop => {
                 let is_open = |fault: &&mut Fault| fault.until_ns.is_none() && (fault.name == name || name.is_empty());
                 self.history.faults.iter_mut().filter(is_open).for_each(|fault| fault.until_ns = Some(from_ns));
@@ -223,7 +223,7 @@ impl Pairing {
 enum Phase {
     Start,
     Stop,
-    Moment,
+    Instant,
 }
 
 /// Ours say `"value": {"phase": "start"}`; Jepsen's say `:start-partition`, or plain `:start` and `:stop`.
@@ -237,16 +237,16 @@ fn fault_phase(record: &Record) -> (String, Phase) {
     match (rest("start"), rest("stop")) {
         (Some(name), _) => (name, Phase::Start),
         (None, Some(name)) => (name, Phase::Stop),
-        (None, None) => (record.operation.clone(), Phase::Moment),
+        (None, None) => (record.operation.clone(), Phase::Instant),
     }
 }
 
 fn complete(operation: &mut Operation, record: Record) {
     operation.ended_ns = Some(record.time_ns);
     operation.outcome = match (record.kind, record.effect) {
-        (Kind::Ok, _) => Outcome::Ok,
-        (Kind::Fail | Kind::Info, Some(Effect::None)) | (Kind::Fail, None) => Outcome::Fail,
-        (Kind::Fail, Some(Effect::Unknown)) | (Kind::Info | Kind::Invoke, _) => Outcome::Unknown,
+        (RecordKind::Ok, _) => Outcome::Ok,
+        (RecordKind::Fail | RecordKind::Info, Some(Effect::None)) | (RecordKind::Fail, None) => Outcome::Fail,
+        (RecordKind::Fail, Some(Effect::Unknown)) | (RecordKind::Info | RecordKind::Invoke, _) => Outcome::Unknown,
     };
     operation.result = record.value;
     operation.error = record.error;
@@ -258,32 +258,32 @@ fn complete(operation: &mut Operation, record: Record) {
 mod tests {
     use super::*;
 
-    fn pair(kind: Kind, effect: Option<Effect>) -> Operation {
-        let begin = Record::new(1, Process::Client(1), Kind::Invoke, "write").with_key("x").with_value(3);
+    fn pair(kind: RecordKind, effect: Option<Effect>) -> Operation {
+        let begin = Record::new(1, Process::Client(1), RecordKind::Invoke, "write").with_key("x").with_value(3);
         let end = Record { effect, ..Record::new(4, Process::Client(1), kind, "write") };
         History::from_records([begin, end]).unwrap().operations.remove(0)
     }
 
     #[test]
-    fn the_effect_of_an_error_decides() {
-        assert_eq!(pair(Kind::Fail, None).outcome, Outcome::Fail);
-        assert_eq!(pair(Kind::Fail, Some(Effect::Unknown)).outcome, Outcome::Unknown);
-        assert_eq!(pair(Kind::Info, Some(Effect::None)).outcome, Outcome::Fail);
-        assert_eq!(pair(Kind::Info, None).outcome, Outcome::Unknown);
-        assert_eq!(pair(Kind::Info, None).completed_ns(), None, "its time-out does not close it");
-        assert_eq!(pair(Kind::Ok, None).completed_ns(), Some(4));
+    fn error_effect_decides_the_outcome() {
+        assert_eq!(pair(RecordKind::Fail, None).outcome, Outcome::Fail);
+        assert_eq!(pair(RecordKind::Fail, Some(Effect::Unknown)).outcome, Outcome::Unknown);
+        assert_eq!(pair(RecordKind::Info, Some(Effect::None)).outcome, Outcome::Fail);
+        assert_eq!(pair(RecordKind::Info, None).outcome, Outcome::Unknown);
+        assert_eq!(pair(RecordKind::Info, None).completed_ns(), None, "its time-out does not close it");
+        assert_eq!(pair(RecordKind::Ok, None).completed_ns(), Some(4));
     }
 
     #[test]
-    fn what_is_under_way_at_the_end_is_unknown() {
-        let begin = Record::new(1, Process::Client(1), Kind::Invoke, "write").with_value(3);
+    fn operation_in_flight_at_the_end_is_indeterminate() {
+        let begin = Record::new(1, Process::Client(1), RecordKind::Invoke, "write").with_value(3);
         let history = History::from_records([begin]).unwrap();
         assert_eq!((history.operations[0].outcome, history.operations[0].ended_ns), (Outcome::Unknown, None));
     }
 
     #[test]
     fn faults_last_from_start_to_stop() {
-        let nemesis = |time_ns, name: &str| Record::new(time_ns, Process::Nemesis, Kind::Info, name);
+        let nemesis = |time_ns, name: &str| Record::new(time_ns, Process::Nemesis, RecordKind::Info, name);
         let phase = |word: &str| Value::Map(BTreeMap::from([("phase".to_owned(), Value::from(word))]));
         let records = [
             nemesis(1, "start-partition"),

@@ -15,7 +15,7 @@ use std::{fmt, time::Duration};
 
 /// What kind of event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum RecordKind {
     /// An operation begins.
     Invoke,
     /// It ended, and had its effect.
@@ -26,22 +26,24 @@ pub enum Kind {
     Info,
 }
 
-impl Kind {
+impl RecordKind {
     /// The word in files.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
-            Kind::Invoke => "invoke",
-            Kind::Ok => "ok",
-            Kind::Fail => "fail",
-            Kind::Info => "info",
+            RecordKind::Invoke => "invoke",
+            RecordKind::Ok => "ok",
+            RecordKind::Fail => "fail",
+            RecordKind::Info => "info",
         }
     }
 
     /// The kind that a word names.
     #[must_use]
     pub fn parse(word: &str) -> Option<Self> {
-        [Kind::Invoke, Kind::Ok, Kind::Fail, Kind::Info].into_iter().find(|kind| kind.as_str() == word)
+        [RecordKind::Invoke, RecordKind::Ok, RecordKind::Fail, RecordKind::Info]
+            .into_iter()
+            .find(|kind| kind.as_str() == word)
     }
 }
 
@@ -99,7 +101,7 @@ pub struct Record {
     /// Who.
     pub process: Process,
     /// Which kind of event.
-    pub kind: Kind,
+    pub kind: RecordKind,
     /// What is done: `read`, `write`, `cas`, …
     pub operation: String,
     /// To which key, if to one.
@@ -121,7 +123,7 @@ pub struct Record {
 impl Record {
     /// A record with nothing but what every record has.
     #[must_use]
-    pub fn new(time_ns: u64, process: Process, kind: Kind, operation: &str) -> Self {
+    pub fn new(time_ns: u64, process: Process, kind: RecordKind, operation: &str) -> Self {
         Record {
             time_ns,
             process,
@@ -173,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_is_read_as_it_is_written() {
+    fn read_levels_round_trip() {
         for level in [ReadLevel::Linearizable, ReadLevel::All, ReadLevel::Bounded(Duration::from_millis(250))] {
             assert_eq!(parse_level(&level.to_string()), Some(level));
         }
@@ -182,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn ranks_compare_number_by_number() {
+    fn ranks_compare_lexicographically() {
         assert!(Rank(vec![2, 9]) < Rank(vec![10]));
         assert!(Rank(vec![2, 9]) < Rank(vec![2, 10]));
     }

@@ -4,12 +4,12 @@
 
 use super::{
     error::Malformed,
-    record::{Kind, Process, Record},
+    record::{Process, Record, RecordKind},
 };
 use std::collections::BTreeMap;
 
 /// An operation under way.
-struct Open {
+struct InFlight {
     line: usize,
     operation: String,
     key: Option<String>,
@@ -18,7 +18,7 @@ struct Open {
 /// Refuses records that contradict what came before.
 #[derive(Default)]
 pub struct Validator {
-    open: BTreeMap<u64, Open>,
+    open: BTreeMap<u64, InFlight>,
     time_ns: u64,
     /// Others' histories may hold completions only; then there is nothing to match them with.
     has_invocations: bool,
@@ -27,7 +27,7 @@ pub struct Validator {
 
 impl Validator {
     /// Judges the next record.
-    pub fn admit(&mut self, line: usize, record: &Record) -> Result<(), Malformed> {
+    pub fn validate(&mut self, line: usize, record: &Record) -> Result<(), Malformed> {
         if record.time_ns < self.time_ns {
             let reason = format!("{} is before {}, the time of an earlier line", record.time_ns, self.time_ns);
             return Err(Malformed::new(line, "time_ns", reason));
@@ -36,7 +36,7 @@ impl Validator {
         let Process::Client(process) = record.process else { return Ok(()) };
         let is_first = self.records == 0;
         self.records += 1;
-        if record.kind == Kind::Invoke {
+        if record.kind == RecordKind::Invoke {
             if !is_first && !self.has_invocations {
                 return Err(Malformed::new(line, "kind", "the first invocation comes after completions"));
             }
@@ -47,7 +47,7 @@ impl Validator {
     }
 
     fn begin(&mut self, line: usize, process: u64, record: &Record) -> Result<(), Malformed> {
-        let open = Open { line, operation: record.operation.clone(), key: record.key.clone() };
+        let open = InFlight { line, operation: record.operation.clone(), key: record.key.clone() };
         match self.open.insert(process, open) {
             None => Ok(()),
             Some(open) => {
@@ -80,14 +80,14 @@ impl Validator {
 mod tests {
     use super::*;
 
-    fn record(time_ns: u64, kind: Kind, operation: &str) -> Record {
+    fn record(time_ns: u64, kind: RecordKind, operation: &str) -> Record {
         Record::new(time_ns, Process::Client(1), kind, operation).with_key("x")
     }
 
-    fn refusal(records: &[Record]) -> String {
+    fn error_of(records: &[Record]) -> String {
         let mut validator = Validator::default();
         for (at, record) in records.iter().enumerate() {
-            if let Err(malformed) = validator.admit(at + 1, record) {
+            if let Err(malformed) = validator.validate(at + 1, record) {
                 return malformed.to_string();
             }
         }
@@ -95,34 +95,34 @@ mod tests {
     }
 
     #[test]
-    fn a_process_has_one_operation_under_way() {
-        let twice = [record(1, Kind::Invoke, "read"), record(2, Kind::Invoke, "write")];
-        assert_eq!(refusal(&twice), "line 2: process: 1 has read of line 1 under way");
+    fn process_has_one_operation_in_flight() {
+        let twice = [record(1, RecordKind::Invoke, "read"), record(2, RecordKind::Invoke, "write")];
+        assert_eq!(error_of(&twice), "line 2: process: 1 has read of line 1 under way");
     }
 
     #[test]
-    fn a_completion_matches_its_invocation() {
-        let (begin, end) = (record(1, Kind::Invoke, "read"), record(2, Kind::Ok, "read"));
-        assert_eq!(refusal(&[begin.clone(), end.clone()]), "");
-        let other = record(2, Kind::Ok, "write");
-        assert_eq!(refusal(&[begin.clone(), other]), "line 2: operation: write completes what line 1 invoked as read");
+    fn completion_must_match_its_invocation() {
+        let (begin, end) = (record(1, RecordKind::Invoke, "read"), record(2, RecordKind::Ok, "read"));
+        assert_eq!(error_of(&[begin.clone(), end.clone()]), "");
+        let other = record(2, RecordKind::Ok, "write");
+        assert_eq!(error_of(&[begin.clone(), other]), "line 2: operation: write completes what line 1 invoked as read");
         let elsewhere = end.clone().with_key("y");
-        assert_eq!(refusal(&[begin.clone(), elsewhere]), "line 2: key: y completes line 1 on x");
-        let again = refusal(&[begin, end.clone(), end]);
+        assert_eq!(error_of(&[begin.clone(), elsewhere]), "line 2: key: y completes line 1 on x");
+        let again = error_of(&[begin, end.clone(), end]);
         assert_eq!(again, "line 3: process: 1 completes read and has nothing under way");
     }
 
     #[test]
-    fn the_clock_does_not_go_back() {
-        let back = [record(5, Kind::Invoke, "read"), record(4, Kind::Ok, "read")];
-        assert_eq!(refusal(&back), "line 2: time_ns: 4 is before 5, the time of an earlier line");
+    fn time_must_not_go_backwards() {
+        let back = [record(5, RecordKind::Invoke, "read"), record(4, RecordKind::Ok, "read")];
+        assert_eq!(error_of(&back), "line 2: time_ns: 4 is before 5, the time of an earlier line");
     }
 
     #[test]
-    fn completions_alone_are_a_history_and_a_mixture_is_not() {
-        let ends = [record(1, Kind::Ok, "txn"), record(2, Kind::Fail, "txn")];
-        assert_eq!(refusal(&ends), "");
-        let mixed = [record(1, Kind::Ok, "txn"), record(2, Kind::Invoke, "txn")];
-        assert!(refusal(&mixed).contains("the first invocation comes after completions"));
+    fn completions_only_is_valid_but_late_invocations_are_not() {
+        let ends = [record(1, RecordKind::Ok, "txn"), record(2, RecordKind::Fail, "txn")];
+        assert_eq!(error_of(&ends), "");
+        let mixed = [record(1, RecordKind::Ok, "txn"), record(2, RecordKind::Invoke, "txn")];
+        assert!(error_of(&mixed).contains("the first invocation comes after completions"));
     }
 }

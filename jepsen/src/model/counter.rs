@@ -2,7 +2,7 @@
 //!
 //! **Deliberately absent.** Bounds without an order: `check/counter.rs` has those, for counters too busy to search.
 
-use super::{Model, unfit, unknown_operation};
+use super::{Model, invalid_value, unknown_operation};
 use crate::history::{Operation, Outcome, Value};
 
 /// A number that grows and shrinks.
@@ -23,7 +23,7 @@ pub fn step_of(operation: &Operation) -> Result<i64, String> {
     match &operation.argument {
         Value::Nil => Ok(1),
         Value::Int(step) => Ok(*step),
-        other => Err(unfit(operation, other, "a number")),
+        other => Err(invalid_value(operation, other, "a number")),
     }
 }
 
@@ -32,7 +32,7 @@ pub fn number_of(operation: &Operation) -> Result<Option<i64>, String> {
     match &operation.result {
         Value::Nil => Ok(None),
         Value::Int(number) => Ok(Some(*number)),
-        other => Err(unfit(operation, other, "a number")),
+        other => Err(invalid_value(operation, other, "a number")),
     }
 }
 
@@ -52,8 +52,8 @@ impl Model for CounterModel {
             // Jepsen's counters echo the step of an `add`; only an `increment` tells the new number.
             ("add", _) => Some(CounterCall::Add(step_of(operation)?, None)),
             ("increment", _) => {
-                let told = if is_known { number_of(operation)? } else { None };
-                Some(CounterCall::Add(step_of(operation)?, told))
+                let returned = if is_known { number_of(operation)? } else { None };
+                Some(CounterCall::Add(step_of(operation)?, returned))
             }
             _ => return Err(unknown_operation(operation, "increment, add, read, get")),
         })
@@ -62,9 +62,9 @@ impl Model for CounterModel {
     fn step(&self, state: &i64, call: &CounterCall) -> Option<i64> {
         match call {
             CounterCall::Read(number) => (state == number).then_some(*state),
-            CounterCall::Add(step, told) => {
+            CounterCall::Add(step, returned) => {
                 let next = state.checked_add(*step)?;
-                told.is_none_or(|told| told == next).then_some(next)
+                returned.is_none_or(|returned| returned == next).then_some(next)
             }
         }
     }
@@ -83,10 +83,10 @@ mod tests {
     use super::{super::testing::operation, *};
 
     #[test]
-    fn increments_add_and_tell_the_sum() {
+    fn increments_add_and_return_the_new_value() {
         let call = |operation: &Operation| CounterModel.call(operation).unwrap().unwrap();
-        let told = call(&operation("increment", Value::Nil, Outcome::Ok, 5.into()));
-        assert_eq!((CounterModel.step(&4, &told), CounterModel.step(&5, &told)), (Some(5), None));
+        let returned = call(&operation("increment", Value::Nil, Outcome::Ok, 5.into()));
+        assert_eq!((CounterModel.step(&4, &returned), CounterModel.step(&5, &returned)), (Some(5), None));
         let by_three = call(&operation("add", 3.into(), Outcome::Ok, 3.into()));
         assert_eq!(CounterModel.step(&4, &by_three), Some(7));
         assert_eq!(CounterModel.step(&i64::MAX, &by_three), None, "no wrapping");

@@ -3,7 +3,7 @@
 //!
 //! **Deliberately absent.** Several keys in one state: keys are independent, so each is judged by itself.
 
-use super::{Model, unfit, unknown_operation};
+use super::{Model, invalid_value, unknown_operation};
 use crate::history::{Operation, Outcome, Value};
 
 /// A text that grows.
@@ -25,7 +25,9 @@ fn text(operation: &Operation, value: &Value) -> Result<String, String> {
     match value {
         Value::Nil => Ok(String::new()),
         Value::Text(text) => Ok(text.clone()),
-        Value::Bool(_) | Value::Int(_) | Value::List(_) | Value::Map(_) => Err(unfit(operation, value, "a text")),
+        Value::Bool(_) | Value::Int(_) | Value::List(_) | Value::Map(_) => {
+            Err(invalid_value(operation, value, "a text"))
+        }
     }
 }
 
@@ -64,8 +66,8 @@ impl Model for KvModel {
     }
 
     fn may_explain(&self, call: &KvCall, kept: &[KvCall]) -> bool {
-        let (KvCall::Put(made) | KvCall::Append(made)) = call else { return false };
-        kept.iter().any(|other| matches!(other, KvCall::Get(seen) if seen.contains(made.as_str())))
+        let (KvCall::Put(written) | KvCall::Append(written)) = call else { return false };
+        kept.iter().any(|other| matches!(other, KvCall::Get(seen) if seen.contains(written.as_str())))
     }
 
     fn state_bytes(&self, state: &String) -> u64 {
@@ -82,7 +84,7 @@ mod tests {
     use super::{super::testing::operation, *};
 
     #[test]
-    fn texts_grow_and_are_read_whole() {
+    fn put_append_delete_and_get_follow_the_model() {
         let step = |state: &str, operation: &Operation| {
             KvModel.step(&state.to_owned(), &KvModel.call(operation).unwrap().unwrap())
         };

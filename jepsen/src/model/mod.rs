@@ -65,7 +65,7 @@ fn unknown_operation(operation: &Operation, known: &str) -> String {
 }
 
 /// Complains about arguments or a result.
-fn unfit(operation: &Operation, value: &Value, expected: &str) -> String {
+fn invalid_value(operation: &Operation, value: &Value, expected: &str) -> String {
     format!("line {}: value: {value} of {} is not {expected}", operation.line, operation.name)
 }
 

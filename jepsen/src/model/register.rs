@@ -5,7 +5,7 @@
 //!
 //! **Invariant.** A nil that a read was told is the answer "nothing there"; a read without an answer says nothing.
 
-use super::{Model, unfit, unknown_operation};
+use super::{Model, invalid_value, unknown_operation};
 use crate::history::{Operation, Outcome, Value};
 
 /// One value, read, written and compared.
@@ -35,7 +35,7 @@ impl RegisterModel {
     fn pair(operation: &Operation) -> Result<(Value, Value), String> {
         match operation.argument.as_list() {
             Some([from, to]) => Ok((from.clone(), to.clone())),
-            _ => Err(unfit(operation, &operation.argument, "[from to]")),
+            _ => Err(invalid_value(operation, &operation.argument, "[from to]")),
         }
     }
 }
@@ -84,14 +84,16 @@ impl Model for RegisterModel {
     }
 
     fn may_explain(&self, call: &RegisterCall, kept: &[RegisterCall]) -> bool {
-        let (RegisterCall::Write(made) | RegisterCall::Swap(_, made) | RegisterCall::MaybeSwap(_, made)) = call else {
+        let (RegisterCall::Write(written) | RegisterCall::Swap(_, written) | RegisterCall::MaybeSwap(_, written)) =
+            call
+        else {
             return false;
         };
         kept.iter().any(|other| match other {
             RegisterCall::Read(needed) | RegisterCall::Swap(needed, _) | RegisterCall::MaybeSwap(needed, _) => {
-                made == needed
+                written == needed
             }
-            RegisterCall::Differs(from) => made != from,
+            RegisterCall::Differs(from) => written != from,
             RegisterCall::Write(_) => false,
         })
     }
@@ -115,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_shows_what_was_written() {
+    fn read_returns_the_current_value() {
         let read = operation("read", Value::Nil, Outcome::Ok, 3.into());
         assert_eq!(after(3.into(), &read), Some(3.into()));
         assert_eq!(after(4.into(), &read), None);
@@ -126,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_swap_needs_what_it_compares_with_and_a_failed_one_needs_anything_else() {
+    fn cas_outcomes_constrain_the_state() {
         let swapped = operation("cas", pair(1, 2), Outcome::Ok, Value::Nil);
         assert_eq!((after(1.into(), &swapped), after(3.into(), &swapped)), (Some(2.into()), None));
         let differed = operation("cas", pair(1, 2), Outcome::Ok, Value::Bool(false));
@@ -136,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn what_failed_and_a_read_without_an_answer_say_nothing() {
+    fn failed_operations_and_unanswered_reads_are_ignored() {
         let model = RegisterModel::default();
         assert_eq!(model.call(&operation("write", 1.into(), Outcome::Fail, Value::Nil)), Ok(None));
         assert_eq!(model.call(&operation("read", Value::Nil, Outcome::Unknown, Value::Nil)), Ok(None));

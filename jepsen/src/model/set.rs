@@ -2,7 +2,7 @@
 //!
 //! **Deliberately absent.** Speed: a state is a whole set. `check/set.rs` judges sets that only grow, of any size.
 
-use super::{Model, unfit, unknown_operation};
+use super::{Model, invalid_value, unknown_operation};
 use crate::history::{Operation, Outcome, Value};
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ pub fn elements(operation: &Operation) -> Result<&[Value], String> {
     match &operation.result {
         Value::Nil => Ok(&[]),
         Value::List(members) => Ok(members),
-        other => Err(unfit(operation, other, "a list")),
+        other => Err(invalid_value(operation, other, "a list")),
     }
 }
 
@@ -76,7 +76,7 @@ mod tests {
     use super::{super::testing::operation, *};
 
     #[test]
-    fn elements_come_and_go() {
+    fn add_remove_and_read_follow_the_model() {
         let step = |state: &BTreeSet<Value>, operation: &Operation| {
             SetModel.step(state, &SetModel.call(operation).unwrap().unwrap())
         };

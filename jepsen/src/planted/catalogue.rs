@@ -86,7 +86,7 @@ mod tests {
 
     /// One list of bugs is in five manifests and files: a bug missing in one of them would quietly not be there.
     #[test]
-    fn every_manifest_and_list_knows_every_bug() {
+    fn manifests_and_lists_contain_every_bug() {
         let known: BTreeSet<&str> = CATALOGUE.iter().map(|bug| bug.name).collect();
         assert_eq!(known.len(), CATALOGUE.len(), "a name stands twice");
         let jepsen = features(include_str!("../../Cargo.toml"));

@@ -9,7 +9,7 @@
 use super::{
     catalogue::{self, Bug},
     hunt,
-    table::{HEAD, Hunted, Row, shortened},
+    table::{HEAD, HuntResult, Row, shortened},
 };
 use crate::sim::command::Request as Simulation;
 use anyhow::{Context, Result, bail};
@@ -40,23 +40,23 @@ pub struct Request {
 ///
 /// # Errors
 /// The build has no bug of that name, or a seed could not be run.
-pub fn run(request: &Request, compiled_in: &[&str], say: &(dyn Fn(&str) + Sync)) -> Result<bool> {
-    let bugs = named(&request.bugs, compiled_in)?;
+pub fn run(request: &Request, compiled_in: &[&str], print: &(dyn Fn(&str) + Sync)) -> Result<bool> {
+    let bugs = select_bugs(&request.bugs, compiled_in)?;
     let program = std::env::current_exe().context("this program does not know where it lies")?;
     let (ranges, next) = (request.ranges.len(), AtomicUsize::new(0));
-    let (hunted, broken) = (Mutex::new(Vec::new()), Mutex::new(None));
+    let (results, first_error) = (Mutex::new(Vec::new()), Mutex::new(None));
     let work = || {
         loop {
-            let turn = next.fetch_add(1, Ordering::SeqCst);
-            if turn >= bugs.len() * ranges || broken.lock().is_some() {
+            let job = next.fetch_add(1, Ordering::SeqCst);
+            if job >= bugs.len() * ranges || first_error.lock().is_some() {
                 return;
             }
-            let (bug, range) = (bugs[turn / ranges], request.ranges[turn % ranges].clone());
+            let (bug, range) = (bugs[job / ranges], request.ranges[job % ranges].clone());
             match hunt::hunt(&program, bug, range, &request.simulation) {
-                Err(error) => *broken.lock() = Some(error),
+                Err(error) => *first_error.lock() = Some(error),
                 Ok(one) => {
-                    say(&told(bug, &one));
-                    hunted.lock().push((turn, one));
+                    print(&describe(bug, &one));
+                    results.lock().push((job, one));
                 }
             }
         }
@@ -66,54 +66,54 @@ pub fn run(request: &Request, compiled_in: &[&str], say: &(dyn Fn(&str) + Sync))
             scope.spawn(work);
         }
     });
-    if let Some(error) = broken.into_inner() {
+    if let Some(error) = first_error.into_inner() {
         return Err(error);
     }
-    let mut hunted = hunted.into_inner();
-    hunted.sort_by_key(|(turn, _)| *turn);
-    let hunted: Vec<Hunted> = hunted.into_iter().map(|(_, one)| one).collect();
-    let rows = bugs.into_iter().zip(hunted.chunks(ranges)).map(|(bug, hunted)| Row { bug, hunted: hunted.to_vec() });
+    let mut results = results.into_inner();
+    results.sort_by_key(|(job, _)| *job);
+    let results: Vec<HuntResult> = results.into_iter().map(|(_, one)| one).collect();
+    let rows = bugs.into_iter().zip(results.chunks(ranges)).map(|(bug, results)| Row { bug, hunts: results.to_vec() });
     let rows: Vec<Row> = rows.collect();
     let lines: Vec<String> = rows.iter().map(Row::to_string).collect();
-    say(&format!("\n{HEAD}\n{}", lines.join("\n")));
+    print(&format!("\n{HEAD}\n{}", lines.join("\n")));
     let missed = rows.iter().filter(|row| !row.is_found()).map(|row| row.bug.name).collect::<Vec<_>>();
     if !missed.is_empty() {
-        say(&format!("\nnot found in most ranges: {}", missed.join(", ")));
+        print(&format!("\nnot found in most ranges: {}", missed.join(", ")));
     }
-    let is_sound = rows.iter().flat_map(|row| &row.hunted).all(|hunted| hunted.failing_without.is_empty());
-    Ok(missed.is_empty() && is_sound)
+    let passes_without_bugs = rows.iter().flat_map(|row| &row.hunts).all(|results| results.failing_without.is_empty());
+    Ok(missed.is_empty() && passes_without_bugs)
 }
 
 /// The bugs of these names; without names, all there are.
-fn named(names: &[String], compiled_in: &[&str]) -> Result<Vec<Bug>> {
-    let there = catalogue::of_build(compiled_in);
-    if there.is_empty() {
+fn select_bugs(names: &[String], compiled_in: &[&str]) -> Result<Vec<Bug>> {
+    let available = catalogue::of_build(compiled_in);
+    if available.is_empty() {
         bail!("no bug is compiled in: `jepsen/planted.sh` builds a program that has them and asks that");
     }
     if names.is_empty() {
-        return Ok(there);
+        return Ok(available);
     }
-    let find = |name: &String| match there.iter().find(|bug| bug.name == name.trim_start_matches("bug-")) {
+    let find = |name: &String| match available.iter().find(|bug| bug.name == name.trim_start_matches("bug-")) {
         Some(bug) => Ok(*bug),
         None => {
-            let there: Vec<&str> = there.iter().map(|bug| bug.name).collect();
-            bail!("there is no planted bug {name:?}; there are: {}", there.join(", "))
+            let available: Vec<&str> = available.iter().map(|bug| bug.name).collect();
+            bail!("there is no planted bug {name:?}; there are: {}", available.join(", "))
         }
     };
     names.iter().map(find).collect()
 }
 
 /// One hunt, as soon as it is over.
-fn told(bug: Bug, hunted: &Hunted) -> String {
-    let (name, took) = (bug.name, hunted.took.as_secs());
-    let mut text = match &hunted.found {
+fn describe(bug: Bug, result: &HuntResult) -> String {
+    let (name, took) = (bug.name, result.took.as_secs());
+    let mut text = match &result.found {
         Some((seed, by)) => {
-            let runs = hunted.runs().unwrap_or_default();
+            let runs = result.runs().unwrap_or_default();
             format!("{name}: found by seed {seed}, {runs} runs, {took} s: {}", shortened(by))
         }
-        None => format!("{name}: not found by seeds {} to {}, {took} s", hunted.range.start(), hunted.range.end()),
+        None => format!("{name}: not found by seeds {} to {}, {took} s", result.range.start(), result.range.end()),
     };
-    for seed in &hunted.failing_without {
+    for seed in &result.failing_without {
         text.push_str(&format!(
             "\n{name}: seed {seed} fails without any bug, too: that is no proof, and a fault of ours"
         ));
@@ -126,18 +126,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_bug_is_refused_with_the_list() {
-        let there = &["stale-swap", "rot-is-cut"];
-        let refused = named(&["worse".to_owned()], there).unwrap_err().to_string();
+    fn unknown_bug_is_rejected_with_the_list() {
+        let available = &["stale-swap", "rot-is-cut"];
+        let refused = select_bugs(&["worse".to_owned()], available).unwrap_err().to_string();
         assert!(refused.contains("\"worse\"") && refused.contains("rot-is-cut, stale-swap"), "{refused}");
-        let found = named(&["bug-stale-swap".to_owned()], there).unwrap();
+        let found = select_bugs(&["bug-stale-swap".to_owned()], available).unwrap();
         assert_eq!(found.iter().map(|bug| bug.name).collect::<Vec<_>>(), ["stale-swap"]);
-        assert_eq!(named(&[], there).unwrap().len(), 2);
+        assert_eq!(select_bugs(&[], available).unwrap().len(), 2);
     }
 
     #[test]
-    fn a_build_without_bugs_says_how_to_make_one() {
-        let refused = named(&[], &[]).unwrap_err().to_string();
+    fn build_without_bugs_points_to_the_script() {
+        let refused = select_bugs(&[], &[]).unwrap_err().to_string();
         assert!(refused.contains("jepsen/planted.sh"), "{refused}");
     }
 }

@@ -6,11 +6,11 @@ use super::catalogue::Bug;
 use std::{fmt, ops::RangeInclusive, time::Duration};
 
 /// Letters of a verdict that are shown in a row.
-const VERDICT_LETTERS_MAX: usize = 110;
+const VERDICT_CHARS_MAX: usize = 110;
 
 /// One bug in one range of seeds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Hunted {
+pub struct HuntResult {
     /// Which seeds were to be run.
     pub range: RangeInclusive<u64>,
     /// The first one that found it, and the line that says by what.
@@ -21,7 +21,7 @@ pub struct Hunted {
     pub failing_without: Vec<u64>,
 }
 
-impl Hunted {
+impl HuntResult {
     /// Runs until it was found, that one included.
     #[must_use]
     pub fn runs(&self) -> Option<u64> {
@@ -35,31 +35,31 @@ pub struct Row {
     /// The bug.
     pub bug: Bug,
     /// What came of it, range by range.
-    pub hunted: Vec<Hunted>,
+    pub hunts: Vec<HuntResult>,
 }
 
 impl Row {
     /// Found in more than half of the ranges.
     #[must_use]
     pub fn is_found(&self) -> bool {
-        let found = self.hunted.iter().filter(|hunted| hunted.found.is_some()).count();
-        2 * found > self.hunted.len()
+        let found = self.hunts.iter().filter(|hunt| hunt.found.is_some()).count();
+        2 * found > self.hunts.len()
     }
 
     /// The median of the runs it took; `None` = it was mostly not found. Of an even number of ranges the greater of
     /// the two in the middle.
     #[must_use]
     pub fn median_runs(&self) -> Option<u64> {
-        let mut runs: Vec<u64> = self.hunted.iter().map(|hunted| hunted.runs().unwrap_or(u64::MAX)).collect();
+        let mut runs: Vec<u64> = self.hunts.iter().map(|hunt| hunt.runs().unwrap_or(u64::MAX)).collect();
         runs.sort_unstable();
         runs.get(runs.len() / 2).copied().filter(|median| *median != u64::MAX)
     }
 
     /// By what it was found in the range whose runs are the median, or in the first range where it was.
-    fn by_what(&self) -> &str {
-        let is_median = |hunted: &&Hunted| hunted.runs().is_some() && hunted.runs() == self.median_runs();
-        let found = self.hunted.iter().find(is_median).or_else(|| self.hunted.iter().find(|one| one.found.is_some()));
-        found.and_then(|hunted| hunted.found.as_ref()).map_or("", |(_, by)| by)
+    fn violation(&self) -> &str {
+        let is_median = |hunt: &&HuntResult| hunt.runs().is_some() && hunt.runs() == self.median_runs();
+        let found = self.hunts.iter().find(is_median).or_else(|| self.hunts.iter().find(|one| one.found.is_some()));
+        found.and_then(|hunt| hunt.found.as_ref()).map_or("", |(_, by)| by)
     }
 }
 
@@ -70,15 +70,15 @@ pub const HEAD: &str = "\
 
 impl fmt::Display for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let seeds = self.hunted.iter().map(|hunted| match &hunted.found {
+        let seeds = self.hunts.iter().map(|hunt| match &hunt.found {
             Some((seed, _)) => seed.to_string(),
-            None => format!("none of {} to {}", hunted.range.start(), hunted.range.end()),
+            None => format!("none of {} to {}", hunt.range.start(), hunt.range.end()),
         });
         let seeds: Vec<String> = seeds.collect();
         let median = self.median_runs().map_or("not found".to_owned(), |median| median.to_string());
-        let took: Duration = self.hunted.iter().map(|hunted| hunted.took).sum();
+        let took: Duration = self.hunts.iter().map(|hunt| hunt.took).sum();
         let Bug { name, what } = self.bug;
-        let by = shortened(self.by_what());
+        let by = shortened(self.violation());
         write!(f, "| `{name}` | {what} | {} | {median} | {} | {by} |", seeds.join(", "), took.as_secs())
     }
 }
@@ -86,7 +86,7 @@ impl fmt::Display for Row {
 /// On one line, and in one cell of a table.
 #[must_use]
 pub fn shortened(verdict: &str) -> String {
-    let kept: String = verdict.chars().take(VERDICT_LETTERS_MAX).collect();
+    let kept: String = verdict.chars().take(VERDICT_CHARS_MAX).collect();
     let cut = if kept.len() < verdict.len() { "…" } else { "" };
     format!("{}{cut}", kept.replace('|', "¦"))
 }
@@ -95,35 +95,35 @@ pub fn shortened(verdict: &str) -> String {
 mod tests {
     use super::*;
 
-    fn hunted(first: u64, found: Option<u64>) -> Hunted {
+    fn hunt(first: u64, found: Option<u64>) -> HuntResult {
         let found = found.map(|seed| (seed, format!("two leaders | of seed {seed}")));
-        Hunted { range: first..=first + 199, found, took: Duration::from_secs(2), failing_without: Vec::new() }
+        HuntResult { range: first..=first + 199, found, took: Duration::from_secs(2), failing_without: Vec::new() }
     }
 
     fn row(found: [Option<u64>; 3]) -> Row {
         let bug = Bug { name: "worse", what: "everything" };
-        let hunted = [1, 1001, 2001].into_iter().zip(found).map(|(first, found)| hunted(first, found));
-        Row { bug, hunted: hunted.collect() }
+        let hunt = [1, 1001, 2001].into_iter().zip(found).map(|(first, found)| hunt(first, found));
+        Row { bug, hunts: hunt.collect() }
     }
 
     #[test]
-    fn a_bug_is_found_if_most_ranges_find_it() {
+    fn bug_is_found_if_most_ranges_find_it() {
         assert!(row([Some(1), Some(1001), Some(2001)]).is_found());
         assert!(row([Some(1), None, Some(2001)]).is_found());
         assert!(!row([Some(1), None, None]).is_found());
-        let one = Row { hunted: vec![hunted(1, None)], ..row([None; 3]) };
+        let one = Row { hunts: vec![hunt(1, None)], ..row([None; 3]) };
         assert!(!one.is_found());
     }
 
     #[test]
-    fn the_median_counts_runs_and_a_range_without_counts_as_more() {
+    fn median_treats_a_missed_range_as_most_runs() {
         assert_eq!(row([Some(9), Some(1004), Some(2012)]).median_runs(), Some(9));
         assert_eq!(row([Some(9), None, Some(2012)]).median_runs(), Some(12));
         assert_eq!(row([Some(9), None, None]).median_runs(), None);
     }
 
     #[test]
-    fn a_row_is_a_line_of_the_table() {
+    fn row_displays_as_a_table_line() {
         let text = row([Some(9), None, Some(2012)]).to_string();
         let expected = "| `worse` | everything | 9, none of 1001 to 1200, 2012 | 12 | 6 | two leaders ¦ of seed 2012 |";
         assert_eq!(text, expected);

@@ -9,19 +9,19 @@ use tokio::time::Instant;
 
 /// All of it.
 #[derive(Default)]
-pub struct Affairs {
+pub struct PendingOps {
     /// Whether people changed anything.
     pub is_changed: bool,
     /// What they still want of nodes, and could not have yet: `(2, "forgotten")`.
-    pub wanted: Vec<(u64, &'static str)>,
+    pub pending_states: Vec<(u64, &'static str)>,
     /// What they were not given although it was due.
-    pub complaints: Vec<String>,
+    pub failures: Vec<String>,
     /// Operators they asked for, and what for.
-    pub asked: Vec<(&'static str, u64)>,
+    pub requested: Vec<(&'static str, u64)>,
     /// Nodes that were lost for good since anybody last took note.
     pub losses: Vec<Loss>,
     /// How operators ended, by what they were for.
-    pub endings: BTreeMap<String, Endings>,
+    pub outcomes: BTreeMap<String, OperatorOutcomes>,
 }
 
 /// A node lost for good.
@@ -35,9 +35,9 @@ pub struct Loss {
 
 /// How operators of one purpose ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Endings {
+pub struct OperatorOutcomes {
     /// Whether people asked for them; else the cluster did by itself.
-    pub is_asked_for: bool,
+    pub is_requested: bool,
     /// How many there were.
     pub count: u64,
     /// Those that were carried out.
@@ -50,7 +50,7 @@ pub struct Endings {
     pub why: String,
 }
 
-impl Endings {
+impl OperatorOutcomes {
     /// How many have ended, in whatever way.
     #[must_use]
     pub fn ended(&self) -> u64 {
@@ -59,8 +59,8 @@ impl Endings {
 
     /// `ended 12 of 14: 10 done, 1 failed (why), 1 cancelled`.
     #[must_use]
-    pub fn sentence(&self) -> String {
-        let Endings { count, done, failed, cancelled, why, .. } = self;
+    pub fn summary(&self) -> String {
+        let OperatorOutcomes { count, done, failed, cancelled, why, .. } = self;
         let why = if why.is_empty() { String::new() } else { format!(" ({why})") };
         format!("ended {} of {count}: {done} done, {failed} failed{why}, {cancelled} cancelled", self.ended())
     }
@@ -68,22 +68,25 @@ impl Endings {
 
 /// Counts operators: those people asked for by what for, the others by their origin.
 #[must_use]
-pub fn endings(asked: &[(&'static str, u64)], listed: &[OperatorDescription]) -> BTreeMap<String, Endings> {
-    let mut endings: BTreeMap<String, Endings> = BTreeMap::new();
+pub fn count_outcomes(
+    requested: &[(&'static str, u64)],
+    listed: &[OperatorDescription],
+) -> BTreeMap<String, OperatorOutcomes> {
+    let mut outcomes: BTreeMap<String, OperatorOutcomes> = BTreeMap::new();
     let states: BTreeMap<u64, &OperatorDescription> = listed.iter().map(|operator| (operator.id, operator)).collect();
-    let ours: BTreeMap<u64, &str> = asked.iter().map(|(what, id)| (*id, *what)).collect();
+    let ours: BTreeMap<u64, &str> = requested.iter().map(|(what, id)| (*id, *what)).collect();
     for (id, what) in &ours {
-        let of = endings.entry((*what).to_owned()).or_default();
-        of.is_asked_for = true;
+        let of = outcomes.entry((*what).to_owned()).or_default();
+        of.is_requested = true;
         count(of, states.get(id).copied());
     }
     for operator in listed.iter().filter(|operator| !ours.contains_key(&operator.id)) {
-        count(endings.entry(format!("by {}", operator.origin)).or_default(), Some(operator));
+        count(outcomes.entry(format!("by {}", operator.origin)).or_default(), Some(operator));
     }
-    endings
+    outcomes
 }
 
-fn count(of: &mut Endings, operator: Option<&OperatorDescription>) {
+fn count(of: &mut OperatorOutcomes, operator: Option<&OperatorDescription>) {
     of.count += 1;
     let Some(operator) = operator else { return };
     match operator.state.as_str() {
@@ -104,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_operator_that_is_open_or_not_listed_has_not_ended() {
+    fn open_or_unlisted_operator_is_not_counted_as_ended() {
         let operator = |id, origin: &str, state: &str| OperatorDescription {
             id,
             origin: origin.to_owned(),
@@ -119,13 +122,13 @@ mod tests {
             operator(5, "repair", "done"),
             operator(6, "user", "cancelled"),
         ];
-        let asked =
+        let requested =
             [("move replica", 1), ("move replica", 2), ("move replica", 3), ("move replica", 4), ("move lead", 6)];
-        let endings = endings(&asked, &listed);
-        assert_eq!(endings["move replica"].sentence(), "ended 2 of 4: 1 done, 1 failed (n4 is lost), 0 cancelled");
-        assert_eq!(endings["move lead"].sentence(), "ended 1 of 1: 0 done, 0 failed, 1 cancelled");
-        assert!(endings["move lead"].is_asked_for && !endings["by repair"].is_asked_for);
-        assert_eq!(endings["by repair"].done, 1);
-        assert_eq!(endings.len(), 3, "an operator is counted once");
+        let outcomes = count_outcomes(&requested, &listed);
+        assert_eq!(outcomes["move replica"].summary(), "ended 2 of 4: 1 done, 1 failed (n4 is lost), 0 cancelled");
+        assert_eq!(outcomes["move lead"].summary(), "ended 1 of 1: 0 done, 0 failed, 1 cancelled");
+        assert!(outcomes["move lead"].is_requested && !outcomes["by repair"].is_requested);
+        assert_eq!(outcomes["by repair"].done, 1);
+        assert_eq!(outcomes.len(), 3, "an operator is counted once");
     }
 }

@@ -10,13 +10,13 @@
 //! stopped.
 
 use super::{
-    affairs::{Affairs, endings},
+    affairs::{PendingOps, count_outcomes},
     directory::RunDirectory,
-    fabric::Fabric,
-    node::{Node, Readiness, Standing},
+    fabric::Network,
+    node::{MemberState, Node, Readiness},
     observer::Observer,
     people,
-    seats::Seat,
+    seats::FaultLock,
     shim::Preload,
 };
 use anyhow::{Context, Result, bail};
@@ -30,10 +30,10 @@ use std::{
 use tokio::time::{Instant, sleep};
 
 /// What only a broken node needs longer for.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const NODE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long what people asked for may still take once everything is whole.
-const REST_PATIENCE: Duration = Duration::from_secs(120);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A keyspace of one shard, keys in order.
 pub const ORDERED: &str = "ordered";
@@ -58,11 +58,11 @@ pub struct Cluster {
     /// By number, from 1.
     pub nodes: Vec<Node>,
     /// What connects them.
-    pub fabric: Arc<dyn Fabric>,
+    pub network: Arc<dyn Network>,
     /// Who leads.
     pub observer: Observer,
     /// What people asked of it.
-    pub affairs: Affairs,
+    pub pending_ops: PendingOps,
     kvd: PathBuf,
     directory: RunDirectory,
 }
@@ -72,9 +72,9 @@ impl Cluster {
     /// started. The fabric was made for both.
     pub async fn start(
         directory: RunDirectory,
-        fabric: Arc<dyn Fabric>,
+        network: Arc<dyn Network>,
         program: (&Path, &Preload),
-        (founders, joiners): (u64, u64),
+        (initial_members, joiners): (u64, u64),
         has_leases: bool,
     ) -> Result<Self> {
         let (kvd, preload) = program;
@@ -86,28 +86,29 @@ impl Cluster {
             bail!("{} makes no cluster key: {}", kvd.display(), String::from_utf8_lossy(&made.stderr).trim());
         }
         let place = |number: u64| directory.path().join(format!("n{number}"));
-        let nodes = (1..=founders + joiners).map(|number| Node::new(number, place(number), fabric.addresses(number)));
+        let nodes =
+            (1..=initial_members + joiners).map(|number| Node::new(number, place(number), network.addresses(number)));
         let mut nodes = nodes.collect::<Result<Vec<_>>>()?;
         nodes.iter_mut().try_for_each(|node| node.preload(preload))?;
-        let (founding, joining) = configurations(&nodes[..founders as usize], &key, has_leases);
-        let asks: Vec<SocketAddr> = nodes[..founders as usize].iter().map(|node| node.addresses.peer).collect();
-        nodes[founders as usize..].iter_mut().for_each(|node| node.wait_for(asks.clone()));
+        let (initial_config, join_config) = configurations(&nodes[..initial_members as usize], &key, has_leases);
+        let seeds: Vec<SocketAddr> = nodes[..initial_members as usize].iter().map(|node| node.addresses.peer).collect();
+        nodes[initial_members as usize..].iter_mut().for_each(|node| node.join_via(seeds.clone()));
         for node in &nodes {
-            node.configure(if node.standing() == Standing::Waiting { &joining } else { &founding })?;
+            node.configure(if node.member_state() == MemberState::Waiting { &join_config } else { &initial_config })?;
         }
-        let observer = Observer::start(nodes.iter().map(Node::asking).collect());
-        let mut cluster = Cluster { nodes, fabric, observer, affairs: Affairs::default(), kvd, directory };
-        for number in 1..=founders {
+        let observer = Observer::start(nodes.iter().map(Node::admin_client).collect());
+        let mut cluster = Cluster { nodes, network, observer, pending_ops: PendingOps::default(), kvd, directory };
+        for number in 1..=initial_members {
             cluster.launch(number)?;
         }
-        for number in 1..=founders {
-            match cluster.node(number).readiness(PATIENCE).await {
+        for number in 1..=initial_members {
+            match cluster.node(number).readiness(NODE_TIMEOUT).await {
                 Readiness::Ready => {}
                 Readiness::NotReady(why) => bail!("n{number} does not get ready: {why}"),
-                Readiness::Ended(words) => bail!("n{number} ended instead of getting ready: {words}"),
+                Readiness::Exited(log_tail) => bail!("n{number} ended instead of getting ready: {log_tail}"),
             }
         }
-        cluster.until_led().await?;
+        cluster.wait_for_leaders().await?;
         Ok(cluster)
     }
 
@@ -125,29 +126,29 @@ impl Cluster {
     /// Those that take part.
     #[must_use]
     pub fn members(&self) -> Vec<u64> {
-        let members = self.nodes.iter().filter(|node| node.standing() == Standing::Member);
+        let members = self.nodes.iter().filter(|node| node.member_state() == MemberState::Member);
         members.map(|node| node.number).collect()
     }
 
     /// Where clients dial each node.
     #[must_use]
     pub fn endpoints(&self) -> Vec<String> {
-        let there = self.nodes.iter().filter(|node| node.standing() != Standing::Waiting);
+        let there = self.nodes.iter().filter(|node| node.member_state() != MemberState::Waiting);
         there.map(|node| node.addresses.client.to_string()).collect()
     }
 
     /// Starts a node's process, unless it runs (another fault that ended meanwhile may have started it), or a fault
     /// holds it down.
     pub fn launch(&mut self, number: u64) -> Result<()> {
-        let (fabric, kvd) = (self.fabric.clone(), self.kvd.clone());
+        let (network, kvd) = (self.network.clone(), self.kvd.clone());
         let node = self.node(number);
-        if node.is_running() || node.is_held_down() || node.standing() != Standing::Member {
+        if node.is_running() || node.is_held_down() || node.member_state() != MemberState::Member {
             return Ok(());
         }
-        node.look()?;
+        node.check_exit()?;
         let kvd = node.program.clone().unwrap_or(kvd);
-        match node.start(fabric.as_ref(), &kvd)? {
-            Some(process) => self.directory.note(process),
+        match node.start(network.as_ref(), &kvd)? {
+            Some(process) => self.directory.register(process),
             None => Ok(()),
         }
     }
@@ -155,18 +156,18 @@ impl Cluster {
     /// Kills these as the failure of one machine's power would: all, before any of them is waited for, so that none
     /// hears of another's end. They stay down until brought back. Gives those that ran.
     pub fn bring_down(&mut self, numbers: &[u64]) -> Result<Vec<u64>> {
-        let mut struck = Vec::new();
+        let mut killed = Vec::new();
         for number in numbers {
-            if self.node(*number).strike()? {
-                struck.push(*number);
+            if self.node(*number).send_kill()? {
+                killed.push(*number);
             }
         }
-        for number in &struck {
+        for number in &killed {
             let node = self.node(*number);
-            node.bury()?;
+            node.reap()?;
             node.hold_down(true);
         }
-        Ok(struck)
+        Ok(killed)
     }
 
     /// Starts those that were brought down.
@@ -182,18 +183,18 @@ impl Cluster {
     ///
     /// # Errors
     /// `n2's clock is already wrong`.
-    pub fn take(&mut self, numbers: &[u64], seat: Seat) -> Result<(), String> {
+    pub fn lock_fault(&mut self, numbers: &[u64], fault: FaultLock) -> Result<(), String> {
         for number in numbers {
-            self.node(*number).is_free(seat)?;
+            self.node(*number).check_fault_lock(fault)?;
         }
-        numbers.iter().for_each(|number| self.node(*number).take(seat));
+        numbers.iter().for_each(|number| self.node(*number).lock_fault(fault));
         Ok(())
     }
 
     /// Notes who ended by itself or promises nothing more.
-    pub async fn look(&mut self) -> Result<()> {
+    pub async fn check_nodes(&mut self) -> Result<()> {
         for node in &mut self.nodes {
-            node.look()?;
+            node.check_exit()?;
             // What it says is noted; nobody starts it again.
             let _ = node.is_poisoned().await;
         }
@@ -212,13 +213,13 @@ impl Cluster {
         self.directory.path()
     }
 
-    async fn until_led(&self) -> Result<()> {
-        let until = Instant::now() + PATIENCE;
+    async fn wait_for_leaders(&self) -> Result<()> {
+        let until = Instant::now() + NODE_TIMEOUT;
         let shards = 1 + SPREAD_SHARDS as usize;
         while self.observer.leaders().len() < shards {
             if Instant::now() > until {
                 let led: Vec<u64> = self.observer.leaders().into_keys().collect();
-                bail!("after {} s only the shards {led:?} of {shards} have a leader", PATIENCE.as_secs());
+                bail!("after {} s only the shards {led:?} of {shards} have a leader", NODE_TIMEOUT.as_secs());
             }
             sleep(Duration::from_millis(20)).await;
         }
@@ -229,7 +230,7 @@ impl Cluster {
     /// unless a fault holds it down. Says whether it had to.
     pub async fn revive(&mut self, number: u64) -> Result<bool> {
         let node = self.node(number);
-        let is_out = node.is_held_down() || node.standing() != Standing::Member;
+        let is_out = node.is_held_down() || node.member_state() != MemberState::Member;
         if is_out || node.is_running() && !node.is_poisoned().await {
             return Ok(false);
         }
@@ -241,8 +242,8 @@ impl Cluster {
     /// Undoes everything: links whole, disks and clocks well, time running, processes up. Says which nodes do not come
     /// back, and why.
     pub async fn heal(&mut self) -> Result<Vec<String>> {
-        self.fabric.heal();
-        let mut gone = Vec::new();
+        self.network.heal();
+        let mut failures = Vec::new();
         for number in self.numbers() {
             let node = self.node(number);
             if node.is_paused() {
@@ -255,34 +256,34 @@ impl Cluster {
             self.revive(number).await?;
         }
         for number in self.members() {
-            match self.node(number).readiness(PATIENCE).await {
+            match self.node(number).readiness(NODE_TIMEOUT).await {
                 Readiness::Ready => {}
-                Readiness::NotReady(why) => gone.push(format!("n{number} does not get ready again: {why}")),
-                Readiness::Ended(words) => gone.push(format!("n{number} ended: {words}")),
+                Readiness::NotReady(why) => failures.push(format!("n{number} does not get ready again: {why}")),
+                Readiness::Exited(log_tail) => failures.push(format!("n{number} ended: {log_tail}")),
             }
         }
-        gone.append(&mut self.affairs.complaints);
-        if self.affairs.is_changed {
-            if gone.is_empty() {
-                gone.extend(self.settle().await.err());
+        failures.append(&mut self.pending_ops.failures);
+        if self.pending_ops.is_changed {
+            if failures.is_empty() {
+                failures.extend(self.finish_admin_ops().await.err());
             }
-            match people::all_operators(self, REST_PATIENCE).await {
-                Ok(listed) => self.affairs.endings = endings(&self.affairs.asked, &listed),
-                Err(why) => gone.push(format!("nobody says how the operators ended: {why}")),
+            match people::all_operators(self, ADMIN_TIMEOUT).await {
+                Ok(listed) => self.pending_ops.outcomes = count_outcomes(&self.pending_ops.requested, &listed),
+                Err(why) => failures.push(format!("nobody says how the operators ended: {why}")),
             }
         }
-        Ok(gone)
+        Ok(failures)
     }
 
     /// People get what they wanted, and all that was asked for comes to its end.
-    async fn settle(&mut self) -> Result<(), String> {
+    async fn finish_admin_ops(&mut self) -> Result<(), String> {
         // Who is taken back makes room for what a lost one held.
-        self.affairs.wanted.sort_by_key(|(node, state)| (*state, *node));
-        for (node, state) in std::mem::take(&mut self.affairs.wanted) {
-            let given = people::insist(self, node, state, REST_PATIENCE).await;
+        self.pending_ops.pending_states.sort_by_key(|(node, state)| (*state, *node));
+        for (node, state) in std::mem::take(&mut self.pending_ops.pending_states) {
+            let given = people::change_node_with_retry(self, node, state, ADMIN_TIMEOUT).await;
             given.map_err(|why| format!("n{node} should be {state}: {why}"))?;
         }
-        people::until_settled(self, REST_PATIENCE).await
+        people::until_settled(self, ADMIN_TIMEOUT).await
     }
 }
 
@@ -296,7 +297,7 @@ fn configurations(nodes: &[Node], key: &Path, has_leases: bool) -> (String, Stri
          idle_close_after = \"0s\"\n\n[balance]\nreplace_after = \"20s\"\n\n[log]\nformat = \"text\"\n\n[cluster]\nid = \"{cluster:032x}\"\nkey_file = \"{}\"\n",
         key.display()
     );
-    let joining = text.clone();
+    let join_config = text.clone();
     for node in nodes {
         let (client, peer) = (node.addresses.client, node.addresses.peer);
         text.push_str(&format!(
@@ -311,12 +312,12 @@ fn configurations(nodes: &[Node], key: &Path, has_leases: bool) -> (String, Stri
     for (name, merge) in [(CARTS, "lww"), (TAGS, "set"), (LIKES, "counter")] {
         text.push_str(&format!("\n[[keyspaces]]\nname = \"{name}\"\nmode = \"ap\"\nmerge = \"{merge}\"\n"));
     }
-    (text, joining)
+    (text, join_config)
 }
 
 /// The program `kvd`: as told, or beside this one.
-pub fn find_kvd(told: Option<&Path>) -> Result<PathBuf> {
-    let (path, how) = match told {
+pub fn find_kvd(explicit: Option<&Path>) -> Result<PathBuf> {
+    let (path, how) = match explicit {
         Some(path) => (path.to_owned(), "name the program with --kvd"),
         None => {
             let here = std::env::current_exe().context("this program cannot tell where it lies")?;
@@ -338,7 +339,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_that_is_not_there_is_told_where_it_should_be() {
+    fn missing_kvd_error_names_the_path() {
         let refused = find_kvd(Some(Path::new("/nowhere/kvd"))).unwrap_err().to_string();
         assert_eq!(refused, "there is no kvd at /nowhere/kvd: name the program with --kvd");
     }

@@ -25,30 +25,30 @@ const RUNNING: &str = "running";
 
 /// A process that cannot be mistaken for another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProcessName {
+pub struct ProcessIdentity {
     /// Its id.
     pub id: u32,
     /// When it was started, in ticks since the machine was.
     pub started_ticks: u64,
 }
 
-impl ProcessName {
+impl ProcessIdentity {
     /// Of a process that runs.
     #[must_use]
     pub fn of(id: u32) -> Option<Self> {
         let stat = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
-        Some(ProcessName { id, started_ticks: started_ticks(&stat)? })
+        Some(ProcessIdentity { id, started_ticks: started_ticks(&stat)? })
     }
 
     /// Whether it is there, stopped or not.
     #[must_use]
-    pub fn is_there(&self) -> bool {
-        ProcessName::of(self.id) == Some(*self)
+    pub fn is_alive(&self) -> bool {
+        ProcessIdentity::of(self.id) == Some(*self)
     }
 
     /// Ends it, if it is there.
-    fn end(&self) -> bool {
-        let process = i32::try_from(self.id).ok().and_then(Pid::from_raw).filter(|_| self.is_there());
+    fn kill(&self) -> bool {
+        let process = i32::try_from(self.id).ok().and_then(Pid::from_raw).filter(|_| self.is_alive());
         process.is_some_and(|process| kill_process(process, Signal::KILL).is_ok())
     }
 }
@@ -66,8 +66,8 @@ fn started_ticks(stat: &str) -> Option<u64> {
 /// What `running` says.
 #[derive(Debug, Serialize, Deserialize)]
 struct Running {
-    harness: ProcessName,
-    nodes: Vec<ProcessName>,
+    harness: ProcessIdentity,
+    nodes: Vec<ProcessIdentity>,
 }
 
 /// A run's directory, held by this process.
@@ -78,9 +78,9 @@ pub struct RunDirectory {
 
 impl RunDirectory {
     /// Takes a directory that nobody uses.
-    pub fn take(path: &Path) -> Result<Self> {
+    pub fn claim(path: &Path) -> Result<Self> {
         if let Some(running) = running(path) {
-            let how = if running.harness.is_there() { "is used by a run" } else { "was left by a killed run" };
+            let how = if running.harness.is_alive() { "is used by a run" } else { "was left by a killed run" };
             bail!("{} {how}: choose another --out, or clean up with `jepsen clean`", path.display());
         }
         if path.join("n1").exists() || path.join("result.json").exists() {
@@ -88,19 +88,19 @@ impl RunDirectory {
         }
         fs::create_dir_all(path).with_context(|| format!("{} cannot be made", path.display()))?;
         let path = path.canonicalize().with_context(|| path.display().to_string())?;
-        let harness = ProcessName::of(std::process::id()).context("/proc does not show this process")?;
+        let harness = ProcessIdentity::of(std::process::id()).context("/proc does not show this process")?;
         let directory = RunDirectory { path, running: Running { harness, nodes: Vec::new() } };
         directory.write()?;
         Ok(directory)
     }
 
     /// A directory of its own for a run of that name.
-    pub fn take_new(home: &Path, name: &str) -> Result<Self> {
+    pub fn claim_new(home: &Path, name: &str) -> Result<Self> {
         const ATTEMPTS_MAX: usize = 10_000;
         for attempt in 1..=ATTEMPTS_MAX {
             let path = home.join(if attempt == 1 { name.to_owned() } else { format!("{name}-{attempt}") });
             if !path.exists() {
-                return Self::take(&path);
+                return Self::claim(&path);
             }
         }
         bail!("{} holds {ATTEMPTS_MAX} runs of {name}: remove some", home.display())
@@ -113,8 +113,8 @@ impl RunDirectory {
     }
 
     /// Notes a node's process before anything else is done with it.
-    pub fn note(&mut self, process: ProcessName) -> Result<()> {
-        self.running.nodes.retain(ProcessName::is_there);
+    pub fn register(&mut self, process: ProcessIdentity) -> Result<()> {
+        self.running.nodes.retain(ProcessIdentity::is_alive);
         self.running.nodes.push(process);
         self.write()
     }
@@ -129,7 +129,7 @@ impl RunDirectory {
 impl Drop for RunDirectory {
     fn drop(&mut self) {
         self.running.nodes.iter().for_each(|process| {
-            process.end();
+            process.kill();
         });
         // What cannot be removed is found by `jepsen clean`.
         let _ = fs::remove_file(self.path.join(RUNNING));
@@ -146,7 +146,7 @@ pub struct Cleaned {
     /// The run.
     pub path: PathBuf,
     /// Processes that were ended.
-    pub ended: usize,
+    pub killed: usize,
 }
 
 /// Ends what killed runs under `home` left running, and removes their nodes' data. Runs that go on are left alone.
@@ -154,11 +154,11 @@ pub fn clean(home: &Path) -> Result<Vec<Cleaned>> {
     let Ok(entries) = fs::read_dir(home) else { return Ok(Vec::new()) };
     let mut cleaned = Vec::new();
     for path in entries.flatten().map(|entry| entry.path()) {
-        let Some(running) = running(&path).filter(|running| !running.harness.is_there()) else { continue };
-        let ended = running.nodes.iter().filter(|process| process.end()).count();
+        let Some(running) = running(&path).filter(|running| !running.harness.is_alive()) else { continue };
+        let killed = running.nodes.iter().filter(|process| process.kill()).count();
         remove_data(&path)?;
         fs::remove_file(path.join(RUNNING)).with_context(|| path.display().to_string())?;
-        cleaned.push(Cleaned { path, ended });
+        cleaned.push(Cleaned { path, killed });
     }
     Ok(cleaned)
 }
@@ -181,40 +181,40 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn the_moment_a_process_was_started_is_read_past_any_name() {
+    fn start_time_is_parsed_despite_odd_process_name() {
         let rest = "S 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 777 20";
         assert_eq!(started_ticks(&format!("12 (a) b (c)) {rest}")), Some(777));
         assert_eq!(started_ticks(&format!("12 (a) {}", rest.replace('S', "Z"))), None, "ended, not waited for");
-        assert!(ProcessName::of(std::process::id()).unwrap().is_there());
+        assert!(ProcessIdentity::of(std::process::id()).unwrap().is_alive());
     }
 
     #[test]
-    fn leftovers_of_a_killed_run_are_ended_and_a_running_one_is_left_alone() {
+    fn clean_kills_leftovers_and_spares_live_run() {
         let home = tempfile::tempdir().unwrap();
         let mut node = Command::new("sleep").arg("600").spawn().unwrap();
-        let process = ProcessName::of(node.id()).unwrap();
+        let process = ProcessIdentity::of(node.id()).unwrap();
         let path = home.path().join("run");
         fs::create_dir_all(path.join("n1/data")).unwrap();
-        let gone = ProcessName { id: std::process::id(), started_ticks: 0 };
+        let gone = ProcessIdentity { id: std::process::id(), started_ticks: 0 };
         let left = Running { harness: gone, nodes: vec![process] };
         fs::write(path.join(RUNNING), serde_json::to_string(&left).unwrap()).unwrap();
 
-        let refused = RunDirectory::take(&path).err().unwrap().to_string();
+        let refused = RunDirectory::claim(&path).err().unwrap().to_string();
         assert!(refused.contains("was left by a killed run"), "{refused}");
-        let kept = RunDirectory::take_new(home.path(), "other").unwrap();
-        assert_eq!(clean(home.path()).unwrap(), [Cleaned { path: path.clone(), ended: 1 }]);
+        let kept = RunDirectory::claim_new(home.path(), "other").unwrap();
+        assert_eq!(clean(home.path()).unwrap(), [Cleaned { path: path.clone(), killed: 1 }]);
         node.wait().unwrap();
-        assert!(!process.is_there() && !path.join("n1/data").exists());
+        assert!(!process.is_alive() && !path.join("n1/data").exists());
         assert!(kept.path().join(RUNNING).exists());
         assert!(clean(home.path()).unwrap().is_empty());
     }
 
     #[test]
-    fn a_directory_holds_one_run() {
+    fn directory_holds_only_one_run() {
         let home = tempfile::tempdir().unwrap();
-        let first = RunDirectory::take_new(home.path(), "run").unwrap();
-        assert!(RunDirectory::take(first.path()).err().unwrap().to_string().contains("is used by a run"));
-        let second = RunDirectory::take_new(home.path(), "run").unwrap();
+        let first = RunDirectory::claim_new(home.path(), "run").unwrap();
+        assert!(RunDirectory::claim(first.path()).err().unwrap().to_string().contains("is used by a run"));
+        let second = RunDirectory::claim_new(home.path(), "run").unwrap();
         assert!(second.path().ends_with("run-2"));
         let path = first.path().to_owned();
         drop(first);

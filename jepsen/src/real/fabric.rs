@@ -5,7 +5,7 @@
 //!      └──────▶ Node 3 ◀──────┘             each is open, cut, or has weather
 //! ```
 //!
-//! **Invariant.** Whatever a fabric did to a link is undone by [`Fabric::heal`], and what it counts really happened.
+//! **Invariant.** Whatever a fabric did to a link is undone by [`Network::heal`], and what it counts really happened.
 //!
 //! **Deliberately absent.** Processes: who starts and stops nodes is [`super::cluster`].
 
@@ -60,7 +60,7 @@ impl fmt::Display for Link {
 
 /// What a link does to what it carries.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Weather {
+pub struct LinkFaults {
     /// Added to every message.
     pub delay: Duration,
     /// Added on top, between nothing and this.
@@ -75,7 +75,7 @@ pub struct Weather {
     pub bandwidth_mbit: f64,
 }
 
-impl Weather {
+impl LinkFaults {
     /// How long the link is busy with so many bytes.
     #[must_use]
     pub fn transfer_time(&self, bytes: usize) -> Duration {
@@ -105,7 +105,7 @@ pub struct Addresses {
 
 /// What a link has carried and what was done to it, since the fabric was made.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Carried {
+pub struct LinkStats {
     /// Bytes that arrived.
     pub passed_bytes: u64,
     /// Bytes that were held back by a cut; they may have gone on later.
@@ -122,11 +122,11 @@ pub struct Carried {
     pub overtaken: u64,
 }
 
-impl Carried {
+impl LinkStats {
     /// What was added since an earlier look.
     #[must_use]
-    pub fn since(&self, earlier: &Carried) -> Carried {
-        Carried {
+    pub fn since(&self, earlier: &LinkStats) -> LinkStats {
+        LinkStats {
             passed_bytes: self.passed_bytes - earlier.passed_bytes,
             held_bytes: self.held_bytes - earlier.held_bytes,
             dropped_bytes: self.dropped_bytes - earlier.dropped_bytes,
@@ -138,7 +138,7 @@ impl Carried {
     }
 
     /// Adds another link's.
-    pub fn add(&mut self, other: &Carried) {
+    pub fn add(&mut self, other: &LinkStats) {
         self.passed_bytes += other.passed_bytes;
         self.held_bytes += other.held_bytes;
         self.dropped_bytes += other.dropped_bytes;
@@ -150,18 +150,18 @@ impl Carried {
 }
 
 /// What is known of every link, by link.
-pub type Observed = BTreeMap<Link, Carried>;
+pub type NetworkStats = BTreeMap<Link, LinkStats>;
 
 /// A network between nodes and clients that can be broken link by link.
-pub trait Fabric: Send + Sync {
+pub trait Network: Send + Sync {
     /// What it is called in reports.
     fn name(&self) -> &'static str;
 
     /// What a real network does that this one cannot, for the report; `None` = nothing that matters.
-    fn is_weaker_because(&self) -> Option<String>;
+    fn limitations(&self) -> Option<String>;
 
     /// Why there can be no such weather here; `None` = there can.
-    fn cannot(&self, weather: &Weather) -> Option<String>;
+    fn unsupported_reason(&self, faults: &LinkFaults) -> Option<String>;
 
     /// Where a node listens and is found. Only asked for nodes the fabric was made for.
     fn addresses(&self, node: u64) -> Addresses;
@@ -177,21 +177,21 @@ pub trait Fabric: Send + Sync {
     fn cut(&self, link: Link);
 
     /// Undoes one cut.
-    fn mend(&self, link: Link);
+    fn uncut(&self, link: Link);
 
     /// What gets through does so with this weather from now on.
-    fn degrade(&self, link: Link, weather: Weather);
+    fn degrade(&self, link: Link, faults: LinkFaults);
 
     /// Every link is as it was at the beginning.
     fn heal(&self);
 
     /// What every link has carried so far.
-    fn observed(&self) -> Observed;
+    fn stats(&self) -> NetworkStats;
 }
 
 /// Which network an experiment asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum Choice {
+pub enum NetworkKind {
     /// Namespaces if this machine lets us, proxies otherwise, and the report says why.
     #[default]
     Auto,
@@ -202,34 +202,34 @@ pub enum Choice {
 }
 
 /// A fabric, and why it is not the stronger one.
-pub struct Made {
+pub struct CreatedNetwork {
     /// The fabric.
-    pub fabric: Arc<dyn Fabric>,
+    pub network: Arc<dyn Network>,
     /// Why it is proxies although namespaces would have been taken.
-    pub instead_because: Option<String>,
+    pub fallback_reason: Option<String>,
 }
 
 /// Makes a fabric for nodes numbered from 1.
 ///
 /// # Errors
 /// What was asked for cannot be had here: what is missing, and what to do.
-pub async fn make(choice: Choice, nodes: u64, seed: u64) -> Result<Made> {
-    make_on(&Host::here(), choice, nodes, seed).await
+pub async fn create(choice: NetworkKind, nodes: u64, seed: u64) -> Result<CreatedNetwork> {
+    create_on(&Host::here(), choice, nodes, seed).await
 }
 
-async fn make_on(host: &Host, choice: Choice, nodes: u64, seed: u64) -> Result<Made> {
+async fn create_on(host: &Host, choice: NetworkKind, nodes: u64, seed: u64) -> Result<CreatedNetwork> {
     let refused = match choice {
-        Choice::Proxies => None,
-        Choice::Auto | Choice::Namespaces => match Namespaces::start(host, nodes, seed) {
-            Ok(namespaces) => return Ok(Made { fabric: Arc::new(namespaces), instead_because: None }),
+        NetworkKind::Proxies => None,
+        NetworkKind::Auto | NetworkKind::Namespaces => match Namespaces::start(host, nodes, seed) {
+            Ok(namespaces) => return Ok(CreatedNetwork { network: Arc::new(namespaces), fallback_reason: None }),
             Err(refused) => Some(refused),
         },
     };
-    if let (Choice::Namespaces, Some(refused)) = (choice, &refused) {
+    if let (NetworkKind::Namespaces, Some(refused)) = (choice, &refused) {
         bail!("no network of namespaces: {refused:#}; or take `--network proxies`, a weaker network");
     }
-    let fabric = Arc::new(LoopbackProxies::start(nodes, seed).await?);
-    Ok(Made { fabric, instead_because: refused.map(|refused| format!("{refused:#}")) })
+    let network = Arc::new(LoopbackProxies::start(nodes, seed).await?);
+    Ok(CreatedNetwork { network, fallback_reason: refused.map(|refused| format!("{refused:#}")) })
 }
 
 #[cfg(test)]
@@ -237,22 +237,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_carried_meanwhile_is_a_difference() {
-        let earlier = Carried { passed_bytes: 5, held_bytes: 1, ..Carried::default() };
-        let now = Carried { passed_bytes: 9, held_bytes: 1, resets: 2, ..Carried::default() };
-        assert_eq!(now.since(&earlier), Carried { passed_bytes: 4, resets: 2, ..Carried::default() });
+    fn since_subtracts_an_earlier_sample() {
+        let earlier = LinkStats { passed_bytes: 5, held_bytes: 1, ..LinkStats::default() };
+        let now = LinkStats { passed_bytes: 9, held_bytes: 1, resets: 2, ..LinkStats::default() };
+        assert_eq!(now.since(&earlier), LinkStats { passed_bytes: 4, resets: 2, ..LinkStats::default() });
         assert_eq!(Link::between(1, 2).to_string(), "n1→n2");
     }
 
     #[tokio::test]
-    async fn without_the_right_to_namespaces_proxies_step_in_and_say_why_unless_that_was_ruled_out() {
+    async fn auto_falls_back_to_proxies_without_root() {
         let host = Host { is_root: false, ..Host::here() };
-        let made = make_on(&host, Choice::Auto, 3, 1).await.unwrap();
-        assert_eq!(made.fabric.name(), "loopback proxies");
-        assert!(made.instead_because.unwrap().contains("need root"));
-        let refused = make_on(&host, Choice::Namespaces, 3, 1).await.err().unwrap().to_string();
+        let created = create_on(&host, NetworkKind::Auto, 3, 1).await.unwrap();
+        assert_eq!(created.network.name(), "loopback proxies");
+        assert!(created.fallback_reason.unwrap().contains("need root"));
+        let refused = create_on(&host, NetworkKind::Namespaces, 3, 1).await.err().unwrap().to_string();
         assert!(refused.contains("need root") && refused.contains("--network proxies"), "{refused}");
-        let made = make_on(&host, Choice::Proxies, 3, 1).await.unwrap();
-        assert_eq!(made.instead_because, None, "that is what was asked for");
+        let created = create_on(&host, NetworkKind::Proxies, 3, 1).await.unwrap();
+        assert_eq!(created.fallback_reason, None, "that is what was asked for");
     }
 }

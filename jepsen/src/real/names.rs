@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_name_is_offered() {
+    fn closest_name_is_suggested() {
         let text = unknown("fault", "kil", ["partition", "kill"].into_iter());
         assert_eq!(text, "unknown fault \"kil\", did you mean kill? There are: partition, kill");
     }

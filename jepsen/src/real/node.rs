@@ -1,12 +1,12 @@
 //! One real node: its place on disk, its process if it runs, what it says of itself.
 //!
 //! **Invariant.** No process outlives this. One that ended although nobody ended it, or that promised nothing more, is
-//! noted as a [`Downfall`], whoever starts it again.
+//! noted as a [`Crash`], whoever starts it again.
 
 use super::{
-    directory::ProcessName,
-    fabric::{Addresses, Fabric},
-    seats::{Seat, Seats},
+    directory::ProcessIdentity,
+    fabric::{Addresses, Network},
+    seats::{FaultLock, FaultLocks},
     shim::{Preload, Shim},
 };
 use anyhow::{Context, Result};
@@ -31,13 +31,13 @@ use tonic::transport::{Channel, Endpoint};
 /// Where the shim of a node has its files, beside its data.
 pub const SHIM: &str = "shim";
 
-const LOOK_EVERY: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// What it writes into its log when it promises nothing more.
 const POISONED: &str = "the journal is poisoned";
 
 /// What a node that is well never needs to answer its readiness.
-const READY_ANSWER_MAX: Duration = Duration::from_secs(2);
+const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a node is, as its process shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,32 +47,36 @@ pub enum Readiness {
     /// It runs and does not serve; the reason it gives.
     NotReady(String),
     /// Its process ended; its last sentence.
-    Ended(String),
+    Exited(String),
 }
 
 /// A process that ended although nobody ended it, or promised nothing more until it was started again.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Downfall {
+pub struct Crash {
     /// Whose.
     pub node: u64,
     /// How it ended, and its last words.
     pub how: String,
     /// What was done to it since its last start that lets it; `None` = nothing does.
-    pub excuse: Option<String>,
+    pub expected_because: Option<String>,
 }
 
-impl Downfall {
+impl Crash {
     /// For people.
     #[must_use]
-    pub fn sentence(&self) -> String {
-        let excuse = self.excuse.as_ref().map(|excuse| format!("; as it may: {excuse}")).unwrap_or_default();
-        format!("n{} {}{excuse}", self.node, self.how)
+    pub fn describe(&self) -> String {
+        let expected_because = self
+            .expected_because
+            .as_ref()
+            .map(|expected_because| format!("; as it may: {expected_because}"))
+            .unwrap_or_default();
+        format!("n{} {}{expected_because}", self.node, self.how)
     }
 }
 
 /// Whether a node takes part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum MemberState {
     /// Its machine waits to be let in.
     Waiting,
     /// It takes part.
@@ -90,20 +94,20 @@ pub struct Node {
     /// Where it listens and is found.
     pub addresses: Addresses,
     directory: PathBuf,
-    standing: Standing,
+    member_state: MemberState,
     /// Whom it asks to be let in; nobody = it is a founder.
-    asks: Vec<SocketAddr>,
+    seeds: Vec<SocketAddr>,
     child: Option<Child>,
     is_paused: bool,
     is_held_down: bool,
-    seats: Seats,
+    fault_locks: FaultLocks,
     /// What was done to it since its last start that lets it end by itself.
-    excuses: BTreeSet<&'static str>,
+    exit_causes: BTreeSet<&'static str>,
     /// What was done to its disk since it went down.
-    spoiled: Option<&'static str>,
-    downfalls: Vec<Downfall>,
+    corruption: Option<&'static str>,
+    crashes: Vec<Crash>,
     /// Whether one of them is of its present process.
-    is_fallen: bool,
+    is_crash_recorded: bool,
     /// How long its log was when it was last started.
     log_bytes: usize,
     shim: Result<Shim, String>,
@@ -124,16 +128,16 @@ impl Node {
             number,
             addresses,
             directory,
-            standing: Standing::Member,
-            asks: Vec::new(),
+            member_state: MemberState::Member,
+            seeds: Vec::new(),
             child: None,
             is_paused: false,
             is_held_down: false,
-            seats: Seats::default(),
-            excuses: BTreeSet::new(),
-            spoiled: None,
-            downfalls: Vec::new(),
-            is_fallen: false,
+            fault_locks: FaultLocks::default(),
+            exit_causes: BTreeSet::new(),
+            corruption: None,
+            crashes: Vec::new(),
+            is_crash_recorded: false,
             log_bytes: 0,
             shim,
             admin,
@@ -141,19 +145,19 @@ impl Node {
     }
 
     /// It waits until it is started, and then asks these nodes to be let in.
-    pub fn wait_for(&mut self, asks: Vec<SocketAddr>) {
-        (self.standing, self.asks) = (Standing::Waiting, asks);
+    pub fn join_via(&mut self, seeds: Vec<SocketAddr>) {
+        (self.member_state, self.seeds) = (MemberState::Waiting, seeds);
     }
 
     /// Whether it takes part.
     #[must_use]
-    pub fn standing(&self) -> Standing {
-        self.standing
+    pub fn member_state(&self) -> MemberState {
+        self.member_state
     }
 
     /// From now on it takes part, or never again.
-    pub fn set_standing(&mut self, standing: Standing) {
-        self.standing = standing;
+    pub fn set_member_state(&mut self, member_state: MemberState) {
+        self.member_state = member_state;
     }
 
     /// Has it started with the shim from now on, if there is one.
@@ -184,29 +188,29 @@ impl Node {
     ///
     /// # Errors
     /// That sentence.
-    pub fn is_free(&self, seat: Seat) -> Result<(), String> {
-        self.seats.is_free(seat).map_err(|taken| format!("n{}'s {taken}", self.number))
+    pub fn check_fault_lock(&self, fault: FaultLock) -> Result<(), String> {
+        self.fault_locks.check_free(fault).map_err(|taken| format!("n{}'s {taken}", self.number))
     }
 
     /// Takes what is free.
-    pub fn take(&mut self, seat: Seat) {
-        self.seats.take(seat);
-        self.excuses.extend(seat.excuse());
+    pub fn lock_fault(&mut self, fault: FaultLock) {
+        self.fault_locks.acquire(fault);
+        self.exit_causes.extend(fault.exit_cause());
     }
 
     /// Gives it back.
-    pub fn release(&mut self, seat: Seat) {
-        self.seats.release(seat);
+    pub fn unlock_fault(&mut self, fault: FaultLock) {
+        self.fault_locks.release(fault);
     }
 
     /// Something was done to what it has on disk while it was down: once started, it may end for that.
-    pub fn excuse(&mut self, reason: &'static str) {
-        self.spoiled = Some(reason);
+    pub fn expect_exit(&mut self, reason: &'static str) {
+        self.corruption = Some(reason);
     }
 
     /// Ends whatever its shim does wrong, whoever wanted it.
     pub fn heal_shim(&mut self) -> Result<()> {
-        self.seats.clear();
+        self.fault_locks.clear();
         self.shim.as_ref().map_or(Ok(()), Shim::heal)
     }
 
@@ -224,7 +228,7 @@ impl Node {
             "[node]\n{}data = \"{}\"\nlisten_client = \"{listen_client}\"\nlisten_peer = \"{listen_peer}\"\n\
              listen_admin = \"{listen_admin}\"\ninsecure = {}\n\n{rest}",
             // Who is let in is given its number, and must say itself where it is found.
-            match self.asks.is_empty() {
+            match self.seeds.is_empty() {
                 true => format!("id = {}\n", self.number),
                 false => format!("advertise_client = \"{client}\"\nadvertise_peer = \"{peer}\"\n"),
             },
@@ -235,116 +239,116 @@ impl Node {
     }
 
     /// Starts its process and gives its name; `None` = it ended at once, which is noted.
-    pub fn start(&mut self, fabric: &dyn Fabric, kvd: &Path) -> Result<Option<ProcessName>> {
+    pub fn start(&mut self, network: &dyn Network, kvd: &Path) -> Result<Option<ProcessIdentity>> {
         assert!(self.child.is_none(), "a node has one process");
         let log = File::options().create(true).append(true).open(self.log())?;
         self.log_bytes = usize::try_from(log.metadata()?.len())?;
-        let mut command = fabric.command(self.number, kvd);
+        let mut command = network.command(self.number, kvd);
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KV__")) {
             command.env_remove(name);
         }
         command.arg("--config").arg(self.directory.join("node.toml"));
-        command.args(self.asks.iter().flat_map(|asks| ["--join".to_owned(), asks.to_string()]));
+        command.args(self.seeds.iter().flat_map(|seeds| ["--join".to_owned(), seeds.to_string()]));
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         if let Ok(shim) = &self.shim {
-            shim.dress(&mut command)?;
+            shim.apply_to(&mut command)?;
         }
         let child = command.spawn().with_context(|| format!("{} cannot be started", kvd.display()))?;
-        fabric.started(self.number, child.id());
-        let name = ProcessName::of(child.id());
+        network.started(self.number, child.id());
+        let name = ProcessIdentity::of(child.id());
         self.child = Some(child);
         self.is_paused = false;
-        self.is_fallen = false;
-        self.excuses = self.seats.excuses().chain(self.spoiled.take()).collect();
-        self.look()?;
+        self.is_crash_recorded = false;
+        self.exit_causes = self.fault_locks.exit_causes().chain(self.corruption.take()).collect();
+        self.check_exit()?;
         Ok(name)
     }
 
     /// Ends its process as a crash would, and sees that it is gone. `false` = it did not run.
     pub fn kill(&mut self) -> Result<bool> {
-        let is_struck = self.strike()?;
-        self.bury()?;
-        Ok(is_struck)
+        let was_running = self.send_kill()?;
+        self.reap()?;
+        Ok(was_running)
     }
 
     /// Ends its process as a crash would, without waiting until it is gone. `false` = it did not run.
-    pub fn strike(&mut self) -> Result<bool> {
-        self.look()?;
+    pub fn send_kill(&mut self) -> Result<bool> {
+        self.check_exit()?;
         let Some(child) = &mut self.child else { return Ok(false) };
         child.kill()?;
         Ok(true)
     }
 
     /// Waits until the process that was struck is gone.
-    pub fn bury(&mut self) -> Result<()> {
+    pub fn reap(&mut self) -> Result<()> {
         let Some(mut child) = self.child.take() else { return Ok(()) };
         self.is_paused = false;
         let status = child.wait()?;
         if status.signal() != Some(Signal::KILL.as_raw()) {
-            self.ended(status);
-        } else if let Some(line) = self.said(POISONED).filter(|_| !self.is_fallen) {
+            self.record_exit(status);
+        } else if let Some(line) = self.find_log_line(POISONED).filter(|_| !self.is_crash_recorded) {
             // Nobody had asked it yet.
-            self.fell(format!("promised nothing more when it was killed: {line}"));
+            self.record_crash(format!("promised nothing more when it was killed: {line}"));
         }
         Ok(())
     }
 
     /// Ends its process as an operator would, who has only so much patience. `false` = that ended first: it was killed.
-    pub async fn stop_in_order(&mut self, patience: Duration) -> Result<bool> {
-        self.look()?;
+    pub async fn stop_gracefully(&mut self, time_limit: Duration) -> Result<bool> {
+        self.check_exit()?;
         let Some(child) = self.child.as_mut() else { return Ok(true) };
         kill_process(Pid::from_child(child), Signal::TERM)?;
-        let until = Instant::now() + patience;
+        let until = Instant::now() + time_limit;
         while Instant::now() < until {
             if let Some(status) = child.try_wait()? {
                 self.child = None;
                 if !status.success() {
-                    self.ended(status);
+                    self.record_exit(status);
                 }
                 return Ok(true);
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         self.kill().map(|_| false)
     }
 
     /// Notes its process if it ended and nobody ended it.
-    pub fn look(&mut self) -> Result<()> {
+    pub fn check_exit(&mut self) -> Result<()> {
         let Some(child) = &mut self.child else { return Ok(()) };
         if let Some(status) = child.try_wait()? {
             self.child = None;
             self.is_paused = false;
-            self.ended(status);
+            self.record_exit(status);
         }
         Ok(())
     }
 
-    fn ended(&mut self, status: ExitStatus) {
-        let how = format!("ended by itself ({status}): {}", self.last_words());
+    fn record_exit(&mut self, status: ExitStatus) {
+        let how = format!("ended by itself ({status}): {}", self.last_message());
         // Whatever was done to it lets it end with a sentence, not crash.
         match status.signal() {
-            Some(_) => self.accuse(how),
-            None => self.fell(how),
+            Some(_) => self.record_violation(how),
+            None => self.record_crash(how),
         }
     }
 
     /// Notes something that nothing lets it do.
-    pub fn accuse(&mut self, how: String) {
-        self.is_fallen = true;
-        self.downfalls.push(Downfall { node: self.number, how, excuse: None });
+    pub fn record_violation(&mut self, how: String) {
+        self.is_crash_recorded = true;
+        self.crashes.push(Crash { node: self.number, how, expected_because: None });
     }
 
-    fn fell(&mut self, how: String) {
-        let excuses: Vec<&str> = self.excuses.iter().copied().collect();
-        let excuse = (!excuses.is_empty()).then(|| excuses.join(", "));
-        self.is_fallen = true;
-        self.downfalls.push(Downfall { node: self.number, how, excuse });
+    fn record_crash(&mut self, how: String) {
+        let exit_causes: Vec<&str> = self.exit_causes.iter().copied().collect();
+        let expected_because = (!exit_causes.is_empty()).then(|| exit_causes.join(", "));
+        self.is_crash_recorded = true;
+        self.crashes.push(Crash { node: self.number, how, expected_because });
     }
 
     /// How its processes fell, so far.
     #[must_use]
-    pub fn downfalls(&self) -> &[Downfall] {
-        &self.downfalls
+    pub fn crashes(&self) -> &[Crash] {
+        &self.crashes
     }
 
     /// A fault wants it to stay down, or no longer.
@@ -369,7 +373,7 @@ impl Node {
     /// Whether its process is there.
     #[must_use]
     pub fn is_running(&self) -> bool {
-        self.child.as_ref().is_some_and(|child| ProcessName::of(child.id()).is_some())
+        self.child.as_ref().is_some_and(|child| ProcessIdentity::of(child.id()).is_some())
     }
 
     /// Whether its time stands still.
@@ -379,14 +383,14 @@ impl Node {
     }
 
     /// Waits until it serves or ends, at most this long.
-    pub async fn readiness(&mut self, patience: Duration) -> Readiness {
-        let until = Instant::now() + patience;
+    pub async fn readiness(&mut self, time_limit: Duration) -> Readiness {
+        let until = Instant::now() + time_limit;
         loop {
             if !self.is_running() {
-                return Readiness::Ended(self.last_words());
+                return Readiness::Exited(self.last_message());
             }
-            let answer = http_get(self.addresses.listen_admin, "/readyz").await;
-            let why = match answer {
+            let response = http_get(self.addresses.listen_admin, "/readyz").await;
+            let why = match response {
                 Some((200, _)) => return Readiness::Ready,
                 Some((_, why)) => why,
                 None => "it does not answer".to_owned(),
@@ -394,7 +398,7 @@ impl Node {
             if Instant::now() >= until {
                 return Readiness::NotReady(why);
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -402,16 +406,16 @@ impl Node {
     pub async fn is_poisoned(&mut self) -> bool {
         match self.readiness(Duration::ZERO).await {
             Readiness::NotReady(why) if why.contains("poisoned") => {
-                self.fell(format!("promises nothing more: {}", why.trim()));
+                self.record_crash(format!("promises nothing more: {}", why.trim()));
                 true
             }
-            Readiness::NotReady(_) | Readiness::Ready | Readiness::Ended(_) => false,
+            Readiness::NotReady(_) | Readiness::Ready | Readiness::Exited(_) => false,
         }
     }
 
     /// Asks it how it is, without waiting for this borrow.
     #[must_use]
-    pub fn asking(&self) -> AdminClient<Channel> {
+    pub fn admin_client(&self) -> AdminClient<Channel> {
         self.admin.clone()
     }
 
@@ -421,10 +425,10 @@ impl Node {
 
     /// The sentence it ended with, or its last line, since it was last started.
     #[must_use]
-    pub fn last_words(&self) -> String {
+    pub fn last_message(&self) -> String {
         let log = self.log_since_start();
-        let words = log.lines().rev().find(|line| line.starts_with("kvd: "));
-        words.or_else(|| log.lines().last()).unwrap_or("it said nothing").to_owned()
+        let text = log.lines().rev().find(|line| line.starts_with("kvd: "));
+        text.or_else(|| log.lines().last()).unwrap_or("it said nothing").to_owned()
     }
 
     fn log_since_start(&self) -> String {
@@ -434,8 +438,8 @@ impl Node {
 
     /// The first line with these words since it was last started.
     #[must_use]
-    pub fn said(&self, words: &str) -> Option<String> {
-        self.log_since_start().lines().find(|line| line.contains(words)).map(str::to_owned)
+    pub fn find_log_line(&self, text: &str) -> Option<String> {
+        self.log_since_start().lines().find(|line| line.contains(text)).map(str::to_owned)
     }
 
     /// Lines of its log that no node should ever write.
@@ -455,9 +459,9 @@ impl Drop for Node {
 }
 
 /// Asks a node how it is; `None` = it does not say in time.
-pub async fn status(mut admin: AdminClient<Channel>, patience: Duration) -> Option<NodeStatusReply> {
-    let answer = timeout(patience, admin.node_status(NodeStatusRequest {})).await.ok()?;
-    answer.ok().map(tonic::Response::into_inner)
+pub async fn status(mut admin: AdminClient<Channel>, time_limit: Duration) -> Option<NodeStatusReply> {
+    let response = timeout(time_limit, admin.node_status(NodeStatusRequest {})).await.ok()?;
+    response.ok().map(tonic::Response::into_inner)
 }
 
 /// One HTTP request; `None` = nobody answers.
@@ -466,13 +470,13 @@ async fn http_get(address: SocketAddr, page: &str) -> Option<(u16, String)> {
         let mut stream = TcpStream::connect(address).await.ok()?;
         let request = format!("GET {page} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.ok()?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.ok()?;
-        let answer = String::from_utf8_lossy(&answer).into_owned();
-        let status = answer.split(' ').nth(1)?.parse().ok()?;
-        Some((status, answer.split_once("\r\n\r\n")?.1.to_owned()))
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.ok()?;
+        let response = String::from_utf8_lossy(&response).into_owned();
+        let status = response.split(' ').nth(1)?.parse().ok()?;
+        Some((status, response.split_once("\r\n\r\n")?.1.to_owned()))
     };
-    timeout(READY_ANSWER_MAX, exchange).await.ok()?
+    timeout(READY_TIMEOUT, exchange).await.ok()?
 }
 
 #[cfg(test)]

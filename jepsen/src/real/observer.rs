@@ -1,6 +1,6 @@
 //! Who leads which shard, from when on: asked of every node, again and again.
 //!
-//! **Invariant.** Asking never waits for a node that keeps silent longer than `ANSWER_MAX`, and never delays a fault.
+//! **Invariant.** Asking never waits for a node that keeps silent longer than `STATUS_TIMEOUT`, and never delays a fault.
 
 use super::node::status;
 use kvorum_api::proto::{NodeStatusReply, admin_client::AdminClient};
@@ -17,14 +17,14 @@ use tokio::{
 use tonic::transport::Channel;
 
 /// Between two rounds.
-const ROUND: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long one node may take to answer.
-const ANSWER_MAX: Duration = Duration::from_millis(400);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// A shard of a keyspace of data got a leader.
 #[derive(Clone, Debug)]
-pub struct Change {
+pub struct LeaderChange {
     /// When it was seen.
     pub at: Instant,
     /// The shard.
@@ -36,15 +36,15 @@ pub struct Change {
 }
 
 #[derive(Default)]
-struct Seen {
+struct Observations {
     leaders: BTreeMap<u64, (u64, u64)>,
-    changes: Vec<Change>,
-    hashes: BTreeSet<Hash>,
+    changes: Vec<LeaderChange>,
+    hashes: BTreeSet<ReplicaHash>,
 }
 
 /// A replica's rolling hash at one position.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Hash {
+pub struct ReplicaHash {
     /// The shard.
     pub shard: u64,
     /// How far the replica has applied.
@@ -58,7 +58,7 @@ pub struct Hash {
 /// Looks at nodes until dropped. Cheap to clone.
 #[derive(Clone)]
 pub struct Observer {
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<Observations>>,
     _rounds: Arc<JoinSet<()>>,
 }
 
@@ -66,10 +66,10 @@ impl Observer {
     /// Begins.
     #[must_use]
     pub fn start(nodes: Vec<AdminClient<Channel>>) -> Self {
-        let seen = Arc::new(Mutex::new(Seen::default()));
+        let seen = Arc::new(Mutex::new(Observations::default()));
         let mut rounds = JoinSet::new();
         for node in nodes {
-            rounds.spawn(look(node, seen.clone()));
+            rounds.spawn(poll(node, seen.clone()));
         }
         Observer { seen, _rounds: Arc::new(rounds) }
     }
@@ -82,34 +82,34 @@ impl Observer {
 
     /// Changes of leadership seen since a moment.
     #[must_use]
-    pub fn changes_since(&self, moment: Instant) -> Vec<Change> {
+    pub fn changes_since(&self, moment: Instant) -> Vec<LeaderChange> {
         self.seen.lock().changes.iter().filter(|change| change.at >= moment).cloned().collect()
     }
 
     /// Every hash seen so far.
     #[must_use]
-    pub fn hashes(&self) -> Vec<Hash> {
+    pub fn hashes(&self) -> Vec<ReplicaHash> {
         self.seen.lock().hashes.iter().cloned().collect()
     }
 }
 
-async fn look(node: AdminClient<Channel>, seen: Arc<Mutex<Seen>>) {
-    let mut rounds = interval(ROUND);
+async fn poll(node: AdminClient<Channel>, seen: Arc<Mutex<Observations>>) {
+    let mut rounds = interval(POLL_INTERVAL);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         rounds.tick().await;
-        if let Some(status) = status(node.clone(), ANSWER_MAX).await {
-            seen.lock().take(&status, Instant::now());
+        if let Some(status) = status(node.clone(), STATUS_TIMEOUT).await {
+            seen.lock().record(&status, Instant::now());
         }
     }
 }
 
-impl Seen {
+impl Observations {
     /// A higher term decides who leads.
-    fn take(&mut self, status: &NodeStatusReply, at: Instant) {
+    fn record(&mut self, status: &NodeStatusReply, at: Instant) {
         for replica in status.replicas.iter().filter(|replica| replica.shard != 0) {
             if !replica.rolling_hash.is_empty() && !replica.installing {
-                self.hashes.insert(Hash {
+                self.hashes.insert(ReplicaHash {
                     shard: replica.shard,
                     applied_index: replica.applied_index,
                     node: status.node,
@@ -122,7 +122,7 @@ impl Seen {
             let (term, _) = self.leaders.get(&replica.shard).copied().unwrap_or_default();
             if replica.term > term {
                 self.leaders.insert(replica.shard, (replica.term, status.node));
-                self.changes.push(Change { at, shard: replica.shard, node: status.node, term: replica.term });
+                self.changes.push(LeaderChange { at, shard: replica.shard, node: status.node, term: replica.term });
             }
         }
     }
@@ -134,15 +134,15 @@ mod tests {
     use kvorum_api::proto::ReplicaStatus;
 
     #[test]
-    fn a_deposed_leader_that_does_not_know_it_counts_no_more() {
-        let says = |node, term| NodeStatusReply {
+    fn stale_leader_with_lower_term_is_ignored() {
+        let leader_status = |node, term| NodeStatusReply {
             node,
             replicas: vec![ReplicaStatus { shard: 1, role: "leader".to_owned(), term, ..ReplicaStatus::default() }],
             ..NodeStatusReply::default()
         };
-        let mut seen = Seen::default();
+        let mut seen = Observations::default();
         for (node, term) in [(1, 4), (2, 5), (1, 4), (2, 5)] {
-            seen.take(&says(node, term), Instant::now());
+            seen.record(&leader_status(node, term), Instant::now());
         }
         assert_eq!(seen.leaders[&1], (5, 2));
         assert_eq!(seen.changes.len(), 2);

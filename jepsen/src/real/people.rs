@@ -5,7 +5,7 @@
 
 use super::{
     cluster::Cluster,
-    node::{Standing, status},
+    node::{MemberState, status},
 };
 use kvorum_api::proto::{
     ChangeNodeRequest, ListNodesRequest, ListOperatorsRequest, MoveReplicaRequest, NodeDescription, NodeStatusReply,
@@ -16,41 +16,41 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status, transport::Channel};
 
 /// How long one node may take to answer.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const NODE_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
 /// What each gets at least, also when the patience has ended: longer than the metadata takes to say that it cannot
 /// decide.
-const ANSWER_MIN: Duration = Duration::from_secs(1);
+const NODE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// Between two attempts.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// So many nodes vote on the metadata where there are as many.
 const METADATA_VOTERS: usize = 3;
 
 /// For how long nothing must be under way before it counts as over.
-const CALM: Duration = Duration::from_secs(3);
+const QUIET_PERIOD: Duration = Duration::from_secs(3);
 
 /// Asks nodes in turn until one answers.
 ///
 /// # Errors
 /// The refusal, or what the last of them said when the patience ended.
-pub async fn ask<T, F>(
+pub async fn call<T, F>(
     cluster: &Cluster,
-    patience: Duration,
-    question: impl Fn(AdminClient<Channel>) -> F,
+    time_limit: Duration,
+    send: impl Fn(AdminClient<Channel>) -> F,
 ) -> Result<T, String>
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
-    let until = Instant::now() + patience;
+    let until = Instant::now() + time_limit;
     let mut last = "no node runs".to_owned();
     loop {
         for node in cluster.nodes.iter().filter(|node| node.is_running() && !node.is_paused()) {
             // A pass over nodes that keep silent must not outlast the patience many times over.
             let left = until.saturating_duration_since(Instant::now());
-            match timeout(left.clamp(ANSWER_MIN, ANSWER_MAX), question(node.asking())).await {
-                Ok(Ok(answer)) => return Ok(answer.into_inner()),
+            match timeout(left.clamp(NODE_TIMEOUT_MIN, NODE_TIMEOUT_MAX), send(node.admin_client())).await {
+                Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) if is_final(status.code()) => return Err(status.message().to_owned()),
                 Ok(Err(status)) => last = format!("n{}: {}", node.number, status.message()),
                 Err(_) => last = format!("n{} does not answer", node.number),
@@ -59,7 +59,7 @@ where
         if Instant::now() >= until {
             return Err(last);
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -71,16 +71,16 @@ fn is_final(code: Code) -> bool {
 ///
 /// # Errors
 /// The refusal, or why nobody could say.
-pub async fn change_node(cluster: &Cluster, node: u64, state: &str, patience: Duration) -> Result<(), String> {
+pub async fn change_node(cluster: &Cluster, node: u64, state: &str, time_limit: Duration) -> Result<(), String> {
     let request = ChangeNodeRequest { node, state: state.to_owned(), dry_run: false };
-    let changed = ask(cluster, patience, |mut admin| {
+    let changed = call(cluster, time_limit, |mut admin| {
         let request = request.clone();
         async move { admin.change_node(request).await }
     });
     match changed.await {
         // Asked before, and nobody had heard the answer.
         Err(why) if state == "forgotten" && why.contains("it was forgotten") => Ok(()),
-        answered => answered.map(drop),
+        result => result.map(drop),
     }
 }
 
@@ -88,12 +88,17 @@ pub async fn change_node(cluster: &Cluster, node: u64, state: &str, patience: Du
 ///
 /// # Errors
 /// The last refusal.
-pub async fn insist(cluster: &Cluster, node: u64, state: &str, patience: Duration) -> Result<(), String> {
-    let until = Instant::now() + patience;
+pub async fn change_node_with_retry(
+    cluster: &Cluster,
+    node: u64,
+    state: &str,
+    time_limit: Duration,
+) -> Result<(), String> {
+    let until = Instant::now() + time_limit;
     loop {
-        match change_node(cluster, node, state, ANSWER_MAX).await {
-            Err(_) if Instant::now() < until => sleep(5 * PAUSE).await,
-            answered => return answered,
+        match change_node(cluster, node, state, NODE_TIMEOUT_MAX).await {
+            Err(_) if Instant::now() < until => sleep(5 * RETRY_INTERVAL).await,
+            result => return result,
         }
     }
 }
@@ -104,7 +109,7 @@ pub async fn insist(cluster: &Cluster, node: u64, state: &str, patience: Duratio
 /// As [`change_node`].
 pub async fn move_replica(cluster: &Cluster, shard: u64, (from, to): (u64, u64)) -> Result<u64, String> {
     let request = MoveReplicaRequest { shard, from_node: from, to_node: to, dry_run: false };
-    let reply = ask(cluster, ANSWER_MAX, |mut admin| async move { admin.move_replica(request).await }).await?;
+    let reply = call(cluster, NODE_TIMEOUT_MAX, |mut admin| async move { admin.move_replica(request).await }).await?;
     Ok(reply.operator.map_or(0, |operator| operator.id))
 }
 
@@ -114,7 +119,8 @@ pub async fn move_replica(cluster: &Cluster, shard: u64, (from, to): (u64, u64))
 /// As [`change_node`].
 pub async fn transfer_leader(cluster: &Cluster, shard: u64, to: u64) -> Result<u64, String> {
     let request = TransferLeaderRequest { shard, to_node: to, dry_run: false };
-    let reply = ask(cluster, ANSWER_MAX, |mut admin| async move { admin.transfer_leader(request).await }).await?;
+    let reply =
+        call(cluster, NODE_TIMEOUT_MAX, |mut admin| async move { admin.transfer_leader(request).await }).await?;
     Ok(reply.operator.map_or(0, |operator| operator.id))
 }
 
@@ -125,10 +131,10 @@ pub async fn transfer_leader(cluster: &Cluster, shard: u64, to: u64) -> Result<u
 pub async fn operators(
     cluster: &Cluster,
     ids: Vec<u64>,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Result<Vec<OperatorDescription>, String> {
     let request = ListOperatorsRequest { ids, ..ListOperatorsRequest::default() };
-    let reply = ask(cluster, patience, |mut admin| {
+    let reply = call(cluster, time_limit, |mut admin| {
         let request = request.clone();
         async move { admin.list_operators(request).await }
     });
@@ -139,9 +145,9 @@ pub async fn operators(
 ///
 /// # Errors
 /// As [`change_node`].
-pub async fn all_operators(cluster: &Cluster, patience: Duration) -> Result<Vec<OperatorDescription>, String> {
+pub async fn all_operators(cluster: &Cluster, time_limit: Duration) -> Result<Vec<OperatorDescription>, String> {
     let request = ListOperatorsRequest { all: true, ..ListOperatorsRequest::default() };
-    let reply = ask(cluster, patience, |mut admin| {
+    let reply = call(cluster, time_limit, |mut admin| {
         let request = request.clone();
         async move { admin.list_operators(request).await }
     });
@@ -150,16 +156,16 @@ pub async fn all_operators(cluster: &Cluster, patience: Duration) -> Result<Vec<
 
 /// What a node says of itself.
 pub async fn status_of(cluster: &Cluster, node: u64) -> Option<NodeStatusReply> {
-    let asking = cluster.nodes.iter().find(|known| known.number == node)?.asking();
-    status(asking, ANSWER_MAX).await
+    let admin = cluster.nodes.iter().find(|known| known.number == node)?.admin_client();
+    status(admin, NODE_TIMEOUT_MAX).await
 }
 
 /// Refuses while a node is listed that is gone for good: another one must not go yet.
 ///
 /// # Errors
 /// `the cluster has not got over n2 yet`.
-pub async fn has_got_over_its_lost(cluster: &Cluster, patience: Duration) -> Result<(), String> {
-    let listed = listed(cluster, patience).await?;
+pub async fn check_lost_nodes_removed(cluster: &Cluster, time_limit: Duration) -> Result<(), String> {
+    let listed = listed(cluster, time_limit).await?;
     match listed.iter().find(|node| is_gone(cluster, node.id)) {
         Some(node) => Err(format!("the cluster has not got over n{} yet", node.id)),
         None => Ok(()),
@@ -170,21 +176,21 @@ pub async fn has_got_over_its_lost(cluster: &Cluster, patience: Duration) -> Res
 ///
 /// # Errors
 /// `n4 is not let in yet`.
-pub async fn has_let_in_all(cluster: &Cluster, patience: Duration) -> Result<(), String> {
-    let listed = listed(cluster, patience).await?;
+pub async fn check_all_joined(cluster: &Cluster, time_limit: Duration) -> Result<(), String> {
+    let listed = listed(cluster, time_limit).await?;
     match cluster.members().into_iter().find(|member| listed.iter().all(|node| node.id != *member)) {
         Some(node) => Err(format!("n{node} is not let in yet")),
         None => Ok(()),
     }
 }
 
-async fn listed(cluster: &Cluster, patience: Duration) -> Result<Vec<NodeDescription>, String> {
-    let reply = ask(cluster, patience, |mut admin| async move { admin.list_nodes(ListNodesRequest {}).await });
+async fn listed(cluster: &Cluster, time_limit: Duration) -> Result<Vec<NodeDescription>, String> {
+    let reply = call(cluster, time_limit, |mut admin| async move { admin.list_nodes(ListNodesRequest {}).await });
     Ok(reply.await?.nodes)
 }
 
 fn is_gone(cluster: &Cluster, node: u64) -> bool {
-    cluster.nodes.iter().any(|known| known.number == node && known.standing() == Standing::Gone)
+    cluster.nodes.iter().any(|known| known.number == node && known.member_state() == MemberState::Gone)
 }
 
 /// Waits until every node that takes part is active and well, none that is gone is listed, every shard has its
@@ -192,35 +198,35 @@ fn is_gone(cluster: &Cluster, node: u64) -> bool {
 ///
 /// # Errors
 /// What still is when the patience ends.
-pub async fn until_settled(cluster: &Cluster, patience: Duration) -> Result<(), String> {
-    let until = Instant::now() + patience;
-    let mut calm_since = None;
+pub async fn until_settled(cluster: &Cluster, time_limit: Duration) -> Result<(), String> {
+    let until = Instant::now() + time_limit;
+    let mut quiet_since = None;
     loop {
         let open = unsettled(cluster).await;
         match &open {
             None => {
-                let since = *calm_since.get_or_insert_with(Instant::now);
-                if since.elapsed() >= CALM {
+                let since = *quiet_since.get_or_insert_with(Instant::now);
+                if since.elapsed() >= QUIET_PERIOD {
                     return Ok(());
                 }
             }
-            Some(_) => calm_since = None,
+            Some(_) => quiet_since = None,
         }
         if let Some(open) = open.filter(|_| Instant::now() >= until) {
-            return Err(format!("not settled after {} s: {open}", patience.as_secs()));
+            return Err(format!("not settled after {} s: {open}", time_limit.as_secs()));
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// What is still under way.
 async fn unsettled(cluster: &Cluster) -> Option<String> {
-    match operators(cluster, Vec::new(), ANSWER_MAX).await {
+    match operators(cluster, Vec::new(), NODE_TIMEOUT_MAX).await {
         Ok(open) if open.is_empty() => {}
-        Ok(open) => return Some(open.iter().map(told).collect::<Vec<_>>().join("; ")),
+        Ok(open) => return Some(open.iter().map(describe_operator).collect::<Vec<_>>().join("; ")),
         Err(why) => return Some(why),
     }
-    let listed = match listed(cluster, ANSWER_MAX).await {
+    let listed = match listed(cluster, NODE_TIMEOUT_MAX).await {
         Ok(listed) => listed,
         Err(why) => return Some(why),
     };
@@ -233,16 +239,16 @@ async fn unsettled(cluster: &Cluster) -> Option<String> {
     if voters < METADATA_VOTERS {
         return Some(format!("the metadata has {voters} voters"));
     }
-    if let Err(why) = has_let_in_all(cluster, ANSWER_MAX).await {
+    if let Err(why) = check_all_joined(cluster, NODE_TIMEOUT_MAX).await {
         return Some(why);
     }
     let statuses = cluster.members().into_iter().map(|node| async move { (node, status_of(cluster, node).await) });
     let statuses = futures::future::join_all(statuses).await;
-    statuses.into_iter().find_map(|(node, status)| unwell(node, status.as_ref()))
+    statuses.into_iter().find_map(|(node, status)| health_problem(node, status.as_ref()))
 }
 
 /// What keeps a node from being well, as it says itself.
-fn unwell(node: u64, status: Option<&NodeStatusReply>) -> Option<String> {
+fn health_problem(node: u64, status: Option<&NodeStatusReply>) -> Option<String> {
     let Some(status) = status else { return Some(format!("n{node} does not answer")) };
     let installing = status.replicas.iter().find(|replica| replica.installing);
     let installing = installing.map(|replica| format!("shard {} is being installed", replica.shard));
@@ -253,7 +259,7 @@ fn unwell(node: u64, status: Option<&NodeStatusReply>) -> Option<String> {
 
 /// `operator 7 (move of shard 2) is running: why`.
 #[must_use]
-pub fn told(operator: &OperatorDescription) -> String {
+pub fn describe_operator(operator: &OperatorDescription) -> String {
     let OperatorDescription { id, task, shard, state, .. } = operator;
     let why = [&operator.waits_for, &operator.failure].into_iter().find(|why| !why.is_empty());
     let why = why.map_or_else(String::new, |why| format!(": {why}"));
@@ -264,8 +270,8 @@ pub fn told(operator: &OperatorDescription) -> String {
 ///
 /// # Errors
 /// What it still holds when the patience ends.
-pub async fn until_empty(cluster: &Cluster, node: u64, patience: Duration) -> Result<(), String> {
-    let until = Instant::now() + patience;
+pub async fn until_empty(cluster: &Cluster, node: u64, time_limit: Duration) -> Result<(), String> {
+    let until = Instant::now() + time_limit;
     loop {
         let held = status_of(cluster, node).await.map(|status| status.replicas.len());
         if held == Some(0) {
@@ -273,9 +279,9 @@ pub async fn until_empty(cluster: &Cluster, node: u64, patience: Duration) -> Re
         }
         if Instant::now() >= until {
             let held = held.map_or("it does not answer".to_owned(), |held| format!("it holds {held} replicas"));
-            return Err(format!("n{node} is not empty after {} s: {held}", patience.as_secs()));
+            return Err(format!("n{node} is not empty after {} s: {held}", time_limit.as_secs()));
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -285,16 +291,16 @@ mod tests {
     use kvorum_api::proto::ReplicaStatus;
 
     #[test]
-    fn a_node_is_well_only_if_it_is_ready_and_nothing_is_short_or_on_its_way() {
-        let well = NodeStatusReply { ready: true, ..NodeStatusReply::default() };
-        assert_eq!(unwell(2, Some(&well)), None);
-        let why = |status: &NodeStatusReply| unwell(2, Some(status)).unwrap();
-        assert_eq!(unwell(2, None).unwrap(), "n2 does not answer");
-        assert_eq!(why(&NodeStatusReply { ready: false, ..well.clone() }), "n2: it is not ready");
+    fn node_is_healthy_only_if_ready_and_fully_replicated() {
+        let healthy = NodeStatusReply { ready: true, ..NodeStatusReply::default() };
+        assert_eq!(health_problem(2, Some(&healthy)), None);
+        let why = |status: &NodeStatusReply| health_problem(2, Some(status)).unwrap();
+        assert_eq!(health_problem(2, None).unwrap(), "n2 does not answer");
+        assert_eq!(why(&NodeStatusReply { ready: false, ..healthy.clone() }), "n2: it is not ready");
         let installing = ReplicaStatus { shard: 4, installing: true, ..ReplicaStatus::default() };
-        assert!(why(&NodeStatusReply { replicas: vec![installing], ..well.clone() }).contains("shard 4"));
+        assert!(why(&NodeStatusReply { replicas: vec![installing], ..healthy.clone() }).contains("shard 4"));
         let short = "shard 3 of ordered has 2 of 3 replicas".to_owned();
-        assert!(why(&NodeStatusReply { short: vec![short], ..well.clone() }).contains("2 of 3"));
-        assert!(why(&NodeStatusReply { degraded: vec!["disk_full: so".to_owned()], ..well }).contains("disk_full"));
+        assert!(why(&NodeStatusReply { short: vec![short], ..healthy.clone() }).contains("2 of 3"));
+        assert!(why(&NodeStatusReply { degraded: vec!["disk_full: so".to_owned()], ..healthy }).contains("disk_full"));
     }
 }

@@ -12,7 +12,7 @@
 //! **Invariant.** The same experiment and the same seed give the same schedule. Whom a fault hits may still differ: it
 //! is drawn when it begins, from what is then.
 
-use super::nemesis::Plan;
+use super::nemesis::FaultPlan;
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use std::{ops::RangeInclusive, time::Duration};
 
@@ -34,9 +34,9 @@ pub struct Event {
 
 /// How one fault recurs.
 #[derive(Clone)]
-pub struct Recurring {
+pub struct RecurringFault {
     /// What.
-    pub plan: Plan,
+    pub plan: FaultPlan,
     /// Mean time from an end to the next beginning.
     pub every: Duration,
     /// How long it holds.
@@ -45,16 +45,16 @@ pub struct Recurring {
 
 /// Draws a schedule that ends within `length`. Every fault has at least one event if it fits.
 #[must_use]
-pub fn draw(seed: u64, faults: &[Recurring], length: Duration, may_overlap: bool) -> Vec<Event> {
+pub fn draw(seed: u64, faults: &[RecurringFault], length: Duration, may_overlap: bool) -> Vec<Event> {
     let mut events = Vec::new();
-    for (place, fault) in faults.iter().enumerate() {
+    for (index, fault) in faults.iter().enumerate() {
         // Each from a sequence of its own: a fault that is added does not change the others.
-        let mut chance = SmallRng::seed_from_u64(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(place as u64));
-        let mut begin = fault.every.mul_f64(exponential(&mut chance)).min(length / 3);
+        let mut rng = SmallRng::seed_from_u64(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(index as u64));
+        let mut begin = fault.every.mul_f64(exponential(&mut rng)).min(length / 3);
         while begin < length {
-            let hold = within(&mut chance, &fault.hold);
-            events.push(Event { fault: place, begin, hold, seed: chance.random() });
-            begin += hold + fault.every.mul_f64(exponential(&mut chance));
+            let hold = within(&mut rng, &fault.hold);
+            events.push(Event { fault: index, begin, hold, seed: rng.random() });
+            begin += hold + fault.every.mul_f64(exponential(&mut rng));
         }
     }
     events.sort_by_key(|event| (event.begin, event.fault));
@@ -70,34 +70,34 @@ pub fn draw(seed: u64, faults: &[Recurring], length: Duration, may_overlap: bool
 }
 
 /// With mean one, and no longer than three.
-fn exponential(chance: &mut SmallRng) -> f64 {
-    (-(1.0 - chance.random::<f64>()).ln()).min(3.0)
+fn exponential(rng: &mut SmallRng) -> f64 {
+    (-(1.0 - rng.random::<f64>()).ln()).min(3.0)
 }
 
-fn within(chance: &mut SmallRng, range: &RangeInclusive<Duration>) -> Duration {
-    *range.start() + (*range.end() - *range.start()).mul_f64(chance.random())
+fn within(rng: &mut SmallRng, range: &RangeInclusive<Duration>) -> Duration {
+    *range.start() + (*range.end() - *range.start()).mul_f64(rng.random())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn faults() -> Vec<Recurring> {
+    fn faults() -> Vec<RecurringFault> {
         let text = r#"{"fault": "kill", "every": "5s", "hold": "1s"}"#;
-        let plan = Plan::of(&serde_json::from_str(text).unwrap()).unwrap();
+        let plan = FaultPlan::of(&serde_json::from_str(text).unwrap()).unwrap();
         let hold = Duration::from_secs(1)..=Duration::from_secs(3);
-        vec![Recurring { plan, every: Duration::from_secs(5), hold }; 2]
+        vec![RecurringFault { plan, every: Duration::from_secs(5), hold }; 2]
     }
 
     #[test]
-    fn a_seed_gives_one_schedule_and_another_seed_another() {
+    fn schedule_is_determined_by_its_seed() {
         let length = Duration::from_secs(60);
         assert_eq!(draw(7, &faults(), length, true), draw(7, &faults(), length, true));
         assert_ne!(draw(7, &faults(), length, true), draw(8, &faults(), length, true));
     }
 
     #[test]
-    fn faults_end_in_time_and_overlap_only_if_they_may() {
+    fn faults_end_in_time_and_overlap_only_if_allowed() {
         let length = Duration::from_secs(60);
         for seed in 0..50 {
             let events = draw(seed, &faults(), length, false);

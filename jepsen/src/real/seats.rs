@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 /// One of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Seat {
+pub enum FaultLock {
     /// How long syncs take.
     SlowSync,
     /// Whether syncs succeed.
@@ -22,60 +22,60 @@ pub enum Seat {
     Engine,
 }
 
-impl From<Fault> for Seat {
+impl From<Fault> for FaultLock {
     fn from(fault: Fault) -> Self {
         match fault {
-            Fault::SlowSync => Seat::SlowSync,
-            Fault::FailSync => Seat::FailSync,
-            Fault::FailWrite => Seat::FailWrite,
-            Fault::DiskFull => Seat::DiskFull,
+            Fault::SlowSync => FaultLock::SlowSync,
+            Fault::FailSync => FaultLock::FailSync,
+            Fault::FailWrite => FaultLock::FailWrite,
+            Fault::DiskFull => FaultLock::DiskFull,
         }
     }
 }
 
-impl Seat {
-    fn taken(self) -> &'static str {
+impl FaultLock {
+    fn conflict(self) -> &'static str {
         match self {
-            Seat::SlowSync => "syncs are already slow",
-            Seat::FailSync => "syncs already fail",
-            Seat::FailWrite => "writes already fail",
-            Seat::DiskFull => "disk is already full",
-            Seat::Clock => "clock is already wrong",
-            Seat::Engine => "engine already rots",
+            FaultLock::SlowSync => "syncs are already slow",
+            FaultLock::FailSync => "syncs already fail",
+            FaultLock::FailWrite => "writes already fail",
+            FaultLock::DiskFull => "disk is already full",
+            FaultLock::Clock => "clock is already wrong",
+            FaultLock::Engine => "engine already rots",
         }
     }
 
     /// Why a node may end or promise nothing more while this is taken; `None` = it must not.
     #[must_use]
-    pub fn excuse(self) -> Option<&'static str> {
+    pub fn exit_cause(self) -> Option<&'static str> {
         match self {
-            Seat::FailSync => Some("its syncs failed"),
-            Seat::FailWrite => Some("its writes failed"),
-            Seat::DiskFull => Some("its disk was full"),
-            Seat::Engine => Some("bits of its engine were flipped"),
-            Seat::SlowSync | Seat::Clock => None,
+            FaultLock::FailSync => Some("its syncs failed"),
+            FaultLock::FailWrite => Some("its writes failed"),
+            FaultLock::DiskFull => Some("its disk was full"),
+            FaultLock::Engine => Some("bits of its engine were flipped"),
+            FaultLock::SlowSync | FaultLock::Clock => None,
         }
     }
 }
 
 /// The seats of one node.
 #[derive(Debug, Default)]
-pub struct Seats(BTreeSet<Seat>);
+pub struct FaultLocks(BTreeSet<FaultLock>);
 
-impl Seats {
+impl FaultLocks {
     /// Whether it is free; otherwise what is in the way, for people.
-    pub fn is_free(&self, seat: Seat) -> Result<(), &'static str> {
-        if self.0.contains(&seat) { Err(seat.taken()) } else { Ok(()) }
+    pub fn check_free(&self, lock: FaultLock) -> Result<(), &'static str> {
+        if self.0.contains(&lock) { Err(lock.conflict()) } else { Ok(()) }
     }
 
     /// Takes a free one.
-    pub fn take(&mut self, seat: Seat) {
-        assert!(self.0.insert(seat), "a seat is taken once");
+    pub fn acquire(&mut self, lock: FaultLock) {
+        assert!(self.0.insert(lock), "a seat is taken once");
     }
 
     /// Gives one back.
-    pub fn release(&mut self, seat: Seat) {
-        self.0.remove(&seat);
+    pub fn release(&mut self, lock: FaultLock) {
+        self.0.remove(&lock);
     }
 
     /// Gives all back.
@@ -84,7 +84,7 @@ impl Seats {
     }
 
     /// Why a node may end while things are as they are.
-    pub fn excuses(&self) -> impl Iterator<Item = &'static str> {
-        self.0.iter().filter_map(|seat| seat.excuse())
+    pub fn exit_causes(&self) -> impl Iterator<Item = &'static str> {
+        self.0.iter().filter_map(|lock| lock.exit_cause())
     }
 }

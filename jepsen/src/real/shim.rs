@@ -12,8 +12,8 @@ pub mod layout;
 pub mod record;
 
 use super::{
-    directory::ProcessName,
-    power::{self, Lost},
+    directory::ProcessIdentity,
+    power::{self, LossStats},
 };
 use anyhow::{Context, Result};
 use layout::{
@@ -51,10 +51,10 @@ pub enum Preload {
 impl Preload {
     /// Looks for the library: as told, or beside this program.
     #[must_use]
-    pub fn find(told: Option<&Path>, kvd: &Path, is_recording: bool) -> Self {
+    pub fn find(explicit: Option<&Path>, kvd: &Path, is_recording: bool) -> Self {
         let here = std::env::current_exe().and_then(|here| here.canonicalize()).unwrap_or_default();
         let beside = here.parent().unwrap_or(Path::new("."));
-        let places = match told {
+        let places = match explicit {
             Some(path) => vec![path.to_owned()],
             // Cargo puts it there along with this program; beside it may lie one of an earlier build.
             None => vec![beside.join("deps").join(LIBRARY), beside.join(LIBRARY)],
@@ -118,8 +118,8 @@ impl Shim {
     }
 
     /// Starts a program with it. Nobody else that has it may run meanwhile: what the last one left is put right.
-    pub fn dress(&self, command: &mut Command) -> Result<()> {
-        power::mend_log(&self.home)?;
+    pub fn apply_to(&self, command: &mut Command) -> Result<()> {
+        power::truncate_torn_record(&self.home)?;
         command.env("LD_PRELOAD", &self.library).env(HOME_VARIABLE, &self.home).env(DATA_VARIABLE, &self.data);
         Ok(())
     }
@@ -133,7 +133,7 @@ impl Shim {
         let process = u32::try_from(self.word(Word::Process as u64)).unwrap_or_default();
         let maps = fs::read_to_string(format!("/proc/{process}/maps")).unwrap_or_default();
         let is_loaded = maps.contains(&self.library.display().to_string());
-        if ProcessName::of(process).is_some() && !maps.is_empty() && !is_loaded {
+        if ProcessIdentity::of(process).is_some() && !maps.is_empty() && !is_loaded {
             return Some("the process that loaded the shim is another one by now".to_owned());
         }
         None
@@ -141,7 +141,7 @@ impl Shim {
 
     /// What the shim saw and cannot undo, if there is any: a rollback would be none.
     #[must_use]
-    pub fn is_not_covered(&self) -> Option<String> {
+    pub fn coverage_gap(&self) -> Option<String> {
         let failures = self.count(Counter::RecordFailures);
         if failures > 0 {
             return Some(format!("{failures} changes could not be written down"));
@@ -156,11 +156,11 @@ impl Shim {
     /// Why the loss of power would show nothing, if it would not: nothing is written down, or no sync of the journal
     /// was ever seen, so that a write-ahead log that bypasses the shim would survive whole.
     #[must_use]
-    pub fn has_nothing_to_lose(&self) -> Option<&'static str> {
+    pub fn power_loss_blocker(&self) -> Option<&'static str> {
         if self.word(Word::Recording as u64) != 1 {
             return Some("what is not synced is not written down");
         }
-        (self.seen(Part::Journal).0 == 0).then_some("no sync of the journal was ever seen")
+        (self.io_counts(Part::Journal).0 == 0).then_some("no sync of the journal was ever seen")
     }
 
     /// Sets a fault: for which parts (a sum of [`Part`]), how often, with which parameter.
@@ -202,7 +202,7 @@ impl Shim {
 
     /// Syncs and writes of a part.
     #[must_use]
-    pub fn seen(&self, part: Part) -> (u64, u64) {
+    pub fn io_counts(&self, part: Part) -> (u64, u64) {
         (
             self.word(Counter::word_of(Counter::SyncsJournal, part)),
             self.word(Counter::word_of(Counter::WritesJournal, part)),
@@ -210,8 +210,8 @@ impl Shim {
     }
 
     /// The power of a node that does not run fails: nothing unsynced survives, or what is drawn of it.
-    pub fn lose_power(&self, loses_all: bool, chance: &mut SmallRng) -> Result<Lost> {
-        power::lose(&self.data, &self.home, loses_all, chance)
+    pub fn lose_power(&self, loses_all: bool, rng: &mut SmallRng) -> Result<LossStats> {
+        power::lose(&self.data, &self.home, loses_all, rng)
     }
 
     fn word(&self, word: u64) -> u64 {
@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_without_a_loader_and_a_library_that_is_not_there_are_told() {
+    fn missing_library_and_static_binary_are_reported() {
         let here = std::env::current_exe().unwrap();
         assert!(is_dynamic(&here).unwrap());
         let directory = tempfile::tempdir().unwrap();
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_set_is_a_word_of_the_page() {
+    fn settings_are_written_to_the_control_page() {
         let home = tempfile::tempdir().unwrap();
         let shim = Shim::prepare(Path::new("x"), home.path().join("shim"), home.path().join("data"), true).unwrap();
         shim.arm(Fault::FailSync, Part::Journal as u64, Some(1), 7).unwrap();
@@ -269,17 +269,17 @@ mod tests {
     }
 
     #[test]
-    fn power_is_not_lost_where_that_would_show_nothing() {
+    fn power_loss_needs_recording_and_a_journal_sync() {
         let home = tempfile::tempdir().unwrap();
         let prepare = |is_recording| {
             Shim::prepare(Path::new("x"), home.path().join("shim"), home.path().join("data"), is_recording)
         };
         let shim = prepare(false).unwrap();
         shim.set(Counter::SyncsJournal as u64, 5).unwrap();
-        assert_eq!(shim.has_nothing_to_lose(), Some("what is not synced is not written down"));
+        assert_eq!(shim.power_loss_blocker(), Some("what is not synced is not written down"));
         let shim = prepare(true).unwrap();
-        assert_eq!(shim.has_nothing_to_lose(), Some("no sync of the journal was ever seen"));
+        assert_eq!(shim.power_loss_blocker(), Some("no sync of the journal was ever seen"));
         shim.set(Counter::SyncsJournal as u64, 5).unwrap();
-        assert_eq!(shim.has_nothing_to_lose(), None);
+        assert_eq!(shim.power_loss_blocker(), None);
     }
 }

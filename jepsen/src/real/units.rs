@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_have_a_unit() {
+    fn durations_require_a_unit() {
         assert_eq!(duration("250ms").unwrap(), Duration::from_millis(250));
         assert_eq!(duration("1.5s").unwrap(), Duration::from_millis(1_500));
         assert_eq!(duration("2m").unwrap(), Duration::from_secs(120));

@@ -3,8 +3,8 @@
 //! **Invariant.** Nothing is heard of a life that has ended, and nothing that was lost on the way.
 
 use super::{
-    history::{Asked, Key, Told},
-    network::Life,
+    history::{Completion, Invocation, Key},
+    network::Boot,
     workload::{Client, Session},
 };
 use bytes::Bytes;
@@ -15,27 +15,27 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
 /// How long one attempt may take.
-const ATTEMPT: Duration = Duration::from_millis(1_500);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// How long what is lent is there.
-const LENT_MS: u64 = 1_500;
+const TTL_MS: u64 = 1_500;
 
 /// How one attempt ended.
 pub enum Attempt {
     /// With an outcome, and what the reply said about itself.
-    Decided(Told, Box<Receipt>),
+    Decided(Completion, Box<Receipt>),
     /// With proof that nothing happened.
-    Nothing,
+    NotApplied,
     /// It may have happened.
-    Perhaps,
+    Indeterminate,
     /// It may have happened, and asking again will not tell.
-    Forgotten,
+    Unrecoverable,
 }
 
 /// Whom an attempt has reached.
-pub(super) struct Reached {
+pub(super) struct Target {
     pub(super) node: NodeId,
-    pub(super) life: Life,
+    pub(super) boot: Boot,
     pub(super) replicator: Arc<dyn Replicator>,
     /// The key as the shard knows it.
     pub(super) placement: Bytes,
@@ -44,12 +44,12 @@ pub(super) struct Reached {
 
 impl Client {
     /// One attempt at a write.
-    pub(super) async fn write(&mut self, key: &Key, asked: &Asked) -> Attempt {
-        let Some(Reached { node, life, replicator, placement, context }) = self.reach(key, true).await else {
-            return Attempt::Nothing;
+    pub(super) async fn write(&mut self, key: &Key, op: &Invocation) -> Attempt {
+        let Some(Target { node, boot, replicator, placement, context }) = self.pick_target(key, true).await else {
+            return Attempt::NotApplied;
         };
         let stamp = context.stamp;
-        let operation = operation(placement, asked);
+        let operation = operation(placement, op);
         if self.first_sent == Stamp::default() {
             self.first_sent = stamp;
         }
@@ -60,47 +60,47 @@ impl Client {
             lowest_unanswered: self.sequence,
         };
         let command = WriteCommand { request: Some(request), operations: vec![operation] };
-        if self.chance.hits(10) {
+        if self.rng.hits(10) {
             // Lost on the way there; the client cannot know.
-            return Attempt::Perhaps;
+            return Attempt::Indeterminate;
         }
         let outcome = tokio::select! {
             biased;
-            () = life.ended() => return Attempt::Perhaps,
+            () = boot.ended() => return Attempt::Indeterminate,
             outcome = replicator.write(command, context) => outcome,
         };
-        if self.chance.hits(10) || !self.hears(node, &life).await {
+        if self.rng.hits(10) || !self.response_arrives(node, &boot).await {
             // Lost on the way back.
-            return Attempt::Perhaps;
+            return Attempt::Indeterminate;
         }
         match outcome {
-            Ok(written) => self.told(key, written),
+            Ok(written) => self.on_written(key, written),
             Err(error) => {
                 self.note_write_error(key, &error);
                 if matches!(error, WriteError::RequestIdExpired { .. }) {
-                    return Attempt::Forgotten;
+                    return Attempt::Unrecoverable;
                 }
                 match error.effect() {
-                    Effect::None => Attempt::Nothing,
-                    Effect::Unknown => Attempt::Perhaps,
+                    Effect::None => Attempt::NotApplied,
+                    Effect::Unknown => Attempt::Indeterminate,
                 }
             }
         }
     }
 
-    fn told(&mut self, key: &Key, written: WriteResult) -> Attempt {
-        self.take_receipt(key, &written.receipt);
+    fn on_written(&mut self, key: &Key, written: WriteResult) -> Attempt {
+        self.apply_receipt(key, &written.receipt);
         match written.outcome {
-            Outcome::Written { applied: false, .. } => Attempt::Decided(Told::Failed, Box::new(written.receipt)),
+            Outcome::Written { applied: false, .. } => Attempt::Decided(Completion::Failed, Box::new(written.receipt)),
             Outcome::Written { results, .. } => {
                 let result = results.into_iter().next().expect("one operation, one result");
                 let version = result.version.expect("an applied write has a version");
-                Attempt::Decided(Told::Applied(version, result.number), Box::new(written.receipt))
+                Attempt::Decided(Completion::Applied(version, result.number), Box::new(written.receipt))
             }
-            Outcome::RequestIdExpired { .. } => Attempt::Forgotten,
+            Outcome::RequestIdExpired { .. } => Attempt::Unrecoverable,
             other => {
-                self.desk.complain(format!("a write was answered with {other:?}"));
-                Attempt::Forgotten
+                self.ctx.report_violation(format!("a write was answered with {other:?}"));
+                Attempt::Unrecoverable
             }
         }
     }
@@ -108,108 +108,110 @@ impl Client {
     /// One attempt at a read, and how old the answer may be at most, if that was said.
     pub(super) async fn read(&mut self, key: &Key, level: ReadLevel) -> (Attempt, Option<Duration>) {
         let needs_leader = level == ReadLevel::Linearizable;
-        let Some(Reached { node, life, replicator, placement, context }) = self.reach(key, needs_leader).await else {
-            return (Attempt::Nothing, None);
+        let Some(Target { node, boot, replicator, placement, context }) = self.pick_target(key, needs_leader).await
+        else {
+            return (Attempt::NotApplied, None);
         };
         let outcome = tokio::select! {
             biased;
-            () = life.ended() => return (Attempt::Nothing, None),
+            () = boot.ended() => return (Attempt::NotApplied, None),
             outcome = replicator.get(placement, level, context) => outcome,
         };
-        if !self.hears(node, &life).await {
-            return (Attempt::Nothing, None);
+        if !self.response_arrives(node, &boot).await {
+            return (Attempt::NotApplied, None);
         }
         match outcome {
             Ok(found) => {
-                self.take_receipt(key, &found.receipt);
+                self.apply_receipt(key, &found.receipt);
                 if found.receipt.level != Some(level) {
-                    self.desk.complain(format!("a read at {level} was answered at {:?}", found.receipt.level));
+                    self.ctx.report_violation(format!("a read at {level} was answered at {:?}", found.receipt.level));
                 }
                 let within = found.receipt.staleness.filter(|_| !needs_leader);
                 let entry = found.entry.and_then(|entry| Some((entry.version, entry.value?)));
-                (Attempt::Decided(Told::Found(entry), Box::new(found.receipt)), within)
+                (Attempt::Decided(Completion::Found(entry), Box::new(found.receipt)), within)
             }
             Err(error) => {
-                self.desk.audit.event(format_args!("client {} read error: {error}", self.id));
+                self.ctx.trace.event(format_args!("client {} read error: {error}", self.id));
                 match error {
-                    ReadError::NotLeader { leader: Some(hint), .. } => self.follow(key, hint.node),
-                    _ => self.lose(key),
+                    ReadError::NotLeader { leader: Some(hint), .. } => self.remember_leader(key, hint.node),
+                    _ => self.forget_leader(key),
                 }
-                (Attempt::Nothing, None)
+                (Attempt::NotApplied, None)
             }
         }
     }
 
     /// A replica of the key's shard on some node, if that is up, knows the shard, and takes the client's stamp, as its
     /// door would. A stamp that is refused came from a node with a wrong clock: the client shakes hands again.
-    pub(super) async fn reach(&mut self, key: &Key, needs_leader: bool) -> Option<Reached> {
-        sleep(self.chance.millis(0..3)).await;
-        let anybody = *self.chance.pick(&self.desk.nodes());
-        let asked = match self.leaders.get(key) {
+    pub(super) async fn pick_target(&mut self, key: &Key, needs_leader: bool) -> Option<Target> {
+        sleep(self.rng.millis(0..3)).await;
+        let random_node = *self.rng.pick(&self.ctx.nodes());
+        let node_id = match self.leaders.get(key) {
             Some(leader) if needs_leader => *leader,
-            _ if needs_leader => self.favourite,
-            _ => anybody,
+            _ if needs_leader => self.default_node,
+            _ => random_node,
         };
         // A machine that gets no turns answers nobody: the client tries its luck elsewhere.
-        if timeout(ATTEMPT, self.desk.network.awake(asked)).await.is_err() {
-            self.lose(key);
+        if timeout(ATTEMPT_TIMEOUT, self.ctx.network.wait_unpaused(node_id)).await.is_err() {
+            self.forget_leader(key);
             return None;
         }
-        let reached = self.desk.network.node(asked).and_then(|(node, life)| {
+        let reached = self.ctx.network.node(node_id).and_then(|(node, boot)| {
             let map = node.map();
             let placement = map.keyspaces.get(&key.keyspace)?.sharding.placement_key(&key.name);
             let row = map.shard_of(key.keyspace, &placement)?;
             let holders: Vec<NodeId> =
                 row.replicas.iter().filter(|replica| replica.is_member()).map(|replica| replica.node).collect();
-            Some((node.replicator(row.shard), (placement, row.epoch, holders), node, life))
+            Some((node.replicator(row.shard), (placement, row.epoch, holders), node, boot))
         });
-        let Some((replicator, (placement, epoch, holders), node, life)) = reached else {
-            self.lose(key);
+        let Some((replicator, (placement, epoch, holders), node, boot)) = reached else {
+            self.forget_leader(key);
             return None;
         };
         let Some(replicator) = replicator else {
             // Every node says where the replicas are.
-            let holder = *self.chance.pick(&holders);
-            self.lose(key);
-            self.follow(key, holder);
+            let holder = *self.rng.pick(&holders);
+            self.forget_leader(key);
+            self.remember_leader(key, holder);
             return None;
         };
         let (given, at) = *self.stamp.get_or_insert_with(|| (node.stamp(), Instant::now()));
         let stamp = Stamp(given.0 + Stamp::from_ms(at.elapsed().as_millis() as u64).0);
         if node.observe(stamp).is_err() {
-            self.desk.audit.event(format_args!("client {} is refused for its stamp {stamp}", self.id));
+            self.ctx.trace.event(format_args!("client {} is refused for its stamp {stamp}", self.id));
             self.stamp = None;
             return None;
         }
         let session = self.sessions.get(&key.keyspace).map(|session| session.token.clone());
-        let context = RequestContext { timeout: ATTEMPT, stamp, session, epoch: Some(epoch), ..Default::default() };
-        Some(Reached { node: asked, life, replicator, placement, context })
+        let context =
+            RequestContext { timeout: ATTEMPT_TIMEOUT, stamp, session, epoch: Some(epoch), ..Default::default() };
+        Some(Target { node: node_id, boot, replicator, placement, context })
     }
 
     /// Whether an answer of a node arrives: a paused one is heard later, or too late.
-    pub(super) async fn hears(&self, node: NodeId, life: &Life) -> bool {
-        timeout(ATTEMPT, self.desk.network.awake(node)).await.is_ok() && life.goes_on()
+    pub(super) async fn response_arrives(&self, node: NodeId, boot: &Boot) -> bool {
+        timeout(ATTEMPT_TIMEOUT, self.ctx.network.wait_unpaused(node)).await.is_ok() && boot.is_running()
     }
 
     fn note_write_error(&mut self, key: &Key, error: &WriteError) {
-        self.desk.audit.event(format_args!("client {} write error: {error}", self.id));
+        self.ctx.trace.event(format_args!("client {} write error: {error}", self.id));
         match error {
-            WriteError::NotLeader { leader: Some(hint), .. } => self.follow(key, hint.node),
-            _ => self.lose(key),
+            WriteError::NotLeader { leader: Some(hint), .. } => self.remember_leader(key, hint.node),
+            _ => self.forget_leader(key),
         }
     }
 
-    fn follow(&mut self, key: &Key, leader: NodeId) {
+    fn remember_leader(&mut self, key: &Key, leader: NodeId) {
         self.leaders.insert(key.clone(), leader);
     }
 
-    fn lose(&mut self, key: &Key) {
+    fn forget_leader(&mut self, key: &Key) {
         self.leaders.remove(key);
-        self.wander();
+        self.switch_node();
     }
 
     /// Takes in what every answer carries: the server's stamp, and how far the session has seen.
-    pub(super) fn take_receipt(&mut self, key: &Key, receipt: &Receipt) {
+    pub(super) fn apply_receipt(&mut self, key: &Key, receipt: &Receipt) {
         let seen = SessionToken::of(key.keyspace, receipt);
         let session = self.sessions.entry(key.keyspace);
         let name = format!("c{}-{}", self.id, self.sequence);
@@ -225,7 +227,7 @@ impl Client {
     }
 }
 
-fn operation(key: Bytes, asked: &Asked) -> Operation {
+fn operation(key: Bytes, op: &Invocation) -> Operation {
     let put = |value: &Bytes, condition, ttl_ms| Operation::Put {
         key: key.clone(),
         value: value.clone(),
@@ -233,12 +235,12 @@ fn operation(key: Bytes, asked: &Asked) -> Operation {
         condition,
         return_previous: false,
     };
-    match asked {
-        Asked::Put(value) => put(value, Condition::Always, None),
-        Asked::Lend(value) => put(value, Condition::Always, Some(LENT_MS)),
-        Asked::Swap(None, value) => put(value, Condition::Absent, None),
-        Asked::Swap(Some((version, _)), value) => put(value, Condition::Version(*version), None),
-        Asked::Increment => Operation::Increment { key, delta: 1, return_previous: false },
-        Asked::Read(_) => unreachable!("reads are not written"),
+    match op {
+        Invocation::Put(value) => put(value, Condition::Always, None),
+        Invocation::Lend(value) => put(value, Condition::Always, Some(TTL_MS)),
+        Invocation::Swap(None, value) => put(value, Condition::Absent, None),
+        Invocation::Swap(Some((version, _)), value) => put(value, Condition::Version(*version), None),
+        Invocation::Increment => Operation::Increment { key, delta: 1, return_previous: false },
+        Invocation::Read(_) => unreachable!("reads are not written"),
     }
 }

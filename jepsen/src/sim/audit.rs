@@ -13,13 +13,13 @@ const EVENTS_KEPT: usize = 400;
 
 /// Where events go. Clones share one trace.
 #[derive(Clone)]
-pub struct Audit {
-    trace: Arc<Mutex<Trace>>,
+pub struct EventTrace {
+    state: Arc<Mutex<TraceState>>,
     began: Instant,
     prints: bool,
 }
 
-struct Trace {
+struct TraceState {
     hash: Xxh3,
     events: u64,
     newest: VecDeque<String>,
@@ -46,11 +46,11 @@ impl fmt::Debug for TraceHash {
     }
 }
 
-impl Audit {
+impl EventTrace {
     /// An empty trace that begins now; `prints` tells every event on stderr as it happens.
     pub fn new(prints: bool) -> Self {
-        let trace = Trace { hash: Xxh3::new(), events: 0, newest: VecDeque::new() };
-        Audit { trace: Arc::new(Mutex::new(trace)), began: Instant::now(), prints }
+        let trace = TraceState { hash: Xxh3::new(), events: 0, newest: VecDeque::new() };
+        EventTrace { state: Arc::new(Mutex::new(trace)), began: Instant::now(), prints }
     }
 
     /// Something happened.
@@ -58,9 +58,9 @@ impl Audit {
         let at = self.began.elapsed();
         let line = format!("{:>7}.{:03} {what}", at.as_secs(), at.subsec_millis());
         if self.prints {
-            tell(&line);
+            print_event(&line);
         }
-        let mut trace = self.trace.lock();
+        let mut trace = self.state.lock();
         trace.hash.update(line.as_bytes());
         trace.hash.update(b"\n");
         trace.events += 1;
@@ -72,18 +72,18 @@ impl Audit {
 
     /// The hash so far.
     pub fn hash(&self) -> TraceHash {
-        let trace = self.trace.lock();
+        let trace = self.state.lock();
         TraceHash { events: trace.events, hash: trace.hash.digest128() }
     }
 
     /// The newest events, oldest first.
     pub fn newest(&self) -> Vec<String> {
-        self.trace.lock().newest.iter().cloned().collect()
+        self.state.lock().newest.iter().cloned().collect()
     }
 }
 
 #[expect(clippy::print_stderr, reason = "the trace of a simulation is told while it happens")]
-fn tell(line: &str) {
+fn print_event(line: &str) {
     eprintln!("{line}");
 }
 
@@ -92,11 +92,11 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_hash_tells_order_and_content_apart() {
+    async fn hash_depends_on_order_and_content() {
         let hash = |events: &[&str]| {
-            let audit = Audit::new(false);
-            events.iter().for_each(|event| audit.event(event));
-            audit.hash()
+            let trace = EventTrace::new(false);
+            events.iter().for_each(|event| trace.event(event));
+            trace.hash()
         };
         assert_eq!(hash(&["a", "b"]), hash(&["a", "b"]));
         assert_ne!(hash(&["a", "b"]), hash(&["b", "a"]));

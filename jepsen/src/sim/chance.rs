@@ -7,12 +7,12 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::{ops::Range, time::Duration};
 
 /// One stream of numbers.
-pub struct Chance(SmallRng);
+pub struct SimRng(SmallRng);
 
-impl Chance {
+impl SimRng {
     /// The stream of `purpose` under `seed`.
     pub fn new(seed: u64, purpose: &str) -> Self {
-        Chance(SmallRng::seed_from_u64(xxhash_rust::xxh3::xxh3_64_with_seed(purpose.as_bytes(), seed)))
+        SimRng(SmallRng::seed_from_u64(xxhash_rust::xxh3::xxh3_64_with_seed(purpose.as_bytes(), seed)))
     }
 
     /// True in `per_mille` of a thousand cases.
@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn streams_repeat_and_differ_by_purpose() {
-        let draw = |seed, purpose| Chance::new(seed, purpose).any();
+        let draw = |seed, purpose| SimRng::new(seed, purpose).any();
         assert_eq!(draw(1, "network"), draw(1, "network"));
         assert_ne!(draw(1, "network"), draw(1, "faults"));
         assert_ne!(draw(1, "network"), draw(2, "network"));

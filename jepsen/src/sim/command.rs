@@ -70,29 +70,29 @@ impl Limits {
 ///
 /// # Errors
 /// The history cannot be written, or the limits cannot be set.
-pub fn one(seed: u64, request: &Request, limits: Option<Limits>, say: &dyn Fn(&str)) -> Result<bool> {
+pub fn run_seed(seed: u64, request: &Request, limits: Option<Limits>, print: &dyn Fn(&str)) -> Result<bool> {
     if let Some(Limits { cpu_s_max }) = limits {
         let limit = |most| Rlimit { current: Some(most), maximum: Some(most) };
         setrlimit(Resource::As, limit(MEMORY_BYTES_MAX)).context("memory cannot be limited")?;
         // Below the last limit the signal says which limit it was.
         let cpu = Rlimit { current: Some(cpu_s_max), maximum: Some(cpu_s_max + 1) };
         setrlimit(Resource::Cpu, cpu).context("processor time cannot be limited")?;
-        end_after(Duration::from_secs(cpu_s_max * WALL_PER_CPU_MAX));
+        abort_after(Duration::from_secs(cpu_s_max * WALL_PER_CPU_MAX));
     }
     let run = if request.is_once { replay::run } else { replay::run_twice };
     let report = run(seed, request.options);
     if let Some(directory) = &request.out {
         write(directory, &report)?;
     }
-    say(&report.to_string());
+    print(&report.to_string());
     Ok(report.violations.is_empty())
 }
 
 /// Ends this process if it is still there then.
 #[expect(clippy::disallowed_methods, reason = "what it watches is stuck: only a thread of its own still runs")]
-fn end_after(patience: Duration) {
+fn abort_after(timeout: Duration) {
     thread::spawn(move || {
-        thread::sleep(patience);
+        thread::sleep(timeout);
         std::process::abort();
     });
 }
@@ -110,7 +110,7 @@ fn write(directory: &Path, report: &Report) -> Result<()> {
 
 /// What came of many seeds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Swept {
+pub struct SweepResult {
     /// Those that failed, ascending.
     pub failed: Vec<u64>,
     /// Wall time of all.
@@ -121,24 +121,29 @@ pub struct Swept {
 ///
 /// # Errors
 /// This program cannot be started again.
-pub fn many(seeds: RangeInclusive<u64>, request: &Request, jobs: usize, say: &(dyn Fn(&str) + Sync)) -> Result<Swept> {
+pub fn run_seeds(
+    seeds: RangeInclusive<u64>,
+    request: &Request,
+    jobs: usize,
+    print: &(dyn Fn(&str) + Sync),
+) -> Result<SweepResult> {
     let program = std::env::current_exe().context("this program does not know where it lies")?;
     let (began, count) = (Instant::now(), seeds.end() - seeds.start() + 1);
     let next = AtomicU64::new(*seeds.start());
-    let (failed, broken) = (Mutex::new(Vec::new()), Mutex::new(None));
+    let (failed, spawn_error) = (Mutex::new(Vec::new()), Mutex::new(None));
     let work = || {
         loop {
             let seed = next.fetch_add(1, Ordering::SeqCst);
-            if !seeds.contains(&seed) || broken.lock().is_some() {
+            if !seeds.contains(&seed) || spawn_error.lock().is_some() {
                 return;
             }
             match child(&program, seed, request, Limits::of(request)).output() {
-                Err(error) => *broken.lock() = Some(error),
+                Err(error) => *spawn_error.lock() = Some(error),
                 Ok(output) => {
                     if !output.status.success() {
                         failed.lock().push(seed);
                     }
-                    say(&what_came(seed, &output));
+                    print(&describe_output(seed, &output));
                 }
             }
         }
@@ -148,17 +153,17 @@ pub fn many(seeds: RangeInclusive<u64>, request: &Request, jobs: usize, say: &(d
             scope.spawn(work);
         }
     });
-    if let Some(error) = broken.into_inner() {
+    if let Some(error) = spawn_error.into_inner() {
         return Err(error).context("a process for a seed cannot be started");
     }
     let mut failed = failed.into_inner();
     failed.sort_unstable();
     for seed in &failed {
-        say(&format!("replay: {}", replay::command(*seed, request.options)));
+        print(&format!("replay: {}", replay::command(*seed, request.options)));
     }
     let runs = if request.is_once { count } else { 2 * count };
     let (simulated, took) = (request.options.length * runs as u32, began.elapsed());
-    say(&format!(
+    print(&format!(
         "{count} seeds, {} failed; {} s of work simulated in {} s, {} at a time: {:.0} s a second",
         failed.len(),
         simulated.as_secs(),
@@ -166,7 +171,7 @@ pub fn many(seeds: RangeInclusive<u64>, request: &Request, jobs: usize, say: &(d
         jobs.max(1),
         simulated.as_secs_f64() / took.as_secs_f64().max(0.001),
     ));
-    Ok(Swept { failed, took })
+    Ok(SweepResult { failed, took })
 }
 
 /// The process of one seed.
@@ -185,13 +190,13 @@ pub(crate) fn child(program: &Path, seed: u64, request: &Request, limits: Limits
 }
 
 /// What a process printed; of one that died without a verdict, how, and its last words.
-fn what_came(seed: u64, output: &Output) -> String {
+fn describe_output(seed: u64, output: &Output) -> String {
     let printed = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
     if output.status.success() || printed.contains("VIOLATION") {
         return printed;
     }
-    let words = String::from_utf8_lossy(&output.stderr);
-    let lines: Vec<&str> = words.lines().collect();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let lines: Vec<&str> = stderr.lines().collect();
     let last = lines[lines.len().saturating_sub(LAST_LINES)..].join("\n  ");
     format!("seed {seed}: VIOLATION: its process died ({})\n{printed}\n  {last}", output.status)
 }
@@ -208,24 +213,24 @@ mod tests {
     use std::os::unix::process::ExitStatusExt as _;
 
     #[test]
-    fn a_process_that_dies_is_a_failure_of_its_seed() {
+    fn dead_process_fails_its_seed() {
         let output = |status, stdout: &str, stderr: &str| Output {
             status: std::process::ExitStatus::from_raw(status),
             stdout: stdout.into(),
             stderr: stderr.into(),
         };
-        let died = what_came(7, &output(6, "", "memory allocation of 99 bytes failed\n"));
+        let died = describe_output(7, &output(6, "", "memory allocation of 99 bytes failed\n"));
         assert!(died.starts_with("seed 7: VIOLATION: its process died") && died.contains("allocation"), "{died}");
-        assert_eq!(what_came(7, &output(0, "seed 7: ok\n", "noise")), "seed 7: ok");
-        assert_eq!(what_came(7, &output(1 << 8, "seed 7: VIOLATION\n", "noise")), "seed 7: VIOLATION");
+        assert_eq!(describe_output(7, &output(0, "seed 7: ok\n", "noise")), "seed 7: ok");
+        assert_eq!(describe_output(7, &output(1 << 8, "seed 7: VIOLATION\n", "noise")), "seed 7: VIOLATION");
     }
 
     #[test]
-    fn a_history_is_written_and_can_be_checked() {
+    fn written_history_can_be_loaded() {
         let directory = tempfile::tempdir().unwrap();
         let options = Options { length: Duration::from_secs(5), prints: false };
         let request = Request { options, is_once: true, out: Some(directory.path().to_owned()) };
-        assert!(one(3, &request, None, &|_| {}).unwrap());
+        assert!(run_seed(3, &request, None, &|_| {}).unwrap());
         let history = crate::history::load(&directory.path().join("history.jsonl"), crate::history::Format::Jsonl);
         assert!(history.unwrap().operations.len() > 10);
     }

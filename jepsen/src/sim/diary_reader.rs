@@ -14,10 +14,10 @@
 //! **Deliberately absent.** Whether what was handed out is right: `diary`. This complains only of what it cannot fold.
 
 use super::{
-    chance::Chance,
-    diary::{Handed, What},
-    network::Life,
-    workload::{Desk, SETTLE},
+    chance::SimRng,
+    diary::{ChangelogRead, Delivery},
+    network::Boot,
+    workload::{SETTLE_TIMEOUT, WorkloadContext},
 };
 use bytes::Bytes;
 use kvorum_api::{NodeId, ShardId, Version};
@@ -30,16 +30,16 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// How long a reader waits for a machine that gets no turns.
-const PATIENCE: Duration = Duration::from_millis(1_500);
+const PAUSE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Rows of one portion of a map: few, so that the map changes between two portions.
-const PORTION_ROWS: usize = 3;
+const PAGE_ROWS: usize = 3;
 
 /// Bytes of one portion of a map.
-const PORTION_BYTES: usize = 1 << 20;
+const PAGE_BYTES: usize = 1 << 20;
 
 /// Of a thousand reads, those that take the whole map though nothing is amiss.
-const WHIMS_PER_MILLE: u32 = 20;
+const RANDOM_RESYNCS_PER_MILLE: u32 = 20;
 
 /// Of a thousand stays, those after which the reader has lost what it did not keep.
 const CRASHES_PER_MILLE: u32 = 150;
@@ -49,66 +49,74 @@ type Content = BTreeMap<Bytes, (Version, Option<Bytes>)>;
 
 /// How far a reader has come, and what it knows.
 #[derive(Clone, Default)]
-struct Place {
+struct ReaderState {
     next_seq: u64,
     content: Content,
 }
 
 /// Where a reader reads.
-struct Stay {
+struct Connection {
     node: NodeId,
-    life: Life,
+    boot: Boot,
     replica: Arc<CpReplica>,
 }
 
 /// What one read came to.
-enum Step {
+enum ReadOutcome {
     /// It was handed something.
-    Onward,
+    Progress,
     /// There is nothing more at this replica.
     AtEnd,
     /// This replica answers no more.
-    Away,
+    Unavailable,
 }
 
 /// One reader of one diary.
-pub struct DiaryReader {
+pub struct ChangelogReader {
     id: u64,
-    desk: Desk,
-    chance: Chance,
+    ctx: WorkloadContext,
+    rng: SimRng,
     /// Which shard, among those that are there from the beginning.
-    subject: u64,
+    shard_choice: u64,
     shard: Option<ShardId>,
-    place: Place,
+    state: ReaderState,
     /// What it goes on from after it has crashed.
-    kept: Place,
+    checkpoint: ReaderState,
 }
 
-impl DiaryReader {
+impl ChangelogReader {
     /// One that has read nothing. The readers of a world share two diaries.
-    pub fn new(id: u64, seed: u64, desk: Desk) -> Self {
-        let mut shared = Chance::new(seed, "diaries that are read");
-        let subjects = [shared.any(), shared.any()];
-        let mut chance = Chance::new(seed, &format!("reader {id}"));
-        let subject = *chance.pick(&subjects);
-        DiaryReader { id, desk, chance, subject, shard: None, place: Place::default(), kept: Place::default() }
+    pub fn new(id: u64, seed: u64, ctx: WorkloadContext) -> Self {
+        let mut shared = SimRng::new(seed, "diaries that are read");
+        let shard_choices = [shared.any(), shared.any()];
+        let mut rng = SimRng::new(seed, &format!("reader {id}"));
+        let shard_choice = *rng.pick(&shard_choices);
+        ChangelogReader {
+            id,
+            ctx,
+            rng,
+            shard_choice,
+            shard: None,
+            state: ReaderState::default(),
+            checkpoint: ReaderState::default(),
+        }
     }
 
     /// Reads until the desk closes; `settle` finds it there.
     pub async fn run(mut self) {
-        while Instant::now() < self.desk.until {
-            if let Some(stay) = self.arrive() {
-                self.follow(&stay).await;
+        while Instant::now() < self.ctx.until {
+            if let Some(conn) = self.connect() {
+                self.follow(&conn).await;
             }
-            if self.chance.hits(CRASHES_PER_MILLE) {
-                self.event(format_args!("goes back from seq {} to {}", self.place.next_seq, self.kept.next_seq));
-                self.place = self.kept.clone();
-            } else if self.chance.hits(500) {
-                self.kept = self.place.clone();
+            if self.rng.hits(CRASHES_PER_MILLE) {
+                self.event(format_args!("goes back from seq {} to {}", self.state.next_seq, self.checkpoint.next_seq));
+                self.state = self.checkpoint.clone();
+            } else if self.rng.hits(500) {
+                self.checkpoint = self.state.clone();
             }
-            sleep(self.chance.millis(0..500)).await;
+            sleep(self.rng.millis(0..500)).await;
         }
-        let readers = Arc::clone(&self.desk.readers);
+        let readers = Arc::clone(&self.ctx.readers);
         readers.lock().push(self);
     }
 
@@ -117,196 +125,199 @@ impl DiaryReader {
     /// # Errors
     /// A sentence.
     pub async fn finish(&mut self) -> Result<(), String> {
-        let deadline = Instant::now() + SETTLE;
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         let mut differs = "nobody holds it".to_owned();
         while Instant::now() < deadline {
-            if let Some(stay) = self.arrive() {
-                match self.compare(&stay).await {
+            if let Some(conn) = self.connect() {
+                match self.compare(&conn).await {
                     Ok(()) => return Ok(()),
-                    Err(why) => differs = format!("at node {}: {why}", stay.node),
+                    Err(why) => differs = format!("at node {}: {why}", conn.node),
                 }
             }
             sleep(Duration::from_millis(100)).await;
         }
         let shard = self.shard.map(|shard| shard.to_string()).unwrap_or_default();
-        Err(format!("reader {} of shard {shard} does not know within {SETTLE:?} what is there, {differs}", self.id))
+        Err(format!(
+            "reader {} of shard {shard} does not know within {SETTLE_TIMEOUT:?} what is there, {differs}",
+            self.id
+        ))
     }
 
     /// A replica of its shard, if the node that it tries has one.
-    fn arrive(&mut self) -> Option<Stay> {
-        let id = *self.chance.pick(&self.desk.nodes());
-        let (node, life) = self.desk.network.node(id)?;
+    fn connect(&mut self) -> Option<Connection> {
+        let id = *self.rng.pick(&self.ctx.nodes());
+        let (node, boot) = self.ctx.network.node(id)?;
         let shard = match self.shard {
             Some(shard) => shard,
             None => {
                 let map = node.map();
-                let names = self.desk.drawn.keyspaces.iter().map(|(name, _)| name);
+                let names = self.ctx.scenario.keyspaces.iter().map(|(name, _)| name);
                 let first: Option<Vec<_>> = names.map(|name| map.keyspace(name).map(|row| row.id)).collect();
                 let shards = first?.into_iter().flat_map(|keyspace| map.shards_of(keyspace)).map(|row| row.shard);
                 let shards: Vec<ShardId> = shards.chain([METADATA_SHARD]).collect();
-                *self.shard.insert(shards[self.subject as usize % shards.len()])
+                *self.shard.insert(shards[self.shard_choice as usize % shards.len()])
             }
         };
         let replica = node.replica(shard)?;
-        Some(Stay { node: id, life, replica })
+        Some(Connection { node: id, boot, replica })
     }
 
-    async fn follow(&mut self, stay: &Stay) {
-        let until = (Instant::now() + self.chance.millis(300..6_000)).min(self.desk.until);
-        let mut reader = stay.replica.shard().changes(self.place.next_seq);
+    async fn follow(&mut self, conn: &Connection) {
+        let until = (Instant::now() + self.rng.millis(300..6_000)).min(self.ctx.until);
+        let mut reader = conn.replica.shard().changes(self.state.next_seq);
         while Instant::now() < until {
-            let is_whim = self.chance.hits(WHIMS_PER_MILLE);
-            match self.read(stay, &mut reader, is_whim).await {
-                Step::Away => return,
-                Step::Onward => sleep(self.chance.millis(0..200)).await,
-                Step::AtEnd => tokio::select! {
+            let force_resync = self.rng.hits(RANDOM_RESYNCS_PER_MILLE);
+            match self.read(conn, &mut reader, force_resync).await {
+                ReadOutcome::Unavailable => return,
+                ReadOutcome::Progress => sleep(self.rng.millis(0..200)).await,
+                ReadOutcome::AtEnd => tokio::select! {
                     biased;
-                    () = stay.life.ended() => return,
+                    () = conn.boot.ended() => return,
                     _ = timeout_at(until, reader.wait()) => {}
                 },
             }
         }
     }
 
-    /// One read. `wants_all`: of the whole map.
-    async fn read(&mut self, stay: &Stay, reader: &mut ChangeReader, wants_all: bool) -> Step {
-        if !self.hears(stay).await {
-            return Step::Away;
+    /// One read. `force_resync`: of the whole map.
+    async fn read(&mut self, conn: &Connection, reader: &mut ChangeReader, force_resync: bool) -> ReadOutcome {
+        if !self.response_arrives(conn).await {
+            return ReadOutcome::Unavailable;
         }
-        let began = (self.desk.moment(), self.desk.began.elapsed());
-        let (bytes_max, changes_max) = (self.chance.within(1..4_096) as usize, self.chance.within(1..20) as usize);
-        let read = if wants_all { Ok(None) } else { reader.read(bytes_max, changes_max).map(Some) };
+        let began = (self.ctx.tick(), self.ctx.began.elapsed());
+        let (bytes_max, changes_max) = (self.rng.within(1..4_096) as usize, self.rng.within(1..20) as usize);
+        let read = if force_resync { Ok(None) } else { reader.read(bytes_max, changes_max).map(Some) };
         match read {
             Ok(Some(changes)) => {
-                if !self.hears(stay).await {
-                    return Step::Away;
+                if !self.response_arrives(conn).await {
+                    return ReadOutcome::Unavailable;
                 }
                 if changes.is_empty() {
-                    return Step::AtEnd;
+                    return ReadOutcome::AtEnd;
                 }
-                self.take(&changes);
-                self.note(began, What::Changes(changes));
-                Step::Onward
+                self.apply(&changes);
+                self.record(began, Delivery::Changes(changes));
+                ReadOutcome::Progress
             }
-            Ok(None) => self.resync(stay, reader, began).await,
+            Ok(None) => self.resync(conn, reader, began).await,
             Err(ChangesError::Truncated { oldest }) => {
-                self.event(format_args!("fell off at seq {}: the oldest is {oldest}", self.place.next_seq));
-                self.resync(stay, reader, began).await
+                self.event(format_args!("fell off at seq {}: the oldest is {oldest}", self.state.next_seq));
+                self.resync(conn, reader, began).await
             }
-            Err(ChangesError::Storage(error)) => self.gives_up(&error),
+            Err(ChangesError::Storage(error)) => self.on_error(&error),
         }
     }
 
     /// Takes the map as it is pinned, while it changes.
-    async fn resync(&mut self, stay: &Stay, reader: &mut ChangeReader, began: (u64, Duration)) -> Step {
+    async fn resync(&mut self, conn: &Connection, reader: &mut ChangeReader, began: (u64, Duration)) -> ReadOutcome {
         let Resync { mut scan, next_seq, .. } = match reader.resync() {
             Ok(resync) => resync,
-            Err(error) => return self.gives_up(&error),
+            Err(error) => return self.on_error(&error),
         };
         let mut content = Content::new();
         loop {
-            let rows = match scan.next(PORTION_BYTES, PORTION_ROWS) {
+            let rows = match scan.next(PAGE_BYTES, PAGE_ROWS) {
                 Ok(rows) => rows,
-                Err(error) => return self.gives_up(&error),
+                Err(error) => return self.on_error(&error),
             };
             if rows.is_empty() {
                 break;
             }
             content.extend(rows.into_iter().map(|row| (row.key, (row.entry.version, row.entry.value))));
-            sleep(self.chance.millis(0..30)).await;
-            if !self.hears(stay).await {
-                return Step::Away;
+            sleep(self.rng.millis(0..30)).await;
+            if !self.response_arrives(conn).await {
+                return ReadOutcome::Unavailable;
             }
         }
-        self.place = Place { next_seq, content };
-        self.note(began, What::Resync(next_seq));
-        Step::Onward
+        self.state = ReaderState { next_seq, content };
+        self.record(began, Delivery::Resync(next_seq));
+        ReadOutcome::Progress
     }
 
     /// Folds changes into what it knows.
-    fn take(&mut self, changes: &[Change]) {
+    fn apply(&mut self, changes: &[Change]) {
         for Change { seq, kind, key, version, new, .. } in changes {
-            let is_there = self.place.content.contains_key(key);
-            let is_explained = match kind {
-                ChangeKind::Insert => !is_there,
-                ChangeKind::Modify | ChangeKind::Remove => is_there,
+            let exists = self.state.content.contains_key(key);
+            let is_consistent = match kind {
+                ChangeKind::Insert => !exists,
+                ChangeKind::Modify | ChangeKind::Remove => exists,
                 // A map leaves out what is gone by the shard's time, and the diary may tell so later.
                 ChangeKind::Expire => true,
                 ChangeKind::RemoveAbsent => false,
             };
-            if !is_explained {
+            if !is_consistent {
                 let (id, shard) = (self.id, self.shard.expect("it has read there"));
                 let key = key.escape_ascii();
-                self.desk.complain(format!(
-                    "reader {id} of shard {shard} is told {kind:?} of {key} at seq {seq}, and {key} is there: {is_there}"
+                self.ctx.report_violation(format!(
+                    "reader {id} of shard {shard} is told {kind:?} of {key} at seq {seq}, and {key} is there: {exists}"
                 ));
             }
             match kind {
                 ChangeKind::Insert | ChangeKind::Modify | ChangeKind::RemoveAbsent => {
                     let value = new.as_ref().and_then(|entry| entry.value.clone());
-                    self.place.content.insert(key.clone(), (*version, value));
+                    self.state.content.insert(key.clone(), (*version, value));
                 }
-                ChangeKind::Remove | ChangeKind::Expire => drop(self.place.content.remove(key)),
+                ChangeKind::Remove | ChangeKind::Expire => drop(self.state.content.remove(key)),
             }
-            self.place.next_seq = seq + 1;
+            self.state.next_seq = seq + 1;
         }
     }
 
-    async fn compare(&mut self, stay: &Stay) -> Result<(), String> {
-        let mut reader = stay.replica.shard().changes(self.place.next_seq);
+    async fn compare(&mut self, conn: &Connection) -> Result<(), String> {
+        let mut reader = conn.replica.shard().changes(self.state.next_seq);
         loop {
-            match self.read(stay, &mut reader, false).await {
-                Step::Onward => {}
-                Step::AtEnd => break,
-                Step::Away => return Err("it answers no more".to_owned()),
+            match self.read(conn, &mut reader, false).await {
+                ReadOutcome::Progress => {}
+                ReadOutcome::AtEnd => break,
+                ReadOutcome::Unavailable => return Err("it answers no more".to_owned()),
             }
         }
         let resync = reader.resync().map_err(|error| error.to_string())?;
         let Resync { mut scan, next_seq, .. } = resync;
         let mut held = Content::new();
         loop {
-            let rows = scan.next(PORTION_BYTES, usize::MAX).map_err(|error| error.to_string())?;
+            let rows = scan.next(PAGE_BYTES, usize::MAX).map_err(|error| error.to_string())?;
             if rows.is_empty() {
                 break;
             }
             held.extend(rows.into_iter().map(|row| (row.key, (row.entry.version, row.entry.value))));
         }
-        if next_seq != self.place.next_seq {
-            return Err(format!("the reader is at seq {}, the shard at {next_seq}", self.place.next_seq));
+        if next_seq != self.state.next_seq {
+            return Err(format!("the reader is at seq {}, the shard at {next_seq}", self.state.next_seq));
         }
-        differences(&self.place.content, &held).map_or(Ok(()), Err)
+        first_difference(&self.state.content, &held).map_or(Ok(()), Err)
     }
 
     /// Whether an answer of the machine arrives.
-    async fn hears(&self, stay: &Stay) -> bool {
-        timeout(PATIENCE, self.desk.network.awake(stay.node)).await.is_ok() && stay.life.goes_on()
+    async fn response_arrives(&self, conn: &Connection) -> bool {
+        timeout(PAUSE_TIMEOUT, self.ctx.network.wait_unpaused(conn.node)).await.is_ok() && conn.boot.is_running()
     }
 
-    fn gives_up(&self, error: &StorageError) -> Step {
+    fn on_error(&self, error: &StorageError) -> ReadOutcome {
         self.event(format_args!("is refused: {error}"));
-        Step::Away
+        ReadOutcome::Unavailable
     }
 
-    fn note(&self, (moment, at): (u64, Duration), what: What) {
+    fn record(&self, (moment, at): (u64, Duration), what: Delivery) {
         let shard = self.shard.expect("it has read there");
         match &what {
-            What::Changes(changes) => {
-                let told = changes.iter().map(|change| (change.seq, change.version.stamp));
-                self.event(format_args!("of shard {shard} is handed {:?}", told.collect::<Vec<_>>()));
+            Delivery::Changes(changes) => {
+                let versions = changes.iter().map(|change| (change.seq, change.version.stamp));
+                self.event(format_args!("of shard {shard} is handed {:?}", versions.collect::<Vec<_>>()));
             }
-            What::Resync(next_seq) => self.event(format_args!("of shard {shard} goes on from seq {next_seq}")),
+            Delivery::Resync(next_seq) => self.event(format_args!("of shard {shard} goes on from seq {next_seq}")),
         }
-        let (moments, at) = ((moment, self.desk.moment()), (at, self.desk.began.elapsed()));
-        self.desk.handed.lock().push(Handed { reader: self.id, shard, moments, at, what });
+        let (moments, at) = ((moment, self.ctx.tick()), (at, self.ctx.began.elapsed()));
+        self.ctx.changelog_reads.lock().push(ChangelogRead { reader: self.id, shard, moments, at, delivery: what });
     }
 
     fn event(&self, what: std::fmt::Arguments<'_>) {
-        self.desk.audit.event(format_args!("reader {} {what}", self.id));
+        self.ctx.trace.event(format_args!("reader {} {what}", self.id));
     }
 }
 
 /// The first row that a reader knows otherwise than it is held.
-fn differences(known: &Content, held: &Content) -> Option<String> {
+fn first_difference(known: &Content, held: &Content) -> Option<String> {
     let keys = known.keys().chain(held.keys());
     let mut differing = keys.filter(|key| match (known.get(*key), held.get(*key)) {
         (Some((version, value)), Some((newest, there))) => version != newest || value.is_some() && value != there,
@@ -323,17 +334,17 @@ mod tests {
     use kvorum_api::{Actor, Stamp};
 
     #[test]
-    fn what_a_reader_knows_otherwise_is_told() {
+    fn first_difference_reports_mismatched_rows() {
         let row = |stamp, value: Option<&'static str>| {
             let version = Version { stamp: Stamp(stamp), actor: Actor::default() };
             Content::from([(Bytes::from_static(b"k"), (version, value.map(Bytes::from)))])
         };
         let held = row(5, Some("v"));
-        assert_eq!(differences(&row(5, Some("v")), &held), None);
-        assert_eq!(differences(&row(5, None), &held), None, "a diary without images tells no values");
+        assert_eq!(first_difference(&row(5, Some("v")), &held), None);
+        assert_eq!(first_difference(&row(5, None), &held), None, "a diary without images tells no values");
         for other in [row(4, Some("v")), row(5, Some("w")), Content::new()] {
-            assert!(differences(&other, &held).is_some_and(|what| what.starts_with("k is")), "{other:?}");
+            assert!(first_difference(&other, &held).is_some_and(|what| what.starts_with("k is")), "{other:?}");
         }
-        assert!(differences(&held, &Content::new()).is_some());
+        assert!(first_difference(&held, &Content::new()).is_some());
     }
 }

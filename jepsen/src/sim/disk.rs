@@ -14,7 +14,7 @@
 //!
 //! **Deliberately absent.** Rot in the engine: its files carry the checksums of RocksDB, which stands elsewhere.
 
-use super::{chance::Chance, journal::SlowJournal, network::Life};
+use super::{chance::SimRng, journal::SlowJournal, network::Boot};
 use kvorum_api::{GroupId, ReplicaId, ShardId, StartCount};
 use kvorum_storage::{
     CpShard, Engine, Journal as _, StorageError,
@@ -30,7 +30,7 @@ use std::sync::{
 
 /// Where a failure is asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum DiskOp {
     /// A write of the journal.
     JournalWrite,
     /// A sync of the journal.
@@ -59,20 +59,20 @@ pub struct SimDisk {
     starts: u64,
     sync_ms: Arc<AtomicU64>,
     /// The last batch that an earlier life was told is durable.
-    told: BatchNumber,
+    last_durable: BatchNumber,
     /// Whether something of it was made to fail in this life: a node on it may say so.
     has_failed: Arc<AtomicBool>,
     /// Whether there is room for nothing more.
     is_full: Arc<AtomicBool>,
     /// The journal as it was before it rotted.
-    sound: Option<journal::MemDisk>,
+    intact: Option<journal::MemDisk>,
     /// After how many operations of the journal the power fails in the next start, and of the engine from then on.
     fails_in_start: Option<u64>,
     fails_from_start: Option<u64>,
 }
 
 /// What a new life finds.
-pub struct Opened {
+pub struct OpenedDisk {
     /// The engine as it was flushed.
     pub engine: Arc<dyn Engine>,
     /// The journal as it was synced, at least.
@@ -94,10 +94,10 @@ impl SimDisk {
             options,
             starts: 0,
             sync_ms: Arc::new(AtomicU64::new(1)),
-            told: BatchNumber(0),
+            last_durable: BatchNumber(0),
             has_failed: Arc::default(),
             is_full: Arc::default(),
-            sound: None,
+            intact: None,
             fails_in_start: None,
             fails_from_start: None,
         }
@@ -107,10 +107,10 @@ impl SimDisk {
     pub fn image(&self) -> SimDisk {
         SimDisk {
             engine: self.engine.duplicate(),
-            journal: roomy(&self.journal),
+            journal: uncapped_copy(&self.journal),
             starts: self.starts,
-            told: self.told,
-            sound: self.sound.as_ref().map(journal::MemDisk::image),
+            last_durable: self.last_durable,
+            intact: self.intact.as_ref().map(journal::MemDisk::image),
             ..SimDisk::new(self.options.clone())
         }
     }
@@ -121,7 +121,7 @@ impl SimDisk {
     }
 
     /// Everything on it is gone.
-    pub fn empty(&mut self) {
+    pub fn wipe(&mut self) {
         *self = SimDisk::new(self.options.clone());
     }
 
@@ -131,18 +131,18 @@ impl SimDisk {
     }
 
     /// The power fails after this many durable operations; of a machine that is down, in its next start.
-    pub fn fail_power_after(&mut self, store: Store, operations: u64, runs: bool) {
+    pub fn fail_power_after(&mut self, store: Store, operations: u64, is_running: bool) {
         match store {
             Store::Installation => self.engine.fail_in_installation(operations),
-            Store::Journal if !runs => self.fails_in_start = Some(operations),
-            Store::Engine if !runs => self.fails_from_start = Some(operations),
+            Store::Journal if !is_running => self.fails_in_start = Some(operations),
+            Store::Engine if !is_running => self.fails_from_start = Some(operations),
             Store::Journal => self.journal.fail_after_operations(operations),
             Store::Engine => self.engine.fail_after_operations(operations),
         }
     }
 
     /// The power lasts.
-    pub fn keep_power(&mut self) {
+    pub fn cancel_power_failure(&mut self) {
         (self.fails_in_start, self.fails_from_start) = (None, None);
         self.journal.cancel_power_loss();
         self.engine.cancel_power_loss();
@@ -154,33 +154,33 @@ impl SimDisk {
     }
 
     /// The next operation of this kind fails.
-    pub fn fail_next(&mut self, part: Part) {
+    pub fn fail_next(&mut self, part: DiskOp) {
         self.has_failed.store(true, Ordering::SeqCst);
         match part {
-            Part::JournalWrite => self.journal.fail_next_write(),
-            Part::JournalSync => self.journal.fail_next_sync(),
-            Part::EngineFlush => self.engine.fail_next_flush(StorageError::Engine("a simulated failure".to_owned())),
+            DiskOp::JournalWrite => self.journal.fail_next_write(),
+            DiskOp::JournalSync => self.journal.fail_next_sync(),
+            DiskOp::EngineFlush => self.engine.fail_next_flush(StorageError::Engine("a simulated failure".to_owned())),
         }
     }
 
     /// Whether something was made to fail in this life.
     pub fn has_failed(&self) -> bool {
-        self.failures()()
+        self.failure_probe()()
     }
 
     /// The same question, for who cannot hold the disk.
-    pub fn failures(&self) -> impl Fn() -> bool + Send + 'static {
+    pub fn failure_probe(&self) -> impl Fn() -> bool + Send + 'static {
         let (has_failed, journal, engine) = (Arc::clone(&self.has_failed), self.journal.clone(), self.engine.clone());
         move || has_failed.load(Ordering::SeqCst) || journal.is_out_of_power() || engine.is_out_of_power()
     }
 
     /// Whether there is room for nothing more.
     pub fn is_full(&self) -> bool {
-        self.fullness()()
+        self.full_probe()()
     }
 
     /// The same question, for who cannot hold the disk.
-    pub fn fullness(&self) -> impl Fn() -> bool + Send + 'static {
+    pub fn full_probe(&self) -> impl Fn() -> bool + Send + 'static {
         let is_full = Arc::clone(&self.is_full);
         move || is_full.load(Ordering::SeqCst)
     }
@@ -192,22 +192,22 @@ impl SimDisk {
     }
 
     /// Flips bits of the journal of a machine that is down. Says where.
-    pub fn rot(&mut self, chance: &mut Chance) -> Option<String> {
+    pub fn corrupt_journal(&mut self, rng: &mut SimRng) -> Option<String> {
         let files = self.journal.files();
-        let name = files.get(chance.within(0..files.len().max(1) as u64) as usize)?;
+        let name = files.get(rng.within(0..files.len().max(1) as u64) as usize)?;
         let bytes = self.journal.read(name)?;
         // Bytes that nobody has written yet say nothing.
         let written: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
-        let at = *written.get(chance.within(0..written.len().max(1) as u64) as usize)?;
-        let flipped = 1u8 << chance.within(0..8);
-        if self.sound.is_none() {
-            self.sound = Some(self.journal.image());
+        let at = *written.get(rng.within(0..written.len().max(1) as u64) as usize)?;
+        let flipped = 1u8 << rng.within(0..8);
+        if self.intact.is_none() {
+            self.intact = Some(self.journal.image());
         }
         self.journal.damage(name, |bytes| bytes[at] ^= flipped);
         Some(format!("{name} rots at byte {at}"))
     }
 
-    /// Begins a new life on what survived. `shards`: every shard that ever was. `is_named`: whether the newest map
+    /// Begins a new life on what survived. `shards`: every shard that ever was. `is_on_map`: whether the newest map
     /// knows this replica of it, or without one, any here.
     ///
     /// # Errors
@@ -215,139 +215,149 @@ impl SimDisk {
     pub fn open(
         &mut self,
         shards: &[ShardSpec],
-        is_named: &dyn Fn(ShardId, Option<ReplicaId>) -> bool,
-        life: Life,
-        (fate, now_ms): (u64, u64),
-    ) -> Result<Opened, StorageError> {
+        is_on_map: &dyn Fn(ShardId, Option<ReplicaId>) -> bool,
+        boot: Boot,
+        (seed, now_ms): (u64, u64),
+    ) -> Result<OpenedDisk, StorageError> {
         self.starts = StartCount(self.starts).next(now_ms).0;
         self.has_failed.store(false, Ordering::SeqCst);
         let (mut events, mut violations) = (Vec::new(), Vec::new());
         // With layers of any size, from one for every batch to one that never fills.
         let options =
-            BufferOptions { memtable_bytes: (fate % 6) as usize * 3_000, row_bytes: (fate % 2) as usize * 20_000 };
+            BufferOptions { memtable_bytes: (seed % 6) as usize * 3_000, row_bytes: (seed % 2) as usize * 20_000 };
         let engine: Arc<dyn Engine> = Arc::new(Buffer::inline(self.engine.open(), options));
         if let Some(operations) = self.fails_from_start.take() {
             self.engine.fail_after_operations(operations);
         }
-        let (mut stands, mut leaderless) = (Vec::new(), Vec::new());
+        let (mut applied_by_shard, mut leaderless) = (Vec::new(), Vec::new());
         for spec in shards {
             if let Some(spec) = ApShardSpec::stored(&*engine, spec.shard)? {
                 leaderless.push(ApShard::open(engine.clone(), spec)?);
                 continue;
             }
-            stands.push((spec.shard, CpShard::open(engine.clone(), *spec)?.state().applied));
+            applied_by_shard.push((spec.shard, CpShard::open(engine.clone(), *spec)?.state().applied));
         }
-        let resume_above = stands.iter().map(|(_, applied)| applied.batch).max().unwrap_or_default();
+        let resume_above = applied_by_shard.iter().map(|(_, applied)| applied.batch).max().unwrap_or_default();
         let options = JournalOptions { resume_above, ..self.options.clone() };
-        if let Some(sound) = self.sound.take() {
-            match self.judge_rot(&sound, &options)? {
-                Rot::Harmless => events.push("the rot is harmless".to_owned()),
-                Rot::Repaired(why) => events.push(format!("the journal is put back: {why}")),
-                Rot::Unseen(what) => violations.push(format!("rot was not seen: {what}")),
+        if let Some(intact) = self.intact.take() {
+            match self.check_corruption(&intact, &options)? {
+                CorruptionOutcome::Harmless => events.push("the rot is harmless".to_owned()),
+                CorruptionOutcome::Repaired(why) => events.push(format!("the journal is put back: {why}")),
+                CorruptionOutcome::Undetected(what) => violations.push(format!("rot was not seen: {what}")),
             }
         }
-        let journal = self.open_journal(&options, fate, &mut events)?;
+        let journal = self.open_journal(&options, seed, &mut events)?;
         let synced = journal.status().last_synced;
-        if synced < self.told {
-            violations
-                .push(format!("batch {} was told to be durable, and the journal ends at {}", self.told.0, synced.0));
+        if synced < self.last_durable {
+            violations.push(format!(
+                "batch {} was told to be durable, and the journal ends at {}",
+                self.last_durable.0, synced.0
+            ));
         }
-        for (shard, applied) in stands {
+        for (shard, applied) in applied_by_shard {
             let group = journal.group(GroupId::from(shard));
             // What went is erased before its log is forgotten, and power may be lost in between.
-            let found = match is_named(shard, group.replica.map(ReplicaId)) {
-                true => contradictions(&group, &applied),
-                false => leftovers(&group, &applied),
+            let found = match is_on_map(shard, group.replica.map(ReplicaId)) {
+                true => check_cp_recovery(&group, &applied),
+                false => check_dropped_shard(&group, &applied),
             };
             violations.extend(found.map(|what| format!("shard {shard}: {what}")));
         }
         for rows in leaderless {
             let shard = rows.spec().shard;
-            let found = disagreement(&journal.group(shard.into()), rows.merged(), rows.flushed()?);
+            let found = check_ap_recovery(&journal.group(shard.into()), rows.merged(), rows.flushed()?);
             violations.extend(found.map(|what| format!("shard {shard}, which has no leader: {what}")));
         }
-        let journal = Arc::new(SlowJournal::new(journal, life, Arc::clone(&self.sync_ms)));
-        Ok(Opened { engine, journal, start: StartCount(self.starts), events, violations })
+        let journal = Arc::new(SlowJournal::new(journal, boot, Arc::clone(&self.sync_ms)));
+        Ok(OpenedDisk { engine, journal, start: StartCount(self.starts), events, violations })
     }
 
     /// Power may be lost while a journal recovers; then it recovers once more.
     fn open_journal(
         &mut self,
         options: &JournalOptions,
-        fate: u64,
+        seed: u64,
         events: &mut Vec<String>,
     ) -> Result<Arc<MemJournal>, StorageError> {
         if let Some(operations) = self.fails_in_start.take() {
             self.journal.fail_after_operations(operations);
             let opened = MemJournal::open_stepped(self.journal.clone(), options.clone());
             events.push(format!("power fails while the journal recovers: {:?}", opened.err()));
-            self.tear(&mut Chance::new(fate, "sectors of a start"));
+            self.tear_unsynced(&mut SimRng::new(seed, "sectors of a start"));
         }
         MemJournal::open_stepped(self.journal.clone(), options.clone())
     }
 
     /// Compares what a journal that has rotted says with what the sound one says.
-    fn judge_rot(&mut self, sound: &journal::MemDisk, options: &JournalOptions) -> Result<Rot, StorageError> {
+    fn check_corruption(
+        &mut self,
+        intact: &journal::MemDisk,
+        options: &JournalOptions,
+    ) -> Result<CorruptionOutcome, StorageError> {
         // What a journal says has nothing to do with whether there is room for more.
-        let expected = MemJournal::open_stepped(roomy(sound), options.clone())?;
-        let rotten = MemJournal::open_stepped(roomy(&self.journal), options.clone());
-        let judged = match rotten {
-            Err(error @ StorageError::Corrupt { .. }) => Rot::Repaired(error.to_string()),
-            Err(other) => return Ok(Rot::Unseen(format!("it is answered with {other}"))),
-            Ok(rotten) if told_by(&rotten)? == told_by(&expected)? => match rotten.last_synced() {
-                // Peers would take it for an older copy (rule J7): the number that a start counts on from is gone.
-                synced if synced < self.told => Rot::Repaired(format!("it counts its batches from {}", synced.0)),
-                _ => Rot::Harmless,
-            },
-            Ok(rotten) => {
+        let expected = MemJournal::open_stepped(uncapped_copy(intact), options.clone())?;
+        let corrupted = MemJournal::open_stepped(uncapped_copy(&self.journal), options.clone());
+        let outcome = match corrupted {
+            Err(error @ StorageError::Corrupt { .. }) => CorruptionOutcome::Repaired(error.to_string()),
+            Err(other) => return Ok(CorruptionOutcome::Undetected(format!("it is answered with {other}"))),
+            Ok(corrupted) if journal_contents(&corrupted)? == journal_contents(&expected)? => {
+                match corrupted.last_synced() {
+                    // Peers would take it for an older copy (rule J7): the number that a start counts on from is gone.
+                    synced if synced < self.last_durable => {
+                        CorruptionOutcome::Repaired(format!("it counts its batches from {}", synced.0))
+                    }
+                    _ => CorruptionOutcome::Harmless,
+                }
+            }
+            Ok(corrupted) => {
                 // Entries and marks alike: what counts is the batch that held them.
-                let kept = journal::contents(&rotten.disk().image())?;
+                let kept = journal::contents(&corrupted.disk().image())?;
                 let held = journal::contents(&expected.disk().image())?;
                 let mut lost = held.into_iter().filter(|(batch, records)| kept.get(batch) != Some(records));
                 match lost.next() {
                     // Rule J1: rot inside the very last batch that was synced looks like a torn tail.
-                    Some((batch, groups)) if batch < self.told => Rot::Unseen(format!(
+                    Some((batch, groups)) if batch < self.last_durable => CorruptionOutcome::Undetected(format!(
                         "batch {} is gone with what it held of groups {groups:?}, of {} that were told to be durable",
-                        batch.0, self.told.0
+                        batch.0, self.last_durable.0
                     )),
-                    Some((batch, _)) => Rot::Repaired(format!("it was cut in batch {}", batch.0)),
-                    None => Rot::Unseen("no batch is gone, and it says something else".to_owned()),
+                    Some((batch, _)) => CorruptionOutcome::Repaired(format!("it was cut in batch {}", batch.0)),
+                    None => CorruptionOutcome::Undetected("no batch is gone, and it says something else".to_owned()),
                 }
             }
         };
-        if !matches!(judged, Rot::Harmless) {
-            self.journal = roomy(sound);
+        if !matches!(outcome, CorruptionOutcome::Harmless) {
+            self.journal = uncapped_copy(intact);
             self.set_full(self.is_full());
         }
-        Ok(judged)
+        Ok(outcome)
     }
 
     /// The machine crashes. Sometimes only the process does, sometimes nothing that was not synced survives, mostly
     /// some sectors do and some do not. `told`: the last batch that the life was told is durable.
-    pub fn lose_power(&mut self, fate: u64, told: BatchNumber) {
-        self.told = self.told.max(told);
+    pub fn lose_power(&mut self, seed: u64, last_durable: BatchNumber) {
+        self.last_durable = self.last_durable.max(last_durable);
         self.engine.lose_power();
-        self.tear(&mut Chance::new(fate, "sectors"));
+        self.tear_unsynced(&mut SimRng::new(seed, "sectors"));
     }
 
-    fn tear(&self, chance: &mut Chance) {
-        match chance.within(0..4) {
+    fn tear_unsynced(&self, rng: &mut SimRng) {
+        match rng.within(0..4) {
             0 => self.journal.kill(),
             1 => self.journal.lose_power(|_| false),
-            _ => self.journal.lose_power(|_| chance.hits(500)),
+            _ => self.journal.lose_power(|_| rng.hits(500)),
         }
     }
 }
 
 /// A copy of a disk, with room for more.
-fn roomy(disk: &journal::MemDisk) -> journal::MemDisk {
+fn uncapped_copy(disk: &journal::MemDisk) -> journal::MemDisk {
     let copy = disk.image();
     copy.set_capacity_bytes(None);
     copy
 }
 
 /// Everything that a journal says of its groups: marks, bounds, and every entry.
-fn told_by(journal: &MemJournal) -> Result<Vec<(GroupId, GroupState, Vec<LogRecord>)>, StorageError> {
+fn journal_contents(journal: &MemJournal) -> Result<Vec<(GroupId, GroupState, Vec<LogRecord>)>, StorageError> {
     let of_group = |group| {
         let state = journal.group(group);
         let range = state.entries.map_or(0..0, |(first, last)| first..last + 1);
@@ -358,17 +368,17 @@ fn told_by(journal: &MemJournal) -> Result<Vec<(GroupId, GroupState, Vec<LogReco
 }
 
 /// What became of rot.
-enum Rot {
+enum CorruptionOutcome {
     /// Nothing that counts was there.
     Harmless,
     /// The journal refused, or cut no more than its last batch; the sound one is back.
     Repaired(String),
     /// It was believed. The sound one is back.
-    Unseen(String),
+    Undetected(String),
 }
 
 /// What journal and engine must agree on after any crash (rules J2, S2), unless an installation is to be repeated.
-fn contradictions(journal: &GroupState, applied: &Applied) -> Option<String> {
+fn check_cp_recovery(journal: &GroupState, applied: &Applied) -> Option<String> {
     if journal.installing.is_some() {
         return None;
     }
@@ -382,7 +392,7 @@ fn contradictions(journal: &GroupState, applied: &Applied) -> Option<String> {
 }
 
 /// The same of a shard without a leader, whose log is also what it owes.
-fn disagreement(journal: &GroupState, merged: u64, flushed: u64) -> Option<String> {
+fn check_ap_recovery(journal: &GroupState, merged: u64, flushed: u64) -> Option<String> {
     let purged = journal.purged.as_ref().map_or(0, |(index, _)| *index);
     let last = journal.entries.map_or(purged, |(_, last)| last);
     if purged > flushed {
@@ -392,7 +402,7 @@ fn disagreement(journal: &GroupState, merged: u64, flushed: u64) -> Option<Strin
 }
 
 /// What must not be of a shard that was dropped: without its log nobody would ever find the rest.
-fn leftovers(journal: &GroupState, applied: &Applied) -> Option<String> {
+fn check_dropped_shard(journal: &GroupState, applied: &Applied) -> Option<String> {
     let is_left = *journal == GroupState::default() && applied.position.is_some();
     is_left.then(|| format!("its log is forgotten, and the engine still holds it at {:?}", applied.position))
 }
@@ -403,80 +413,82 @@ mod tests {
     use kvorum_storage::journal::{Completion, MetaRecord};
 
     /// A disk whose journal was told that these marks are durable, one batch each, and its copy after each.
-    fn marked(votes: &[&'static str]) -> (SimDisk, Vec<journal::MemDisk>) {
+    fn disk_with_votes(votes: &[&'static str]) -> (SimDisk, Vec<journal::MemDisk>) {
         let mut disk = SimDisk::new(JournalOptions::small());
         let journal = MemJournal::open(disk.journal.clone(), disk.options.clone()).unwrap();
         let mut copies = Vec::new();
         for vote in votes {
-            let (done, told) = std::sync::mpsc::channel();
+            let (done, synced) = std::sync::mpsc::channel();
             let done = Completion::Signal(Box::new(move |result| done.send(result).unwrap()));
             journal.append_meta(GroupId(1), MetaRecord::Vote((*vote).into()), done).unwrap();
-            assert_eq!(told.recv().unwrap(), Ok(()));
+            assert_eq!(synced.recv().unwrap(), Ok(()));
             copies.push(journal.disk().image());
-            disk.told = journal.last_synced();
+            disk.last_durable = journal.last_synced();
         }
         (disk, copies)
     }
 
     /// What becomes of a journal that, after rot, believes to be an earlier one of itself.
-    fn judged(votes: &[&'static str], believed: usize) -> Rot {
-        let (mut disk, copies) = marked(votes);
-        let sound = disk.journal.image();
+    fn outcome_of(votes: &[&'static str], believed: usize) -> CorruptionOutcome {
+        let (mut disk, copies) = disk_with_votes(votes);
+        let intact = disk.journal.image();
         disk.journal = copies[believed].image();
         let options = disk.options.clone();
-        disk.judge_rot(&sound, &options).unwrap()
+        disk.check_corruption(&intact, &options).unwrap()
     }
 
     /// Rule J1: the very last batch may be taken for a torn tail, no other.
     #[test]
-    fn rot_that_loses_only_marks_is_convicted() {
+    fn corruption_that_loses_only_votes_is_detected() {
         let votes = ["a", "b", "c"];
-        assert!(matches!(judged(&votes, 2), Rot::Harmless));
-        assert!(matches!(judged(&votes, 1), Rot::Repaired(_)), "the last batch");
-        let Rot::Unseen(what) = judged(&votes, 0) else { panic!("two votes that were told to be durable are gone") };
+        assert!(matches!(outcome_of(&votes, 2), CorruptionOutcome::Harmless));
+        assert!(matches!(outcome_of(&votes, 1), CorruptionOutcome::Repaired(_)), "the last batch");
+        let CorruptionOutcome::Undetected(what) = outcome_of(&votes, 0) else {
+            panic!("two votes that were told to be durable are gone")
+        };
         assert!(what.contains("is gone with what it held of groups"), "{what}");
     }
 
     #[test]
-    fn a_log_without_a_leader_is_kept_for_what_is_owed() {
+    fn ap_log_must_cover_pending_hints_and_rows() {
         let journal = |purged: u64, last: u64| GroupState {
             purged: Some((purged, Default::default())),
             entries: Some((purged + 1, last)),
             ..GroupState::default()
         };
-        assert_eq!(disagreement(&journal(3, 6), 5, 3), None);
-        assert!(disagreement(&journal(4, 6), 5, 3).unwrap().contains("forgotten up to 4"));
-        assert!(disagreement(&journal(3, 4), 5, 3).unwrap().contains("ahead of the log"));
+        assert_eq!(check_ap_recovery(&journal(3, 6), 5, 3), None);
+        assert!(check_ap_recovery(&journal(4, 6), 5, 3).unwrap().contains("forgotten up to 4"));
+        assert!(check_ap_recovery(&journal(3, 4), 5, 3).unwrap().contains("ahead of the log"));
     }
 
     /// A disk without room for more still has a journal to judge, and to put back.
     #[test]
-    fn rot_on_a_full_disk_is_judged_like_any_other() {
-        let (mut disk, copies) = marked(&["a", "b", "c"]);
+    fn corruption_is_checked_on_full_disk() {
+        let (mut disk, copies) = disk_with_votes(&["a", "b", "c"]);
         disk.set_full(true);
-        disk.sound = Some(disk.journal.image());
+        disk.intact = Some(disk.journal.image());
         disk.journal = copies[0].image();
         disk.set_full(true);
-        let (sound, options) = (disk.sound.take().unwrap(), disk.options.clone());
-        let judged = disk.judge_rot(&sound, &options).unwrap();
-        assert!(matches!(judged, Rot::Unseen(_)), "two votes are gone");
-        assert!(disk.is_full() && MemJournal::open(roomy(&disk.journal), disk.options.clone()).is_ok());
+        let (intact, options) = (disk.intact.take().unwrap(), disk.options.clone());
+        let outcome = disk.check_corruption(&intact, &options).unwrap();
+        assert!(matches!(outcome, CorruptionOutcome::Undetected(_)), "two votes are gone");
+        assert!(disk.is_full() && MemJournal::open(uncapped_copy(&disk.journal), disk.options.clone()).is_ok());
     }
 
     #[test]
-    fn a_flipped_bit_in_the_middle_of_marks_is_refused_and_put_back() {
-        let (mut disk, _) = marked(&["a", "b", "c"]);
+    fn bit_flip_among_votes_is_rejected_and_restored() {
+        let (mut disk, _) = disk_with_votes(&["a", "b", "c"]);
         disk.journal.kill();
-        let mut rotten = 0;
+        let mut corrupted = 0;
         for draw in 0..40 {
             // It may fall on a file in which nothing was ever written.
-            rotten += usize::from(disk.rot(&mut Chance::new(draw, "rot")).is_some());
-            let opened = disk.open(&[], &|_, _| true, Life::begin(), (draw, 0)).unwrap();
+            corrupted += usize::from(disk.corrupt_journal(&mut SimRng::new(draw, "rot")).is_some());
+            let opened = disk.open(&[], &|_, _| true, Boot::begin(), (draw, 0)).unwrap();
             assert_eq!(opened.violations, Vec::<String>::new());
             let vote = opened.journal.group(GroupId(1)).vote;
             assert_eq!(vote, Some("c".into()));
             disk.lose_power(draw, opened.journal.last_synced());
         }
-        assert!(rotten > 3, "{rotten} of 40");
+        assert!(corrupted > 3, "{corrupted} of 40");
     }
 }

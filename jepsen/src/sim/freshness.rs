@@ -7,33 +7,34 @@
 //!
 //! **Invariant.** Pure, and knows more than any node: the true time, and what everybody was told.
 
-use super::history::{Asked, Record, Told};
+use super::history::{Completion, Invocation, Record};
 use kvorum_api::{ReadLevel, Version};
 
 /// Judges the reads of one key.
-pub fn check(records: &[&Record], found: &mut Vec<String>) {
-    sessions_never_go_back(records, found);
-    bounds_are_kept(records, found);
+pub fn check(records: &[&Record], violations: &mut Vec<String>) {
+    check_monotonic_sessions(records, violations);
+    check_staleness_bounds(records, violations);
 }
 
-fn sessions_never_go_back(records: &[&Record], found: &mut Vec<String>) {
+fn check_monotonic_sessions(records: &[&Record], violations: &mut Vec<String>) {
     for record in records {
-        if matches!(record.told, Told::Found(_)) && record.proves() < record.floor {
-            found.push(format!("a session went back: it had seen {:?}, and then: {record}", record.floor));
+        if matches!(record.result, Completion::Found(_)) && record.observed_version() < record.session_version {
+            violations
+                .push(format!("a session went back: it had seen {:?}, and then: {record}", record.session_version));
         }
     }
 }
 
 /// Whatever says how old it may be at most must hold everything that was acknowledged before (rule R2). What a session
 /// or a local read has shown need not be acknowledged yet: a follower may apply a write before the leader does.
-fn bounds_are_kept(records: &[&Record], found: &mut Vec<String>) {
-    let is_acknowledged = |record: &&&Record| match record.asked {
-        Asked::Read(level) => level == ReadLevel::Linearizable,
+fn check_staleness_bounds(records: &[&Record], violations: &mut Vec<String>) {
+    let is_acknowledged = |record: &&&Record| match record.op {
+        Invocation::Read(level) => level == ReadLevel::Linearizable,
         _ => true,
     };
     let acknowledged = records.iter().filter(is_acknowledged);
     let mut proofs: Vec<(&Record, Version)> =
-        acknowledged.filter_map(|record| Some((*record, record.proves()?))).collect();
+        acknowledged.filter_map(|record| Some((*record, record.observed_version()?))).collect();
     proofs.sort_by_key(|(record, _)| record.at.1);
     // The newest version that anybody knew of at each moment.
     let mut newest: Vec<(&Record, Version)> = Vec::new();
@@ -43,19 +44,19 @@ fn bounds_are_kept(records: &[&Record], found: &mut Vec<String>) {
         }
     }
     for record in records {
-        if !matches!(record.told, Told::Found(_)) {
+        if !matches!(record.result, Completion::Found(_)) {
             continue;
         }
-        if let Asked::Read(ReadLevel::Bounded(bound)) = record.asked
-            && record.within.is_none_or(|within| within > bound)
+        if let Invocation::Read(ReadLevel::Bounded(bound)) = record.op
+            && record.staleness.is_none_or(|within| within > bound)
         {
-            found.push(format!("weaker than asked, within {:?}: {record}", record.within));
+            violations.push(format!("weaker than asked, within {:?}: {record}", record.staleness));
         }
-        let Some(within) = record.within else { continue };
+        let Some(within) = record.staleness else { continue };
         let known = newest.partition_point(|(proof, _)| proof.at.1 + within < record.at.0);
         let Some((proof, version)) = known.checked_sub(1).map(|at| newest[at]) else { continue };
-        if record.proves() < Some(version) {
-            found.push(format!("older than said, within {within:?}: {record} misses {proof}"));
+        if record.observed_version() < Some(version) {
+            violations.push(format!("older than said, within {within:?}: {record} misses {proof}"));
         }
     }
 }
@@ -72,50 +73,50 @@ mod tests {
         Version { stamp: Stamp(stamp), actor: Actor::default() }
     }
 
-    fn record(at_ms: (u64, u64), asked: Asked, told: Told) -> Record {
+    fn record(at_ms: (u64, u64), op: Invocation, result: Completion) -> Record {
         let key = Key { keyspace: KeyspaceId(1), name: Bytes::from_static(b"k") };
         let at = (Duration::from_millis(at_ms.0), Duration::from_millis(at_ms.1));
-        Record::new((1, key, asked), at_ms, at, (told, None))
+        Record::new((1, key, op), at_ms, at, (result, None))
     }
 
     fn put(at_ms: (u64, u64), stamp: u64) -> Record {
-        record(at_ms, Asked::Put(Bytes::from_static(b"v")), Told::Applied(version(stamp), None))
+        record(at_ms, Invocation::Put(Bytes::from_static(b"v")), Completion::Applied(version(stamp), None))
     }
 
     fn bounded(at_ms: (u64, u64), bound_ms: u64, stamp: Option<u64>) -> Record {
         let bound = Duration::from_millis(bound_ms);
-        let told = Told::Found(stamp.map(|stamp| (version(stamp), Bytes::from_static(b"v"))));
-        Record { within: Some(bound), ..record(at_ms, Asked::Read(ReadLevel::Bounded(bound)), told) }
+        let result = Completion::Found(stamp.map(|stamp| (version(stamp), Bytes::from_static(b"v"))));
+        Record { staleness: Some(bound), ..record(at_ms, Invocation::Read(ReadLevel::Bounded(bound)), result) }
     }
 
-    fn judge(records: &[&Record]) -> String {
-        let mut found = Vec::new();
-        check(records, &mut found);
-        found.join("\n")
+    fn run_check(records: &[&Record]) -> String {
+        let mut violations = Vec::new();
+        check(records, &mut violations);
+        violations.join("\n")
     }
 
     #[test]
-    fn an_answer_older_than_its_bound_is_found() {
+    fn read_older_than_its_bound_is_detected() {
         let (first, second) = (put((1, 10), 5), put((20, 30), 6));
-        assert_eq!(judge(&[&first, &second, &bounded((100, 105), 70, Some(5))]), "", "30 was not before 100 - 70");
-        assert!(judge(&[&first, &second, &bounded((101, 105), 70, Some(5))]).contains("older than said"));
-        assert!(judge(&[&first, &bounded((101, 105), 70, None)]).contains("older than said"));
+        assert_eq!(run_check(&[&first, &second, &bounded((100, 105), 70, Some(5))]), "", "30 was not before 100 - 70");
+        assert!(run_check(&[&first, &second, &bounded((101, 105), 70, Some(5))]).contains("older than said"));
+        assert!(run_check(&[&first, &bounded((101, 105), 70, None)]).contains("older than said"));
     }
 
     #[test]
-    fn an_answer_that_does_not_claim_its_bound_is_found() {
-        let claims_more = Record { within: Some(Duration::from_millis(71)), ..bounded((1, 2), 70, None) };
-        assert!(judge(&[&claims_more]).contains("weaker than asked"));
-        let claims_nothing = Record { within: None, ..bounded((1, 2), 70, None) };
-        assert!(judge(&[&claims_nothing]).contains("weaker than asked"));
+    fn missing_or_wider_reported_bound_is_detected() {
+        let claims_more = Record { staleness: Some(Duration::from_millis(71)), ..bounded((1, 2), 70, None) };
+        assert!(run_check(&[&claims_more]).contains("weaker than asked"));
+        let claims_nothing = Record { staleness: None, ..bounded((1, 2), 70, None) };
+        assert!(run_check(&[&claims_nothing]).contains("weaker than asked"));
     }
 
     #[test]
-    fn a_session_that_goes_back_is_found() {
-        let told = Told::Found(Some((version(5), Bytes::from_static(b"v"))));
-        let read = record((1, 2), Asked::Read(ReadLevel::Session), told);
-        let seen = |stamp| Record { floor: Some(version(stamp)), ..read.clone() };
-        assert_eq!(judge(&[&seen(5)]), "");
-        assert!(judge(&[&seen(6)]).contains("went back"));
+    fn non_monotonic_session_read_is_detected() {
+        let result = Completion::Found(Some((version(5), Bytes::from_static(b"v"))));
+        let read = record((1, 2), Invocation::Read(ReadLevel::Session), result);
+        let seen = |stamp| Record { session_version: Some(version(stamp)), ..read.clone() };
+        assert_eq!(run_check(&[&seen(5)]), "");
+        assert!(run_check(&[&seen(6)]).contains("went back"));
     }
 }

@@ -39,7 +39,7 @@ pub type Records = Arc<Mutex<Vec<Record>>>;
 
 /// What a client asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Asked {
+pub enum Invocation {
     /// Set the key to a value that nobody else writes.
     Put(Bytes),
     /// The same, for a little while only.
@@ -54,7 +54,7 @@ pub enum Asked {
 
 /// What the client was told.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum Completion {
     /// The write happened: its version, and of an increment the new number.
     Applied(Version, Option<i64>),
     /// The condition failed: nothing happened.
@@ -75,7 +75,7 @@ pub struct Record {
     /// Which key.
     pub key: Key,
     /// What was asked.
-    pub asked: Asked,
+    pub op: Invocation,
     /// When the first attempt of a write began, or the attempt of a read that was answered.
     pub invoked: u64,
     /// When the answer came.
@@ -83,11 +83,11 @@ pub struct Record {
     /// The same two, by the clock on the wall of the world.
     pub at: (Duration, Duration),
     /// What was told.
-    pub told: Told,
+    pub result: Completion,
     /// Reads that say how old their answer may be: this old.
-    pub within: Option<Duration>,
+    pub staleness: Option<Duration>,
     /// Session reads: the newest version of the key that the session had seen.
-    pub floor: Option<Version>,
+    pub session_version: Option<Version>,
     /// What the reply said about itself.
     pub receipt: Option<Receipt>,
     /// The name of the session.
@@ -98,27 +98,27 @@ impl Record {
     /// What everybody has: who asked what, from which moment to which, by which clock, and what was told.
     #[must_use]
     pub fn new(
-        (client, key, asked): (u64, Key, Asked),
+        (client, key, op): (u64, Key, Invocation),
         (invoked, completed): (u64, u64),
         at: (Duration, Duration),
-        (told, receipt): (Told, Option<Receipt>),
+        (result, receipt): (Completion, Option<Receipt>),
     ) -> Self {
-        let (within, floor, session) = (None, None, None);
-        Record { client, key, asked, invoked, completed, at, told, within, floor, receipt, session }
+        let (staleness, session_version, session) = (None, None, None);
+        Record { client, key, op, invoked, completed, at, result, staleness, session_version, receipt, session }
     }
 
     /// The version it wrote, if it is known to have written.
     fn written(&self) -> Option<Version> {
-        match self.told {
-            Told::Applied(version, _) => Some(version),
-            Told::Failed | Told::Found(_) | Told::NotDone | Told::Unknown => None,
+        match self.result {
+            Completion::Applied(version, _) => Some(version),
+            Completion::Failed | Completion::Found(_) | Completion::NotDone | Completion::Unknown => None,
         }
     }
 
     /// The newest version it proves to have existed when it completed.
-    pub(super) fn proves(&self) -> Option<Version> {
-        match &self.told {
-            Told::Found(Some((version, _))) => Some(*version),
+    pub(super) fn observed_version(&self) -> Option<Version> {
+        match &self.result {
+            Completion::Found(Some((version, _))) => Some(*version),
             _ => self.written(),
         }
     }
@@ -126,38 +126,38 @@ impl Record {
 
 impl fmt::Display for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Record { client, key, invoked, completed, asked, told, .. } = self;
+        let Record { client, key, invoked, completed, op, result, .. } = self;
         let (began, ended) = (self.at.0.as_millis(), self.at.1.as_millis());
-        write!(f, "client {client} [{invoked}..{completed}, {began}..{ended} ms] {key} {asked:?} ─▶ {told:?}")
+        write!(f, "client {client} [{invoked}..{completed}, {began}..{ended} ms] {key} {op:?} ─▶ {result:?}")
     }
 }
 
-/// What cannot be true of an honest store. `finally`: linearizable reads of every key at the end.
+/// What cannot be true of an honest store. `final_reads`: linearizable reads of every key at the end.
 #[must_use]
-pub fn violations(history: &[Record], finally: &[Record]) -> Vec<String> {
+pub fn violations(history: &[Record], final_reads: &[Record]) -> Vec<String> {
     let mut keys: BTreeMap<&Key, Vec<&Record>> = BTreeMap::new();
     for record in history {
         keys.entry(&record.key).or_default().push(record);
     }
-    let ends: BTreeMap<&Key, &Record> = finally.iter().map(|record| (&record.key, record)).collect();
+    let ends: BTreeMap<&Key, &Record> = final_reads.iter().map(|record| (&record.key, record)).collect();
     let mut found = Vec::new();
     for (key, records) in keys {
-        real_time_is_respected(&records, &mut found);
+        check_real_time_order(&records, &mut found);
         freshness::check(&records, &mut found);
         if let Some(end) = ends.get(key) {
-            nothing_shown_is_missing(&records, end.proves(), &mut found);
+            check_no_lost_writes(&records, end.observed_version(), &mut found);
         }
     }
     found
 }
 
 /// What completed before something else began must not be newer than it.
-fn real_time_is_respected(records: &[&Record], found: &mut Vec<String>) {
-    let mut by_end: Vec<&&Record> = records.iter().filter(|record| record.proves().is_some()).collect();
+fn check_real_time_order(records: &[&Record], found: &mut Vec<String>) {
+    let mut by_end: Vec<&&Record> = records.iter().filter(|record| record.observed_version().is_some()).collect();
     by_end.sort_by_key(|record| record.completed);
-    let is_linearizable = |record: &&&Record| match (&record.asked, &record.told) {
-        (_, Told::NotDone | Told::Unknown | Told::Failed) => false,
-        (Asked::Read(level), _) => *level == ReadLevel::Linearizable,
+    let is_linearizable = |record: &&&Record| match (&record.op, &record.result) {
+        (_, Completion::NotDone | Completion::Unknown | Completion::Failed) => false,
+        (Invocation::Read(level), _) => *level == ReadLevel::Linearizable,
         _ => true,
     };
     let mut by_start: Vec<&&Record> = records.iter().filter(is_linearizable).collect();
@@ -166,14 +166,14 @@ fn real_time_is_respected(records: &[&Record], found: &mut Vec<String>) {
     let mut newest: Option<&Record> = None;
     for record in by_start {
         while let Some(earlier) = ended.next_if(|earlier| earlier.completed < record.invoked) {
-            if newest.is_none_or(|newest| earlier.proves() > newest.proves()) {
+            if newest.is_none_or(|newest| earlier.observed_version() > newest.observed_version()) {
                 newest = Some(earlier);
             }
         }
         let Some(newest) = newest else { continue };
         let is_older = match record.written() {
-            Some(version) => Some(version) <= newest.proves(),
-            None => record.proves() < newest.proves(),
+            Some(version) => Some(version) <= newest.observed_version(),
+            None => record.observed_version() < newest.observed_version(),
         };
         if is_older {
             found.push(format!("went back: {record} began after {newest} had completed"));
@@ -181,9 +181,9 @@ fn real_time_is_respected(records: &[&Record], found: &mut Vec<String>) {
     }
 }
 
-fn nothing_shown_is_missing(records: &[&Record], end: Option<Version>, found: &mut Vec<String>) {
+fn check_no_lost_writes(records: &[&Record], end: Option<Version>, found: &mut Vec<String>) {
     for record in records {
-        if record.proves() > end {
+        if record.observed_version() > end {
             found.push(format!("acknowledged or shown, and missing at the end ({end:?}): {record}"));
         }
     }
@@ -198,59 +198,59 @@ mod tests {
         Version { stamp: Stamp(stamp), actor: Actor::default() }
     }
 
-    fn record(moments: (u64, u64), asked: Asked, told: Told) -> Record {
-        let at = (Duration::from_millis(moments.0), Duration::from_millis(moments.1));
+    fn record(ticks: (u64, u64), op: Invocation, result: Completion) -> Record {
+        let at = (Duration::from_millis(ticks.0), Duration::from_millis(ticks.1));
         let key = Key { keyspace: KeyspaceId(1), name: Bytes::from_static(b"k") };
-        Record::new((1, key, asked), moments, at, (told, None))
+        Record::new((1, key, op), ticks, at, (result, None))
     }
 
-    fn put(moments: (u64, u64), value: &'static str, stamp: u64) -> Record {
-        record(moments, Asked::Put(Bytes::from_static(value.as_bytes())), Told::Applied(version(stamp), None))
+    fn put(ticks: (u64, u64), value: &'static str, stamp: u64) -> Record {
+        record(ticks, Invocation::Put(Bytes::from_static(value.as_bytes())), Completion::Applied(version(stamp), None))
     }
 
     fn found(stamp: u64, value: &'static str) -> Option<(Version, Bytes)> {
         Some((version(stamp), Bytes::from_static(value.as_bytes())))
     }
 
-    fn read(moments: (u64, u64), what: Option<(Version, Bytes)>) -> Record {
-        record(moments, Asked::Read(ReadLevel::Linearizable), Told::Found(what))
+    fn read(ticks: (u64, u64), what: Option<(Version, Bytes)>) -> Record {
+        record(ticks, Invocation::Read(ReadLevel::Linearizable), Completion::Found(what))
     }
 
-    fn judge(history: &[Record], end: Option<(Version, Bytes)>) -> String {
+    fn run_check(history: &[Record], end: Option<(Version, Bytes)>) -> String {
         violations(history, &[read((100, 101), end)]).join("\n")
     }
 
     #[test]
-    fn an_honest_history_passes() {
-        let swap = |value: &'static str| Asked::Swap(found(5, "a"), Bytes::from_static(value.as_bytes()));
+    fn valid_history_passes() {
+        let swap = |value: &'static str| Invocation::Swap(found(5, "a"), Bytes::from_static(value.as_bytes()));
         let history = [
             put((1, 4), "a", 5),
             put((2, 6), "b", 4),
             read((7, 8), found(5, "a")),
-            record((9, 10), swap("c"), Told::Applied(version(9), None)),
-            record((9, 11), swap("d"), Told::Failed),
-            record((9, 12), Asked::Put(Bytes::from_static(b"e")), Told::Unknown),
+            record((9, 10), swap("c"), Completion::Applied(version(9), None)),
+            record((9, 11), swap("d"), Completion::Failed),
+            record((9, 12), Invocation::Put(Bytes::from_static(b"e")), Completion::Unknown),
         ];
-        assert_eq!(judge(&history, found(9, "c")), "");
-        assert_eq!(judge(&history, found(12, "e")), "");
+        assert_eq!(run_check(&history, found(9, "c")), "");
+        assert_eq!(run_check(&history, found(12, "e")), "");
     }
 
     #[test]
-    fn a_lost_write_is_found() {
-        assert!(judge(&[put((1, 2), "a", 5)], None).contains("missing at the end"));
+    fn lost_write_is_detected() {
+        assert!(run_check(&[put((1, 2), "a", 5)], None).contains("missing at the end"));
     }
 
     #[test]
-    fn a_stale_read_is_found() {
+    fn stale_read_is_detected() {
         let history = [put((1, 2), "a", 5), put((3, 4), "b", 6), read((5, 6), found(5, "a"))];
-        assert!(judge(&history, found(6, "b")).contains("went back"));
+        assert!(run_check(&history, found(6, "b")).contains("went back"));
         let history = [put((1, 2), "a", 5), read((5, 6), None)];
-        assert!(judge(&history, found(5, "a")).contains("went back"));
+        assert!(run_check(&history, found(5, "a")).contains("went back"));
     }
 
     #[test]
-    fn a_write_ordered_before_what_it_followed_is_found() {
+    fn write_ordered_before_its_predecessor_is_detected() {
         let history = [put((1, 2), "a", 5), put((3, 4), "b", 4)];
-        assert!(judge(&history, found(5, "a")).contains("went back"));
+        assert!(run_check(&history, found(5, "a")).contains("went back"));
     }
 }

@@ -3,7 +3,7 @@
 //! **Invariant.** The moment the power fails the life ends: whatever the node makes of the errors that follow, nobody
 //! hears of it.
 
-use super::network::{Life, Network};
+use super::network::{Boot, Network};
 use kvorum_api::{GroupId, NodeId};
 use kvorum_storage::{
     Journal, StorageError,
@@ -22,31 +22,31 @@ use tokio::{sync::Notify, time::sleep};
 /// The journal of one life of a node.
 pub struct SlowJournal {
     journal: Arc<MemJournal>,
-    life: Life,
+    boot: Boot,
     wake: Notify,
     sync_ms: Arc<AtomicU64>,
 }
 
 impl SlowJournal {
     /// Over a journal that waits for its steps.
-    pub fn new(journal: Arc<MemJournal>, life: Life, sync_ms: Arc<AtomicU64>) -> Self {
-        SlowJournal { journal, life, wake: Notify::new(), sync_ms }
+    pub fn new(journal: Arc<MemJournal>, boot: Boot, sync_ms: Arc<AtomicU64>) -> Self {
+        SlowJournal { journal, boot, wake: Notify::new(), sync_ms }
     }
 
     /// Writes and syncs what is queued, batch by batch, until the life ends; not while its machine is paused.
-    pub async fn pump(self: Arc<Self>, id: NodeId, network: Arc<Network>) {
+    pub async fn run(self: Arc<Self>, id: NodeId, network: Arc<Network>) {
         tokio::select! {
             biased;
-            () = self.life.ended() => {}
+            () = self.boot.ended() => {}
             () = self.work(id, &network) => {}
         }
     }
 
     async fn work(&self, id: NodeId, network: &Network) {
         loop {
-            network.awake(id).await;
+            network.wait_unpaused(id).await;
             let step = self.journal.step();
-            self.notice();
+            self.check_power();
             match step {
                 Step::Written => sleep(Duration::from_millis(self.sync_ms.load(Ordering::SeqCst))).await,
                 Step::Synced => {}
@@ -56,9 +56,9 @@ impl SlowJournal {
     }
 
     /// Ends the life if the power has just failed.
-    fn notice(&self) {
+    fn check_power(&self) {
         if self.journal.disk().is_out_of_power() {
-            self.life.end();
+            self.boot.end();
         }
     }
 }
@@ -66,14 +66,14 @@ impl SlowJournal {
 impl Journal for SlowJournal {
     fn append(&self, group: GroupId, entries: Vec<LogRecord>, done: Completion) -> Result<(), StorageError> {
         let appended = self.journal.append(group, entries, done);
-        self.notice();
+        self.check_power();
         self.wake.notify_one();
         appended
     }
 
     fn append_meta(&self, group: GroupId, mark: MetaRecord, done: Completion) -> Result<(), StorageError> {
         let marked = self.journal.append_meta(group, mark, done);
-        self.notice();
+        self.check_power();
         self.wake.notify_one();
         marked
     }

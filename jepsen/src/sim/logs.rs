@@ -18,39 +18,39 @@ struct Entry {
 
 /// What was ever seen of logs.
 #[derive(Default)]
-pub struct Logs {
+pub struct LogMatchingChecker {
     /// By group, index and term.
     entries: BTreeMap<(GroupId, u64, u64), Entry>,
     /// The terms of the entries that a node holds.
     held: BTreeMap<(NodeId, GroupId), BTreeMap<u64, u64>>,
     /// Groups in which every replica has a log of its own.
-    apart: BTreeSet<GroupId>,
+    ignored: BTreeSet<GroupId>,
 }
 
-impl Logs {
+impl LogMatchingChecker {
     /// Looks at what is new in a journal; every sentence is a violation.
-    pub fn look(&mut self, node: NodeId, journal: &dyn Journal) -> Vec<String> {
-        let mut found = Vec::new();
+    pub fn check(&mut self, node: NodeId, journal: &dyn Journal) -> Vec<String> {
+        let mut violations = Vec::new();
         for group in journal.groups().into_iter().filter(|group| *group != NODE_GROUP) {
-            if self.apart.contains(&group) {
+            if self.ignored.contains(&group) {
                 continue;
             }
-            self.look_at(node, group, journal, &mut found);
+            self.check_group(node, group, journal, &mut violations);
         }
-        found
+        violations
     }
 
     /// The replicas of this group have nothing in common but what they merge.
-    pub fn pass_over(&mut self, group: GroupId) {
-        self.apart.insert(group);
+    pub fn ignore(&mut self, group: GroupId) {
+        self.ignored.insert(group);
     }
 
     /// A life has ended: what was not synced may come back as something else.
-    pub fn forget_life(&mut self, id: NodeId) {
+    pub fn on_crash(&mut self, id: NodeId) {
         self.held.retain(|(node, _), _| *node != id);
     }
 
-    fn look_at(&mut self, node: NodeId, group: GroupId, journal: &dyn Journal, found: &mut Vec<String>) {
+    fn check_group(&mut self, node: NodeId, group: GroupId, journal: &dyn Journal, violations: &mut Vec<String>) {
         let held = self.held.entry((node, group)).or_default();
         let Some((first, last)) = journal.group(group).entries else { return held.clear() };
         // What is gone says nothing: a snapshot may have come in its place.
@@ -76,7 +76,7 @@ impl Logs {
             let differs = known.hash != hash || before.is_some_and(|before| known.before != Some(before));
             if differs {
                 let other = known.node;
-                found.push(format!(
+                violations.push(format!(
                     "group {group} has two entries {index} of term {term}, or two logs before it: \
                      nodes {other} and {node}"
                 ));
@@ -96,19 +96,19 @@ mod tests {
     }
 
     #[test]
-    fn logs_that_differ_are_found() {
+    fn diverging_logs_are_detected() {
         let journal = || MemJournal::open(MemDisk::new(), JournalOptions::small()).unwrap();
         let (left, right) = (journal(), journal());
-        let mut logs = Logs::default();
+        let mut logs = LogMatchingChecker::default();
         append(&left, 1, 1, "a");
         append(&left, 2, 2, "b");
         append(&right, 1, 1, "a");
-        assert!(logs.look(NodeId(1), &*left).is_empty() && logs.look(NodeId(2), &*right).is_empty());
+        assert!(logs.check(NodeId(1), &*left).is_empty() && logs.check(NodeId(2), &*right).is_empty());
         append(&right, 2, 2, "c");
-        assert_eq!(logs.look(NodeId(2), &*right).len(), 1, "one name, two entries");
+        assert_eq!(logs.check(NodeId(2), &*right).len(), 1, "one name, two entries");
         let other = journal();
         append(&other, 1, 2, "x");
         append(&other, 2, 2, "b");
-        assert_eq!(logs.look(NodeId(3), &*other).len(), 1, "the same entry behind another one");
+        assert_eq!(logs.check(NodeId(3), &*other).len(), 1, "the same entry behind another one");
     }
 }

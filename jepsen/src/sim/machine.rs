@@ -4,11 +4,11 @@
 //! older, or gone.
 
 use super::{
-    chance::Chance,
+    chance::SimRng,
     clock::SimClock,
     disk::SimDisk,
     journal::SlowJournal,
-    network::{Life, Progress},
+    network::{Boot, Progress},
 };
 use kvorum_api::{ClusterId, NodeId, StartCount};
 use kvorum_consensus::{
@@ -38,7 +38,7 @@ pub struct Machine {
     /// The node on it, while it lives.
     pub running: Option<Running>,
     /// What its node is told that it founds, or in whose company it joined.
-    pub founding: BootstrapConfig,
+    pub bootstrap: BootstrapConfig,
     /// Copies of the map, the oldest first.
     maps: Vec<Arc<ClusterMap>>,
     /// Copies of the map that are never gone: who joined asks for another one before it starts.
@@ -56,9 +56,9 @@ pub struct Image {
 impl Image {
     /// Whether others surely know of something that the copy does not have. If none of them was reached after it was
     /// made, nobody can tell that it is one. It may have the batch that was being synced.
-    pub fn is_outdated(&self, heard: Option<Progress>) -> bool {
+    pub fn is_outdated(&self, seen_by_peers: Option<Progress>) -> bool {
         let (start, synced) = self.progress;
-        heard.is_some_and(|heard| heard > (start, BatchNumber(synced.0.saturating_add(1))))
+        seen_by_peers.is_some_and(|seen_by_peers| seen_by_peers > (start, BatchNumber(synced.0.saturating_add(1))))
     }
 }
 
@@ -67,25 +67,25 @@ pub struct Running {
     /// The node.
     pub node: Arc<Node>,
     /// Whether it goes on.
-    pub life: Life,
+    pub boot: Boot,
     /// Its engine.
     pub engine: Arc<dyn Engine>,
     /// Its journal.
     pub journal: Arc<SlowJournal>,
     /// Whether its process has ended by itself.
-    pub has_ended: Arc<AtomicBool>,
+    pub has_exited: Arc<AtomicBool>,
 }
 
 impl Machine {
     /// A founder's, nobody has run on it.
-    pub fn new(began: Instant, journal: JournalOptions, founding: BootstrapConfig) -> Self {
+    pub fn new(began: Instant, journal: JournalOptions, bootstrap: BootstrapConfig) -> Self {
         let (clock, disk) = (SimClock::new(began), SimDisk::new(journal));
-        Machine { clock, disk, running: None, founding, maps: Vec::new(), maps_min: 0 }
+        Machine { clock, disk, running: None, bootstrap, maps: Vec::new(), maps_min: 0 }
     }
 
     /// One that was let in and handed a map.
-    pub fn joined(began: Instant, journal: JournalOptions, founding: BootstrapConfig, map: Arc<ClusterMap>) -> Self {
-        Machine { maps: vec![map], maps_min: 1, ..Machine::new(began, journal, founding) }
+    pub fn joined(began: Instant, journal: JournalOptions, bootstrap: BootstrapConfig, map: Arc<ClusterMap>) -> Self {
+        Machine { maps: vec![map], maps_min: 1, ..Machine::new(began, journal, bootstrap) }
     }
 
     /// Its disk as it is now.
@@ -96,8 +96,8 @@ impl Machine {
     }
 
     /// Of a machine that is down: what it had is gone.
-    pub fn empty(&mut self) {
-        self.disk.empty();
+    pub fn wipe(&mut self) {
+        self.disk.wipe();
         self.maps.clear();
     }
 
@@ -107,7 +107,7 @@ impl Machine {
     }
 
     /// Keeps a copy of the map if it is another one than the last.
-    pub fn keep_map(&mut self, map: &Arc<ClusterMap>) {
+    pub fn cache_map(&mut self, map: &Arc<ClusterMap>) {
         let is_other = self.maps.last().is_none_or(|last| last.revision != map.revision);
         if map.is_bootstrapped() && is_other {
             self.maps.push(Arc::clone(map));
@@ -117,9 +117,9 @@ impl Machine {
     }
 
     /// The copy that a new life finds: mostly the last one, sometimes an older one, sometimes none.
-    pub fn kept_map(&mut self, chance: &mut Chance) -> Option<ClusterMap> {
-        let (fate, draw) = (chance.within(0..10), chance.any() as usize);
-        let survived = match fate {
+    pub fn cached_map(&mut self, rng: &mut SimRng) -> Option<ClusterMap> {
+        let (choice, draw) = (rng.within(0..10), rng.any() as usize);
+        let survived = match choice {
             0 => 0,
             1..=3 => draw % (self.maps.len() + 1),
             _ => self.maps.len(),
@@ -141,13 +141,13 @@ pub fn timing_at(rate_per_mille: u32, timing: Timing) -> Timing {
 }
 
 /// What a new life of a node is told.
-pub fn node_config(node: NodeId, start: StartCount, boot_nonce: u64, founding: BootstrapConfig) -> NodeConfig {
+pub fn node_config(node: NodeId, start: StartCount, boot_nonce: u64, bootstrap: BootstrapConfig) -> NodeConfig {
     NodeConfig {
         cluster: ClusterId(*b"simulated world."),
         node,
         start,
         boot_nonce,
-        bootstrap: founding,
+        bootstrap,
         map: None,
         nodes: BTreeMap::new(),
         shards: Vec::new(),
@@ -168,13 +168,13 @@ mod tests {
 
     /// What others know decides whether a copy can be told from the machine it was made of.
     #[test]
-    fn a_copy_is_outdated_once_others_have_heard_of_more() {
-        let founding = BootstrapConfig { nodes: vec![node_row(NodeId(1))], keyspaces: Vec::new() };
-        let copy = Machine::new(Instant::now(), JournalOptions::default(), founding).image();
+    fn image_is_outdated_once_peers_have_seen_later_progress() {
+        let bootstrap = BootstrapConfig { nodes: vec![node_row(NodeId(1))], keyspaces: Vec::new() };
+        let copy = Machine::new(Instant::now(), JournalOptions::default(), bootstrap).image();
         let running = Image { progress: (StartCount(3), BatchNumber(70)), ..copy };
-        let heard = |start, batch| running.is_outdated(Some((StartCount(start), BatchNumber(batch))));
+        let seen_by_peers = |start, batch| running.is_outdated(Some((StartCount(start), BatchNumber(batch))));
         assert!(!running.is_outdated(None));
-        assert!(!heard(3, 71) && !heard(2, 900));
-        assert!(heard(3, 72) && heard(4, 0));
+        assert!(!seen_by_peers(3, 71) && !seen_by_peers(2, 900));
+        assert!(seen_by_peers(3, 72) && seen_by_peers(4, 0));
     }
 }

@@ -9,7 +9,7 @@
 //! loses what it had, and only where each shard has two replicas elsewhere: nothing acknowledged may be lost by that.
 
 use super::{
-    chance::Chance,
+    chance::SimRng,
     faults::{CutId, Fault},
 };
 use kvorum_api::NodeId;
@@ -17,7 +17,7 @@ use kvorum_consensus::metadata::balance::BalanceConfig;
 use std::{fmt, time::Duration};
 
 /// Of a thousand worlds, those whose members change.
-const MOVING_PER_MILLE: u32 = 500;
+const MEMBERSHIP_PER_MILLE: u32 = 500;
 
 /// How a machine loses what it had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,107 +32,108 @@ pub enum Loss {
 
 /// What is drawn for a world whose members change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Moving {
+pub struct MembershipScenario {
     /// Who founds the cluster.
-    pub founders: u64,
+    pub initial_members: u64,
     /// Who joins it later.
     pub joins: u64,
     /// What the balancer keeps to.
-    pub rules: BalanceConfig,
+    pub balancer: BalanceConfig,
     /// Bytes of snapshots a node sends in a second; 0 = all it can.
     pub move_bytes_per_second: u64,
     /// Between two wishes of people about replicas and nodes, milliseconds, at most.
-    pub wishes_ms: u64,
+    pub admin_interval_ms: u64,
     /// Whether faults look for what is being changed.
-    pub is_steered: bool,
+    pub has_targeted_faults: bool,
     /// How a machine loses what it had, if one does.
     pub loss: Option<Loss>,
 }
 
-impl Moving {
+impl MembershipScenario {
     /// What `seed` draws; `None` = its members stay.
     #[must_use]
     pub fn new(seed: u64) -> Option<Self> {
-        let mut chance = Chance::new(seed, "moving");
-        if !chance.hits(MOVING_PER_MILLE) {
+        let mut rng = SimRng::new(seed, "moving");
+        if !rng.hits(MEMBERSHIP_PER_MILLE) {
             return None;
         }
-        let (founders, joins) = *chance.pick(&[(3, 1), (3, 1), (3, 2), (4, 0), (4, 1), (5, 0), (1, 2), (2, 2)]);
-        let rules = BalanceConfig {
-            is_enabled: chance.hits(600),
-            replace_after: Duration::from_millis(*chance.pick(&[2_500, 4_000, 10_000, 60_000])),
-            moves_max: *chance.pick(&[1, 2, 8]),
+        let (initial_members, joins) = *rng.pick(&[(3, 1), (3, 1), (3, 2), (4, 0), (4, 1), (5, 0), (1, 2), (2, 2)]);
+        let balancer = BalanceConfig {
+            is_enabled: rng.hits(600),
+            replace_after: Duration::from_millis(*rng.pick(&[2_500, 4_000, 10_000, 60_000])),
+            moves_max: *rng.pick(&[1, 2, 8]),
         };
-        let is_lost = chance.hits(500) && founders >= 3;
-        Some(Moving {
-            founders,
+        let is_lost = rng.hits(500) && initial_members >= 3;
+        Some(MembershipScenario {
+            initial_members,
             joins,
-            rules,
-            move_bytes_per_second: *chance.pick(&[0, 16 << 10, 64 << 20]),
-            wishes_ms: *chance.pick(&[400, 1_000, 3_000]),
-            is_steered: chance.hits(600),
-            loss: is_lost.then(|| *chance.pick(&[Loss::Wiped, Loss::Restored, Loss::Left])),
+            balancer,
+            move_bytes_per_second: *rng.pick(&[0, 16 << 10, 64 << 20]),
+            admin_interval_ms: *rng.pick(&[400, 1_000, 3_000]),
+            has_targeted_faults: rng.hits(600),
+            loss: is_lost.then(|| *rng.pick(&[Loss::Wiped, Loss::Restored, Loss::Left])),
         })
     }
 
     /// Everybody that is there once all have joined.
     #[must_use]
-    pub fn everybody(&self) -> u64 {
-        self.founders + self.joins
+    pub fn total_nodes(&self) -> u64 {
+        self.initial_members + self.joins
     }
 
     /// What happens to members, and when. `cut`: the first number of a cut that nobody uses.
     #[must_use]
     pub fn steps(&self, seed: u64, length: Duration, cut: CutId) -> Vec<(Duration, Fault)> {
-        let mut chance = Chance::new(seed, "members");
+        let mut rng = SimRng::new(seed, "members");
         let length_ms = length.as_millis() as u64;
         let mut steps: Vec<(Duration, Fault)> =
-            (0..self.joins).map(|_| (chance.millis(200..2_000.max(length_ms / 2)), Fault::Join)).collect();
+            (0..self.joins).map(|_| (rng.millis(200..2_000.max(length_ms / 2)), Fault::Join)).collect();
         if let Some(loss) = self.loss {
-            let node = NodeId(1 + chance.within(0..self.founders));
-            let imaged = chance.millis(length_ms / 10..length_ms / 4);
-            let lost = imaged + chance.millis(length_ms / 10..length_ms / 2);
-            steps.push((imaged, Fault::KeepImage(node)));
-            steps.push((lost, Fault::Lose(node, loss)));
+            let node = NodeId(1 + rng.within(0..self.initial_members));
+            let imaged = rng.millis(length_ms / 10..length_ms / 4);
+            let lost = imaged + rng.millis(length_ms / 10..length_ms / 2);
+            steps.push((imaged, Fault::TakeImage(node)));
+            steps.push((lost, Fault::LoseData(node, loss)));
         }
-        if self.is_steered {
-            self.steer(&mut chance, length_ms, cut, &mut steps);
+        if self.has_targeted_faults {
+            self.add_targeted_faults(&mut rng, length_ms, cut, &mut steps);
         }
         steps
     }
 
     /// Crashes and cuts that look for whatever is being changed then.
-    fn steer(&self, chance: &mut Chance, length_ms: u64, cut: CutId, steps: &mut Vec<(Duration, Fault)>) {
-        let mut at = chance.millis(1_000..3_000);
+    fn add_targeted_faults(&self, rng: &mut SimRng, length_ms: u64, cut: CutId, steps: &mut Vec<(Duration, Fault)>) {
+        let mut at = rng.millis(1_000..3_000);
         for cut in cut.. {
             if at.as_millis() as u64 >= length_ms {
                 return;
             }
-            let draw = chance.any() >> 32;
-            let end = at + chance.millis(200..4_000);
-            let (fault, remedy) = match chance.within(0..6) {
-                0..=1 => (Fault::CrashMover(draw), Fault::RestartAll),
-                2 => (Fault::CrashNewcomer(draw), Fault::RestartAll),
-                3..=4 => (Fault::CutMover(cut, draw), Fault::Mend(cut)),
+            let draw = rng.any() >> 32;
+            let end = at + rng.millis(200..4_000);
+            let (fault, undo) = match rng.within(0..6) {
+                0..=1 => (Fault::CrashLeaderInChange(draw), Fault::RestartAll),
+                2 => (Fault::CrashNewReplica(draw), Fault::RestartAll),
+                3..=4 => (Fault::CutLeaderInChange(cut, draw), Fault::Heal(cut)),
                 _ => (Fault::CrashMetadataLeader, Fault::RestartAll),
             };
             steps.push((at, fault));
-            steps.push((end, remedy));
-            at += chance.millis(300..4_000);
+            steps.push((end, undo));
+            at += rng.millis(300..4_000);
         }
     }
 }
 
-impl fmt::Display for Moving {
+impl fmt::Display for MembershipScenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Moving { founders, joins, rules, move_bytes_per_second, wishes_ms, .. } = self;
-        write!(f, "{founders} found it and {joins} join, people ask every {wishes_ms} ms at most")?;
-        match rules.is_enabled {
-            true => write!(f, ", replaced after {:?}, {} at a time", rules.replace_after, rules.moves_max)?,
+        let MembershipScenario { initial_members, joins, balancer, move_bytes_per_second, admin_interval_ms, .. } =
+            self;
+        write!(f, "{initial_members} found it and {joins} join, people ask every {admin_interval_ms} ms at most")?;
+        match balancer.is_enabled {
+            true => write!(f, ", replaced after {:?}, {} at a time", balancer.replace_after, balancer.moves_max)?,
             false => write!(f, ", nobody is replaced unasked")?,
         }
         write!(f, ", {move_bytes_per_second} bytes/s")?;
-        if self.is_steered {
+        if self.has_targeted_faults {
             write!(f, ", steered")?;
         }
         self.loss.map_or(Ok(()), |loss| write!(f, ", one is {}", format!("{loss:?}").to_lowercase()))
@@ -144,26 +145,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn about_half_of_all_worlds_have_members_that_change_in_every_way() {
-        let drawn: Vec<Moving> = (0..400).filter_map(Moving::new).collect();
-        assert!((150..250).contains(&drawn.len()), "{} of 400", drawn.len());
-        assert!(drawn.iter().all(|moving| moving.everybody() <= 5 && (moving.loss.is_none() || moving.founders >= 3)));
+    fn about_half_of_scenarios_change_membership() {
+        let scenarios: Vec<MembershipScenario> = (0..400).filter_map(MembershipScenario::new).collect();
+        assert!((150..250).contains(&scenarios.len()), "{} of 400", scenarios.len());
+        assert!(scenarios.iter().all(|membership| membership.total_nodes() <= 5
+            && (membership.loss.is_none() || membership.initial_members >= 3)));
         for loss in [Loss::Wiped, Loss::Restored, Loss::Left] {
-            assert!(drawn.iter().any(|moving| moving.loss == Some(loss)), "{loss:?}");
+            assert!(scenarios.iter().any(|membership| membership.loss == Some(loss)), "{loss:?}");
         }
-        assert!(drawn.iter().any(|moving| moving.everybody() == 4) && drawn.iter().any(|moving| moving.founders == 1));
+        assert!(
+            scenarios.iter().any(|membership| membership.total_nodes() == 4)
+                && scenarios.iter().any(|membership| membership.initial_members == 1)
+        );
     }
 
     #[test]
-    fn the_steps_of_a_seed_repeat_and_stay_within_the_run() {
+    fn steps_are_repeatable_and_within_the_run() {
         let length = Duration::from_secs(20);
-        for (seed, moving) in (0..60).filter_map(|seed| Some((seed, Moving::new(seed)?))) {
-            let steps = moving.steps(seed, length, 1_000);
-            assert_eq!(steps, moving.steps(seed, length, 1_000));
+        for (seed, membership) in (0..60).filter_map(|seed| Some((seed, MembershipScenario::new(seed)?))) {
+            let steps = membership.steps(seed, length, 1_000);
+            assert_eq!(steps, membership.steps(seed, length, 1_000));
             let joins = steps.iter().filter(|(at, fault)| *fault == Fault::Join && *at < length).count();
-            assert_eq!(joins as u64, moving.joins, "seed {seed}");
-            let lost = steps.iter().filter(|(at, fault)| matches!(fault, Fault::Lose(..)) && *at < length).count();
-            assert_eq!(lost, usize::from(moving.loss.is_some()), "seed {seed}");
+            assert_eq!(joins as u64, membership.joins, "seed {seed}");
+            let lost = steps.iter().filter(|(at, fault)| matches!(fault, Fault::LoseData(..)) && *at < length).count();
+            assert_eq!(lost, usize::from(membership.loss.is_some()), "seed {seed}");
         }
     }
 }

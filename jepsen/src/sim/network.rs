@@ -16,8 +16,8 @@
 //! **Deliberately absent.** Connections. Every message meets its own weather, which is worse than any of them would be.
 
 use super::{
-    audit::Audit,
-    chance::Chance,
+    audit::EventTrace,
+    chance::SimRng,
     faults::{CutId, Links},
 };
 use bytes::Bytes;
@@ -44,20 +44,21 @@ use tokio::{
 
 /// How bad it is out there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Weather {
+pub struct LinkFaults {
     /// Messages lost, of a thousand.
     pub lost_per_mille: u32,
     /// Messages delivered twice, of a thousand.
-    pub doubled_per_mille: u32,
+    pub duplicated_per_mille: u32,
     /// Messages that take up to twenty times as long, of a thousand: they are overtaken.
     pub late_per_mille: u32,
     /// The usual time under way, milliseconds, at most.
     pub delay_ms_max: u64,
 }
 
-impl Weather {
+impl LinkFaults {
     /// A quiet day.
-    pub const FAIR: Weather = Weather { lost_per_mille: 0, doubled_per_mille: 0, late_per_mille: 0, delay_ms_max: 2 };
+    pub const NONE: LinkFaults =
+        LinkFaults { lost_per_mille: 0, duplicated_per_mille: 0, late_per_mille: 0, delay_ms_max: 2 };
 }
 
 /// Kinds of messages that fail at once, while all others pass.
@@ -84,24 +85,24 @@ impl Filter {
 
 /// The network of one simulated world.
 pub struct Network {
-    audit: Audit,
+    trace: EventTrace,
     state: Mutex<State>,
-    under_way: Mutex<JoinSet<()>>,
+    in_flight: Mutex<JoinSet<()>>,
     /// Machines that get no turns: nothing reaches them, and what they do is heard later.
     paused: watch::Sender<BTreeSet<NodeId>>,
 }
 
 struct State {
-    chance: Chance,
-    weather: Weather,
+    rng: SimRng,
+    link_faults: LinkFaults,
     filter: Filter,
-    nodes: BTreeMap<NodeId, (Arc<Node>, Life)>,
+    nodes: BTreeMap<NodeId, (Arc<Node>, Boot)>,
     /// A link is whole if none of them has cut it.
     cuts: BTreeMap<CutId, Links>,
     /// When the last message on a lane arrives: those after it do not overtake it.
     arrivals: BTreeMap<(NodeId, NodeId, Lane), Instant>,
     /// What others have heard of a node.
-    heard: BTreeMap<NodeId, Progress>,
+    seen_progress: BTreeMap<NodeId, Progress>,
 }
 
 /// How far a node has lived: the start count of a life, and the last batch of it that is known to be synced.
@@ -109,12 +110,12 @@ pub type Progress = (StartCount, BatchNumber);
 
 /// Whether one life of a node goes on. Clones share it.
 #[derive(Clone)]
-pub struct Life(Arc<watch::Sender<bool>>);
+pub struct Boot(Arc<watch::Sender<bool>>);
 
-impl Life {
+impl Boot {
     /// A life that has begun.
     pub fn begin() -> Self {
-        Life(Arc::new(watch::Sender::new(true)))
+        Boot(Arc::new(watch::Sender::new(true)))
     }
 
     /// Ends it.
@@ -123,47 +124,47 @@ impl Life {
     }
 
     /// Whether it goes on.
-    pub fn goes_on(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         *self.0.borrow()
     }
 
     /// Waits for its end.
     pub async fn ended(&self) {
-        let mut goes_on = self.0.subscribe();
-        goes_on.wait_for(|goes_on| !goes_on).await.expect("this handle keeps the sender");
+        let mut is_running = self.0.subscribe();
+        is_running.wait_for(|is_running| !is_running).await.expect("this handle keeps the sender");
     }
 }
 
 /// What happens to one message.
-struct Fate {
+struct Delivery {
     is_lost: bool,
-    is_doubled: bool,
+    is_duplicated: bool,
     is_late: bool,
     delay: Duration,
 }
 
 impl Network {
     /// A network on a quiet day.
-    pub fn new(seed: u64, audit: Audit) -> Arc<Self> {
+    pub fn new(seed: u64, trace: EventTrace) -> Arc<Self> {
         Arc::new(Network {
-            audit,
+            trace,
             state: Mutex::new(State {
-                chance: Chance::new(seed, "network"),
-                weather: Weather::FAIR,
+                rng: SimRng::new(seed, "network"),
+                link_faults: LinkFaults::NONE,
                 filter: Filter::default(),
                 nodes: BTreeMap::new(),
                 cuts: BTreeMap::new(),
                 arrivals: BTreeMap::new(),
-                heard: BTreeMap::new(),
+                seen_progress: BTreeMap::new(),
             }),
-            under_way: Mutex::new(JoinSet::new()),
+            in_flight: Mutex::new(JoinSet::new()),
             paused: watch::Sender::default(),
         })
     }
 
     /// Changes the weather.
-    pub fn set_weather(&self, weather: Weather) {
-        self.state.lock().weather = weather;
+    pub fn set_link_faults(&self, link_faults: LinkFaults) {
+        self.state.lock().link_faults = link_faults;
     }
 
     /// Replaces the filter.
@@ -177,12 +178,12 @@ impl Network {
     }
 
     /// What was cut under this number is whole again, unless another cut goes through it.
-    pub fn mend(&self, cut: CutId) {
+    pub fn heal(&self, cut: CutId) {
         self.state.lock().cuts.remove(&cut);
     }
 
     /// All links are whole.
-    pub fn mend_all(&self) {
+    pub fn heal_all(&self) {
         self.state.lock().cuts.clear();
     }
 
@@ -198,14 +199,14 @@ impl Network {
     }
 
     /// Waits until a machine gets its turns.
-    pub async fn awake(&self, id: NodeId) {
+    pub async fn wait_unpaused(&self, id: NodeId) {
         let mut paused = self.paused.subscribe();
         paused.wait_for(|paused| !paused.contains(&id)).await.expect("the network keeps the sender");
     }
 
     /// Connects a node in one of its lives.
-    pub fn connect(&self, id: NodeId, node: Arc<Node>, life: Life) {
-        self.state.lock().nodes.insert(id, (node, life));
+    pub fn connect(&self, id: NodeId, node: Arc<Node>, boot: Boot) {
+        self.state.lock().nodes.insert(id, (node, boot));
     }
 
     /// Disconnects a node: its life has ended.
@@ -214,41 +215,41 @@ impl Network {
     }
 
     /// The newest life of a node, if it has one.
-    pub fn node(&self, id: NodeId) -> Option<(Arc<Node>, Life)> {
+    pub fn node(&self, id: NodeId) -> Option<(Arc<Node>, Boot)> {
         self.state.lock().nodes.get(&id).cloned()
     }
 
     /// How far a node has lived, as far as anybody else was told.
-    pub fn heard_of(&self, id: NodeId) -> Option<Progress> {
-        self.state.lock().heard.get(&id).copied()
+    pub fn progress_seen_by_peers(&self, id: NodeId) -> Option<Progress> {
+        self.state.lock().seen_progress.get(&id).copied()
     }
 
     /// A message has arrived, and whoever got it believes who sent it.
-    fn hear(&self, message: &Envelope) {
+    fn record_progress(&self, message: &Envelope) {
         let progress = (message.boot.start, message.boot.last_synced);
         let mut state = self.state.lock();
-        let heard = state.heard.entry(message.from).or_insert(progress);
-        *heard = (*heard).max(progress);
+        let seen_progress = state.seen_progress.entry(message.from).or_insert(progress);
+        *seen_progress = (*seen_progress).max(progress);
     }
 
     /// Ends every message that is still under way.
     pub fn close(&self) {
         self.state.lock().nodes.clear();
-        *self.under_way.lock() = JoinSet::new();
+        *self.in_flight.lock() = JoinSet::new();
     }
 
     /// Draws what happens to a message from one node to another. Cut links take no draw of the weather away: a message
     /// that is cut off was drawn like any other.
-    fn fate(&self, from: NodeId, to: NodeId) -> Fate {
+    fn draw_delivery(&self, from: NodeId, to: NodeId) -> Delivery {
         let mut state = self.state.lock();
-        let weather = state.weather;
+        let link_faults = state.link_faults;
         let is_cut = state.cuts.values().any(|links| links.contains(&(from, to)));
-        let is_lost = state.chance.hits(weather.lost_per_mille);
-        let is_doubled = state.chance.hits(weather.doubled_per_mille);
-        let is_late = state.chance.hits(weather.late_per_mille);
-        let stretch = if is_late { 20 } else { 1 };
-        let delay = state.chance.millis(0..weather.delay_ms_max * stretch + 1);
-        Fate { is_lost: is_lost || is_cut, is_doubled, is_late, delay }
+        let is_lost = state.rng.hits(link_faults.lost_per_mille);
+        let is_duplicated = state.rng.hits(link_faults.duplicated_per_mille);
+        let is_late = state.rng.hits(link_faults.late_per_mille);
+        let factor = if is_late { 20 } else { 1 };
+        let delay = state.rng.millis(0..link_faults.delay_ms_max * factor + 1);
+        Delivery { is_lost: is_lost || is_cut, is_duplicated, is_late, delay }
     }
 
     /// How long a message is under way if it keeps the order of its lane.
@@ -261,35 +262,35 @@ impl Network {
     }
 
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let mut under_way = self.under_way.lock();
-        while under_way.try_join_next().is_some() {}
-        under_way.spawn(work);
+        let mut in_flight = self.in_flight.lock();
+        while in_flight.try_join_next().is_some() {}
+        in_flight.spawn(work);
     }
 
-    /// Carries one copy of a message to its addressee, and the answer back to `answered`.
-    async fn carry(self: Arc<Self>, route: Route, delay: Duration, answered: oneshot::Sender<Bytes>) {
+    /// Carries one copy of a message to its addressee, and the answer back to `respond`.
+    async fn deliver(self: Arc<Self>, route: Route, delay: Duration, respond: oneshot::Sender<Bytes>) {
         sleep(delay).await;
-        self.awake(route.to).await;
-        let Some((node, life)) = self.node(route.to) else { return };
-        self.audit.event(route.arrow("▶"));
-        let answer = node.handle(route.envelope.clone()).await;
-        let reply = Envelope::decode(&answer).ok().filter(|answer| answer.form == EnvelopeForm::Reply);
+        self.wait_unpaused(route.to).await;
+        let Some((node, boot)) = self.node(route.to) else { return };
+        self.trace.event(route.arrow("▶"));
+        let response = node.handle(route.envelope.clone()).await;
+        let reply = Envelope::decode(&response).ok().filter(|response| response.form == EnvelopeForm::Reply);
         if let (Some(_), Ok(request)) = (&reply, Envelope::decode(&route.envelope)) {
-            self.hear(&request);
+            self.record_progress(&request);
         }
-        self.awake(route.to).await;
+        self.wait_unpaused(route.to).await;
         // The life that was asked may have ended meanwhile: the dead do not answer.
-        let fate = self.fate(route.to, route.from);
-        if !life.goes_on() || fate.is_lost {
+        let delivery = self.draw_delivery(route.to, route.from);
+        if !boot.is_running() || delivery.is_lost {
             return;
         }
-        sleep(fate.delay).await;
-        self.awake(route.from).await;
-        if route.sender.goes_on() {
-            self.audit.event(route.arrow("◀"));
-            reply.iter().for_each(|reply| self.hear(reply));
+        sleep(delivery.delay).await;
+        self.wait_unpaused(route.from).await;
+        if route.sender.is_running() {
+            self.trace.event(route.arrow("◀"));
+            reply.iter().for_each(|reply| self.record_progress(reply));
             // A caller that gave up does not listen any more.
-            let _ = answered.send(answer);
+            let _ = respond.send(response);
         }
     }
 }
@@ -301,7 +302,7 @@ struct Route {
     to: NodeId,
     lane: Lane,
     envelope: Bytes,
-    sender: Life,
+    sender: Boot,
 }
 
 impl Route {
@@ -316,7 +317,7 @@ pub struct Link {
     /// Whose.
     pub from: NodeId,
     /// Which of its lives.
-    pub life: Life,
+    pub boot: Boot,
     /// The network.
     pub network: Arc<Network>,
 }
@@ -329,33 +330,33 @@ impl Transport for Link {
         envelope: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let route = Route { from: self.from, to, lane, envelope, sender: self.life.clone() };
+        let route = Route { from: self.from, to, lane, envelope, sender: self.boot.clone() };
         let network = Arc::clone(&self.network);
         Box::pin(async move {
             let deadline = Instant::now() + timeout;
             let lost = Err(TransportError::Timeout { node: to, after: timeout });
-            if timeout_at(deadline, network.awake(route.from)).await.is_err() {
+            if timeout_at(deadline, network.wait_unpaused(route.from)).await.is_err() {
                 return lost;
             }
             if network.state.lock().filter.stops(&route) {
                 sleep(Duration::from_millis(1)).await;
                 return Err(TransportError::Unreachable { node: to, why: "the connection broke".to_owned() });
             }
-            let fate = network.fate(route.from, to);
-            if !route.sender.goes_on() || fate.is_lost {
+            let delivery = network.draw_delivery(route.from, to);
+            if !route.sender.is_running() || delivery.is_lost {
                 sleep_until(deadline).await;
                 return lost;
             }
-            let delay = if fate.is_late { fate.delay } else { network.in_order(&route, fate.delay) };
-            let (answered, answer) = oneshot::channel();
-            network.spawn(Arc::clone(&network).carry(route.clone(), delay, answered));
-            if fate.is_doubled {
+            let delay = if delivery.is_late { delivery.delay } else { network.in_order(&route, delivery.delay) };
+            let (respond, response) = oneshot::channel();
+            network.spawn(Arc::clone(&network).deliver(route.clone(), delay, respond));
+            if delivery.is_duplicated {
                 // Nobody waits for the answer to the second copy.
-                let (unheard, _) = oneshot::channel();
-                network.spawn(Arc::clone(&network).carry(route.clone(), fate.delay * 3, unheard));
+                let (discard, _) = oneshot::channel();
+                network.spawn(Arc::clone(&network).deliver(route.clone(), delivery.delay * 3, discard));
             }
-            if let Ok(Ok(answer)) = timeout_at(deadline, answer).await {
-                return Ok(answer);
+            if let Ok(Ok(response)) = timeout_at(deadline, response).await {
+                return Ok(response);
             }
             // Lost on the way, or nobody there: silence until the deadline, as in a real network.
             sleep_until(deadline).await;

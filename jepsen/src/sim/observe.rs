@@ -4,9 +4,9 @@
 //! of shards that were dropped counts no more.
 
 use super::{
-    leaderless::{dots::Dots, handoff::Handoff},
-    logs::Logs,
-    offices::{Offices, Seen},
+    leaderless::{dots::DotChecker, handoff::Handoff},
+    logs::LogMatchingChecker,
+    offices::{LeadershipChecker, ReplicaSample},
 };
 use kvorum_api::{KeyspaceId, LogPosition, MergeRule, Mode, NodeId, ReplicaId, ShardId};
 use kvorum_consensus::ap::ApReplica;
@@ -22,7 +22,7 @@ use std::{
 };
 
 /// A node that runs.
-pub struct Looked<'a> {
+pub struct ObservedNode<'a> {
     /// Its number.
     pub id: NodeId,
     /// Itself.
@@ -32,17 +32,17 @@ pub struct Looked<'a> {
     /// Whether something of its disk was made to fail.
     pub has_failed: bool,
     /// Whether its machine has lost what it had: it is to be refused.
-    pub is_doubtful: bool,
+    pub has_lost_data: bool,
 }
 
 /// What was ever seen of the nodes.
 pub struct Observer {
     /// Who leads, and how far everybody has come.
-    offices: Offices,
+    leadership: LeadershipChecker,
     /// What lies in the journals.
-    logs: Logs,
+    logs: LogMatchingChecker,
     /// What replicas without a leader cover.
-    dots: Dots,
+    dots: DotChecker,
     handoff: Handoff,
     /// Shards without a leader that were ever on a map.
     pub leaderless: BTreeSet<ShardId>,
@@ -55,114 +55,114 @@ pub struct Observer {
     /// The revision each running node was seen at last.
     revisions: BTreeMap<NodeId, u64>,
     /// Whether a replica was closed when it was seen last.
-    closed: BTreeMap<(NodeId, ShardId), bool>,
+    hibernated: BTreeMap<(NodeId, ShardId), bool>,
     /// Names of keyspaces that were ever on a map.
     pub names: BTreeSet<String>,
     /// Every shard that was ever on a map.
     pub shards: BTreeMap<ShardId, KeyspaceId>,
     /// Groups that were seen to close, and to open again.
-    pub closings: usize,
+    pub hibernations: usize,
     /// The reverse.
-    pub openings: usize,
+    pub wakeups: usize,
     /// How often a convoy has waited for a scarce processor.
-    pub lulls: Arc<AtomicUsize>,
+    pub idle_waits: Arc<AtomicUsize>,
 }
 
 impl Default for Observer {
     fn default() -> Self {
         Observer {
-            offices: Offices::default(),
-            logs: Logs::default(),
-            dots: Dots::default(),
+            leadership: LeadershipChecker::default(),
+            logs: LogMatchingChecker::default(),
+            dots: DotChecker::default(),
             handoff: Handoff::default(),
             leaderless: BTreeSet::new(),
             lww: BTreeSet::new(),
             hashes: BTreeMap::new(),
             maps: BTreeMap::new(),
             revisions: BTreeMap::new(),
-            closed: BTreeMap::new(),
+            hibernated: BTreeMap::new(),
             names: BTreeSet::new(),
             shards: BTreeMap::from([(METADATA_SHARD, METADATA_KEYSPACE)]),
-            closings: 0,
-            openings: 0,
-            lulls: Arc::default(),
+            hibernations: 0,
+            wakeups: 0,
+            idle_waits: Arc::default(),
         }
     }
 }
 
 impl Observer {
     /// Looks at all nodes that run, at one moment; every sentence is a violation.
-    pub fn look<'a>(&mut self, nodes: impl Iterator<Item = Looked<'a>>) -> Vec<String> {
+    pub fn check<'a>(&mut self, nodes: impl Iterator<Item = ObservedNode<'a>>) -> Vec<String> {
         let (mut found, mut seen, mut durable) = (Vec::new(), Vec::new(), BTreeMap::new());
-        for looked in nodes {
-            found.extend(self.look_at(&looked, &mut seen));
-            found.extend(self.logs.look(looked.id, looked.journal));
+        for observed in nodes {
+            found.extend(self.check_node(&observed, &mut seen));
+            found.extend(self.logs.check(observed.id, observed.journal));
             let has_interval = |replica: &ApReplica| !replica.config().ap.interval.is_zero();
-            for replica in looked.node.replicas().ap_replicas() {
+            for replica in observed.node.replicas().ap_replicas() {
                 if !self.lww.contains(&replica.shard_id()) {
                     continue;
                 }
                 // The rows of an old disk image have gone back, and so may those that were acknowledged from memory.
-                let has_durable_rows = !looked.is_doubtful && !has_interval(&replica);
-                let (violations, writes) = self.dots.look(looked.id, &replica, looked.journal, has_durable_rows);
+                let has_durable_rows = !observed.has_lost_data && !has_interval(&replica);
+                let (violations, writes) = self.dots.check(observed.id, &replica, observed.journal, has_durable_rows);
                 found.extend(violations);
                 if has_durable_rows {
-                    self.handoff.note(looked.id, &replica, &writes);
+                    self.handoff.note(observed.id, &replica, &writes);
                     durable.insert(replica.id(), replica);
                 }
             }
         }
         found.extend(self.handoff.check(&durable));
-        seen.retain(|seen: &Seen| !self.is_dropped(seen.status.shard));
-        found.extend(self.offices.look(&seen));
+        seen.retain(|seen: &ReplicaSample| !self.is_dropped(seen.status.shard));
+        found.extend(self.leadership.check(&seen));
         found
     }
 
-    fn look_at(&mut self, looked: &Looked<'_>, seen: &mut Vec<Seen>) -> Vec<String> {
-        let Looked { id, node, .. } = *looked;
+    fn check_node(&mut self, observed: &ObservedNode<'_>, seen: &mut Vec<ReplicaSample>) -> Vec<String> {
+        let ObservedNode { id, node, .. } = *observed;
         let status = node.status();
         let mut found = Vec::new();
-        if let Some(why) = status.refused.filter(|_| !looked.is_doubtful) {
+        if let Some(why) = status.refused.filter(|_| !observed.has_lost_data) {
             found.push(format!("honest node {id} was refused: {why}"));
         }
-        if !looked.has_failed
-            && !looked.is_doubtful
+        if !observed.has_failed
+            && !observed.has_lost_data
             && let Some(poison) = status.degraded.iter().find(|cause| cause.starts_with("poisoned"))
         {
             found.push(format!("node {id} is {poison}, and its disk never failed"));
         }
-        found.extend(self.look_at_map(id, &node.map()));
+        found.extend(self.check_map(id, &node.map()));
         for replica in &status.replicas {
             if !self.is_dropped(replica.shard) {
-                self.look_at_replica(id, replica, &mut found);
+                self.check_replica(id, replica, &mut found);
             }
         }
         seen.extend(status.replicas.into_iter().map(|status| {
             let leads = status.role == Role::Leader;
             let trusted_term = node.replica(status.shard).filter(|_| leads).and_then(|replica| replica.lease_term());
-            Seen { node: id, status, trusted_term }
+            ReplicaSample { node: id, status, trusted_term }
         }));
         found
     }
 
     /// A life has ended: what comes next on that machine begins anew.
-    pub fn forget_life(&mut self, id: NodeId) {
+    pub fn on_crash(&mut self, id: NodeId) {
         self.revisions.remove(&id);
-        self.offices.forget_life(id);
-        self.logs.forget_life(id);
-        self.dots.forget_life(id);
+        self.leadership.on_crash(id);
+        self.logs.on_crash(id);
+        self.dots.on_crash(id);
         self.handoff.forget_run(id);
-        self.closed.retain(|(node, _), _| *node != id);
+        self.hibernated.retain(|(node, _), _| *node != id);
     }
 
     /// A machine has lost what it had.
-    pub fn forget_machine(&mut self, id: NodeId) {
-        self.forget_life(id);
-        self.offices.forget_machine(id);
+    pub fn on_data_loss(&mut self, id: NodeId) {
+        self.on_crash(id);
+        self.leadership.on_data_loss(id);
     }
 
     /// Whether the newest map knows a replica of a shard; one without a name is any on that node.
-    pub fn is_named(&self, node: NodeId, shard: ShardId, replica: Option<ReplicaId>) -> bool {
+    pub fn is_on_map(&self, node: NodeId, shard: ShardId, replica: Option<ReplicaId>) -> bool {
         let Some(map) = self.newest_map() else { return true };
         match replica {
             Some(replica) => map.replicas_of(shard).iter().any(|row| row.replica == replica),
@@ -181,12 +181,12 @@ impl Observer {
     }
 
     /// The last index of a shard that is known to be decided.
-    pub fn decided(&self, shard: ShardId) -> u64 {
-        self.offices.decided(shard)
+    pub fn committed_index(&self, shard: ShardId) -> u64 {
+        self.leadership.committed_index(shard)
     }
 
     /// Looks at what a node takes for the newest map.
-    pub fn look_at_map(&mut self, id: NodeId, map: &Arc<ClusterMap>) -> Vec<String> {
+    pub fn check_map(&mut self, id: NodeId, map: &Arc<ClusterMap>) -> Vec<String> {
         let mut found = Vec::new();
         let before = self.revisions.insert(id, map.revision).unwrap_or(0);
         if map.revision < before {
@@ -207,18 +207,18 @@ impl Observer {
         for (shard, merge) in map.shards.values().filter_map(ap) {
             self.leaderless.insert(shard);
             self.lww.extend((merge == MergeRule::Lww).then_some(shard));
-            self.logs.pass_over(shard.into());
+            self.logs.ignore(shard.into());
         }
         self.names.extend(map.keyspaces.values().map(|row| row.name.clone()));
         found
     }
 
-    fn look_at_replica(&mut self, id: NodeId, replica: &ReplicaStatus, found: &mut Vec<String>) {
+    fn check_replica(&mut self, id: NodeId, replica: &ReplicaStatus, found: &mut Vec<String>) {
         let shard = replica.shard;
-        let is_closed = replica.role == Role::Closed;
-        if let Some(was_closed) = self.closed.insert((id, shard), is_closed) {
-            self.closings += usize::from(is_closed && !was_closed);
-            self.openings += usize::from(was_closed && !is_closed);
+        let is_hibernated = replica.role == Role::Closed;
+        if let Some(was_hibernated) = self.hibernated.insert((id, shard), is_hibernated) {
+            self.hibernations += usize::from(is_hibernated && !was_hibernated);
+            self.wakeups += usize::from(was_hibernated && !is_hibernated);
         }
         let state = &replica.state;
         let Some(position) = state.applied.position else { return };
@@ -237,9 +237,9 @@ impl Observer {
 
 /// Where each replica of a node stands, if it is not being rebuilt.
 pub fn positions(node: &Node) -> BTreeMap<ShardId, Option<(LogPosition, u128)>> {
-    let stands = |replica: &ReplicaStatus| {
+    let position_of = |replica: &ReplicaStatus| {
         let state = &replica.state;
         state.applied.position.filter(|_| !state.is_installing).map(|position| (position, state.rolling_hash))
     };
-    node.status().replicas.iter().map(|replica| (replica.shard, stands(replica))).collect()
+    node.status().replicas.iter().map(|replica| (replica.shard, position_of(replica))).collect()
 }

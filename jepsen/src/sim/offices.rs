@@ -12,7 +12,7 @@ use kvorum_consensus::replicator::{ReplicaStatus, Role};
 use std::collections::BTreeMap;
 
 /// One replica, as it was seen.
-pub struct Seen {
+pub struct ReplicaSample {
     /// Its node.
     pub node: NodeId,
     /// What it says of itself.
@@ -23,85 +23,85 @@ pub struct Seen {
 
 /// What was ever seen of offices.
 #[derive(Default)]
-pub struct Offices {
+pub struct LeadershipChecker {
     /// Who led a shard in each term.
     leaders: BTreeMap<(ShardId, u64), NodeId>,
     /// The newest term of a shard that anybody was in.
     terms: BTreeMap<ShardId, u64>,
     /// The last index that any replica has applied: it is decided.
-    decided: BTreeMap<ShardId, u64>,
+    committed: BTreeMap<ShardId, u64>,
     /// The newest term in which a replica led, over all its lives.
     led: BTreeMap<(NodeId, ShardId, ReplicaId), u64>,
     /// Term and applied index of a replica when it was seen last in this life.
-    stands: BTreeMap<(NodeId, ShardId, ReplicaId), (u64, u64)>,
+    progress: BTreeMap<(NodeId, ShardId, ReplicaId), (u64, u64)>,
 }
 
-impl Offices {
+impl LeadershipChecker {
     /// Takes in what all replicas say at one moment; every sentence is a violation.
-    pub fn look(&mut self, all: &[Seen]) -> Vec<String> {
-        let mut found = Vec::new();
-        for seen in all {
-            self.look_at(seen, &mut found);
+    pub fn check(&mut self, all: &[ReplicaSample]) -> Vec<String> {
+        let mut violations = Vec::new();
+        for sample in all {
+            self.check_replica(sample, &mut violations);
         }
-        for seen in all.iter().filter(|seen| seen.status.role == Role::Leader) {
-            let ReplicaStatus { shard, term, last_log_index, .. } = seen.status;
-            let (newest, decided) = (self.terms.get(&shard).copied(), self.decided(shard));
-            if newest == Some(term) && last_log_index < decided {
-                found.push(format!(
+        for sample in all.iter().filter(|sample| sample.status.role == Role::Leader) {
+            let ReplicaStatus { shard, term, last_log_index, .. } = sample.status;
+            let (newest, committed) = (self.terms.get(&shard).copied(), self.committed_index(shard));
+            if newest == Some(term) && last_log_index < committed {
+                violations.push(format!(
                     "node {} leads shard {shard} in term {term} and its log ends at {last_log_index}, before \
-                     {decided}, which is decided",
-                    seen.node
+                     {committed}, which is decided",
+                    sample.node
                 ));
             }
         }
-        for trusting in all {
-            let Some(term) = trusting.trusted_term else { continue };
-            let shard = trusting.status.shard;
+        for holder in all {
+            let Some(term) = holder.trusted_term else { continue };
+            let shard = holder.status.shard;
             let later = all.iter().find(|other| {
                 other.status.shard == shard && other.status.role == Role::Leader && other.status.term > term
             });
             if let Some(later) = later {
-                let (node, other, elected) = (trusting.node, later.node, later.status.term);
-                found.push(format!(
+                let (node, other, elected) = (holder.node, later.node, later.status.term);
+                violations.push(format!(
                     "node {node} trusts its lease on shard {shard} of term {term}, and node {other} leads in term \
                      {elected}"
                 ));
             }
         }
-        found
+        violations
     }
 
     /// A life has ended: what comes next on that machine begins anew.
-    pub fn forget_life(&mut self, id: NodeId) {
-        self.stands.retain(|(node, ..), _| *node != id);
+    pub fn on_crash(&mut self, id: NodeId) {
+        self.progress.retain(|(node, ..), _| *node != id);
     }
 
     /// A machine has lost what it had: what it says next is somebody else's word.
-    pub fn forget_machine(&mut self, id: NodeId) {
+    pub fn on_data_loss(&mut self, id: NodeId) {
         self.led.retain(|(node, ..), _| *node != id);
     }
 
     /// The last index of a shard that is known to be decided.
-    pub fn decided(&self, shard: ShardId) -> u64 {
-        self.decided.get(&shard).copied().unwrap_or(0)
+    pub fn committed_index(&self, shard: ShardId) -> u64 {
+        self.committed.get(&shard).copied().unwrap_or(0)
     }
 
-    fn look_at(&mut self, seen: &Seen, found: &mut Vec<String>) {
-        let Seen { node, status, .. } = seen;
+    fn check_replica(&mut self, sample: &ReplicaSample, violations: &mut Vec<String>) {
+        let ReplicaSample { node, status, .. } = sample;
         let (node, shard, term) = (*node, status.shard, status.term);
-        let seat = (node, shard, status.replica);
+        let key = (node, shard, status.replica);
         let newest = self.terms.entry(shard).or_default();
         *newest = (*newest).max(term);
         if status.role == Role::Leader {
             let leader = *self.leaders.entry((shard, term)).or_insert(node);
             if leader != node {
-                found.push(format!("term {term} of shard {shard} has two leaders: nodes {leader} and {node}"));
+                violations.push(format!("term {term} of shard {shard} has two leaders: nodes {leader} and {node}"));
             }
         }
-        let takes_part = matches!(status.role, Role::Leader | Role::Candidate | Role::Follower);
-        let led = self.led.entry(seat).or_default();
-        if takes_part && term < *led {
-            found.push(format!("node {node} is in term {term} of shard {shard}, and has led in term {led}"));
+        let is_participant = matches!(status.role, Role::Leader | Role::Candidate | Role::Follower);
+        let led = self.led.entry(key).or_default();
+        if is_participant && term < *led {
+            violations.push(format!("node {node} is in term {term} of shard {shard}, and has led in term {led}"));
         }
         if status.role == Role::Leader {
             *led = (*led).max(term);
@@ -110,17 +110,17 @@ impl Offices {
             return;
         }
         let applied = status.state.applied.position.map_or(0, |position| position.index);
-        let (term_before, applied_before) = self.stands.get(&seat).copied().unwrap_or_default();
-        if takes_part && term < term_before {
-            found.push(format!("the term of shard {shard} on node {node} went back from {term_before} to {term}"));
+        let (term_before, applied_before) = self.progress.get(&key).copied().unwrap_or_default();
+        if is_participant && term < term_before {
+            violations.push(format!("the term of shard {shard} on node {node} went back from {term_before} to {term}"));
         }
         if applied < applied_before {
-            found.push(format!("shard {shard} on node {node} went back from {applied_before} to {applied}"));
+            violations.push(format!("shard {shard} on node {node} went back from {applied_before} to {applied}"));
         }
-        let term = if takes_part { term } else { term_before };
-        self.stands.insert(seat, (term, applied));
-        let decided = self.decided.entry(shard).or_default();
-        *decided = (*decided).max(applied);
+        let term = if is_participant { term } else { term_before };
+        self.progress.insert(key, (term, applied));
+        let committed = self.committed.entry(shard).or_default();
+        *committed = (*committed).max(applied);
     }
 }
 
@@ -130,7 +130,12 @@ mod tests {
     use kvorum_api::{LogPosition, ReplicaId};
     use kvorum_storage::shard::ShardState;
 
-    fn seen(node: u64, role: Role, (term, last, applied): (u64, u64, u64), trusted_term: Option<u64>) -> Seen {
+    fn sample(
+        node: u64,
+        role: Role,
+        (term, last, applied): (u64, u64, u64),
+        trusted_term: Option<u64>,
+    ) -> ReplicaSample {
         let mut state = ShardState::default();
         state.applied.position = Some(LogPosition { term, index: applied });
         let status = ReplicaStatus {
@@ -149,34 +154,34 @@ mod tests {
             state,
             repair: None,
         };
-        Seen { node: NodeId(node), status, trusted_term }
+        ReplicaSample { node: NodeId(node), status, trusted_term }
     }
 
     #[test]
-    fn honest_offices_pass() {
-        let mut offices = Offices::default();
-        let first = [seen(1, Role::Leader, (1, 5, 5), Some(1)), seen(2, Role::Follower, (1, 5, 4), None)];
-        assert_eq!(offices.look(&first), Vec::<String>::new());
-        let deposed = [seen(1, Role::Leader, (1, 5, 5), None), seen(2, Role::Leader, (2, 6, 6), Some(2))];
-        assert_eq!(offices.look(&deposed), Vec::<String>::new());
+    fn valid_leader_change_passes() {
+        let mut checker = LeadershipChecker::default();
+        let first = [sample(1, Role::Leader, (1, 5, 5), Some(1)), sample(2, Role::Follower, (1, 5, 4), None)];
+        assert_eq!(checker.check(&first), Vec::<String>::new());
+        let deposed = [sample(1, Role::Leader, (1, 5, 5), None), sample(2, Role::Leader, (2, 6, 6), Some(2))];
+        assert_eq!(checker.check(&deposed), Vec::<String>::new());
     }
 
     #[test]
-    fn what_must_not_be_is_found() {
-        let judge = |looks: &[&[Seen]]| {
-            let mut offices = Offices::default();
-            looks.iter().flat_map(|look| offices.look(look)).collect::<Vec<_>>().join("\n")
+    fn each_leadership_violation_is_detected() {
+        let run_check = |rounds: &[&[ReplicaSample]]| {
+            let mut checker = LeadershipChecker::default();
+            rounds.iter().flat_map(|check| checker.check(check)).collect::<Vec<_>>().join("\n")
         };
-        let leads = |node, stand, trusted| seen(node, Role::Leader, stand, trusted);
-        let follows = |node, stand| seen(node, Role::Follower, stand, None);
-        assert!(judge(&[&[leads(1, (1, 5, 5), None), leads(2, (1, 5, 5), None)]]).contains("two leaders"));
-        assert!(judge(&[&[leads(1, (2, 5, 4), None), follows(2, (2, 6, 6))]]).contains("which is decided"));
-        assert!(judge(&[&[leads(1, (1, 5, 5), Some(1)), leads(2, (2, 5, 5), None)]]).contains("trusts its lease"));
-        assert!(judge(&[&[follows(1, (2, 5, 5))], &[follows(1, (1, 5, 5))]]).contains("went back from 2 to 1"));
-        assert!(judge(&[&[follows(1, (2, 5, 5))], &[follows(1, (2, 5, 4))]]).contains("went back from 5 to 4"));
-        let mut offices = Offices::default();
-        assert!(offices.look(&[leads(1, (3, 5, 5), None)]).is_empty());
-        offices.forget_life(NodeId(1));
-        assert!(offices.look(&[follows(1, (2, 5, 3))]).join("").contains("has led in term 3"));
+        let leads = |node, progress, trusted| sample(node, Role::Leader, progress, trusted);
+        let follows = |node, progress| sample(node, Role::Follower, progress, None);
+        assert!(run_check(&[&[leads(1, (1, 5, 5), None), leads(2, (1, 5, 5), None)]]).contains("two leaders"));
+        assert!(run_check(&[&[leads(1, (2, 5, 4), None), follows(2, (2, 6, 6))]]).contains("which is decided"));
+        assert!(run_check(&[&[leads(1, (1, 5, 5), Some(1)), leads(2, (2, 5, 5), None)]]).contains("trusts its lease"));
+        assert!(run_check(&[&[follows(1, (2, 5, 5))], &[follows(1, (1, 5, 5))]]).contains("went back from 2 to 1"));
+        assert!(run_check(&[&[follows(1, (2, 5, 5))], &[follows(1, (2, 5, 4))]]).contains("went back from 5 to 4"));
+        let mut checker = LeadershipChecker::default();
+        assert!(checker.check(&[leads(1, (3, 5, 5), None)]).is_empty());
+        checker.on_crash(NodeId(1));
+        assert!(checker.check(&[follows(1, (2, 5, 3))]).join("").contains("has led in term 3"));
     }
 }

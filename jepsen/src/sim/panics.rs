@@ -16,7 +16,7 @@ thread_local! {
 }
 
 /// Notes every panic from now on, once per process.
-pub fn watch() {
+pub fn install_hook() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
         let before = take_hook();
@@ -40,8 +40,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_swallowed_panic_is_seen_once() {
-        watch();
+    fn panic_in_task_is_recorded_once() {
+        install_hook();
         let _ = take();
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {

@@ -11,30 +11,30 @@
 //! the world is as it should be again, so that the cluster must come back.
 
 use super::{
-    chance::Chance,
-    disk::{Part, Store},
+    chance::SimRng,
+    disk::{DiskOp, Store},
     faults::{CutId, Fault, Links, around, between},
-    moving::Moving,
-    network::Weather,
+    moving::MembershipScenario,
+    network::LinkFaults,
 };
 use kvorum_api::NodeId;
 use std::{fmt, time::Duration};
 
 /// When each fault happens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct FaultSchedule {
     /// The kinds this world knows.
     kinds: Vec<Kind>,
     /// How long it takes from one to the next, milliseconds, at most.
-    pace_ms: u64,
+    interval_ms_max: u64,
     /// In order.
     pub steps: Vec<(Duration, Fault)>,
 }
 
-impl fmt::Display for Plan {
+impl fmt::Display for FaultSchedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kinds: Vec<String> = self.kinds.iter().map(|kind| format!("{kind:?}")).collect();
-        write!(f, "a fault every {} ms at most: {}", self.pace_ms, kinds.join(" "))
+        write!(f, "a fault every {} ms at most: {}", self.interval_ms_max, kinds.join(" "))
     }
 }
 
@@ -89,48 +89,55 @@ const LONG_PER_MILLE: u32 = 300;
 const FAILING_INSTALLATIONS_PER_MILLE: u32 = 300;
 
 /// The first cut that looks for what is being changed: the others are counted from 1.
-const STEERED_CUTS: CutId = 1_000_000;
+const FIRST_TARGETED_CUT: CutId = 1_000_000;
 
 /// Draws the plan of `seed` for `nodes` over `length`.
 #[must_use]
-pub fn plan(seed: u64, moving: Option<&Moving>, nodes: &[NodeId], length: Duration) -> Plan {
-    let mut chance = Chance::new(seed, "faults");
-    let share = *chance.pick(&[150, 300, 500]);
-    let mut kinds: Vec<Kind> = KINDS.into_iter().filter(|_| chance.hits(share)).collect();
+pub fn schedule_faults(
+    seed: u64,
+    membership: Option<&MembershipScenario>,
+    nodes: &[NodeId],
+    length: Duration,
+) -> FaultSchedule {
+    let mut rng = SimRng::new(seed, "faults");
+    let share = *rng.pick(&[150, 300, 500]);
+    let mut kinds: Vec<Kind> = KINDS.into_iter().filter(|_| rng.hits(share)).collect();
     if kinds.is_empty() {
         kinds.push(Kind::CrashOne);
     }
-    let pace_ms = *chance.pick(&[1_500, 3_000, 3_000, 8_000]);
-    let mut draft = Draft { steps: Vec::new(), nodes, chance, cuts: 0 };
-    let mut at = draft.chance.millis(1_000..3_000);
+    let interval_ms_max = *rng.pick(&[1_500, 3_000, 3_000, 8_000]);
+    let mut builder = ScheduleBuilder { steps: Vec::new(), nodes, rng, cuts: 0 };
+    let mut at = builder.rng.millis(1_000..3_000);
     while at < length {
-        let is_long = draft.chance.hits(LONG_PER_MILLE);
-        let lasts = draft.chance.millis(if is_long { 3_000..10_000 } else { 200..5_000 });
+        let is_long = builder.rng.hits(LONG_PER_MILLE);
+        let lasts = builder.rng.millis(if is_long { 3_000..10_000 } else { 200..5_000 });
         let end = (at + lasts).min(length);
-        let kind = *draft.chance.pick(&kinds);
-        draft.add(kind, at, end);
+        let kind = *builder.rng.pick(&kinds);
+        builder.add(kind, at, end);
         // The next one may begin before this one ends.
-        at += draft.chance.millis(200..pace_ms);
+        at += builder.rng.millis(200..interval_ms_max);
     }
-    draft.steps.extend(failing_installations(seed, nodes, length));
-    draft.steps.extend(moving.into_iter().flat_map(|moving| moving.steps(seed, length, STEERED_CUTS)));
-    Plan { kinds, pace_ms, steps: draft.end(length) }
+    builder.steps.extend(failing_installations(seed, nodes, length));
+    builder
+        .steps
+        .extend(membership.into_iter().flat_map(|membership| membership.steps(seed, length, FIRST_TARGETED_CUT)));
+    FaultSchedule { kinds, interval_ms_max, steps: builder.finish(length) }
 }
 
 /// In some worlds power fails between the steps of whatever installation of a snapshot comes next on a node. The steps
 /// of a start or of the flushes before it would hit that by luck alone. Drawn apart, so that worlds without it are what
 /// they are.
 fn failing_installations(seed: u64, nodes: &[NodeId], length: Duration) -> Vec<(Duration, Fault)> {
-    let mut chance = Chance::new(seed, "installations");
+    let mut rng = SimRng::new(seed, "installations");
     let mut steps = Vec::new();
-    if !chance.hits(FAILING_INSTALLATIONS_PER_MILLE) {
+    if !rng.hits(FAILING_INSTALLATIONS_PER_MILLE) {
         return steps;
     }
     for node in nodes {
-        let mut at = chance.millis(500..3_000);
+        let mut at = rng.millis(500..3_000);
         while at < length {
-            steps.push((at, Fault::FailPowerAfter(*node, Store::Installation, chance.within(1..4))));
-            at += chance.millis(3_000..8_000);
+            steps.push((at, Fault::FailPowerAfter(*node, Store::Installation, rng.within(1..4))));
+            at += rng.millis(3_000..8_000);
             // Where it has failed, power is back; the next installation is another one.
             steps.push((at, Fault::Restart(*node)));
         }
@@ -139,90 +146,93 @@ fn failing_installations(seed: u64, nodes: &[NodeId], length: Duration) -> Vec<(
 }
 
 /// A plan in the making.
-struct Draft<'a> {
+struct ScheduleBuilder<'a> {
     steps: Vec<(Duration, Fault)>,
     nodes: &'a [NodeId],
-    chance: Chance,
+    rng: SimRng,
     cuts: CutId,
 }
 
-impl Draft<'_> {
+impl ScheduleBuilder<'_> {
     fn add(&mut self, kind: Kind, at: Duration, end: Duration) {
-        let node = *self.chance.pick(self.nodes);
-        let (fault, remedy) = match kind {
+        let node = *self.rng.pick(self.nodes);
+        let (fault, undo) = match kind {
             Kind::CrashOne => (Fault::Crash(node), Fault::Restart(node)),
             Kind::CrashAll => return self.crash_all(at, end),
             Kind::Isolate | Kind::OneWay | Kind::Pair | Kind::Ring => {
                 let links = self.links(kind, node);
                 let cut = self.cut();
-                (Fault::Cut(cut, links), Fault::Mend(cut))
+                (Fault::Cut(cut, links), Fault::Heal(cut))
             }
             Kind::IsolateLeader => {
                 let cut = self.cut();
-                (Fault::CutLeader(cut, self.chance.any() >> 32), Fault::Mend(cut))
+                (Fault::CutLeader(cut, self.rng.any() >> 32), Fault::Heal(cut))
             }
             Kind::Move => {
-                let heir = *self.chance.pick(self.nodes);
-                (Fault::Move(self.chance.any() >> 32, node), Fault::Move(self.chance.any() >> 32, heir))
+                let transferee = *self.rng.pick(self.nodes);
+                (
+                    Fault::TransferLeader(self.rng.any() >> 32, node),
+                    Fault::TransferLeader(self.rng.any() >> 32, transferee),
+                )
             }
             Kind::CrashMetadataLeader => {
                 // In the middle of a change.
-                self.steps.push((at, Fault::Hurry));
-                self.steps.push((at + self.chance.millis(0..30), Fault::CrashMetadataLeader));
-                (Fault::Hurry, Fault::RestartAll)
+                self.steps.push((at, Fault::ChangeMetadata));
+                self.steps.push((at + self.rng.millis(0..30), Fault::CrashMetadataLeader));
+                (Fault::ChangeMetadata, Fault::RestartAll)
             }
-            Kind::Weather => (Fault::Weather(self.weather()), Fault::Weather(Weather::FAIR)),
+            Kind::Weather => (Fault::SetLinkFaults(self.link_faults()), Fault::SetLinkFaults(LinkFaults::NONE)),
             Kind::Clock => {
-                let far = self.chance.hits(300);
-                let ahead_ms = if far { 10_000 } else { self.chance.within(0..200) as i64 };
-                let ahead_ms = if self.chance.hits(500) { -ahead_ms } else { ahead_ms };
+                let far = self.rng.hits(300);
+                let ahead_ms = if far { 10_000 } else { self.rng.within(0..200) as i64 };
+                let ahead_ms = if self.rng.hits(500) { -ahead_ms } else { ahead_ms };
                 (Fault::Clock(node, ahead_ms), Fault::Clock(node, 0))
             }
             Kind::ClockDrift => {
-                let gains = self.chance.within(0..200) as i64 - 100;
-                (Fault::ClockGains(node, gains), Fault::Clock(node, 0))
+                let drift = self.rng.within(0..200) as i64 - 100;
+                (Fault::ClockDrift(node, drift), Fault::Clock(node, 0))
             }
             Kind::FailingPower => return self.fail_power(node, at, end),
             Kind::FailingDisk => {
-                let part = *self.chance.pick(&[Part::JournalWrite, Part::JournalSync, Part::EngineFlush]);
+                let part = *self.rng.pick(&[DiskOp::JournalWrite, DiskOp::JournalSync, DiskOp::EngineFlush]);
                 self.steps.push((end, Fault::ReplaceDisk(node)));
                 (Fault::FailDisk(node, part), Fault::Restart(node))
             }
-            Kind::FullDisk => (Fault::Full(node, true), Fault::Full(node, false)),
-            Kind::Rot => (Fault::Rot(node, self.chance.any() >> 32), Fault::Restart(node)),
+            Kind::FullDisk => (Fault::DiskFull(node, true), Fault::DiskFull(node, false)),
+            Kind::Rot => (Fault::CorruptJournal(node, self.rng.any() >> 32), Fault::Restart(node)),
             Kind::Pause => (Fault::Pause(node, true), Fault::Pause(node, false)),
             Kind::SlowDisk => {
-                if self.chance.hits(400) {
+                if self.rng.hits(400) {
                     // It dies in the middle of what it does so slowly.
                     let lasts = (end - at).as_millis().max(1) as u64;
-                    self.steps.push((at + self.chance.millis(0..lasts), Fault::Crash(node)));
+                    self.steps.push((at + self.rng.millis(0..lasts), Fault::Crash(node)));
                     self.steps.push((end, Fault::Restart(node)));
                 }
-                (Fault::SlowDisk(node, self.chance.within(5..2_500)), Fault::SlowDisk(node, 1))
+                (Fault::SlowDisk(node, self.rng.within(5..2_500)), Fault::SlowDisk(node, 1))
             }
         };
         self.steps.push((at, fault));
-        self.steps.push((end, remedy));
+        self.steps.push((end, undo));
     }
 
     /// Power fails at any durable step, also of the start that follows.
     fn fail_power(&mut self, node: NodeId, at: Duration, end: Duration) {
-        if self.chance.hits(400) {
+        if self.rng.hits(400) {
             // It was away for a while: what it installs when it comes back may end at any step.
             self.steps.push((at, Fault::Crash(node)));
-            self.steps.push((end, Fault::FailPowerAfter(node, Store::Engine, self.chance.within(1..10))));
+            self.steps.push((end, Fault::FailPowerAfter(node, Store::Engine, self.rng.within(1..10))));
             self.steps.push((end, Fault::Restart(node)));
-            return self.steps.push((end + self.chance.millis(500..4_000), Fault::Restart(node)));
+            return self.steps.push((end + self.rng.millis(500..4_000), Fault::Restart(node)));
         }
-        let store = *self.chance.pick(&[Store::Journal, Store::Journal, Store::Engine]);
+        let store = *self.rng.pick(&[Store::Journal, Store::Journal, Store::Engine]);
         let operations = match store {
-            Store::Journal => self.chance.within(1..60),
-            Store::Engine | Store::Installation => self.chance.within(1..8),
+            Store::Journal => self.rng.within(1..60),
+            Store::Engine | Store::Installation => self.rng.within(1..8),
         };
         self.steps.push((at, Fault::FailPowerAfter(node, store, operations)));
         let middle = at + (end - at) / 2;
-        if self.chance.hits(300) {
-            self.steps.push((middle, Fault::FailPowerAfter(node, Store::Journal, self.chance.within(1..12))));
+        if self.rng.hits(300) {
+            self.steps.push((middle, Fault::FailPowerAfter(node, Store::Journal, self.rng.within(1..12))));
         }
         self.steps.push((end, Fault::Restart(node)));
     }
@@ -230,7 +240,7 @@ impl Draft<'_> {
     fn crash_all(&mut self, at: Duration, end: Duration) {
         for node in self.nodes {
             self.steps.push((at, Fault::Crash(*node)));
-            self.steps.push((end + self.chance.millis(0..500), Fault::Restart(*node)));
+            self.steps.push((end + self.rng.millis(0..500), Fault::Restart(*node)));
         }
     }
 
@@ -241,15 +251,15 @@ impl Draft<'_> {
 
     fn links(&mut self, kind: Kind, node: NodeId) -> Links {
         let others: Vec<NodeId> = self.nodes.iter().copied().filter(|other| *other != node).collect();
-        let other = *self.chance.pick(&others);
+        let other = *self.rng.pick(&others);
         // Cuts that are something else than those among three.
-        if self.nodes.len() > 3 && kind != Kind::OneWay && self.chance.hits(500) {
-            return self.links_of_many(kind, node, &others);
+        if self.nodes.len() > 3 && kind != Kind::OneWay && self.rng.hits(500) {
+            return self.large_cluster_links(kind, node, &others);
         }
         match kind {
             Kind::Pair => [(node, other), (other, node)].into(),
             // One link, or the node hears nobody, or nobody hears it.
-            Kind::OneWay => match self.chance.within(0..3) {
+            Kind::OneWay => match self.rng.within(0..3) {
                 0 => [(node, other)].into(),
                 1 => others.iter().map(|other| (*other, node)).collect(),
                 _ => others.iter().map(|other| (node, *other)).collect(),
@@ -257,20 +267,20 @@ impl Draft<'_> {
             // Everybody is heard by the next one alone.
             Kind::Ring => {
                 let next = |at: usize| self.nodes[(at + 1) % self.nodes.len()];
-                let heard = |(at, from): (usize, &NodeId)| {
+                let cut_from = |(at, from): (usize, &NodeId)| {
                     let from = *from;
                     let deaf = self.nodes.iter().filter(move |to| **to != from && **to != next(at));
                     deaf.map(move |to| (from, *to)).collect::<Vec<_>>()
                 };
-                self.nodes.iter().enumerate().flat_map(heard).collect()
+                self.nodes.iter().enumerate().flat_map(cut_from).collect()
             }
             _ => around(node, self.nodes),
         }
     }
 
     /// Two sides that share one node, a ring in which everybody talks to both neighbours, or a minority of two.
-    fn links_of_many(&mut self, kind: Kind, node: NodeId, others: &[NodeId]) -> Links {
-        let at = self.chance.within(0..others.len() as u64) as usize;
+    fn large_cluster_links(&mut self, kind: Kind, node: NodeId, others: &[NodeId]) -> Links {
+        let at = self.rng.within(0..others.len() as u64) as usize;
         let (companion, bridge) = (others[at], others[(at + 1) % others.len()]);
         let side = [node, companion];
         match kind {
@@ -288,29 +298,29 @@ impl Draft<'_> {
         }
     }
 
-    fn weather(&mut self) -> Weather {
-        Weather {
-            lost_per_mille: self.chance.within(0..200) as u32,
-            doubled_per_mille: self.chance.within(0..100) as u32,
-            late_per_mille: self.chance.within(0..100) as u32,
-            delay_ms_max: self.chance.within(1..60),
+    fn link_faults(&mut self) -> LinkFaults {
+        LinkFaults {
+            lost_per_mille: self.rng.within(0..200) as u32,
+            duplicated_per_mille: self.rng.within(0..100) as u32,
+            late_per_mille: self.rng.within(0..100) as u32,
+            delay_ms_max: self.rng.within(1..60),
         }
     }
 
     /// The world is made whole.
-    fn end(self, length: Duration) -> Vec<(Duration, Fault)> {
-        let Draft { mut steps, nodes, .. } = self;
+    fn finish(self, length: Duration) -> Vec<(Duration, Fault)> {
+        let ScheduleBuilder { mut steps, nodes, .. } = self;
         // Nothing goes wrong any more once the world is whole.
         steps.retain(|(at, _)| *at < length);
-        let mut mended = vec![Fault::MendAll, Fault::Weather(Weather::FAIR)];
+        let mut healing = vec![Fault::HealAll, Fault::SetLinkFaults(LinkFaults::NONE)];
         for node in nodes.iter().copied() {
-            mended.extend([Fault::Clock(node, 0), Fault::SlowDisk(node, 1), Fault::Full(node, false)]);
-            mended.extend([Fault::Pause(node, false), Fault::KeepPower(node)]);
-            mended.extend([Fault::ReplaceDisk(node), Fault::Restart(node)]);
+            healing.extend([Fault::Clock(node, 0), Fault::SlowDisk(node, 1), Fault::DiskFull(node, false)]);
+            healing.extend([Fault::Pause(node, false), Fault::CancelPowerFailure(node)]);
+            healing.extend([Fault::ReplaceDisk(node), Fault::Restart(node)]);
         }
         // Also a machine that took another one's place, and is none of these.
-        mended.push(Fault::RestartAll);
-        steps.extend(mended.into_iter().map(|fault| (length, fault)));
+        healing.push(Fault::RestartAll);
+        steps.extend(healing.into_iter().map(|fault| (length, fault)));
         steps.sort_by_key(|(at, _)| *at);
         steps
     }
@@ -324,11 +334,11 @@ mod tests {
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
     #[test]
-    fn a_plan_repeats_and_ends_with_a_whole_world() {
+    fn schedule_is_repeatable_and_heals_all_faults() {
         for seed in 0..50 {
             let length = Duration::from_secs(20);
-            let first = plan(seed, None, &NODES, length);
-            assert_eq!(first, plan(seed, None, &NODES, length));
+            let first = schedule_faults(seed, None, &NODES, length);
+            assert_eq!(first, schedule_faults(seed, None, &NODES, length));
             for node in NODES {
                 let newest = first.steps.iter().rev().find_map(|(_, fault)| match fault {
                     Fault::Crash(crashed) if *crashed == node => Some(false),
@@ -342,15 +352,16 @@ mod tests {
                 .steps
                 .iter()
                 .rev()
-                .find(|(_, fault)| matches!(fault, Fault::Cut(..) | Fault::CutLeader(..) | Fault::MendAll));
-            assert_eq!(link.map(|(_, fault)| fault), Some(&Fault::MendAll), "seed {seed}");
+                .find(|(_, fault)| matches!(fault, Fault::Cut(..) | Fault::CutLeader(..) | Fault::HealAll));
+            assert_eq!(link.map(|(_, fault)| fault), Some(&Fault::HealAll), "seed {seed}");
         }
     }
 
     #[test]
-    fn every_kind_of_cut_is_drawn() {
-        let plans: Vec<Plan> = (0..50).map(|seed| plan(seed, None, &NODES, Duration::from_secs(20))).collect();
-        let faults = || plans.iter().flat_map(|plan| &plan.steps).map(|(_, fault)| fault);
+    fn every_partition_shape_is_generated() {
+        let schedules: Vec<FaultSchedule> =
+            (0..50).map(|seed| schedule_faults(seed, None, &NODES, Duration::from_secs(20))).collect();
+        let faults = || schedules.iter().flat_map(|schedule| &schedule.steps).map(|(_, fault)| fault);
         let cuts: Vec<&Links> =
             faults().filter_map(|fault| if let Fault::Cut(_, links) = fault { Some(links) } else { None }).collect();
         for (links, what) in [(1, "one link"), (2, "a pair, or one way"), (3, "a ring"), (4, "a node alone")] {
@@ -361,10 +372,11 @@ mod tests {
 
     /// The ring of five has everybody in a majority, and no two see the same one.
     #[test]
-    fn five_nodes_are_cut_in_every_shape() {
+    fn every_five_node_partition_shape_is_generated() {
         let nodes: Vec<NodeId> = (1..=5).map(NodeId).collect();
-        let plans: Vec<Plan> = (0..100).map(|seed| plan(seed, None, &nodes, Duration::from_secs(20))).collect();
-        let cuts = plans.iter().flat_map(|plan| &plan.steps).filter_map(|(_, fault)| match fault {
+        let schedules: Vec<FaultSchedule> =
+            (0..100).map(|seed| schedule_faults(seed, None, &nodes, Duration::from_secs(20))).collect();
+        let cuts = schedules.iter().flat_map(|schedule| &schedule.steps).filter_map(|(_, fault)| match fault {
             Fault::Cut(_, links) => Some(links),
             _ => None,
         });
@@ -374,15 +386,15 @@ mod tests {
         }
         assert!(cuts.iter().any(|cut| cut.len() == 12), "a minority of two");
         assert!(cuts.iter().any(|cut| cut.len() == 15), "a ring that hears one other");
-        let heard = |cut: &Links, to: &NodeId| nodes.iter().filter(|from| !cut.contains(&(**from, *to))).count();
-        let is_ring = |cut: &&&Links| cut.len() == 10 && nodes.iter().all(|to| heard(cut, to) == 3);
+        let inbound = |cut: &Links, to: &NodeId| nodes.iter().filter(|from| !cut.contains(&(**from, *to))).count();
+        let is_ring = |cut: &&&Links| cut.len() == 10 && nodes.iter().all(|to| inbound(cut, to) == 3);
         assert!(cuts.iter().any(|cut| is_ring(&cut)), "a ring of majorities");
-        let bridge = |cut: &&&Links| cut.len() == 8 && nodes.iter().any(|to| heard(cut, to) == 5);
+        let bridge = |cut: &&&Links| cut.len() == 8 && nodes.iter().any(|to| inbound(cut, to) == 5);
         assert!(cuts.iter().any(|cut| bridge(&cut)), "two sides and a bridge");
     }
 
     #[test]
-    fn a_leader_is_cut_off_with_a_minority() {
+    fn leader_is_isolated_in_a_minority() {
         let nodes: Vec<NodeId> = (1..=5).map(NodeId).collect();
         let sizes: Vec<usize> = (0..8).map(|draw| around_leader(NodeId(2), &nodes, draw).len()).collect();
         assert_eq!(sizes, [8, 12, 8, 12, 8, 12, 8, 12]);

@@ -11,7 +11,7 @@ use kvorum_storage::{
 use std::collections::BTreeSet;
 
 /// Who may have something on the disks of a node.
-pub struct Living {
+pub struct HostedShards {
     /// The shards it holds.
     pub shards: BTreeSet<ShardId>,
     /// The rows of these shards.
@@ -22,20 +22,24 @@ pub struct Living {
 ///
 /// # Errors
 /// The engine's.
-pub fn remains(engine: &dyn Engine, journal: &dyn Journal, living: &Living) -> Result<Vec<String>, StorageError> {
+pub fn leaked_data(
+    engine: &dyn Engine,
+    journal: &dyn Journal,
+    hosted: &HostedShards,
+) -> Result<Vec<String>, StorageError> {
     let groups = journal.groups().into_iter();
-    let strangers = groups.filter(|group| *group != NODE_GROUP && !living.shards.contains(&ShardId::from(*group)));
-    let mut found: Vec<String> = strangers.map(|group| format!("the log of group {group}")).collect();
+    let foreign = groups.filter(|group| *group != NODE_GROUP && !hosted.shards.contains(&ShardId::from(*group)));
+    let mut found: Vec<String> = foreign.map(|group| format!("the log of group {group}")).collect();
     let view = engine.view();
     for column in ColumnFamily::ALL {
         let mut rows = view.cursor(column, KeyRange::all(), Direction::Forward);
         while let Some((key, _)) = rows.next()? {
             let is_known = match column {
                 ColumnFamily::Data | ColumnFamily::History | ColumnFamily::Locks => {
-                    living.rows.iter().any(|range| range.contains(&key))
+                    hosted.rows.iter().any(|range| range.contains(&key))
                 }
-                ColumnFamily::Changes => living.shards.contains(&shard(&key)),
-                ColumnFamily::Meta => living.shards.contains(&shard(&key[1..])),
+                ColumnFamily::Changes => hosted.shards.contains(&shard(&key)),
+                ColumnFamily::Meta => hosted.shards.contains(&shard(&key[1..])),
             };
             if !is_known {
                 found.push(format!("{key:?} in {}", column.name()));
@@ -43,8 +47,8 @@ pub fn remains(engine: &dyn Engine, journal: &dyn Journal, living: &Living) -> R
         }
     }
     let stages = engine.stages()?.into_iter();
-    let strangers = stages.filter(|stage| !living.shards.contains(&shard_of_stage(*stage)));
-    found.extend(strangers.map(|stage| format!("stage {stage}")));
+    let foreign = stages.filter(|stage| !hosted.shards.contains(&shard_of_stage(*stage)));
+    found.extend(foreign.map(|stage| format!("stage {stage}")));
     Ok(found)
 }
 
@@ -68,8 +72,8 @@ mod tests {
     };
 
     #[test]
-    fn a_stranger_is_found_in_every_place() {
-        let living = Living { shards: [ShardId(1)].into(), rows: vec![keys::keyspace_range(KeyspaceId(1))] };
+    fn leaked_data_is_found_in_every_location() {
+        let hosted = HostedShards { shards: [ShardId(1)].into(), rows: vec![keys::keyspace_range(KeyspaceId(1))] };
         let engine = MemEngine::fresh();
         let journal = MemJournal::open(MemDisk::new(), JournalOptions::small()).unwrap();
         let put = |shard: u64, keyspace: u32| {
@@ -83,8 +87,8 @@ mod tests {
         };
         put(1, 1);
         journal.append_meta(NODE_GROUP, MetaRecord::NodeState("n".into()), Completion::None).unwrap();
-        assert_eq!(remains(&*engine, &*journal, &living), Ok(Vec::new()));
+        assert_eq!(leaked_data(&*engine, &*journal, &hosted), Ok(Vec::new()));
         put(2, 2);
-        assert_eq!(remains(&*engine, &*journal, &living).unwrap().len(), 5);
+        assert_eq!(leaked_data(&*engine, &*journal, &hosted).unwrap().len(), 5);
     }
 }

@@ -27,7 +27,7 @@ pub const LENGTH: Duration = Duration::from_secs(20);
 /// If the runtime cannot be made.
 #[must_use]
 pub fn run(seed: u64, options: Options) -> Report {
-    panics::watch();
+    panics::install_hook();
     let _ = panics::take();
     let runtime = Builder::new_current_thread()
         .enable_time()
@@ -48,7 +48,7 @@ pub fn run_twice(seed: u64, options: Options) -> Report {
     let mut first = run(seed, options);
     let again = run(seed, Options { prints: false, ..options });
     if first.trace != again.trace {
-        let differing = first.newest.iter().zip(&again.newest).find(|(left, right)| left != right);
+        let differing = first.last_events.iter().zip(&again.last_events).find(|(left, right)| left != right);
         first.violations.push(format!(
             "seed {seed} is not deterministic: {} and then {}; among the newest events differ {differing:?}",
             first.trace, again.trace

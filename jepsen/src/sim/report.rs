@@ -20,7 +20,7 @@ pub struct Report {
     /// Operations whose outcome is unknown for ever.
     pub unknown: usize,
     /// The same, of the keyspace without leaders; `None` = there was none.
-    pub visited: Option<usize>,
+    pub ap_decided: Option<usize>,
     /// Changes that readers of diaries were handed.
     pub changes: usize,
     /// How often one of them took the whole map.
@@ -28,13 +28,13 @@ pub struct Report {
     /// Losses of power.
     pub crashes: usize,
     /// Groups that were seen to close.
-    pub closings: usize,
+    pub hibernations: usize,
     /// Closed groups that were seen to open.
-    pub openings: usize,
+    pub wakeups: usize,
     /// Convoys that waited for a scarce processor.
-    pub lulls: usize,
+    pub idle_waits: usize,
     /// What the seed drew.
-    pub drawn: String,
+    pub scenario: String,
     /// What clients asked and were told, by file.
     pub histories: Vec<(&'static str, Vec<Record>)>,
     /// How long it lasted, simulated.
@@ -42,31 +42,31 @@ pub struct Report {
     /// How long that took.
     pub took: Duration,
     /// The newest events, for whoever must understand a violation.
-    pub newest: Vec<String>,
+    pub last_events: Vec<String>,
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verdict = if self.violations.is_empty() { "ok" } else { "VIOLATION" };
-        let Report { seed, decided, unknown, crashes, closings, openings, trace, drawn, .. } = self;
+        let Report { seed, decided, unknown, crashes, hibernations, wakeups, trace, scenario, .. } = self;
         write!(f, "seed {seed}: {decided} decided, {unknown} unknown, {} changes read", self.changes)?;
-        if let Some(visited) = self.visited {
-            write!(f, ", {visited} decided without a leader")?;
+        if let Some(ap_decided) = self.ap_decided {
+            write!(f, ", {ap_decided} decided without a leader")?;
         }
         match super::feed::answered(&self.histories) {
             0 => {}
             answered => write!(f, ", {answered} of watches, caches and aggregates")?,
         }
-        write!(f, ", {} resyncs, {crashes} crashes, {closings} groups closed and {openings} opened", self.resyncs)?;
-        if self.lulls > 0 {
-            write!(f, ", {} convoys", self.lulls)?;
+        write!(f, ", {} resyncs, {crashes} crashes, {hibernations} groups closed and {wakeups} opened", self.resyncs)?;
+        if self.idle_waits > 0 {
+            write!(f, ", {} convoys", self.idle_waits)?;
         }
         let (simulated, took) = (self.simulated.as_secs(), self.took.as_millis());
-        write!(f, ", {simulated} s in {took} ms, trace {trace}: {verdict}\n  drawn: {drawn}")?;
+        write!(f, ", {simulated} s in {took} ms, trace {trace}: {verdict}\n  drawn: {scenario}")?;
         if self.decided == 0 {
             write!(f, "\n  vacuous: no operation of a client was decided")?;
         }
-        if self.visited == Some(0) {
+        if self.ap_decided == Some(0) {
             write!(f, "\n  vacuous: nothing was decided without a leader")?;
         }
         if self.changes == 0 {
@@ -78,29 +78,29 @@ impl fmt::Display for Report {
 
 #[cfg(test)]
 mod tests {
-    use super::super::audit::Audit;
+    use super::super::audit::EventTrace;
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_run_that_shows_nothing_says_so() {
-        let report = |decided, changes, visited| Report {
-            visited,
+    async fn vacuous_run_is_marked() {
+        let report = |decided, changes, ap_decided| Report {
+            ap_decided,
             seed: 1,
-            trace: Audit::new(false).hash(),
+            trace: EventTrace::new(false).hash(),
             violations: Vec::new(),
             decided,
             unknown: 0,
             changes,
             resyncs: 0,
             crashes: 0,
-            closings: 0,
-            openings: 0,
-            lulls: 0,
-            drawn: "3 nodes".to_owned(),
+            hibernations: 0,
+            wakeups: 0,
+            idle_waits: 0,
+            scenario: "3 nodes".to_owned(),
             histories: Vec::new(),
             simulated: Duration::ZERO,
             took: Duration::ZERO,
-            newest: Vec::new(),
+            last_events: Vec::new(),
         };
         assert!(!report(1, 1, None).to_string().contains("vacuous"));
         assert!(!report(1, 1, Some(1)).to_string().contains("vacuous"));

@@ -19,50 +19,53 @@ use tokio::time::{Instant, sleep};
 
 /// How long people wait for what they asked for, once the world is whole. A newcomer that never answers is given up
 /// after a minute, and much else waits for that.
-const PATIENCE: Duration = Duration::from_secs(240);
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// A failure of a chore that is worth telling.
 const RECENT: Duration = Duration::from_secs(10);
 
 /// For how long nothing must change.
-const CALM: Duration = Duration::from_secs(4);
+const QUIET_PERIOD: Duration = Duration::from_secs(4);
 
 /// How often it may look calm and not be.
-const ALARMS_MAX: usize = 20;
+const ATTEMPTS_MAX: usize = 20;
 
 impl World {
     /// Waits until nobody changes anything any more, and says what stands in the way for too long.
-    pub(super) async fn come_to_rest(&mut self) {
-        self.take_back().await;
-        let deadline = Instant::now() + PATIENCE;
-        for _ in 0..ALARMS_MAX {
-            let patience = deadline.saturating_duration_since(Instant::now());
-            if !self.wait_until(patience, World::is_at_rest).await {
+    pub(super) async fn wait_for_quiescence(&mut self) {
+        self.recommission_drained().await;
+        let deadline = Instant::now() + QUIESCE_TIMEOUT;
+        for _ in 0..ATTEMPTS_MAX {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if !self.wait_until(remaining, World::is_quiescent).await {
                 break;
             }
             let revision = self.observer.newest_map().map(|map| map.revision);
-            let calm = Instant::now() + CALM;
-            while Instant::now() < calm && self.is_at_rest() {
-                self.look();
+            let quiet_until = Instant::now() + QUIET_PERIOD;
+            while Instant::now() < quiet_until && self.is_quiescent() {
+                self.check_invariants();
                 sleep(Duration::from_millis(250)).await;
             }
-            if self.is_at_rest() && self.observer.newest_map().map(|map| map.revision) == revision {
+            if self.is_quiescent() && self.observer.newest_map().map(|map| map.revision) == revision {
                 return;
             }
         }
-        let found = self.unrest();
+        let found = self.blockers();
         let mut found = if found.is_empty() { vec!["something always changes".to_owned()] } else { found };
-        found.extend(self.complaints());
-        self.complain(format!("the cluster does not come to rest within {PATIENCE:?}: {}", found.join("; ")));
+        found.extend(self.worker_failures());
+        self.report_violation(format!(
+            "the cluster does not come to rest within {QUIESCE_TIMEOUT:?}: {}",
+            found.join("; ")
+        ));
     }
 
-    fn is_at_rest(&self) -> bool {
-        self.unrest().is_empty()
+    fn is_quiescent(&self) -> bool {
+        self.blockers().is_empty()
     }
 
     /// What is not as it should be in the end.
-    fn unrest(&self) -> Vec<String> {
-        let mut found = self.members.waits_for();
+    fn blockers(&self) -> Vec<String> {
+        let mut found = self.members.outstanding();
         if !self.has_one_map() {
             found.push("nodes have different maps, or hold something else".to_owned());
         }
@@ -79,12 +82,12 @@ impl World {
                 waits.join(", ")
             ));
         }
-        found.extend(self.miscounted(map));
+        found.extend(self.placement_violations(map));
         found
     }
 
     /// What chores of nodes complain about: most of what takes too long is one of them that cannot go on.
-    fn complaints(&self) -> Vec<String> {
+    fn worker_failures(&self) -> Vec<String> {
         let of_node = |(id, node): (NodeId, &Arc<Node>)| {
             let status = node.status();
             let failed = status.workers.into_iter().filter_map(move |worker| {
@@ -97,36 +100,40 @@ impl World {
     }
 
     /// How the members of shards differ from those on the map. Who slept through a change knows it once it was woken.
-    pub(super) fn misnamed(&self, map: &ClusterMap) -> Vec<String> {
-        shards(map).filter_map(|shard| self.differs(map, shard)).collect()
+    pub(super) fn membership_mismatches(&self, map: &ClusterMap) -> Vec<String> {
+        shards(map).filter_map(|shard| self.membership_mismatch(map, shard)).collect()
     }
 
     /// How the members of a shard differ from those on the map, wherever it is held.
-    fn differs(&self, map: &ClusterMap, shard: ShardId) -> Option<String> {
-        let wished: BTreeSet<ReplicaId> = map.replicas_of(shard).iter().map(|row| row.replica).collect();
-        let honest = Members { voters: vec![wished], learners: BTreeSet::new() };
+    fn membership_mismatch(&self, map: &ClusterMap, shard: ShardId) -> Option<String> {
+        let desired: BTreeSet<ReplicaId> = map.replicas_of(shard).iter().map(|row| row.replica).collect();
+        let expected = Members { voters: vec![desired], learners: BTreeSet::new() };
         self.running().find_map(|(id, node)| {
             let replica = node.replica(shard)?;
             let members = Members::applied(&replica.shard().state());
-            let is_same = members.as_ref() == Some(&honest);
-            (!is_same).then(|| format!("shard {shard} has {honest:?} on the map, and by node {id} {members:?}"))
+            let is_same = members.as_ref() == Some(&expected);
+            (!is_same).then(|| format!("shard {shard} has {expected:?} on the map, and by node {id} {members:?}"))
         })
     }
 
     /// Shards with another number of replicas than they should have, and nodes that should hold none.
-    fn miscounted(&self, map: &ClusterMap) -> Vec<String> {
+    fn placement_violations(&self, map: &ClusterMap) -> Vec<String> {
         let mut found = Vec::new();
         for row in map.shards.values() {
-            let wished = map.keyspaces.get(&row.keyspace).map_or(0, |keyspace| keyspace.replicas as usize);
-            if row.replicas.len() != wished {
-                found.push(format!("shard {} has {} replicas and should have {wished}", row.shard, row.replicas.len()));
+            let desired = map.keyspaces.get(&row.keyspace).map_or(0, |keyspace| keyspace.replicas as usize);
+            if row.replicas.len() != desired {
+                found.push(format!(
+                    "shard {} has {} replicas and should have {desired}",
+                    row.shard,
+                    row.replicas.len()
+                ));
             }
         }
         let active = map.nodes.values().filter(|row| row.state == NodeState::Active).count();
-        let is_balanced = self.drawn.moving.as_ref().is_some_and(|moving| moving.rules.is_enabled);
+        let is_balanced = self.scenario.membership.as_ref().is_some_and(|membership| membership.balancer.is_enabled);
         if is_balanced && map.metadata.len() != metadata_replicas(active) {
-            let (has, wished) = (map.metadata.len(), metadata_replicas(active));
-            found.push(format!("the metadata has {has} replicas and should have {wished}"));
+            let (has, desired) = (map.metadata.len(), metadata_replicas(active));
+            found.push(format!("the metadata has {has} replicas and should have {desired}"));
         }
         for shard in shards(map) {
             let stray = map.replicas_of(shard).iter().map(|row| row.node).find(|node| !may_hold(map, *node));

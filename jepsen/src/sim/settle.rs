@@ -12,11 +12,11 @@ use super::{
     diary,
     history::{Key, Record, violations},
     observe::positions,
-    remains::{Living, remains},
-    steward::Grave,
+    remains::{HostedShards, leaked_data},
+    steward::DroppedReplica,
     verdict,
-    workload::{Client, Desk},
-    world::{PATIENCE, World},
+    workload::{Client, WorkloadContext},
+    world::{CONVERGE_TIMEOUT, World},
 };
 use kvorum_api::{NodeId, ShardId};
 use kvorum_consensus::{
@@ -31,49 +31,54 @@ use std::{
 };
 
 /// How long a write through a handle to what was dropped may take to be refused.
-const GRAVE_PATIENCE: Duration = Duration::from_secs(2);
+const DROPPED_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl World {
     /// Judges everything.
-    pub(super) async fn settle(&mut self, desk: &Desk) {
-        self.come_to_rest().await;
-        if !self.wait_until(PATIENCE, World::has_one_map).await {
+    pub(super) async fn run_final_checks(&mut self, ctx: &WorkloadContext) {
+        self.wait_for_quiescence().await;
+        if !self.wait_until(CONVERGE_TIMEOUT, World::has_one_map).await {
             let maps = self.running().map(|(id, node)| {
                 let held: Vec<ShardId> = positions(node).into_keys().collect();
                 format!("node {id} is at revision {} and holds shards {held:?}", node.map().revision)
             });
-            self.complain(format!(
-                "nodes do not agree on the map within {PATIENCE:?}: {}",
+            self.report_violation(format!(
+                "nodes do not agree on the map within {CONVERGE_TIMEOUT:?}: {}",
                 maps.collect::<Vec<_>>().join("; ")
             ));
         }
         let Some(map) = self.observer.newest_map().cloned() else { return };
-        for violation in desk.ledger.lock().violations(&map, &self.observer.names) {
-            self.complain(violation);
+        for violation in ctx.ledger.lock().violations(&map, &self.observer.names) {
+            self.report_violation(violation);
         }
-        let mut last = Client::new(self.drawn.clients + 1, self.seed, desk.clone());
-        desk.ledger.lock().leaving.retain(|keyspace| !map.keyspaces.contains_key(keyspace));
+        let mut last = Client::new(self.scenario.clients + 1, self.seed, ctx.clone());
+        ctx.ledger.lock().dropping.retain(|keyspace| !map.keyspaces.contains_key(keyspace));
         last.touch_every_shard(&map).await;
         self.finish_feed().await;
-        let finally = self.read_everything(desk, &map, &mut last).await;
-        let history = desk.history.lock().clone();
-        for violation in violations(&history, &finally).into_iter().chain(verdict::judge(&history, &finally)) {
-            self.complain(violation);
+        let final_reads = self.read_all_keys(ctx, &map, &mut last).await;
+        let history = ctx.history.lock().clone();
+        for violation in
+            violations(&history, &final_reads).into_iter().chain(verdict::check_history(&history, &final_reads))
+        {
+            self.report_violation(violation);
         }
-        self.finally = finally;
-        if !self.wait_until(PATIENCE, World::agrees).await {
-            let stands: Vec<String> = self.running().map(|(id, node)| format!("{id}: {:?}", positions(node))).collect();
-            self.complain(format!("replicas do not agree within {PATIENCE:?}: {}", stands.join(", ")));
+        self.final_reads = final_reads;
+        if !self.wait_until(CONVERGE_TIMEOUT, World::cp_has_converged).await {
+            let states: Vec<String> = self.running().map(|(id, node)| format!("{id}: {:?}", positions(node))).collect();
+            self.report_violation(format!("replicas do not agree within {CONVERGE_TIMEOUT:?}: {}", states.join(", ")));
         }
-        for violation in self.misnamed(&map) {
-            self.complain(violation);
+        for violation in self.membership_mismatches(&map) {
+            self.report_violation(violation);
         }
-        self.settle_leaderless(desk).await;
-        self.read_diaries(desk).await;
-        self.visit_graves(desk, &map).await;
-        if !self.wait_until(PATIENCE, World::is_swept).await {
-            let found: Vec<String> = self.strangers().map(|(id, found)| format!("node {id}: {found:?}")).collect();
-            self.complain(format!("what was dropped is still on disk after {PATIENCE:?}: {}", found.join("; ")));
+        self.check_ap_convergence(ctx).await;
+        self.check_changelogs(ctx).await;
+        self.check_dropped_replicas(ctx, &map).await;
+        if !self.wait_until(CONVERGE_TIMEOUT, World::has_no_leaked_data).await {
+            let found: Vec<String> = self.find_leaks().map(|(id, found)| format!("node {id}: {found:?}")).collect();
+            self.report_violation(format!(
+                "what was dropped is still on disk after {CONVERGE_TIMEOUT:?}: {}",
+                found.join("; ")
+            ));
         }
     }
 
@@ -83,48 +88,49 @@ impl World {
             let (file, history) = workload.finish(&mut violations).await;
             // Makes the history part of the trace, which must repeat.
             let hash = xxhash_rust::xxh3::xxh3_64(format!("{history:?}").as_bytes());
-            self.audit.event(format_args!("{file} has {} records, hash {hash:016x}", history.len()));
+            self.trace.event(format_args!("{file} has {} records, hash {hash:016x}", history.len()));
             self.feed_histories.push((file, history));
-            violations.into_iter().for_each(|violation| self.complain(violation));
-            self.look();
+            violations.into_iter().for_each(|violation| self.report_violation(violation));
+            self.check_invariants();
         }
     }
 
-    async fn read_everything(&mut self, desk: &Desk, map: &ClusterMap, reader: &mut Client) -> Vec<Record> {
-        let keys: BTreeSet<Key> = desk.history.lock().iter().map(|record| record.key.clone()).collect();
-        let mut finally = Vec::new();
+    async fn read_all_keys(&mut self, ctx: &WorkloadContext, map: &ClusterMap, reader: &mut Client) -> Vec<Record> {
+        let keys: BTreeSet<Key> = ctx.history.lock().iter().map(|record| record.key.clone()).collect();
+        let mut final_reads = Vec::new();
         for key in keys.into_iter().filter(|key| map.keyspaces.contains_key(&key.keyspace)) {
-            self.look();
-            match reader.read_finally(&key).await {
-                Ok(found) => finally.push(found),
+            self.check_invariants();
+            match reader.final_read(&key).await {
+                Ok(found) => final_reads.push(found),
                 Err(why) => {
-                    self.complain(why);
+                    self.report_violation(why);
                     break;
                 }
             }
         }
-        finally
+        final_reads
     }
 
     /// Readers of diaries come to their ends, and what they were handed is judged.
-    async fn read_diaries(&mut self, desk: &Desk) {
-        let readers = std::mem::take(&mut *desk.readers.lock());
+    async fn check_changelogs(&mut self, ctx: &WorkloadContext) {
+        let readers = std::mem::take(&mut *ctx.readers.lock());
         for mut reader in readers {
-            self.look();
+            self.check_invariants();
             if let Err(why) = reader.finish().await {
-                self.complain(why);
+                self.report_violation(why);
             }
         }
-        for violation in diary::judge(&desk.handed.lock()) {
-            self.complain(violation);
+        for violation in diary::check(&ctx.changelog_reads.lock()) {
+            self.report_violation(violation);
         }
     }
 
     /// Nothing is written through handles to replicas of shards that were dropped.
-    async fn visit_graves(&mut self, desk: &Desk, map: &ClusterMap) {
-        let graves = std::mem::take(&mut desk.ledger.lock().graves);
-        let is_real = |grave: &Grave| grave.life.goes_on() && !map.keyspaces.contains_key(&grave.keyspace);
-        for Grave { node, keyspace, replica, .. } in graves.into_iter().filter(is_real) {
+    async fn check_dropped_replicas(&mut self, ctx: &WorkloadContext, map: &ClusterMap) {
+        let handles = std::mem::take(&mut ctx.ledger.lock().dropped_replicas);
+        let is_real =
+            |handle: &DroppedReplica| handle.boot.is_running() && !map.keyspaces.contains_key(&handle.keyspace);
+        for DroppedReplica { node, keyspace, replica, .. } in handles.into_iter().filter(is_real) {
             let operation = Operation::Put {
                 key: bytes::Bytes::from_static(b"late"),
                 value: bytes::Bytes::new(),
@@ -133,9 +139,11 @@ impl World {
                 return_previous: false,
             };
             let command = WriteCommand { request: None, operations: vec![operation] };
-            let context = RequestContext { timeout: GRAVE_PATIENCE, ..RequestContext::default() };
+            let context = RequestContext { timeout: DROPPED_WRITE_TIMEOUT, ..RequestContext::default() };
             if let Ok(written) = replica.write(command, context).await {
-                self.complain(format!("node {node} wrote to keyspace {keyspace}, which was dropped: {written:?}"));
+                self.report_violation(format!(
+                    "node {node} wrote to keyspace {keyspace}, which was dropped: {written:?}"
+                ));
             }
         }
     }
@@ -151,12 +159,12 @@ impl World {
     }
 
     /// Whether nothing of what was dropped is left on any disk.
-    fn is_swept(&self) -> bool {
-        self.strangers().next().is_none()
+    fn has_no_leaked_data(&self) -> bool {
+        self.find_leaks().next().is_none()
     }
 
     /// What lies on the disk of a node and belongs to nothing that the node's map places there.
-    fn strangers(&self) -> impl Iterator<Item = (NodeId, Vec<String>)> {
+    fn find_leaks(&self) -> impl Iterator<Item = (NodeId, Vec<String>)> {
         let running = self.machines.iter().filter_map(|(id, machine)| Some((*id, machine.running.as_ref()?)));
         running.filter_map(|(id, running)| {
             let map = running.node.map();
@@ -165,25 +173,25 @@ impl World {
                 Some(row) => keys::data_range(row.keyspace, &row.range),
                 None => keys::keyspace_range(METADATA_KEYSPACE),
             };
-            let living = Living { rows: shards.iter().map(rows).collect(), shards };
+            let hosted = HostedShards { rows: shards.iter().map(rows).collect(), shards };
             let found =
-                remains(&*running.engine, &*running.journal, &living).unwrap_or_else(|why| vec![why.to_string()]);
+                leaked_data(&*running.engine, &*running.journal, &hosted).unwrap_or_else(|why| vec![why.to_string()]);
             (!found.is_empty()).then_some((id, found))
         })
     }
 
     /// Whether the replicas of every shard that is led stand at one position with one hash, behind nothing that was
     /// decided.
-    fn agrees(&self) -> bool {
-        let mut stands: BTreeMap<ShardId, BTreeSet<_>> = BTreeMap::new();
+    fn cp_has_converged(&self) -> bool {
+        let mut states: BTreeMap<ShardId, BTreeSet<_>> = BTreeMap::new();
         for (_, node) in self.running() {
             let led = positions(node).into_iter().filter(|(shard, _)| !self.observer.leaderless.contains(shard));
-            for (shard, stand) in led {
-                stands.entry(shard).or_default().insert(stand);
+            for (shard, state) in led {
+                states.entry(shard).or_default().insert(state);
             }
         }
-        stands.iter().all(|(shard, stands)| match stands.first() {
-            Some(Some((position, _))) => stands.len() == 1 && position.index >= self.observer.decided(*shard),
+        states.iter().all(|(shard, states)| match states.first() {
+            Some(Some((position, _))) => states.len() == 1 && position.index >= self.observer.committed_index(*shard),
             Some(None) | None => false,
         })
     }

@@ -2,46 +2,46 @@
 //!
 //! **Invariant.** Each replica by itself: how far back a diary reaches is never agreed upon.
 
-use super::{chance::Chance, workload::Desk};
+use super::{chance::SimRng, workload::WorkloadContext};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 /// How long it waits for a machine that gets no turns.
-const PATIENCE: Duration = Duration::from_millis(500);
+const PAUSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Cuts diaries back.
-pub struct Trimmer {
-    desk: Desk,
-    chance: Chance,
+pub struct ChangelogTrimmer {
+    ctx: WorkloadContext,
+    rng: SimRng,
 }
 
-impl Trimmer {
+impl ChangelogTrimmer {
     /// One that has cut nothing.
-    pub fn new(seed: u64, desk: Desk) -> Self {
-        Trimmer { desk, chance: Chance::new(seed, "trimmer") }
+    pub fn new(seed: u64, ctx: WorkloadContext) -> Self {
+        ChangelogTrimmer { ctx, rng: SimRng::new(seed, "trimmer") }
     }
 
     /// Works until the desk closes, in worlds in which diaries are trimmed.
     pub async fn run(mut self) {
-        let Some(bytes_max) = self.desk.drawn.diary_bytes else { return };
-        while Instant::now() < self.desk.until {
-            sleep(self.chance.millis(200..2_500)).await;
-            let id = *self.chance.pick(&self.desk.nodes());
-            let Some((node, life)) = self.desk.network.node(id) else { continue };
-            let is_awake = timeout(PATIENCE, self.desk.network.awake(id)).await.is_ok();
-            if !is_awake || !life.goes_on() {
+        let Some(bytes_max) = self.ctx.scenario.changelog_bytes else { return };
+        while Instant::now() < self.ctx.until {
+            sleep(self.rng.millis(200..2_500)).await;
+            let id = *self.rng.pick(&self.ctx.nodes());
+            let Some((node, boot)) = self.ctx.network.node(id) else { continue };
+            let is_awake = timeout(PAUSE_TIMEOUT, self.ctx.network.wait_unpaused(id)).await.is_ok();
+            if !is_awake || !boot.is_running() {
                 continue;
             }
             for status in node.status().replicas {
-                let ap = node.replicas().ap_replica(status.shard).filter(|_| self.desk.drawn.has_ap_changelog());
-                if let Some(replica) = ap.filter(|_| self.chance.hits(200)) {
+                let ap = node.replicas().ap_replica(status.shard).filter(|_| self.ctx.scenario.has_ap_changelog());
+                if let Some(replica) = ap.filter(|_| self.rng.hits(200)) {
                     let trimmed = replica.shard().trim_changelog(0, bytes_max);
-                    self.desk.audit.event(format_args!("node {id}: changelog of shard {}: {trimmed:?}", status.shard));
+                    self.ctx.trace.event(format_args!("node {id}: changelog of shard {}: {trimmed:?}", status.shard));
                 }
-                let replica = node.replica(status.shard).filter(|_| self.chance.hits(500));
+                let replica = node.replica(status.shard).filter(|_| self.rng.hits(500));
                 let Some(replica) = replica else { continue };
                 let trimmed = replica.shard().trim_changelog(u64::MAX, bytes_max);
-                self.desk.audit.event(format_args!("node {id}: diary of shard {}: {trimmed:?}", status.shard));
+                self.ctx.trace.event(format_args!("node {id}: diary of shard {}: {trimmed:?}", status.shard));
             }
         }
     }

@@ -11,10 +11,10 @@
 //!
 //! **Invariant.** What is judged here is what `jepsen check` judges in the file.
 
-use super::history::{Asked, Key, Record, Told};
+use super::history::{Completion, Invocation, Key, Record};
 use crate::{
     check::{self, Options, Verdict},
-    history::{self, History, Kind, Process, Value},
+    history::{self, History, Process, RecordKind, Value},
     workload::{receipt_of, value_of},
 };
 use bytes::Bytes;
@@ -31,68 +31,68 @@ const REGISTER_CHECKS: &[&str] = &["cas-register", "versions"];
 
 const COUNTER_CHECKS: &[&str] = &["counter", "linearizable-counter", "versions"];
 
-const BY_ALL: &[&str] = &["sessions", "receipts"];
+const COMMON_CHECKS: &[&str] = &["sessions", "receipts"];
 
-/// What the checks convict. `finally`: reads at the very end.
+/// What the checks convict. `final_reads`: reads at the very end.
 #[must_use]
-pub fn judge(records: &[Record], finally: &[Record]) -> Vec<String> {
-    let all: Vec<&Record> = records.iter().chain(finally).collect();
+pub fn check_history(records: &[Record], final_reads: &[Record]) -> Vec<String> {
+    let all: Vec<&Record> = records.iter().chain(final_reads).collect();
     let mut found = Vec::new();
-    convict(&registers(&all), REGISTER_CHECKS, &mut found);
-    convict(&counters(&all), COUNTER_CHECKS, &mut found);
-    convict(&all, BY_ALL, &mut found);
+    run_checks(&registers(&all), REGISTER_CHECKS, &mut found);
+    run_checks(&counters(&all), COUNTER_CHECKS, &mut found);
+    run_checks(&all, COMMON_CHECKS, &mut found);
     found
 }
 
 /// What happened to registers.
 fn registers<'a>(records: &[&'a Record]) -> Vec<&'a Record> {
-    records.iter().copied().filter(|record| !is_counted(&record.key)).collect()
+    records.iter().copied().filter(|record| !is_counter(&record.key)).collect()
 }
 
 /// What happened to counters, without reads that may be older: the bounds of a counter know no levels.
 fn counters<'a>(records: &[&'a Record]) -> Vec<&'a Record> {
-    let is_bound = |record: &&Record| match record.asked {
-        Asked::Read(level) => level == ReadLevel::Linearizable,
+    let is_bound = |record: &&Record| match record.op {
+        Invocation::Read(level) => level == ReadLevel::Linearizable,
         _ => true,
     };
-    records.iter().copied().filter(|record| is_counted(&record.key)).filter(is_bound).collect()
+    records.iter().copied().filter(|record| is_counter(&record.key)).filter(is_bound).collect()
 }
 
 /// Everything by file: what happened to registers and to counters, and all of it.
 #[must_use]
-pub fn files(records: &[Record], finally: &[Record]) -> Vec<(&'static str, Vec<history::Record>)> {
-    let all: Vec<&Record> = records.iter().chain(finally).collect();
-    let written = |records: &[&Record]| written(records.iter().copied());
+pub fn files(records: &[Record], final_reads: &[Record]) -> Vec<(&'static str, Vec<history::Record>)> {
+    let all: Vec<&Record> = records.iter().chain(final_reads).collect();
+    let to_events = |records: &[&Record]| to_events(records.iter().copied());
     vec![
-        ("history.jsonl", written(&all)),
-        ("registers.jsonl", written(&registers(&all))),
-        ("counters.jsonl", written(&counters(&all))),
+        ("history.jsonl", to_events(&all)),
+        ("registers.jsonl", to_events(&registers(&all))),
+        ("counters.jsonl", to_events(&counters(&all))),
     ]
 }
 
 /// A history as it is written to a file.
-fn written<'a>(records: impl IntoIterator<Item = &'a Record>) -> Vec<history::Record> {
+fn to_events<'a>(records: impl IntoIterator<Item = &'a Record>) -> Vec<history::Record> {
     let mut ordered: Vec<&Record> = records.into_iter().collect();
     ordered.sort_by_key(|record| record.invoked);
-    let mut lives: BTreeMap<u64, u64> = BTreeMap::new();
+    let mut generations: BTreeMap<u64, u64> = BTreeMap::new();
     let mut events = Vec::new();
     for record in ordered {
-        let life = lives.entry(record.client).or_default();
-        let process = Process::Client(record.client * PROCESSES + *life);
-        *life += u64::from(record.told == Told::Unknown);
-        events.push((record.invoked, began(record, process)));
-        events.push((record.completed, ended(record, process)));
+        let generation = generations.entry(record.client).or_default();
+        let process = Process::Client(record.client * PROCESSES + *generation);
+        *generation += u64::from(record.result == Completion::Unknown);
+        events.push((record.invoked, invoke_event(record, process)));
+        events.push((record.completed, completion_event(record, process)));
     }
-    events.sort_by_key(|(moment, _)| *moment);
+    events.sort_by_key(|(tick, _)| *tick);
     events.into_iter().map(|(_, event)| event).collect()
 }
 
-fn convict(records: &[&Record], checks: &[&str], found: &mut Vec<String>) {
-    convict_events(written(records.iter().copied()), checks, found);
+fn run_checks(records: &[&Record], checks: &[&str], found: &mut Vec<String>) {
+    run_checks_on_events(to_events(records.iter().copied()), checks, found);
 }
 
 /// What the checks say of a history as it is written down.
-pub(super) fn convict_events(events: Vec<history::Record>, checks: &[&str], found: &mut Vec<String>) {
+pub(super) fn run_checks_on_events(events: Vec<history::Record>, checks: &[&str], found: &mut Vec<String>) {
     let history = match History::from_records(events) {
         Ok(history) => history,
         Err(error) => return found.push(format!("the history of the simulation is malformed: {error}")),
@@ -100,11 +100,11 @@ pub(super) fn convict_events(events: Vec<history::Record>, checks: &[&str], foun
     let options = Options { threads: 1, memory_bytes_max: 128 << 20, ..Options::default() };
     for name in checks {
         let check = check::find(name).expect("the simulation names checks that exist");
-        match (check.judge)(&history, &options) {
+        match (check.run)(&history, &options) {
             Err(unfit) => found.push(format!("{name}: {unfit}")),
             Ok(report) if report.verdict == Verdict::Violation => {
-                let told = report.findings.iter().take(FINDINGS_MAX);
-                found.extend(told.map(|finding| format!("{name}: {}", finding.what)));
+                let findings = report.findings.iter().take(FINDINGS_MAX);
+                found.extend(findings.map(|finding| format!("{name}: {}", finding.what)));
             }
             // A search that was given up has shown nothing.
             Ok(report) if report.verdict == Verdict::Unknown => {
@@ -116,65 +116,67 @@ pub(super) fn convict_events(events: Vec<history::Record>, checks: &[&str], foun
     }
 }
 
-fn is_counted(key: &Key) -> bool {
+fn is_counter(key: &Key) -> bool {
     key.name.get(2) == Some(&b'n')
 }
 
-pub(super) fn time_ns(at: Duration, moment: u64) -> u64 {
-    at.as_millis() as u64 * 1_000_000 + moment
+pub(super) fn time_ns(at: Duration, tick: u64) -> u64 {
+    at.as_millis() as u64 * 1_000_000 + tick
 }
 
-fn shown(key: &Key, value: &Bytes) -> Value {
-    if is_counted(key) { value_of(value) } else { Value::Text(String::from_utf8_lossy(value).into_owned()) }
+fn encode_value(key: &Key, value: &Bytes) -> Value {
+    if is_counter(key) { value_of(value) } else { Value::Text(String::from_utf8_lossy(value).into_owned()) }
 }
 
-fn event(record: &Record, process: Process, kind: Kind) -> history::Record {
-    let name = match record.asked {
-        Asked::Put(_) | Asked::Lend(_) => "write",
-        Asked::Increment => "increment",
-        Asked::Swap(..) => "cas",
-        Asked::Read(_) => "read",
+fn event(record: &Record, process: Process, kind: RecordKind) -> history::Record {
+    let name = match record.op {
+        Invocation::Put(_) | Invocation::Lend(_) => "write",
+        Invocation::Increment => "increment",
+        Invocation::Swap(..) => "cas",
+        Invocation::Read(_) => "read",
     };
     let session = record.session.clone();
-    let is_begin = kind == Kind::Invoke;
-    let (at, moment) = if is_begin { (record.at.0, record.invoked) } else { (record.at.1, record.completed) };
-    let event = history::Record::new(time_ns(at, moment), process, kind, name).with_key(&record.key.to_string());
+    let is_begin = kind == RecordKind::Invoke;
+    let (at, tick) = if is_begin { (record.at.0, record.invoked) } else { (record.at.1, record.completed) };
+    let event = history::Record::new(time_ns(at, tick), process, kind, name).with_key(&record.key.to_string());
     history::Record { session, ..event }
 }
 
-fn began(record: &Record, process: Process) -> history::Record {
-    let value = match &record.asked {
-        Asked::Put(value) | Asked::Lend(value) => shown(&record.key, value),
-        Asked::Increment => Value::Int(1),
-        Asked::Swap(seen, value) => {
-            let seen = seen.as_ref().map_or(Value::Nil, |(_, seen)| shown(&record.key, seen));
-            Value::List(vec![seen, shown(&record.key, value)])
+fn invoke_event(record: &Record, process: Process) -> history::Record {
+    let value = match &record.op {
+        Invocation::Put(value) | Invocation::Lend(value) => encode_value(&record.key, value),
+        Invocation::Increment => Value::Int(1),
+        Invocation::Swap(seen, value) => {
+            let seen = seen.as_ref().map_or(Value::Nil, |(_, seen)| encode_value(&record.key, seen));
+            Value::List(vec![seen, encode_value(&record.key, value)])
         }
-        Asked::Read(_) => Value::Nil,
+        Invocation::Read(_) => Value::Nil,
     };
-    let level = match record.asked {
-        Asked::Read(ReadLevel::Bounded(bound)) => Some(ReadLevel::Bounded(bound + Duration::from_millis(1))),
-        Asked::Read(level) => Some(level),
+    let level = match record.op {
+        Invocation::Read(ReadLevel::Bounded(bound)) => Some(ReadLevel::Bounded(bound + Duration::from_millis(1))),
+        Invocation::Read(level) => Some(level),
         _ => None,
     };
-    history::Record { value, level, ..event(record, process, Kind::Invoke) }
+    history::Record { value, level, ..event(record, process, RecordKind::Invoke) }
 }
 
-fn ended(record: &Record, process: Process) -> history::Record {
-    let (kind, value) = match &record.told {
-        Told::Applied(_, number) => (Kind::Ok, number.map_or(Value::Nil, Value::Int)),
-        Told::Failed => (Kind::Ok, Value::Bool(false)),
-        Told::Found(found) => (Kind::Ok, found.as_ref().map_or(Value::Nil, |(_, value)| shown(&record.key, value))),
-        Told::NotDone => (Kind::Fail, Value::Nil),
-        Told::Unknown => (Kind::Info, Value::Nil),
+fn completion_event(record: &Record, process: Process) -> history::Record {
+    let (kind, value) = match &record.result {
+        Completion::Applied(_, number) => (RecordKind::Ok, number.map_or(Value::Nil, Value::Int)),
+        Completion::Failed => (RecordKind::Ok, Value::Bool(false)),
+        Completion::Found(found) => {
+            (RecordKind::Ok, found.as_ref().map_or(Value::Nil, |(_, value)| encode_value(&record.key, value)))
+        }
+        Completion::NotDone => (RecordKind::Fail, Value::Nil),
+        Completion::Unknown => (RecordKind::Info, Value::Nil),
     };
     let receipt = record.receipt.as_ref().map(|receipt| {
-        let said = receipt_of(receipt);
-        let level = match said.level {
+        let converted = receipt_of(receipt);
+        let level = match converted.level {
             Some(ReadLevel::Bounded(bound)) => Some(ReadLevel::Bounded(bound + Duration::from_millis(1))),
             level => level,
         };
-        history::Receipt { level, within_ms: said.within_ms.map(|within_ms| within_ms + 1), ..said }
+        history::Receipt { level, within_ms: converted.within_ms.map(|within_ms| within_ms + 1), ..converted }
     });
     history::Record { value, receipt, ..event(record, process, kind) }
 }
@@ -184,60 +186,62 @@ mod tests {
     use super::*;
     use kvorum_api::{Actor, KeyspaceId, Stamp, Version};
 
-    fn record(client: u64, moments: (u64, u64), name: &'static str, asked: Asked, told: Told) -> Record {
-        let at = (Duration::from_millis(moments.0), Duration::from_millis(moments.1));
+    fn record(client: u64, ticks: (u64, u64), name: &'static str, op: Invocation, result: Completion) -> Record {
+        let at = (Duration::from_millis(ticks.0), Duration::from_millis(ticks.1));
         let key = Key { keyspace: KeyspaceId(1), name: Bytes::from_static(name.as_bytes()) };
-        Record::new((client, key, asked), moments, at, (told, None))
+        Record::new((client, key, op), ticks, at, (result, None))
     }
 
     fn version(stamp: u64) -> Version {
         Version { stamp: Stamp(stamp), actor: Actor::default() }
     }
 
-    fn put(client: u64, moments: (u64, u64), value: &'static str, told: Told) -> Record {
-        record(client, moments, "b-r0", Asked::Put(Bytes::from_static(value.as_bytes())), told)
+    fn put(client: u64, ticks: (u64, u64), value: &'static str, result: Completion) -> Record {
+        record(client, ticks, "b-r0", Invocation::Put(Bytes::from_static(value.as_bytes())), result)
     }
 
-    fn read(moments: (u64, u64), name: &'static str, value: &'static str) -> Record {
+    fn read(ticks: (u64, u64), name: &'static str, value: &'static str) -> Record {
         let found = Some((version(1), Bytes::from_static(value.as_bytes())));
-        record(9, moments, name, Asked::Read(ReadLevel::Linearizable), Told::Found(found))
+        record(9, ticks, name, Invocation::Read(ReadLevel::Linearizable), Completion::Found(found))
     }
 
-    fn convicted(records: &[Record]) -> String {
-        judge(records, &[]).join("\n")
+    fn violations(records: &[Record]) -> String {
+        check_history(records, &[]).join("\n")
     }
 
     #[test]
-    fn registers_are_searched_for_an_order() {
+    fn non_linearizable_register_history_is_detected() {
         let (first, second) =
-            (put(1, (1, 2), "a", Told::Applied(version(1), None)), put(2, (3, 4), "b", Told::Unknown));
+            (put(1, (1, 2), "a", Completion::Applied(version(1), None)), put(2, (3, 4), "b", Completion::Unknown));
         let old = read((5, 6), "b-r0", "a");
-        assert_eq!(convicted(&[first.clone(), second.clone(), old.clone()]), "", "nobody knows when b happened");
+        assert_eq!(violations(&[first.clone(), second.clone(), old.clone()]), "", "nobody knows when b happened");
         let back = read((9, 10), "b-r0", "a");
         let seen = read((7, 8), "b-r0", "b");
-        assert!(convicted(&[first, second, old, seen, back]).contains("cas-register"));
+        assert!(violations(&[first, second, old, seen, back]).contains("cas-register"));
     }
 
     #[test]
-    fn a_lost_update_and_a_denied_write_are_found() {
-        let swap = |client, moments, value: &'static str| {
-            let asked = Asked::Swap(Some((version(1), Bytes::from_static(b"a"))), Bytes::from_static(value.as_bytes()));
-            record(client, moments, "b-r0", asked, Told::Applied(version(2), None))
+    fn lost_update_and_visible_rejected_write_are_detected() {
+        let swap = |client, ticks, value: &'static str| {
+            let op =
+                Invocation::Swap(Some((version(1), Bytes::from_static(b"a"))), Bytes::from_static(value.as_bytes()));
+            record(client, ticks, "b-r0", op, Completion::Applied(version(2), None))
         };
-        let first = put(1, (1, 2), "a", Told::Applied(version(1), None));
-        assert!(convicted(&[first.clone(), swap(2, (3, 6), "b"), swap(3, (4, 7), "c")]).contains("cas-register"));
-        let denied = put(2, (3, 4), "b", Told::NotDone);
-        assert!(convicted(&[first, denied, read((5, 6), "b-r0", "b")]).contains("cas-register"));
+        let first = put(1, (1, 2), "a", Completion::Applied(version(1), None));
+        assert!(violations(&[first.clone(), swap(2, (3, 6), "b"), swap(3, (4, 7), "c")]).contains("cas-register"));
+        let denied = put(2, (3, 4), "b", Completion::NotDone);
+        assert!(violations(&[first, denied, read((5, 6), "b-r0", "b")]).contains("cas-register"));
     }
 
     #[test]
-    fn an_increment_that_happened_twice_or_never_is_found() {
-        let add =
-            |moments, number| record(1, moments, "b-n0", Asked::Increment, Told::Applied(version(1), Some(number)));
-        assert_eq!(convicted(&[add((1, 2), 1), read((3, 4), "b-n0", "1")]), "");
-        assert!(convicted(&[add((1, 2), 1), read((3, 4), "b-n0", "2")]).contains("counter"));
-        assert!(convicted(&[add((1, 2), 1), add((3, 4), 2), read((5, 6), "b-n0", "1")]).contains("counter"));
-        let maybe = record(1, (3, 4), "b-n0", Asked::Increment, Told::Unknown);
-        assert_eq!(convicted(&[add((1, 2), 1), maybe, read((5, 6), "b-n0", "2")]), "");
+    fn duplicated_or_lost_increment_is_detected() {
+        let add = |ticks, number| {
+            record(1, ticks, "b-n0", Invocation::Increment, Completion::Applied(version(1), Some(number)))
+        };
+        assert_eq!(violations(&[add((1, 2), 1), read((3, 4), "b-n0", "1")]), "");
+        assert!(violations(&[add((1, 2), 1), read((3, 4), "b-n0", "2")]).contains("counter"));
+        assert!(violations(&[add((1, 2), 1), add((3, 4), 2), read((5, 6), "b-n0", "1")]).contains("counter"));
+        let maybe = record(1, (3, 4), "b-n0", Invocation::Increment, Completion::Unknown);
+        assert_eq!(violations(&[add((1, 2), 1), maybe, read((5, 6), "b-n0", "2")]), "");
     }
 }

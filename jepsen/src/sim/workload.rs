@@ -11,17 +11,17 @@
 
 use super::{
     attempt::Attempt,
-    audit::Audit,
-    chance::Chance,
+    audit::EventTrace,
+    chance::SimRng,
     crowd,
-    diary::Handed,
-    diary_reader::DiaryReader,
-    draw::{Drawn, LETTERS},
-    history::{Asked, Key, Record, Told},
-    joined::tallies::Tally,
-    leaderless::visits::Visit,
+    diary::ChangelogRead,
+    diary_reader::ChangelogReader,
+    draw::{LETTERS, Scenario},
+    history::{Completion, Invocation, Key, Record},
+    joined::tallies::CrdtOpRecord,
+    leaderless::visits::ApOpRecord,
     network::Network,
-    steward::Ledger,
+    steward::KeyspaceLedger,
 };
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, Mode, NodeId, ReadLevel, SessionToken, Stamp, Version};
@@ -41,52 +41,52 @@ use tokio::{
 };
 
 /// How long a client waits for the end of what it began, once the world is whole again. Longer is a violation.
-pub const SETTLE: Duration = Duration::from_secs(60);
+pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a client asks that reads, of a thousand.
 const READS_PER_MILLE: u32 = 900;
 
 /// What all clients share.
 #[derive(Clone)]
-pub struct Desk {
+pub struct WorkloadContext {
     /// The nodes.
     pub network: Arc<Network>,
     /// Which nodes there are.
     pub members: Arc<Mutex<Vec<NodeId>>>,
     /// What kind of world it is.
-    pub drawn: Arc<Drawn>,
+    pub scenario: Arc<Scenario>,
     /// Every event.
-    pub audit: Audit,
+    pub trace: EventTrace,
     /// What was asked and told.
     pub history: Arc<Mutex<Vec<Record>>>,
     /// What guests asked of the keyspace without leaders, and were told.
-    pub visits: Arc<Mutex<Vec<Visit>>>,
+    pub ap_history: Arc<Mutex<Vec<ApOpRecord>>>,
     /// What clerks asked of the one that loses no write, and were told.
-    pub tallies: Arc<Mutex<Vec<Tally>>>,
+    pub crdt_history: Arc<Mutex<Vec<CrdtOpRecord>>>,
     /// What readers of diaries were handed.
-    pub handed: Arc<Mutex<Vec<Handed>>>,
+    pub changelog_reads: Arc<Mutex<Vec<ChangelogRead>>>,
     /// Readers of diaries that have come to the end of the run.
-    pub readers: Arc<Mutex<Vec<DiaryReader>>>,
+    pub readers: Arc<Mutex<Vec<ChangelogReader>>>,
     /// What was told about keyspaces.
-    pub ledger: Arc<Mutex<Ledger>>,
+    pub ledger: Arc<Mutex<KeyspaceLedger>>,
     /// A session that clients hand to each other.
-    pub handed_on: Arc<Mutex<Option<(KeyspaceId, Session)>>>,
+    pub shared_session: Arc<Mutex<Option<(KeyspaceId, Session)>>>,
     /// What must not be.
     pub violations: Arc<Mutex<Vec<String>>>,
     /// Counts moments.
-    pub moments: Arc<AtomicU64>,
+    pub logical_clock: Arc<AtomicU64>,
     /// Tells the steward to do something at once.
-    pub hurry: Arc<Notify>,
+    pub change_metadata: Arc<Notify>,
     /// When the clients began.
     pub began: Instant,
     /// When clients begin nothing new.
     pub until: Instant,
 }
 
-impl Desk {
+impl WorkloadContext {
     /// Now, as a number of its own.
-    pub fn moment(&self) -> u64 {
-        self.moments.fetch_add(1, Ordering::SeqCst)
+    pub fn tick(&self) -> u64 {
+        self.logical_clock.fetch_add(1, Ordering::SeqCst)
     }
 
     /// Which nodes there are now.
@@ -95,14 +95,14 @@ impl Desk {
     }
 
     /// Something that must not be.
-    pub fn complain(&self, violation: String) {
-        self.audit.event(format_args!("VIOLATION: {violation}"));
+    pub fn report_violation(&self, violation: String) {
+        self.trace.event(format_args!("VIOLATION: {violation}"));
         self.violations.lock().push(violation);
     }
 
     /// Whether a keyspace is dropped, or may be.
-    pub fn is_leaving(&self, keyspace: KeyspaceId) -> bool {
-        self.ledger.lock().leaving.contains(&keyspace)
+    pub fn is_dropping(&self, keyspace: KeyspaceId) -> bool {
+        self.ledger.lock().dropping.contains(&keyspace)
     }
 }
 
@@ -127,15 +127,15 @@ impl Session {
 /// One client.
 pub struct Client {
     pub(super) id: u64,
-    pub(super) desk: Desk,
-    pub(super) chance: Chance,
+    pub(super) ctx: WorkloadContext,
+    pub(super) rng: SimRng,
     pub(super) sequence: u64,
     /// The client's stamp when the request under way was first sent.
     pub(super) first_sent: Stamp,
     /// The highest stamp a server gave, and when (rule T1). `None` = shake hands first.
     pub(super) stamp: Option<(Stamp, Instant)>,
     /// Whom it asks unless it knows better.
-    pub(super) favourite: NodeId,
+    pub(super) default_node: NodeId,
     /// Who led the shard of a key when it was asked last.
     pub(super) leaders: BTreeMap<Key, NodeId>,
     pub(super) sessions: BTreeMap<KeyspaceId, Session>,
@@ -145,18 +145,18 @@ pub struct Client {
 
 impl Client {
     /// A client that has met nobody yet.
-    pub fn new(id: u64, seed: u64, desk: Desk) -> Self {
-        let nodes = desk.nodes();
-        let favourite = nodes[id as usize % nodes.len()];
-        let chance = Chance::new(seed, &format!("client {id}"));
+    pub fn new(id: u64, seed: u64, ctx: WorkloadContext) -> Self {
+        let nodes = ctx.nodes();
+        let default_node = nodes[id as usize % nodes.len()];
+        let rng = SimRng::new(seed, &format!("client {id}"));
         Client {
             id,
-            desk,
-            chance,
+            ctx,
+            rng,
             sequence: 0,
             first_sent: Stamp::default(),
             stamp: None,
-            favourite,
+            default_node,
             leaders: BTreeMap::new(),
             sessions: BTreeMap::new(),
             seen: None,
@@ -165,14 +165,14 @@ impl Client {
 
     /// Works until the desk closes, and finishes what it began.
     pub async fn run(mut self) {
-        while Instant::now() < self.desk.until {
+        while Instant::now() < self.ctx.until {
             if let Some(keyspace) = self.keyspace() {
                 self.change_sessions(keyspace);
-                let (key, asked) = self.wish(keyspace);
-                self.perform(key, asked).await;
+                let (key, op) = self.next_op(keyspace);
+                self.perform(key, op).await;
             }
-            let still = self.desk.drawn.crowd.map(|_| crowd::until_rush(self.desk.began.elapsed()));
-            sleep(still.unwrap_or_default() + self.chance.millis(0..self.desk.drawn.thinks_ms)).await;
+            let pause = self.ctx.scenario.high_load.map(|_| crowd::until_burst(self.ctx.began.elapsed()));
+            sleep(pause.unwrap_or_default() + self.rng.millis(0..self.ctx.scenario.think_ms_max)).await;
         }
     }
 
@@ -187,11 +187,11 @@ impl Client {
                 row.range.contains(&keyspace.sharding.placement_key(&name)).then_some(name)
             });
             let Some(name) = name else {
-                self.desk.complain(format!("no key lies in shard {}", row.shard));
+                self.ctx.report_violation(format!("no key lies in shard {}", row.shard));
                 continue;
             };
             let value = Bytes::from(format!("c{}-{}", self.id, self.sequence));
-            self.perform(Key { keyspace: row.keyspace, name }, Asked::Put(value)).await;
+            self.perform(Key { keyspace: row.keyspace, name }, Invocation::Put(value)).await;
         }
     }
 
@@ -199,55 +199,55 @@ impl Client {
     ///
     /// # Errors
     /// A sentence.
-    pub async fn read_finally(&mut self, key: &Key) -> Result<Record, String> {
-        let deadline = Instant::now() + SETTLE;
+    pub async fn final_read(&mut self, key: &Key) -> Result<Record, String> {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         while Instant::now() < deadline {
-            let asked = Asked::Read(ReadLevel::Linearizable);
-            let (invoked, began_at) = (self.desk.moment(), self.desk.began.elapsed());
-            if let (Attempt::Decided(told, receipt), _) = self.read(key, ReadLevel::Linearizable).await {
-                let (completed, at) = (self.desk.moment(), (began_at, self.desk.began.elapsed()));
+            let op = Invocation::Read(ReadLevel::Linearizable);
+            let (invoked, began_at) = (self.ctx.tick(), self.ctx.began.elapsed());
+            if let (Attempt::Decided(result, receipt), _) = self.read(key, ReadLevel::Linearizable).await {
+                let (completed, at) = (self.ctx.tick(), (began_at, self.ctx.began.elapsed()));
                 let (client, key, receipt) = (self.id, key.clone(), Some(*receipt));
-                let told = (told, receipt);
-                return Ok(Record::new((client, key, asked), (invoked, completed), at, told));
+                let result = (result, receipt);
+                return Ok(Record::new((client, key, op), (invoked, completed), at, result));
             }
             sleep(Duration::from_millis(100)).await;
         }
-        Err(format!("no linearizable read of {key} within {SETTLE:?} of the end"))
+        Err(format!("no linearizable read of {key} within {SETTLE_TIMEOUT:?} of the end"))
     }
 
     /// The keyspace of this phase, mostly; one that is being dropped is left alone.
     fn keyspace(&mut self) -> Option<KeyspaceId> {
-        let (node, _) = self.desk.network.node(self.favourite).or_else(|| {
-            self.wander();
-            self.desk.network.node(self.favourite)
+        let (node, _) = self.ctx.network.node(self.default_node).or_else(|| {
+            self.switch_node();
+            self.ctx.network.node(self.default_node)
         })?;
         let map = node.map();
         let led = map.keyspaces.values().filter(|row| row.mode == Mode::Cp).map(|row| row.id);
-        let there: Vec<KeyspaceId> = led.filter(|keyspace| !self.desk.is_leaving(*keyspace)).collect();
-        if there.is_empty() {
+        let available: Vec<KeyspaceId> = led.filter(|keyspace| !self.ctx.is_dropping(*keyspace)).collect();
+        if available.is_empty() {
             return None;
         }
-        let widest = || there.iter().copied().max_by_key(|keyspace| map.shards_of(*keyspace).len());
-        if self.desk.drawn.crowd.is_some() && self.chance.hits(900) {
+        let widest = || available.iter().copied().max_by_key(|keyspace| map.shards_of(*keyspace).len());
+        if self.ctx.scenario.high_load.is_some() && self.rng.hits(900) {
             return widest();
         }
-        let phase = self.desk.began.elapsed().as_millis() as u64 / self.desk.drawn.phase_ms;
-        let at = if self.chance.hits(950) { phase * 7 } else { self.chance.any() >> 8 };
-        Some(there[at as usize % there.len()])
+        let phase = self.ctx.began.elapsed().as_millis() as u64 / self.ctx.scenario.phase_ms;
+        let at = if self.rng.hits(950) { phase * 7 } else { self.rng.any() >> 8 };
+        Some(available[at as usize % available.len()])
     }
 
     /// Now and then a session is handed to somebody else, or begins anew.
     fn change_sessions(&mut self, keyspace: KeyspaceId) {
-        match self.chance.within(0..40) {
+        match self.rng.within(0..40) {
             0 => {
                 self.sessions.remove(&keyspace);
             }
             1 => {
                 let mine = self.sessions.get(&keyspace).cloned();
-                *self.desk.handed_on.lock() = mine.map(|session| (keyspace, session));
+                *self.ctx.shared_session.lock() = mine.map(|session| (keyspace, session));
             }
             2 => {
-                if let Some((keyspace, session)) = self.desk.handed_on.lock().take() {
+                if let Some((keyspace, session)) = self.ctx.shared_session.lock().take() {
                     // Two branches of one session are two: neither knows what the other one saw since.
                     let session = Session { name: format!("c{}-{}-handed", self.id, self.sequence), ..session };
                     self.sessions.insert(keyspace, session);
@@ -257,109 +257,113 @@ impl Client {
         }
     }
 
-    fn wish(&mut self, keyspace: KeyspaceId) -> (Key, Asked) {
+    fn next_op(&mut self, keyspace: KeyspaceId) -> (Key, Invocation) {
         let value = Bytes::from(format!("c{}-{}", self.id, self.sequence));
-        let letter = *self.chance.pick(&LETTERS);
+        let letter = *self.rng.pick(&LETTERS);
         let key = |name: String| Key { keyspace, name: Bytes::from(name) };
-        let register = key(format!("{letter}-r{}", self.chance.within(0..self.desk.drawn.registers)));
+        let register = key(format!("{letter}-r{}", self.rng.within(0..self.ctx.scenario.registers)));
         let counter = key(format!("{letter}-n0"));
-        let (bound_ms, lent) = (self.chance.within(1..2_500), self.chance.within(0..3));
-        let level = match self.chance.within(0..10) {
+        let (bound_ms, ttl_key) = (self.rng.within(1..2_500), self.rng.within(0..3));
+        let level = match self.rng.within(0..10) {
             0..=4 => ReadLevel::Linearizable,
             5..=6 => ReadLevel::Session,
             7..=8 => ReadLevel::Bounded(Duration::from_millis(bound_ms)),
             _ => ReadLevel::Local,
         };
-        if self.id <= self.desk.drawn.readers && self.chance.hits(READS_PER_MILLE) {
-            return (register, Asked::Read(level));
+        if self.id <= self.ctx.scenario.readers && self.rng.hits(READS_PER_MILLE) {
+            return (register, Invocation::Read(level));
         }
-        match (self.chance.within(0..20), self.seen.take()) {
-            (0..=4, _) => (register, Asked::Put(value)),
-            (5, _) => (key(format!("{letter}-t{lent}")), Asked::Lend(value)),
-            (6..=9, _) => (counter, Asked::Increment),
-            (10..=12, Some((key, found))) if key.keyspace == keyspace => (key, Asked::Swap(found, value)),
-            (10, _) => (counter, Asked::Read(level)),
-            _ => (register, Asked::Read(level)),
+        match (self.rng.within(0..20), self.seen.take()) {
+            (0..=4, _) => (register, Invocation::Put(value)),
+            (5, _) => (key(format!("{letter}-t{ttl_key}")), Invocation::Lend(value)),
+            (6..=9, _) => (counter, Invocation::Increment),
+            (10..=12, Some((key, found))) if key.keyspace == keyspace => (key, Invocation::Swap(found, value)),
+            (10, _) => (counter, Invocation::Read(level)),
+            _ => (register, Invocation::Read(level)),
         }
     }
 
-    async fn perform(&mut self, key: Key, asked: Asked) {
-        let (mut invoked, mut began_at) = (self.desk.moment(), self.desk.began.elapsed());
-        let mut patience = self.chance.millis(1_000..20_000);
+    async fn perform(&mut self, key: Key, op: Invocation) {
+        let (mut invoked, mut began_at) = (self.ctx.tick(), self.ctx.began.elapsed());
+        let mut timeout = self.rng.millis(1_000..20_000);
         let began = Instant::now();
         self.sequence += 1;
         self.first_sent = Stamp::default();
-        self.desk.audit.event(format_args!("client {} asks {asked:?} of {key}", self.id));
-        let (mut perhaps, mut within, mut floor, mut receipt) = (false, None, None, None);
-        let told = loop {
-            let attempt = match &asked {
-                Asked::Read(level) => {
+        self.ctx.trace.event(format_args!("client {} asks {op:?} of {key}", self.id));
+        let (mut is_indeterminate, mut staleness, mut session_version, mut receipt) = (false, None, None, None);
+        let result = loop {
+            let attempt = match &op {
+                Invocation::Read(level) => {
                     // An attempt of a read that comes to nothing has not happened: each is an operation of its own.
-                    (invoked, began_at) = (self.desk.moment(), self.desk.began.elapsed());
-                    floor = self.floor(&key).filter(|_| *level == ReadLevel::Session);
+                    (invoked, began_at) = (self.ctx.tick(), self.ctx.began.elapsed());
+                    session_version = self.session_version(&key).filter(|_| *level == ReadLevel::Session);
                     let (attempt, age) = self.read(&key, *level).await;
-                    within = age;
+                    staleness = age;
                     attempt
                 }
                 write => self.write(&key, write).await,
             };
             match attempt {
-                Attempt::Decided(told, said) => {
-                    receipt = Some(*said);
-                    break told;
+                Attempt::Decided(result, returned) => {
+                    receipt = Some(*returned);
+                    break result;
                 }
-                Attempt::Forgotten => break Told::Unknown,
-                Attempt::Nothing => {}
-                Attempt::Perhaps => perhaps = true,
+                Attempt::Unrecoverable => break Completion::Unknown,
+                Attempt::NotApplied => {}
+                Attempt::Indeterminate => is_indeterminate = true,
             }
-            if Instant::now() >= self.desk.until {
+            if Instant::now() >= self.ctx.until {
                 // From here on giving up is a violation, not impatience.
-                patience = self.desk.until.duration_since(began) + SETTLE;
+                timeout = self.ctx.until.duration_since(began) + SETTLE_TIMEOUT;
             }
-            if began.elapsed() >= patience || self.desk.is_leaving(key.keyspace) {
-                self.complain_if_over(&key, &asked);
-                break if perhaps { Told::Unknown } else { Told::NotDone };
+            if began.elapsed() >= timeout || self.ctx.is_dropping(key.keyspace) {
+                self.report_if_stuck(&key, &op);
+                break if is_indeterminate { Completion::Unknown } else { Completion::NotDone };
             }
-            let is_hurried = self.desk.drawn.crowd.is_some() && began.elapsed() < Duration::from_millis(10);
-            sleep(self.chance.millis(if is_hurried { 1..3 } else { 10..120 })).await;
+            let retries_fast = self.ctx.scenario.high_load.is_some() && began.elapsed() < Duration::from_millis(10);
+            sleep(self.rng.millis(if retries_fast { 1..3 } else { 10..120 })).await;
         };
-        if let (Asked::Read(_), Told::Found(found)) = (&asked, &told)
+        if let (Invocation::Read(_), Completion::Found(found)) = (&op, &result)
             && key.name.get(2) == Some(&b'r')
         {
             self.seen = Some((key.clone(), found.clone()));
         }
-        self.desk.audit.event(format_args!("client {} is told {told:?}", self.id));
-        let (completed, at) = (self.desk.moment(), (began_at, self.desk.began.elapsed()));
+        self.ctx.trace.event(format_args!("client {} is told {result:?}", self.id));
+        let (completed, at) = (self.ctx.tick(), (began_at, self.ctx.began.elapsed()));
         let session = self.sessions.get(&key.keyspace).map(|session| session.name.clone());
-        let record = Record::new((self.id, key, asked), (invoked, completed), at, (told, receipt));
-        let record = Record { within, floor, session, ..record };
-        self.see(&record);
+        let record = Record::new((self.id, key, op), (invoked, completed), at, (result, receipt));
+        let record = Record { staleness, session_version, session, ..record };
+        self.update_session(&record);
         // What is lent goes away by itself: its versions prove nothing.
-        if !matches!(record.asked, Asked::Lend(_)) {
-            self.desk.history.lock().push(record);
+        if !matches!(record.op, Invocation::Lend(_)) {
+            self.ctx.history.lock().push(record);
         }
     }
 
     /// The newest version of a key that this session has seen.
-    pub(super) fn floor(&self, key: &Key) -> Option<Version> {
+    pub(super) fn session_version(&self, key: &Key) -> Option<Version> {
         self.sessions.get(&key.keyspace)?.seen.get(&key.name).copied()
     }
 
-    fn see(&mut self, record: &Record) {
-        let (Some(version), Some(session)) = (record.proves(), self.sessions.get_mut(&record.key.keyspace)) else {
+    fn update_session(&mut self, record: &Record) {
+        let (Some(version), Some(session)) = (record.observed_version(), self.sessions.get_mut(&record.key.keyspace))
+        else {
             return;
         };
         let newest = session.seen.entry(record.key.name.clone()).or_insert(version);
         *newest = (*newest).max(version);
     }
 
-    fn complain_if_over(&self, key: &Key, asked: &Asked) {
-        if Instant::now() >= self.desk.until + SETTLE && !self.desk.is_leaving(key.keyspace) {
-            self.desk.complain(format!("client {} got no outcome of {asked:?} of {key} within {SETTLE:?}", self.id));
+    fn report_if_stuck(&self, key: &Key, op: &Invocation) {
+        if Instant::now() >= self.ctx.until + SETTLE_TIMEOUT && !self.ctx.is_dropping(key.keyspace) {
+            self.ctx.report_violation(format!(
+                "client {} got no outcome of {op:?} of {key} within {SETTLE_TIMEOUT:?}",
+                self.id
+            ));
         }
     }
 
-    pub(super) fn wander(&mut self) {
-        self.favourite = *self.chance.pick(&self.desk.nodes());
+    pub(super) fn switch_node(&mut self) {
+        self.default_node = *self.rng.pick(&self.ctx.nodes());
     }
 }

@@ -4,7 +4,7 @@
 //! old one may still take effect at any time.
 
 use super::recorder::Recorder;
-use crate::history::{Kind, Process, Rank, Receipt, Record, Value};
+use crate::history::{Process, Rank, Receipt, Record, RecordKind, Value};
 use anyhow::{Result, bail};
 use futures::TryFutureExt as _;
 use kvorum_client::{Admin, Client, ClientError, Cp, Effect, Keyspace, Options, ReadLevel};
@@ -17,11 +17,11 @@ const ATTEMPT_PART: f64 = 0.4;
 const CONNECT_MAX: Duration = Duration::from_millis(500);
 
 /// How long a last read is tried: everything is whole by then.
-const LAST_MAX: Duration = Duration::from_secs(30);
+const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What all callers of a workload share.
 #[derive(Clone)]
-pub struct Setting {
+pub struct CallerConfig {
     /// Where clients dial each node, by number from 1.
     pub endpoints: Vec<String>,
     /// Whether a client that is bound to one knows the others as well.
@@ -68,21 +68,21 @@ impl Call {
 }
 
 /// What a call was told.
-pub type Told = Result<(Value, Option<kvorum_client::Receipt>), ClientError>;
+pub type CallResult = Result<(Value, Option<kvorum_client::Receipt>), ClientError>;
 
 /// Why an operation has no answer.
 #[derive(Clone, Debug)]
-pub struct Failed {
+pub struct CallError {
     /// The error's text.
     pub reason: String,
     /// Whether a write may have happened.
     pub effect: Effect,
 }
 
-impl From<ClientError> for Failed {
+impl From<ClientError> for CallError {
     fn from(error: ClientError) -> Self {
         let reason = error.failure().map(|failure| format!("{}: ", failure.reason)).unwrap_or_default();
-        Failed { reason: format!("{reason}{error}"), effect: error.effect() }
+        CallError { reason: format!("{reason}{error}"), effect: error.effect() }
     }
 }
 
@@ -91,8 +91,8 @@ pub struct Caller {
     /// Its number among all callers, from 0.
     pub number: u64,
     /// Its chance.
-    pub chance: SmallRng,
-    setting: Setting,
+    pub rng: SmallRng,
+    config: CallerConfig,
     process: u64,
     clients: Vec<Client>,
     values: i64,
@@ -100,20 +100,20 @@ pub struct Caller {
 
 impl Caller {
     /// A client with a connection of its own to each node.
-    pub fn new(number: u64, chance: SmallRng, setting: Setting) -> Result<Self> {
+    pub fn new(number: u64, rng: SmallRng, config: CallerConfig) -> Result<Self> {
         let options = Options {
-            timeout: setting.deadline,
-            attempt_timeout: setting.deadline.mul_f64(ATTEMPT_PART),
+            timeout: config.deadline,
+            attempt_timeout: config.deadline.mul_f64(ATTEMPT_PART),
             connect_timeout: CONNECT_MAX,
             ..Options::default()
         };
-        let clients = setting.endpoints.iter().map(|endpoint| {
-            let others = setting.endpoints.iter().filter(|other| setting.knows_all && *other != endpoint);
+        let clients = config.endpoints.iter().map(|endpoint| {
+            let others = config.endpoints.iter().filter(|other| config.knows_all && *other != endpoint);
             let client = Client::new([endpoint].into_iter().chain(others).map(String::as_str), options.clone());
-            client.map(|client| client.with_routing(setting.routing))
+            client.map(|client| client.with_routing(config.routing))
         });
         let clients = clients.collect::<Result<Vec<_>, _>>()?;
-        Ok(Caller { number, chance, process: number, clients, setting, values: 0 })
+        Ok(Caller { number, rng, process: number, clients, config, values: 0 })
     }
 
     /// A keyspace, asked through the node this client is bound to.
@@ -137,7 +137,7 @@ impl Caller {
     /// The longest wait for one operation.
     #[must_use]
     pub fn deadline(&self) -> Duration {
-        self.setting.deadline
+        self.config.deadline
     }
 
     /// How many nodes there are.
@@ -148,7 +148,7 @@ impl Caller {
 
     /// Any node.
     pub fn any_node(&mut self) -> usize {
-        self.chance.random_range(0..self.clients.len())
+        self.rng.random_range(0..self.clients.len())
     }
 
     /// A value that nobody else ever writes.
@@ -158,55 +158,63 @@ impl Caller {
     }
 
     /// Records that a call begins, makes it, records how it ended.
-    pub fn record(&mut self, call: Call, made: impl Future<Output = Told>) -> impl Future<Output = Option<Value>> {
-        self.record_with(call, made.err_into())
+    pub fn record(
+        &mut self,
+        call: Call,
+        future: impl Future<Output = CallResult>,
+    ) -> impl Future<Output = Option<Value>> {
+        self.record_with(call, future.err_into())
     }
 
     /// As [`Caller::record`], for an operation that has other errors than the client library's.
     pub async fn record_with(
         &mut self,
         call: Call,
-        made: impl Future<Output = Result<(Value, Option<kvorum_client::Receipt>), Failed>>,
+        future: impl Future<Output = Result<(Value, Option<kvorum_client::Receipt>), CallError>>,
     ) -> Option<Value> {
         let record = |kind| Record {
             key: call.key.clone(),
             session: call.session.clone(),
             ..Record::new(0, Process::Client(self.process), kind, call.operation)
         };
-        let invoked = Record { value: call.value.clone(), level: call.level, ..record(Kind::Invoke) };
-        let invoked_ns = self.setting.recorder.write(invoked);
-        let (ended, shard, told) = match made.await {
+        let invoked = Record { value: call.value.clone(), level: call.level, ..record(RecordKind::Invoke) };
+        let invoked_ns = self.config.recorder.write(invoked);
+        let (ended, shard, result) = match future.await {
             Ok((value, receipt)) => {
                 let shard = receipt.as_ref().map(|receipt| receipt.shard.0);
                 let receipt = receipt.as_ref().map(receipt_of);
-                (Record { value: value.clone(), receipt, ..record(Kind::Ok) }, shard, Some(value))
+                (Record { value: value.clone(), receipt, ..record(RecordKind::Ok) }, shard, Some(value))
             }
-            Err(Failed { reason, effect }) => {
+            Err(CallError { reason, effect }) => {
                 // A read has no effect, whatever became of it.
                 let effect = if call.is_write { effect } else { Effect::None };
-                let kind = if effect == Effect::None { Kind::Fail } else { Kind::Info };
+                let kind = if effect == Effect::None { RecordKind::Fail } else { RecordKind::Info };
                 (Record { error: Some(reason), effect: Some(effect), ..record(kind) }, None, None)
             }
         };
-        let is_unknown = ended.kind == Kind::Info;
-        self.setting.recorder.end(ended, invoked_ns, call.is_write, shard);
+        let is_unknown = ended.kind == RecordKind::Info;
+        self.config.recorder.end(ended, invoked_ns, call.is_write, shard);
         if is_unknown {
-            self.process += self.setting.callers;
+            self.process += self.config.callers;
         }
-        told
+        result
     }
 
     /// Repeats a last read until it is answered.
-    pub async fn insist<F: Future<Output = Told>>(&mut self, call: Call, make: impl Fn(&Self) -> F) -> Result<Value> {
-        let until = Instant::now() + LAST_MAX;
+    pub async fn retry_until_ok<F: Future<Output = CallResult>>(
+        &mut self,
+        call: Call,
+        make: impl Fn(&Self) -> F,
+    ) -> Result<Value> {
+        let until = Instant::now() + FINAL_READ_TIMEOUT;
         loop {
-            let made = make(self);
-            if let Some(value) = self.record(call.clone(), made).await {
+            let future = make(self);
+            if let Some(value) = self.record(call.clone(), future).await {
                 return Ok(value);
             }
             if Instant::now() > until {
                 let key = call.key.unwrap_or_default();
-                bail!("{} of {key:?} was not answered within {} s", call.operation, LAST_MAX.as_secs());
+                bail!("{} of {key:?} was not answered within {} s", call.operation, FINAL_READ_TIMEOUT.as_secs());
             }
             sleep(Duration::from_millis(100)).await;
         }
@@ -240,16 +248,16 @@ pub fn value_of(bytes: &[u8]) -> Value {
 }
 
 /// What a get was told.
-pub async fn told_get(get: kvorum_client::Get) -> Told {
+pub async fn run_get(get: kvorum_client::Get) -> CallResult {
     let reply = get.await?;
     let value = reply.entry.map(|entry| value_of(&entry.value)).unwrap_or_default();
     Ok((value, Some(reply.receipt)))
 }
 
 /// What a write was told: nothing but that it happened.
-pub async fn told_write<F: Future<Output = Result<kvorum_client::Written, ClientError>>>(
+pub async fn run_write<F: Future<Output = Result<kvorum_client::Written, ClientError>>>(
     write: impl IntoFuture<IntoFuture = F, Output = Result<kvorum_client::Written, ClientError>>,
-) -> Told {
+) -> CallResult {
     let written = write.await?;
     Ok((Value::Nil, Some(written.receipt)))
 }
@@ -259,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn garbage_is_recorded_as_it_is() {
+    fn non_numeric_value_is_recorded_as_text() {
         assert_eq!(value_of(b"-12"), Value::Int(-12));
         assert_eq!(value_of(b"1x\xff"), Value::Text("1x\u{fffd}".to_owned()));
     }

@@ -2,7 +2,7 @@
 
 use super::{
     Call, Caller, Workload,
-    caller::{Told, told_get, told_write},
+    caller::{CallResult, run_get, run_write},
     keys::KeyRing,
 };
 use crate::{history::Value, real::cluster::SPREAD};
@@ -26,10 +26,10 @@ impl Default for CasRegister {
 }
 
 /// A comparison that fails is an answer: the key does not hold what was expected.
-async fn told_swap(swap: Write<Put>) -> Told {
+async fn run_swap(swap: Write<Put>) -> CallResult {
     match swap.await {
         Ok(written) => Ok((Value::Bool(true), Some(written.receipt))),
-        Err(ClientError::NotApplied(told)) => Ok((Value::Bool(false), Some(told.answer.receipt))),
+        Err(ClientError::NotApplied(result)) => Ok((Value::Bool(false), Some(result.answer.receipt))),
         Err(error) => Err(error),
     }
 }
@@ -37,33 +37,33 @@ async fn told_swap(swap: Write<Put>) -> Told {
 impl Workload for CasRegister {
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let key = self.keys.pick(&mut caller.chance);
+            let key = self.keys.pick(&mut caller.rng);
             let keyspace = caller.keyspace(SPREAD);
-            let (from, to) = (caller.chance.random_range(0..VALUES), caller.chance.random_range(0..VALUES));
-            let told = match caller.chance.random_range(0..3) {
+            let (from, to) = (caller.rng.random_range(0..VALUES), caller.rng.random_range(0..VALUES));
+            let result = match caller.rng.random_range(0..3) {
                 0 => {
-                    caller.record(Call::read(key.as_str()), told_get(keyspace.get(key.as_str()))).await;
+                    caller.record(Call::read(key.as_str()), run_get(keyspace.get(key.as_str()))).await;
                     return;
                 }
                 1 => {
                     let put = keyspace.put(key.as_str(), to.to_string());
-                    caller.record(Call::write("write", key.as_str(), to), told_write(put)).await
+                    caller.record(Call::write("write", key.as_str(), to), run_write(put)).await
                 }
                 _ => {
                     let swap = keyspace.compare_and_set(key.as_str(), from.to_string(), to.to_string());
                     let call = Call::write("cas", key.as_str(), Value::List(vec![from.into(), to.into()]));
-                    caller.record(call, told_swap(swap)).await
+                    caller.record(call, run_swap(swap)).await
                 }
             };
-            self.keys.note(&key, told.as_ref());
+            self.keys.record_result(&key, result.as_ref());
         })
     }
 
-    fn last<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             for key in self.keys.names() {
-                let read = |caller: &Caller| told_get(caller.keyspace(SPREAD).get(key.as_str()));
-                caller.insist(Call::read(key.as_str()), read).await?;
+                let read = |caller: &Caller| run_get(caller.keyspace(SPREAD).get(key.as_str()));
+                caller.retry_until_ok(Call::read(key.as_str()), read).await?;
             }
             Ok(())
         })

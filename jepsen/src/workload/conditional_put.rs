@@ -1,6 +1,6 @@
 //! Put if absent, as a source of ids: whoever creates the key has the number, and nobody else ever.
 
-use super::{Call, Caller, Workload, caller::Told};
+use super::{Call, Caller, Workload, caller::CallResult};
 use crate::{history::Value, real::cluster::SPREAD};
 use anyhow::Result;
 use futures::future::BoxFuture;
@@ -20,7 +20,7 @@ pub struct ConditionalPut {
 }
 
 impl ConditionalPut {
-    async fn generate(&self, keyspace: Keyspace<Cp>) -> Told {
+    async fn generate(&self, keyspace: Keyspace<Cp>) -> CallResult {
         let first = self.lowest_free.load(Ordering::Relaxed);
         let mut taken = None;
         for id in first..first + TRIES_MAX {
@@ -50,7 +50,7 @@ impl Workload for ConditionalPut {
     }
 
     /// What was given out is what was told: there is nothing to read.
-    fn last<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             self.step(caller).await;
             Ok(())

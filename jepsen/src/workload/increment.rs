@@ -2,7 +2,7 @@
 
 use super::{
     Call, Caller, Workload,
-    caller::{Told, told_get},
+    caller::{CallResult, run_get},
     keys::KeyRing,
 };
 use crate::{history::Value, real::cluster::SPREAD};
@@ -22,38 +22,38 @@ impl Default for Increments {
     }
 }
 
-async fn told_increment(increment: Write<Increment>) -> Told {
-    let told = increment.await?;
-    Ok((Value::Int(told.number), Some(told.written.receipt)))
+async fn run_increment(increment: Write<Increment>) -> CallResult {
+    let result = increment.await?;
+    Ok((Value::Int(result.number), Some(result.written.receipt)))
 }
 
 /// A counter nobody has touched is zero.
-pub(super) async fn told_number(get: kvorum_client::Get) -> Told {
-    let (value, receipt) = told_get(get).await?;
+pub(super) async fn read_counter(get: kvorum_client::Get) -> CallResult {
+    let (value, receipt) = run_get(get).await?;
     Ok((if value.is_nil() { Value::Int(0) } else { value }, receipt))
 }
 
 impl Workload for Increments {
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let key = self.keys.pick(&mut caller.chance);
+            let key = self.keys.pick(&mut caller.rng);
             let keyspace = caller.keyspace(SPREAD);
-            if caller.chance.random_bool(0.3) {
-                caller.record(Call::read(key.as_str()), told_number(keyspace.get(key.as_str()))).await;
+            if caller.rng.random_bool(0.3) {
+                caller.record(Call::read(key.as_str()), read_counter(keyspace.get(key.as_str()))).await;
                 return;
             }
-            let step = caller.chance.random_range(1..=5);
+            let step = caller.rng.random_range(1..=5);
             let increment = keyspace.increment(key.as_str(), step);
-            let told = caller.record(Call::write("increment", key.as_str(), step), told_increment(increment)).await;
-            self.keys.note(&key, told.as_ref());
+            let result = caller.record(Call::write("increment", key.as_str(), step), run_increment(increment)).await;
+            self.keys.record_result(&key, result.as_ref());
         })
     }
 
-    fn last<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             for key in self.keys.names() {
-                let read = |caller: &Caller| told_number(caller.keyspace(SPREAD).get(key.as_str()));
-                caller.insist(Call::read(key.as_str()), read).await?;
+                let read = |caller: &Caller| read_counter(caller.keyspace(SPREAD).get(key.as_str()));
+                caller.retry_until_ok(Call::read(key.as_str()), read).await?;
             }
             Ok(())
         })

@@ -33,29 +33,29 @@ impl KeyRing {
     }
 
     /// One to use now.
-    pub fn pick(&self, chance: &mut SmallRng) -> String {
+    pub fn pick(&self, rng: &mut SmallRng) -> String {
         let mut live = self.live.lock();
-        let place = chance.random_range(0..live.keys.len());
-        let key = &mut live.keys[place];
+        let index = rng.random_range(0..live.keys.len());
+        let key = &mut live.keys[index];
         key.uses += 1;
         let name = format!("{}{}", self.prefix, key.number);
         if key.uses >= self.uses_max {
-            live.replace(place);
+            live.replace(index);
         }
         name
     }
 
-    /// Something on this key was not answered. `answer` is what a call was told.
-    pub fn note(&self, name: &str, answer: Option<&Value>) {
-        if answer.is_some() {
+    /// Something on this key was not answered. `result` is what a call was told.
+    pub fn record_result(&self, name: &str, result: Option<&Value>) {
+        if result.is_some() {
             return;
         }
         let mut live = self.live.lock();
         let named = |key: &Key| name.strip_prefix(self.prefix) == Some(&key.number.to_string());
-        if let Some(place) = live.keys.iter().position(named) {
-            live.keys[place].unknown += 1;
-            if live.keys[place].unknown >= UNKNOWN_MAX {
-                live.replace(place);
+        if let Some(index) = live.keys.iter().position(named) {
+            live.keys[index].unknown += 1;
+            if live.keys[index].unknown >= UNKNOWN_MAX {
+                live.replace(index);
             }
         }
     }
@@ -67,8 +67,8 @@ impl KeyRing {
 }
 
 impl Live {
-    fn replace(&mut self, place: usize) {
-        self.keys[place] = Key { number: self.next, uses: 0, unknown: 0 };
+    fn replace(&mut self, index: usize) {
+        self.keys[index] = Key { number: self.next, uses: 0, unknown: 0 };
         self.next += 1;
     }
 }
@@ -79,15 +79,15 @@ mod tests {
     use rand::SeedableRng as _;
 
     #[test]
-    fn a_key_is_used_so_often_and_then_replaced() {
+    fn key_is_retired_after_too_many_uses_or_failures() {
         let ring = KeyRing::new("k", 1, 2);
-        let mut chance = SmallRng::seed_from_u64(1);
-        let picked: Vec<String> = (0..5).map(|_| ring.pick(&mut chance)).collect();
+        let mut rng = SmallRng::seed_from_u64(1);
+        let picked: Vec<String> = (0..5).map(|_| ring.pick(&mut rng)).collect();
         assert_eq!(picked, ["k0", "k0", "k1", "k1", "k2"]);
         for _ in 0..UNKNOWN_MAX {
-            ring.note("k2", None);
+            ring.record_result("k2", None);
         }
-        ring.note("k3", Some(&Value::Nil));
+        ring.record_result("k3", Some(&Value::Nil));
         assert_eq!(ring.names(), ["k3"]);
     }
 }

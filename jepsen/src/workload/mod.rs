@@ -25,7 +25,7 @@ mod scan;
 mod sessions;
 mod set;
 
-pub use caller::{Call, Caller, Failed, Setting, receipt_of, value_of};
+pub use caller::{Call, CallError, Caller, CallerConfig, receipt_of, value_of};
 pub use recorder::{Recorder, Sample};
 
 use anyhow::Result;
@@ -44,11 +44,11 @@ pub trait Workload: Send + Sync {
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()>;
 
     /// When everything is whole again, once, by one client: the reads that show what was kept.
-    fn last<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>>;
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>>;
 }
 
 /// A kind of workload.
-pub struct Kind {
+pub struct WorkloadKind {
     /// Its name in experiments.
     pub name: &'static str,
     /// What it does, for people.
@@ -62,134 +62,134 @@ pub struct Kind {
 }
 
 /// Every workload there is.
-pub const KINDS: &[Kind] = &[
-    Kind {
+pub const KINDS: &[WorkloadKind] = &[
+    WorkloadKind {
         name: "register",
         about: "linearizable reads and writes of unique values",
         checks: &["register", "versions", "receipts"],
         clients: 6,
         make: || Box::new(register::Register::default()),
     },
-    Kind {
+    WorkloadKind {
         name: "cas-register",
         about: "reads, writes and compare-and-set on few values",
         checks: &["cas-register"],
         clients: 5,
         make: || Box::new(cas_register::CasRegister::default()),
     },
-    Kind {
+    WorkloadKind {
         name: "set",
         about: "adds of unique elements, and linearizable scans of one shard that show them all",
         checks: &["set"],
         clients: 5,
         make: || Box::new(set::Set::default()),
     },
-    Kind {
+    WorkloadKind {
         name: "scan",
         about: "full scans over several shards, upwards and downwards, against a known set that grows",
         checks: &["set"],
         clients: 4,
         make: || Box::new(scan::Scans),
     },
-    Kind {
+    WorkloadKind {
         name: "increment",
         about: "increments that are told the new number, and reads",
         checks: &["counter", "linearizable-counter"],
         clients: 5,
         make: || Box::new(increment::Increments::default()),
     },
-    Kind {
+    WorkloadKind {
         name: "conditional-put",
         about: "put if absent as a source of ids: nobody else ever got the same",
         checks: &["unique-ids"],
         clients: 5,
         make: || Box::new(conditional_put::ConditionalPut::default()),
     },
-    Kind {
+    WorkloadKind {
         name: "retry",
         about: "increments with short deadlines, repeated under their request id until answered: at most once",
         checks: &["counter", "linearizable-counter"],
         clients: 5,
         make: || Box::new(retry::Retries::default()),
     },
-    Kind {
+    WorkloadKind {
         name: "sessions",
         about: "sessions that go from node to node with their token, at level session",
         checks: &["sessions", "versions", "receipts"],
         clients: 5,
         make: || Box::new(sessions::Sessions::default()),
     },
-    Kind {
+    WorkloadKind {
         name: "bounded",
         about: "writes, and reads at bounded staleness and at level local from one node each",
         checks: &["receipts", "versions"],
         clients: 6,
         make: || Box::new(bounded::Bounded),
     },
-    Kind {
+    WorkloadKind {
         name: "carts",
         about: "ap: registers with one writer each, written, deleted and read at quorum through any node",
         checks: &["register"],
         clients: 6,
-        make: || Box::new(leaderless::Carts::default()),
+        make: || Box::new(leaderless::ApRegisters::default()),
     },
-    Kind {
+    WorkloadKind {
         name: "gather",
         about: "ap: adds to sets that one replica acknowledges; in the end every node has them all",
         checks: &["set"],
         clients: 5,
-        make: || Box::new(leaderless::Gather::default()),
+        make: || Box::new(leaderless::ApSets::default()),
     },
-    Kind {
+    WorkloadKind {
         name: "likes",
         about: "ap: increments and reads of counters at quorum, through any node",
         checks: &["counter"],
         clients: 5,
-        make: || Box::new(leaderless::Likes::default()),
+        make: || Box::new(leaderless::ApCounters::default()),
     },
-    Kind {
+    WorkloadKind {
         name: "roam",
         about: "ap: sessions that go from node to node with their token",
         checks: &["sessions"],
         clients: 5,
-        make: || Box::new(leaderless::Roam::default()),
+        make: || Box::new(leaderless::ApSessions::default()),
     },
-    Kind {
+    WorkloadKind {
         name: "watch",
         about: "writes, and watches that are polled, confirmed and resumed from their cursors",
         checks: &["watch"],
         clients: 4,
         make: || Box::new(Watches::new(ClusterStore::new(Mode::Cp))),
     },
-    Kind {
+    WorkloadKind {
         name: "ap-watch",
         about: "ap: writes, and watches that must never go back and must converge",
         checks: &["ap-watch"],
         clients: 4,
         make: || Box::new(Watches::new(ClusterStore::new(Mode::Ap))),
     },
-    Kind {
+    WorkloadKind {
         name: "cache",
         about: "reads and writes through near caches of every strategy, and flushes of write-behind",
         checks: &["cache"],
         clients: 4,
         make: || Box::new(Caches::new(ClusterStore::new(Mode::Cp))),
     },
-    Kind {
+    WorkloadKind {
         name: "ap-cache",
         about: "ap: reads, writes and flushes through near caches",
         checks: &["cache"],
         clients: 4,
         make: || Box::new(Caches::new(ClusterStore::new(Mode::Ap))),
     },
-    Kind {
+    WorkloadKind {
         name: "aggregate",
         about: "writes of JSON rows, and their counts and sums by group, with and without the mirror",
         checks: &["aggregate"],
         clients: 4,
         make: || Box::new(Aggregates(ClusterStore::new(Mode::Cp))),
     },
-    Kind {
+    WorkloadKind {
         name: "ap-aggregate",
         about: "ap: writes of JSON rows, and their counts and sums at quorum",
         checks: &["aggregate"],
@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_workload_is_judged_and_named_once() {
+    fn workload_names_are_unique_and_all_have_checks() {
         let mut names: Vec<&str> = KINDS.iter().map(|kind| kind.name).collect();
         names.sort_unstable();
         names.dedup();

@@ -3,7 +3,7 @@
 //! **Invariant.** One monotonic clock for all: the time of a record is taken while the history is held, so times never
 //! go back, and an operation is invoked before it is sent.
 
-use crate::history::{Kind, Process, Record, to_json};
+use crate::history::{Process, Record, RecordKind, to_json};
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
 use std::{
@@ -21,14 +21,14 @@ pub struct Sample {
     /// When it ended.
     pub ended_ns: u64,
     /// How it ended.
-    pub kind: Kind,
+    pub kind: RecordKind,
     /// Whether it writes.
     pub is_write: bool,
     /// Which shard acknowledged it.
     pub shard: Option<u64>,
 }
 
-struct Written {
+struct RecorderState {
     file: Box<dyn Write + Send>,
     records: Vec<Record>,
     samples: Vec<Sample>,
@@ -39,7 +39,7 @@ struct Written {
 pub struct Recorder {
     begun: Instant,
     path: PathBuf,
-    written: Mutex<Written>,
+    state: Mutex<RecorderState>,
 }
 
 impl Recorder {
@@ -56,8 +56,8 @@ impl Recorder {
     }
 
     fn new(file: Box<dyn Write + Send>, path: PathBuf, begun: Instant) -> Self {
-        let written = Written { file, records: Vec::new(), samples: Vec::new(), failure: None };
-        Recorder { begun, path, written: Mutex::new(written) }
+        let state = RecorderState { file, records: Vec::new(), samples: Vec::new(), failure: None };
+        Recorder { begun, path, state: Mutex::new(state) }
     }
 
     /// Where it is written.
@@ -78,28 +78,28 @@ impl Recorder {
     }
 
     fn put(&self, record: Record, sample: impl FnOnce(u64) -> Option<Sample>) -> u64 {
-        let mut written = self.written.lock();
+        let mut state = self.state.lock();
         let time_ns = u64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
         // Simulated time stands still between events, and the checks need their order.
-        let time_ns = written.records.last().map_or(time_ns, |last| time_ns.max(last.time_ns + 1));
+        let time_ns = state.records.last().map_or(time_ns, |last| time_ns.max(last.time_ns + 1));
         let record = Record { time_ns, ..record };
-        if let Err(error) = writeln!(written.file, "{}", to_json(&record)) {
-            written.failure.get_or_insert(error);
+        if let Err(error) = writeln!(state.file, "{}", to_json(&record)) {
+            state.failure.get_or_insert(error);
         }
-        written.records.push(record);
-        written.samples.extend(sample(time_ns));
+        state.records.push(record);
+        state.samples.extend(sample(time_ns));
         time_ns
     }
 
     /// Notes something the nemesis did.
-    pub fn note_fault(&self, name: &str, value: crate::history::Value) -> u64 {
-        self.write(Record::new(0, Process::Nemesis, Kind::Info, name).with_value(value))
+    pub fn record_fault(&self, name: &str, value: crate::history::Value) -> u64 {
+        self.write(Record::new(0, Process::Nemesis, RecordKind::Info, name).with_value(value))
     }
 
     /// How operations went since the `known`-th.
     #[must_use]
     pub fn samples_from(&self, known: usize) -> Vec<Sample> {
-        self.written.lock().samples.get(known..).unwrap_or_default().to_vec()
+        self.state.lock().samples.get(known..).unwrap_or_default().to_vec()
     }
 
     /// Everything, once nobody writes any more.
@@ -107,10 +107,10 @@ impl Recorder {
     /// # Errors
     /// The file could not be written: what is in it is not the history.
     pub fn finish(&self) -> Result<Vec<Record>> {
-        let mut written = self.written.lock();
-        let flushed = written.file.flush();
-        match written.failure.take().map_or(flushed, Err) {
-            Ok(()) => Ok(std::mem::take(&mut written.records)),
+        let mut state = self.state.lock();
+        let flushed = state.file.flush();
+        match state.failure.take().map_or(flushed, Err) {
+            Ok(()) => Ok(std::mem::take(&mut state.records)),
             Err(error) => Err(error).with_context(|| format!("{} cannot be written", self.path.display())),
         }
     }
@@ -122,13 +122,13 @@ mod tests {
     use crate::history::{Format, History, load};
 
     #[tokio::test]
-    async fn what_is_recorded_is_a_history() {
+    async fn recorded_file_loads_as_a_history() {
         let directory = tempfile::tempdir().unwrap();
         let recorder = Recorder::create(&directory.path().join("history.jsonl"), Instant::now()).unwrap();
         let record = |kind| Record::new(0, Process::Client(1), kind, "read").with_key("x");
-        let invoked_ns = recorder.write(record(Kind::Invoke));
-        recorder.note_fault("kill", crate::history::Value::Nil);
-        recorder.end(record(Kind::Ok), invoked_ns, false, Some(1));
+        let invoked_ns = recorder.write(record(RecordKind::Invoke));
+        recorder.record_fault("kill", crate::history::Value::Nil);
+        recorder.end(record(RecordKind::Ok), invoked_ns, false, Some(1));
         assert_eq!(recorder.samples_from(0).len(), 1);
         let records = recorder.finish().unwrap();
         assert_eq!(History::from_records(records).unwrap().operations.len(), 1);

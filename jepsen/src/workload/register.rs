@@ -2,7 +2,7 @@
 
 use super::{
     Call, Caller, Workload,
-    caller::{told_get, told_write},
+    caller::{run_get, run_write},
     keys::KeyRing,
 };
 use crate::real::cluster::ORDERED;
@@ -24,24 +24,24 @@ impl Default for Register {
 impl Workload for Register {
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let key = self.keys.pick(&mut caller.chance);
+            let key = self.keys.pick(&mut caller.rng);
             let keyspace = caller.keyspace(ORDERED);
-            if caller.chance.random_bool(0.5) {
-                caller.record(Call::read(key.as_str()), told_get(keyspace.get(key.as_str()))).await;
+            if caller.rng.random_bool(0.5) {
+                caller.record(Call::read(key.as_str()), run_get(keyspace.get(key.as_str()))).await;
                 return;
             }
             let value = caller.unique();
             let put = keyspace.put(key.as_str(), value.to_string());
-            let told = caller.record(Call::write("write", key.as_str(), value), told_write(put)).await;
-            self.keys.note(&key, told.as_ref());
+            let result = caller.record(Call::write("write", key.as_str(), value), run_write(put)).await;
+            self.keys.record_result(&key, result.as_ref());
         })
     }
 
-    fn last<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             for key in self.keys.names() {
-                let read = |caller: &Caller| told_get(caller.keyspace(ORDERED).get(key.as_str()));
-                caller.insist(Call::read(key.as_str()), read).await?;
+                let read = |caller: &Caller| run_get(caller.keyspace(ORDERED).get(key.as_str()));
+                caller.retry_until_ok(Call::read(key.as_str()), read).await?;
             }
             Ok(())
         })

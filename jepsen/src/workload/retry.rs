@@ -3,7 +3,7 @@
 //! **Invariant.** Repeating is at most once: a number that counts a step twice, or that two increments are told, is a
 //! broken promise. A repetition that is refused as too old stays of unknown outcome.
 
-use super::{Call, Caller, Workload, caller::Told, increment::told_number, keys::KeyRing};
+use super::{Call, Caller, Workload, caller::CallResult, increment::read_counter, keys::KeyRing};
 use crate::{history::Value, real::cluster::ORDERED};
 use anyhow::Result;
 use futures::future::BoxFuture;
@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 const DEADLINE: Duration = Duration::from_millis(150);
 
 /// How long a write is repeated.
-const PATIENCE: Duration = Duration::from_secs(20);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Between two repetitions.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -32,10 +32,10 @@ impl Default for Retries {
     }
 }
 
-async fn until_answered(increment: Write<Increment>) -> Told {
-    let until = Instant::now() + PATIENCE;
+async fn increment_with_retries(increment: Write<Increment>) -> CallResult {
+    let until = Instant::now() + RETRY_TIMEOUT;
     let mut unknown = match increment.await {
-        Ok(told) => return Ok((Value::Int(told.number), Some(told.written.receipt))),
+        Ok(incremented) => return Ok((Value::Int(incremented.number), Some(incremented.written.receipt))),
         Err(ClientError::Unknown(unknown)) => unknown,
         Err(error) => return Err(error),
     };
@@ -55,24 +55,24 @@ async fn until_answered(increment: Write<Increment>) -> Told {
 impl Workload for Retries {
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let key = self.keys.pick(&mut caller.chance);
+            let key = self.keys.pick(&mut caller.rng);
             let keyspace = caller.keyspace(ORDERED);
-            if caller.chance.random_bool(0.2) {
-                caller.record(Call::read(key.as_str()), told_number(keyspace.get(key.as_str()))).await;
+            if caller.rng.random_bool(0.2) {
+                caller.record(Call::read(key.as_str()), read_counter(keyspace.get(key.as_str()))).await;
                 return;
             }
             let increment = keyspace.increment(key.as_str(), 1).timeout(DEADLINE);
             let call = Call::write("increment", key.as_str(), 1);
-            let told = caller.record(call, until_answered(increment)).await;
-            self.keys.note(&key, told.as_ref());
+            let result = caller.record(call, increment_with_retries(increment)).await;
+            self.keys.record_result(&key, result.as_ref());
         })
     }
 
-    fn last<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             for key in self.keys.names() {
-                let read = |caller: &Caller| told_number(caller.keyspace(ORDERED).get(key.as_str()));
-                caller.insist(Call::read(key.as_str()), read).await?;
+                let read = |caller: &Caller| read_counter(caller.keyspace(ORDERED).get(key.as_str()));
+                caller.retry_until_ok(Call::read(key.as_str()), read).await?;
             }
             Ok(())
         })

@@ -3,7 +3,7 @@
 //! The set is there before anything bad happens, and grows slowly. Each shard's part of a scan is of one moment after
 //! the scan began, so whatever was acknowledged before must be in it.
 
-use super::{Call, Caller, Workload, caller::told_write, set::told_scan};
+use super::{Call, Caller, Workload, caller::run_write, set::run_scan};
 use crate::real::cluster::SPREAD;
 use anyhow::{Result, bail};
 use futures::future::BoxFuture;
@@ -34,7 +34,7 @@ impl Workload for Scans {
             for _ in 0..KNOWN {
                 let element = caller.unique();
                 let put = caller.keyspace(SPREAD).put(format!("{SET}/{element}"), element.to_string());
-                if caller.record(Call::write("add", SET, element), told_write(put)).await.is_none() {
+                if caller.record(Call::write("add", SET, element), run_write(put)).await.is_none() {
                     bail!("element {element} of the known set cannot be written");
                 }
             }
@@ -44,22 +44,22 @@ impl Workload for Scans {
 
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            if caller.chance.random_ratio(ADDS_PERCENT, 100) {
+            if caller.rng.random_ratio(ADDS_PERCENT, 100) {
                 let element = caller.unique();
                 let put = caller.keyspace(SPREAD).put(format!("{SET}/{element}"), element.to_string());
-                caller.record(Call::write("add", SET, element), told_write(put)).await;
+                caller.record(Call::write("add", SET, element), run_write(put)).await;
                 return;
             }
-            let is_reverse = caller.chance.random();
+            let is_reverse = caller.rng.random();
             let scan = Scans::scan(caller, is_reverse);
-            caller.record(Call::read(SET), told_scan(scan)).await;
+            caller.record(Call::read(SET), run_scan(scan)).await;
         })
     }
 
-    fn last<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             for is_reverse in [false, true] {
-                caller.insist(Call::read(SET), |caller| told_scan(Scans::scan(caller, is_reverse))).await?;
+                caller.retry_until_ok(Call::read(SET), |caller| run_scan(Scans::scan(caller, is_reverse))).await?;
             }
             Ok(())
         })

@@ -2,7 +2,7 @@
 
 use super::{
     Call, Caller, Workload,
-    caller::{told_get, told_write},
+    caller::{run_get, run_write},
 };
 use crate::real::cluster::SPREAD;
 use anyhow::Result;
@@ -37,27 +37,27 @@ impl Sessions {
 impl Workload for Sessions {
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let key = format!("session/{}", caller.chance.random_range(0..KEYS));
+            let key = format!("session/{}", caller.rng.random_range(0..KEYS));
             let name = Some(format!("session {}", caller.number));
             let session = self.resume(caller).expect("a token that a session gave is one");
-            if caller.chance.random_bool(0.6) {
+            if caller.rng.random_bool(0.6) {
                 let level = Some(ReadLevel::Session);
                 let call = Call { session: name, level, ..Call::read(key.as_str()) };
-                caller.record(call, told_get(session.get(key.as_str()))).await;
+                caller.record(call, run_get(session.get(key.as_str()))).await;
             } else {
                 let value = caller.unique();
                 let call = Call { session: name, ..Call::write("write", key.as_str(), value) };
-                caller.record(call, told_write(session.put(key.as_str(), value.to_string()))).await;
+                caller.record(call, run_write(session.put(key.as_str(), value.to_string()))).await;
             }
             self.tokens.lock().insert(caller.number, session.token());
         })
     }
 
-    fn last<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             for key in (0..KEYS).map(|key| format!("session/{key}")) {
-                let read = |caller: &Caller| told_get(caller.keyspace(SPREAD).get(key.as_str()));
-                caller.insist(Call::read(key.as_str()), read).await?;
+                let read = |caller: &Caller| run_get(caller.keyspace(SPREAD).get(key.as_str()));
+                caller.retry_until_ok(Call::read(key.as_str()), read).await?;
             }
             Ok(())
         })

@@ -2,7 +2,7 @@
 
 use super::{
     Call, Caller, Workload,
-    caller::{Told, told_write, value_of},
+    caller::{CallResult, run_write, value_of},
 };
 use crate::{history::Value, real::cluster::ORDERED};
 use anyhow::Result;
@@ -30,7 +30,7 @@ impl Set {
 }
 
 /// The elements that a scan shows, and the receipt of its first shard.
-pub(super) async fn told_scan(scan: Scan) -> Told {
+pub(super) async fn run_scan(scan: Scan) -> CallResult {
     let mut stream = scan.await?;
     let mut elements = Vec::new();
     while let Some(entry) = stream.next().await? {
@@ -45,25 +45,25 @@ impl Workload for Set {
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let keyspace = caller.keyspace(ORDERED);
-            if caller.chance.random_ratio(READS_PERCENT, 100) {
+            if caller.rng.random_ratio(READS_PERCENT, 100) {
                 let set = Set::name(self.adds.load(Ordering::Relaxed));
                 let scan = keyspace.scan().prefix(format!("{set}/"));
-                caller.record(Call::read(set), told_scan(scan)).await;
+                caller.record(Call::read(set), run_scan(scan)).await;
                 return;
             }
             let set = Set::name(self.adds.fetch_add(1, Ordering::Relaxed));
             let element = caller.unique();
             let put = keyspace.put(format!("{set}/{element}"), element.to_string());
-            caller.record(Call::write("add", set, element), told_write(put)).await;
+            caller.record(Call::write("add", set, element), run_write(put)).await;
         })
     }
 
-    fn last<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let sets = self.adds.load(Ordering::Relaxed) / ELEMENTS_MAX;
             for set in (0..=sets).map(|set| format!("set{set}")) {
-                let scan = |caller: &Caller| told_scan(caller.keyspace(ORDERED).scan().prefix(format!("{set}/")));
-                caller.insist(Call::read(set.as_str()), scan).await?;
+                let scan = |caller: &Caller| run_scan(caller.keyspace(ORDERED).scan().prefix(format!("{set}/")));
+                caller.retry_until_ok(Call::read(set.as_str()), scan).await?;
             }
             Ok(())
         })

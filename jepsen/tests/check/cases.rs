@@ -11,7 +11,7 @@ use std::fs;
 #[test]
 fn every_verdict_is_right_in_every_format() {
     let verdicts = fs::read_to_string(histories().join("verdicts.tsv")).unwrap();
-    let mut judged = 0;
+    let mut checked = 0;
     for line in verdicts.lines().skip(1) {
         let [file, model, expected, why] = line.split('\t').collect::<Vec<_>>()[..] else { panic!("{line}") };
         let path = histories().join(file);
@@ -25,24 +25,24 @@ fn every_verdict_is_right_in_every_format() {
             parse(std::str::from_utf8(&edn).unwrap(), Format::Auto).unwrap(),
         ];
         for history in copies {
-            let report = (find(model).unwrap().judge)(&history, &Options::default()).unwrap();
+            let report = (find(model).unwrap().run)(&history, &Options::default()).unwrap();
             assert_eq!(report.verdict.as_str(), expected, "{file}: {why}: {:?}", report.reasons);
             assert_eq!(report.findings.is_empty(), expected != "violation", "{file}");
         }
-        judged += 1;
+        checked += 1;
     }
-    assert_eq!(judged, 14);
+    assert_eq!(checked, 14);
 }
 
 fn records(text: &str, file: &str) -> Vec<Record> {
     let records = match file.rsplit('.').next() {
         Some("edn") => read_edn(text).unwrap(),
         Some("log") => read_etcd_log(text).unwrap(),
-        _ => return text.lines().map(one).collect(),
+        _ => return text.lines().map(parse_json_record).collect(),
     };
     records.into_iter().map(|(_, record)| record).collect()
 }
 
-fn one(line: &str) -> Record {
+fn parse_json_record(line: &str) -> Record {
     kvorum_jepsen::history::JsonLines::new(line.as_bytes()).next().unwrap().unwrap().1
 }

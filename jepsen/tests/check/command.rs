@@ -22,7 +22,7 @@ fn check_text(text: &str, arguments: &[&str]) -> (i32, String, String) {
 }
 
 #[test]
-fn six_operations_are_convicted_with_a_window_that_says_why() {
+fn stale_read_is_reported_with_minimal_window() {
     let (code, text, _) = check(&histories().join("stale-read.jsonl"), &[]);
     assert_eq!(code, 1, "{text}");
     assert!(text.contains("VIOLATION by register (6 operations on 1 keys"), "{text}");
@@ -31,8 +31,8 @@ fn six_operations_are_convicted_with_a_window_that_says_why() {
     assert!(rows[0].contains("write 1 on x → ok"), "{text}");
     assert!(rows[3].contains("client 2    line 9 ") && rows[3].contains("read on x → 1"), "{text}");
     assert!(text.contains("must have happened, and there is only"), "{text}");
-    for forgotten in ["write 3", "line 3  "] {
-        assert!(!text.contains(forgotten), "{forgotten} has nothing to do with it: {text}");
+    for irrelevant in ["write 3", "line 3  "] {
+        assert!(!text.contains(irrelevant), "{irrelevant} has nothing to do with it: {text}");
     }
 }
 
@@ -49,14 +49,14 @@ fn each_verdict_has_its_exit_code() {
 }
 
 #[test]
-fn an_unknown_model_is_answered_with_the_nearest() {
+fn unknown_model_suggests_nearest_name() {
     let (code, text, error) = check(&histories().join("register.edn"), &["--model", "cas-registr"]);
     assert_eq!((code, text.as_str()), (2, ""));
     assert!(error.contains("there is no model \"cas-registr\"; nearest: cas-register"), "{error}");
 }
 
 #[test]
-fn what_is_malformed_or_truncated_is_refused_with_its_line() {
+fn malformed_history_is_rejected_with_its_line() {
     let whole = fs::read_to_string(histories().join("stale-read.jsonl")).unwrap();
     let refused = |text: &str, expected: &str| {
         let (code, text, error) = check_text(text, &["--model", "register"]);
@@ -76,7 +76,7 @@ fn what_is_malformed_or_truncated_is_refused_with_its_line() {
 }
 
 #[test]
-fn json_says_the_same() {
+fn json_output_matches_text_verdict() {
     let (code, text, _) = check(&histories().join("stale-read.jsonl"), &["-o", "json"]);
     let json: serde_json::Value = serde_json::from_str(&text).unwrap();
     assert_eq!(code, 1);
@@ -88,7 +88,7 @@ fn json_says_the_same() {
 }
 
 #[test]
-fn the_page_stands_by_itself() {
+fn html_timeline_is_self_contained() {
     let folder = tempfile::tempdir().unwrap();
     let page = folder.path().join("timeline.html");
     let (code, ..) = check(&histories().join("stale-read.jsonl"), &["--html", page.to_str().unwrap()]);

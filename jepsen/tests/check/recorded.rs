@@ -3,7 +3,7 @@
 
 use kvorum_jepsen::{
     check::{Options, Verdict, find},
-    history::{Format, Kind, Process, Record, Value, load, read_edn, write_edn},
+    history::{Format, Process, Record, RecordKind, Value, load, read_edn, write_edn},
 };
 use std::{
     fs,
@@ -11,8 +11,8 @@ use std::{
 };
 
 fn folder() -> Option<PathBuf> {
-    let beside = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/histories");
-    let folder = std::env::var_os("KVORUM_HISTORIES").map_or(beside, PathBuf::from);
+    let default_path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/histories");
+    let folder = std::env::var_os("KVORUM_HISTORIES").map_or(default_path, PathBuf::from);
     if !folder.is_dir() {
         println!("SKIPPED: {} is not there; name the folder in KVORUM_HISTORIES", folder.display());
         return None;
@@ -21,11 +21,11 @@ fn folder() -> Option<PathBuf> {
 }
 
 #[test]
-fn every_verdict_of_porcupine_is_right() {
+fn porcupine_verdicts_match() {
     let Some(folder) = folder() else { return };
     let folder = folder.join("porcupine");
     let verdicts = fs::read_to_string(folder.join("verdicts.tsv")).unwrap();
-    let mut judged = 0;
+    let mut checked = 0;
     for line in verdicts.lines().skip(1) {
         let [file, expected, model] = line.split('\t').collect::<Vec<_>>()[..] else { panic!("{line}") };
         let (format, check) = match model {
@@ -34,19 +34,19 @@ fn every_verdict_of_porcupine_is_right() {
         };
         for format in [format, Format::Auto] {
             let history = load(&folder.join(file), format).unwrap();
-            let report = (find(check).unwrap().judge)(&history, &Options::default()).unwrap();
+            let report = (find(check).unwrap().run)(&history, &Options::default()).unwrap();
             let expected = if expected == "ok" { Verdict::Ok } else { Verdict::Violation };
             assert_eq!(report.verdict, expected, "{file}: {:?}", report.reasons);
         }
-        judged += 1;
+        checked += 1;
     }
-    assert!(judged > 50, "only {judged} histories");
-    println!("{judged} verdicts of Porcupine's are right");
+    assert!(checked > 50, "only {checked} histories");
+    println!("{checked} verdicts of Porcupine's are right");
 }
 
 /// Elle's own judge comes with the checker of transactions; here its histories are read and written.
 #[test]
-fn every_case_of_elle_comes_back() {
+fn elle_cases_round_trip_through_edn() {
     let Some(folder) = folder() else { return };
     let cases = fs::read_to_string(folder.join("elle/cases.jsonl")).unwrap();
     let mut read = 0;
@@ -65,7 +65,7 @@ fn every_case_of_elle_comes_back() {
 }
 
 fn record(json: &serde_json::Value) -> Record {
-    let kind = Kind::parse(json["type"].as_str().unwrap()).unwrap();
+    let kind = RecordKind::parse(json["type"].as_str().unwrap()).unwrap();
     let process = Process::Client(json["process"].as_u64().unwrap());
     let value = Value::from_json(json["value"].clone()).unwrap();
     Record::new(json["index"].as_u64().unwrap(), process, kind, "txn").with_value(value)

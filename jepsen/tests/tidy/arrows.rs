@@ -14,60 +14,56 @@ use crate::Source;
 use toml::{Table, Value};
 
 /// One crate: which of ours it may import, and which outside crates must stay unknown to it.
-pub struct Room {
+pub struct CrateRule {
     pub name: &'static str,
     pub may_import: &'static [&'static str],
-    pub must_never_know: &'static [&'static str],
+    pub forbidden: &'static [&'static str],
 }
 
 const NETWORK: [&str; 4] = ["tonic", "prost", "chitchat", "axum"];
 
-pub const ROOMS: &[Room] = &[
-    Room { name: "api", may_import: &[], must_never_know: &["tokio", "rocksdb", "librocksdb-sys", "openraft"] },
-    Room {
-        name: "storage",
-        may_import: &["api"],
-        must_never_know: &["tonic", "prost", "chitchat", "axum", "openraft"],
-    },
-    Room {
+pub const CRATE_RULES: &[CrateRule] = &[
+    CrateRule { name: "api", may_import: &[], forbidden: &["tokio", "rocksdb", "librocksdb-sys", "openraft"] },
+    CrateRule { name: "storage", may_import: &["api"], forbidden: &["tonic", "prost", "chitchat", "axum", "openraft"] },
+    CrateRule {
         name: "consensus",
         may_import: &["api", "storage"],
-        must_never_know: &["tonic", "prost", "chitchat", "axum", "rocksdb", "librocksdb-sys"],
+        forbidden: &["tonic", "prost", "chitchat", "axum", "rocksdb", "librocksdb-sys"],
     },
-    Room {
+    CrateRule {
         name: "analytics",
         may_import: &["api"],
-        must_never_know: &["tonic", "prost", "chitchat", "axum", "openraft", "rocksdb", "librocksdb-sys"],
+        forbidden: &["tonic", "prost", "chitchat", "axum", "openraft", "rocksdb", "librocksdb-sys"],
     },
-    Room {
+    CrateRule {
         name: "server",
         may_import: &["api", "storage", "consensus", "analytics", "client"],
-        must_never_know: &["rocksdb", "librocksdb-sys"],
+        forbidden: &["rocksdb", "librocksdb-sys"],
     },
-    Room {
+    CrateRule {
         name: "client",
         may_import: &["api"],
-        must_never_know: &["openraft", "rocksdb", "librocksdb-sys", "chitchat", "clap", "cudarc", "sqlparser"],
+        forbidden: &["openraft", "rocksdb", "librocksdb-sys", "chitchat", "clap", "cudarc", "sqlparser"],
     },
-    Room {
+    CrateRule {
         name: "kvctl",
         may_import: &["api", "analytics", "client"],
-        must_never_know: &["openraft", "rocksdb", "librocksdb-sys", "chitchat"],
+        forbidden: &["openraft", "rocksdb", "librocksdb-sys", "chitchat"],
     },
-    Room {
+    CrateRule {
         name: "jepsen",
         may_import: &["api", "storage", "consensus", "analytics", "server", "client", "jepsen-shim"],
-        must_never_know: &["rocksdb", "librocksdb-sys"],
+        forbidden: &["rocksdb", "librocksdb-sys"],
     },
-    Room {
+    CrateRule {
         name: "jepsen/shim",
         may_import: &[],
-        must_never_know: &["tokio", "rocksdb", "librocksdb-sys", "openraft", "tonic"],
+        forbidden: &["tokio", "rocksdb", "librocksdb-sys", "openraft", "tonic"],
     },
-    Room {
+    CrateRule {
         name: "benches",
         may_import: &["api", "storage", "consensus", "analytics", "server", "client", "jepsen"],
-        must_never_know: &[],
+        forbidden: &[],
     },
 ];
 
@@ -88,25 +84,30 @@ impl Dependency<'_> {
 }
 
 /// Complaints about one crate's `Cargo.toml`.
-pub fn check_manifest(room: &Room, manifest: &Table) -> Vec<String> {
-    let mut complaints = Vec::new();
+pub fn check_manifest(rule: &CrateRule, manifest: &Table) -> Vec<String> {
+    let mut violations = Vec::new();
     for dependency in dependencies(manifest) {
-        let complaint = match dependency.package.strip_prefix("kvorum-") {
-            Some(other) => check_arrow(room, other, &dependency, manifest),
-            None if room.must_never_know.contains(&dependency.package) => Some("must never know it".to_owned()),
+        let violation = match dependency.package.strip_prefix("kvorum-") {
+            Some(other) => check_workspace_dependency(rule, other, &dependency, manifest),
+            None if rule.forbidden.contains(&dependency.package) => Some("must never know it".to_owned()),
             None => None,
         };
-        if let Some(why) = complaint {
-            complaints.push(format!("{}/Cargo.toml: {}.{}: {why}", room.name, dependency.section, dependency.package));
+        if let Some(why) = violation {
+            violations.push(format!("{}/Cargo.toml: {}.{}: {why}", rule.name, dependency.section, dependency.package));
         }
     }
-    complaints
+    violations
 }
 
-fn check_arrow(room: &Room, other: &str, dependency: &Dependency<'_>, manifest: &Table) -> Option<String> {
+fn check_workspace_dependency(
+    rule: &CrateRule,
+    other: &str,
+    dependency: &Dependency<'_>,
+    manifest: &Table,
+) -> Option<String> {
     let is_test = dependency.section == "dev-dependencies";
-    if !room.may_import.contains(&other) {
-        return Some(format!("{} must not import {other}", room.name));
+    if !rule.may_import.contains(&other) {
+        return Some(format!("{} must not import {other}", rule.name));
     }
     let features = dependency.features();
     if !is_test && features.contains(&"suite") {
@@ -115,7 +116,7 @@ fn check_arrow(room: &Room, other: &str, dependency: &Dependency<'_>, manifest: 
     if features.contains(&"rocks") {
         return Some("RocksDB is switched on by a feature of its own, so that it can be left out".to_owned());
     }
-    if turns_on(manifest, "kvorum-storage/rocks") && !["server", "benches"].contains(&room.name) {
+    if turns_on(manifest, "kvorum-storage/rocks") && !["server", "benches"].contains(&rule.name) {
         return Some("only server and benches may turn RocksDB on".to_owned());
     }
     None
@@ -144,74 +145,74 @@ fn dependencies(manifest: &Table) -> Vec<Dependency<'_>> {
 }
 
 /// A word of code that stays in its room.
-struct Confined {
+struct WordRule {
     word: &'static str,
     /// Where this rule looks; empty = everywhere.
-    looks_in: &'static [&'static str],
+    scope: &'static [&'static str],
     /// Where the word is at home nevertheless.
-    at_home: &'static [&'static str],
+    allowed_in: &'static [&'static str],
     why: &'static str,
 }
 
-const CONFINED: &[Confined] = &[
-    Confined {
+const WORD_RULES: &[WordRule] = &[
+    WordRule {
         word: "openraft",
-        looks_in: &[],
-        at_home: &["consensus/src/cp/", "consensus/tests/"],
+        scope: &[],
+        allowed_in: &["consensus/src/cp/", "consensus/tests/"],
         why: "one directory knows the consensus library",
     },
-    Confined {
+    WordRule {
         word: "rocksdb",
-        looks_in: &[],
-        at_home: &["storage/src/engine/", "benches/"],
+        scope: &[],
+        allowed_in: &["storage/src/engine/", "benches/"],
         why: "one engine knows RocksDB",
     },
-    Confined {
+    WordRule {
         word: "tonic",
-        looks_in: &["storage/", "consensus/", "analytics/"],
-        at_home: &[],
+        scope: &["storage/", "consensus/", "analytics/"],
+        allowed_in: &[],
         why: "gRPC stops at the doors",
     },
-    Confined {
+    WordRule {
         word: "prost",
-        looks_in: &["storage/", "consensus/", "analytics/"],
-        at_home: &[],
+        scope: &["storage/", "consensus/", "analytics/"],
+        allowed_in: &[],
         why: "protobuf stops at the doors",
     },
-    Confined {
+    WordRule {
         word: "kvorum_api::proto",
-        looks_in: &["storage/", "consensus/", "analytics/"],
-        at_home: &[],
+        scope: &["storage/", "consensus/", "analytics/"],
+        allowed_in: &[],
         why: "generated types stop at the doors",
     },
-    Confined {
+    WordRule {
         word: "chitchat",
-        looks_in: &["api/", "storage/", "consensus/", "analytics/", "client/"],
-        at_home: &[],
+        scope: &["api/", "storage/", "consensus/", "analytics/", "client/"],
+        allowed_in: &[],
         why: "gossip is a hint that the server hands in",
     },
-    Confined {
+    WordRule {
         word: "std::net",
-        looks_in: &["api/", "storage/", "consensus/", "analytics/"],
-        at_home: &[],
+        scope: &["api/", "storage/", "consensus/", "analytics/"],
+        allowed_in: &[],
         why: "below the server nothing opens a socket",
     },
-    Confined {
+    WordRule {
         word: "tokio::net",
-        looks_in: &["api/", "storage/", "consensus/", "analytics/"],
-        at_home: &[],
+        scope: &["api/", "storage/", "consensus/", "analytics/"],
+        allowed_in: &[],
         why: "below the server nothing opens a socket",
     },
-    Confined {
+    WordRule {
         word: "std::fs",
-        looks_in: &["consensus/src/", "api/src/"],
-        at_home: &[],
+        scope: &["consensus/src/", "api/src/"],
+        allowed_in: &[],
         why: "consensus waits for nodes and opens no file",
     },
-    Confined {
+    WordRule {
         word: "tokio::fs",
-        looks_in: &["consensus/", "api/", "storage/"],
-        at_home: &[],
+        scope: &["consensus/", "api/", "storage/"],
+        allowed_in: &[],
         why: "files belong to the journal and the engine",
     },
 ];
@@ -223,18 +224,18 @@ pub fn check_words(source: &Source) -> Vec<String> {
     }
     let starts = |list: &[&str]| list.iter().any(|prefix| source.path.starts_with(prefix));
     let code = code_only(&source.text);
-    let mut complaints = Vec::new();
-    for rule in CONFINED {
-        if starts(rule.at_home) || !(rule.looks_in.is_empty() || starts(rule.looks_in)) {
+    let mut violations = Vec::new();
+    for rule in WORD_RULES {
+        if starts(rule.allowed_in) || !(rule.scope.is_empty() || starts(rule.scope)) {
             continue;
         }
         for (index, line) in code.lines().enumerate() {
             if has_word(line, rule.word) {
-                complaints.push(format!("{}:{}: `{}` here: {}", source.path, index + 1, rule.word, rule.why));
+                violations.push(format!("{}:{}: `{}` here: {}", source.path, index + 1, rule.word, rule.why));
             }
         }
     }
-    complaints
+    violations
 }
 
 /// Whether `word` stands in `line` with no letter, digit or underscore beside it.
@@ -247,16 +248,16 @@ pub fn has_word(line: &str, word: &str) -> bool {
 
 /// The same text with comments and the insides of literals blanked, line for line.
 pub fn code_only(text: &str) -> String {
-    let letters: Vec<char> = text.chars().collect();
+    let chars: Vec<char> = text.chars().collect();
     let mut kept = String::with_capacity(text.len());
     let mut at = 0;
-    while at < letters.len() {
-        let end = end_of_silence(&letters, at);
+    while at < chars.len() {
+        let end = end_of_comment_or_literal(&chars, at);
         if end == at {
-            kept.push(letters[at]);
+            kept.push(chars[at]);
             at += 1;
         } else {
-            kept.extend(letters[at..end].iter().map(|letter| if *letter == '\n' { '\n' } else { ' ' }));
+            kept.extend(chars[at..end].iter().map(|letter| if *letter == '\n' { '\n' } else { ' ' }));
             at = end;
         }
     }
@@ -264,48 +265,47 @@ pub fn code_only(text: &str) -> String {
 }
 
 /// Where the comment or literal that begins at `at` ends; `at` itself if none begins there.
-fn end_of_silence(letters: &[char], at: usize) -> usize {
-    let is_at =
-        |index: usize, wanted: &str| wanted.chars().enumerate().all(|(i, c)| letters.get(index + i) == Some(&c));
+fn end_of_comment_or_literal(chars: &[char], at: usize) -> usize {
+    let is_at = |index: usize, wanted: &str| wanted.chars().enumerate().all(|(i, c)| chars.get(index + i) == Some(&c));
     let until = |from: usize, closing: &str| {
-        (from..letters.len()).find(|index| is_at(*index, closing)).map_or(letters.len(), |index| index + closing.len())
+        (from..chars.len()).find(|index| is_at(*index, closing)).map_or(chars.len(), |index| index + closing.len())
     };
-    let follows_a_name = at > 0 && (letters[at - 1].is_alphanumeric() || letters[at - 1] == '_');
+    let follows_a_name = at > 0 && (chars[at - 1].is_alphanumeric() || chars[at - 1] == '_');
     if is_at(at, "//") {
-        return (at..letters.len()).find(|index| letters[*index] == '\n').unwrap_or(letters.len());
+        return (at..chars.len()).find(|index| chars[*index] == '\n').unwrap_or(chars.len());
     }
     if is_at(at, "/*") {
         return until(at + 2, "*/");
     }
-    if !follows_a_name && letters[at] == 'r' {
-        let hashes = letters[at + 1..].iter().take_while(|letter| **letter == '#').count();
-        if letters.get(at + 1 + hashes) == Some(&'"') {
+    if !follows_a_name && chars[at] == 'r' {
+        let hashes = chars[at + 1..].iter().take_while(|letter| **letter == '#').count();
+        if chars.get(at + 1 + hashes) == Some(&'"') {
             return until(at + 2 + hashes, &format!("\"{}", "#".repeat(hashes)));
         }
     }
-    if letters[at] == '"' {
+    if chars[at] == '"' {
         let mut index = at + 1;
-        while index < letters.len() && letters[index] != '"' {
-            index += if letters[index] == '\\' { 2 } else { 1 };
+        while index < chars.len() && chars[index] != '"' {
+            index += if chars[index] == '\\' { 2 } else { 1 };
         }
-        return (index + 1).min(letters.len());
+        return (index + 1).min(chars.len());
     }
     // A quote begins a character only if one closes it; else it begins a lifetime.
-    if letters[at] == '\'' && letters.get(at + 1) == Some(&'\\') {
+    if chars[at] == '\'' && chars.get(at + 1) == Some(&'\\') {
         return until(at + 3, "'");
     }
-    if letters[at] == '\'' && letters.get(at + 2) == Some(&'\'') {
+    if chars[at] == '\'' && chars.get(at + 2) == Some(&'\'') {
         return at + 3;
     }
     at
 }
 
-fn room(name: &str) -> &'static Room {
-    ROOMS.iter().find(|room| room.name == name).expect("every crate is in the table")
+fn rule_for(name: &str) -> &'static CrateRule {
+    CRATE_RULES.iter().find(|rule| rule.name == name).expect("every crate is in the table")
 }
 
-fn complaints_about(name: &str, manifest: &str) -> Vec<String> {
-    check_manifest(room(name), &manifest.parse().expect("a manifest"))
+fn manifest_violations(name: &str, manifest: &str) -> Vec<String> {
+    check_manifest(rule_for(name), &manifest.parse().expect("a manifest"))
 }
 
 fn rust(path: &str, text: &str) -> Source {
@@ -313,37 +313,41 @@ fn rust(path: &str, text: &str) -> Source {
 }
 
 #[test]
-fn an_arrow_in_the_wrong_direction_is_found() {
-    let upwards = complaints_about("storage", "[dependencies]\nkvorum-consensus.workspace = true");
+fn forbidden_workspace_dependency_is_found() {
+    let upwards = manifest_violations("storage", "[dependencies]\nkvorum-consensus.workspace = true");
     assert_eq!(upwards, ["storage/Cargo.toml: dependencies.kvorum-consensus: storage must not import consensus"]);
     let sideways = "[target.'cfg(unix)'.dependencies]\nx = { package = \"kvorum-server\", path = \"../server\" }";
-    assert_eq!(complaints_about("client", sideways).len(), 1, "a renamed dependency of one target is an arrow too");
-    assert_eq!(complaints_about("client", "[dependencies]\nkvorum-analytics.workspace = true").len(), 1);
-    assert!(complaints_about("server", "[dependencies]\nkvorum-client.workspace = true").is_empty());
-    assert_eq!(complaints_about("jepsen", "[build-dependencies]\nkvorum-benches.workspace = true").len(), 1);
+    assert_eq!(manifest_violations("client", sideways).len(), 1, "a renamed dependency of one target is an arrow too");
+    assert_eq!(manifest_violations("client", "[dependencies]\nkvorum-analytics.workspace = true").len(), 1);
+    assert!(manifest_violations("server", "[dependencies]\nkvorum-client.workspace = true").is_empty());
+    assert_eq!(manifest_violations("jepsen", "[build-dependencies]\nkvorum-benches.workspace = true").len(), 1);
 }
 
 #[test]
-fn an_outside_crate_in_the_wrong_room_is_found() {
+fn forbidden_external_dependency_is_found() {
     for network in NETWORK {
-        assert_eq!(complaints_about("consensus", &format!("[dependencies]\n{network} = \"1\"")).len(), 1, "{network}");
+        assert_eq!(
+            manifest_violations("consensus", &format!("[dependencies]\n{network} = \"1\"")).len(),
+            1,
+            "{network}"
+        );
     }
-    assert_eq!(complaints_about("api", "[dev-dependencies]\ntokio = \"1\"").len(), 1);
-    assert!(complaints_about("server", "[dependencies]\ntonic = \"1\"").is_empty());
+    assert_eq!(manifest_violations("api", "[dev-dependencies]\ntokio = \"1\"").len(), 1);
+    assert!(manifest_violations("server", "[dependencies]\ntonic = \"1\"").is_empty());
 }
 
 #[test]
-fn a_feature_that_smuggles_is_found() {
+fn forbidden_feature_is_found() {
     let suite = "{ workspace = true, features = [\"suite\"] }";
-    assert_eq!(complaints_about("consensus", &format!("[dependencies]\nkvorum-storage = {suite}")).len(), 1);
-    assert!(complaints_about("consensus", &format!("[dev-dependencies]\nkvorum-storage = {suite}")).is_empty());
+    assert_eq!(manifest_violations("consensus", &format!("[dependencies]\nkvorum-storage = {suite}")).len(), 1);
+    assert!(manifest_violations("consensus", &format!("[dev-dependencies]\nkvorum-storage = {suite}")).is_empty());
     let rocks = "[features]\ndefault = [\"kvorum-storage/rocks\"]\n[dependencies]\nkvorum-storage.workspace = true";
-    assert_eq!(complaints_about("jepsen", rocks).len(), 1);
-    assert!(complaints_about("server", rocks).is_empty());
+    assert_eq!(manifest_violations("jepsen", rocks).len(), 1);
+    assert!(manifest_violations("server", rocks).is_empty());
 }
 
 #[test]
-fn a_word_outside_its_room_is_found() {
+fn restricted_word_is_found() {
     let found = check_words(&rust("consensus/src/node.rs", "//! x\nuse openraft::Raft;\n"));
     assert_eq!(found, ["consensus/src/node.rs:2: `openraft` here: one directory knows the consensus library"]);
     assert!(check_words(&rust("consensus/src/cp/group.rs", "use openraft::Raft;\n")).is_empty());
@@ -352,12 +356,12 @@ fn a_word_outside_its_room_is_found() {
 }
 
 #[test]
-fn comments_and_literals_may_say_what_they_like() {
-    let quiet =
+fn comments_and_literals_are_ignored() {
+    let in_comments =
         "// openraft\n/* rocksdb\n rocksdb */\nlet a = \"tonic \\\" tonic\";\nlet b = r#\"openraft \" openraft\"#;\n";
-    assert!(check_words(&rust("storage/src/shard.rs", quiet)).is_empty());
-    let loud = "fn f<'a>(x: &'a str) { let q = '\"'; openraft::x(); let r = '\\''; tonic::y() }\n";
-    assert_eq!(check_words(&rust("storage/src/shard.rs", loud)).len(), 2, "a quote character opens no string");
-    assert_eq!(code_only(quiet).lines().count(), quiet.lines().count());
+    assert!(check_words(&rust("storage/src/shard.rs", in_comments)).is_empty());
+    let in_code = "fn f<'a>(x: &'a str) { let q = '\"'; openraft::x(); let r = '\\''; tonic::y() }\n";
+    assert_eq!(check_words(&rust("storage/src/shard.rs", in_code)).len(), 2, "a quote character opens no string");
+    assert_eq!(code_only(in_comments).lines().count(), in_comments.lines().count());
     assert!(!has_word("my_openraft_thing", "openraft"));
 }

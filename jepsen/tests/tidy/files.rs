@@ -11,7 +11,7 @@ const SOURCE_LINES_MAX: usize = 800;
 const LINE_COLUMNS_MAX: usize = 120;
 
 /// Names that say nothing about what is inside.
-const EMPTY_NAMES: [&str; 7] = ["util", "utils", "helper", "helpers", "common", "manager", "misc"];
+const VAGUE_NAMES: [&str; 7] = ["util", "utils", "helper", "helpers", "common", "manager", "misc"];
 
 /// Marks of unfinished work. Split, so that this file does not find itself.
 const LEFTOVERS: [&str; 8] = [
@@ -27,29 +27,29 @@ const LEFTOVERS: [&str; 8] = [
 
 /// Complaints about header, length, width and name of one file.
 pub fn check_shape(source: &Source) -> Vec<String> {
-    let mut complaints = Vec::new();
-    let mut complain = |line: usize, what: String| complaints.push(format!("{}:{line}: {what}", source.path));
+    let mut violations = Vec::new();
+    let mut report = |line: usize, what: String| violations.push(format!("{}:{line}: {what}", source.path));
     let is_rust = source.path.ends_with(".rs");
     if is_rust && !source.text.starts_with("//!") {
-        complain(1, "no `//!` header: say what this file is, its invariant, what is deliberately absent".to_owned());
+        report(1, "no `//!` header: say what this file is, its invariant, what is deliberately absent".to_owned());
     }
     let lines = source_lines(source);
     if lines > SOURCE_LINES_MAX {
-        complain(lines, format!("{lines} lines without tests, the limit is {SOURCE_LINES_MAX}"));
+        report(lines, format!("{lines} lines without tests, the limit is {SOURCE_LINES_MAX}"));
     }
     if is_rust {
         for (index, line) in source.text.lines().enumerate() {
             let columns = line.chars().count();
             if columns > LINE_COLUMNS_MAX && !is_unbreakable(line) {
-                complain(index + 1, format!("{columns} columns, the limit is {LINE_COLUMNS_MAX}"));
+                report(index + 1, format!("{columns} columns, the limit is {LINE_COLUMNS_MAX}"));
             }
         }
         let parts = source.path.trim_end_matches(".rs").split('/');
-        if let Some(name) = parts.into_iter().find(|part| EMPTY_NAMES.contains(part)) {
-            complain(1, format!("`{name}` names nothing: call it after what it does"));
+        if let Some(name) = parts.into_iter().find(|part| VAGUE_NAMES.contains(part)) {
+            report(1, format!("`{name}` names nothing: call it after what it does"));
         }
     }
-    complaints
+    violations
 }
 
 /// Complaints about marks of unfinished work and ignored tests.
@@ -112,8 +112,8 @@ fn long_file_is_found_and_its_tests_do_not_count() {
     let with_tests = |lines: usize| format!("{}#[cfg(test)]\nmod tests {{\n{}}}\n", of(lines), of(900));
     assert!(check_shape(&file("api/src/ids.rs", &with_tests(800))).is_empty());
     for long in [of(801), with_tests(801)] {
-        let complaint = "api/src/ids.rs:801: 801 lines without tests, the limit is 800";
-        assert_eq!(check_shape(&file("api/src/ids.rs", &long)), [complaint]);
+        let expected = "api/src/ids.rs:801: 801 lines without tests, the limit is 800";
+        assert_eq!(check_shape(&file("api/src/ids.rs", &long)), [expected]);
     }
     for exempt in ["storage/src/engine/suite.rs", "storage/src/shard/tests.rs", "server/tests/a.rs", "docs/a.md"] {
         assert!(check_shape(&file(exempt, &of(2_000))).is_empty(), "{exempt}");
@@ -128,12 +128,12 @@ fn a_line_too_wide_is_found() {
     assert!(check_shape(&file("api/src/ids.rs", &link)).is_empty());
     let message = format!("//! x\nfield(\"a\", \"{}\"),\n", "long ".repeat(30));
     assert!(check_shape(&file("api/src/ids.rs", &message)).is_empty(), "a long literal cannot be broken");
-    let remark = format!("//! x\n// {}\n", "long ".repeat(30));
-    assert_eq!(check_shape(&file("api/src/ids.rs", &remark)).len(), 1, "a long remark can");
+    let long_comment = format!("//! x\n// {}\n", "long ".repeat(30));
+    assert_eq!(check_shape(&file("api/src/ids.rs", &long_comment)).len(), 1, "a long remark can");
 }
 
 #[test]
-fn a_name_that_says_nothing_is_found() {
+fn vague_file_name_is_found() {
     assert_eq!(check_shape(&file("storage/src/util.rs", "//! x\n")).len(), 1);
     assert_eq!(check_shape(&file("storage/tests/common/mod.rs", "//! x\n")).len(), 1);
 }

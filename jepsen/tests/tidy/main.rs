@@ -67,47 +67,47 @@ fn is_read(path: &str) -> bool {
     ["rs", "proto", "md", "toml", "yaml"].contains(&extension) || ["dev", ".ci/run"].contains(&path)
 }
 
-fn assert_tidy(complaints: &[String]) {
-    assert!(complaints.is_empty(), "{} complaints:\n  {}", complaints.len(), complaints.join("\n  "));
+fn assert_tidy(violations: &[String]) {
+    assert!(violations.is_empty(), "{} complaints:\n  {}", violations.len(), violations.join("\n  "));
 }
 
 #[test]
 fn crates_import_only_downwards() {
-    let complaints: Vec<String> = arrows::ROOMS
+    let violations: Vec<String> = arrows::CRATE_RULES
         .iter()
-        .flat_map(|room| {
-            let path = root().join(room.name).join("Cargo.toml");
+        .flat_map(|rule| {
+            let path = root().join(rule.name).join("Cargo.toml");
             let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-            arrows::check_manifest(room, &text.parse().expect("cargo reads it too"))
+            arrows::check_manifest(rule, &text.parse().expect("cargo reads it too"))
         })
         .collect();
-    assert_tidy(&complaints);
+    assert_tidy(&violations);
 }
 
 #[test]
-fn every_member_of_the_workspace_is_a_room() {
+fn every_workspace_member_has_dependency_rules() {
     let text = fs::read_to_string(root().join("Cargo.toml")).expect("the project can be read");
     let manifest: toml::Table = text.parse().expect("cargo reads it too");
     let members = manifest["workspace"]["members"].as_array().expect("members is a list");
     let mut members: Vec<&str> = members.iter().filter_map(toml::Value::as_str).collect();
-    let mut rooms: Vec<&str> = arrows::ROOMS.iter().map(|room| room.name).collect();
+    let mut listed: Vec<&str> = arrows::CRATE_RULES.iter().map(|rule| rule.name).collect();
     members.sort_unstable();
-    rooms.sort_unstable();
-    assert_eq!(members, rooms, "a crate without a row in tidy's table could import anything");
+    listed.sort_unstable();
+    assert_eq!(members, listed, "a crate without a row in tidy's table could import anything");
 }
 
 #[test]
-fn words_stay_in_their_rooms() {
+fn restricted_words_stay_in_their_directories() {
     assert_tidy(&sources().iter().flat_map(arrows::check_words).collect::<Vec<_>>());
 }
 
 #[test]
-fn files_are_headed_and_within_their_walls() {
+fn files_have_headers_and_respect_size_limits() {
     assert_tidy(&sources().iter().flat_map(files::check_shape).collect::<Vec<_>>());
 }
 
 #[test]
-fn nothing_is_left_over() {
+fn no_unfinished_work_markers() {
     assert_tidy(&sources().iter().flat_map(files::check_leftovers).collect::<Vec<_>>());
 }
 
@@ -115,18 +115,18 @@ fn nothing_is_left_over() {
 fn architecture_names_a_test_for_each_invariant() {
     let sources = sources();
     let page = documents::page(&sources, "ARCHITECTURE.md");
-    assert_tidy(&documents::check_promises(page, &documents::INVARIANTS, &sources));
+    assert_tidy(&documents::check_rules(page, &documents::INVARIANTS, &sources));
 }
 
 #[test]
 fn protocols_name_a_test_for_each_rule() {
     let sources = sources();
     let page = documents::page(&sources, "docs/protocols.md");
-    assert_tidy(&documents::check_promises(page, &documents::PROTOCOLS, &sources));
+    assert_tidy(&documents::check_rules(page, &documents::PROTOCOLS, &sources));
 }
 
 #[test]
-fn links_and_paths_in_the_documents_lead_somewhere() {
+fn document_links_and_paths_resolve() {
     let root = root();
     let exists = |path: &str| root.join(path).exists();
     let sources = sources();

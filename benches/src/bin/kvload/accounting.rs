@@ -11,13 +11,13 @@ use tokio::{
 };
 
 /// Servers that compute for less than half of so long are quiet.
-const LOOK: Duration = Duration::from_millis(60);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(60);
 
 /// After so many quiet looks in a row they are done: one alone may be a wait for the disk.
-const QUIET_LOOKS: u32 = 3;
+const IDLE_SAMPLES_MIN: u32 = 3;
 
 /// Nor are they done before this share of the patience was quiet: long work has long waits for the disk.
-const QUIET_SHARE: u32 = 200;
+const IDLE_TIMEOUT_DIVISOR: u32 = 200;
 
 /// The unit of times in `/proc/PID/stat` (`USER_HZ`).
 const TICKS_PER_SECOND: u32 = 100;
@@ -48,7 +48,7 @@ impl Usage {
     }
 
     /// Of this process alone: its children are the servers.
-    pub fn mine() -> Result<Self> {
+    pub fn of_self() -> Result<Self> {
         Usage::of_one(std::process::id())
     }
 
@@ -77,36 +77,37 @@ impl Usage {
 fn cpu_of_children(pid: u32) -> Result<Duration> {
     // Fields of proc(5), each followed by its counterpart in the kernel. The name is the second, and may hold spaces.
     const OWN: usize = 14;
-    const OF_THE_ENDED: usize = 16;
+    const EXITED_CHILDREN: usize = 16;
     let ticks = |pid: u32, field: usize| -> Result<u64> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
         let (_, fields) = stat.rsplit_once(") ").context("stat has no name")?;
         fields.split(' ').skip(field - 3).take(2).map(|ticks| Ok(ticks.parse::<u64>()?)).sum()
     };
     loop {
-        let ended = ticks(pid, OF_THE_ENDED)?;
+        let ended = ticks(pid, EXITED_CHILDREN)?;
         // Where the kernel does not list them, they count when they end.
         let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
         let running: u64 = children.split(' ').filter_map(|child| ticks(child.parse().ok()?, OWN).ok()).sum();
         // One that ended meanwhile may be in neither sum.
-        if ticks(pid, OF_THE_ENDED)? == ended {
+        if ticks(pid, EXITED_CHILDREN)? == ended {
             return Ok(Duration::from_secs(ended + running) / TICKS_PER_SECOND);
         }
     }
 }
 
-/// Waits until these processes have done what they had put off, such as merging files, or for `patience`. Gives the CPU
+/// Waits until these processes have done what they had put off, such as merging files, or for `timeout`. Gives the CPU
 /// time that it took them.
-pub async fn aftermath(pids: &[u32], patience: Duration) -> Result<Duration> {
-    let (began, first) = (Instant::now(), Usage::of(pids)?.cpu);
-    let (mut last, mut last_busy, mut quiet) = (first, first, 0);
+pub async fn wait_until_idle(pids: &[u32], timeout: Duration) -> Result<Duration> {
+    let (started, first) = (Instant::now(), Usage::of(pids)?.cpu);
+    let (mut last, mut last_busy, mut idle_samples) = (first, first, 0);
     while !pids.is_empty()
-        && (quiet < QUIET_LOOKS || LOOK * quiet < patience / QUIET_SHARE)
-        && began.elapsed() < patience
+        && (idle_samples < IDLE_SAMPLES_MIN || SAMPLE_INTERVAL * idle_samples < timeout / IDLE_TIMEOUT_DIVISOR)
+        && started.elapsed() < timeout
     {
-        sleep(LOOK).await;
+        sleep(SAMPLE_INTERVAL).await;
         let now = Usage::of(pids)?.cpu;
-        (last_busy, quiet) = if now > last + LOOK / 2 { (now, 0) } else { (last_busy, quiet + 1) };
+        (last_busy, idle_samples) =
+            if now > last + SAMPLE_INTERVAL / 2 { (now, 0) } else { (last_busy, idle_samples + 1) };
         last = now;
     }
     Ok(last_busy.saturating_sub(first))
@@ -119,9 +120,9 @@ pub async fn metric(address: &str, name: &str) -> Result<u64> {
     let mut page = Vec::new();
     stream.read_to_end(&mut page).await?;
     let page = String::from_utf8_lossy(&page);
-    let figure = page.lines().find_map(|line| line.strip_prefix(name)).with_context(|| format!("no {name}"))?;
-    let figure: f64 = figure.trim().parse().map_err(|error| anyhow!("{name} is {figure}: {error}"))?;
-    Ok(figure as u64)
+    let value = page.lines().find_map(|line| line.strip_prefix(name)).with_context(|| format!("no {name}"))?;
+    let value: f64 = value.trim().parse().map_err(|error| anyhow!("{name} is {value}: {error}"))?;
+    Ok(value as u64)
 }
 
 #[cfg(test)]
@@ -130,7 +131,7 @@ mod tests {
     use std::process::Stdio;
 
     #[tokio::test]
-    async fn the_work_of_a_child_is_charged_to_its_parent() {
+    async fn child_cpu_time_is_charged_to_the_parent() {
         // The kernel ends the child after a second of CPU time, however long that takes.
         let script = "(ulimit -t 1; while :; do :; done); echo; read never";
         let mut command = tokio::process::Command::new("sh");
@@ -144,17 +145,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn after_long_work_a_short_pause_is_not_the_end() {
+    async fn required_idle_period_scales_with_the_timeout() {
         let idle = tokio::process::Command::new("sleep").arg("600").kill_on_drop(true).spawn().unwrap();
-        for (patience, expected_ms) in [(30, 180..500), (1_200, 6_000..12_500)] {
-            let began = Instant::now();
-            aftermath(&[idle.id().unwrap()], Duration::from_secs(patience)).await.unwrap();
-            assert!(expected_ms.contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
+        for (timeout, expected_ms) in [(30, 180..500), (1_200, 6_000..12_500)] {
+            let started = Instant::now();
+            wait_until_idle(&[idle.id().unwrap()], Duration::from_secs(timeout)).await.unwrap();
+            assert!(expected_ms.contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
         }
     }
 
     #[test]
-    fn this_process_has_used_something_and_a_gone_one_is_an_error() {
+    fn usage_of_an_exited_process_is_an_error() {
         let mine = Usage::of(&[std::process::id()]).unwrap();
         assert!(mine.cpu > Duration::ZERO && mine.resident_bytes > 1 << 20);
         let error = Usage::of(&[u32::MAX - 7]).unwrap_err().to_string();

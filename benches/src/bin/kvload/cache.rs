@@ -4,12 +4,12 @@
 //! slow phase of the machine affects them alike. A failed request ends the run.
 
 use crate::{
-    cell::fill,
+    cell::preload,
     drivers::{Driver, REQUEST_TIMEOUT, Values, key},
-    peers::{Cluster, Setting},
+    peers::{Cluster, ClusterOptions},
     pin_generator,
-    suite::spread::{Spread, round},
-    workload::{Chooser, Kind, Request, Workload},
+    suite::spread::{Spread, format_value},
+    workload::{Mix, Request, RequestGenerator, Workload},
 };
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
@@ -102,9 +102,9 @@ struct Bench {
 pub async fn run(arguments: CacheArguments) -> Result<()> {
     let (core, root) = (pin_generator().ok(), arguments.directory.clone().unwrap_or_else(std::env::temp_dir));
     let storage = format!("[storage]\nrow_cache = \"{}MiB\"\n", arguments.cache_mib);
-    let cluster = Cluster::kvorum(&Setting::three(arguments.kvd.clone(), core, &root), 1, &storage).await?;
+    let cluster = Cluster::kvorum(&ClusterOptions::three(arguments.kvd.clone(), core, &root), 1, &storage).await?;
     let workload = Workload { keys: arguments.keys, ..Workload::plain(&arguments.workload)? };
-    fill(&cluster.target(Driver::Stream), &workload).await?;
+    preload(&cluster.target(Driver::Stream), &workload).await?;
     let options = Options { timeout: REQUEST_TIMEOUT, ..Options::default() };
     let bench = Bench {
         client: Client::connect(cluster.endpoints.clone(), options).await?,
@@ -131,7 +131,7 @@ pub async fn run(arguments: CacheArguments) -> Result<()> {
         "\nOne caller, ns: a hit {}; a remote get {}; ratio {}",
         hit.text(),
         remote_get.text(),
-        remote_get.over(&hit)
+        remote_get.ratio_text(&hit)
     );
     Ok(())
 }
@@ -161,13 +161,13 @@ fn rows(options: impl Fn(Strategy) -> CacheOptions) -> Vec<Row> {
     remote.into_iter().chain(near).collect()
 }
 
-fn print_table(rows: &[Row], kind: &Kind) {
+fn print_table(rows: &[Row], kind: &Mix) {
     println!("{}, zipf; medians, and the range of reads/s:\n", kind.name);
     println!("| strategy | guarantee | reads/s | writes/s | read p99 µs | write p99 µs | hit % | a crash can lose |");
     println!("|---|---|--:|--:|--:|--:|--:|---|");
     for row in rows {
         let spread = |figure: fn(&Sample) -> f64| Spread::of(row.samples.iter().map(figure).collect());
-        let median = |figure| round(spread(figure).median);
+        let median = |figure| format_value(spread(figure).median);
         let is_buffered = row.near_cache.as_ref().is_some_and(|near| matches!(near.strategy, Strategy::WriteBehind(_)));
         println!(
             "| {} | {} | {} | {} | {} | {} | {} | {} |",
@@ -210,7 +210,8 @@ impl Bench {
 
     /// Runs the clients, then flushes, so that write-behind is charged for all its writes.
     async fn drive(&self, store: &Store, first_seed: usize) -> Result<Latencies> {
-        let (chooser, values) = (Chooser::new(self.workload, self.clients), Values::of(self.workload.value_bytes));
+        let (chooser, values) =
+            (RequestGenerator::new(self.workload, self.clients), Values::of(self.workload.value_bytes));
         let (end, mut clients) = (Instant::now() + self.duration, JoinSet::new());
         for seed in first_seed..first_seed + self.clients {
             let (store, keys, mut chooser) = (store.clone(), self.keys.clone(), chooser.of_client(seed));
@@ -227,7 +228,7 @@ impl Bench {
                             &mut latencies.reads
                         }
                         Request::Put(numbers) => {
-                            store.put(&keys[numbers[0] as usize], values.fresh()).await?;
+                            store.put(&keys[numbers[0] as usize], values.next_value()).await?;
                             &mut latencies.writes
                         }
                         other => bail!("a cache cannot serve {other:?}"),

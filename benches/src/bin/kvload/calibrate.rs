@@ -10,10 +10,10 @@
 //! **Deliberately absent.** ZooKeeper: its people ship no tool that loads a server. Kvorum: its tool is this one.
 
 use crate::{
-    cell::{Cell, Trial, fill},
+    cell::{CaseResult, CaseSpec, preload},
     drivers::{Driver, Target},
     load::Load,
-    peers::{Cluster, Peer, Setting},
+    peers::{Cluster, ClusterOptions, System},
     pin_generator,
     suite::Spread,
     workload::Workload,
@@ -54,41 +54,41 @@ struct Case {
     clients: usize,
     /// Runs the native tool and gives its operations a second.
     native: Vec<String>,
-    read: fn(&str) -> Option<f64>,
+    parse_rate: fn(&str) -> Option<f64>,
 }
 
 /// Runs it.
 pub async fn run(arguments: CalibrateArguments) -> Result<()> {
     let root = arguments.directory.clone().unwrap_or_else(std::env::temp_dir);
-    let setting = Setting::three(None, Some(pin_generator()?), &root);
-    let mut is_short = false;
-    for (peer, driver) in [(Peer::Redis, Driver::Redis), (Peer::Etcd, Driver::Etcd)] {
-        if peer == Peer::Etcd && arguments.without_etcd {
+    let setting = ClusterOptions::three(None, Some(pin_generator()?), &root);
+    let mut is_too_slow = false;
+    for (peer, driver) in [(System::Redis, Driver::Redis), (System::Etcd, Driver::Etcd)] {
+        if peer == System::Etcd && arguments.without_etcd {
             continue;
         }
         if peer.version(None).is_none() {
-            eprintln!("{} is left out: it is not installed. {}", peer.name(), peer.install());
+            eprintln!("{} is left out: it is not installed. {}", peer.name(), peer.install_command());
             continue;
         }
-        let cluster = Cluster::other(peer, &setting).await?;
+        let cluster = Cluster::of_system(peer, &setting).await?;
         let mut target = cluster.target(driver);
-        if peer == Peer::Redis {
+        if peer == System::Redis {
             // Its tool does not wait for replicas.
             target.endpoints.truncate(1);
         }
         for case in cases(peer, &target)? {
-            let repetitions = if peer == Peer::Etcd { 1 } else { arguments.repetitions };
+            let repetitions = if peer == System::Etcd { 1 } else { arguments.repetitions };
             let share = case.run(&target, repetitions, arguments.seconds).await?;
-            is_short |= share < SHARE_MIN;
+            is_too_slow |= share < SHARE_MIN;
         }
     }
-    if is_short {
+    if is_too_slow {
         bail!("a driver reaches less than {SHARE_MIN} of its peer's own tool");
     }
     Ok(())
 }
 
-fn cases(peer: Peer, target: &Target) -> Result<Vec<Case>> {
+fn cases(peer: System, target: &Target) -> Result<Vec<Case>> {
     let address = target.endpoints.first().context("it has an address")?;
     let (host, port) = address.split_once(':').context("an address has a port")?;
     let redis = |pipelined: usize, requests: usize, command: &[&str]| {
@@ -99,27 +99,27 @@ fn cases(peer: Peer, target: &Target) -> Result<Vec<Case>> {
     let key = "key-__rand_int__";
     let value = "v".repeat(256);
     let (put, get) = (Workload::plain("put")?, Workload::plain("get")?);
-    let case = |name, workload, clients, native, read| Case { name, workload, clients, native, read };
+    let case = |name, workload, clients, native, read| Case { name, workload, clients, native, parse_rate: read };
     Ok(match peer {
-        Peer::Redis => vec![
+        System::Redis => vec![
             case("get", get, 50, redis(1, 200_000, &["GET", key]), redis_rate),
             case("get, 32 at once", Workload { batch: 32, ..get }, 50, redis(32, 3_000_000, &["GET", key]), redis_rate),
             case("put, without replicas", put, 50, redis(1, 30_000, &["SET", key, &value]), redis_rate),
         ],
-        Peer::Etcd => {
+        System::Etcd => {
             let native = ["etcdctl", "--endpoints", address, "check", "perf", "--load=l"].map(str::to_owned).to_vec();
             let workload = Workload { value_bytes: ETCD_VALUE_BYTES, ..put };
             vec![case("put", workload, ETCD_CLIENTS, native, etcd_rate)]
         }
-        Peer::Kvorum | Peer::Zookeeper => Vec::new(),
+        System::Kvorum | System::Zookeeper => Vec::new(),
     })
 }
 
 impl Case {
     /// Gives our share of the native tool's throughput.
     async fn run(&self, target: &Target, repetitions: usize, seconds: f64) -> Result<f64> {
-        fill(target, &self.workload).await?;
-        let trial = Trial {
+        preload(target, &self.workload).await?;
+        let trial = CaseSpec {
             workload: self.workload,
             load: Load::Closed { clients: self.clients },
             warm_up: Duration::from_millis(500),
@@ -128,9 +128,9 @@ impl Case {
         let (mut native, mut ours) = (Vec::new(), Vec::new());
         for _ in 0..repetitions {
             native.push(self.native().await?);
-            let cell = Cell::measure(target, &trial).await?;
-            if let Some(why) = cell.void() {
-                bail!("{}, {}: {why}", cell.driver, self.name);
+            let cell = CaseResult::measure(target, &trial).await?;
+            if let Some(reason) = cell.invalid_reason() {
+                bail!("{}, {}: {reason}", cell.driver, self.name);
             }
             ours.push(cell.operations_per_second);
         }
@@ -148,22 +148,23 @@ impl Case {
         let output = command.output().await.with_context(|| {
             format!("{program} cannot be started; to install it: apt-get install -y redis-tools etcd-client")
         })?;
-        let said = String::from_utf8_lossy(&output.stdout);
+        let stdout_text = String::from_utf8_lossy(&output.stdout);
         // What went wrong is on the other stream; this one is full of a progress bar.
-        let why = String::from_utf8_lossy(&output.stderr);
-        (self.read)(&said).with_context(|| format!("{program} said no throughput ({}): {}", output.status, why.trim()))
+        let reason = String::from_utf8_lossy(&output.stderr);
+        (self.parse_rate)(&stdout_text)
+            .with_context(|| format!("{program} said no throughput ({}): {}", output.status, reason.trim()))
     }
 }
 
 /// `"GET key…","123456.78",…`
-fn redis_rate(said: &str) -> Option<f64> {
-    let mut rates = said.lines().filter_map(|line| line.split("\",\"").nth(1)?.trim_matches('"').parse().ok());
+fn redis_rate(stdout_text: &str) -> Option<f64> {
+    let mut rates = stdout_text.lines().filter_map(|line| line.split("\",\"").nth(1)?.trim_matches('"').parse().ok());
     rates.next_back()
 }
 
 /// `PASS: Throughput is 7980 writes/s` or `FAIL: Throughput too low: 4321 writes/s`
-fn etcd_rate(said: &str) -> Option<f64> {
-    let words = said.split("writes/s").next()?;
+fn etcd_rate(stdout_text: &str) -> Option<f64> {
+    let words = stdout_text.split("writes/s").next()?;
     words.split_whitespace().last()?.parse().ok()
 }
 
@@ -172,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn native_tools_are_understood() {
+    fn native_tool_output_is_parsed() {
         let head = "\"test\",\"rps\",\"avg_latency_ms\"\n";
         assert_eq!(redis_rate(&format!("{head}\"GET key-__rand_int__\",\"91324.20\",\"0.271\"\n")), Some(91_324.2));
         assert_eq!(etcd_rate("FAIL: Throughput too low: 4321 writes/s\nPASS: Slowest"), Some(4_321.0));

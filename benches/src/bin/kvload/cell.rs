@@ -10,10 +10,10 @@
 //! Work that keeps the servers busy after the last answer is charged to this cell.
 
 use crate::{
-    accounting::{Usage, aftermath},
+    accounting::{Usage, wait_until_idle},
     drivers::{Caller, REQUEST_TIMEOUT, Target},
-    load::{Arrivals, LAG_MAX, Load, Queue, Schedule, histogram, note},
-    workload::{Chooser, Request, Workload},
+    load::{Arrivals, LAG_MAX, Load, Queue, Schedule, histogram, record_latency},
+    workload::{Request, RequestGenerator, Workload},
 };
 use anyhow::{Context as _, Result, bail};
 use hdrhistogram::Histogram;
@@ -33,7 +33,7 @@ use tokio::{
 
 /// What a cell does, and for how long.
 #[derive(Clone, Copy, Debug)]
-pub struct Trial {
+pub struct CaseSpec {
     pub workload: Workload,
     pub load: Load,
     /// Not measured.
@@ -43,7 +43,7 @@ pub struct Trial {
 
 /// What came of it. One JSON line.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Cell {
+pub struct CaseResult {
     /// How it was asked, as suites have it: a driver, and a level if one was named.
     pub driver: String,
     pub workload: &'static str,
@@ -93,16 +93,16 @@ pub struct Cell {
 
 const WARMING_UP: u8 = 0;
 const MEASURING: u8 = 1;
-const OVER: u8 = 2;
+const FINISHED: u8 = 2;
 
 /// Errors above this share void a run.
 const ERROR_SHARE_MAX: f64 = 0.01;
 
 /// A generator may be late by one part in so many of the latency it measures.
-const LAG_PART_MAX: u32 = 10;
+const LAG_DIVISOR: u32 = 10;
 
 /// Looks a second at how late the generator is in a closed loop.
-const LOOKS: f64 = 200.0;
+const LAG_PROBES_PER_SECOND: f64 = 200.0;
 
 /// Keys that a request carries while a keyspace is filled.
 const FILL_BATCH: usize = 64;
@@ -111,9 +111,9 @@ const FILL_BATCH: usize = 64;
 const FILL_BYTES: usize = 256 << 10;
 
 /// How long servers are given for what they have put off.
-const AFTERMATH_MAX: Duration = Duration::from_secs(30);
+const DEFERRED_WORK_TIMEOUT: Duration = Duration::from_secs(30);
 
-struct Tally {
+struct Counters {
     latency: Histogram<u64>,
     late: Histogram<u64>,
     operations: u64,
@@ -121,12 +121,12 @@ struct Tally {
     errors: BTreeMap<String, u64>,
 }
 
-impl Tally {
+impl Counters {
     fn new() -> Self {
-        Tally { latency: histogram(), late: histogram(), operations: 0, writes: 0, errors: BTreeMap::new() }
+        Counters { latency: histogram(), late: histogram(), operations: 0, writes: 0, errors: BTreeMap::new() }
     }
 
-    fn add(&mut self, other: &Tally) {
+    fn add(&mut self, other: &Counters) {
         self.latency.add(&other.latency).expect("both have the same bounds");
         self.late.add(&other.late).expect("both have the same bounds");
         self.operations += other.operations;
@@ -140,12 +140,12 @@ impl Tally {
         *self.errors.entry(reason.to_owned()).or_default() += count;
     }
 
-    fn take(&mut self, request: &Request, outcome: Result<(), String>, took: Duration) {
+    fn record(&mut self, request: &Request, outcome: Result<(), String>, took: Duration) {
         match outcome {
             Ok(()) => {
                 self.operations += request.operations();
                 self.writes += request.writes();
-                note(&mut self.latency, took);
+                record_latency(&mut self.latency, took);
             }
             Err(reason) => self.fail(&reason, 1),
         }
@@ -153,27 +153,27 @@ impl Tally {
 }
 
 /// What the servers and this process had used at some moment.
-struct Reading {
+struct UsageSample {
     servers: Usage,
     syncs: Option<u64>,
-    mine: Usage,
+    generator: Usage,
 }
 
-impl Reading {
+impl UsageSample {
     /// Asking for the syncs costs the servers CPU: that comes before the first reading.
     async fn first(target: &Target) -> Result<Self> {
-        let syncs = target.driver.peer().syncs(&target.metrics).await?;
-        Ok(Reading { syncs, ..Reading::of_the_kernel(target)? })
+        let syncs = target.driver.system().syncs(&target.metrics).await?;
+        Ok(UsageSample { syncs, ..UsageSample::from_proc(target)? })
     }
 
     /// And after the last.
     async fn last(target: &Target) -> Result<Self> {
-        let reading = Reading::of_the_kernel(target)?;
-        Ok(Reading { syncs: target.driver.peer().syncs(&target.metrics).await?, ..reading })
+        let reading = UsageSample::from_proc(target)?;
+        Ok(UsageSample { syncs: target.driver.system().syncs(&target.metrics).await?, ..reading })
     }
 
     /// What a reading would have said after that share of an even load.
-    fn on_the_way_to(&self, last: &Reading, share: f64) -> Reading {
+    fn interpolate(&self, last: &UsageSample, share: f64) -> UsageSample {
         let count = |first: u64, last: u64| first + (share * last.saturating_sub(first) as f64) as u64;
         let usage = |first: Usage, last: Usage| Usage {
             cpu: first.cpu + last.cpu.saturating_sub(first.cpu).mul_f64(share),
@@ -181,43 +181,50 @@ impl Reading {
             ..first
         };
         let syncs = self.syncs.zip(last.syncs).map(|(first, last)| count(first, last));
-        Reading { servers: usage(self.servers, last.servers), syncs, mine: usage(self.mine, last.mine) }
+        UsageSample {
+            servers: usage(self.servers, last.servers),
+            syncs,
+            generator: usage(self.generator, last.generator),
+        }
     }
 
-    fn of_the_kernel(target: &Target) -> Result<Self> {
-        Ok(Reading { servers: Usage::of(&target.server_pids)?, syncs: None, mine: Usage::mine()? })
+    fn from_proc(target: &Target) -> Result<Self> {
+        Ok(UsageSample { servers: Usage::of(&target.server_pids)?, syncs: None, generator: Usage::of_self()? })
     }
 }
 
-impl Cell {
+impl CaseResult {
     /// Runs one whose keys are all there.
-    pub async fn measure(target: &Target, trial: &Trial) -> Result<Cell> {
-        let clients = trial.load.clients();
-        let callers = target.callers(&trial.workload, clients).await?;
-        let chooser = Chooser::new(trial.workload, clients);
-        let (tally, before, after, seconds) = match trial.load {
-            Load::Closed { .. } => closed(target, trial, callers, &chooser).await?,
-            Load::Open { rate, arrivals, .. } => open(target, trial, (rate, arrivals), callers, &chooser).await?,
+    pub async fn measure(target: &Target, spec: &CaseSpec) -> Result<CaseResult> {
+        let clients = spec.load.clients();
+        let callers = target.callers(&spec.workload, clients).await?;
+        let chooser = RequestGenerator::new(spec.workload, clients);
+        let (tally, before, after, seconds) = match spec.load {
+            Load::Closed { .. } => run_closed_loop(target, spec, callers, &chooser).await?,
+            Load::Open { rate, arrivals, .. } => {
+                run_open_loop(target, spec, (rate, arrivals), callers, &chooser).await?
+            }
         };
-        let Workload { kind, distribution, keys, value_bytes, batch, level } = trial.workload;
+        let Workload { kind, distribution, keys, value_bytes, batch, level } = spec.workload;
         let driver = target.driver.name();
         // The warm-up has its part in what was put off.
-        let measured_share = seconds / (seconds + trial.warm_up.as_secs_f64());
-        let put_off = measured_share * aftermath(&target.server_pids, AFTERMATH_MAX).await?.as_secs_f64();
+        let measured_share = seconds / (seconds + spec.warm_up.as_secs_f64());
+        let deferred =
+            measured_share * wait_until_idle(&target.server_pids, DEFERRED_WORK_TIMEOUT).await?.as_secs_f64();
         let cpu = after.servers.cpu.checked_sub(before.servers.cpu);
-        let cpu = cpu.context("a thread of a server ended and took its CPU time along")?.as_secs_f64() + put_off;
+        let cpu = cpu.context("a thread of a server ended and took its CPU time along")?.as_secs_f64() + deferred;
         let is_charged = !target.server_pids.is_empty();
         let syncs = after.syncs.zip(before.syncs).filter(|_| tally.writes > 0).map(|(after, before)| after - before);
         let of_one = |syncs: u64| syncs as f64 / target.metrics.len() as f64 / tally.writes as f64;
-        Ok(Cell {
-            driver: level.map_or_else(|| driver.to_owned(), |level| format!("{driver}@{}", level.word())),
+        Ok(CaseResult {
+            driver: level.map_or_else(|| driver.to_owned(), |level| format!("{driver}@{}", level.name())),
             workload: kind.name,
             distribution: format!("{distribution:?}").to_lowercase(),
             keys,
             value_bytes,
             batch,
             clients,
-            rate: match trial.load {
+            rate: match spec.load {
                 Load::Closed { .. } => None,
                 Load::Open { rate, .. } => Some(rate),
             },
@@ -230,19 +237,19 @@ impl Cell {
             max_us: tally.latency.max(),
             errors: tally.errors,
             server_cpu_seconds: is_charged.then_some(cpu),
-            server_cpu_seconds_put_off: is_charged.then_some(put_off),
+            server_cpu_seconds_put_off: is_charged.then_some(deferred),
             operations_per_server_cpu_second: is_charged.then(|| tally.operations as f64 / cpu.max(1e-9)),
             server_resident_bytes: is_charged.then_some(after.servers.resident_bytes),
             server_written_bytes: is_charged
                 .then(|| after.servers.written_bytes.saturating_sub(before.servers.written_bytes)),
             syncs_per_write: syncs.map(of_one),
-            generator_busy: after.mine.cpu.saturating_sub(before.mine.cpu).as_secs_f64() / seconds,
+            generator_busy: after.generator.cpu.saturating_sub(before.generator.cpu).as_secs_f64() / seconds,
             generator_late_p99_us: tally.late.value_at_quantile(0.99),
         })
     }
 
     /// Why its figures mean nothing, if they do.
-    pub fn void(&self) -> Option<String> {
+    pub fn invalid_reason(&self) -> Option<String> {
         let errors: u64 = self.errors.values().sum();
         if self.operations == 0 {
             return Some(format!("nothing was acknowledged: {:?}", self.errors));
@@ -253,93 +260,99 @@ impl Cell {
         }
         let late = Duration::from_micros(self.generator_late_p99_us);
         // Latency counts from the intended start, so it holds the lag: a small part of it changes nothing.
-        let late_max = LAG_MAX.max(Duration::from_micros(self.p99_us) / LAG_PART_MAX);
+        let late_max = LAG_MAX.max(Duration::from_micros(self.p99_us) / LAG_DIVISOR);
         (self.rate.is_some() && late > late_max).then(|| format!("the generator was late by {late:?} (p99)"))
     }
 }
 
-type Measured = (Tally, Reading, Reading, f64);
+type Measured = (Counters, UsageSample, UsageSample, f64);
 
-async fn closed(target: &Target, trial: &Trial, callers: Vec<Caller>, chooser: &Chooser) -> Result<Measured> {
+async fn run_closed_loop(
+    target: &Target,
+    spec: &CaseSpec,
+    callers: Vec<Caller>,
+    chooser: &RequestGenerator,
+) -> Result<Measured> {
     let phase = Arc::new(AtomicU8::new(WARMING_UP));
     let mut clients = JoinSet::new();
     for (number, caller) in callers.into_iter().enumerate() {
         clients.spawn(client(caller, chooser.of_client(number), phase.clone()));
     }
-    let (warm_up, measured) = (trial.warm_up, trial.measured);
-    let looks = Schedule { rate: LOOKS, arrivals: Arrivals::Fixed, began: Instant::now(), warm_up, measured };
+    let (warm_up, measured) = (spec.warm_up, spec.measured);
+    let probes =
+        Schedule { rate: LAG_PROBES_PER_SECOND, arrivals: Arrivals::Fixed, started: Instant::now(), warm_up, measured };
     let queue = Arc::new(Queue::default());
     let due = queue.clone();
     clients.spawn_blocking(move || {
-        looks.follow(&due);
-        Tally::new()
+        probes.run(&due);
+        Counters::new()
     });
-    clients.spawn(look(queue));
+    clients.spawn(probe_lag(queue));
     sleep(warm_up).await;
-    let before = Reading::first(target).await?;
-    let began = Instant::now();
+    let before = UsageSample::first(target).await?;
+    let started = Instant::now();
     phase.store(MEASURING, Ordering::Release);
     sleep(measured).await;
-    phase.store(OVER, Ordering::Release);
-    let seconds = began.elapsed().as_secs_f64();
-    let after = Reading::last(target).await?;
-    let mut sum = Tally::new();
+    phase.store(FINISHED, Ordering::Release);
+    let seconds = started.elapsed().as_secs_f64();
+    let after = UsageSample::last(target).await?;
+    let mut sum = Counters::new();
     while let Some(tally) = clients.join_next().await {
         sum.add(&tally?);
     }
     Ok((sum, before, after, seconds))
 }
 
-async fn client(mut caller: Caller, mut chooser: Chooser, phase: Arc<AtomicU8>) -> Tally {
-    let mut tally = Tally::new();
+async fn client(mut caller: Caller, mut chooser: RequestGenerator, phase: Arc<AtomicU8>) -> Counters {
+    let mut tally = Counters::new();
     loop {
-        if phase.load(Ordering::Acquire) == OVER {
+        if phase.load(Ordering::Acquire) == FINISHED {
             return tally;
         }
         let request = chooser.next();
-        let began = Instant::now();
-        let outcome = caller.ask(&request).await;
-        let took = began.elapsed();
+        let started = Instant::now();
+        let outcome = caller.send(&request).await;
+        let took = started.elapsed();
         // Else each client would lose one request, which is much of a short cell for whoever answers slowly.
         if phase.load(Ordering::Acquire) == MEASURING {
-            tally.take(&request, outcome, took);
+            tally.record(&request, outcome, took);
         }
     }
 }
 
 /// Notes how late a task of this process is woken that has nothing to do.
-async fn look(queue: Arc<Queue>) -> Tally {
-    let mut tally = Tally::new();
-    while let Some((meant, was_free)) = queue.next().await {
-        if was_free && meant.is_measured {
-            note(&mut tally.late, meant.at.elapsed());
+async fn probe_lag(queue: Arc<Queue>) -> Counters {
+    let mut tally = Counters::new();
+    while let Some((scheduled, was_free)) = queue.next().await {
+        if was_free && scheduled.is_measured {
+            record_latency(&mut tally.late, scheduled.at.elapsed());
         }
     }
     tally
 }
 
-async fn open(
+async fn run_open_loop(
     target: &Target,
-    trial: &Trial,
+    spec: &CaseSpec,
     (rate, arrivals): (f64, Arrivals),
     callers: Vec<Caller>,
-    chooser: &Chooser,
+    chooser: &RequestGenerator,
 ) -> Result<Measured> {
     let queue = Arc::new(Queue::default());
     let mut clients = JoinSet::new();
     for (number, caller) in callers.into_iter().enumerate() {
-        clients.spawn(free_client(caller, chooser.of_client(number), queue.clone()));
+        clients.spawn(open_loop_client(caller, chooser.of_client(number), queue.clone()));
     }
-    let Trial { warm_up, measured, .. } = *trial;
+    let CaseSpec { warm_up, measured, .. } = *spec;
     // A reading holds up the generator and the servers for milliseconds: none is taken while requests are meant.
-    let first = Reading::first(target).await?;
-    let (due, began) = (queue.clone(), Instant::now());
-    let schedule = Schedule { rate, arrivals, began, warm_up, measured };
-    tokio::task::spawn_blocking(move || schedule.follow(&due)).await?;
-    let (mut sum, patience) = (Tally::new(), Instant::now() + REQUEST_TIMEOUT);
+    let first = UsageSample::first(target).await?;
+    let (due, started) = (queue.clone(), Instant::now());
+    let schedule = Schedule { rate, arrivals, started, warm_up, measured };
+    tokio::task::spawn_blocking(move || schedule.run(&due)).await?;
+    let (mut sum, deadline) = (Counters::new(), Instant::now() + REQUEST_TIMEOUT);
     let mut unanswered = 0;
     loop {
-        match timeout_at(patience, clients.join_next()).await {
+        match timeout_at(deadline, clients.join_next()).await {
             Ok(Some(tally)) => sum.add(&tally?),
             Ok(None) => break,
             Err(_late) => {
@@ -349,27 +362,27 @@ async fn open(
         }
     }
     // Whoever was never asked would have waited longest of all.
-    for (reason, count) in [("never sent", queue.left()), ("not answered", unanswered)] {
+    for (reason, count) in [("never sent", queue.pending_measured()), ("not answered", unanswered)] {
         if count > 0 {
             sum.fail(reason, count);
         }
     }
-    let after = Reading::last(target).await?;
-    let before = first.on_the_way_to(&after, warm_up.div_duration_f64(warm_up + measured));
+    let after = UsageSample::last(target).await?;
+    let before = first.interpolate(&after, warm_up.div_duration_f64(warm_up + measured));
     Ok((sum, before, after, measured.as_secs_f64()))
 }
 
 /// Takes whatever is due, as soon as it is free.
-async fn free_client(mut caller: Caller, mut chooser: Chooser, queue: Arc<Queue>) -> Tally {
-    let mut tally = Tally::new();
-    while let Some((meant, was_free)) = queue.next().await {
-        if was_free && meant.is_measured {
-            note(&mut tally.late, meant.at.elapsed());
+async fn open_loop_client(mut caller: Caller, mut chooser: RequestGenerator, queue: Arc<Queue>) -> Counters {
+    let mut tally = Counters::new();
+    while let Some((scheduled, was_free)) = queue.next().await {
+        if was_free && scheduled.is_measured {
+            record_latency(&mut tally.late, scheduled.at.elapsed());
         }
         let request = chooser.next();
-        let outcome = caller.ask(&request).await;
-        if meant.is_measured {
-            tally.take(&request, outcome, meant.at.elapsed());
+        let outcome = caller.send(&request).await;
+        if scheduled.is_measured {
+            tally.record(&request, outcome, scheduled.at.elapsed());
         }
         // The thread that keeps the time shares this core, and answers may come by the hundred.
         std::thread::yield_now();
@@ -378,11 +391,11 @@ async fn free_client(mut caller: Caller, mut chooser: Chooser, queue: Arc<Queue>
 }
 
 /// Every key once, so that gets find something and all start alike.
-pub async fn fill(target: &Target, workload: &Workload) -> Result<()> {
-    let (writers, began) = (16, Instant::now());
+pub async fn preload(target: &Target, workload: &Workload) -> Result<()> {
+    let (writers, started) = (16, Instant::now());
     let batch = (FILL_BYTES / workload.value_bytes.max(1)).clamp(1, FILL_BATCH);
     let workload = Workload { batch, level: None, ..*workload };
-    let target = &Target { driver: target.driver.filler(), ..target.clone() };
+    let target = &Target { driver: target.driver.preload_driver(), ..target.clone() };
     let mut clients = JoinSet::new();
     for (number, mut caller) in target.callers(&workload, writers).await?.into_iter().enumerate() {
         let keys = workload.keys;
@@ -405,43 +418,43 @@ pub async fn fill(target: &Target, workload: &Workload) -> Result<()> {
         done??;
     }
     // What a long filling leaves to be merged is no part of the first cell.
-    aftermath(&target.server_pids, AFTERMATH_MAX + began.elapsed()).await.map(drop)
+    wait_until_idle(&target.server_pids, DEFERRED_WORK_TIMEOUT + started.elapsed()).await.map(drop)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn cell(operations: u64, errors: u64) -> Cell {
-        Cell { operations, errors: BTreeMap::from([("X".to_owned(), errors)]), ..Cell::default() }
+    fn cell(operations: u64, errors: u64) -> CaseResult {
+        CaseResult { operations, errors: BTreeMap::from([("X".to_owned(), errors)]), ..CaseResult::default() }
     }
 
     #[test]
-    fn a_run_full_of_errors_is_void() {
-        assert_eq!(cell(1_000, 1).void(), None);
-        assert!(cell(1_000, 100).void().unwrap().contains("errors"));
-        assert!(cell(0, 0).void().unwrap().contains("nothing"));
+    fn high_error_rate_invalidates_a_run() {
+        assert_eq!(cell(1_000, 1).invalid_reason(), None);
+        assert!(cell(1_000, 100).invalid_reason().unwrap().contains("errors"));
+        assert!(cell(0, 0).invalid_reason().unwrap().contains("nothing"));
     }
 
     #[test]
-    fn the_warm_up_of_an_open_loop_is_not_charged() {
+    fn open_loop_warm_up_is_not_charged() {
         let reading = |count| {
             let usage = Usage { cpu: Duration::from_secs(count), written_bytes: count, resident_bytes: 0 };
-            Reading { servers: usage, syncs: Some(count), mine: usage }
+            UsageSample { servers: usage, syncs: Some(count), generator: usage }
         };
-        let Reading { servers, syncs, mine } = reading(100).on_the_way_to(&reading(140), 0.25);
+        let UsageSample { servers, syncs, generator } = reading(100).interpolate(&reading(140), 0.25);
         assert_eq!(
-            (servers.cpu.as_secs(), servers.written_bytes, syncs, mine.cpu.as_secs()),
+            (servers.cpu.as_secs(), servers.written_bytes, syncs, generator.cpu.as_secs()),
             (110, 110, Some(110), 110)
         );
     }
 
     #[test]
-    fn an_open_loop_whose_generator_was_late_is_void() {
-        let late = Cell { generator_late_p99_us: 5_000, ..cell(1_000, 0) };
-        assert_eq!(late.void(), None, "a closed loop asks when it is answered");
-        let late = Cell { rate: Some(10.0), p99_us: 49_000, ..late };
-        assert!(late.void().unwrap().contains("late by 5ms"));
-        assert_eq!(Cell { p99_us: 50_000, ..late }.void(), None, "a tenth of what was measured");
+    fn generator_lag_invalidates_an_open_loop_run() {
+        let late = CaseResult { generator_late_p99_us: 5_000, ..cell(1_000, 0) };
+        assert_eq!(late.invalid_reason(), None, "a closed loop asks when it is answered");
+        let late = CaseResult { rate: Some(10.0), p99_us: 49_000, ..late };
+        assert!(late.invalid_reason().unwrap().contains("late by 5ms"));
+        assert_eq!(CaseResult { p99_us: 50_000, ..late }.invalid_reason(), None, "a tenth of what was measured");
     }
 }

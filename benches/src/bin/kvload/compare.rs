@@ -6,8 +6,8 @@
 //! ```
 
 use crate::{
-    peers::Peer,
-    suite::{Many, Started, Suite, Written, measure, table},
+    peers::System,
+    suite::{CaseConfig, LaunchSpec, OneOrMany, Suite, measure, table},
 };
 use anyhow::{Result, bail};
 use clap::{Args, ValueEnum};
@@ -30,7 +30,7 @@ enum Operation {
 }
 
 /// Clients, and operations of one request, of the rows that are pipelined beside Redis.
-const PIPELINING: u64 = 50;
+const PIPELINED_CLIENTS: u64 = 50;
 const PIPELINED_PUTS: u64 = 16;
 const PIPELINED_GETS: u64 = 32;
 
@@ -96,7 +96,7 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
     let records = measure(&suite, &plans, &data, arguments.output.as_deref(), |_| Ok(())).await?;
     println!("{}", table(&plans, &records));
     match records.iter().find_map(|record| Some((record, record.void.as_ref()?))) {
-        Some((record, why)) => bail!("{} by {} was void: {why}", record.name, record.cell.driver),
+        Some((record, reason)) => bail!("{} by {} was void: {reason}", record.name, record.cell.driver),
         None => Ok(()),
     }
 }
@@ -104,23 +104,27 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
 /// What those flags ask for.
 fn suite(arguments: &CompareArguments) -> Suite {
     let pinned = |core| (!arguments.unpinned).then_some(core);
-    let other = if arguments.mode == Mode::Cp { Peer::Etcd } else { Peer::Redis };
-    let mut peers = BTreeMap::from([(Peer::Kvorum, Started { program: arguments.kvd.clone(), first_port: None })]);
+    let other = if arguments.mode == Mode::Cp { System::Etcd } else { System::Redis };
+    let mut peers = BTreeMap::from([(System::Kvorum, LaunchSpec { program: arguments.kvd.clone(), first_port: None })]);
     if !arguments.without_peer {
-        peers.insert(other, Started { program: arguments.peer.clone(), first_port: None });
+        peers.insert(other, LaunchSpec { program: arguments.peer.clone(), first_port: None });
     }
     let mut cells = Vec::new();
     for operation in &arguments.operations {
-        cells.extend(arguments.clients.iter().map(|clients| cell(arguments, *operation, *clients, 1)));
+        cells.extend(arguments.clients.iter().map(|clients| case(arguments, *operation, *clients, 1)));
     }
     // A batch is atomic within a shard: with several of them it could not be sent as one.
     let is_batched = arguments.batch > 1 && (arguments.mode == Mode::Ap || arguments.shards == 1);
     for operation in arguments.operations.iter().filter(|_| is_batched) {
         match (arguments.mode, operation) {
-            (Mode::Cp, Operation::Put) => cells.push(cell(arguments, Operation::Put, 64, arguments.batch)),
+            (Mode::Cp, Operation::Put) => cells.push(case(arguments, Operation::Put, 64, arguments.batch)),
             (Mode::Cp, Operation::Get) => {}
-            (Mode::Ap, Operation::Put) => cells.push(cell(arguments, Operation::Put, PIPELINING, PIPELINED_PUTS)),
-            (Mode::Ap, Operation::Get) => cells.push(cell(arguments, Operation::Get, PIPELINING, PIPELINED_GETS)),
+            (Mode::Ap, Operation::Put) => {
+                cells.push(case(arguments, Operation::Put, PIPELINED_CLIENTS, PIPELINED_PUTS))
+            }
+            (Mode::Ap, Operation::Get) => {
+                cells.push(case(arguments, Operation::Get, PIPELINED_CLIENTS, PIPELINED_GETS))
+            }
         }
     }
     Suite {
@@ -136,7 +140,7 @@ fn suite(arguments: &CompareArguments) -> Suite {
     }
 }
 
-fn cell(arguments: &CompareArguments, operation: Operation, clients: u64, batch: u64) -> Written {
+fn case(arguments: &CompareArguments, operation: Operation, clients: u64, batch: u64) -> CaseConfig {
     let own: &[&str] = match (arguments.mode, operation, batch) {
         (Mode::Cp, ..) => &["unary", "stream"],
         // A put at `one` is in one place: Redis has been told of two.
@@ -151,7 +155,7 @@ fn cell(arguments: &CompareArguments, operation: Operation, clients: u64, batch:
     let drivers = own.iter().copied().chain((!arguments.without_peer).then_some(peer)).map(str::to_owned).collect();
     let workload = if operation == Operation::Put { "put" } else { "get" };
     let at_once = if batch > 1 { format!(", {batch} a request") } else { String::new() };
-    Written {
+    CaseConfig {
         name: format!("{workload}, {clients} clients{at_once}"),
         workload: workload.to_owned(),
         drivers,
@@ -159,11 +163,11 @@ fn cell(arguments: &CompareArguments, operation: Operation, clients: u64, batch:
         rate: None,
         arrivals: crate::load::Arrivals::default(),
         distribution: None,
-        clients: Some(Many::One(clients)),
-        keys: Some(Many::One(arguments.keys)),
-        value_bytes: Some(Many::One(arguments.value_bytes)),
+        clients: Some(OneOrMany::One(clients)),
+        keys: Some(OneOrMany::One(arguments.keys)),
+        value_bytes: Some(OneOrMany::One(arguments.value_bytes)),
         batch: Some(batch),
         nodes: None,
-        shards: Some(Many::One(u64::from(arguments.shards))),
+        shards: Some(OneOrMany::One(u64::from(arguments.shards))),
     }
 }

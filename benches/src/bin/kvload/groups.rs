@@ -10,10 +10,10 @@
 
 use crate::{
     accounting::Usage,
-    cell::{Cell, Trial},
+    cell::{CaseResult, CaseSpec},
     drivers::Driver,
     load::Load,
-    peers::{Cluster, Setting},
+    peers::{Cluster, ClusterOptions},
     pin_generator,
     workload::Workload,
 };
@@ -36,7 +36,7 @@ const BUSY: &str = "busy";
 const METADATA: u64 = 0;
 
 /// How long shards may take to be founded, or to be closed.
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// What is measured.
 #[derive(Args)]
@@ -69,38 +69,38 @@ pub struct GroupsArguments {
 
 /// What came of it.
 #[derive(Debug, Serialize)]
-struct Figures {
-    one_shard: Option<Busy>,
-    busy_shards: Option<Busy>,
+struct Results {
+    one_shard: Option<BusyResults>,
+    busy_shards: Option<BusyResults>,
     #[serde(flatten)]
-    idle: Option<IdleFigures>,
+    idle: Option<IdleResults>,
 }
 
 /// What 64 callers got: median, lowest, highest.
 #[derive(Debug, Serialize)]
-struct Busy {
+struct BusyResults {
     puts_per_second: [f64; 3],
     /// Of the three servers together; says more than the former where others use the machine, too.
     puts_per_server_cpu_second: [f64; 3],
 }
 
-impl Busy {
-    fn of(cells: &[Cell]) -> Busy {
-        let spread = |figure: fn(&Cell) -> f64| {
-            let mut values: Vec<f64> = cells.iter().map(figure).collect();
+impl BusyResults {
+    fn of(results: &[CaseResult]) -> BusyResults {
+        let spread = |metric: fn(&CaseResult) -> f64| {
+            let mut values: Vec<f64> = results.iter().map(metric).collect();
             values.sort_by(f64::total_cmp);
             [values[values.len() / 2], values[0], values[values.len() - 1]]
         };
-        Busy {
-            puts_per_second: spread(|cell| cell.operations_per_second),
-            puts_per_server_cpu_second: spread(|cell| cell.operations_per_server_cpu_second.unwrap_or_default()),
+        BusyResults {
+            puts_per_second: spread(|result| result.operations_per_second),
+            puts_per_server_cpu_second: spread(|result| result.operations_per_server_cpu_second.unwrap_or_default()),
         }
     }
 }
 
 /// What shards cost that nobody needs, and at their first request.
 #[derive(Debug, Serialize)]
-struct IdleFigures {
+struct IdleResults {
     groups: u32,
     replicas: u64,
     resident_bytes_before: u64,
@@ -132,7 +132,7 @@ pub async fn run(arguments: GroupsArguments) -> Result<()> {
     }
     let root = arguments.directory.clone().unwrap_or_else(std::env::temp_dir);
     let core = if arguments.unpinned { None } else { Some(pin_generator()?) };
-    let cluster = Cluster::kvorum(&Setting::three(arguments.kvd.clone(), core, &root), 1, "").await?;
+    let cluster = Cluster::kvorum(&ClusterOptions::three(arguments.kvd.clone(), core, &root), 1, "").await?;
     let client = Client::connect(cluster.endpoints.clone(), Options::default()).await?;
     let pids = cluster.target(Driver::Stream).server_pids;
     let (one_shard, busy_shards) = match arguments.busy {
@@ -145,32 +145,32 @@ pub async fn run(arguments: GroupsArguments) -> Result<()> {
     };
     let idle = match arguments.groups {
         0 => None,
-        _ => Some(rest(&client, &pids, &arguments).await?),
+        _ => Some(measure_idle(&client, &pids, &arguments).await?),
     };
-    println!("{}", serde_json::to_string_pretty(&Figures { one_shard, busy_shards, idle })?);
+    println!("{}", serde_json::to_string_pretty(&Results { one_shard, busy_shards, idle })?);
     Ok(())
 }
 
 /// What many shards cost while nobody needs them, and when somebody does.
-async fn rest(client: &Client, pids: &[u32], arguments: &GroupsArguments) -> Result<IdleFigures> {
-    until_closed(client).await?;
+async fn measure_idle(client: &Client, pids: &[u32], arguments: &GroupsArguments) -> Result<IdleResults> {
+    wait_until_hibernated(client).await?;
     let (resident_bytes_before, idle_cpu_before) = idle(pids, arguments.seconds).await?;
     let keys = create(client, MANY, arguments.groups).await?;
     let keyspace = client.keyspace(MANY);
-    let patient = keyspace.clone().with_timeout(PATIENCE);
+    let long_timeout = keyspace.clone().with_timeout(TIMEOUT);
     // One core founds and opens them all: not everything at once.
     for some in keys.chunks(64) {
-        for written in patient.put_many(some.iter().map(|key| (key.clone(), payload(256, 1)))).await {
+        for written in long_timeout.put_many(some.iter().map(|key| (key.clone(), payload(256, 1)))).await {
             written?;
         }
     }
-    until_closed(client).await?;
+    wait_until_hibernated(client).await?;
     let (resident_bytes_idle, idle_cpu) = idle(pids, arguments.seconds).await?;
     let first_put = first(client, &keys, arguments.first, async |key| put(&keyspace, key).await).await?;
     let first_get = first(client, &keys, arguments.first, async |key| get(&keyspace, key).await).await?;
     let replicas = 3 * u64::from(arguments.groups);
     let grown = resident_bytes_idle.saturating_sub(resident_bytes_before);
-    Ok(IdleFigures {
+    Ok(IdleResults {
         groups: arguments.groups,
         replicas,
         resident_bytes_before,
@@ -193,22 +193,25 @@ async fn get(keyspace: &Keyspace<Cp>, key: Bytes) -> Result<()> {
 
 /// A keyspace spread over so many shards, and a key in each of them.
 async fn create(client: &Client, name: &str, shards: u32) -> Result<Vec<Bytes>> {
-    let wish = proto::KeyspaceWish { shard_by: "hash".to_owned(), shards, ..proto::KeyspaceWish::default() };
-    let admin = client.admin().with_timeout(PATIENCE);
-    admin.create_keyspace(name, wish).await?;
-    let until = Instant::now() + PATIENCE;
-    let made = loop {
-        let made = admin.keyspaces(&[name]).await?.pop().context("it was made just now")?;
-        if made.shards.iter().all(|shard| shard.state == "ready") {
-            break made;
+    let spec = proto::KeyspaceWish { shard_by: "hash".to_owned(), shards, ..proto::KeyspaceWish::default() };
+    let admin = client.admin().with_timeout(TIMEOUT);
+    admin.create_keyspace(name, spec).await?;
+    let until = Instant::now() + TIMEOUT;
+    let created = loop {
+        let created = admin.keyspaces(&[name]).await?.pop().context("it was made just now")?;
+        if created.shards.iter().all(|shard| shard.state == "ready") {
+            break created;
         }
         if Instant::now() > until {
-            bail!("the shards of {name} were not founded within {PATIENCE:?}");
+            bail!("the shards of {name} were not founded within {TIMEOUT:?}");
         }
         sleep(Duration::from_millis(200)).await;
     };
-    let ranges: Vec<PlacementRange> =
-        made.shards.iter().map(|shard| PlacementRange { start: shard.start.clone(), end: shard.end.clone() }).collect();
+    let ranges: Vec<PlacementRange> = created
+        .shards
+        .iter()
+        .map(|shard| PlacementRange { start: shard.start.clone(), end: shard.end.clone() })
+        .collect();
     let mut keys: Vec<Option<Bytes>> = vec![None; ranges.len()];
     let mut missing = keys.len();
     for number in 0_u64.. {
@@ -217,17 +220,17 @@ async fn create(client: &Client, name: &str, shards: u32) -> Result<Vec<Bytes>> 
         }
         let key = Bytes::from(format!("key-{number}"));
         let placement = Sharding::Hash.placement_key(&key);
-        let place = ranges.iter().position(|range| range.contains(&placement)).context("the shards leave a gap")?;
-        if keys[place].is_none() {
-            (keys[place], missing) = (Some(key), missing - 1);
+        let index = ranges.iter().position(|range| range.contains(&placement)).context("the shards leave a gap")?;
+        if keys[index].is_none() {
+            (keys[index], missing) = (Some(key), missing - 1);
         }
     }
     Ok(keys.into_iter().flatten().collect())
 }
 
 /// Waits until every shard of data is closed on every node.
-async fn until_closed(client: &Client) -> Result<()> {
-    let until = Instant::now() + PATIENCE;
+async fn wait_until_hibernated(client: &Client) -> Result<()> {
+    let until = Instant::now() + TIMEOUT;
     loop {
         let mut open = 0;
         for report in client.admin().node_status().await {
@@ -237,7 +240,7 @@ async fn until_closed(client: &Client) -> Result<()> {
         }
         match open {
             0 => return Ok(()),
-            _ if Instant::now() > until => bail!("{open} replicas were still open after {PATIENCE:?}"),
+            _ if Instant::now() > until => bail!("{open} replicas were still open after {TIMEOUT:?}"),
             _ => sleep(Duration::from_millis(500)).await,
         }
     }
@@ -246,10 +249,10 @@ async fn until_closed(client: &Client) -> Result<()> {
 /// Resident bytes, and CPU of one core, of processes that nobody asks anything.
 async fn idle(pids: &[u32], seconds: f64) -> Result<(u64, f64)> {
     let before = Usage::of(pids)?;
-    let began = Instant::now();
+    let started = Instant::now();
     sleep(Duration::from_secs_f64(seconds)).await;
     let after = Usage::of(pids)?;
-    let cpu = (after.cpu - before.cpu).as_secs_f64() / began.elapsed().as_secs_f64();
+    let cpu = (after.cpu - before.cpu).as_secs_f64() / started.elapsed().as_secs_f64();
     Ok((after.resident_bytes, cpu))
 }
 
@@ -258,15 +261,15 @@ async fn first(
     client: &Client,
     keys: &[Bytes],
     count: usize,
-    ask: impl AsyncFn(Bytes) -> Result<()>,
+    request: impl AsyncFn(Bytes) -> Result<()>,
 ) -> Result<Latency> {
-    until_closed(client).await?;
+    wait_until_hibernated(client).await?;
     let mut latency = Histogram::<u64>::new_with_bounds(1, 60_000_000, 3)?;
     // Spread over the whole keyspace, and therefore over the leaders.
     for key in keys.iter().step_by((keys.len() / count).max(1)).take(count) {
-        let began = Instant::now();
-        ask(key.clone()).await?;
-        latency.saturating_record(began.elapsed().as_micros() as u64);
+        let started = Instant::now();
+        request(key.clone()).await?;
+        latency.saturating_record(started.elapsed().as_micros() as u64);
     }
     Ok(Latency {
         count: latency.len(),
@@ -277,8 +280,8 @@ async fn first(
 }
 
 /// Puts of one shard and of many, measured in turn.
-async fn busy(cluster: &Cluster, repetitions: usize) -> Result<(Busy, Busy)> {
-    let trial = Trial {
+async fn busy(cluster: &Cluster, repetitions: usize) -> Result<(BusyResults, BusyResults)> {
+    let spec = CaseSpec {
         workload: Workload::plain("put")?,
         load: Load::Closed { clients: 64 },
         warm_up: Duration::from_secs(1),
@@ -286,15 +289,15 @@ async fn busy(cluster: &Cluster, repetitions: usize) -> Result<(Busy, Busy)> {
     };
     let (mut one, mut many) = (Vec::new(), Vec::new());
     for _ in 0..repetitions {
-        for (keyspace, cells) in [("load", &mut one), (BUSY, &mut many)] {
+        for (keyspace, results) in [("load", &mut one), (BUSY, &mut many)] {
             let mut target = cluster.target(Driver::Unary);
             target.keyspace = keyspace.to_owned();
-            let cell = Cell::measure(&target, &trial).await?;
-            if let Some(why) = cell.void() {
-                bail!("a cell is void, and with it the run: {why}");
+            let result = CaseResult::measure(&target, &spec).await?;
+            if let Some(reason) = result.invalid_reason() {
+                bail!("a cell is void, and with it the run: {reason}");
             }
-            cells.push(cell);
+            results.push(result);
         }
     }
-    Ok((Busy::of(&one), Busy::of(&many)))
+    Ok((BusyResults::of(&one), BusyResults::of(&many)))
 }

@@ -14,8 +14,8 @@
 use crate::{
     accounting::{Usage, metric},
     drivers::{Driver, key},
-    open_loop::{Asked, OpenLoop, Seen},
-    peers::{Cluster, Setting},
+    open_loop::{LoadSpec, OpenLoop, PhaseStats},
+    peers::{Cluster, ClusterOptions},
     pin_generator,
 };
 use anyhow::{Context as _, Result, bail};
@@ -36,27 +36,27 @@ use tokio::time::{Instant, sleep};
 const VALUE_BYTES: u64 = 4 << 10;
 
 /// Puts under way while it is filled.
-const FILLERS: usize = 64;
+const FILL_CONCURRENCY: usize = 64;
 
 /// Between two looks at what is still being done.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Between two looks at everything that was done: such a list, and what every replica of a node holds, cost the nodes
 /// several milliseconds each, and whoever waits behind them would be counted.
-const REVIEW_EVERY: Duration = Duration::from_secs(10);
+const FULL_LIST_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How many looks in a row must show nothing left to do.
-const QUIET_LOOKS: u32 = 6;
+const QUIET_POLLS: u32 = 6;
 
 /// What is filled in is merged by the engines for a while, in bursts with pauses: nothing is measured before they have
 /// used less than this share of a core for so long, ...
-const REST: (f64, Duration) = (0.05, Duration::from_secs(15));
+const IDLE: (f64, Duration) = (0.05, Duration::from_secs(15));
 
 /// ... or this has passed.
-const REST_PATIENCE: Duration = Duration::from_secs(300);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long the load goes on before it is measured.
-const WAKING: Duration = Duration::from_secs(15);
+const WARM_UP: Duration = Duration::from_secs(15);
 
 /// What is measured.
 #[derive(Args)]
@@ -102,22 +102,22 @@ pub struct GrowArguments {
 
 /// What came of it.
 #[derive(Serialize)]
-struct Figures {
+struct Results {
     mib: u64,
     shards: u32,
     pace_mib: u64,
     moves_per_node: u32,
     rate: f64,
     fill_seconds: f64,
-    grown: Grown,
+    grown: GrowResults,
     /// Of the p99 before.
     growing_p99_ratio: f64,
-    healed: Option<Healed>,
-    phases: Vec<Seen>,
+    healed: Option<HealResults>,
+    phases: Vec<PhaseStats>,
 }
 
 #[derive(Serialize)]
-struct Grown {
+struct GrowResults {
     /// From the start of the process until nothing was left to do.
     seconds: f64,
     moves: usize,
@@ -130,7 +130,7 @@ struct Grown {
 }
 
 #[derive(Serialize)]
-struct Healed {
+struct HealResults {
     replace_after: u32,
     /// From the kill until every shard has all its replicas again and nothing is left to do; `replace_after` is in it.
     seconds: f64,
@@ -166,107 +166,112 @@ pub async fn run(arguments: GrowArguments) -> Result<()> {
     let root = arguments.directory.clone().unwrap_or_else(std::env::temp_dir);
     let core = if arguments.unpinned { None } else { Some(pin_generator()?) };
     let replace_after = if arguments.replace_after == 0 { 600 } else { arguments.replace_after };
-    let more = format!(
+    let extra_config = format!(
         "[balance]\nmove_bytes_per_second = \"{}MiB\"\nmoves_per_node = {}\nreplace_after = \"{replace_after}s\"\n",
         arguments.pace_mib, arguments.moves_per_node,
     );
-    let setting = Setting::three(arguments.kvd.clone(), core, &root);
-    let mut cluster = Cluster::kvorum(&setting, arguments.shards, &more).await?;
+    let setting = ClusterOptions::three(arguments.kvd.clone(), core, &root);
+    let mut cluster = Cluster::kvorum(&setting, arguments.shards, &extra_config).await?;
     let client = Client::connect(cluster.endpoints.clone(), Options::default()).await?;
     let (admin, keyspace) = (client.admin(), client.keyspace("load"));
     let keys = (arguments.mib << 20) / VALUE_BYTES;
-    say(&format!("fills {} MiB into {} shards", arguments.mib, arguments.shards));
-    let began = Instant::now();
+    progress(&format!("fills {} MiB into {} shards", arguments.mib, arguments.shards));
+    let started = Instant::now();
     fill(&keyspace, keys).await?;
-    let fill_seconds = began.elapsed().as_secs_f64();
+    let fill_seconds = started.elapsed().as_secs_f64();
 
     // What the engine still has to do with what was filled in is not what callers see every day.
-    say(&format!("rests after {:.0} s", rest(&cluster.target(Driver::Stream).server_pids).await?.as_secs_f64()));
+    progress(&format!(
+        "rests after {:.0} s",
+        wait_until_idle(&cluster.target(Driver::Stream).server_pids).await?.as_secs_f64()
+    ));
     let pause = Duration::from_secs_f64(arguments.seconds);
-    let asked = Asked { keyspace: keyspace.with_timeout(PATIENT), rate: arguments.rate, keys, value_bytes: 256 };
+    let spec =
+        LoadSpec { keyspace: keyspace.with_timeout(REQUEST_TIMEOUT), rate: arguments.rate, keys, value_bytes: 256 };
     // Shards that rest are opened by their first request, and all of them at once take a moment.
-    let load = OpenLoop::begin(asked, "waking");
-    sleep(WAKING).await;
+    let load = OpenLoop::begin(spec, "waking");
+    sleep(WARM_UP).await;
     load.enter("before");
     sleep(pause).await;
-    say("a fourth node joins");
+    progress("a fourth node joins");
     load.enter("growing");
-    let patience = Duration::from_secs(arguments.patience);
-    let grown = grow(&mut cluster, &admin, (&setting, &more), patience).await?;
-    say(&format!("grown after {:.1} s", grown.seconds));
+    let timeout = Duration::from_secs(arguments.patience);
+    let grown = grow(&mut cluster, &admin, (&setting, &extra_config), timeout).await?;
+    progress(&format!("grown after {:.1} s", grown.seconds));
     load.enter("after");
     sleep(pause).await;
     let healed = match arguments.replace_after {
         0 => None,
         replace_after => {
-            say("a founder is killed");
+            progress("a founder is killed");
             load.enter("healing");
-            let healed = heal(&mut cluster, &admin, replace_after, patience).await?;
-            say(&format!("healed after {:.1} s", healed.seconds));
+            let healed = heal(&mut cluster, &admin, replace_after, timeout).await?;
+            progress(&format!("healed after {:.1} s", healed.seconds));
             Some(healed)
         }
     };
-    let phases = load.end(PATIENT, arguments.samples.as_deref()).await?;
-    let p99 = |name: &str| phases.iter().find(|seen| seen.phase == name).map_or(0, |seen| seen.p99_us) as f64;
+    let phases = load.end(REQUEST_TIMEOUT, arguments.samples.as_deref()).await?;
+    let p99 = |name: &str| phases.iter().find(|stats| stats.phase == name).map_or(0, |stats| stats.p99_us) as f64;
     let growing_p99_ratio = p99("growing") / p99("before").max(1.0);
     let GrowArguments { mib, shards, pace_mib, moves_per_node, rate, .. } = arguments;
-    let figures =
-        Figures { mib, shards, pace_mib, moves_per_node, rate, fill_seconds, grown, growing_p99_ratio, healed, phases };
-    println!("{}", serde_json::to_string_pretty(&figures)?);
+    let results =
+        Results { mib, shards, pace_mib, moves_per_node, rate, fill_seconds, grown, growing_p99_ratio, healed, phases };
+    println!("{}", serde_json::to_string_pretty(&results)?);
     Ok(())
 }
 
 /// How long a request of the load may take before it counts as failed.
-const PATIENT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn say(what: &str) {
+fn progress(what: &str) {
     eprintln!("{what}");
 }
 
 async fn fill(keyspace: &Keyspace<Cp>, keys: u64) -> Result<()> {
-    let patient = keyspace.clone().with_timeout(Duration::from_secs(60));
+    let long_timeout = keyspace.clone().with_timeout(Duration::from_secs(60));
     let put = |number: u64| {
-        let (patient, value) = (&patient, payload(VALUE_BYTES as usize, number));
-        async move { patient.put(key(number), value).await.map(drop) }
+        let (long_timeout, value) = (&long_timeout, payload(VALUE_BYTES as usize, number));
+        async move { long_timeout.put(key(number), value).await.map(drop) }
     };
-    stream::iter(0..keys).map(put).buffer_unordered(FILLERS).try_collect::<()>().await?;
+    stream::iter(0..keys).map(put).buffer_unordered(FILL_CONCURRENCY).try_collect::<()>().await?;
     Ok(())
 }
 
 /// Waits until the servers have nothing left to do; gives how long that took.
-async fn rest(pids: &[u32]) -> Result<Duration> {
-    let (share_max, pause) = REST;
-    let began = Instant::now();
-    while began.elapsed() < REST_PATIENCE {
+async fn wait_until_idle(pids: &[u32]) -> Result<Duration> {
+    let (share_max, pause) = IDLE;
+    let started = Instant::now();
+    while started.elapsed() < IDLE_TIMEOUT {
         let before = Usage::of(pids)?.cpu;
         sleep(pause).await;
         if (Usage::of(pids)?.cpu.saturating_sub(before)).as_secs_f64() < share_max * pause.as_secs_f64() {
-            return Ok(began.elapsed());
+            return Ok(started.elapsed());
         }
     }
-    say("the servers are still at work: what is measured first is not what a quiet cluster does");
-    Ok(began.elapsed())
+    progress("the servers are still at work: what is measured first is not what a quiet cluster does");
+    Ok(started.elapsed())
 }
 
 async fn grow(
     cluster: &mut Cluster,
     admin: &Admin,
-    (setting, more): (&Setting, &str),
-    patience: Duration,
-) -> Result<Grown> {
-    let began = Instant::now();
+    (setting, extra_config): (&ClusterOptions, &str),
+    timeout: Duration,
+) -> Result<GrowResults> {
+    let started = Instant::now();
     let before = last_operator(admin).await?;
-    cluster.join(setting, more)?;
-    let joined = |statuses: &[proto::NodeStatusReply]| statuses.len() == 4 && is_even(&replicas(statuses));
-    let Settled { statuses, seconds, moves } = settled(admin, (began, before), patience, joined).await?;
-    let newcomer = statuses.iter().map(|status| status.node).max().context("there are four")?;
-    let held = statuses.iter().filter(|status| status.node == newcomer).flat_map(|status| &status.replicas);
+    cluster.join(setting, extra_config)?;
+    let has_joined = |statuses: &[proto::NodeStatusReply]| statuses.len() == 4 && is_even(&replicas(statuses));
+    let Balanced { statuses, seconds, moves } =
+        wait_until_balanced(admin, (started, before), timeout, has_joined).await?;
+    let new_node = statuses.iter().map(|status| status.node).max().context("there are four")?;
+    let held = statuses.iter().filter(|status| status.node == new_node).flat_map(|status| &status.replicas);
     let held: Vec<u64> = held.filter(|replica| replica.shard != 0).filter_map(|replica| replica.bytes).collect();
     let address = cluster.metrics.last().context("it was started just now")?;
     let bytes_received = metric(address, "kv_server_peer_bytes_total{direction=\"in\"}").await?;
     let all: usize = replicas(&statuses).values().sum();
     let bytes_held = held.iter().sum::<u64>();
-    Ok(Grown {
+    Ok(GrowResults {
         seconds,
         moves,
         moves_least: all / statuses.len(),
@@ -277,9 +282,9 @@ async fn grow(
     })
 }
 
-async fn heal(cluster: &mut Cluster, admin: &Admin, replace_after: u32, patience: Duration) -> Result<Healed> {
+async fn heal(cluster: &mut Cluster, admin: &Admin, replace_after: u32, timeout: Duration) -> Result<HealResults> {
     let before = last_operator(admin).await?;
-    let began = Instant::now();
+    let started = Instant::now();
     cluster.kill(0)?;
     let all: usize = {
         let reports = admin.keyspaces(&["load"]).await?;
@@ -290,12 +295,12 @@ async fn heal(cluster: &mut Cluster, admin: &Admin, replace_after: u32, patience
             && statuses.iter().all(|status| status.short.is_empty())
             && replicas(statuses).values().sum::<usize>() == all
     };
-    let Settled { statuses, seconds, moves } = settled(admin, (began, before), patience, healed).await?;
-    Ok(Healed { replace_after, seconds, replicas_made: moves, replicas: replicas(&statuses) })
+    let Balanced { statuses, seconds, moves } = wait_until_balanced(admin, (started, before), timeout, healed).await?;
+    Ok(HealResults { replace_after, seconds, replicas_made: moves, replicas: replicas(&statuses) })
 }
 
 /// A cluster that has nothing left to do.
-struct Settled {
+struct Balanced {
     statuses: Vec<proto::NodeStatusReply>,
     /// Until the first of the quiet looks.
     seconds: f64,
@@ -304,26 +309,26 @@ struct Settled {
 }
 
 /// Waits until the living nodes are as wanted and no operator is open, several looks in a row; `before` is the last
-/// operator there was when it `began`.
-async fn settled(
+/// operator there was when it `started`.
+async fn wait_until_balanced(
     admin: &Admin,
-    (began, before): (Instant, u64),
-    patience: Duration,
+    (started, before): (Instant, u64),
+    timeout: Duration,
     is_as_wanted: impl Fn(&[proto::NodeStatusReply]) -> bool,
-) -> Result<Settled> {
+) -> Result<Balanced> {
     let (mut quiet, mut first, mut moved) = (0, 0.0, BTreeSet::new());
-    let mut reviewed = began;
+    let mut reviewed = started;
     loop {
         let open = admin.operators(ListOperatorsRequest::default()).await;
         let is_over = open.as_ref().is_ok_and(Vec::is_empty);
         // Only the last few hundred that have ended are kept, so all are noted as they end.
-        if (is_over || reviewed.elapsed() >= REVIEW_EVERY)
+        if (is_over || reviewed.elapsed() >= FULL_LIST_INTERVAL)
             && let Ok(all) = all_operators(admin).await
         {
             reviewed = Instant::now();
             moved.extend(all.iter().filter(|operator| operator.id > before && is_move(operator)).map(|one| one.id));
         }
-        let late = began.elapsed() > patience;
+        let late = started.elapsed() > timeout;
         let reports = if is_over || late { admin.node_status().await } else { Vec::new() };
         let statuses: Vec<proto::NodeStatusReply> =
             reports.into_iter().filter_map(|report| report.status.ok()).collect();
@@ -331,19 +336,19 @@ async fn settled(
         if !is_quiet {
             quiet = 0;
         } else if quiet == 0 {
-            (quiet, first) = (1, began.elapsed().as_secs_f64());
+            (quiet, first) = (1, started.elapsed().as_secs_f64());
         } else {
             quiet += 1;
         }
-        if quiet == QUIET_LOOKS {
-            return Ok(Settled { statuses, seconds: first, moves: moved.len() });
+        if quiet == QUIET_POLLS {
+            return Ok(Balanced { statuses, seconds: first, moves: moved.len() });
         }
         if late {
-            let held_up: Vec<&String> = statuses.iter().flat_map(|status| &status.held_up).collect();
+            let blocked: Vec<&String> = statuses.iter().flat_map(|status| &status.held_up).collect();
             let waits = open.map(|open| open.into_iter().map(|one| (one.cause, one.waits_for)).collect::<Vec<_>>());
-            bail!("not settled within {patience:?}: {:?}, {held_up:?}, {waits:?}", replicas(&statuses));
+            bail!("not settled within {timeout:?}: {:?}, {blocked:?}, {waits:?}", replicas(&statuses));
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

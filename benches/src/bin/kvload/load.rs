@@ -12,7 +12,7 @@
 //! **Invariant.** A request that was sent late still counts from when it was meant. How late an idle client was in
 //! sending is the generator's own doing: it is measured, and above [`LAG_MAX`] the cell is void.
 
-use crate::workload::Chance;
+use crate::workload::Rng;
 use anyhow::{Result, bail};
 use clap::ValueEnum;
 use hdrhistogram::Histogram;
@@ -29,7 +29,7 @@ pub const LAG_MAX: Duration = Duration::from_micros(1_000);
 pub const OPEN_CLIENTS: usize = 256;
 
 /// Requests that are sent to nobody, to learn how many a second there can be.
-const TRIED: u32 = 20_000;
+const PROBE_REQUESTS: u32 = 20_000;
 
 /// When the requests of an open loop are meant.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
@@ -70,7 +70,7 @@ impl Load {
 
 /// A request that is meant for a moment.
 #[derive(Clone, Copy, Debug)]
-pub struct Meant {
+pub struct Scheduled {
     pub at: Instant,
     /// Whether it falls into the measured time.
     pub is_measured: bool,
@@ -78,7 +78,7 @@ pub struct Meant {
 
 /// Requests whose moment has come, for whoever is free.
 pub struct Queue {
-    due: Mutex<VecDeque<Meant>>,
+    due: Mutex<VecDeque<Scheduled>>,
     count: Semaphore,
 }
 
@@ -89,14 +89,14 @@ impl Default for Queue {
 }
 
 impl Queue {
-    fn push(&self, meant: Meant) {
-        self.due.lock().push_back(meant);
+    fn push(&self, scheduled: Scheduled) {
+        self.due.lock().push_back(scheduled);
         self.count.add_permits(1);
     }
 
     /// The next, and whether somebody was free when it came: then nobody but the generator made it late. `None` once
     /// the last has been given out.
-    pub async fn next(&self) -> Option<(Meant, bool)> {
+    pub async fn next(&self) -> Option<(Scheduled, bool)> {
         let was_free = match self.count.try_acquire() {
             Ok(permit) => {
                 permit.forget();
@@ -105,12 +105,12 @@ impl Queue {
             // Closed: whatever is left is late already.
             Err(_) => self.count.acquire().await.map(|permit| permit.forget()).is_ok(),
         };
-        self.due.lock().pop_front().map(|meant| (meant, was_free))
+        self.due.lock().pop_front().map(|scheduled| (scheduled, was_free))
     }
 
     /// How many nobody has taken.
-    pub fn left(&self) -> u64 {
-        self.due.lock().iter().filter(|meant| meant.is_measured).count() as u64
+    pub fn pending_measured(&self) -> u64 {
+        self.due.lock().iter().filter(|scheduled| scheduled.is_measured).count() as u64
     }
 }
 
@@ -119,7 +119,7 @@ impl Queue {
 pub struct Schedule {
     pub rate: f64,
     pub arrivals: Arrivals,
-    pub began: Instant,
+    pub started: Instant,
     /// Not measured.
     pub warm_up: Duration,
     pub measured: Duration,
@@ -128,22 +128,22 @@ pub struct Schedule {
 impl Schedule {
     /// Puts each request into the queue at its moment, on a thread of its own: the timers of the runtime know only
     /// milliseconds.
-    pub fn follow(self, queue: &Queue) {
+    pub fn run(self, queue: &Queue) {
         // Else the system may wake this thread 50 µs late, to save power. Where that is refused, it is seen as lag.
         let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
-        let mut chance = Chance::new(self.rate.to_bits());
-        let mut at = self.began;
-        let (begin, end) = (self.began + self.warm_up, self.began + self.warm_up + self.measured);
+        let mut rng = Rng::new(self.rate.to_bits());
+        let mut at = self.started;
+        let (begin, end) = (self.started + self.warm_up, self.started + self.warm_up + self.measured);
         loop {
             at += Duration::from_secs_f64(match self.arrivals {
                 Arrivals::Fixed => 1.0 / self.rate,
-                Arrivals::Poisson => -(1.0 - chance.share()).ln() / self.rate,
+                Arrivals::Poisson => -(1.0 - rng.fraction()).ln() / self.rate,
             });
             if at >= end {
                 break;
             }
             wait_until(at);
-            queue.push(Meant { at, is_measured: at >= begin });
+            queue.push(Scheduled { at, is_measured: at >= begin });
         }
         wait_until(end);
         queue.count.close();
@@ -164,7 +164,7 @@ pub fn histogram() -> Histogram<u64> {
 }
 
 /// Notes a time.
-pub fn note(histogram: &mut Histogram<u64>, took: Duration) {
+pub fn record_latency(histogram: &mut Histogram<u64>, took: Duration) {
     histogram.saturating_record((took.as_micros() as u64).max(1));
 }
 
@@ -174,20 +174,25 @@ pub async fn check_rate(rate: f64) -> Result<()> {
     if !(0.1..=10_000_000.0).contains(&rate) {
         bail!("a rate of {rate} a second: 0.1 to 10,000,000");
     }
-    let (queue, mut tasks, began) = (Arc::new(Queue::default()), JoinSet::new(), Instant::now());
+    let (queue, mut tasks, started) = (Arc::new(Queue::default()), JoinSet::new(), Instant::now());
     for _ in 0..16 {
         let queue = queue.clone();
         tasks.spawn(async move { while queue.next().await.is_some() {} });
     }
     // All of them are overdue: nothing waits.
     let (arrivals, measured) = (Arrivals::Fixed, Duration::from_secs(1));
-    let schedule =
-        Schedule { rate: f64::from(TRIED), arrivals, began: began - 2 * measured, warm_up: Duration::ZERO, measured };
-    tasks.spawn_blocking(move || schedule.follow(&queue));
+    let schedule = Schedule {
+        rate: f64::from(PROBE_REQUESTS),
+        arrivals,
+        started: started - 2 * measured,
+        warm_up: Duration::ZERO,
+        measured,
+    };
+    tasks.spawn_blocking(move || schedule.run(&queue));
     while let Some(ended) = tasks.join_next().await {
         ended?;
     }
-    let rate_max = f64::from(TRIED) / began.elapsed().as_secs_f64();
+    let rate_max = f64::from(PROBE_REQUESTS) / started.elapsed().as_secs_f64();
     if rate > rate_max {
         bail!(
             "a rate of {rate:.0} a second is more than this generator can keep: with nobody to answer it sends \
@@ -202,37 +207,37 @@ mod tests {
     use super::*;
 
     /// How many are meant within the measured time, with nobody who takes them.
-    fn meant(arrivals: Arrivals) -> u64 {
+    fn scheduled_count(arrivals: Arrivals) -> u64 {
         let queue = Queue::default();
         let measured = Duration::from_millis(50);
         // Begun in the past: nothing waits.
-        let began = Instant::now() - Duration::from_secs(1);
-        Schedule { rate: 20_000.0, arrivals, began, warm_up: measured, measured }.follow(&queue);
-        queue.left()
+        let started = Instant::now() - Duration::from_secs(1);
+        Schedule { rate: 20_000.0, arrivals, started, warm_up: measured, measured }.run(&queue);
+        queue.pending_measured()
     }
 
     #[test]
-    fn as_many_are_meant_as_the_rate_says() {
-        assert!((999..=1_001).contains(&meant(Arrivals::Fixed)));
-        let poisson = meant(Arrivals::Poisson);
+    fn scheduled_count_matches_the_rate() {
+        assert!((999..=1_001).contains(&scheduled_count(Arrivals::Fixed)));
+        let poisson = scheduled_count(Arrivals::Poisson);
         assert!((850..1_150).contains(&poisson), "{poisson} is five deviations from 1,000");
     }
 
     #[tokio::test]
-    async fn what_is_due_is_given_out_once_and_then_the_queue_ends() {
+    async fn queue_yields_each_request_once_and_then_ends() {
         let queue = Queue::default();
         let at = Instant::now();
-        queue.push(Meant { at, is_measured: true });
-        queue.push(Meant { at, is_measured: false });
-        assert_eq!(queue.left(), 1);
-        assert!(queue.next().await.is_some_and(|(meant, was_free)| meant.is_measured && !was_free));
+        queue.push(Scheduled { at, is_measured: true });
+        queue.push(Scheduled { at, is_measured: false });
+        assert_eq!(queue.pending_measured(), 1);
+        assert!(queue.next().await.is_some_and(|(scheduled, was_free)| scheduled.is_measured && !was_free));
         queue.count.close();
         assert!(queue.next().await.is_some(), "what was due before the end is given out");
         assert!(queue.next().await.is_none());
     }
 
     #[tokio::test]
-    async fn a_rate_that_cannot_be_kept_is_refused() {
+    async fn unattainable_rate_is_rejected() {
         let error = check_rate(9_999_999.0).await.unwrap_err().to_string();
         assert!(error.contains("more than this generator can keep"), "{error}");
         assert!(check_rate(0.0).await.is_err());

@@ -37,13 +37,13 @@ mod watch;
 mod workload;
 
 use anyhow::{Result, bail};
-use cell::{Cell, Trial, fill};
+use cell::{CaseResult, CaseSpec, preload};
 use clap::{Args, Parser, Subcommand};
 use drivers::{Driver, Target};
 use load::{Arrivals, Load, check_rate};
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 use tokio::signal::unix::{SignalKind, signal};
-use workload::{Distribution, Kind, Level, Operation, Workload};
+use workload::{Distribution, Level, Mix, Operation, Workload};
 
 /// Load generator for Kvorum and its peers.
 #[derive(Parser)]
@@ -90,8 +90,8 @@ struct RunArguments {
     #[arg(long, value_enum)]
     level: Option<Level>,
     /// What each client does: put, get, scan, or ycsb-a to ycsb-f.
-    #[arg(long, visible_alias = "operation", default_value = "put", value_parser = Kind::parse)]
-    workload: &'static Kind,
+    #[arg(long, visible_alias = "operation", default_value = "put", value_parser = Mix::parse)]
+    workload: &'static Mix,
     /// Which keys; by default as the workload has it.
     #[arg(long, value_enum)]
     distribution: Option<Distribution>,
@@ -178,23 +178,23 @@ async fn interrupted() -> Result<()> {
 }
 
 async fn run_one(arguments: RunArguments) -> Result<()> {
-    let (trial, target) = arguments.trial()?;
+    let (spec, target) = arguments.case_spec()?;
     if let Some(rate) = arguments.rate {
         check_rate(rate).await?;
     }
-    if trial.workload.kind.mix.iter().any(|(operation, _)| *operation != Operation::Put) {
-        fill(&target, &trial.workload).await?;
+    if spec.workload.kind.mix.iter().any(|(operation, _)| *operation != Operation::Put) {
+        preload(&target, &spec.workload).await?;
     }
-    let cell = Cell::measure(&target, &trial).await?;
+    let cell = CaseResult::measure(&target, &spec).await?;
     println!("{}", serde_json::to_string(&cell)?);
-    if let Some(why) = cell.void() {
-        bail!("this run is void: {why}");
+    if let Some(reason) = cell.invalid_reason() {
+        bail!("this run is void: {reason}");
     }
     Ok(())
 }
 
 impl RunArguments {
-    fn trial(&self) -> Result<(Trial, Target)> {
+    fn case_spec(&self) -> Result<(CaseSpec, Target)> {
         if !(0.1..=3_600.0).contains(&self.seconds) || !(0.0..=600.0).contains(&self.warm_up) {
             bail!("--seconds is {} and --warm-up {}: 0.1 to 3,600 and 0 to 600", self.seconds, self.warm_up);
         }
@@ -228,12 +228,12 @@ impl RunArguments {
             metrics: Vec::new(),
         };
         let (warm_up, measured) = (Duration::from_secs_f64(self.warm_up), Duration::from_secs_f64(self.seconds));
-        Ok((Trial { workload, load, warm_up, measured }, target))
+        Ok((CaseSpec { workload, load, warm_up, measured }, target))
     }
 }
 
 /// A program beside this one, or on the path.
-fn beside(name: &str) -> PathBuf {
+fn find_program(name: &str) -> PathBuf {
     let here = std::env::current_exe().ok().and_then(|path| path.parent().map(|folder| folder.join(name)));
     here.filter(|path| path.exists()).unwrap_or_else(|| PathBuf::from(name))
 }

@@ -9,8 +9,8 @@
 //! who would have come during it.
 
 use crate::{
-    drivers::{key, word},
-    load::{histogram, note},
+    drivers::{error_reason, key},
+    load::{histogram, record_latency},
 };
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
@@ -26,14 +26,14 @@ use tokio::{
 };
 
 /// Requests under way at most; more than that is no load but a pile.
-const UNDER_WAY_MAX: usize = 10_000;
+const IN_FLIGHT_MAX: usize = 10_000;
 
 /// Keys that are put again and again.
 const HOT_KEYS: u64 = 10_000;
 
 /// What one phase saw.
 #[derive(Clone, Debug, Serialize)]
-pub struct Seen {
+pub struct PhaseStats {
     pub phase: &'static str,
     pub seconds: f64,
     /// All of them, with the time that each took, those that failed as well.
@@ -49,7 +49,7 @@ pub struct Seen {
 
 struct Phase {
     name: &'static str,
-    began: Instant,
+    started: Instant,
     latency: Histogram<u64>,
     failures: BTreeMap<String, u64>,
     samples: Vec<Sample>,
@@ -59,7 +59,7 @@ struct Phase {
 /// One operation.
 struct Sample {
     /// When it was meant to be sent, from the beginning of the load.
-    meant: Duration,
+    scheduled: Duration,
     took: Duration,
     /// Else a get.
     is_put: bool,
@@ -68,13 +68,13 @@ struct Sample {
 
 impl Phase {
     fn new(name: &'static str) -> Self {
-        let (began, latency, failures) = (Instant::now(), histogram(), BTreeMap::new());
-        Phase { name, began, latency, failures, samples: Vec::new(), seconds: 0.0 }
+        let (started, latency, failures) = (Instant::now(), histogram(), BTreeMap::new());
+        Phase { name, started, latency, failures, samples: Vec::new(), seconds: 0.0 }
     }
 
-    fn seen(&self) -> Seen {
+    fn stats(&self) -> PhaseStats {
         let failed: u64 = self.failures.values().sum();
-        Seen {
+        PhaseStats {
             phase: self.name,
             seconds: self.seconds,
             operations: self.latency.len(),
@@ -90,7 +90,7 @@ impl Phase {
 
 /// What is asked, and how often.
 #[derive(Clone)]
-pub struct Asked {
+pub struct LoadSpec {
     pub keyspace: Keyspace<Cp>,
     /// Of a second, half puts of keys of their own, half linearizable gets of what was filled in.
     pub rate: f64,
@@ -108,10 +108,10 @@ pub struct OpenLoop {
 
 impl OpenLoop {
     /// Begins with the first phase.
-    pub fn begin(asked: Asked, phase: &'static str) -> Self {
+    pub fn begin(spec: LoadSpec, phase: &'static str) -> Self {
         let phases = Arc::new(Mutex::new(vec![Phase::new(phase)]));
         let mut sender = JoinSet::new();
-        sender.spawn(send(asked, phases.clone()));
+        sender.spawn(send(spec, phases.clone()));
         OpenLoop { phases, sender }
     }
 
@@ -124,18 +124,18 @@ impl OpenLoop {
 
     /// Ends it, and waits for what is under way no longer than that.
     /// Every operation goes to `samples`, a line each.
-    pub async fn end(mut self, patience: Duration, samples: Option<&Path>) -> Result<Vec<Seen>> {
+    pub async fn end(mut self, drain_time: Duration, samples: Option<&Path>) -> Result<Vec<PhaseStats>> {
         end_last(&mut self.phases.lock());
         if let Some(ended) = self.sender.try_join_next() {
             ended??;
         }
-        tokio::time::sleep(patience).await;
+        tokio::time::sleep(drain_time).await;
         self.sender.shutdown().await;
         let phases = self.phases.lock();
         if let Some(path) = samples {
             std::fs::write(path, lines(&phases)).with_context(|| path.display().to_string())?;
         }
-        Ok(phases.iter().map(Phase::seen).collect())
+        Ok(phases.iter().map(Phase::stats).collect())
     }
 }
 
@@ -144,7 +144,7 @@ fn lines(phases: &[Phase]) -> String {
     let mut lines = String::from("phase,meant_ms,took_us,operation,outcome\n");
     for (phase, sample) in phases.iter().flat_map(|phase| phase.samples.iter().map(move |sample| (phase.name, sample)))
     {
-        let (meant_ms, took_us) = (sample.meant.as_millis(), sample.took.as_micros());
+        let (meant_ms, took_us) = (sample.scheduled.as_millis(), sample.took.as_micros());
         let operation = if sample.is_put { "put" } else { "get" };
         let outcome = if sample.has_failed { "failed" } else { "ok" };
         let _ = writeln!(lines, "{phase},{meant_ms},{took_us},{operation},{outcome}");
@@ -154,31 +154,31 @@ fn lines(phases: &[Phase]) -> String {
 
 fn end_last(phases: &mut [Phase]) {
     if let Some(last) = phases.last_mut().filter(|last| last.seconds == 0.0) {
-        last.seconds = last.began.elapsed().as_secs_f64();
+        last.seconds = last.started.elapsed().as_secs_f64();
     }
 }
 
-async fn send(asked: Asked, phases: Arc<Mutex<Vec<Phase>>>) -> Result<()> {
-    let (began, mut under_way) = (Instant::now(), JoinSet::new());
+async fn send(spec: LoadSpec, phases: Arc<Mutex<Vec<Phase>>>) -> Result<()> {
+    let (started, mut in_flight) = (Instant::now(), JoinSet::new());
     for number in 0_u64.. {
-        let meant = began + Duration::from_secs_f64(number as f64 / asked.rate);
-        sleep_until(meant).await;
-        while under_way.try_join_next().is_some() {}
-        if under_way.len() >= UNDER_WAY_MAX {
-            bail!("{UNDER_WAY_MAX} requests were under way at once: lower --rate");
+        let scheduled = started + Duration::from_secs_f64(number as f64 / spec.rate);
+        sleep_until(scheduled).await;
+        while in_flight.try_join_next().is_some() {}
+        if in_flight.len() >= IN_FLIGHT_MAX {
+            bail!("{IN_FLIGHT_MAX} requests were under way at once: lower --rate");
         }
-        let Some(phase) = running(&phases.lock()) else { return drain(under_way).await };
-        let (asked, phases) = (asked.clone(), phases.clone());
-        under_way.spawn(async move {
-            let outcome = ask(&asked, number).await;
-            let took = meant.elapsed();
+        let Some(phase) = running(&phases.lock()) else { return drain(in_flight).await };
+        let (spec, phases) = (spec.clone(), phases.clone());
+        in_flight.spawn(async move {
+            let outcome = send_one(&spec, number).await;
+            let took = scheduled.elapsed();
             let phase = &mut phases.lock()[phase];
             // One that failed took its time as well: else an outage would make the others look quick.
-            note(&mut phase.latency, took);
-            let (meant, is_put, has_failed) = (meant - began, is_put(number), outcome.is_err());
-            phase.samples.push(Sample { meant, took, is_put, has_failed });
-            if let Err(why) = outcome {
-                *phase.failures.entry(why).or_default() += 1;
+            record_latency(&mut phase.latency, took);
+            let (scheduled, is_put, has_failed) = (scheduled - started, is_put(number), outcome.is_err());
+            phase.samples.push(Sample { scheduled, took, is_put, has_failed });
+            if let Err(reason) = outcome {
+                *phase.failures.entry(reason).or_default() += 1;
             }
         });
     }
@@ -190,8 +190,8 @@ fn running(phases: &[Phase]) -> Option<usize> {
     phases.last().filter(|last| last.seconds == 0.0).map(|_| phases.len() - 1)
 }
 
-async fn drain(mut under_way: JoinSet<()>) -> Result<()> {
-    while under_way.join_next().await.is_some() {}
+async fn drain(mut in_flight: JoinSet<()>) -> Result<()> {
+    while in_flight.join_next().await.is_some() {}
     Ok(())
 }
 
@@ -200,15 +200,15 @@ fn is_put(number: u64) -> bool {
     number.is_multiple_of(2)
 }
 
-async fn ask(asked: &Asked, number: u64) -> Result<(), String> {
+async fn send_one(spec: &LoadSpec, number: u64) -> Result<(), String> {
     // Fibonacci hashing: spread, and no two runs differ.
-    let chosen = (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16) % asked.keys;
-    let failed = |error: kvorum_client::ClientError| word(&error.to_string());
+    let chosen = (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16) % spec.keys;
+    let failed = |error: kvorum_client::ClientError| error_reason(&error.to_string());
     if is_put(number) {
         let hot = Bytes::from(format!("hot-{:06}", chosen % HOT_KEYS));
-        return asked.keyspace.put(hot, payload(asked.value_bytes, number)).await.map(drop).map_err(failed);
+        return spec.keyspace.put(hot, payload(spec.value_bytes, number)).await.map(drop).map_err(failed);
     }
-    match asked.keyspace.get(key(chosen)).await.map_err(failed)?.entry {
+    match spec.keyspace.get(key(chosen)).await.map_err(failed)?.entry {
         Some(_) => Ok(()),
         None => Err("what was written is not there".to_owned()),
     }

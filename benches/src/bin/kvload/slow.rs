@@ -11,10 +11,10 @@
 //! **Invariant.** Nothing overtakes anything, and nothing is lost: the node is slow, not broken.
 
 use crate::{
-    cell::{Cell, Trial, fill},
+    cell::{CaseResult, CaseSpec, preload},
     drivers::Driver,
     load::Load,
-    peers::{Cluster, Setting, leaderless},
+    peers::{Cluster, ClusterOptions, ap_keyspace_config},
     pin_generator,
     workload::{Level, Workload},
 };
@@ -76,69 +76,69 @@ pub async fn run(arguments: SlowArguments) -> Result<()> {
         bail!("--repetitions and --clients: at least one");
     }
     let root = arguments.directory.clone().unwrap_or_else(std::env::temp_dir);
-    let detours = Detours::default();
-    let setting = Setting::three(arguments.kvd.clone(), Some(pin_generator()?), &root);
-    let cluster = Cluster::kvorum_behind(&setting, 1, &leaderless(1), Some(&detours)).await?;
+    let proxies = DelayProxies::default();
+    let options = ClusterOptions::three(arguments.kvd.clone(), Some(pin_generator()?), &root);
+    let cluster = Cluster::kvorum_with_proxies(&options, 1, &ap_keyspace_config(1), Some(&proxies)).await?;
     let target = cluster.target(Driver::ApStream);
     for level in [Level::One, Level::Quorum] {
-        let trial = Trial {
+        let spec = CaseSpec {
             workload: Workload { level: Some(level), ..Workload::plain("get")? },
             load: Load::Closed { clients: arguments.clients },
             warm_up: Duration::from_secs_f64(arguments.warm_up),
             measured: Duration::from_secs_f64(arguments.seconds),
         };
-        let (mut well, mut slow) = (Vec::new(), Vec::new());
+        let (mut healthy, mut slow) = (Vec::new(), Vec::new());
         for _ in 0..arguments.repetitions {
-            for (delay_ms, found) in [(0, &mut well), (arguments.delay_ms, &mut slow)] {
-                detours.hold_back(0);
-                fill(&target, &trial.workload).await?;
+            for (delay_ms, found) in [(0, &mut healthy), (arguments.delay_ms, &mut slow)] {
+                proxies.set_delay(0);
+                preload(&target, &spec.workload).await?;
                 // The clients have begun when the node becomes slow, and learn it while they warm up.
-                let later = detours.clone();
+                let later = proxies.clone();
                 let becomes_slow = async move {
-                    sleep(trial.warm_up / 4).await;
-                    later.hold_back(delay_ms);
+                    sleep(spec.warm_up / 4).await;
+                    later.set_delay(delay_ms);
                 };
-                let (cell, ()) = tokio::join!(Cell::measure(&target, &trial), becomes_slow);
+                let (cell, ()) = tokio::join!(CaseResult::measure(&target, &spec), becomes_slow);
                 let cell = cell?;
-                if let Some(why) = cell.void() {
-                    bail!("a half is void, and with it the run: {why}");
+                if let Some(reason) = cell.invalid_reason() {
+                    bail!("a half is void, and with it the run: {reason}");
                 }
                 found.push(cell.p999_us);
             }
         }
-        println!("{}", told(level, &mut well, &mut slow));
+        println!("{}", summary(level, &mut healthy, &mut slow));
     }
     Ok(())
 }
 
-fn told(level: Level, well: &mut [u64], slow: &mut [u64]) -> String {
+fn summary(level: Level, healthy: &mut [u64], slow: &mut [u64]) -> String {
     let spread = |of: &mut [u64]| {
         of.sort_unstable();
         (of[of.len() / 2], format!("{} [{}, {}]", of[of.len() / 2], of[0], of[of.len() - 1]))
     };
-    let ((before, well), (after, slow)) = (spread(well), spread(slow));
+    let ((before, healthy), (after, slow)) = (spread(healthy), spread(slow));
     let times = after as f64 / before.max(1) as f64;
-    format!("get at {}: p99.9 {well} µs with all well, {slow} µs with one slow: {times:.2} times", level.word())
+    format!("get at {}: p99.9 {healthy} µs with all well, {slow} µs with one slow: {times:.2} times", level.name())
 }
 
 /// The ways to one node that lead through this process.
 #[derive(Clone, Default)]
-pub struct Detours {
+pub struct DelayProxies {
     delay_ms: Arc<AtomicU64>,
-    ways: Arc<Mutex<JoinSet<()>>>,
+    listeners: Arc<Mutex<JoinSet<()>>>,
 }
 
-impl Detours {
+impl DelayProxies {
     /// From now on everything is held back for so long.
-    fn hold_back(&self, delay_ms: u64) {
+    fn set_delay(&self, delay_ms: u64) {
         self.delay_ms.store(delay_ms, Ordering::Relaxed);
     }
 
     /// Another address for one, for as long as this lives.
-    pub async fn around(&self, address: String) -> Result<String> {
+    pub async fn proxy(&self, address: String) -> Result<String> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let (around, delay_ms) = (listener.local_addr()?.to_string(), self.delay_ms.clone());
-        self.ways.lock().spawn(async move {
+        let (proxy_address, delay_ms) = (listener.local_addr()?.to_string(), self.delay_ms.clone());
+        self.listeners.lock().spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((from, _)) = listener.accept().await {
                 // Whoever is not there yet refuses, and so does this.
@@ -146,12 +146,12 @@ impl Detours {
                 if from.set_nodelay(true).and_then(|()| to.set_nodelay(true)).is_err() {
                     continue;
                 }
-                let ((ask, answered), (answer, asked)) = (from.into_split(), to.into_split());
-                connections.spawn(pump(ask, asked, delay_ms.clone()));
-                connections.spawn(pump(answer, answered, Arc::default()));
+                let ((client_read, client_write), (server_read, server_write)) = (from.into_split(), to.into_split());
+                connections.spawn(pump(client_read, server_write, delay_ms.clone()));
+                connections.spawn(pump(server_read, client_write, Arc::default()));
             }
         });
-        Ok(around)
+        Ok(proxy_address)
     }
 }
 
@@ -159,9 +159,9 @@ impl Detours {
 async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay_ms: Arc<AtomicU64>) {
     let (hold, mut held) = mpsc::channel::<(Instant, Bytes)>(HELD_MAX);
     let carry = async move {
-        while let Some((due, piece)) = held.recv().await {
+        while let Some((due, chunk)) = held.recv().await {
             sleep_until(due).await;
-            if to.write_all(&piece).await.is_err() {
+            if to.write_all(&chunk).await.is_err() {
                 return;
             }
         }
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_detour_holds_back_what_is_asked_and_loses_nothing() {
+    async fn proxy_delays_requests_without_losing_data() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let mut server = JoinSet::new();
@@ -193,23 +193,23 @@ mod tests {
             let (mut read, mut write) = stream.split();
             tokio::io::copy(&mut read, &mut write).await.unwrap();
         });
-        let detours = Detours::default();
-        let mut stream = TcpStream::connect(detours.around(address).await.unwrap()).await.unwrap();
+        let proxies = DelayProxies::default();
+        let mut stream = TcpStream::connect(proxies.proxy(address).await.unwrap()).await.unwrap();
         for delay_ms in [0, 80] {
-            detours.hold_back(delay_ms);
-            let (began, mut answer) = (Instant::now(), [0; 5]);
+            proxies.set_delay(delay_ms);
+            let (started, mut echo) = (Instant::now(), [0; 5]);
             stream.write_all(b"hello").await.unwrap();
-            stream.read_exact(&mut answer).await.unwrap();
-            assert_eq!(&answer, b"hello");
-            assert!(began.elapsed() >= Duration::from_millis(delay_ms));
+            stream.read_exact(&mut echo).await.unwrap();
+            assert_eq!(&echo, b"hello");
+            assert!(started.elapsed() >= Duration::from_millis(delay_ms));
         }
     }
 
     #[test]
-    fn the_ratio_is_that_of_the_medians() {
-        let told = told(Level::One, &mut [300, 100, 200], &mut [900, 300, 200]);
+    fn summary_reports_the_ratio_of_medians() {
+        let summary = summary(Level::One, &mut [300, 100, 200], &mut [900, 300, 200]);
         assert_eq!(
-            told,
+            summary,
             "get at one: p99.9 200 [100, 300] µs with all well, 300 [200, 900] µs with one slow: 1.50 times"
         );
     }

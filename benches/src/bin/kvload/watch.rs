@@ -10,7 +10,7 @@ use crate::{
         CONNECTIONS_MAX, Driver, channel,
         etcd::{interface as etcd, leader},
     },
-    peers::{Cluster, Peer, Setting},
+    peers::{Cluster, ClusterOptions, System},
     pin_generator,
     suite::spread::Spread,
 };
@@ -67,12 +67,14 @@ type Deliveries = (BoxStream<'static, Result<usize>>, usize);
 
 pub async fn run(arguments: WatchArguments) -> Result<()> {
     let (core, root) = (pin_generator().ok(), arguments.directory.clone().unwrap_or_else(std::env::temp_dir));
-    let kvorum = Cluster::kvorum(&Setting::three(arguments.kvd.clone(), core, &root), 1, "").await?;
+    let kvorum = Cluster::kvorum(&ClusterOptions::three(arguments.kvd.clone(), core, &root), 1, "").await?;
     let idle_bytes = idle_bytes(&kvorum, arguments.idle).await?;
     println!("{} idle watches: {:.1} MiB in the servers", arguments.idle, idle_bytes as f64 / f64::from(1 << 20));
-    let version = Peer::Etcd.version(arguments.etcd.as_deref());
+    let version = System::Etcd.version(arguments.etcd.as_deref());
     let etcd = match (&version, &arguments.etcd) {
-        (Some(_), program) => Some(Cluster::other(Peer::Etcd, &Setting::three(program.clone(), core, &root)).await?),
+        (Some(_), program) => {
+            Some(Cluster::of_system(System::Etcd, &ClusterOptions::three(program.clone(), core, &root)).await?)
+        }
         (None, Some(program)) => bail!("--etcd {}: it does not run", program.display()),
         (None, None) => None,
     };
@@ -89,9 +91,9 @@ pub async fn run(arguments: WatchArguments) -> Result<()> {
     match version {
         Some(version) => {
             let theirs = Spread::of(theirs);
-            println!("  {version} {}\n  ratio {}", theirs.text(), ours.over(&theirs));
+            println!("  {version} {}\n  ratio {}", theirs.text(), ours.ratio_text(&theirs));
         }
-        None => println!("  etcd is left out; to install it: {}", Peer::Etcd.install()),
+        None => println!("  etcd is left out; to install it: {}", System::Etcd.install_command()),
     }
     Ok(())
 }

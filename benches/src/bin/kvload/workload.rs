@@ -58,7 +58,7 @@ pub enum Distribution {
 
 /// A mix that has a name.
 #[derive(Debug, PartialEq)]
-pub struct Kind {
+pub struct Mix {
     pub name: &'static str,
     /// Operations and their shares, in percent.
     pub mix: &'static [(Operation, u64)],
@@ -67,38 +67,38 @@ pub struct Kind {
 }
 
 /// Every mix there is.
-pub const KINDS: [Kind; 9] = [
-    Kind { name: "put", mix: &[(Operation::Put, 100)], distribution: Distribution::Uniform },
-    Kind { name: "get", mix: &[(Operation::Get, 100)], distribution: Distribution::Uniform },
-    Kind { name: "scan", mix: &[(Operation::Scan, 100)], distribution: Distribution::Uniform },
-    Kind { name: "ycsb-a", mix: &[(Operation::Get, 50), (Operation::Put, 50)], distribution: Distribution::Zipf },
-    Kind { name: "ycsb-b", mix: &[(Operation::Get, 95), (Operation::Put, 5)], distribution: Distribution::Zipf },
-    Kind { name: "ycsb-c", mix: &[(Operation::Get, 100)], distribution: Distribution::Zipf },
-    Kind { name: "ycsb-d", mix: &[(Operation::Get, 95), (Operation::Insert, 5)], distribution: Distribution::Latest },
-    Kind { name: "ycsb-e", mix: &[(Operation::Scan, 95), (Operation::Insert, 5)], distribution: Distribution::Zipf },
-    Kind {
+pub const MIXES: [Mix; 9] = [
+    Mix { name: "put", mix: &[(Operation::Put, 100)], distribution: Distribution::Uniform },
+    Mix { name: "get", mix: &[(Operation::Get, 100)], distribution: Distribution::Uniform },
+    Mix { name: "scan", mix: &[(Operation::Scan, 100)], distribution: Distribution::Uniform },
+    Mix { name: "ycsb-a", mix: &[(Operation::Get, 50), (Operation::Put, 50)], distribution: Distribution::Zipf },
+    Mix { name: "ycsb-b", mix: &[(Operation::Get, 95), (Operation::Put, 5)], distribution: Distribution::Zipf },
+    Mix { name: "ycsb-c", mix: &[(Operation::Get, 100)], distribution: Distribution::Zipf },
+    Mix { name: "ycsb-d", mix: &[(Operation::Get, 95), (Operation::Insert, 5)], distribution: Distribution::Latest },
+    Mix { name: "ycsb-e", mix: &[(Operation::Scan, 95), (Operation::Insert, 5)], distribution: Distribution::Zipf },
+    Mix {
         name: "ycsb-f",
         mix: &[(Operation::Get, 50), (Operation::ReadThenPut, 50)],
         distribution: Distribution::Zipf,
     },
 ];
 
-impl Kind {
+impl Mix {
     /// The mix of that name.
-    pub fn parse(name: &str) -> Result<&'static Kind> {
-        match KINDS.iter().find(|kind| kind.name == name) {
+    pub fn parse(name: &str) -> Result<&'static Mix> {
+        match MIXES.iter().find(|kind| kind.name == name) {
             Some(kind) => Ok(kind),
-            None => bail!("there is no workload {name:?}: {}", KINDS.each_ref().map(|kind| kind.name).join(", ")),
+            None => bail!("there is no workload {name:?}: {}", MIXES.each_ref().map(|kind| kind.name).join(", ")),
         }
     }
 
     /// Whether this operation is part of it.
-    pub fn does(&self, operation: Operation) -> bool {
+    pub fn includes(&self, operation: Operation) -> bool {
         self.mix.iter().any(|(known, _)| *known == operation)
     }
 
     /// Whether it does nothing else.
-    pub fn does_only(&self, operation: Operation) -> bool {
+    pub fn is_only(&self, operation: Operation) -> bool {
         self.mix.iter().all(|(known, _)| *known == operation)
     }
 }
@@ -125,7 +125,7 @@ pub enum Level {
 
 impl Level {
     /// As requests and reports have it.
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Level::Linearizable => "linearizable",
             Level::Session => "session",
@@ -141,7 +141,7 @@ impl Level {
 /// What is asked of whoever is measured.
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
-    pub kind: &'static Kind,
+    pub kind: &'static Mix,
     pub distribution: Distribution,
     /// Different keys, all of them there before anything is measured.
     pub keys: u64,
@@ -156,7 +156,7 @@ pub struct Workload {
 impl Workload {
     /// Ten thousand keys with values of 256 bytes, one a request.
     pub fn plain(name: &str) -> Result<Self> {
-        let kind = Kind::parse(name)?;
+        let kind = Mix::parse(name)?;
         let distribution = kind.distribution;
         Ok(Workload { kind, distribution, keys: 10_000, value_bytes: 256, batch: 1, level: None })
     }
@@ -209,37 +209,37 @@ impl Request {
 
 /// What one client asks for next.
 #[derive(Clone)]
-pub struct Chooser {
+pub struct RequestGenerator {
     workload: Workload,
     zipf: Zipf,
-    chance: Chance,
+    rng: Rng,
     /// Keys that are there or being inserted, by all clients of the cell.
     inserted: Arc<AtomicU64>,
     /// Of the newest keys, how many may still be on their way.
-    unsure: u64,
+    in_flight_max: u64,
 }
 
-impl Chooser {
-    /// Of the first client; the others have [`Chooser::of_client`].
+impl RequestGenerator {
+    /// Of the first client; the others have [`RequestGenerator::of_client`].
     pub fn new(workload: Workload, clients: usize) -> Self {
         let is_skewed = matches!(workload.distribution, Distribution::Zipf | Distribution::Latest);
-        Chooser {
+        RequestGenerator {
             workload,
             zipf: Zipf::new(if is_skewed { workload.keys } else { 1 }),
-            chance: Chance::new(0),
+            rng: Rng::new(0),
             inserted: Arc::new(AtomicU64::new(workload.keys)),
-            unsure: (clients * workload.batch) as u64,
+            in_flight_max: (clients * workload.batch) as u64,
         }
     }
 
     /// The same choice, drawn by another client.
     pub fn of_client(&self, number: usize) -> Self {
-        Chooser { chance: Chance::new(number as u64), ..self.clone() }
+        RequestGenerator { rng: Rng::new(number as u64), ..self.clone() }
     }
 
     /// The next request.
     pub fn next(&mut self) -> Request {
-        let mut drawn = self.chance.below(100);
+        let mut drawn = self.rng.below(100);
         let chosen = self.workload.kind.mix.iter().find(|(_, share)| {
             let is_it = drawn < *share;
             drawn = drawn.saturating_sub(*share);
@@ -247,7 +247,7 @@ impl Chooser {
         });
         let operation = chosen.expect("shares add up to 100").0;
         if operation == Operation::Scan {
-            return Request::Scan { from: self.key(), limit: 1 + self.chance.below(SCAN_MAX) };
+            return Request::Scan { from: self.key(), limit: 1 + self.rng.below(SCAN_MAX) };
         }
         let keys = (0..self.workload.batch).map(|_| match operation {
             Operation::Insert => self.inserted.fetch_add(1, Ordering::Relaxed),
@@ -264,20 +264,20 @@ impl Chooser {
     fn key(&mut self) -> u64 {
         let keys = self.workload.keys;
         match self.workload.distribution {
-            Distribution::Uniform => self.chance.below(keys),
+            Distribution::Uniform => self.rng.below(keys),
             Distribution::Hot => keys / 2,
             // Neighbours in rank are none in the key space.
-            Distribution::Zipf => scattered(self.zipf.rank(self.chance.share())) % keys,
+            Distribution::Zipf => scramble(self.zipf.rank(self.rng.fraction())) % keys,
             Distribution::Latest => {
-                let newest = self.inserted.load(Ordering::Relaxed).saturating_sub(self.unsure).max(1);
-                newest.saturating_sub(1 + self.zipf.rank(self.chance.share()))
+                let newest = self.inserted.load(Ordering::Relaxed).saturating_sub(self.in_flight_max).max(1);
+                newest.saturating_sub(1 + self.zipf.rank(self.rng.fraction()))
             }
         }
     }
 }
 
 /// A bijection on 64 bits that leaves no order (the finalizer of splitmix64).
-fn scattered(number: u64) -> u64 {
+fn scramble(number: u64) -> u64 {
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     number ^ (number >> 31)
@@ -315,11 +315,11 @@ impl Zipf {
 
 /// xorshift64*: cheap, and every client has its own.
 #[derive(Clone)]
-pub struct Chance(u64);
+pub struct Rng(u64);
 
-impl Chance {
+impl Rng {
     pub fn new(seed: u64) -> Self {
-        Chance(scattered(seed.wrapping_add(0x9e37_79b9_7f4a_7c15)) | 1)
+        Rng(scramble(seed.wrapping_add(0x9e37_79b9_7f4a_7c15)) | 1)
     }
 
     /// A number below `end`.
@@ -328,7 +328,7 @@ impl Chance {
     }
 
     /// A number from 0 to less than 1.
-    pub fn share(&mut self) -> f64 {
+    pub fn fraction(&mut self) -> f64 {
         self.next() as f64 / (1_u64 << 53) as f64
     }
 
@@ -346,34 +346,34 @@ mod tests {
     use super::*;
 
     fn workload(name: &str) -> Workload {
-        let kind = Kind::parse(name).unwrap();
+        let kind = Mix::parse(name).unwrap();
         Workload { kind, distribution: kind.distribution, keys: 1_000, value_bytes: 1, batch: 1, level: None }
     }
 
     #[test]
-    fn every_mix_is_whole_and_an_unknown_one_is_refused_with_those_there_are() {
-        for kind in &KINDS {
+    fn mix_shares_sum_to_100_and_unknown_mix_lists_the_known_ones() {
+        for kind in &MIXES {
             assert_eq!(kind.mix.iter().map(|(_, share)| share).sum::<u64>(), 100, "{}", kind.name);
         }
-        let error = Kind::parse("ycsb-z").unwrap_err().to_string();
+        let error = Mix::parse("ycsb-z").unwrap_err().to_string();
         assert!(error.contains("\"ycsb-z\"") && error.contains("ycsb-a, ycsb-b"), "{error}");
     }
 
     #[test]
-    fn a_mix_is_asked_in_its_shares() {
-        let mut chooser = Chooser::new(workload("ycsb-b"), 1);
-        let asked: Vec<Request> = (0..10_000).map(|_| chooser.next()).collect();
-        let puts = asked.iter().filter(|request| matches!(request, Request::Put(_))).count();
+    fn requests_follow_the_mix_shares() {
+        let mut generator = RequestGenerator::new(workload("ycsb-b"), 1);
+        let requests: Vec<Request> = (0..10_000).map(|_| generator.next()).collect();
+        let puts = requests.iter().filter(|request| matches!(request, Request::Put(_))).count();
         assert!((350..650).contains(&puts), "{puts} of 10,000 are no 5 %");
     }
 
     #[test]
-    fn zipf_prefers_a_few_keys_and_uniform_none() {
+    fn zipf_is_skewed_and_uniform_is_not() {
         let most = |distribution| {
-            let mut chooser = Chooser::new(Workload { distribution, ..workload("get") }, 1);
+            let mut generator = RequestGenerator::new(Workload { distribution, ..workload("get") }, 1);
             let mut counts = vec![0; 1_000];
             for _ in 0..20_000 {
-                counts[chooser.key() as usize] += 1;
+                counts[generator.key() as usize] += 1;
             }
             counts.into_iter().max().unwrap()
         };
@@ -384,11 +384,11 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_are_read_and_inserts_are_new() {
-        let mut chooser = Chooser::new(workload("ycsb-d"), 4);
+    fn latest_reads_recent_keys_and_inserts_are_new() {
+        let mut generator = RequestGenerator::new(workload("ycsb-d"), 4);
         let (mut newest, mut reads) = (1_000, 0);
         for _ in 0..2_000 {
-            match chooser.next() {
+            match generator.next() {
                 Request::Put(keys) => {
                     assert_eq!(keys, [newest]);
                     newest += 1;

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** Whoever waits for a link to open is woken by every change: no cut outlives its healing.
 
-use crate::real::fabric::{Carried, End, Link, Observed, Weather};
+use crate::real::fabric::{End, Link, LinkFaults, LinkStats, NetworkStats};
 use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use std::{collections::BTreeMap, time::Duration};
@@ -20,7 +20,7 @@ pub struct State {
     /// How often it is cut: nothing passes above zero.
     pub cuts: u32,
     /// What is done to that which passes.
-    pub weather: Weather,
+    pub faults: LinkFaults,
 }
 
 impl State {
@@ -32,7 +32,7 @@ impl State {
 
 /// What becomes of one piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum Delivery {
     /// It arrives after this long.
     Arrives(Duration),
     /// It is lost so badly that its connection breaks.
@@ -42,10 +42,10 @@ pub enum Fate {
 /// All links.
 pub struct Links {
     states: BTreeMap<Link, watch::Sender<State>>,
-    carried: Mutex<Observed>,
+    stats: Mutex<NetworkStats>,
     /// Until when each sends what is queued, under a bandwidth limit.
     busy_until: Mutex<BTreeMap<Link, Instant>>,
-    chance: Mutex<SmallRng>,
+    rng: Mutex<SmallRng>,
 }
 
 impl Links {
@@ -56,9 +56,9 @@ impl Links {
         let links: Vec<Link> = pairs.filter(|link| link.from != link.to).collect();
         Links {
             states: links.iter().map(|link| (*link, watch::Sender::new(State::default()))).collect(),
-            carried: Mutex::new(links.iter().map(|link| (*link, Carried::default())).collect()),
+            stats: Mutex::new(links.iter().map(|link| (*link, LinkStats::default())).collect()),
             busy_until: Mutex::default(),
-            chance: Mutex::new(SmallRng::seed_from_u64(seed)),
+            rng: Mutex::new(SmallRng::seed_from_u64(seed)),
         }
     }
 
@@ -93,11 +93,11 @@ impl Links {
 
     /// Waits until a link with a bandwidth limit has sent so many bytes. Its connections take turns.
     pub async fn send(&self, link: Link, bytes: usize) {
-        let takes = self.state(link).weather.transfer_time(bytes);
+        let takes = self.state(link).faults.transfer_time(bytes);
         if takes.is_zero() {
             return;
         }
-        self.count(link, |carried| carried.disturbed += 1);
+        self.count(link, |stats| stats.disturbed += 1);
         let sent = {
             let (mut busy_until, now) = (self.busy_until.lock(), Instant::now());
             let until = busy_until.entry(link).or_insert(now);
@@ -108,51 +108,51 @@ impl Links {
     }
 
     /// Notes something.
-    pub fn count(&self, link: Link, note: impl FnOnce(&mut Carried)) {
-        if let Some(carried) = self.carried.lock().get_mut(&link) {
-            note(carried);
+    pub fn count(&self, link: Link, update: impl FnOnce(&mut LinkStats)) {
+        if let Some(stats) = self.stats.lock().get_mut(&link) {
+            update(stats);
         }
     }
 
     /// What every link has carried.
-    pub fn observed(&self) -> Observed {
-        self.carried.lock().clone()
+    pub fn stats(&self) -> NetworkStats {
+        self.stats.lock().clone()
     }
 
     /// Draws what happens to the next piece of a connection.
-    pub fn fate(&self, link: Link) -> Fate {
-        let Weather { delay, jitter, loss_percent, .. } = self.state(link).weather;
+    pub fn draw_delivery(&self, link: Link) -> Delivery {
+        let LinkFaults { delay, jitter, loss_percent, .. } = self.state(link).faults;
         if delay.is_zero() && jitter.is_zero() && loss_percent <= 0.0 {
-            return Fate::Arrives(Duration::ZERO);
+            return Delivery::Arrives(Duration::ZERO);
         }
-        let mut chance = self.chance.lock();
-        let mut wait = delay + jitter.mul_f64(chance.random());
+        let mut rng = self.rng.lock();
+        let mut wait = delay + jitter.mul_f64(rng.random());
         let mut retransmit = RETRANSMIT;
         let mut lost = 0;
-        while chance.random::<f64>() * 100.0 < loss_percent {
+        while rng.random::<f64>() * 100.0 < loss_percent {
             // Seven times in a row: a sender gives up.
             lost += 1;
             if lost == 7 {
-                return Fate::Breaks;
+                return Delivery::Breaks;
             }
             wait += retransmit;
             retransmit *= 2;
         }
-        Fate::Arrives(wait)
+        Delivery::Arrives(wait)
     }
 
     /// Draws whether a datagram gets through, and after how long.
     pub fn datagram(&self, link: Link) -> Option<Duration> {
         let state = self.state(link);
-        let Weather { delay, jitter, loss_percent, .. } = state.weather;
-        let mut chance = self.chance.lock();
-        let is_lost = state.is_cut() || chance.random::<f64>() * 100.0 < loss_percent;
-        (!is_lost).then(|| delay + jitter.mul_f64(chance.random()))
+        let LinkFaults { delay, jitter, loss_percent, .. } = state.faults;
+        let mut rng = self.rng.lock();
+        let is_lost = state.is_cut() || rng.random::<f64>() * 100.0 < loss_percent;
+        (!is_lost).then(|| delay + jitter.mul_f64(rng.random()))
     }
 
     /// A coin.
     pub fn coin(&self) -> bool {
-        self.chance.lock().random()
+        self.rng.lock().random()
     }
 }
 
@@ -161,23 +161,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn weather_delays_and_loss_is_late() {
+    fn link_faults_delay_and_break_connections() {
         let links = Links::new(3, 1);
         let link = Link::between(1, 2);
-        assert_eq!(links.fate(link), Fate::Arrives(Duration::ZERO));
+        assert_eq!(links.draw_delivery(link), Delivery::Arrives(Duration::ZERO));
         let delay = Duration::from_millis(40);
-        links.change(link, |state| state.weather = Weather { delay, ..Weather::default() });
-        assert_eq!(links.fate(link), Fate::Arrives(delay));
-        assert_eq!(links.fate(Link::between(2, 1)), Fate::Arrives(Duration::ZERO), "the other way is as it was");
-        links.change(link, |state| state.weather = Weather { loss_percent: 100.0, ..Weather::default() });
-        assert_eq!(links.fate(link), Fate::Breaks);
+        links.change(link, |state| state.faults = LinkFaults { delay, ..LinkFaults::default() });
+        assert_eq!(links.draw_delivery(link), Delivery::Arrives(delay));
+        assert_eq!(
+            links.draw_delivery(Link::between(2, 1)),
+            Delivery::Arrives(Duration::ZERO),
+            "the other way is as it was"
+        );
+        links.change(link, |state| state.faults = LinkFaults { loss_percent: 100.0, ..LinkFaults::default() });
+        assert_eq!(links.draw_delivery(link), Delivery::Breaks);
         assert_eq!(links.datagram(link), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn connections_share_the_bandwidth_of_their_link() {
         let (links, link, began) = (Links::new(3, 1), Link::between(1, 2), Instant::now());
-        links.change(link, |state| state.weather = Weather { bandwidth_mbit: 8.0, ..Weather::default() });
+        links.change(link, |state| state.faults = LinkFaults { bandwidth_mbit: 8.0, ..LinkFaults::default() });
         tokio::join!(
             links.send(link, 1_000_000),
             links.send(link, 2_000_000),
@@ -187,7 +191,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_for_a_cut_link_goes_on_when_it_is_healed() {
+    async fn healing_wakes_tasks_waiting_on_a_cut_link() {
         let links = std::sync::Arc::new(Links::new(3, 1));
         let link = Link::between(1, 2);
         assert!(!links.until_open(link).await);

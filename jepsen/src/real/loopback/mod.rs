@@ -13,7 +13,7 @@
 //! connections either of them dialled, and nothing else.
 //!
 //! **Deliberately absent.** Packets: a cut link still takes a connection and keeps silent, what is lost is late, and
-//! nothing is reordered within a connection. [`Fabric::is_weaker_because`] says so in every report.
+//! nothing is reordered within a connection. [`Network::limitations`] says so in every report.
 
 mod dialler;
 mod gossip;
@@ -21,7 +21,7 @@ mod links;
 mod ports;
 mod pump;
 
-use super::fabric::{Addresses, Carried, End, Fabric, Link, Observed, Weather};
+use super::fabric::{Addresses, End, Link, LinkFaults, LinkStats, Network, NetworkStats};
 use anyhow::{Context, Result};
 use links::{Links, State};
 use parking_lot::Mutex;
@@ -44,7 +44,7 @@ pub struct LoopbackProxies {
     links: Arc<Links>,
     processes: Processes,
     // The doors close when the fabric is dropped.
-    _doors: JoinSet<()>,
+    _proxies: JoinSet<()>,
 }
 
 impl LoopbackProxies {
@@ -53,35 +53,35 @@ impl LoopbackProxies {
         let mut ports = PortRange::default();
         let links = Arc::new(Links::new(nodes, seed));
         let processes = Processes::default();
-        let (mut addresses, mut doors) = (BTreeMap::new(), JoinSet::new());
+        let (mut addresses, mut proxies) = (BTreeMap::new(), JoinSet::new());
         let mut gossip = BTreeMap::new();
         for node in 1..=nodes {
-            let (client_door, client) = ports.listen().await.context("a client door cannot be opened")?;
-            let (peer_door, socket, peer) = ports.listen_both().await.context("a peer door cannot be opened")?;
+            let (client_listener, client) = ports.listen().await.context("a client door cannot be opened")?;
+            let (peer_listener, socket, peer) = ports.listen_both().await.context("a peer door cannot be opened")?;
             let [listen_client, listen_peer, listen_admin] = [ports.free()?, ports.free()?, ports.free()?];
             let watch = listen_client;
             addresses.insert(node, Addresses { listen_client, listen_peer, listen_admin, client, peer, watch });
             gossip.insert(node, Arc::new(socket));
-            let whose = Whose { listener_at: client, processes: None };
-            doors.spawn(door(client_door, whose, node, listen_client, links.clone()));
-            let whose = Whose { listener_at: peer, processes: Some(processes.clone()) };
-            doors.spawn(door(peer_door, whose, node, listen_peer, links.clone()));
+            let resolver = SourceResolver { listener_at: client, processes: None };
+            proxies.spawn(run_proxy(client_listener, resolver, node, listen_client, links.clone()));
+            let resolver = SourceResolver { listener_at: peer, processes: Some(processes.clone()) };
+            proxies.spawn(run_proxy(peer_listener, resolver, node, listen_peer, links.clone()));
         }
         let listens: BTreeMap<SocketAddr, u64> =
             addresses.iter().map(|(node, addresses)| (addresses.listen_peer, *node)).collect();
         for (node, addresses) in &addresses {
-            doors.spawn(gossip::relay(*node, addresses.listen_peer, gossip.clone(), listens.clone(), links.clone()));
+            proxies.spawn(gossip::relay(*node, addresses.listen_peer, gossip.clone(), listens.clone(), links.clone()));
         }
-        Ok(LoopbackProxies { addresses, links, processes, _doors: doors })
+        Ok(LoopbackProxies { addresses, links, processes, _proxies: proxies })
     }
 }
 
-impl Fabric for LoopbackProxies {
+impl Network for LoopbackProxies {
     fn name(&self) -> &'static str {
         "loopback proxies"
     }
 
-    fn is_weaker_because(&self) -> Option<String> {
+    fn limitations(&self) -> Option<String> {
         Some(
             "a cut link still takes new connections and keeps silent; what is lost on a connection arrives late or \
              breaks it; nothing is reordered or duplicated within a connection"
@@ -89,9 +89,9 @@ impl Fabric for LoopbackProxies {
         )
     }
 
-    fn cannot(&self, weather: &Weather) -> Option<String> {
-        let is_astray = weather.duplicate_percent > 0.0 || weather.reorder_percent > 0.0;
-        is_astray.then(|| "proxies carry connections, whose bytes cannot be duplicated or reordered".to_owned())
+    fn unsupported_reason(&self, faults: &LinkFaults) -> Option<String> {
+        let needs_packets = faults.duplicate_percent > 0.0 || faults.reorder_percent > 0.0;
+        needs_packets.then(|| "proxies carry connections, whose bytes cannot be duplicated or reordered".to_owned())
     }
 
     fn addresses(&self, node: u64) -> Addresses {
@@ -112,48 +112,48 @@ impl Fabric for LoopbackProxies {
         self.links.change(link, |state| state.cuts += 1);
     }
 
-    fn mend(&self, link: Link) {
+    fn uncut(&self, link: Link) {
         self.links.change(link, |state| state.cuts = state.cuts.saturating_sub(1));
     }
 
-    fn degrade(&self, link: Link, weather: Weather) {
-        self.links.change(link, |state| state.weather = weather);
+    fn degrade(&self, link: Link, faults: LinkFaults) {
+        self.links.change(link, |state| state.faults = faults);
     }
 
     fn heal(&self) {
         self.links.change_all(|state| *state = State::default());
     }
 
-    fn observed(&self) -> Observed {
-        self.links.observed()
+    fn stats(&self) -> NetworkStats {
+        self.links.stats()
     }
 }
 
 /// How a door finds out who dials.
-struct Whose {
+struct SourceResolver {
     listener_at: SocketAddr,
     /// `None` = it is for clients only.
     processes: Option<Processes>,
 }
 
-impl Whose {
-    fn dialled(&self, from: SocketAddr) -> Option<End> {
+impl SourceResolver {
+    fn source(&self, from: SocketAddr) -> Option<End> {
         let Some(processes) = &self.processes else { return Some(End::Clients) };
         let known: Vec<u32> = processes.lock().keys().copied().collect();
-        let process = dialler::who(from, self.listener_at, &known)?;
+        let process = dialler::find_process(from, self.listener_at, &known)?;
         processes.lock().get(&process).map(|node| End::Node(*node))
     }
 }
 
 /// Takes connections to a node as long as the fabric lives.
-async fn door(listener: TcpListener, whose: Whose, node: u64, target: SocketAddr, links: Arc<Links>) {
+async fn run_proxy(listener: TcpListener, resolver: SourceResolver, node: u64, target: SocketAddr, links: Arc<Links>) {
     let mut connections = JoinSet::new();
     loop {
         // Finished ones first: the set must not grow with every connection ever made.
         while connections.try_join_next().is_some() {}
         let Ok((stream, from)) = listener.accept().await else { continue };
         // Somebody who is no node, or whose process is gone already: nobody waits for an answer.
-        let Some(end) = whose.dialled(from) else { continue };
+        let Some(end) = resolver.source(from) else { continue };
         if connections.len() < CONNECTIONS_MAX {
             connections.spawn(connection(stream, end, node, target, links.clone()));
         }
@@ -161,16 +161,16 @@ async fn door(listener: TcpListener, whose: Whose, node: u64, target: SocketAddr
 }
 
 async fn connection(stream: TcpStream, from: End, node: u64, target: SocketAddr, links: Arc<Links>) {
-    let (there, back) = (Link { from, to: End::Node(node) }, Link { from: End::Node(node), to: from });
+    let (forward, back) = (Link { from, to: End::Node(node) }, Link { from: End::Node(node), to: from });
     // A handshake needs both directions.
-    for link in [there, back] {
+    for link in [forward, back] {
         links.until_open(link).await;
     }
     let Ok(upstream) = TcpStream::connect(target).await else {
-        links.count(there, |carried: &mut Carried| carried.resets += 1);
+        links.count(forward, |stats: &mut LinkStats| stats.resets += 1);
         return;
     };
-    pump::join(stream, upstream, there, back, &links).await;
+    pump::join(stream, upstream, forward, back, &links).await;
 }
 
 #[cfg(test)]

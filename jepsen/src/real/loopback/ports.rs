@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_side_by_side_share_no_port() {
+    fn concurrent_ranges_share_no_port() {
         let (mut one, mut other) = (PortRange::default(), PortRange::default());
         let ports: std::collections::BTreeSet<_> =
             (0..20).flat_map(|_| [one.free().unwrap(), other.free().unwrap()]).collect();

@@ -10,7 +10,7 @@
 //!
 //! **Invariant.** Order within a connection is kept. A piece leaves only while its link is open.
 
-use super::links::{Fate, Links};
+use super::links::{Delivery, Links};
 use crate::real::fabric::Link;
 use std::io;
 use tokio::{
@@ -21,18 +21,18 @@ use tokio::{
 };
 
 /// Bytes of one piece.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// Pieces on their way: beyond them the sender waits, as it does for a full window.
-const PIECES_MAX: usize = 64;
+const CHUNKS_MAX: usize = 64;
 
-struct Piece {
+struct Chunk {
     due: Instant,
     bytes: Vec<u8>,
 }
 
 /// Carries both directions until one side ends, or a link breaks the connection.
-pub async fn join(dialler: TcpStream, node: TcpStream, there: Link, back: Link, links: &Links) {
+pub async fn join(dialler: TcpStream, node: TcpStream, forward: Link, back: Link, links: &Links) {
     // Without it a small message waits for the other side's word on the one before.
     let _ = (dialler.set_nodelay(true), node.set_nodelay(true));
     let (from_dialler, to_dialler) = dialler.into_split();
@@ -40,7 +40,7 @@ pub async fn join(dialler: TcpStream, node: TcpStream, there: Link, back: Link, 
     // Whichever direction ends first ends both: an HTTP/2 connection that is half closed is of no use.
     tokio::select! {
         biased;
-        _ = carry(from_dialler, to_node, there, links) => {}
+        _ = carry(from_dialler, to_node, forward, links) => {}
         _ = carry(from_node, to_dialler, back, links) => {}
     }
 }
@@ -51,10 +51,10 @@ async fn carry(
     link: Link,
     links: &Links,
 ) -> io::Result<()> {
-    let (queue, mut pieces) = mpsc::channel::<Piece>(PIECES_MAX);
+    let (queue, mut chunks) = mpsc::channel::<Chunk>(CHUNKS_MAX);
     let reading = async {
         let mut due = Instant::now();
-        let mut buffer = vec![0; PIECE_BYTES];
+        let mut buffer = vec![0; CHUNK_BYTES];
         loop {
             let length = from.read(&mut buffer).await?;
             if length == 0 {
@@ -63,41 +63,41 @@ async fn carry(
                 return io::Result::Ok(());
             }
             links.send(link, length).await;
-            let Fate::Arrives(wait) = links.fate(link) else {
-                links.count(link, |carried| {
-                    carried.resets += 1;
-                    carried.dropped_bytes += length as u64;
+            let Delivery::Arrives(wait) = links.draw_delivery(link) else {
+                links.count(link, |stats| {
+                    stats.resets += 1;
+                    stats.dropped_bytes += length as u64;
                 });
                 return Err(io::ErrorKind::ConnectionReset.into());
             };
             if !wait.is_zero() {
-                links.count(link, |carried| carried.disturbed += 1);
+                links.count(link, |stats| stats.disturbed += 1);
             }
             due = due.max(Instant::now() + wait);
-            if queue.send(Piece { due, bytes: buffer[..length].to_vec() }).await.is_err() {
+            if queue.send(Chunk { due, bytes: buffer[..length].to_vec() }).await.is_err() {
                 return Ok(());
             }
         }
     };
     let writing = async {
-        while let Some(piece) = pieces.recv().await {
+        while let Some(chunk) = chunks.recv().await {
             // A timer rounds up to a millisecond, also for a moment that has passed.
-            if piece.due > Instant::now() {
-                sleep_until(piece.due).await;
+            if chunk.due > Instant::now() {
+                sleep_until(chunk.due).await;
             }
-            let length = piece.bytes.len() as u64;
+            let length = chunk.bytes.len() as u64;
             if links.state(link).is_cut() {
-                links.count(link, |carried| carried.held_bytes += length);
+                links.count(link, |stats| stats.held_bytes += length);
             }
             if links.until_open(link).await && links.coin() {
-                links.count(link, |carried| {
-                    carried.resets += 1;
-                    carried.dropped_bytes += length;
+                links.count(link, |stats| {
+                    stats.resets += 1;
+                    stats.dropped_bytes += length;
                 });
                 return Err(io::ErrorKind::ConnectionReset.into());
             }
-            to.write_all(&piece.bytes).await?;
-            links.count(link, |carried| carried.passed_bytes += length);
+            to.write_all(&chunk.bytes).await?;
+            links.count(link, |stats| stats.passed_bytes += length);
         }
         io::Result::Ok(())
     };

@@ -53,7 +53,7 @@ impl Ip {
     /// One command; what it prints.
     pub fn run(&self, arguments: &[&str]) -> Result<String> {
         let output = Command::new(&self.0).args(arguments).stdin(Stdio::null()).output();
-        self.printed(&arguments.join(" "), output)
+        self.check_output(&arguments.join(" "), output)
     }
 
     /// Several commands at once, in a namespace or outside all.
@@ -70,7 +70,7 @@ impl Ip {
             child.stdin.take().expect("it is piped").write_all(text.as_bytes())?;
             child.wait_with_output()
         };
-        self.printed(&lines.join("; "), { run }()).map(drop)
+        self.check_output(&lines.join("; "), { run }()).map(drop)
     }
 
     /// How to start a program in a namespace: it replaces `ip` and keeps its process id.
@@ -80,16 +80,16 @@ impl Ip {
         command
     }
 
-    fn printed(&self, what: &str, output: std::io::Result<Output>) -> Result<String> {
+    fn check_output(&self, what: &str, output: std::io::Result<Output>) -> Result<String> {
         let output = output.with_context(|| format!("{} cannot be started", self.0.display()))?;
         if !output.status.success() {
-            let said = String::from_utf8_lossy(&output.stderr);
-            let said = said.trim();
-            let hint = match said.contains("Operation not permitted") {
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            let stderr = stderr.trim();
+            let hint = match stderr.contains("Operation not permitted") {
                 true => " (a container needs the capabilities NET_ADMIN and SYS_ADMIN)",
                 false => "",
             };
-            bail!("`ip {what}`: {said}{hint}");
+            bail!("`ip {what}`: {stderr}{hint}");
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_is_said_with_what_to_do() {
+    fn missing_requirement_error_says_what_to_do() {
         let full = Host { is_root: true, tun: Some("/dev/net/tun".into()), ip: Some("/bin/false".into()) };
         let refusal = |host: Host| host.ip().unwrap_err().to_string();
         assert!(refusal(Host { is_root: false, ..full.clone() }).contains("run jepsen as root"));

@@ -25,8 +25,8 @@ mod subnets;
 mod switch;
 
 use super::{
-    directory::ProcessName,
-    fabric::{Addresses, End, Fabric, Link, Observed, Weather},
+    directory::ProcessIdentity,
+    fabric::{Addresses, End, Link, LinkFaults, Network, NetworkStats},
 };
 use anyhow::{Context, Result, bail};
 pub use host::Host;
@@ -56,11 +56,11 @@ pub struct Namespaces {
     switch: Arc<Mutex<Switch>>,
     // Before the ground: devices are closed before their namespaces go.
     _carrier: JoinSet<()>,
-    ground: Ground,
+    resources: HostResources,
 }
 
 /// What was made on this machine, and is removed with this.
-struct Ground {
+struct HostResources {
     ip: Ip,
     /// Of nodes, from 1.
     namespaces: Vec<String>,
@@ -68,7 +68,7 @@ struct Ground {
     device: String,
 }
 
-impl Drop for Ground {
+impl Drop for HostResources {
     fn drop(&mut self) {
         // What cannot be removed now is found by `jepsen clean`.
         for namespace in &self.namespaces {
@@ -85,22 +85,22 @@ impl Namespaces {
     /// The machine does not let us: what is missing, or what `ip` said.
     pub fn start(host: &Host, nodes: u64, seed: u64) -> Result<Self> {
         let ip = host.ip()?;
-        let harness = ProcessName::of(std::process::id()).context("/proc does not show this process")?;
+        let harness = ProcessIdentity::of(std::process::id()).context("/proc does not show this process")?;
         let (subnets, clients) = claim(&ip)?;
-        let mut ground = Ground { ip, namespaces: Vec::new(), device: device_name(subnets, End::Clients) };
-        ground.ip.batch(None, &settings(subnets, End::Clients))?;
+        let mut resources = HostResources { ip, namespaces: Vec::new(), device: device_name(subnets, End::Clients) };
+        resources.ip.batch(None, &settings(subnets, End::Clients))?;
         let mut devices = BTreeMap::from([(End::Clients, clients)]);
         for node in 1..=nodes {
             let (name, end) = (leftovers::name(harness, subnets.0, node), End::Node(node));
-            ground.ip.run(&["netns", "add", &name])?;
-            ground.namespaces.push(name.clone());
+            resources.ip.run(&["netns", "add", &name])?;
+            resources.namespaces.push(name.clone());
             let device = open(&device_name(subnets, end))?;
-            ground.ip.run(&["link", "set", "dev", &device_name(subnets, end), "netns", &name])?;
-            ground.ip.batch(Some(&name), &settings(subnets, end))?;
+            resources.ip.run(&["link", "set", "dev", &device_name(subnets, end), "netns", &name])?;
+            resources.ip.batch(Some(&name), &settings(subnets, end))?;
             devices.insert(end, device);
         }
         let switch = Arc::new(Mutex::new(Switch::new(subnets, nodes, seed)));
-        Ok(Namespaces { subnets, _carrier: carrier::carry(devices, switch.clone()), switch, ground })
+        Ok(Namespaces { subnets, _carrier: carrier::carry(devices, switch.clone()), switch, resources })
     }
 }
 
@@ -143,7 +143,7 @@ fn device_name(subnets: Subnets, end: End) -> String {
 /// Commands of `ip` that bring a device up.
 fn settings(subnets: Subnets, end: End) -> Vec<String> {
     let name = device_name(subnets, end);
-    let mut lines: Vec<String> = [Plane::Attacked, Plane::Watched]
+    let mut lines: Vec<String> = [Plane::Faulty, Plane::Monitoring]
         .into_iter()
         .map(|plane| format!("address add {}/{} dev {name}", subnets.address(plane, end), subnets::PREFIX))
         .collect();
@@ -154,35 +154,35 @@ fn settings(subnets: Subnets, end: End) -> Vec<String> {
     lines
 }
 
-impl Fabric for Namespaces {
+impl Network for Namespaces {
     fn name(&self) -> &'static str {
         "network namespaces"
     }
 
-    fn is_weaker_because(&self) -> Option<String> {
+    fn limitations(&self) -> Option<String> {
         None
     }
 
-    fn cannot(&self, _weather: &Weather) -> Option<String> {
+    fn unsupported_reason(&self, _faults: &LinkFaults) -> Option<String> {
         None
     }
 
     fn addresses(&self, node: u64) -> Addresses {
         let at = |plane, port| SocketAddr::from((self.subnets.address(plane, End::Node(node)), port));
-        let (client, peer) = (at(Plane::Attacked, CLIENT_PORT), at(Plane::Attacked, PEER_PORT));
+        let (client, peer) = (at(Plane::Faulty, CLIENT_PORT), at(Plane::Faulty, PEER_PORT));
         Addresses {
             // On both subnets: clients come on one, who watches on the other.
             listen_client: SocketAddr::from(([0, 0, 0, 0], CLIENT_PORT)),
             listen_peer: peer,
-            listen_admin: at(Plane::Watched, ADMIN_PORT),
+            listen_admin: at(Plane::Monitoring, ADMIN_PORT),
             client,
             peer,
-            watch: at(Plane::Watched, CLIENT_PORT),
+            watch: at(Plane::Monitoring, CLIENT_PORT),
         }
     }
 
     fn command(&self, node: u64, program: &Path) -> Command {
-        self.ground.ip.inside(&self.ground.namespaces[node as usize - 1], program)
+        self.resources.ip.inside(&self.resources.namespaces[node as usize - 1], program)
     }
 
     fn started(&self, _node: u64, _process_id: u32) {}
@@ -191,19 +191,19 @@ impl Fabric for Namespaces {
         self.switch.lock().cut(link, true);
     }
 
-    fn mend(&self, link: Link) {
+    fn uncut(&self, link: Link) {
         self.switch.lock().cut(link, false);
     }
 
-    fn degrade(&self, link: Link, weather: Weather) {
-        self.switch.lock().degrade(link, weather);
+    fn degrade(&self, link: Link, faults: LinkFaults) {
+        self.switch.lock().degrade(link, faults);
     }
 
     fn heal(&self) {
         self.switch.lock().heal();
     }
 
-    fn observed(&self) -> Observed {
-        self.switch.lock().observed()
+    fn stats(&self) -> NetworkStats {
+        self.switch.lock().stats()
     }
 }

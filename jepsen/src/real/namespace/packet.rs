@@ -11,7 +11,7 @@ const RESET: u8 = 0x04;
 
 /// The outside of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Outside {
+pub struct PacketHeader {
     /// Who sent it.
     pub from: Ipv4Addr,
     /// Who shall have it.
@@ -20,9 +20,9 @@ pub struct Outside {
     pub is_reset: bool,
 }
 
-impl Outside {
+impl PacketHeader {
     /// Reads it.
-    pub fn of(packet: &[u8]) -> Option<Self> {
+    pub fn parse(packet: &[u8]) -> Option<Self> {
         let header = packet.first_chunk::<20>()?;
         if header[0] >> 4 != 4 {
             return None;
@@ -31,7 +31,7 @@ impl Outside {
         // Only the first fragment has a header of TCP.
         let is_first = u16::from_be_bytes([header[6], header[7]]) & 0x1fff == 0;
         let flags = packet.get(length + 13).filter(|_| header[9] == TCP && is_first);
-        Some(Outside {
+        Some(PacketHeader {
             from: Ipv4Addr::new(header[12], header[13], header[14], header[15]),
             to: Ipv4Addr::new(header[16], header[17], header[18], header[19]),
             is_reset: flags.is_some_and(|flags| flags & RESET != 0),
@@ -41,7 +41,7 @@ impl Outside {
 
 /// A packet as tests need it: TCP with these flags, and so many bytes in it.
 #[cfg(test)]
-pub fn invented(from: Ipv4Addr, to: Ipv4Addr, flags: u8, payload_bytes: usize) -> Vec<u8> {
+pub fn test_packet(from: Ipv4Addr, to: Ipv4Addr, flags: u8, payload_bytes: usize) -> Vec<u8> {
     let mut packet = vec![0; 40 + payload_bytes];
     packet[0] = 0x45;
     packet[9] = TCP;
@@ -60,22 +60,22 @@ mod tests {
     const TO: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
 
     #[test]
-    fn a_reset_is_told_from_an_acknowledgement_and_from_a_fragment() {
-        let read = |flags| Outside::of(&invented(FROM, TO, flags, 10)).unwrap();
-        assert_eq!(read(0x10), Outside { from: FROM, to: TO, is_reset: false });
+    fn reset_is_distinguished_from_ack_and_fragment() {
+        let read = |flags| PacketHeader::parse(&test_packet(FROM, TO, flags, 10)).unwrap();
+        assert_eq!(read(0x10), PacketHeader { from: FROM, to: TO, is_reset: false });
         assert!(read(0x14).is_reset);
-        let mut fragment = invented(FROM, TO, RESET, 10);
+        let mut fragment = test_packet(FROM, TO, RESET, 10);
         fragment[7] = 1;
-        assert!(!Outside::of(&fragment).unwrap().is_reset, "these bytes are somebody's data");
-        let mut other = invented(FROM, TO, RESET, 10);
+        assert!(!PacketHeader::parse(&fragment).unwrap().is_reset, "these bytes are somebody's data");
+        let mut other = test_packet(FROM, TO, RESET, 10);
         other[0] = 0x60;
-        assert_eq!(Outside::of(&other), None);
+        assert_eq!(PacketHeader::parse(&other), None);
     }
 
     proptest! {
         #[test]
-        fn any_bytes_can_be_looked_at(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
-            prop_assert!(Outside::of(&bytes).is_none_or(|outside| outside.to.octets() == bytes[16..20]));
+        fn arbitrary_bytes_parse_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+            prop_assert!(PacketHeader::parse(&bytes).is_none_or(|header| header.to.octets() == bytes[16..20]));
         }
     }
 }

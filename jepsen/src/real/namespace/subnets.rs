@@ -25,9 +25,9 @@ const CLIENTS: u8 = 254;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plane {
     /// Faults happen here.
-    Attacked,
+    Faulty,
     /// Nothing ever happens here.
-    Watched,
+    Monitoring,
 }
 
 /// A pair of subnets, by its number below [`COUNT`].
@@ -36,7 +36,7 @@ pub struct Subnets(pub u16);
 
 impl Subnets {
     fn base(self, plane: Plane) -> [u8; 3] {
-        let number = self.0 * 2 + u16::from(plane == Plane::Watched);
+        let number = self.0 * 2 + u16::from(plane == Plane::Monitoring);
         [198, 18 + (number >> 8) as u8, number as u8]
     }
 
@@ -53,7 +53,7 @@ impl Subnets {
     /// Who is there, if it is an address of ours.
     pub fn end(self, address: Ipv4Addr) -> Option<(Plane, End)> {
         let [first, second, third, last] = address.octets();
-        let planes = [Plane::Attacked, Plane::Watched];
+        let planes = [Plane::Faulty, Plane::Monitoring];
         let plane = planes.into_iter().find(|plane| self.base(*plane) == [first, second, third])?;
         match last {
             0 | 255 => None,
@@ -64,7 +64,7 @@ impl Subnets {
 
     /// Whether nobody has a route to any of it, by what `ip route` prints.
     pub fn is_free(self, routes: &str) -> bool {
-        let ours = u32::from(self.address(Plane::Attacked, End::Node(1))) >> 9;
+        let ours = u32::from(self.address(Plane::Faulty, End::Node(1))) >> 9;
         let taken = routes.split_whitespace().filter_map(network);
         // A route to everywhere is nobody's network.
         taken.filter(|(_, bits)| *bits > 0).all(|(address, bits)| {
@@ -86,22 +86,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_leads_back_to_its_end() {
+    fn address_maps_back_to_its_end() {
         for number in [0, 3, 127, 128, COUNT - 1] {
             let subnets = Subnets(number);
-            for plane in [Plane::Attacked, Plane::Watched] {
+            for plane in [Plane::Faulty, Plane::Monitoring] {
                 for end in [End::Clients, End::Node(1), End::Node(5)] {
                     assert_eq!(subnets.end(subnets.address(plane, end)), Some((plane, end)));
                 }
             }
         }
-        assert_eq!(Subnets(COUNT - 1).address(Plane::Watched, End::Node(3)), Ipv4Addr::new(198, 19, 255, 3));
+        assert_eq!(Subnets(COUNT - 1).address(Plane::Monitoring, End::Node(3)), Ipv4Addr::new(198, 19, 255, 3));
         assert_eq!(Subnets(3).end(Ipv4Addr::new(198, 18, 6, 255)), None, "everybody is nobody");
         assert_eq!(Subnets(3).end(Ipv4Addr::new(198, 18, 8, 1)), None);
     }
 
     #[test]
-    fn what_somebody_has_a_route_to_is_not_taken() {
+    fn routed_subnets_are_not_free() {
         let routes = "default via 192.0.2.1 dev eth0\n0.0.0.0/1 via 10.8.0.1 dev tun0\n198.18.6.0/24 dev x scope link\n\
                       local 198.18.9.4 dev y\n";
         let free = |number| Subnets(number).is_free(routes);

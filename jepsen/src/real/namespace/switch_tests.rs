@@ -1,24 +1,24 @@
 //! The switch on plain packets: no device, no clock of its own.
 
-use super::{super::packet::invented, *};
+use super::{super::packet::test_packet, *};
 
 const SUBNETS: Subnets = Subnets(3);
-const THERE: Link = Link { from: End::Node(1), to: End::Node(2) };
+const FORWARD: Link = Link { from: End::Node(1), to: End::Node(2) };
 const BACK: Link = Link { from: End::Node(2), to: End::Node(1) };
 
 fn packet_on(plane: Plane, link: Link, flags: u8) -> Vec<u8> {
-    invented(SUBNETS.address(plane, link.from), SUBNETS.address(plane, link.to), flags, 60)
+    test_packet(SUBNETS.address(plane, link.from), SUBNETS.address(plane, link.to), flags, 60)
 }
 
-fn send(switch: &mut Switch, link: Link, now: Instant) -> Onward {
-    switch.take(link.from, &packet_on(Plane::Attacked, link, 0x10), now)
+fn send(switch: &mut Switch, link: Link, now: Instant) -> Forwarding {
+    switch.route(link.from, &packet_on(Plane::Faulty, link, 0x10), now)
 }
 
 /// Sends one and hands it over at once if it may go on.
 fn pass(switch: &mut Switch, link: Link, now: Instant) -> bool {
     match send(switch, link, now) {
-        Onward::Now(passage) => {
-            switch.arrived(&passage);
+        Forwarding::Now(delivery) => {
+            switch.arrived(&delivery);
             true
         }
         _ => false,
@@ -28,9 +28,9 @@ fn pass(switch: &mut Switch, link: Link, now: Instant) -> bool {
 /// Everything due by then, handed over.
 fn arrivals(switch: &mut Switch, now: Instant) -> Vec<u64> {
     let mut numbers = Vec::new();
-    while let Some((passage, _)) = switch.due(now) {
-        switch.arrived(&passage);
-        numbers.push(passage.number);
+    while let Some((delivery, _)) = switch.due(now) {
+        switch.arrived(&delivery);
+        numbers.push(delivery.number);
     }
     numbers
 }
@@ -40,57 +40,57 @@ fn switch() -> (Switch, Instant) {
 }
 
 #[test]
-fn a_calm_link_passes_at_once_and_counts_what_arrived() {
+fn healthy_link_forwards_at_once_and_counts_on_arrival() {
     let (mut switch, now) = switch();
-    let Onward::Now(passage) = send(&mut switch, THERE, now) else { panic!("it waits") };
-    assert_eq!(passage.to, End::Node(2));
-    assert_eq!(switch.observed()[&THERE].passed_bytes, 0, "it has not arrived yet");
-    switch.arrived(&passage);
-    assert_eq!(switch.observed()[&THERE], Carried { passed_bytes: 100, ..Carried::default() });
-    let Onward::Now(passage) = send(&mut switch, THERE, now) else { panic!("it waits") };
-    switch.lost(&passage);
-    assert_eq!(switch.observed()[&THERE].dropped_bytes, 100);
+    let Forwarding::Now(delivery) = send(&mut switch, FORWARD, now) else { panic!("it waits") };
+    assert_eq!(delivery.to, End::Node(2));
+    assert_eq!(switch.stats()[&FORWARD].passed_bytes, 0, "it has not arrived yet");
+    switch.arrived(&delivery);
+    assert_eq!(switch.stats()[&FORWARD], LinkStats { passed_bytes: 100, ..LinkStats::default() });
+    let Forwarding::Now(delivery) = send(&mut switch, FORWARD, now) else { panic!("it waits") };
+    switch.lost(&delivery);
+    assert_eq!(switch.stats()[&FORWARD].dropped_bytes, 100);
 }
 
 #[test]
-fn a_cut_drops_one_direction_until_mended_as_often() {
+fn cut_drops_one_direction_until_every_cut_is_undone() {
     let (mut switch, now) = switch();
-    switch.cut(THERE, true);
-    switch.cut(THERE, true);
-    assert!(!pass(&mut switch, THERE, now) && pass(&mut switch, BACK, now));
-    switch.cut(THERE, false);
-    assert!(!pass(&mut switch, THERE, now), "cut twice, mended once");
-    switch.cut(THERE, false);
-    assert!(pass(&mut switch, THERE, now));
-    let observed = switch.observed();
-    assert_eq!(observed[&THERE], Carried { passed_bytes: 100, dropped_bytes: 200, ..Carried::default() });
-    assert_eq!(observed[&BACK], Carried { passed_bytes: 100, ..Carried::default() });
-    switch.cut(THERE, true);
+    switch.cut(FORWARD, true);
+    switch.cut(FORWARD, true);
+    assert!(!pass(&mut switch, FORWARD, now) && pass(&mut switch, BACK, now));
+    switch.cut(FORWARD, false);
+    assert!(!pass(&mut switch, FORWARD, now), "cut twice, mended once");
+    switch.cut(FORWARD, false);
+    assert!(pass(&mut switch, FORWARD, now));
+    let stats = switch.stats();
+    assert_eq!(stats[&FORWARD], LinkStats { passed_bytes: 100, dropped_bytes: 200, ..LinkStats::default() });
+    assert_eq!(stats[&BACK], LinkStats { passed_bytes: 100, ..LinkStats::default() });
+    switch.cut(FORWARD, true);
     switch.heal();
-    assert!(pass(&mut switch, THERE, now));
+    assert!(pass(&mut switch, FORWARD, now));
 }
 
 #[test]
-fn what_is_under_way_when_its_link_is_cut_never_arrives() {
+fn packet_in_flight_is_dropped_by_a_cut() {
     let (mut switch, now) = switch();
     let delay = Duration::from_millis(40);
-    switch.degrade(THERE, Weather { delay, ..Weather::default() });
-    assert_eq!(send(&mut switch, THERE, now), Onward::Later { is_next: true });
-    assert_eq!(send(&mut switch, THERE, now + delay / 2), Onward::Later { is_next: false });
+    switch.degrade(FORWARD, LinkFaults { delay, ..LinkFaults::default() });
+    assert_eq!(send(&mut switch, FORWARD, now), Forwarding::Later { is_next: true });
+    assert_eq!(send(&mut switch, FORWARD, now + delay / 2), Forwarding::Later { is_next: false });
     assert_eq!(switch.due(now + delay / 2), None, "nothing is early");
     assert_eq!(arrivals(&mut switch, now + delay), [1]);
-    switch.cut(THERE, true);
+    switch.cut(FORWARD, true);
     assert!(arrivals(&mut switch, now + delay * 2).is_empty());
-    let carried = switch.observed()[&THERE];
-    assert_eq!((carried.passed_bytes, carried.dropped_bytes, carried.disturbed), (100, 100, 2));
+    let stats = switch.stats()[&FORWARD];
+    assert_eq!((stats.passed_bytes, stats.dropped_bytes, stats.disturbed), (100, 100, 2));
 }
 
 #[test]
-fn a_share_is_lost_and_the_same_one_for_the_same_seed() {
+fn loss_matches_rate_and_repeats_per_seed() {
     let run = |seed| {
         let (mut switch, now) = (Switch::new(SUBNETS, 3, seed), Instant::now());
-        switch.degrade(THERE, Weather { loss_percent: 20.0, ..Weather::default() });
-        (0..1_000).map(|_| pass(&mut switch, THERE, now)).collect::<Vec<_>>()
+        switch.degrade(FORWARD, LinkFaults { loss_percent: 20.0, ..LinkFaults::default() });
+        (0..1_000).map(|_| pass(&mut switch, FORWARD, now)).collect::<Vec<_>>()
     };
     let lost = run(1).iter().filter(|passed| !**passed).count();
     assert!((150..250).contains(&lost), "{lost} of 1000");
@@ -99,26 +99,26 @@ fn a_share_is_lost_and_the_same_one_for_the_same_seed() {
 }
 
 #[test]
-fn some_are_doubled_and_both_arrive() {
+fn duplicated_packet_arrives_twice() {
     let (mut switch, now) = switch();
-    switch.degrade(THERE, Weather { duplicate_percent: 100.0, ..Weather::default() });
-    assert_eq!(send(&mut switch, THERE, now), Onward::Later { is_next: true });
+    switch.degrade(FORWARD, LinkFaults { duplicate_percent: 100.0, ..LinkFaults::default() });
+    assert_eq!(send(&mut switch, FORWARD, now), Forwarding::Later { is_next: true });
     assert_eq!(arrivals(&mut switch, now).len(), 2);
-    let carried = switch.observed()[&THERE];
-    assert_eq!((carried.passed_bytes, carried.duplicated, carried.overtaken), (200, 1, 0));
+    let stats = switch.stats()[&FORWARD];
+    assert_eq!((stats.passed_bytes, stats.duplicated, stats.overtaken), (200, 1, 0));
 }
 
 #[test]
-fn held_packets_are_overtaken_and_only_those_that_were_are_counted() {
+fn reordered_packets_are_counted_exactly() {
     let (mut switch, now) = switch();
-    switch.degrade(THERE, Weather { reorder_percent: 30.0, ..Weather::default() });
+    switch.degrade(FORWARD, LinkFaults { reorder_percent: 30.0, ..LinkFaults::default() });
     let mut order = Vec::new();
     for step in 0..200 {
         let now = now + Duration::from_millis(step);
         order.extend(arrivals(&mut switch, now));
-        if let Onward::Now(passage) = send(&mut switch, THERE, now) {
-            switch.arrived(&passage);
-            order.push(passage.number);
+        if let Forwarding::Now(delivery) = send(&mut switch, FORWARD, now) {
+            switch.arrived(&delivery);
+            order.push(delivery.number);
         }
     }
     order.extend(arrivals(&mut switch, now + Duration::from_secs(1)));
@@ -126,50 +126,50 @@ fn held_packets_are_overtaken_and_only_those_that_were_are_counted() {
     let overtaken = order.iter().enumerate().filter(|(place, number)| order[..*place].iter().any(|it| it > number));
     let overtaken = overtaken.count() as u64;
     assert!((20..100).contains(&overtaken), "{overtaken} of 200");
-    assert_eq!(switch.observed()[&THERE].overtaken, overtaken);
+    assert_eq!(switch.stats()[&FORWARD].overtaken, overtaken);
 }
 
 #[test]
-fn who_looks_from_outside_passes_every_cut_and_is_not_counted() {
+fn monitoring_traffic_bypasses_faults_and_counters() {
     let (mut switch, now) = switch();
     let link = Link { from: End::Clients, to: End::Node(1) };
     switch.cut(link, true);
-    switch.degrade(link, Weather { loss_percent: 100.0, ..Weather::default() });
-    assert!(matches!(switch.take(link.from, &packet_on(Plane::Watched, link, 0x10), now), Onward::Now(_)));
+    switch.degrade(link, LinkFaults { loss_percent: 100.0, ..LinkFaults::default() });
+    assert!(matches!(switch.route(link.from, &packet_on(Plane::Monitoring, link, 0x10), now), Forwarding::Now(_)));
     assert!(!pass(&mut switch, link, now));
-    assert_eq!(switch.observed()[&link], Carried { dropped_bytes: 100, ..Carried::default() });
+    assert_eq!(switch.stats()[&link], LinkStats { dropped_bytes: 100, ..LinkStats::default() });
 }
 
 #[test]
-fn what_lies_about_its_sender_or_leads_nowhere_is_nobodys() {
+fn spoofed_or_unroutable_packets_are_ignored() {
     let (mut switch, now) = switch();
-    let packet = packet_on(Plane::Attacked, THERE, 0x10);
-    assert_eq!(switch.take(End::Node(3), &packet, now), Onward::Gone);
-    assert_eq!(switch.take(End::Node(1), &packet[..19], now), Onward::Gone);
-    let away = invented(SUBNETS.address(Plane::Attacked, End::Node(1)), [224, 0, 0, 22].into(), 0, 4);
-    assert_eq!(switch.take(End::Node(1), &away, now), Onward::Gone);
-    let unknown = packet_on(Plane::Attacked, Link { from: End::Node(1), to: End::Node(9) }, 0);
-    assert_eq!(switch.take(End::Node(1), &unknown, now), Onward::Gone);
-    assert!(switch.observed().values().all(|carried| *carried == Carried::default()));
+    let packet = packet_on(Plane::Faulty, FORWARD, 0x10);
+    assert_eq!(switch.route(End::Node(3), &packet, now), Forwarding::Dropped);
+    assert_eq!(switch.route(End::Node(1), &packet[..19], now), Forwarding::Dropped);
+    let away = test_packet(SUBNETS.address(Plane::Faulty, End::Node(1)), [224, 0, 0, 22].into(), 0, 4);
+    assert_eq!(switch.route(End::Node(1), &away, now), Forwarding::Dropped);
+    let unknown = packet_on(Plane::Faulty, Link { from: End::Node(1), to: End::Node(9) }, 0);
+    assert_eq!(switch.route(End::Node(1), &unknown, now), Forwarding::Dropped);
+    assert!(switch.stats().values().all(|stats| *stats == LinkStats::default()));
 }
 
 #[test]
 fn resets_that_arrive_are_counted() {
     let (mut switch, now) = switch();
-    let Onward::Now(passage) = switch.take(BACK.from, &packet_on(Plane::Attacked, BACK, 0x14), now) else {
+    let Forwarding::Now(delivery) = switch.route(BACK.from, &packet_on(Plane::Faulty, BACK, 0x14), now) else {
         panic!("it waits");
     };
-    switch.arrived(&passage);
-    assert_eq!(switch.observed()[&BACK].resets, 1);
+    switch.arrived(&delivery);
+    assert_eq!(switch.stats()[&BACK].resets, 1);
 }
 
 #[test]
-fn a_full_queue_drops() {
+fn full_queue_drops_packets() {
     let (mut switch, now) = switch();
-    switch.degrade(THERE, Weather { delay: Duration::from_secs(1), ..Weather::default() });
-    for _ in 0..UNDER_WAY_MAX {
-        assert_ne!(send(&mut switch, THERE, now), Onward::Gone);
+    switch.degrade(FORWARD, LinkFaults { delay: Duration::from_secs(1), ..LinkFaults::default() });
+    for _ in 0..IN_FLIGHT_MAX {
+        assert_ne!(send(&mut switch, FORWARD, now), Forwarding::Dropped);
     }
-    assert_eq!(send(&mut switch, THERE, now), Onward::Gone);
-    assert_eq!(switch.observed()[&THERE].dropped_bytes, 100);
+    assert_eq!(send(&mut switch, FORWARD, now), Forwarding::Dropped);
+    assert_eq!(switch.stats()[&FORWARD].dropped_bytes, 100);
 }

@@ -6,7 +6,7 @@
 //! **Invariant.** The node refuses to start, or recovers from bytes nobody needs any more. What it refused is flipped
 //! back before it is started again, because a disk that is gone for good is another fault.
 
-use super::{Cluster, Nemesis, Outcome, Seen, aim, count, told};
+use super::{Cluster, Nemesis, Observation, Outcome, count, details, pick_targets};
 use crate::{history::Value, real::node::Readiness};
 use anyhow::{Context, Result};
 use futures::future::BoxFuture;
@@ -22,34 +22,34 @@ use std::{
 const BYTES: usize = 3;
 
 /// How long a node may take to refuse or to recover.
-const ANSWER_MAX: Duration = Duration::from_secs(8);
+const START_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Flipped bits of one node.
-pub struct Flip {
+pub struct CorruptJournal {
     target: String,
-    chance: SmallRng,
+    rng: SmallRng,
     node: u64,
     is_held_down: bool,
     flipped: Vec<(PathBuf, u64, u8)>,
 }
 
-impl Flip {
+impl CorruptJournal {
     /// Flips nothing yet.
-    pub fn new(target: &str, chance: SmallRng) -> Self {
-        Flip { target: target.to_owned(), chance, node: 0, is_held_down: false, flipped: Vec::new() }
+    pub fn new(target: &str, rng: SmallRng) -> Self {
+        CorruptJournal { target: target.to_owned(), rng, node: 0, is_held_down: false, flipped: Vec::new() }
     }
 
     fn flip(&mut self, data: &Path) -> Result<bool> {
         let mut segments: Vec<PathBuf> = files(data)?.into_iter().filter(|file| is_journal(file)).collect();
         segments.sort();
         for _ in 0..BYTES {
-            let Some(file) = segments.choose(&mut self.chance) else { return Ok(false) };
+            let Some(file) = segments.choose(&mut self.rng) else { return Ok(false) };
             let used = used_bytes(file)?;
             if used < 10 {
                 continue;
             }
-            let at = self.chance.random_range(0..used / 10 * 9);
-            let mask = 1 << self.chance.random_range(0..8);
+            let at = self.rng.random_range(0..used / 10 * 9);
+            let mask = 1 << self.rng.random_range(0..8);
             flip_at(file, at, mask)?;
             self.flipped.push((file.clone(), at, mask));
         }
@@ -88,10 +88,10 @@ pub(super) fn flip_at(file: &Path, at: u64, mask: u8) -> Result<()> {
     Ok(file.sync_all()?)
 }
 
-impl Nemesis for Flip {
+impl Nemesis for CorruptJournal {
     fn start<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Outcome>> {
         Box::pin(async move {
-            self.node = match aim(&self.target, cluster, &mut self.chance) {
+            self.node = match pick_targets(&self.target, cluster, &mut self.rng) {
                 Ok(nodes) => nodes[0],
                 Err(reason) => return Ok(Outcome::Skipped(reason)),
             };
@@ -101,45 +101,45 @@ impl Nemesis for Flip {
                 cluster.launch(self.node)?;
                 return Ok(Outcome::Skipped(format!("n{} has nothing in its journal", self.node)));
             }
-            cluster.node(self.node).excuse("bits of its journal were flipped");
+            cluster.node(self.node).expect_exit("bits of its journal were flipped");
             cluster.launch(self.node)?;
-            let answer = cluster.node(self.node).readiness(ANSWER_MAX).await;
-            let (word, said) = match answer {
+            let readiness = cluster.node(self.node).readiness(START_TIMEOUT).await;
+            let (effect, message) = match readiness {
                 Readiness::Ready => ("recovered", String::new()),
-                Readiness::Ended(words) => {
+                Readiness::Exited(last_line) => {
                     // Started by anybody else, it would refuse again.
                     cluster.node(self.node).hold_down(true);
                     self.is_held_down = true;
-                    ("refused", words)
+                    ("refused", last_line)
                 }
                 Readiness::NotReady(why) => {
                     return Ok(Outcome::Indeterminate(format!("n{} neither refuses nor serves: {why}", self.node)));
                 }
             };
-            let seen = [
+            let fields = [
                 ("bytes", count(self.flipped.len() as u64)),
-                ("effect", Value::from(word)),
-                ("said", Value::Text(said)),
+                ("effect", Value::from(effect)),
+                ("said", Value::Text(message)),
             ];
-            Ok(Outcome::Installed(told(&[self.node], seen)))
+            Ok(Outcome::Installed(details(&[self.node], fields)))
         })
     }
 
-    fn stop<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Seen>> {
+    fn stop<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Observation>> {
         Box::pin(async move {
             if self.node == 0 {
-                return Ok(told(&[], []).into());
+                return Ok(details(&[], []).into());
             }
             let node = cluster.node(self.node);
             if node.is_running() || (node.is_held_down() && !self.is_held_down) {
-                return Ok(told(&[], []).into());
+                return Ok(details(&[], []).into());
             }
             cluster.node(self.node).kill()?;
             for (file, at, mask) in self.flipped.iter().rev() {
                 flip_at(file, *at, *mask)?;
             }
             cluster.bring_back(&[self.node])?;
-            Ok(told(&[self.node], [("flipped_back", Value::Bool(true))]).into())
+            Ok(details(&[self.node], [("flipped_back", Value::Bool(true))]).into())
         })
     }
 }
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bit_flipped_twice_is_as_it_was_and_the_unused_rest_is_left_alone() {
+    fn flip_is_reversible_and_used_bytes_excludes_padding() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("segment");
         fs::write(&file, [7, 7, 7, 0, 0, 0]).unwrap();

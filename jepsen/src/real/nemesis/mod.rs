@@ -28,7 +28,7 @@ use super::cluster::Cluster;
 use crate::{history::Value, real::names};
 use anyhow::{Result, bail};
 use futures::future::BoxFuture;
-use members::{Deed, Members};
+use members::{Action, MembershipChange};
 use rand::{rngs::SmallRng, seq::IndexedRandom as _};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -46,16 +46,16 @@ pub enum Outcome {
 
 /// What was seen of a fault until its end.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Seen {
+pub struct Observation {
     /// All of it.
     pub value: Value,
     /// Why nobody can say any more that it took hold, although its beginning looked so.
-    pub doubt: Option<String>,
+    pub inconclusive: Option<String>,
 }
 
-impl From<Value> for Seen {
+impl From<Value> for Observation {
     fn from(value: Value) -> Self {
-        Seen { value, doubt: None }
+        Observation { value, inconclusive: None }
     }
 }
 
@@ -65,13 +65,13 @@ pub trait Nemesis: Send {
     fn start<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Outcome>>;
 
     /// Ends, and says what was seen meanwhile.
-    fn stop<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Seen>>;
+    fn stop<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Observation>>;
 }
 
 /// A fault as an experiment writes it.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Wish {
+pub struct NemesisSpec {
     /// Its kind.
     pub fault: String,
     /// At whom; the kind's first target unless given.
@@ -103,9 +103,9 @@ pub struct Wish {
     pub period: Option<String>,
 }
 
-impl Wish {
+impl NemesisSpec {
     /// The fields of single kinds that are given.
-    fn given(&self) -> impl Iterator<Item = &'static str> {
+    fn set_fields(&self) -> impl Iterator<Item = &'static str> {
         let fields = [
             ("delay", self.delay.is_some()),
             ("jitter", self.jitter.is_some()),
@@ -124,7 +124,7 @@ impl Wish {
 
 /// What a kind of fault needs of the way nodes are started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Needs {
+pub enum Requirement {
     /// Nothing.
     Nothing,
     /// The shim.
@@ -134,7 +134,7 @@ pub enum Needs {
 }
 
 /// A kind of fault.
-pub struct Kind {
+pub struct FaultKind {
     /// Its name in experiments.
     pub name: &'static str,
     /// What it does, for people.
@@ -142,217 +142,217 @@ pub struct Kind {
     /// At whom it can be aimed, the usual one first.
     pub targets: &'static [&'static str],
     /// The fields it takes beside those that all take.
-    pub takes: &'static [&'static str],
+    pub fields: &'static [&'static str],
     /// What it needs.
-    pub needs: Needs,
+    pub needs: Requirement,
     /// Draws one.
-    pub draw: fn(&Wish, &str, SmallRng) -> Result<Box<dyn Nemesis>>,
+    pub build: fn(&NemesisSpec, &str, SmallRng) -> Result<Box<dyn Nemesis>>,
 }
 
 /// Every kind there is.
-pub const KINDS: &[Kind] = &[
-    Kind {
+pub const KINDS: &[FaultKind] = &[
+    FaultKind {
         name: "partition",
         about: "cuts links between nodes: one node off, the leader off, two halves, a ring in which each sees a \
                 majority, one direction only, the leader off from clients as well",
         targets: &["one", "leader", "halves", "ring", "one-way", "deaf", "deaf-leader", "unreachable"],
-        takes: &[],
-        needs: Needs::Nothing,
-        draw: |_, target, chance| Ok(Box::new(partition::Partition::new(target, chance))),
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, target, rng| Ok(Box::new(partition::Partition::new(target, rng))),
     },
-    Kind {
+    FaultKind {
         name: "weather",
         about: "delays, jitters, loses, duplicates and reorders what nodes say to each other",
         targets: &["all", "one", "leader"],
-        takes: &["delay", "jitter", "loss_percent", "duplicate_percent", "reorder_percent", "bandwidth_mbit"],
-        needs: Needs::Nothing,
-        draw: |wish, target, chance| Ok(Box::new(weather::BadWeather::new(wish, target, chance)?)),
+        fields: &["delay", "jitter", "loss_percent", "duplicate_percent", "reorder_percent", "bandwidth_mbit"],
+        needs: Requirement::Nothing,
+        build: |spec, target, rng| Ok(Box::new(weather::DegradeLinks::new(spec, target, rng)?)),
     },
-    Kind {
+    FaultKind {
         name: "kill",
         about: "ends processes as a crash would, and starts them again",
         targets: &["one", "leader", "minority", "all"],
-        takes: &[],
-        needs: Needs::Nothing,
-        draw: |_, target, chance| Ok(Box::new(kill::Kill::new(target, chance))),
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, target, rng| Ok(Box::new(kill::Kill::new(target, rng))),
     },
-    Kind {
+    FaultKind {
         name: "pause",
         about: "stops the time of processes, and lets them go on",
         targets: &["one", "leader", "minority"],
-        takes: &[],
-        needs: Needs::Nothing,
-        draw: |_, target, chance| Ok(Box::new(pause::Pause::new(target, chance))),
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, target, rng| Ok(Box::new(pause::Pause::new(target, rng))),
     },
-    Kind {
+    FaultKind {
         name: "restart-storm",
         about: "kills and starts every node, one after the other, again and again, without waiting for it to be ready",
         targets: &["all"],
-        takes: &[],
-        needs: Needs::Nothing,
-        draw: |_, _, chance| Ok(Box::new(storm::Storm::new(chance))),
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, _, rng| Ok(Box::new(storm::Storm::new(rng))),
     },
-    Kind {
+    FaultKind {
         name: "upgrade",
         about: "restarts the nodes in turn on the kvd beside this program, on the first one again, on the new one \
                 again, and finalizes the upgrade",
         targets: &["all"],
-        takes: &[],
-        needs: Needs::Nothing,
-        draw: |_, _, _| Ok(Box::new(upgrade::Upgrade)),
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, _, _| Ok(Box::new(upgrade::Upgrade)),
     },
-    Kind {
+    FaultKind {
         name: "join",
         about: "a machine that waits is let in, and stays",
         targets: &["next"],
-        takes: &[],
-        needs: Needs::Nothing,
-        draw: |_, _, chance| Ok(Box::new(Members::new(Deed::Join, chance))),
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, _, rng| Ok(Box::new(MembershipChange::new(Action::Join, rng))),
     },
-    Kind {
+    FaultKind {
         name: "drain",
         about: "a node is drained, and taken back",
         targets: &["one"],
-        takes: &[],
-        needs: Needs::Nothing,
-        draw: |_, _, chance| Ok(Box::new(Members::new(Deed::Drain, chance))),
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, _, rng| Ok(Box::new(MembershipChange::new(Action::Drain, rng))),
     },
-    Kind {
+    FaultKind {
         name: "move",
         about: "the replica of whoever leads a shard goes to another node, or the lead alone",
         targets: &["replica", "lead"],
-        takes: &[],
-        needs: Needs::Nothing,
-        draw: |_, target, chance| {
-            let deed = if target == "lead" { Deed::Lead } else { Deed::Move };
-            Ok(Box::new(Members::new(deed, chance)))
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, target, rng| {
+            let action = if target == "lead" { Action::TransferLeader } else { Action::Move };
+            Ok(Box::new(MembershipChange::new(action, rng)))
         },
     },
-    Kind {
+    FaultKind {
         name: "replace",
         about: "a node is killed for good, another machine comes in its place, and it is forgotten",
         targets: &["one"],
-        takes: &[],
-        needs: Needs::Nothing,
-        draw: |_, _, chance| Ok(Box::new(Members::new(Deed::Replace, chance))),
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, _, rng| Ok(Box::new(MembershipChange::new(Action::Replace, rng))),
     },
-    Kind {
+    FaultKind {
         name: "grow-and-drain",
         about: "all machines that wait are let in, two old nodes are drained, one is forgotten and another one killed for \
                 good and forgotten, and the rest are restarted one after the other",
         targets: &["all"],
-        takes: &[],
-        needs: Needs::Nothing,
-        draw: |_, _, chance| Ok(Box::new(Members::new(Deed::Trial, chance))),
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, _, rng| Ok(Box::new(MembershipChange::new(Action::Lifecycle, rng))),
     },
-    Kind {
+    FaultKind {
         name: "flip-journal",
         about: "kills a node, flips bits of its journal, starts it: it must refuse, or recover",
         targets: &["one", "leader"],
-        takes: &[],
-        needs: Needs::Nothing,
-        draw: |_, target, chance| Ok(Box::new(flip::Flip::new(target, chance))),
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, target, rng| Ok(Box::new(flip::CorruptJournal::new(target, rng))),
     },
-    Kind {
+    FaultKind {
         name: "flip-engine",
         about: "stops a node, flips bits of its engine's files, starts it: it must refuse and name the file, or never \
                 show garbage",
         targets: &["one", "leader"],
-        takes: &[],
-        needs: Needs::Nothing,
-        draw: |_, target, chance| Ok(Box::new(rot::Rot::new(target, chance))),
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, target, rng| Ok(Box::new(rot::CorruptEngine::new(target, rng))),
     },
-    Kind {
+    FaultKind {
         name: "slow-sync",
         about: "every sync takes longer",
         targets: &["one", "leader", "minority", "all"],
-        takes: &["delay", "part", "times"],
-        needs: Needs::Shim,
-        draw: |wish, target, chance| bad_disk(disk::Trouble::SlowSync, wish, target, chance),
+        fields: &["delay", "part", "times"],
+        needs: Requirement::Shim,
+        build: |spec, target, rng| disk_fault(disk::DiskFaultKind::SlowSync, spec, target, rng),
     },
-    Kind {
+    FaultKind {
         name: "failing-sync",
         about: "syncs fail (EIO), and what they should have covered is never synced; then the node is started anew",
         targets: &["one", "leader", "minority", "all"],
-        takes: &["part", "times"],
-        needs: Needs::Shim,
-        draw: |wish, target, chance| bad_disk(disk::Trouble::FailingSync, wish, target, chance),
+        fields: &["part", "times"],
+        needs: Requirement::Shim,
+        build: |spec, target, rng| disk_fault(disk::DiskFaultKind::FailingSync, spec, target, rng),
     },
-    Kind {
+    FaultKind {
         name: "write-error",
         about: "writes fail (EIO); then the node is started anew",
         targets: &["one", "leader", "minority", "all"],
-        takes: &["part", "times"],
-        needs: Needs::Shim,
-        draw: |wish, target, chance| bad_disk(disk::Trouble::WriteError, wish, target, chance),
+        fields: &["part", "times"],
+        needs: Requirement::Shim,
+        build: |spec, target, rng| disk_fault(disk::DiskFaultKind::WriteError, spec, target, rng),
     },
-    Kind {
+    FaultKind {
         name: "disk-full",
         about: "files do not grow and none are made (ENOSPC); then the node is started anew if it gave up",
         targets: &["one", "leader", "minority", "all"],
-        takes: &["part", "times"],
-        needs: Needs::Shim,
-        draw: |wish, target, chance| bad_disk(disk::Trouble::DiskFull, wish, target, chance),
+        fields: &["part", "times"],
+        needs: Requirement::Shim,
+        build: |spec, target, rng| disk_fault(disk::DiskFaultKind::DiskFull, spec, target, rng),
     },
-    Kind {
+    FaultKind {
         name: "power-loss",
         about: "ends processes, and what they had not synced is gone, torn, or partly there",
         targets: &["one", "leader", "minority", "all"],
-        takes: &["delay"],
-        needs: Needs::Recording,
-        draw: |wish, target, chance| Ok(Box::new(power::PowerLoss::new(wish, target, chance)?)),
+        fields: &["delay"],
+        needs: Requirement::Recording,
+        build: |spec, target, rng| Ok(Box::new(power::PowerLoss::new(spec, target, rng)?)),
     },
-    Kind {
+    FaultKind {
         name: "clock-offset",
         about: "the time of day of a process jumps, and back",
         targets: &["one", "leader", "minority", "all"],
-        takes: &["offset"],
-        needs: Needs::Shim,
-        draw: |wish, target, chance| Ok(Box::new(clock::WrongClock::new(false, wish, target, chance)?)),
+        fields: &["offset"],
+        needs: Requirement::Shim,
+        build: |spec, target, rng| Ok(Box::new(clock::ClockSkew::new(false, spec, target, rng)?)),
     },
-    Kind {
+    FaultKind {
         name: "clock-strobe",
         about: "the time of day of a process jumps to and fro",
         targets: &["one", "leader", "minority", "all"],
-        takes: &["offset", "period"],
-        needs: Needs::Shim,
-        draw: |wish, target, chance| Ok(Box::new(clock::WrongClock::new(true, wish, target, chance)?)),
+        fields: &["offset", "period"],
+        needs: Requirement::Shim,
+        build: |spec, target, rng| Ok(Box::new(clock::ClockSkew::new(true, spec, target, rng)?)),
     },
 ];
 
-fn bad_disk(trouble: disk::Trouble, wish: &Wish, target: &str, chance: SmallRng) -> Result<Box<dyn Nemesis>> {
-    Ok(Box::new(disk::BadDisk::new(trouble, wish, target, chance)?))
+fn disk_fault(kind: disk::DiskFaultKind, spec: &NemesisSpec, target: &str, rng: SmallRng) -> Result<Box<dyn Nemesis>> {
+    Ok(Box::new(disk::DiskFault::new(kind, spec, target, rng)?))
 }
 
 /// A wish that can be granted.
 #[derive(Clone)]
-pub struct Plan {
+pub struct FaultPlan {
     /// The wish, its target filled in.
-    pub wish: Wish,
+    pub spec: NemesisSpec,
     /// Its kind.
-    pub kind: &'static Kind,
+    pub kind: &'static FaultKind,
     /// At whom.
     pub target: String,
 }
 
-impl Plan {
+impl FaultPlan {
     /// Refuses what no kind can do.
-    pub fn of(wish: &Wish) -> Result<Self> {
-        let Some(kind) = KINDS.iter().find(|kind| kind.name == wish.fault) else {
-            bail!("faults: {}", names::unknown("fault", &wish.fault, KINDS.iter().map(|kind| kind.name)));
+    pub fn of(spec: &NemesisSpec) -> Result<Self> {
+        let Some(kind) = KINDS.iter().find(|kind| kind.name == spec.fault) else {
+            bail!("faults: {}", names::unknown("fault", &spec.fault, KINDS.iter().map(|kind| kind.name)));
         };
-        let target = wish.target.clone().unwrap_or_else(|| kind.targets[0].to_owned());
+        let target = spec.target.clone().unwrap_or_else(|| kind.targets[0].to_owned());
         if !kind.targets.contains(&target.as_str()) {
             bail!("faults: {}: {}", kind.name, names::unknown("target", &target, kind.targets.iter().copied()));
         }
-        if let Some(field) = wish.given().find(|field| !kind.takes.contains(field)) {
-            let fit: Vec<&str> =
-                KINDS.iter().filter(|kind| kind.takes.contains(&field)).map(|kind| kind.name).collect();
-            bail!("faults: {}: {field} is for {}", kind.name, fit.join(", "));
+        if let Some(field) = spec.set_fields().find(|field| !kind.fields.contains(field)) {
+            let candidates: Vec<&str> =
+                KINDS.iter().filter(|kind| kind.fields.contains(&field)).map(|kind| kind.name).collect();
+            bail!("faults: {}: {field} is for {}", kind.name, candidates.join(", "));
         }
         // What cannot be drawn is refused now, not in the middle of a run.
-        (kind.draw)(wish, &target, rand::SeedableRng::seed_from_u64(0))?;
-        Ok(Plan { wish: wish.clone(), kind, target })
+        (kind.build)(spec, &target, rand::SeedableRng::seed_from_u64(0))?;
+        Ok(FaultPlan { spec: spec.clone(), kind, target })
     }
 
     /// `kill leader`.
@@ -363,24 +363,24 @@ impl Plan {
 }
 
 /// The nodes a target means now, among those that can be aimed at.
-fn aim(target: &str, cluster: &Cluster, chance: &mut SmallRng) -> Result<Vec<u64>, String> {
-    let fit: Vec<u64> =
+fn pick_targets(target: &str, cluster: &Cluster, rng: &mut SmallRng) -> Result<Vec<u64>, String> {
+    let candidates: Vec<u64> =
         cluster.nodes.iter().filter(|node| node.is_running() && !node.is_paused()).map(|node| node.number).collect();
     let minority = (cluster.members().len() - 1) / 2;
     match target {
         "leader" => match cluster.leader() {
-            Some(leader) if fit.contains(&leader) => Ok(vec![leader]),
+            Some(leader) if candidates.contains(&leader) => Ok(vec![leader]),
             Some(leader) => Err(format!("n{leader} leads and is not up")),
             None => Err("nobody leads".to_owned()),
         },
-        "one" => fit.choose(chance).map(|node| vec![*node]).ok_or_else(|| "no node is up".to_owned()),
-        "minority" => Ok(fit.choose_multiple(chance, minority).copied().collect()),
-        _ => Ok(fit),
+        "one" => candidates.choose(rng).map(|node| vec![*node]).ok_or_else(|| "no node is up".to_owned()),
+        "minority" => Ok(candidates.choose_multiple(rng, minority).copied().collect()),
+        _ => Ok(candidates),
     }
 }
 
 /// `{"nodes": ["n1"], …}`.
-fn told(nodes: &[u64], more: impl IntoIterator<Item = (&'static str, Value)>) -> Value {
+fn details(nodes: &[u64], more: impl IntoIterator<Item = (&'static str, Value)>) -> Value {
     let nodes = nodes.iter().map(|node| Value::Text(format!("n{node}"))).collect();
     let fields = more.into_iter().chain([("nodes", Value::List(nodes))]);
     Value::Map(fields.map(|(name, value)| (name.to_owned(), value)).collect::<BTreeMap<_, _>>())
@@ -400,13 +400,13 @@ fn count(number: u64) -> Value {
 mod tests {
     use super::*;
 
-    fn wish(text: &str) -> Result<Plan> {
-        Plan::of(&serde_json::from_str(text).unwrap())
+    fn parse_plan(text: &str) -> Result<FaultPlan> {
+        FaultPlan::of(&serde_json::from_str(text).unwrap())
     }
 
     #[test]
-    fn what_no_kind_can_do_is_refused_with_the_nearest_name() {
-        let refused = |text| wish(text).err().unwrap().to_string();
+    fn invalid_fault_spec_is_rejected_with_suggestion() {
+        let refused = |text| parse_plan(text).err().unwrap().to_string();
         let unknown = refused(r#"{"fault": "partitoin", "every": "5s", "hold": "1s"}"#);
         assert!(unknown.contains("\"partitoin\"") && unknown.contains("did you mean partition"), "{unknown}");
         let target = refused(r#"{"fault": "kill", "target": "leadr", "every": "5s", "hold": "1s"}"#);
@@ -422,8 +422,8 @@ mod tests {
     }
 
     #[test]
-    fn a_target_is_the_first_of_its_kind_unless_given() {
-        let plan = wish(r#"{"fault": "partition", "every": "5s", "hold": "1s"}"#).unwrap();
+    fn target_defaults_to_first_of_its_kind() {
+        let plan = parse_plan(r#"{"fault": "partition", "every": "5s", "hold": "1s"}"#).unwrap();
         assert_eq!(plan.name(), "partition one");
     }
 }

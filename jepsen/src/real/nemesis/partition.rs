@@ -9,10 +9,10 @@
 //!
 //! **Invariant.** Clients reach every node but an unreachable one: who is on the wrong side must say so by itself.
 
-use super::{Cluster, Nemesis, Outcome, Seen, aim, count, told};
+use super::{Cluster, Nemesis, Observation, Outcome, count, details, pick_targets};
 use crate::{
     history::Value,
-    real::fabric::{Carried, End, Link, Observed},
+    real::fabric::{End, Link, LinkStats, NetworkStats},
 };
 use anyhow::Result;
 use futures::future::BoxFuture;
@@ -24,32 +24,32 @@ use tokio::time::{Instant, sleep};
 const RING_NODES_MIN: usize = 5;
 
 /// How long what was under way when a link was cut may still arrive.
-const UNDER_WAY: Duration = Duration::from_millis(50);
+const IN_FLIGHT_GRACE: Duration = Duration::from_millis(50);
 
 /// Cut links.
 pub struct Partition {
     target: String,
-    chance: SmallRng,
+    rng: SmallRng,
     /// Who is on the smaller side, if there is one.
-    off: Vec<u64>,
+    isolated: Vec<u64>,
     cut: Vec<Link>,
-    before: Observed,
+    before: NetworkStats,
     /// A moment after the cut.
-    after: Observed,
+    after: NetworkStats,
     since: Instant,
     leader: Option<u64>,
 }
 
 impl Partition {
     /// Cuts nothing yet.
-    pub fn new(target: &str, chance: SmallRng) -> Self {
+    pub fn new(target: &str, rng: SmallRng) -> Self {
         Partition {
             target: target.to_owned(),
-            chance,
-            off: Vec::new(),
+            rng,
+            isolated: Vec::new(),
             cut: Vec::new(),
-            before: Observed::default(),
-            after: Observed::default(),
+            before: NetworkStats::default(),
+            after: NetworkStats::default(),
             since: Instant::now(),
             leader: None,
         }
@@ -57,39 +57,40 @@ impl Partition {
 
     fn links(&mut self, cluster: &Cluster) -> Result<Vec<Link>, String> {
         let mut numbers = cluster.numbers();
-        numbers.shuffle(&mut self.chance);
+        numbers.shuffle(&mut self.rng);
         match self.target.as_str() {
             "halves" => {
                 let (few, many) = numbers.split_at((numbers.len() - 1) / 2);
-                self.off = few.to_vec();
+                self.isolated = few.to_vec();
                 Ok(both_ways(few, many))
             }
             "ring" if numbers.len() < RING_NODES_MIN => Err(format!("a ring needs {RING_NODES_MIN} nodes")),
             "ring" => Ok(ring(&numbers)),
             "one-way" => {
                 let (one, others) = numbers.split_at(1);
-                self.off = one.to_vec();
+                self.isolated = one.to_vec();
                 Ok(others.iter().map(|other| Link::between(one[0], *other)).collect())
             }
             "deaf" | "deaf-leader" => {
                 let target = if self.target == "deaf" { "one" } else { "leader" };
-                let off = aim(target, cluster, &mut self.chance)?;
-                numbers.retain(|number| !off.contains(number));
-                let links =
-                    both_ways(&off, &numbers).into_iter().filter(|link| off.iter().any(|node| is_to(link, *node)));
+                let isolated = pick_targets(target, cluster, &mut self.rng)?;
+                numbers.retain(|number| !isolated.contains(number));
+                let links = both_ways(&isolated, &numbers)
+                    .into_iter()
+                    .filter(|link| isolated.iter().any(|node| is_to(link, *node)));
                 let links = links.collect();
-                self.off = off;
+                self.isolated = isolated;
                 Ok(links)
             }
             target => {
                 let is_unreachable = target == "unreachable";
-                let off = aim(if is_unreachable { "leader" } else { target }, cluster, &mut self.chance)?;
-                numbers.retain(|number| !off.contains(number));
-                let mut links = both_ways(&off, &numbers);
+                let isolated = pick_targets(if is_unreachable { "leader" } else { target }, cluster, &mut self.rng)?;
+                numbers.retain(|number| !isolated.contains(number));
+                let mut links = both_ways(&isolated, &numbers);
                 if is_unreachable {
-                    links.extend(off.iter().flat_map(|node| with_clients(*node)));
+                    links.extend(isolated.iter().flat_map(|node| with_clients(*node)));
                 }
-                self.off = off;
+                self.isolated = isolated;
                 Ok(links)
             }
         }
@@ -116,9 +117,9 @@ fn ring(numbers: &[u64]) -> Vec<Link> {
     let mut links = Vec::new();
     for (place, one) in numbers.iter().enumerate() {
         for (other_place, other) in numbers.iter().enumerate() {
-            let apart = place.abs_diff(other_place);
-            let apart = apart.min(numbers.len() - apart);
-            if apart > reach.max(1) {
+            let distance = place.abs_diff(other_place);
+            let distance = distance.min(numbers.len() - distance);
+            if distance > reach.max(1) {
                 links.push(Link::between(*one, *other));
             }
         }
@@ -127,8 +128,8 @@ fn ring(numbers: &[u64]) -> Vec<Link> {
 }
 
 /// What the cut links did meanwhile, together.
-pub(super) fn meanwhile(links: &[Link], before: &Observed, now: &Observed) -> Carried {
-    let mut sum = Carried::default();
+pub(super) fn stats_between(links: &[Link], before: &NetworkStats, now: &NetworkStats) -> LinkStats {
+    let mut sum = LinkStats::default();
     for link in links {
         let (now, before) = (now.get(link).copied().unwrap_or_default(), before.get(link).copied().unwrap_or_default());
         sum.add(&now.since(&before));
@@ -137,14 +138,19 @@ pub(super) fn meanwhile(links: &[Link], before: &Observed, now: &Observed) -> Ca
 }
 
 /// Why nobody can say that these links were cut: something passed although they were, or nothing was to be stopped.
-fn doubt(links: &[Link], before: &Observed, after: &Observed, now: &Observed) -> Option<String> {
-    let passed = |link: &Link| (*link, meanwhile(&[*link], after, now).passed_bytes);
+fn inconclusive_reason(
+    links: &[Link],
+    before: &NetworkStats,
+    after: &NetworkStats,
+    now: &NetworkStats,
+) -> Option<String> {
+    let passed = |link: &Link| (*link, stats_between(&[*link], after, now).passed_bytes);
     if let Some((link, bytes)) = links.iter().map(passed).find(|(_, bytes)| *bytes > 0) {
         return Some(format!("{bytes} bytes passed {link} although it was cut"));
     }
-    let Carried { held_bytes, dropped_bytes, disturbed, resets, .. } = meanwhile(links, before, now);
-    let is_unmet = held_bytes + dropped_bytes + disturbed + resets == 0;
-    is_unmet.then(|| "nobody said anything over the links that were cut".to_owned())
+    let LinkStats { held_bytes, dropped_bytes, disturbed, resets, .. } = stats_between(links, before, now);
+    let is_idle = held_bytes + dropped_bytes + disturbed + resets == 0;
+    is_idle.then(|| "nobody said anything over the links that were cut".to_owned())
 }
 
 impl Nemesis for Partition {
@@ -156,34 +162,34 @@ impl Nemesis for Partition {
                 Err(reason) => return Ok(Outcome::Skipped(reason)),
             };
             self.since = Instant::now();
-            self.before = cluster.fabric.observed();
-            self.cut.iter().for_each(|link| cluster.fabric.cut(*link));
-            sleep(UNDER_WAY).await;
-            self.after = cluster.fabric.observed();
+            self.before = cluster.network.stats();
+            self.cut.iter().for_each(|link| cluster.network.cut(*link));
+            sleep(IN_FLIGHT_GRACE).await;
+            self.after = cluster.network.stats();
             let links = self.cut.iter().map(|link| Value::Text(link.to_string())).collect();
             let leader = self.leader.map(|leader| Value::Text(format!("n{leader}"))).unwrap_or_default();
-            Ok(Outcome::Installed(told(&self.off, [("cut", Value::List(links)), ("leader_before", leader)])))
+            Ok(Outcome::Installed(details(&self.isolated, [("cut", Value::List(links)), ("leader_before", leader)])))
         })
     }
 
-    fn stop<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Seen>> {
+    fn stop<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Observation>> {
         Box::pin(async move {
-            let now = cluster.fabric.observed();
-            let carried = meanwhile(&self.cut, &self.before, &now);
-            let doubt = doubt(&self.cut, &self.before, &self.after, &now);
-            self.cut.iter().for_each(|link| cluster.fabric.mend(*link));
+            let now = cluster.network.stats();
+            let stats = stats_between(&self.cut, &self.before, &now);
+            let inconclusive = inconclusive_reason(&self.cut, &self.before, &self.after, &now);
+            self.cut.iter().for_each(|link| cluster.network.uncut(*link));
             let changes = cluster.observer.changes_since(self.since);
-            let led_anew = changes.iter().find(|change| change.shard == 1 && Some(change.node) != self.leader);
-            let new_leader = led_anew
+            let election = changes.iter().find(|change| change.shard == 1 && Some(change.node) != self.leader);
+            let new_leader = election
                 .map(|change| count(u64::try_from((change.at - self.since).as_millis()).unwrap_or(u64::MAX)))
                 .unwrap_or_default();
             let seen = [
-                ("passed_bytes", count(carried.passed_bytes)),
-                ("held_bytes", count(carried.held_bytes)),
-                ("dropped_bytes", count(carried.dropped_bytes)),
+                ("passed_bytes", count(stats.passed_bytes)),
+                ("held_bytes", count(stats.held_bytes)),
+                ("dropped_bytes", count(stats.dropped_bytes)),
                 ("new_leader_after_ms", new_leader),
             ];
-            Ok(Seen { value: told(&self.off, seen), doubt })
+            Ok(Observation { value: details(&self.isolated, seen), inconclusive })
         })
     }
 }
@@ -193,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn in_a_ring_everybody_keeps_a_majority_and_no_two_the_same() {
+    fn ring_leaves_each_node_a_different_majority() {
         let numbers = [1, 2, 3, 4, 5];
         let cut = ring(&numbers);
         for one in numbers {
@@ -205,21 +211,21 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_that_lets_bytes_pass_or_that_nobody_met_is_in_doubt() {
+    fn leaking_or_idle_partition_is_inconclusive() {
         let link = Link::between(1, 2);
         let seen = |passed_bytes, held_bytes| {
-            let carried = Carried { passed_bytes, held_bytes, ..Carried::default() };
-            Observed::from([
-                (link, carried),
-                (Link::between(2, 1), Carried { passed_bytes: 999, ..Carried::default() }),
+            let stats = LinkStats { passed_bytes, held_bytes, ..LinkStats::default() };
+            NetworkStats::from([
+                (link, stats),
+                (Link::between(2, 1), LinkStats { passed_bytes: 999, ..LinkStats::default() }),
             ])
         };
-        let doubt = |before, after, now| doubt(&[link], &before, &after, &now);
-        assert_eq!(doubt(seen(5, 0), seen(9, 0), seen(9, 20)), None, "what was under way may arrive");
-        let passed = doubt(seen(5, 0), seen(9, 0), seen(12, 20));
+        let inconclusive = |before, after, now| inconclusive_reason(&[link], &before, &after, &now);
+        assert_eq!(inconclusive(seen(5, 0), seen(9, 0), seen(9, 20)), None, "what was under way may arrive");
+        let passed = inconclusive(seen(5, 0), seen(9, 0), seen(12, 20));
         assert_eq!(passed.as_deref(), Some("3 bytes passed n1→n2 although it was cut"));
-        let unmet = doubt(seen(5, 7), seen(9, 7), seen(9, 7));
-        assert_eq!(unmet.as_deref(), Some("nobody said anything over the links that were cut"));
+        let idle = inconclusive(seen(5, 7), seen(9, 7), seen(9, 7));
+        assert_eq!(idle.as_deref(), Some("nobody said anything over the links that were cut"));
     }
 
     #[test]
@@ -230,13 +236,13 @@ mod tests {
     }
 
     #[test]
-    fn who_is_deaf_is_heard() {
+    fn deaf_target_cuts_only_inbound_links() {
         let links: Vec<Link> = both_ways(&[2], &[1, 3]).into_iter().filter(|link| is_to(link, 2)).collect();
         assert_eq!(links, [Link::between(1, 2), Link::between(3, 2)]);
     }
 
     #[test]
-    fn an_unreachable_node_and_clients_lose_each_other() {
+    fn unreachable_target_cuts_client_links_both_ways() {
         assert_eq!(with_clients(2).map(|link| link.to_string()), ["n2→clients", "clients→n2"]);
     }
 }

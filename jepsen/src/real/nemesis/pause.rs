@@ -1,6 +1,6 @@
 //! Pauses: a process stands still and then goes on, believing that no time has passed.
 
-use super::{Cluster, Nemesis, Outcome, Seen, aim, count, told};
+use super::{Cluster, Nemesis, Observation, Outcome, count, details, pick_targets};
 use crate::history::Value;
 use anyhow::Result;
 use futures::future::BoxFuture;
@@ -10,22 +10,22 @@ use tokio::time::Instant;
 /// Paused nodes.
 pub struct Pause {
     target: String,
-    chance: SmallRng,
+    rng: SmallRng,
     paused: Vec<u64>,
     since: Instant,
 }
 
 impl Pause {
     /// Pauses nobody yet.
-    pub fn new(target: &str, chance: SmallRng) -> Self {
-        Pause { target: target.to_owned(), chance, paused: Vec::new(), since: Instant::now() }
+    pub fn new(target: &str, rng: SmallRng) -> Self {
+        Pause { target: target.to_owned(), rng, paused: Vec::new(), since: Instant::now() }
     }
 }
 
 impl Nemesis for Pause {
     fn start<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Outcome>> {
         Box::pin(async move {
-            let nodes = match aim(&self.target, cluster, &mut self.chance) {
+            let nodes = match pick_targets(&self.target, cluster, &mut self.rng) {
                 Ok(nodes) => nodes,
                 Err(reason) => return Ok(Outcome::Skipped(reason)),
             };
@@ -37,24 +37,24 @@ impl Nemesis for Pause {
             }
             Ok(match self.paused.is_empty() {
                 true => Outcome::Skipped("no node is up".to_owned()),
-                false => Outcome::Installed(told(&self.paused, [])),
+                false => Outcome::Installed(details(&self.paused, [])),
             })
         })
     }
 
-    fn stop<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Seen>> {
+    fn stop<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Observation>> {
         Box::pin(async move {
-            let mut went_on = true;
+            let mut resumed = true;
             for number in &self.paused {
-                went_on &= cluster.node(*number).pause(false)?;
+                resumed &= cluster.node(*number).pause(false)?;
             }
             let changes = cluster.observer.changes_since(self.since);
-            let led_anew = changes.iter().find(|change| change.shard == 1 && !self.paused.contains(&change.node));
-            let new_leader = led_anew
+            let election = changes.iter().find(|change| change.shard == 1 && !self.paused.contains(&change.node));
+            let new_leader = election
                 .map(|change| count(u64::try_from((change.at - self.since).as_millis()).unwrap_or(u64::MAX)))
                 .unwrap_or_default();
-            let seen = [("went_on", Value::Bool(went_on)), ("new_leader_after_ms", new_leader)];
-            Ok(told(&self.paused, seen).into())
+            let fields = [("went_on", Value::Bool(resumed)), ("new_leader_after_ms", new_leader)];
+            Ok(details(&self.paused, fields).into())
         })
     }
 }

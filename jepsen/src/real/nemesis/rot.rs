@@ -14,10 +14,10 @@
 //! says which file it was; one that does not say so has no excuse. When it is over every bit that is still there is
 //! flipped back, because a disk that is gone for good is another fault.
 
-use super::{Cluster, Nemesis, Outcome, Seen, aim, count, flip, told};
+use super::{Cluster, Nemesis, Observation, Outcome, count, details, flip, pick_targets};
 use crate::{
     history::Value,
-    real::{node::Readiness, seats::Seat},
+    real::{node::Readiness, seats::FaultLock},
 };
 use anyhow::Result;
 use futures::future::BoxFuture;
@@ -38,18 +38,18 @@ const FILES: usize = 3;
 const BYTES: u64 = 4;
 
 /// How far apart they are at most.
-const REACH: u64 = 64;
+const WINDOW_BYTES: u64 = 64;
 
 /// Files shorter than this hold no rows.
 const FILE_BYTES_MIN: u64 = 256;
 
 /// How long an orderly stop may take.
-const STOP_MAX: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long a node may take to refuse or to serve.
-const ANSWER_MAX: Duration = Duration::from_secs(15);
+const START_TIMEOUT: Duration = Duration::from_secs(15);
 
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What is in the answer of a node that promises nothing more.
 const POISONED: &str = "poisoned";
@@ -58,7 +58,7 @@ const POISONED: &str = "poisoned";
 #[derive(Clone, Debug)]
 struct Flipped {
     file: PathBuf,
-    number: u64,
+    inode: u64,
     at: u64,
     mask: u8,
     /// What it is now.
@@ -66,33 +66,33 @@ struct Flipped {
 }
 
 /// Rot in one node's engine.
-pub struct Rot {
+pub struct CorruptEngine {
     target: String,
-    chance: SmallRng,
+    rng: SmallRng,
     node: u64,
     is_held_down: bool,
     /// How often it had fallen before.
-    falls_before: usize,
+    crashes_before: usize,
     flipped: Vec<Flipped>,
 }
 
-impl Rot {
+impl CorruptEngine {
     /// Flips nothing yet.
-    pub fn new(target: &str, chance: SmallRng) -> Self {
+    pub fn new(target: &str, rng: SmallRng) -> Self {
         let (target, flipped) = (target.to_owned(), Vec::new());
-        Rot { target, chance, node: 0, is_held_down: false, falls_before: 0, flipped }
+        CorruptEngine { target, rng, node: 0, is_held_down: false, crashes_before: 0, flipped }
     }
 
     fn flip(&mut self, files: &[PathBuf]) -> Result<()> {
-        let hit: Vec<PathBuf> = files.choose_multiple(&mut self.chance, FILES).cloned().collect();
+        let hit: Vec<PathBuf> = files.choose_multiple(&mut self.rng, FILES).cloned().collect();
         for file in hit {
             let found = fs::metadata(&file)?;
-            let start = self.chance.random_range(0..found.len() / 4 * 3);
+            let start = self.rng.random_range(0..found.len() / 4 * 3);
             for _ in 0..BYTES {
-                let at = (start + self.chance.random_range(0..REACH)).min(found.len() - 1);
-                let mask = 1 << self.chance.random_range(0..8);
+                let at = (start + self.rng.random_range(0..WINDOW_BYTES)).min(found.len() - 1);
+                let mask = 1 << self.rng.random_range(0..8);
                 flip::flip_at(&file, at, mask)?;
-                self.flipped.push(Flipped { file: file.clone(), number: found.ino(), at, mask, now: byte(&file, at)? });
+                self.flipped.push(Flipped { file: file.clone(), inode: found.ino(), at, mask, now: byte(&file, at)? });
             }
         }
         Ok(())
@@ -102,9 +102,9 @@ impl Rot {
     fn flip_back(&mut self) -> Result<u64> {
         let mut flipped_back = 0;
         for flipped in self.flipped.drain(..).rev() {
-            let Flipped { file, number, at, mask, now } = flipped;
+            let Flipped { file, inode, at, mask, now } = flipped;
             // The engine may have replaced the file, or power loss the byte: what is there now is not what was flipped.
-            let is_same = fs::metadata(&file).is_ok_and(|found| found.ino() == number);
+            let is_same = fs::metadata(&file).is_ok_and(|found| found.ino() == inode);
             if is_same && byte(&file, at).is_ok_and(|found| found == now) {
                 flip::flip_at(&file, at, mask)?;
                 flipped_back += 1;
@@ -114,32 +114,32 @@ impl Rot {
     }
 
     /// What a node makes of it, and what it says.
-    async fn answer(&mut self, cluster: &mut Cluster, patience: Duration) -> Result<(&'static str, String), String> {
+    async fn reaction(&mut self, cluster: &mut Cluster, timeout: Duration) -> Result<(&'static str, String), String> {
         let node = cluster.node(self.node);
-        let until = Instant::now() + patience;
+        let until = Instant::now() + timeout;
         let readiness = loop {
             match node.readiness(Duration::ZERO).await {
                 // One that promises nothing more does not get ready.
                 Readiness::NotReady(why) if !why.contains(POISONED) && Instant::now() < until => {
-                    sleep(LOOK_EVERY).await;
+                    sleep(POLL_INTERVAL).await;
                 }
                 readiness => break readiness,
             }
         };
         match readiness {
-            Readiness::Ready => Ok(("serves", node.said(NOTICED).unwrap_or_default())),
-            Readiness::Ended(_) if node.look().is_err() || node.downfalls().len() == self.falls_before => {
+            Readiness::Ready => Ok(("serves", node.find_log_line(CORRUPTION_LOG).unwrap_or_default())),
+            Readiness::Exited(_) if node.check_exit().is_err() || node.crashes().len() == self.crashes_before => {
                 // Another fault ended it.
                 Ok(("is down", String::new()))
             }
-            Readiness::Ended(words) => {
+            Readiness::Exited(last_line) => {
                 // Started by anybody else, it would refuse again.
                 node.hold_down(true);
                 self.is_held_down = true;
-                if !names_a_file(&words) {
-                    node.accuse(format!("was rotten, ended, and named no file of its engine: {words}"));
+                if !names_a_file(&last_line) {
+                    node.record_violation(format!("was rotten, ended, and named no file of its engine: {last_line}"));
                 }
-                Ok(("refused", words))
+                Ok(("refused", last_line))
             }
             Readiness::NotReady(why) if why.contains(POISONED) => {
                 let line = why.lines().find(|line| line.contains(POISONED)).unwrap_or_default();
@@ -151,10 +151,10 @@ impl Rot {
 }
 
 /// What a node writes into its log when it has read what is not what was written.
-const NOTICED: &str = "corruption in engine";
+const CORRUPTION_LOG: &str = "corruption in engine";
 
-fn names_a_file(words: &str) -> bool {
-    words.contains(".sst")
+fn names_a_file(last_line: &str) -> bool {
+    last_line.contains(".sst")
 }
 
 fn byte(file: &Path, at: u64) -> io::Result<u8> {
@@ -164,7 +164,7 @@ fn byte(file: &Path, at: u64) -> io::Result<u8> {
 }
 
 /// The engine's sorted files, in the order of their names.
-fn sorted_files(data: &Path) -> Result<Vec<PathBuf>> {
+fn sst_files(data: &Path) -> Result<Vec<PathBuf>> {
     let mut found = flip::files(&data.join("engine"))?;
     found.retain(|file| file.extension().is_some_and(|kind| kind == "sst"));
     found.retain(|file| fs::metadata(file).is_ok_and(|found| found.len() >= FILE_BYTES_MIN));
@@ -172,71 +172,74 @@ fn sorted_files(data: &Path) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-impl Nemesis for Rot {
+impl Nemesis for CorruptEngine {
     fn start<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Outcome>> {
         Box::pin(async move {
-            let hit = match aim(&self.target, cluster, &mut self.chance) {
+            let hit = match pick_targets(&self.target, cluster, &mut self.rng) {
                 Ok(nodes) => nodes[0],
                 Err(reason) => return Ok(Outcome::Skipped(reason)),
             };
-            if let Err(reason) = cluster.take(&[hit], Seat::Engine) {
+            if let Err(reason) = cluster.lock_fault(&[hit], FaultLock::Engine) {
                 return Ok(Outcome::Skipped(reason));
             }
             self.node = hit;
             let data = cluster.node(hit).data();
-            let is_flushed = sorted_files(&data)?.is_empty();
-            match is_flushed {
-                true => cluster.node(hit).stop_in_order(STOP_MAX).await?,
+            let needs_flush = sst_files(&data)?.is_empty();
+            match needs_flush {
+                true => cluster.node(hit).stop_gracefully(STOP_TIMEOUT).await?,
                 false => cluster.node(hit).kill()?,
             };
-            let files = sorted_files(&data)?;
+            let files = sst_files(&data)?;
             if files.is_empty() {
-                cluster.node(hit).release(Seat::Engine);
+                cluster.node(hit).unlock_fault(FaultLock::Engine);
                 cluster.launch(hit)?;
                 self.node = 0;
                 return Ok(Outcome::Skipped(format!("n{hit} has no sorted file, nor after an orderly stop")));
             }
             self.flip(&files)?;
-            self.falls_before = cluster.node(hit).downfalls().len();
+            self.crashes_before = cluster.node(hit).crashes().len();
             cluster.launch(hit)?;
-            let (word, said) = match self.answer(cluster, ANSWER_MAX).await {
-                Ok(answer) => answer,
-                Err(doubt) => return Ok(Outcome::Indeterminate(doubt)),
+            let (effect, message) = match self.reaction(cluster, START_TIMEOUT).await {
+                Ok(reaction) => reaction,
+                Err(why) => return Ok(Outcome::Indeterminate(why)),
             };
-            let seen = [
+            let fields = [
                 ("bytes", count(self.flipped.len() as u64)),
                 ("of_files", count(files.len() as u64)),
-                ("stopped_in_order", Value::Bool(is_flushed)),
-                ("effect", Value::from(word)),
-                ("said", Value::Text(said)),
+                ("stopped_in_order", Value::Bool(needs_flush)),
+                ("effect", Value::from(effect)),
+                ("said", Value::Text(message)),
             ];
-            Ok(Outcome::Installed(told(&[hit], seen)))
+            Ok(Outcome::Installed(details(&[hit], fields)))
         })
     }
 
-    fn stop<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Seen>> {
+    fn stop<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Observation>> {
         Box::pin(async move {
             if self.node == 0 {
-                return Ok(told(&[], []).into());
+                return Ok(details(&[], []).into());
             }
             // It may have come across it meanwhile.
             let is_refused = self.is_held_down;
-            let (word, said) = match self.answer(cluster, Duration::ZERO).await {
-                Ok((_, said)) if is_refused => ("refused", said),
-                Ok(answer) => answer,
-                Err(doubt) => ("neither refuses nor serves", doubt),
+            let (effect, message) = match self.reaction(cluster, Duration::ZERO).await {
+                Ok((_, message)) if is_refused => ("refused", message),
+                Ok(reaction) => reaction,
+                Err(why) => ("neither refuses nor serves", why),
             };
             let node = cluster.node(self.node);
             node.kill()?;
             let flipped_back = self.flip_back()?;
-            node.release(Seat::Engine);
+            node.unlock_fault(FaultLock::Engine);
             // Whom another fault holds down, that one starts.
             if self.is_held_down || !node.is_held_down() {
                 cluster.bring_back(&[self.node])?;
             }
-            let seen =
-                [("effect", Value::from(word)), ("said", Value::Text(said)), ("flipped_back", count(flipped_back))];
-            Ok(told(&[self.node], seen).into())
+            let fields = [
+                ("effect", Value::from(effect)),
+                ("said", Value::Text(message)),
+                ("flipped_back", count(flipped_back)),
+            ];
+            Ok(details(&[self.node], fields).into())
         })
     }
 }
@@ -247,7 +250,7 @@ mod tests {
     use rand::SeedableRng as _;
 
     #[test]
-    fn what_is_flipped_is_flipped_back_unless_it_was_replaced() {
+    fn flips_are_undone_unless_file_was_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let database = directory.path().join("engine/db");
         fs::create_dir_all(&database).unwrap();
@@ -258,26 +261,26 @@ mod tests {
         }
         fs::write(&short, b"no rows").unwrap();
         fs::write(database.join("MANIFEST-000004"), &rows).unwrap();
-        let files = sorted_files(directory.path()).unwrap();
+        let files = sst_files(directory.path()).unwrap();
         assert_eq!(files, [kept.clone(), replaced.clone()]);
-        let mut rot = Rot::new("one", SmallRng::seed_from_u64(5));
-        rot.flip(&files).unwrap();
+        let mut nemesis = CorruptEngine::new("one", SmallRng::seed_from_u64(5));
+        nemesis.flip(&files).unwrap();
         for file in &files {
             let found = fs::read(file).unwrap();
             let differing: Vec<usize> = (0..rows.len()).filter(|at| found[*at] != rows[*at]).collect();
             assert!((1..=BYTES as usize).contains(&differing.len()), "{differing:?}");
-            assert!(differing.iter().all(|at| *at < 3_000 + REACH as usize), "{differing:?}");
+            assert!(differing.iter().all(|at| *at < 3_000 + WINDOW_BYTES as usize), "{differing:?}");
         }
         let new = replaced.with_extension("new");
         fs::write(&new, b"of another file").unwrap();
         fs::rename(&new, &replaced).unwrap();
-        assert_eq!(rot.flip_back().unwrap(), BYTES);
+        assert_eq!(nemesis.flip_back().unwrap(), BYTES);
         assert_eq!(fs::read(&kept).unwrap(), rows);
         assert_eq!(fs::read(&replaced).unwrap(), b"of another file");
     }
 
     #[test]
-    fn a_refusal_names_a_file() {
+    fn refusal_must_name_an_sst_file() {
         let named =
             "kvd: corruption in engine at byte 0: open: Bad table magic number in /n1/data/engine/db/000012.sst";
         assert!(names_a_file(named));

@@ -1,8 +1,8 @@
 //! A rolling upgrade to the `kvd` beside this program, a rollback, the upgrade again, and `finalize`.
 
-use super::{Cluster, Nemesis, Outcome, Seen, count, told};
+use super::{Cluster, Nemesis, Observation, Outcome, count, details};
 use crate::real::{
-    cluster::{PATIENCE, find_kvd},
+    cluster::{NODE_TIMEOUT, find_kvd},
     node::Readiness,
     people,
 };
@@ -25,37 +25,38 @@ impl Nemesis for Upgrade {
             if nodes.iter().any(|number| cluster.node(*number).program.is_some()) {
                 return Ok(Outcome::Skipped("the cluster is upgraded already".to_owned()));
             }
-            let status =
-                people::ask(cluster, PATIENCE, async |mut admin| admin.upgrade_status(UpgradeStatusRequest {}).await);
+            let status = people::call(cluster, NODE_TIMEOUT, async |mut admin| {
+                admin.upgrade_status(UpgradeStatusRequest {}).await
+            });
             let before = status.await.map_err(|why| anyhow!(why))?.behaviour;
             for program in [Some(new.as_path()), None, Some(new.as_path())] {
                 for number in &nodes {
                     restart(cluster, *number, program).await?;
                 }
             }
-            let finalized = people::ask(cluster, PATIENCE, async |mut admin| {
+            let finalized = people::call(cluster, NODE_TIMEOUT, async |mut admin| {
                 admin.finalize_upgrade(FinalizeUpgradeRequest {}).await
             });
             let after = finalized.await.map_err(|why| anyhow!("finalize is refused: {why}"))?.behaviour;
             let versions = [("feature_version_before", count(before.into())), ("feature_version", count(after.into()))];
-            Ok(Outcome::Installed(told(&nodes, versions)))
+            Ok(Outcome::Installed(details(&nodes, versions)))
         })
     }
 
-    fn stop<'a>(&'a mut self, _cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Seen>> {
-        Box::pin(async { Ok(told(&[], []).into()) })
+    fn stop<'a>(&'a mut self, _cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Observation>> {
+        Box::pin(async { Ok(details(&[], []).into()) })
     }
 }
 
 /// Stops a node in order and starts it on `program`; `None` = the one that the cluster was founded with.
 async fn restart(cluster: &mut Cluster, number: u64, program: Option<&Path>) -> Result<()> {
     let node = cluster.node(number);
-    if !node.stop_in_order(PATIENCE).await? {
-        node.accuse("it did not stop when it was asked to".to_owned());
+    if !node.stop_gracefully(NODE_TIMEOUT).await? {
+        node.record_violation("it did not stop when it was asked to".to_owned());
     }
     node.program = program.map(Path::to_owned);
     cluster.launch(number)?;
-    if let Readiness::NotReady(why) | Readiness::Ended(why) = cluster.node(number).readiness(PATIENCE).await {
+    if let Readiness::NotReady(why) | Readiness::Exited(why) = cluster.node(number).readiness(NODE_TIMEOUT).await {
         bail!("n{number} does not come back on the {} program: {why}", if program.is_some() { "new" } else { "old" });
     }
     sleep(MIXED_FOR).await;

@@ -1,10 +1,12 @@
 //! Bad weather on the links between nodes: delay, jitter, loss, duplicates, reordering, a bandwidth limit.
 
-use super::{Cluster, Nemesis, Outcome, Seen, Wish, aim, count, partition::meanwhile, told};
+use super::{
+    Cluster, Nemesis, NemesisSpec, Observation, Outcome, count, details, partition::stats_between, pick_targets,
+};
 use crate::{
     history::Value,
     real::{
-        fabric::{Carried, Link, Observed, Weather},
+        fabric::{Link, LinkFaults, LinkStats, NetworkStats},
         units,
     },
 };
@@ -14,17 +16,17 @@ use rand::rngs::SmallRng;
 use std::time::Duration;
 
 /// Weather on some links.
-pub struct BadWeather {
+pub struct DegradeLinks {
     target: String,
-    chance: SmallRng,
-    weather: Weather,
+    rng: SmallRng,
+    faults: LinkFaults,
     links: Vec<Link>,
-    before: Observed,
+    before: NetworkStats,
 }
 
-impl BadWeather {
+impl DegradeLinks {
     /// Changes nothing yet. Refuses weather that is none.
-    pub fn new(wish: &Wish, target: &str, chance: SmallRng) -> Result<Self> {
+    pub fn new(spec: &NemesisSpec, target: &str, rng: SmallRng) -> Result<Self> {
         let read = |field: &Option<String>, name: &str| match field {
             None => Ok(Duration::ZERO),
             Some(text) => units::duration(text).with_context(|| format!("faults: weather: {name}")),
@@ -33,84 +35,81 @@ impl BadWeather {
             percent if (0.0..=100.0).contains(&percent) => Ok(percent),
             percent => bail!("faults: weather: {name} is {percent}: write 0 to 100"),
         };
-        let weather = Weather {
-            delay: read(&wish.delay, "delay")?,
-            jitter: read(&wish.jitter, "jitter")?,
-            loss_percent: share(wish.loss_percent, "loss_percent")?,
-            duplicate_percent: share(wish.duplicate_percent, "duplicate_percent")?,
-            reorder_percent: share(wish.reorder_percent, "reorder_percent")?,
-            bandwidth_mbit: match wish.bandwidth_mbit {
+        let faults = LinkFaults {
+            delay: read(&spec.delay, "delay")?,
+            jitter: read(&spec.jitter, "jitter")?,
+            loss_percent: share(spec.loss_percent, "loss_percent")?,
+            duplicate_percent: share(spec.duplicate_percent, "duplicate_percent")?,
+            reorder_percent: share(spec.reorder_percent, "reorder_percent")?,
+            bandwidth_mbit: match spec.bandwidth_mbit {
                 Some(mbit) if !(0.01..=100_000.0).contains(&mbit) => {
                     bail!("faults: weather: bandwidth_mbit is {mbit}: write 0.01 to 100000")
                 }
                 mbit => mbit.unwrap_or_default(),
             },
         };
-        if weather == Weather::default() {
+        if faults == LinkFaults::default() {
             bail!("faults: weather without delay, jitter, bandwidth_mbit or any percent does nothing");
         }
-        let (links, before) = (Vec::new(), Observed::default());
-        Ok(BadWeather { target: target.to_owned(), chance, weather, links, before })
+        let (links, before) = (Vec::new(), NetworkStats::default());
+        Ok(DegradeLinks { target: target.to_owned(), rng, faults, links, before })
     }
 }
 
 /// Whether nothing that was said meanwhile was disturbed in any way.
-fn is_unmet(carried: &Carried) -> bool {
-    let Carried { disturbed, dropped_bytes, resets, duplicated, overtaken, .. } = carried;
+fn had_no_effect(stats: &LinkStats) -> bool {
+    let LinkStats { disturbed, dropped_bytes, resets, duplicated, overtaken, .. } = stats;
     [disturbed, dropped_bytes, resets, duplicated, overtaken].iter().all(|seen| **seen == 0)
 }
 
 /// `40 ms + 60 ms, 5 % lost`.
-fn words(weather: &Weather) -> String {
-    let mut words = format!("{} ms + {} ms", weather.delay.as_millis(), weather.jitter.as_millis());
-    let shares = [
-        (weather.loss_percent, "lost"),
-        (weather.duplicate_percent, "doubled"),
-        (weather.reorder_percent, "held back"),
-    ];
+fn describe(faults: &LinkFaults) -> String {
+    let mut text = format!("{} ms + {} ms", faults.delay.as_millis(), faults.jitter.as_millis());
+    let shares =
+        [(faults.loss_percent, "lost"), (faults.duplicate_percent, "doubled"), (faults.reorder_percent, "held back")];
     for (percent, what) in shares.iter().filter(|(percent, _)| *percent > 0.0) {
-        words.push_str(&format!(", {percent} % {what}"));
+        text.push_str(&format!(", {percent} % {what}"));
     }
-    if weather.bandwidth_mbit > 0.0 {
-        words.push_str(&format!(", {} Mbit/s", weather.bandwidth_mbit));
+    if faults.bandwidth_mbit > 0.0 {
+        text.push_str(&format!(", {} Mbit/s", faults.bandwidth_mbit));
     }
-    words
+    text
 }
 
-impl Nemesis for BadWeather {
+impl Nemesis for DegradeLinks {
     fn start<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Outcome>> {
         Box::pin(async move {
-            if let Some(reason) = cluster.fabric.cannot(&self.weather) {
+            if let Some(reason) = cluster.network.unsupported_reason(&self.faults) {
                 return Ok(Outcome::Skipped(reason));
             }
-            let under = match aim(&self.target, cluster, &mut self.chance) {
+            let targets = match pick_targets(&self.target, cluster, &mut self.rng) {
                 Ok(nodes) => nodes,
                 Err(reason) => return Ok(Outcome::Skipped(reason)),
             };
             let numbers = cluster.numbers();
             let pairs = numbers.iter().flat_map(|one| numbers.iter().map(|other| (*one, *other)));
-            let hit = pairs.filter(|(one, other)| one != other && (under.contains(one) || under.contains(other)));
+            let hit = pairs.filter(|(one, other)| one != other && (targets.contains(one) || targets.contains(other)));
             self.links = hit.map(|(one, other)| Link::between(one, other)).collect();
-            self.before = cluster.fabric.observed();
-            self.links.iter().for_each(|link| cluster.fabric.degrade(*link, self.weather));
-            let weather = words(&self.weather);
-            Ok(Outcome::Installed(told(&under, [("weather", Value::Text(weather))])))
+            self.before = cluster.network.stats();
+            self.links.iter().for_each(|link| cluster.network.degrade(*link, self.faults));
+            let faults = describe(&self.faults);
+            Ok(Outcome::Installed(details(&targets, [("weather", Value::Text(faults))])))
         })
     }
 
-    fn stop<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Seen>> {
+    fn stop<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Observation>> {
         Box::pin(async move {
-            let carried = meanwhile(&self.links, &self.before, &cluster.fabric.observed());
-            self.links.iter().for_each(|link| cluster.fabric.degrade(*link, Weather::default()));
+            let stats = stats_between(&self.links, &self.before, &cluster.network.stats());
+            self.links.iter().for_each(|link| cluster.network.degrade(*link, LinkFaults::default()));
             let seen = [
-                ("disturbed", count(carried.disturbed)),
-                ("resets", count(carried.resets)),
-                ("dropped_bytes", count(carried.dropped_bytes)),
-                ("duplicated", count(carried.duplicated)),
-                ("overtaken", count(carried.overtaken)),
+                ("disturbed", count(stats.disturbed)),
+                ("resets", count(stats.resets)),
+                ("dropped_bytes", count(stats.dropped_bytes)),
+                ("duplicated", count(stats.duplicated)),
+                ("overtaken", count(stats.overtaken)),
             ];
-            let doubt = is_unmet(&carried).then(|| "no message met this weather".to_owned());
-            Ok(Seen { value: told(&[], seen), doubt })
+            let inconclusive = had_no_effect(&stats).then(|| "no message met this weather".to_owned());
+            Ok(Observation { value: details(&[], seen), inconclusive })
         })
     }
 }
@@ -121,19 +120,19 @@ mod tests {
     use rand::SeedableRng as _;
 
     #[test]
-    fn weather_that_nobody_met_is_no_weather() {
-        assert!(is_unmet(&Carried { passed_bytes: 5_000, ..Carried::default() }));
-        assert!(!is_unmet(&Carried { disturbed: 1, ..Carried::default() }));
+    fn fault_without_affected_traffic_has_no_effect() {
+        assert!(had_no_effect(&LinkStats { passed_bytes: 5_000, ..LinkStats::default() }));
+        assert!(!had_no_effect(&LinkStats { disturbed: 1, ..LinkStats::default() }));
     }
 
     #[test]
-    fn weather_is_read_checked_and_told() {
+    fn parameters_are_parsed_validated_and_described() {
         let read = |field: &str| {
-            let wish = format!(r#"{{"fault": "weather", "every": "5s", "hold": "1s", {field}}}"#);
-            BadWeather::new(&serde_json::from_str(&wish).unwrap(), "all", SmallRng::seed_from_u64(1))
+            let spec = format!(r#"{{"fault": "weather", "every": "5s", "hold": "1s", {field}}}"#);
+            DegradeLinks::new(&serde_json::from_str(&spec).unwrap(), "all", SmallRng::seed_from_u64(1))
         };
-        let weather = read(r#""delay": "40ms", "duplicate_percent": 5"#).unwrap().weather;
-        assert_eq!(words(&weather), "40 ms + 0 ms, 5 % doubled");
+        let faults = read(r#""delay": "40ms", "duplicate_percent": 5"#).unwrap().faults;
+        assert_eq!(describe(&faults), "40 ms + 0 ms, 5 % doubled");
         for field in ["loss_percent", "duplicate_percent", "reorder_percent"] {
             let refused = read(&format!(r#""{field}": 101"#)).err().unwrap().to_string();
             assert!(refused.contains(field) && refused.contains("0 to 100"), "{refused}");

@@ -21,22 +21,22 @@ pub const SECTOR_BYTES: u64 = 512;
 
 /// How much survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Survives {
+pub enum Survival {
     /// Nothing that was not synced.
     Nothing,
     /// Any subset.
     Anything,
     /// What came first; of one write, any of its sectors.
-    First,
+    Prefix,
 }
 
-impl Survives {
+impl Survival {
     /// Any of them.
-    pub fn draw(chance: &mut SmallRng) -> Self {
-        match chance.random_range(0..3) {
-            0 => Survives::Nothing,
-            1 => Survives::Anything,
-            _ => Survives::First,
+    pub fn draw(rng: &mut SmallRng) -> Self {
+        match rng.random_range(0..3) {
+            0 => Survival::Nothing,
+            1 => Survival::Anything,
+            _ => Survival::Prefix,
         }
     }
 }
@@ -89,10 +89,10 @@ impl Change {
 ///
 /// This is the worst a system may do that reports a failure once, to one of two callers with the same open file. One
 /// with an open file of its own hears of it too, and does not succeed.
-struct Syncs(BTreeMap<(Inode, u64), Flight>);
+struct Syncs(BTreeMap<(Inode, u64), SyncSpan>);
 
 /// One sync that ended.
-struct Flight {
+struct SyncSpan {
     begun: usize,
     ended: usize,
     is_ok: bool,
@@ -104,14 +104,14 @@ enum Outcome {
     /// Everything before this place is on disk.
     Covered(usize),
     /// So are lengths before this place, which no failed sync takes away; of content nobody knows.
-    Doubted(usize),
+    LengthsOnly(usize),
     /// What was dirty passes for clean.
     Failed,
 }
 
 impl Syncs {
     fn of(records: &[Record]) -> Self {
-        let (mut begun, mut flights) = (BTreeMap::new(), BTreeMap::new());
+        let (mut begun, mut spans) = (BTreeMap::new(), BTreeMap::new());
         for (at, record) in records.iter().enumerate() {
             match record {
                 Record::SyncBegun { file, number } => {
@@ -119,55 +119,55 @@ impl Syncs {
                 }
                 Record::SyncEnded { file, number, is_ok } => {
                     if let Some(begun) = begun.remove(&(*file, *number)) {
-                        flights.insert((*file, *number), Flight { begun, ended: at, is_ok: *is_ok });
+                        spans.insert((*file, *number), SyncSpan { begun, ended: at, is_ok: *is_ok });
                     }
                 }
                 _ => {}
             }
         }
-        Syncs(flights)
+        Syncs(spans)
     }
 
     fn outcome(&self, file: Inode, number: u64) -> Option<Outcome> {
-        let flight = self.0.get(&(file, number))?;
+        let span = self.0.get(&(file, number))?;
         let mut of_file = self.0.range((file, 0)..=(file, u64::MAX)).map(|(_, other)| other);
-        let is_doubted = of_file.any(|other| !other.is_ok && (other.begun..other.ended).contains(&flight.ended));
-        Some(match (flight.is_ok, is_doubted) {
+        let overlaps_failure = of_file.any(|other| !other.is_ok && (other.begun..other.ended).contains(&span.ended));
+        Some(match (span.is_ok, overlaps_failure) {
             (false, _) => Outcome::Failed,
-            (true, true) => Outcome::Doubted(flight.begun),
-            (true, false) => Outcome::Covered(flight.begun),
+            (true, true) => Outcome::LengthsOnly(span.begun),
+            (true, false) => Outcome::Covered(span.begun),
         })
     }
 }
 
 /// What of one file may be lost.
 #[derive(Clone, Debug, Default)]
-pub struct Story {
+pub struct UnsyncedChanges {
     changes: Vec<Change>,
 }
 
 /// What was done, by file.
-pub fn stories(records: &[Record]) -> BTreeMap<Inode, Story> {
-    let mut stories: BTreeMap<Inode, Story> = BTreeMap::new();
+pub fn unsynced_changes(records: &[Record]) -> BTreeMap<Inode, UnsyncedChanges> {
+    let mut by_file: BTreeMap<Inode, UnsyncedChanges> = BTreeMap::new();
     let syncs = Syncs::of(records);
     for (at, record) in records.iter().enumerate() {
         match record {
             Record::Write { file, offset, bytes, old_length, before } => {
                 let new_length = (*old_length).max(offset + bytes);
                 let range = (*offset, *bytes);
-                stories.entry(*file).or_default().push(at, range, (*old_length, new_length), before);
+                by_file.entry(*file).or_default().push(at, range, (*old_length, new_length), before);
             }
             Record::Length { file, old_length, new_length, before } => {
                 let (least, most) = ((*old_length).min(*new_length), (*old_length).max(*new_length));
-                stories.entry(*file).or_default().push(at, (least, most - least), (*old_length, *new_length), before);
+                by_file.entry(*file).or_default().push(at, (least, most - least), (*old_length, *new_length), before);
             }
             Record::SyncEnded { file, number, .. } => {
-                if let (Some(outcome), Some(story)) = (syncs.outcome(*file, *number), stories.get_mut(file)) {
-                    story.synced(outcome);
+                if let (Some(outcome), Some(changes_of_file)) = (syncs.outcome(*file, *number), by_file.get_mut(file)) {
+                    changes_of_file.synced(outcome);
                 }
             }
             Record::Born { file } => {
-                stories.remove(file);
+                by_file.remove(file);
             }
             Record::SyncBegun { .. }
             | Record::Created { .. }
@@ -176,13 +176,13 @@ pub fn stories(records: &[Record]) -> BTreeMap<Inode, Story> {
             | Record::Linked { .. } => {}
         }
     }
-    stories.retain(|_, story| !story.changes.is_empty());
-    stories
+    by_file.retain(|_, changes_of_file| !changes_of_file.changes.is_empty());
+    by_file
 }
 
 /// What is left of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Left {
+pub struct FileAfterLoss {
     /// Its length.
     pub length: u64,
     /// Sectors that are not as they were, by number.
@@ -191,7 +191,7 @@ pub struct Left {
     pub unsynced_sectors: u64,
 }
 
-impl Story {
+impl UnsyncedChanges {
     fn push(&mut self, at: usize, (offset, bytes): (u64, u64), (old_length, new_length): (u64, u64), before: &[u8]) {
         let before = before.to_vec();
         self.changes.push(Change {
@@ -208,17 +208,17 @@ impl Story {
 
     /// A sync ended.
     fn synced(&mut self, outcome: Outcome) {
-        let (from, is_doubted) = match outcome {
+        let (from, overlaps_failure) = match outcome {
             Outcome::Failed => {
                 // Whatever is known by now was written before this end.
                 self.changes.iter_mut().for_each(|change| change.abandoned = Some(change.sectors()));
                 return;
             }
-            Outcome::Doubted(from) => (from, true),
+            Outcome::LengthsOnly(from) => (from, true),
             Outcome::Covered(from) => (from, false),
         };
         self.changes.iter_mut().filter(|change| change.at < from).for_each(|change| change.has_length = false);
-        if is_doubted {
+        if overlaps_failure {
             return;
         }
         let covered: Vec<(usize, BTreeSet<u64>)> = self
@@ -239,15 +239,15 @@ impl Story {
     }
 
     /// Decides what is left of a file that now holds `now`.
-    pub fn lose(&self, now: &[u8], survives: Survives, chance: &mut SmallRng) -> Left {
-        let torn = chance.random_range(0..=self.changes.len());
+    pub fn lose(&self, now: &[u8], survives: Survival, rng: &mut SmallRng) -> FileAfterLoss {
+        let torn = rng.random_range(0..=self.changes.len());
         // How many of the newest fall back: those after the torn one, and it too, or not.
         let mut first_lost = |numbers: &[usize]| {
-            let keeps_torn: bool = chance.random();
+            let keeps_torn: bool = rng.random();
             match survives {
-                Survives::Nothing => numbers.len(),
-                Survives::Anything => chance.random_range(0..=numbers.len()),
-                Survives::First => {
+                Survival::Nothing => numbers.len(),
+                Survival::Anything => rng.random_range(0..=numbers.len()),
+                Survival::Prefix => {
                     numbers.iter().filter(|number| **number > torn || (**number == torn && !keeps_torn)).count()
                 }
             }
@@ -259,8 +259,8 @@ impl Story {
         for (sector, versions) in &versions {
             let numbers = numbers(versions);
             // What was cut off has its old blocks as long as the cut is not on disk, and new ones afterwards.
-            let cuts = numbers.iter().enumerate().filter(|(_, number)| self.changes[**number].is_cut());
-            let (lost, kept): (Vec<_>, Vec<_>) = cuts.partition(|(_, number)| **number >= lost_from);
+            let truncations = numbers.iter().enumerate().filter(|(_, number)| self.changes[**number].is_truncation());
+            let (lost, kept): (Vec<_>, Vec<_>) = truncations.partition(|(_, number)| **number >= lost_from);
             let least = lost.last().map_or(0, |(place, _)| place + 1);
             let most = kept.first().map_or(numbers.len(), |(place, _)| *place);
             let chosen = first_lost(&numbers).clamp(least, most.max(least));
@@ -268,7 +268,7 @@ impl Story {
                 sectors.insert(*sector, versions[chosen].1.clone());
             }
         }
-        Left { length, sectors, unsynced_sectors: versions.len() as u64 }
+        FileAfterLoss { length, sectors, unsynced_sectors: versions.len() as u64 }
     }
 
     /// The length now, then before each change, the newest first.
@@ -302,7 +302,7 @@ impl Story {
 }
 
 impl Change {
-    fn is_cut(&self) -> bool {
+    fn is_truncation(&self) -> bool {
         self.new_length < self.old_length
     }
 
@@ -331,23 +331,23 @@ mod tests {
         [Record::SyncBegun { file: 1, number }, Record::SyncEnded { file: 1, number, is_ok }]
     }
 
-    fn lost(records: &[Record], now: &[u8]) -> Left {
-        let mut chance = SmallRng::seed_from_u64(1);
-        stories(records)[&1].lose(now, Survives::Nothing, &mut chance)
+    fn lost(records: &[Record], now: &[u8]) -> FileAfterLoss {
+        let mut rng = SmallRng::seed_from_u64(1);
+        unsynced_changes(records)[&1].lose(now, Survival::Nothing, &mut rng)
     }
 
     #[test]
-    fn what_was_written_after_a_sync_began_is_not_covered_by_it() {
+    fn write_after_sync_start_is_not_covered() {
         let first = write(0, 512, 0, &[]);
         let second = write(512, 512, 512, &[]);
         let [begun, ended] = sync(7, true);
         let left = lost(&[first.clone(), begun.clone(), second, ended.clone()], &[7; 1024]);
         assert_eq!((left.length, left.sectors), (512, BTreeMap::from([(1, vec![0; 512])])));
-        assert!(stories(&[first, begun, ended]).is_empty());
+        assert!(unsynced_changes(&[first, begun, ended]).is_empty());
     }
 
     #[test]
-    fn what_a_failed_sync_should_have_covered_is_not_covered_by_the_next() {
+    fn later_sync_does_not_cover_pages_of_a_failed_sync() {
         let mut records = vec![write(0, 512, 1024, &[1; 512])];
         records.extend(sync(1, false));
         records.push(write(512, 512, 1024, &[2; 512]));
@@ -357,37 +357,37 @@ mod tests {
         // Written again, it is dirty again.
         records.push(write(0, 10, 1024, &[9; 10]));
         records.extend(sync(3, true));
-        assert!(stories(&records).is_empty());
+        assert!(unsynced_changes(&records).is_empty());
     }
 
     #[test]
-    fn of_two_syncs_that_overlap_the_failed_one_may_have_taken_what_the_other_promised() {
+    fn sync_overlapping_a_failed_sync_covers_nothing() {
         let first = || write(0, 512, 1024, &[1; 512]);
         let [begun, ended] = sync(1, true);
-        let [vain_begun, vain_ended] = sync(2, false);
+        let [failed_begun, failed_ended] = sync(2, false);
         let later = || write(512, 512, 1024, &[2; 512]);
-        let taken = Left { length: 1024, sectors: BTreeMap::from([(0, vec![1; 512])]), unsynced_sectors: 1 };
+        let taken = FileAfterLoss { length: 1024, sectors: BTreeMap::from([(0, vec![1; 512])]), unsynced_sectors: 1 };
         // Whichever begins or ends first.
         for order in [
-            [&begun, &vain_begun, &vain_ended, &ended],
-            [&begun, &vain_begun, &ended, &vain_ended],
-            [&vain_begun, &begun, &vain_ended, &ended],
-            [&vain_begun, &begun, &ended, &vain_ended],
+            [&begun, &failed_begun, &failed_ended, &ended],
+            [&begun, &failed_begun, &ended, &failed_ended],
+            [&failed_begun, &begun, &failed_ended, &ended],
+            [&failed_begun, &begun, &ended, &failed_ended],
         ] {
             let records: Vec<Record> = std::iter::once(first()).chain(order.into_iter().cloned()).collect();
             assert_eq!(lost(&records, &[9; 1024]), taken, "{order:?}");
         }
         // The good one ended before the other began.
-        let [apart, vain] = [[begun.clone(), ended.clone()], [vain_begun.clone(), vain_ended.clone()]];
-        let records: Vec<Record> = std::iter::once(first()).chain(apart).chain(vain).collect();
-        assert!(stories(&records).is_empty());
+        let [succeeded, failed] = [[begun.clone(), ended.clone()], [failed_begun.clone(), failed_ended.clone()]];
+        let records: Vec<Record> = std::iter::once(first()).chain(succeeded).chain(failed).collect();
+        assert!(unsynced_changes(&records).is_empty());
         // Written while the failing one was under way: it may have been taken with the rest.
-        let records = [vain_begun, first(), vain_ended, later(), begun, ended];
+        let records = [failed_begun, first(), failed_ended, later(), begun, ended];
         assert_eq!(lost(&records, &[9; 1024]), taken);
     }
 
     #[test]
-    fn a_cut_file_gets_its_end_back() {
+    fn lost_truncation_restores_the_tail() {
         let cut = Record::Length { file: 1, old_length: 700, new_length: 100, before: vec![5; 600] };
         let left = lost(&[cut], &[4; 100]);
         assert_eq!(left.length, 700);

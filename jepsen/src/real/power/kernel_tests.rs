@@ -31,7 +31,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// A sync under way.
 #[derive(Clone, Copy)]
-struct UnderWay {
+struct RunningSync {
     number: u64,
     begun: usize,
     is_ok: bool,
@@ -44,8 +44,8 @@ struct Kernel {
     cache: [u8; SECTORS as usize],
     disk: [u8; SECTORS as usize],
     is_dirty: [bool; SECTORS as usize],
-    syncs: [Option<UnderWay>; SYNCS],
-    ended: Vec<(UnderWay, usize)>,
+    syncs: [Option<RunningSync>; SYNCS],
+    ended: Vec<(RunningSync, usize)>,
     /// Where each sector was written.
     writes: [Vec<usize>; SECTORS as usize],
     number: u64,
@@ -72,7 +72,7 @@ impl Kernel {
             Step::Sync(place, is_ok) => match self.syncs[place].take() {
                 None => {
                     self.number += 1;
-                    self.syncs[place] = Some(UnderWay { number: self.number, begun: self.log.len(), is_ok });
+                    self.syncs[place] = Some(RunningSync { number: self.number, begun: self.log.len(), is_ok });
                     self.log.push(Record::SyncBegun { file: 1, number: self.number });
                 }
                 Some(sync) => self.end(sync),
@@ -80,7 +80,7 @@ impl Kernel {
         }
     }
 
-    fn write_back(&mut self, sync: UnderWay, sector: usize) {
+    fn write_back(&mut self, sync: RunningSync, sector: usize) {
         if self.is_dirty[sector] {
             self.is_dirty[sector] = false;
             if sync.is_ok {
@@ -90,7 +90,7 @@ impl Kernel {
     }
 
     /// What is dirty still is written back before it returns; one that fails gives up somewhere.
-    fn end(&mut self, sync: UnderWay) {
+    fn end(&mut self, sync: RunningSync) {
         if sync.is_ok {
             (0..SECTORS as usize).for_each(|sector| self.write_back(sync, sector));
         }
@@ -100,7 +100,7 @@ impl Kernel {
 
     /// Whether a successful sync began after the last write of a sector, and no failed one can have been in its way:
     /// each was over before the write, or began after the success.
-    fn is_promised(&self, sector: usize) -> bool {
+    fn is_durable(&self, sector: usize) -> bool {
         let Some(written) = self.writes[sector].last() else { return true };
         let failed = |success_ended: usize| {
             let mut failed = self.ended.iter().filter(|(sync, _)| !sync.is_ok);
@@ -119,7 +119,7 @@ proptest! {
 
     /// Nothing that must be on disk may be lost, and whatever such a system has on disk is among what may be left.
     #[test]
-    fn overlapping_syncs_are_judged_as_a_system_may_treat_them(
+    fn model_matches_page_cache_for_overlapping_syncs(
         steps in proptest::collection::vec(step(), 1..30), seed: u64,
     ) {
         let mut kernel = Kernel::default();
@@ -127,24 +127,24 @@ proptest! {
         // One that is under way when the power fails told nobody anything. The model takes it for sound: those that
         // would fail end first.
         let syncs = kernel.syncs.iter_mut();
-        let failing: Vec<UnderWay> = syncs.filter_map(|sync| sync.take_if(|sync| !sync.is_ok)).collect();
+        let failing: Vec<RunningSync> = syncs.filter_map(|sync| sync.take_if(|sync| !sync.is_ok)).collect();
         failing.into_iter().for_each(|sync| kernel.end(sync));
-        let (now, story) = (kernel.now(), stories(&kernel.log).remove(&1).unwrap_or_default());
-        let versions = story.versions(&now);
+        let (now, changes) = (kernel.now(), unsynced_changes(&kernel.log).remove(&1).unwrap_or_default());
+        let versions = changes.versions(&now);
         for sector in 0..SECTORS as usize {
             let possible: Vec<u8> = match versions.get(&(sector as u64)) {
                 None => vec![kernel.cache[sector]],
                 Some(versions) => versions.iter().map(|(_, bytes)| bytes[0]).collect(),
             };
             prop_assert!(possible.contains(&kernel.disk[sector]), "{sector}: {possible:?}, {:?}", kernel.disk);
-            if kernel.is_promised(sector) {
+            if kernel.is_durable(sector) {
                 prop_assert_eq!(possible, vec![kernel.cache[sector]], "sector {} was promised", sector);
             }
         }
-        let mut chance = SmallRng::seed_from_u64(seed);
-        for survives in [Survives::Nothing, Survives::Anything, Survives::First] {
-            for (sector, bytes) in story.lose(&now, survives, &mut chance).sectors {
-                prop_assert!(!kernel.is_promised(sector as usize), "{sector} {:?}", bytes[0]);
+        let mut rng = SmallRng::seed_from_u64(seed);
+        for survives in [Survival::Nothing, Survival::Anything, Survival::Prefix] {
+            for (sector, bytes) in changes.lose(&now, survives, &mut rng).sectors {
+                prop_assert!(!kernel.is_durable(sector as usize), "{sector} {:?}", bytes[0]);
             }
         }
     }

@@ -19,7 +19,7 @@ use super::shim::{
     record::{Inode, Record, VERSION},
 };
 use anyhow::{Context, Result, bail};
-use content::{SECTOR_BYTES, Story, Survives};
+use content::{SECTOR_BYTES, Survival, UnsyncedChanges};
 use rand::rngs::SmallRng;
 use std::{
     collections::BTreeMap,
@@ -35,7 +35,7 @@ use std::{
 
 /// What was lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Lost {
+pub struct LossStats {
     /// Sectors whose content was not synced.
     pub unsynced_sectors: u64,
     /// Sectors that fell back.
@@ -48,9 +48,9 @@ pub struct Lost {
     pub names: u64,
 }
 
-impl Lost {
+impl LossStats {
     /// Adds another node's.
-    pub fn add(&mut self, other: &Lost) {
+    pub fn add(&mut self, other: &LossStats) {
         self.unsynced_sectors += other.unsynced_sectors;
         self.sectors += other.sectors;
         self.lengths += other.lengths;
@@ -60,20 +60,20 @@ impl Lost {
 }
 
 /// Loses what is not synced below `data`: all of it, or what is drawn. The log lies in `home`.
-pub fn lose(data: &Path, home: &Path, loses_all: bool, chance: &mut SmallRng) -> Result<Lost> {
+pub fn lose(data: &Path, home: &Path, loses_all: bool, rng: &mut SmallRng) -> Result<LossStats> {
     let records = read_log(&home.join(LOG))?;
-    let of_names = names::told_apart(&records);
-    let (undone, unsynced) = names::lose(&of_names, loses_all, chance);
+    let of_names = names::renumber_reused_inodes(&records);
+    let (undone, unsynced) = names::lose(&of_names, loses_all, rng);
     let mut tree = Tree { data: data.to_owned(), held: home.join(HELD), paths: BTreeMap::new() };
     for at in &undone {
         tree.undo(&of_names[*at]).with_context(|| format!("{:?} cannot be undone", records[*at]))?;
     }
-    let mut lost = Lost { unsynced_names: unsynced as u64, names: undone.len() as u64, ..Lost::default() };
-    tree.walk()?;
-    for (file, story) in content::stories(&records) {
+    let mut lost = LossStats { unsynced_names: unsynced as u64, names: undone.len() as u64, ..LossStats::default() };
+    tree.scan()?;
+    for (file, changes) in content::unsynced_changes(&records) {
         let Some(path) = tree.paths.get(&file).filter(|path| path.is_file()) else { continue };
-        let survives = if loses_all { Survives::Nothing } else { Survives::draw(chance) };
-        let of_file = lose_content(path, &story, survives, chance);
+        let survives = if loses_all { Survival::Nothing } else { Survival::draw(rng) };
+        let of_file = lose_content(path, &changes, survives, rng);
         lost.add(&of_file.with_context(|| path.display().to_string())?);
     }
     fs::write(home.join(LOG), [VERSION])?;
@@ -83,28 +83,28 @@ pub fn lose(data: &Path, home: &Path, loses_all: bool, chance: &mut SmallRng) ->
 
 /// Cuts off the record that a killed process did not finish: the next one appends behind it, and nobody could tell any
 /// more where records begin. Not for a log that somebody still writes to.
-pub fn mend_log(home: &Path) -> Result<()> {
+pub fn truncate_torn_record(home: &Path) -> Result<()> {
     let path = home.join(LOG);
     let file = match OpenOptions::new().read(true).write(true).open(&path) {
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(()),
         opened => opened.with_context(|| path.display().to_string())?,
     };
     let length = file.metadata()?.len();
-    let mut whole = length.min(1);
+    let mut valid_bytes = length.min(1);
     loop {
         let mut record_bytes = [0; 4];
-        if whole == 0 || length - whole < 4 {
+        if valid_bytes == 0 || length - valid_bytes < 4 {
             break;
         }
-        file.read_exact_at(&mut record_bytes, whole)?;
-        let next = whole + 4 + u64::from(u32::from_be_bytes(record_bytes));
+        file.read_exact_at(&mut record_bytes, valid_bytes)?;
+        let next = valid_bytes + 4 + u64::from(u32::from_be_bytes(record_bytes));
         if next > length {
             break;
         }
-        whole = next;
+        valid_bytes = next;
     }
-    if whole < length {
-        file.set_len(whole)?;
+    if valid_bytes < length {
+        file.set_len(valid_bytes)?;
     }
     Ok(())
 }
@@ -123,9 +123,14 @@ fn read_log(path: &Path) -> Result<Vec<Record>> {
     Ok(records)
 }
 
-fn lose_content(path: &Path, story: &Story, survives: Survives, chance: &mut SmallRng) -> io::Result<Lost> {
+fn lose_content(
+    path: &Path,
+    changes: &UnsyncedChanges,
+    survives: Survival,
+    rng: &mut SmallRng,
+) -> io::Result<LossStats> {
     let now = fs::read(path)?;
-    let left = story.lose(&now, survives, chance);
+    let left = changes.lose(&now, survives, rng);
     let file = OpenOptions::new().write(true).open(path)?;
     file.set_len(left.length)?;
     for (sector, bytes) in &left.sectors {
@@ -133,11 +138,11 @@ fn lose_content(path: &Path, story: &Story, survives: Survives, chance: &mut Sma
         let reaches = left.length.saturating_sub(start).min(SECTOR_BYTES) as usize;
         file.write_all_at(&bytes[..reaches], start)?;
     }
-    Ok(Lost {
+    Ok(LossStats {
         unsynced_sectors: left.unsynced_sectors,
         sectors: left.sectors.len() as u64,
         lengths: u64::from(left.length != now.len() as u64),
-        ..Lost::default()
+        ..LossStats::default()
     })
 }
 
@@ -149,7 +154,7 @@ struct Tree {
 }
 
 impl Tree {
-    fn walk(&mut self) -> io::Result<()> {
+    fn scan(&mut self) -> io::Result<()> {
         // A directory that was removed and made again has a new number; what was noted by the old one stays true. If
         // that happens to be the number of one whose making was undone: nothing older was done in that.
         self.paths.retain(|_, path| path.is_dir());
@@ -165,37 +170,37 @@ impl Tree {
     }
 
     /// Where a name stands now; `None` = its directory is gone for good.
-    fn place(&mut self, directory: Inode, name: &[u8]) -> io::Result<Option<PathBuf>> {
+    fn path_of(&mut self, directory: Inode, name: &[u8]) -> io::Result<Option<PathBuf>> {
         let is_there = |path: &PathBuf| fs::symlink_metadata(path).is_ok_and(|found| found.is_dir());
         if !self.paths.get(&directory).is_some_and(is_there) {
-            self.walk()?;
+            self.scan()?;
         }
         Ok(self.paths.get(&directory).filter(|path| is_there(path)).map(|path| path.join(OsStr::from_bytes(name))))
     }
 
     fn undo(&mut self, record: &Record) -> io::Result<()> {
         match record {
-            Record::Created { directory, name, is_directory } => match self.place(*directory, name)? {
-                Some(path) if *is_directory => absent_is_fine(fs::remove_dir_all(path)),
-                Some(path) => absent_is_fine(fs::remove_file(path)),
+            Record::Created { directory, name, is_directory } => match self.path_of(*directory, name)? {
+                Some(path) if *is_directory => ignore_not_found(fs::remove_dir_all(path)),
+                Some(path) => ignore_not_found(fs::remove_file(path)),
                 None => Ok(()),
             },
-            Record::Linked { directory, name, .. } => match self.place(*directory, name)? {
-                Some(path) => absent_is_fine(fs::remove_file(path)),
+            Record::Linked { directory, name, .. } => match self.path_of(*directory, name)? {
+                Some(path) => ignore_not_found(fs::remove_file(path)),
                 None => Ok(()),
             },
-            Record::Removed { directory, name, file, is_directory } => match self.place(*directory, name)? {
+            Record::Removed { directory, name, file, is_directory } => match self.path_of(*directory, name)? {
                 Some(path) if path.exists() => Ok(()),
                 Some(path) if *is_directory => {
                     fs::create_dir(&path)?;
                     self.paths.insert(*file, path);
                     Ok(())
                 }
-                Some(path) => self.bring_back(*file, &path),
+                Some(path) => self.restore(*file, &path),
                 None => Ok(()),
             },
             Record::Renamed { from, to, file, replaced } => {
-                let (Some(old), Some(new)) = (self.place(from.0, &from.1)?, self.place(to.0, &to.1)?) else {
+                let (Some(old), Some(new)) = (self.path_of(from.0, &from.1)?, self.path_of(to.0, &to.1)?) else {
                     return Ok(());
                 };
                 // It was about to be done, and was not.
@@ -207,7 +212,7 @@ impl Tree {
                 if old.is_dir() {
                     self.paths.clear();
                 }
-                if *replaced == 0 { Ok(()) } else { self.bring_back(*replaced, &new) }
+                if *replaced == 0 { Ok(()) } else { self.restore(*replaced, &new) }
             }
             Record::Write { .. }
             | Record::Length { .. }
@@ -218,12 +223,12 @@ impl Tree {
     }
 
     /// Gives a held file a name again.
-    fn bring_back(&self, file: Inode, path: &Path) -> io::Result<()> {
+    fn restore(&self, file: Inode, path: &Path) -> io::Result<()> {
         fs::hard_link(self.held.join(file.to_string()), path)
     }
 }
 
-fn absent_is_fine(done: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(done: io::Result<()>) -> io::Result<()> {
     match done {
         Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
         done => done,

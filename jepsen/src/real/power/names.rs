@@ -10,7 +10,7 @@
 //! promise, and all that POSIX does.
 //!
 //! Directories are known by their numbers, and a file system gives the number of one that is gone to the next one that
-//! is made. [`told_apart`] gives each life of a number a number of its own, before anything is judged.
+//! is made. [`renumber_reused_inodes`] gives each life of a number a number of its own, before anything is judged.
 //!
 //! **Invariant.** What a directory's sync covered is left alone; a change of two directories is lost in both or in
 //! none. What happened in a directory that is gone is no concern of the one that has its number now.
@@ -20,25 +20,25 @@ use rand::{Rng as _, rngs::SmallRng};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// No file system gives numbers from here on.
-const FORMER: Inode = 1 << 63;
+const SYNTHETIC_INODE_BASE: Inode = 1 << 63;
 
 /// The same records, in which a directory that is gone does not share its number with a later one: the last to have a
 /// number keeps it, those before it get numbers that no file system gives. Only what is said of directories changes.
 #[must_use]
-pub fn told_apart(records: &[Record]) -> Vec<Record> {
-    let mut lives_left: BTreeMap<Inode, u64> = BTreeMap::new();
+pub fn renumber_reused_inodes(records: &[Record]) -> Vec<Record> {
+    let mut reuses_left: BTreeMap<Inode, u64> = BTreeMap::new();
     for record in records {
         if let Record::Born { file } = record {
-            *lives_left.entry(*file).or_default() += 1;
+            *reuses_left.entry(*file).or_default() += 1;
         }
     }
     let mut former: BTreeMap<(Inode, u64), Inode> = BTreeMap::new();
     let mut syncs: BTreeMap<u64, Inode> = BTreeMap::new();
-    let mut told = records.to_vec();
-    for record in &mut told {
+    let mut renumbered = records.to_vec();
+    for record in &mut renumbered {
         let mut name = |number: &mut Inode| {
-            if let Some(left) = lives_left.get(number).copied().filter(|left| *left > 0) {
-                let next = FORMER + former.len() as u64;
+            if let Some(left) = reuses_left.get(number).copied().filter(|left| *left > 0) {
+                let next = SYNTHETIC_INODE_BASE + former.len() as u64;
                 *number = *former.entry((*number, left)).or_insert(next);
             }
         };
@@ -61,12 +61,12 @@ pub fn told_apart(records: &[Record]) -> Vec<Record> {
             // Of what it was begun for, whatever has that number by now.
             Record::SyncEnded { file, number, .. } => *file = syncs.remove(number).unwrap_or(*file),
             Record::Born { file } => {
-                lives_left.entry(*file).and_modify(|left| *left -= 1);
+                reuses_left.entry(*file).and_modify(|left| *left -= 1);
             }
             Record::Write { .. } | Record::Length { .. } => {}
         }
     }
-    told
+    renumbered
 }
 
 /// The directories a change of names is about.
@@ -99,7 +99,7 @@ fn unsynced(records: &[Record]) -> BTreeMap<Inode, Vec<usize>> {
             }
             Record::SyncEnded { file, number, is_ok: true } => {
                 if let Some(before) = begun.remove(number) {
-                    settle(records, &mut open, *file, before);
+                    mark_synced(records, &mut open, *file, before);
                 }
             }
             _ => {}
@@ -109,27 +109,27 @@ fn unsynced(records: &[Record]) -> BTreeMap<Inode, Vec<usize>> {
 }
 
 /// A directory is synced: a rename takes what came before it in its other directory along.
-fn settle(records: &[Record], open: &mut BTreeMap<Inode, Vec<usize>>, directory: Inode, before: usize) {
-    let mut to_settle = vec![(directory, before)];
-    while let Some((directory, before)) = to_settle.pop() {
+fn mark_synced(records: &[Record], open: &mut BTreeMap<Inode, Vec<usize>>, directory: Inode, before: usize) {
+    let mut to_mark = vec![(directory, before)];
+    while let Some((directory, before)) = to_mark.pop() {
         let Some(changes) = open.get_mut(&directory) else { continue };
-        let settled: Vec<usize> = changes.iter().copied().filter(|at| *at < before).collect();
+        let covered: Vec<usize> = changes.iter().copied().filter(|at| *at < before).collect();
         changes.retain(|at| *at >= before);
-        for at in settled {
+        for at in covered {
             let others = directories(&records[at]).into_iter().filter(|other| *other != directory);
-            to_settle.extend(others.map(|other| (other, at + 1)));
+            to_mark.extend(others.map(|other| (other, at + 1)));
         }
     }
 }
 
 /// Places in the log of the changes that are lost, the newest first, and how many could have been.
-pub fn lose(records: &[Record], loses_all: bool, chance: &mut SmallRng) -> (Vec<usize>, usize) {
+pub fn lose(records: &[Record], loses_all: bool, rng: &mut SmallRng) -> (Vec<usize>, usize) {
     let open = unsynced(records);
     let all: BTreeSet<usize> = open.values().flatten().copied().collect();
     let mut lost = BTreeSet::new();
     let mut to_lose: Vec<(Inode, usize)> = Vec::new();
     for (directory, changes) in &open {
-        let kept = if loses_all { 0 } else { chance.random_range(0..=changes.len()) };
+        let kept = if loses_all { 0 } else { rng.random_range(0..=changes.len()) };
         to_lose.extend(changes.get(kept).map(|first| (*directory, *first)));
     }
     while let Some((directory, first)) = to_lose.pop() {
@@ -165,36 +165,43 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_of_a_directory_covers_nothing_of_a_former_one_with_its_number() {
+    fn directory_sync_does_not_cover_earlier_user_of_its_inode() {
         let born = Record::Born { file: 7 };
         let [begun, ended] = synced(7, 5);
         let gone = Record::Removed { directory: 1, name: "old".into(), file: 7, is_directory: true };
         let records = [created(7, "a"), gone, created(1, "new"), born, created(7, "b"), begun, ended];
-        assert_eq!(lose_all(&told_apart(&records)), [2, 1, 0], "in the new one, b is there for good");
+        assert_eq!(lose_all(&renumber_reused_inodes(&records)), [2, 1, 0], "in the new one, b is there for good");
         assert_eq!(lose_all(&records), [2, 1], "taken for one directory, a would be too");
     }
 
     #[test]
-    fn the_last_to_have_a_number_keeps_it() {
+    fn last_user_of_an_inode_keeps_its_number() {
         let born = || Record::Born { file: 7 };
-        let told = told_apart(&[created(7, "a"), born(), created(7, "b"), born(), created(7, "c"), created(8, "d")]);
-        let numbers: Vec<Inode> = told.iter().flat_map(directories).collect();
-        assert_eq!(numbers, [FORMER, FORMER + 1, 7, 8]);
+        let renumbered = renumber_reused_inodes(&[
+            created(7, "a"),
+            born(),
+            created(7, "b"),
+            born(),
+            created(7, "c"),
+            created(8, "d"),
+        ]);
+        let numbers: Vec<Inode> = renumbered.iter().flat_map(directories).collect();
+        assert_eq!(numbers, [SYNTHETIC_INODE_BASE, SYNTHETIC_INODE_BASE + 1, 7, 8]);
         // A sync that outlives its directory is its own.
         let [begun, ended] = synced(7, 5);
-        let told = told_apart(&[begun, born(), ended]);
-        assert!(matches!(told[2], Record::SyncEnded { file: FORMER, .. }), "{told:?}");
+        let renumbered = renumber_reused_inodes(&[begun, born(), ended]);
+        assert!(matches!(renumbered[2], Record::SyncEnded { file: SYNTHETIC_INODE_BASE, .. }), "{renumbered:?}");
     }
 
     #[test]
-    fn a_sync_covers_one_directory_up_to_its_beginning() {
+    fn sync_covers_one_directory_up_to_its_start() {
         let [begun, ended] = synced(1, 5);
         let records = [created(1, "a"), created(2, "b"), begun, created(1, "c"), ended];
         assert_eq!(lose_all(&records), [3, 1]);
     }
 
     #[test]
-    fn a_move_between_directories_is_synced_by_either_and_lost_in_both() {
+    fn cross_directory_rename_is_synced_by_either_and_lost_in_both() {
         let [begun, ended] = synced(2, 5);
         let records = [created(1, "x"), moved(1, 2), created(1, "y"), begun, ended];
         assert_eq!(lose_all(&records), [2], "what came before the move in the other directory is settled with it");

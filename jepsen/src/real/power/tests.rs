@@ -7,9 +7,9 @@ use rand::SeedableRng as _;
 const FILES: u8 = 4;
 
 #[derive(Clone, Debug)]
-enum Deed {
+enum FileOp {
     Write { name: u8, offset: u16, bytes: u16, fill: u8 },
-    Cut { name: u8, length: u16 },
+    Truncate { name: u8, length: u16 },
     Sync { name: u8 },
     Create { name: u8 },
     Remove { name: u8 },
@@ -17,17 +17,17 @@ enum Deed {
     SyncDirectory,
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
+fn op() -> impl Strategy<Value = FileOp> {
     let name = || 0..FILES;
     prop_oneof![
         4 => (name(), 0..3000_u16, 1..1500_u16, 1..=255_u8)
-            .prop_map(|(name, offset, bytes, fill)| Deed::Write { name, offset, bytes, fill }),
-        1 => (name(), 0..3000_u16).prop_map(|(name, length)| Deed::Cut { name, length }),
-        2 => name().prop_map(|name| Deed::Sync { name }),
-        2 => name().prop_map(|name| Deed::Create { name }),
-        1 => name().prop_map(|name| Deed::Remove { name }),
-        1 => (name(), name()).prop_map(|(from, to)| Deed::Rename { from, to }),
-        1 => Just(Deed::SyncDirectory),
+            .prop_map(|(name, offset, bytes, fill)| FileOp::Write { name, offset, bytes, fill }),
+        1 => (name(), 0..3000_u16).prop_map(|(name, length)| FileOp::Truncate { name, length }),
+        2 => name().prop_map(|name| FileOp::Sync { name }),
+        2 => name().prop_map(|name| FileOp::Create { name }),
+        1 => name().prop_map(|name| FileOp::Remove { name }),
+        1 => (name(), name()).prop_map(|(from, to)| FileOp::Rename { from, to }),
+        1 => Just(FileOp::SyncDirectory),
     ]
 }
 
@@ -103,15 +103,15 @@ impl Program {
         self.record(&Record::SyncEnded { file, number, is_ok: true });
     }
 
-    fn act(&mut self, deed: &Deed) {
+    fn act(&mut self, op: &FileOp) {
         let text = |name: &u8| format!("f{name}");
         let names = self.now();
-        let is_there = |name: &u8| names.contains_key(&text(name));
-        match deed {
-            Deed::Write { name, offset, bytes, fill } if is_there(name) => {
+        let exists = |name: &u8| names.contains_key(&text(name));
+        match op {
+            FileOp::Write { name, offset, bytes, fill } if exists(name) => {
                 self.write(&text(name), *offset as usize, (*offset + *bytes) as usize, *fill);
             }
-            Deed::Cut { name, length } if is_there(name) => {
+            FileOp::Truncate { name, length } if exists(name) => {
                 let file = self.inode(&text(name));
                 self.change(&text(name), |content| {
                     let (old_length, new_length) = (content.len() as u64, u64::from(*length));
@@ -120,18 +120,18 @@ impl Program {
                     Record::Length { file, old_length, new_length, before }
                 });
             }
-            Deed::Sync { name } if is_there(name) => {
+            FileOp::Sync { name } if exists(name) => {
                 self.synced(self.inode(&text(name)));
                 let versions = &mut self.contents[names[&text(name)]];
                 versions.drain(..versions.len() - 1);
             }
-            Deed::Create { name } if !is_there(name) => self.create(&text(name)),
-            Deed::Remove { name } if is_there(name) => self.remove(&text(name)),
-            Deed::Rename { from, to } if from != to && is_there(from) => self.rename(&text(from), &text(to)),
-            Deed::SyncDirectory => {
+            FileOp::Create { name } if !exists(name) => self.create(&text(name)),
+            FileOp::Remove { name } if exists(name) => self.remove(&text(name)),
+            FileOp::Rename { from, to } if from != to && exists(from) => self.rename(&text(from), &text(to)),
+            FileOp::SyncDirectory => {
                 self.synced(self.directory());
                 for file in std::mem::take(&mut self.held) {
-                    absent_is_fine(fs::remove_file(self.home.join(HELD).join(file.to_string()))).unwrap();
+                    ignore_not_found(fs::remove_file(self.home.join(HELD).join(file.to_string()))).unwrap();
                 }
                 self.names = vec![names];
             }
@@ -187,7 +187,7 @@ impl Program {
         self.names.push(names);
     }
 
-    fn lose(&self, loses_all: bool, seed: u64) -> Lost {
+    fn lose(&self, loses_all: bool, seed: u64) -> LossStats {
         fs::write(self.home.join(LOG), &self.log).unwrap();
         lose(&self.data, &self.home, loses_all, &mut SmallRng::seed_from_u64(seed)).unwrap()
     }
@@ -218,12 +218,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_was_synced_is_there_and_the_rest_once_was(
-        deeds in proptest::collection::vec(deed(), 1..40), loses_all: bool, seed: u64,
+    fn synced_data_survives_and_the_rest_is_a_past_version(
+        ops in proptest::collection::vec(op(), 1..40), loses_all: bool, seed: u64,
     ) {
         let root = tempfile::tempdir().unwrap();
         let mut program = Program::new(root.path());
-        deeds.iter().for_each(|deed| program.act(deed));
+        ops.iter().for_each(|op| program.act(op));
         program.lose(loses_all, seed);
         let found = program.found();
         let contents = &program.contents;
@@ -240,7 +240,7 @@ proptest! {
         }
         // Nothing is left to lose.
         let again = lose(&program.data, &program.home, loses_all, &mut SmallRng::seed_from_u64(seed)).unwrap();
-        prop_assert_eq!(again, Lost::default());
+        prop_assert_eq!(again, LossStats::default());
         prop_assert_eq!(found, program.found());
     }
 
@@ -248,7 +248,7 @@ proptest! {
 
 /// `one/a` is synced. Then `one` goes, with all that is in it, and `two` gets its number, and a sync of its own.
 #[test]
-fn a_directory_that_is_gone_comes_back_whole_although_another_has_its_number() {
+fn removed_directory_is_restored_despite_inode_reuse() {
     let root = tempfile::tempdir().unwrap();
     let mut program = Program::new(root.path());
     let [one, two] = ["one", "two"].map(|name| root.path().join("data").join(name));
@@ -303,12 +303,12 @@ fn one_of_each() -> Vec<Record> {
 
 /// What is read of a log is what was written, byte for byte, and a log of it is mended to the same records.
 #[test]
-fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
-    let mut sound = Vec::new();
-    one_of_each().iter().for_each(|record| record.encode(&mut sound));
+fn fuzz_record_decoding_round_trips_or_fails() {
+    let mut valid = Vec::new();
+    one_of_each().iter().for_each(|record| record.encode(&mut valid));
     let home = tempfile::tempdir().unwrap();
     bolero::check!().with_iterations(1_000).with_max_len(120).for_each(|input: &[u8]| {
-        for bytes in kvorum_storage::spoil::raw_and_mutated(&sound, input) {
+        for bytes in kvorum_storage::spoil::raw_and_mutated(&valid, input) {
             let (mut rest, mut read) = (&bytes[..], Vec::new());
             while let Ok(Some(record)) = Record::decode(&mut rest) {
                 read.push(record);
@@ -317,17 +317,17 @@ fn fuzz_any_bytes_are_refused_or_read_as_what_they_say() {
             read.iter().for_each(|record| record.encode(&mut written));
             assert_eq!(written, bytes[..bytes.len() - rest.len()]);
             fs::write(home.path().join(LOG), [&[VERSION], &bytes[..]].concat()).unwrap();
-            mend_log(home.path()).unwrap();
-            if let Ok(mended) = read_log(&home.path().join(LOG)) {
-                assert_eq!(mended, read);
-                assert_eq!(names::told_apart(&mended).len(), read.len());
+            truncate_torn_record(home.path()).unwrap();
+            if let Ok(repaired) = read_log(&home.path().join(LOG)) {
+                assert_eq!(repaired, read);
+                assert_eq!(names::renumber_reused_inodes(&repaired).len(), read.len());
             }
         }
     });
 }
 
 #[test]
-fn records_are_read_as_they_were_written_up_to_an_incomplete_one() {
+fn decoding_stops_at_an_incomplete_record() {
     let mut log = Vec::new();
     one_of_each().iter().for_each(|record| record.encode(&mut log));
     for cut in 0..log.len() {
@@ -341,17 +341,17 @@ fn records_are_read_as_they_were_written_up_to_an_incomplete_one() {
 }
 
 #[test]
-fn what_is_appended_to_a_log_that_was_cut_anywhere_is_read_after_it_was_mended() {
+fn records_appended_after_a_torn_tail_are_readable() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join(LOG);
-    mend_log(home.path()).unwrap();
+    truncate_torn_record(home.path()).unwrap();
     assert!(!path.exists(), "there was none");
     let mut log = vec![VERSION];
     one_of_each().iter().for_each(|record| record.encode(&mut log));
     let later = Record::Born { file: 77 };
     for cut in 0..=log.len() {
         fs::write(&path, &log[..cut]).unwrap();
-        mend_log(home.path()).unwrap();
+        truncate_torn_record(home.path()).unwrap();
         let mut next = fs::read(&path).unwrap();
         // As the shim does when it is loaded.
         if next.is_empty() {
@@ -367,7 +367,7 @@ fn what_is_appended_to_a_log_that_was_cut_anywhere_is_read_after_it_was_mended()
 }
 
 #[test]
-fn the_first_version_of_a_record_stays_readable() {
+fn record_format_1_golden_bytes() {
     let fixture = [0, 0, 0, 25, 5, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 4, b'd', b'a', b't', b'a'];
     let record = Record::Created { directory: 3, name: b"data".to_vec(), is_directory: true };
     assert_eq!(Record::decode(&mut fixture.as_slice()), Ok(Some(record.clone())));
@@ -377,7 +377,7 @@ fn the_first_version_of_a_record_stays_readable() {
 }
 
 #[test]
-fn a_log_of_another_version_is_refused() {
+fn log_of_another_version_is_rejected() {
     let root = tempfile::tempdir().unwrap();
     let mut program = Program::new(root.path());
     program.log = vec![VERSION + 1];

@@ -7,11 +7,11 @@ mod query;
 mod store;
 mod watch;
 
-use super::{chance::Chance, leaderless, verdict::convict_events, workload::Desk};
+use super::{chance::SimRng, leaderless, verdict::run_checks_on_events, workload::WorkloadContext};
 use crate::{
-    history::{Kind, Record},
+    history::{Record, RecordKind},
     workload::{
-        Caller, Recorder, Setting, Workload,
+        Caller, CallerConfig, Recorder, Workload,
         feed::{Aggregates, Caches, Watches},
     },
 };
@@ -61,7 +61,7 @@ static SPECS: [Spec; 6] = [
 /// The workloads of a seed. `has_ap`: whether its world has an AP keyspace.
 #[must_use]
 pub fn draw(seed: u64, has_ap: bool) -> Vec<&'static Spec> {
-    let mut rng = Chance::new(seed, "feed workloads");
+    let mut rng = SimRng::new(seed, "feed workloads");
     SPECS.iter().filter(|spec| rng.hits(WORKLOAD_PER_MILLE) && (has_ap || spec.mode == Mode::Cp)).collect()
 }
 
@@ -75,14 +75,14 @@ pub struct Running {
 }
 
 /// Starts the clients of every workload that was drawn.
-pub fn start(clients: &mut JoinSet<()>, seed: u64, desk: &Desk) -> Vec<Running> {
+pub fn start(clients: &mut JoinSet<()>, seed: u64, desk: &WorkloadContext) -> Vec<Running> {
     let start = |spec: &&'static Spec| {
-        let mut rng = Chance::new(seed, spec.name);
+        let mut rng = SimRng::new(seed, spec.name);
         let keyspace = if spec.mode == Mode::Cp { CP_KEYSPACE } else { leaderless::NAME };
         let workload = (spec.make)(SimStore::new(desk, keyspace, rng.any())?);
         let recorder = Arc::new(Recorder::in_memory(desk.began));
         let (endpoints, deadline, callers) = (Vec::new(), Duration::ZERO, CLIENTS + 1);
-        let setting = Setting {
+        let setting = CallerConfig {
             endpoints,
             knows_all: false,
             routing: Default::default(),
@@ -93,15 +93,15 @@ pub fn start(clients: &mut JoinSet<()>, seed: u64, desk: &Desk) -> Vec<Running> 
         let think_ms = *rng.pick(&[30, 100, 300]);
         let mut caller = |number| Caller::new(number, SmallRng::seed_from_u64(rng.any()), setting.clone()).ok();
         for number in 0..CLIENTS {
-            let rng = Chance::new(seed, &format!("{} {number}", spec.name));
+            let rng = SimRng::new(seed, &format!("{} {number}", spec.name));
             clients.spawn(work(workload.clone(), caller(number)?, rng, think_ms, desk.until));
         }
         Some(Running { spec, workload, recorder, last: caller(CLIENTS)? })
     };
-    desk.drawn.feed.iter().filter_map(start).collect()
+    desk.scenario.feed.iter().filter_map(start).collect()
 }
 
-async fn work(workload: Arc<dyn Workload>, mut caller: Caller, mut rng: Chance, think_ms: u64, until: Instant) {
+async fn work(workload: Arc<dyn Workload>, mut caller: Caller, mut rng: SimRng, think_ms: u64, until: Instant) {
     while Instant::now() < until {
         workload.step(&mut caller).await;
         // A long pause lets a watcher fall behind, and a cache stop its marks.
@@ -113,11 +113,11 @@ async fn work(workload: Arc<dyn Workload>, mut caller: Caller, mut rng: Chance, 
 impl Running {
     /// Runs the final operations in a healed world. Returns the history with its file name.
     pub async fn finish(mut self, violations: &mut Vec<String>) -> (&'static str, Vec<Record>) {
-        if let Err(error) = self.workload.last(&mut self.last).await {
+        if let Err(error) = self.workload.final_reads(&mut self.last).await {
             violations.push(format!("{}: {error:#}", self.spec.name));
         }
         let history = self.recorder.finish().expect("a history in memory cannot fail");
-        convict_events(history.clone(), &[self.spec.check], violations);
+        run_checks_on_events(history.clone(), &[self.spec.check], violations);
         (self.spec.file, history)
     }
 }
@@ -126,5 +126,5 @@ impl Running {
 #[must_use]
 pub fn answered(histories: &[(&'static str, Vec<Record>)]) -> usize {
     let own = histories.iter().filter(|(file, _)| SPECS.iter().any(|spec| spec.file == *file));
-    own.flat_map(|(_, history)| history).filter(|record| record.kind == Kind::Ok).count()
+    own.flat_map(|(_, history)| history).filter(|record| record.kind == RecordKind::Ok).count()
 }

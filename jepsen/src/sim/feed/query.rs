@@ -2,7 +2,7 @@
 
 use super::store::{ATTEMPTS_MAX, Replica, SimStore, context, failed};
 use crate::workload::{
-    Failed,
+    CallError,
     feed::{AGGREGATES, Aggregated, FILTER, GROUP_BY},
 };
 use kvorum_analytics::{
@@ -54,7 +54,7 @@ impl Queries {
         Queries { runner, env, mirrors: Mutex::default(), tasks: Mutex::default() }
     }
 
-    pub(super) async fn aggregate(&self, store: &SimStore) -> Result<Aggregated, Failed> {
+    pub(super) async fn aggregate(&self, store: &SimStore) -> Result<Aggregated, CallError> {
         let mut clauses = Clauses::default();
         (clauses.aggregates, clauses.filter, clauses.group_by) = (AGGREGATES, FILTER, GROUP_BY);
         let text = Statement::of_clauses(clauses, Statement::TERMS_MAX).map_err(failed)?;
@@ -70,18 +70,18 @@ impl Queries {
     }
 
     /// The replica's mirror, which starts with the first query and ends with its node.
-    fn mirror(&self, shard: ShardId, Replica { node, life, replicator }: &Replica, spec: MirrorSpec) -> Arc<Mirror> {
+    fn mirror(&self, shard: ShardId, Replica { node, boot, replicator }: &Replica, spec: MirrorSpec) -> Arc<Mirror> {
         let mut mirrors = self.mirrors.lock();
         if let Some(mirror) = mirrors.get(&(*node, shard)).filter(|mirror| mirror.is_of(replicator, &spec)) {
             return mirror.clone();
         }
-        let (mirror, life) = (Mirror::new(replicator.clone(), spec, self.env.clone()), life.clone());
+        let (mirror, boot) = (Mirror::new(replicator.clone(), spec, self.env.clone()), boot.clone());
         mirrors.insert((*node, shard), mirror.clone());
         let run = mirror.clone().run();
         self.tasks.lock().spawn(async move {
             tokio::select! {
                 biased;
-                () = life.ended() => {}
+                () = boot.ended() => {}
                 () = run => {}
             }
         });
@@ -106,7 +106,7 @@ impl Shards for Dispatch<'_> {
             let mirror = rng.hits(MIRROR_PER_MILLE).then(|| queries.mirror(id, &replica, spec));
             let (replicator, range) = (replica.replicator, ScanRange::default());
             let shard = LocalShard { id, replicator, mirror, mode, sharding, range, keys: None, context: context() };
-            match store.call(replica.node, &replica.life, queries.runner.run(shard, task.clone())).await {
+            match store.call(replica.node, &replica.boot, queries.runner.run(shard, task.clone())).await {
                 Some(Err(failure)) if failure.is_transient() => {}
                 Some(outcome) => return outcome,
                 None => {}

@@ -3,14 +3,14 @@
 use super::{query::Queries, watch::SimWatch};
 use crate::{
     sim::{
-        attempt::Reached,
-        chance::Chance,
+        attempt::Target,
+        chance::SimRng,
         history::Key,
-        network::Life,
-        workload::{Client, Desk},
+        network::Boot,
+        workload::{Client, WorkloadContext},
     },
     workload::{
-        Caller, Failed,
+        CallError, Caller,
         feed::{Aggregated, Event, Store, Watch as _},
     },
 };
@@ -32,23 +32,23 @@ pub(super) const ATTEMPTS_MAX: usize = 6;
 /// A handle to the keyspace; clones share it.
 #[derive(Clone)]
 pub struct SimStore {
-    pub(super) desk: Desk,
+    pub(super) workload: WorkloadContext,
     pub(super) keyspace: Arc<KeyspaceRow>,
     pub(super) shards: Arc<[ShardId]>,
-    rng: Arc<Mutex<Chance>>,
+    rng: Arc<Mutex<SimRng>>,
     queries: Arc<Queries>,
 }
 
 /// A replica on a running node.
 pub(super) struct Replica {
     pub(super) node: NodeId,
-    pub(super) life: Life,
+    pub(super) boot: Boot,
     pub(super) replicator: Arc<dyn Replicator>,
 }
 
 /// A failure without effect.
-pub(super) fn failed(reason: impl Display) -> Failed {
-    Failed { reason: reason.to_string(), effect: Effect::None }
+pub(super) fn failed(reason: impl Display) -> CallError {
+    CallError { reason: reason.to_string(), effect: Effect::None }
 }
 
 pub(super) fn context() -> RequestContext {
@@ -57,18 +57,18 @@ pub(super) fn context() -> RequestContext {
 
 impl SimStore {
     /// `None` if no running node knows the keyspace.
-    pub(super) fn new(desk: &Desk, name: &str, seed: u64) -> Option<Self> {
-        let mut maps = desk.nodes().into_iter().filter_map(|node| Some(desk.network.node(node)?.0.map()));
+    pub(super) fn new(workload: &WorkloadContext, name: &str, seed: u64) -> Option<Self> {
+        let mut maps = workload.nodes().into_iter().filter_map(|node| Some(workload.network.node(node)?.0.map()));
         let map = maps.find(|map| map.keyspace(name).is_some())?;
         let keyspace = Arc::new(map.keyspace(name)?.clone());
         let shards = map.shards_of(keyspace.id).into_iter().map(|row| row.shard).collect();
-        let rng = Arc::new(Mutex::new(Chance::new(seed, "store")));
-        Some(SimStore { desk: desk.clone(), keyspace, shards, rng, queries: Arc::new(Queries::new(seed)) })
+        let rng = Arc::new(Mutex::new(SimRng::new(seed, "store")));
+        Some(SimStore { workload: workload.clone(), keyspace, shards, rng, queries: Arc::new(Queries::new(seed)) })
     }
 
     /// A new stream of random numbers.
-    pub(super) fn rng(&self) -> Chance {
-        Chance::new(self.rng.lock().any(), "request")
+    pub(super) fn rng(&self) -> SimRng {
+        SimRng::new(self.rng.lock().any(), "request")
     }
 
     /// The level that proves freshness: `linearizable` in CP.
@@ -77,12 +77,12 @@ impl SimStore {
     }
 
     /// The shard's replica on a random node that has one.
-    pub(super) fn any_replica(&self, shard: ShardId, rng: &mut Chance) -> Result<Replica, Failed> {
+    pub(super) fn any_replica(&self, shard: ShardId, rng: &mut SimRng) -> Result<Replica, CallError> {
         let replica = |node| {
-            let (running, life) = self.desk.network.node(node)?;
-            Some(Replica { node, life, replicator: running.replicator(shard)? })
+            let (running, boot) = self.workload.network.node(node)?;
+            Some(Replica { node, boot, replicator: running.replicator(shard)? })
         };
-        let mut replicas: Vec<Replica> = self.desk.nodes().into_iter().filter_map(replica).collect();
+        let mut replicas: Vec<Replica> = self.workload.nodes().into_iter().filter_map(replica).collect();
         match replicas.len() as u64 {
             0 => Err(failed("no replica is running")),
             count => Ok(replicas.swap_remove(rng.within(0..count) as usize)),
@@ -90,8 +90,8 @@ impl SimStore {
     }
 
     /// The result of a request, unless its node crashes or is paused for too long.
-    pub(super) async fn call<T>(&self, node: NodeId, life: &Life, request: impl Future<Output = T>) -> Option<T> {
-        let is_awake = async || timeout(ATTEMPT_TIMEOUT, self.desk.network.awake(node)).await.is_ok();
+    pub(super) async fn call<T>(&self, node: NodeId, boot: &Boot, request: impl Future<Output = T>) -> Option<T> {
+        let is_awake = async || timeout(ATTEMPT_TIMEOUT, self.workload.network.wait_unpaused(node)).await.is_ok();
         let answered = async {
             is_awake().await.then_some(())?;
             let reply = request.await;
@@ -100,27 +100,28 @@ impl SimStore {
         };
         tokio::select! {
             biased;
-            () = life.ended() => None,
+            () = boot.ended() => None,
             reply = answered => reply,
         }
     }
 
     /// Sends a request to one replica after another, until one answers or it may have had an effect.
-    async fn send<T, F: Future<Output = Result<T, Failed>>>(
+    async fn send<T, F: Future<Output = Result<T, CallError>>>(
         &self,
         name: Bytes,
         if_unanswered: Effect,
-        request: impl Fn(Reached) -> F,
-    ) -> Result<T, Failed> {
+        request: impl Fn(Target) -> F,
+    ) -> Result<T, CallError> {
         let (key, mut rng) = (Key { keyspace: self.keyspace.id, name }, self.rng());
-        let (mut client, mut last) = (Client::new(0, rng.any(), self.desk.clone()), failed("no replica was reached"));
+        let (mut client, mut last) =
+            (Client::new(0, rng.any(), self.workload.clone()), failed("no replica was reached"));
         for _ in 0..ATTEMPTS_MAX {
-            let Some(reached) = client.reach(&key, false).await else { continue };
-            let (node, life) = (reached.node, reached.life.clone());
-            last = match self.call(node, &life, request(reached)).await {
+            let Some(reached) = client.pick_target(&key, false).await else { continue };
+            let (node, boot) = (reached.node, reached.boot.clone());
+            last = match self.call(node, &boot, request(reached)).await {
                 Some(Ok(reply)) => return Ok(reply),
                 Some(Err(failure)) => failure,
-                None => Failed { effect: if_unanswered, ..failed("no answer") },
+                None => CallError { effect: if_unanswered, ..failed("no answer") },
             };
             if last.effect == Effect::Unknown {
                 break;
@@ -129,8 +130,8 @@ impl SimStore {
         Err(last)
     }
 
-    async fn put(self, key: Bytes, value: Option<Bytes>) -> Result<Receipt, Failed> {
-        let request = |Reached { replicator, placement: key, context, .. }| {
+    async fn put(self, key: Bytes, value: Option<Bytes>) -> Result<Receipt, CallError> {
+        let request = |Target { replicator, placement: key, context, .. }| {
             let (condition, return_previous) = (Condition::Always, false);
             let operation = match value.clone() {
                 Some(value) => Operation::Put { key, value, ttl_ms: None, condition, return_previous },
@@ -138,15 +139,18 @@ impl SimStore {
             };
             async move {
                 let written = replicator.write(WriteCommand { request: None, operations: vec![operation] }, context);
-                written.await.map(|it| it.receipt).map_err(|error| Failed { effect: error.effect(), ..failed(error) })
+                written
+                    .await
+                    .map(|it| it.receipt)
+                    .map_err(|error| CallError { effect: error.effect(), ..failed(error) })
             }
         };
         self.send(key, Effect::Unknown, request).await
     }
 
-    async fn get(self, key: Bytes) -> Result<(Option<Bytes>, Receipt), Failed> {
+    async fn get(self, key: Bytes) -> Result<(Option<Bytes>, Receipt), CallError> {
         let level = self.level(ReadLevel::All);
-        let request = |Reached { replicator, placement, context, .. }| async move {
+        let request = |Target { replicator, placement, context, .. }| async move {
             let found = replicator.get(placement, level, context).await.map_err(failed)?;
             Ok((found.entry.and_then(|entry| entry.value), found.receipt))
         };
@@ -163,7 +167,7 @@ impl Store for SimStore {
         _: &Caller,
         key: &str,
         value: Option<String>,
-    ) -> impl Future<Output = Result<(Receipt, bool), Failed>> + Send + use<> {
+    ) -> impl Future<Output = Result<(Receipt, bool), CallError>> + Send + use<> {
         let put = self.clone().put(key.to_owned().into(), value.map(Bytes::from));
         async { Ok((put.await?, false)) }
     }
@@ -172,7 +176,7 @@ impl Store for SimStore {
         &self,
         _: &Caller,
         key: &str,
-    ) -> impl Future<Output = Result<(Option<Bytes>, Receipt), Failed>> + Send + use<> {
+    ) -> impl Future<Output = Result<(Option<Bytes>, Receipt), CallError>> + Send + use<> {
         self.clone().get(key.to_owned().into())
     }
 
@@ -181,7 +185,7 @@ impl Store for SimStore {
         _: &Caller,
         prefix: &'static str,
         initial: bool,
-    ) -> impl Future<Output = Result<SimWatch, Failed>> + Send + use<> {
+    ) -> impl Future<Output = Result<SimWatch, CallError>> + Send + use<> {
         SimWatch::open(self.clone(), prefix, initial)
     }
 
@@ -190,12 +194,12 @@ impl Store for SimStore {
         _: &Caller,
         prefix: &'static str,
         options: CacheOptions,
-    ) -> impl Future<Output = Result<Cache<SimBackend>, Failed>> + Send + use<> {
+    ) -> impl Future<Output = Result<Cache<SimBackend>, CallError>> + Send + use<> {
         let backend = SimBackend { store: self.clone(), prefix };
         async { Ok(Cache::new(backend, options).await?) }
     }
 
-    fn aggregate(&self, _: &Caller) -> impl Future<Output = Result<Aggregated, Failed>> + Send + use<> {
+    fn aggregate(&self, _: &Caller) -> impl Future<Output = Result<Aggregated, CallError>> + Send + use<> {
         let store = self.clone();
         async move { store.queries.aggregate(&store).await }
     }
@@ -207,7 +211,7 @@ pub struct SimBackend {
     prefix: &'static str,
 }
 
-fn backend_error(Failed { reason, effect }: Failed) -> BackendError {
+fn backend_error(CallError { reason, effect }: CallError) -> BackendError {
     if effect == Effect::None { BackendError::unavailable(reason) } else { BackendError::unknown(reason) }
 }
 

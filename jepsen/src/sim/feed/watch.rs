@@ -2,9 +2,9 @@
 
 use super::store::{ATTEMPTS_MAX, Replica, SimStore, context, failed};
 use crate::{
-    sim::chance::Chance,
+    sim::chance::SimRng,
     workload::{
-        Failed,
+        CallError,
         feed::{Event, Watch},
     },
 };
@@ -28,7 +28,7 @@ const STAY_MS: std::ops::Range<u64> = 1..3_000;
 
 /// The merged updates of all shards.
 pub struct SimWatch {
-    shards: SelectAll<BoxStream<'static, (usize, Result<WatchUpdate, Failed>)>>,
+    shards: SelectAll<BoxStream<'static, (usize, Result<WatchUpdate, CallError>)>>,
     sharding: Sharding,
     events: VecDeque<Event>,
     /// A mark is the microseconds since `epoch`; 0 = none.
@@ -43,13 +43,13 @@ struct Follower {
     spec: WatchSpec,
     start: WatchStart,
     marks: watch::Receiver<u64>,
-    rng: Chance,
+    rng: SimRng,
     /// The replica that is followed, and until when.
     current: Option<(Replica, Box<ShardWatch>, Instant)>,
 }
 
 impl SimWatch {
-    pub(super) async fn open(store: SimStore, prefix: &'static str, initial: bool) -> Result<Self, Failed> {
+    pub(super) async fn open(store: SimStore, prefix: &'static str, initial: bool) -> Result<Self, CallError> {
         let (sharding, marks) = (store.keyspace.sharding, watch::Sender::new(0));
         let spec = WatchSpec { filter: KeyFilter::new(Bytes::from(prefix), true), sharding, wants_values: true };
         let start = if initial { WatchStart::Snapshot } else { WatchStart::Now };
@@ -94,7 +94,7 @@ impl Watch for SimWatch {
         self.marker()();
     }
 
-    async fn next(&mut self) -> Result<Event, Failed> {
+    async fn next(&mut self) -> Result<Event, CallError> {
         loop {
             if let Some(event) = self.events.pop_front() {
                 return Ok(event);
@@ -113,7 +113,7 @@ impl Watch for SimWatch {
 
 impl Follower {
     /// Tries some replicas. Fails only if those that answer have trimmed their changelogs past the position.
-    async fn connect(&mut self) -> Result<(), Failed> {
+    async fn connect(&mut self) -> Result<(), CallError> {
         let mut trimmed = 0;
         for _ in 0..ATTEMPTS_MAX {
             sleep(self.rng.millis(1..60)).await;
@@ -125,7 +125,7 @@ impl Follower {
                 }
                 open_watch(&*replica.replicator, mode, spec, start).await
             };
-            match self.store.call(replica.node, &replica.life, open).await {
+            match self.store.call(replica.node, &replica.boot, open).await {
                 Some(Ok(watch)) => {
                     self.start = WatchStart::At(watch.position().clone());
                     self.current = Some((replica, Box::new(watch), Instant::now() + self.rng.millis(STAY_MS)));
@@ -140,7 +140,7 @@ impl Follower {
     }
 
     /// The next update. One that is lost with its node leaves the position where it was.
-    async fn next(&mut self) -> Result<WatchUpdate, Failed> {
+    async fn next(&mut self) -> Result<WatchUpdate, CallError> {
         loop {
             let Some((replica, mut watch, until)) = self.current.take() else {
                 self.connect().await?;
@@ -159,7 +159,7 @@ impl Follower {
                 }
                 watch.next().await
             };
-            if let Some(Ok(update)) = self.store.call(replica.node, &replica.life, step).await {
+            if let Some(Ok(update)) = self.store.call(replica.node, &replica.boot, step).await {
                 self.start = WatchStart::At(update.position.clone());
                 self.current = Some((replica, watch, until));
                 return Ok(update);

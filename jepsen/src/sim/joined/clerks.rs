@@ -4,12 +4,12 @@
 
 use super::{
     NAME, rule_of,
-    tallies::{Asked, Tally, Told},
+    tallies::{CrdtCompletion, CrdtInvocation, CrdtOpRecord},
 };
 use crate::sim::{
-    attempt::Reached,
+    attempt::Target,
     history::Key,
-    workload::{Client, Desk},
+    workload::{Client, WorkloadContext},
 };
 use bytes::Bytes;
 use kvorum_api::{Effect, KeyspaceId, MergeRule, ReadLevel, VersionVector, WriteAck};
@@ -22,13 +22,13 @@ use tokio::{
 };
 
 /// The number of the first clerk: all others have lower ones.
-const FIRST: u64 = 201;
+const FIRST_ID: u64 = 201;
 
-const CLERKS: u64 = 2;
+const CLIENTS: u64 = 2;
 const KEYS: u64 = 3;
 
 /// Somebody who adds things.
-pub struct Clerk {
+pub struct CrdtClient {
     client: Client,
     keyspace: KeyspaceId,
     rule: MergeRule,
@@ -37,121 +37,124 @@ pub struct Clerk {
 }
 
 /// Has them come, if there is such a keyspace.
-pub fn invite(clerks: &mut JoinSet<()>, seed: u64, desk: &Desk) {
-    for clerk in (0..CLERKS).filter_map(|number| Clerk::new(number, seed, desk)) {
-        clerks.spawn(clerk.run());
+pub fn spawn_clients(tasks: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) {
+    for actor in (0..CLIENTS).filter_map(|number| CrdtClient::new(number, seed, ctx)) {
+        tasks.spawn(actor.run());
     }
 }
 
-impl Clerk {
-    fn new(number: u64, seed: u64, desk: &Desk) -> Option<Self> {
-        let known = |id| desk.network.node(id)?.0.map().keyspace(NAME).map(|row| row.id);
-        let keyspace = desk.nodes().into_iter().find_map(known)?;
-        let client = Client::new(FIRST + number, seed, desk.clone());
-        Some(Clerk { client, keyspace, rule: rule_of(seed), seen: None })
+impl CrdtClient {
+    fn new(number: u64, seed: u64, ctx: &WorkloadContext) -> Option<Self> {
+        let known = |id| ctx.network.node(id)?.0.map().keyspace(NAME).map(|row| row.id);
+        let keyspace = ctx.nodes().into_iter().find_map(known)?;
+        let client = Client::new(FIRST_ID + number, seed, ctx.clone());
+        Some(CrdtClient { client, keyspace, rule: rule_of(seed), seen: None })
     }
 
     async fn run(mut self) {
-        let thinks_ms = self.client.desk.drawn.leaderless.as_ref().map_or(100, |drawn| 2 * drawn.thinks_ms);
-        while Instant::now() < self.client.desk.until {
+        let think_ms_max =
+            self.client.ctx.scenario.leaderless.as_ref().map_or(100, |scenario| 2 * scenario.think_ms_max);
+        while Instant::now() < self.client.ctx.until {
             self.client.sequence += 1;
-            let (name, asked) = self.wish();
-            self.ask(name, asked).await;
-            sleep(self.client.chance.millis(0..thinks_ms)).await;
+            let (name, op) = self.next_op();
+            self.perform(name, op).await;
+            sleep(self.client.rng.millis(0..think_ms_max)).await;
         }
     }
 
-    fn wish(&mut self) -> (Bytes, Asked) {
-        let chance = &mut self.client.chance;
-        let name = Bytes::from(format!("t{}", chance.within(0..KEYS)));
-        let ack = *chance.pick(&WriteAck::ALL);
+    fn next_op(&mut self) -> (Bytes, CrdtInvocation) {
+        let rng = &mut self.client.rng;
+        let name = Bytes::from(format!("t{}", rng.within(0..KEYS)));
+        let ack = *rng.pick(&WriteAck::ALL);
         let element = Bytes::from(format!("c{}-{}", self.client.id, self.client.sequence));
-        let level = *chance.pick(&[ReadLevel::One, ReadLevel::Quorum, ReadLevel::Quorum, ReadLevel::All]);
-        if chance.within(0..5) < 2 {
-            return (name, Asked::Read(level));
+        let level = *rng.pick(&[ReadLevel::One, ReadLevel::Quorum, ReadLevel::Quorum, ReadLevel::All]);
+        if rng.within(0..5) < 2 {
+            return (name, CrdtInvocation::Read(level));
         }
-        let asked = match (self.rule, &self.seen) {
-            (MergeRule::Counter, _) => Asked::Count(1 + chance.within(0..9) as i64, ack),
-            (MergeRule::Set, Some((seen, shown, _))) if chance.hits(300) && !shown.is_empty() => {
-                let (seen, shown) = (seen.clone(), shown.iter().cloned().collect::<Vec<_>>());
-                return (seen, Asked::Remove(chance.pick(&shown).clone(), ack));
+        let op = match (self.rule, &self.seen) {
+            (MergeRule::Counter, _) => CrdtInvocation::Count(1 + rng.within(0..9) as i64, ack),
+            (MergeRule::Set, Some((seen, elements, _))) if rng.hits(300) && !elements.is_empty() => {
+                let (seen, elements) = (seen.clone(), elements.iter().cloned().collect::<Vec<_>>());
+                return (seen, CrdtInvocation::Remove(rng.pick(&elements).clone(), ack));
             }
-            (MergeRule::Siblings, Some((seen, shown, _))) if chance.hits(700) => {
-                return (seen.clone(), Asked::Add(element, shown.clone(), ack));
+            (MergeRule::Siblings, Some((seen, elements, _))) if rng.hits(700) => {
+                return (seen.clone(), CrdtInvocation::Add(element, elements.clone(), ack));
             }
-            (MergeRule::Set | MergeRule::Siblings | MergeRule::Lww, _) => Asked::Add(element, BTreeSet::new(), ack),
+            (MergeRule::Set | MergeRule::Siblings | MergeRule::Lww, _) => {
+                CrdtInvocation::Add(element, BTreeSet::new(), ack)
+            }
         };
-        (name, asked)
+        (name, op)
     }
 
-    async fn ask(&mut self, name: Bytes, asked: Asked) {
+    async fn perform(&mut self, name: Bytes, op: CrdtInvocation) {
         let key = Key { keyspace: self.keyspace, name: name.clone() };
-        let began = self.client.desk.moment();
-        self.client.desk.audit.event(format_args!("clerk {} asks {asked:?} of {key}", self.client.id));
-        let told = match self.client.reach(&key, false).await {
-            Some(reached) => self.send(&key, &asked, reached).await,
-            None => Told::Nothing,
+        let began = self.client.ctx.tick();
+        self.client.ctx.trace.event(format_args!("clerk {} asks {op:?} of {key}", self.client.id));
+        let result = match self.client.pick_target(&key, false).await {
+            Some(target) => self.send(&key, &op, target).await,
+            None => CrdtCompletion::Nothing,
         };
-        self.client.desk.audit.event(format_args!("clerk {} is told {told:?}", self.client.id));
-        let moments = (began, self.client.desk.moment());
-        self.client.desk.tallies.lock().push(Tally { name, asked, told, moments });
+        self.client.ctx.trace.event(format_args!("clerk {} is told {result:?}", self.client.id));
+        let ticks = (began, self.client.ctx.tick());
+        self.client.ctx.crdt_history.lock().push(CrdtOpRecord { name, op, result, ticks });
     }
 
-    async fn send(&mut self, key: &Key, asked: &Asked, reached: Reached) -> Told {
-        let Reached { node, life, replicator, placement, context } = reached;
-        let context = RequestContext { timeout: self.client.chance.millis(300..5_000), ..context };
-        let Some((operation, ack)) = self.operation(key, placement.clone(), asked) else {
-            let Asked::Read(level) = asked else { unreachable!("only reads write nothing") };
+    async fn send(&mut self, key: &Key, op: &CrdtInvocation, target: Target) -> CrdtCompletion {
+        let Target { node, boot, replicator, placement, context } = target;
+        let context = RequestContext { timeout: self.client.rng.millis(300..5_000), ..context };
+        let Some((operation, ack)) = self.operation(key, placement.clone(), op) else {
+            let CrdtInvocation::Read(level) = op else { unreachable!("only reads write nothing") };
             let found = tokio::select! {
                 biased;
-                () = life.ended() => return Told::Nothing,
+                () = boot.ended() => return CrdtCompletion::Nothing,
                 found = replicator.get(placement, *level, context) => found,
             };
             return match found {
-                Ok(found) if self.client.hears(node, &life).await => self.found(key, found),
-                Ok(_) => Told::Nothing,
+                Ok(found) if self.client.response_arrives(node, &boot).await => self.on_read(key, found),
+                Ok(_) => CrdtCompletion::Nothing,
                 Err(error) => {
-                    self.client.desk.audit.event(format_args!("clerk {} read error: {error}", self.client.id));
-                    Told::Nothing
+                    self.client.ctx.trace.event(format_args!("clerk {} read error: {error}", self.client.id));
+                    CrdtCompletion::Nothing
                 }
             };
         };
         let command = WriteCommand { request: None, operations: vec![operation] };
         let written = tokio::select! {
             biased;
-            () = life.ended() => return Told::Unknown,
+            () = boot.ended() => return CrdtCompletion::Unknown,
             written = replicator.write(command, RequestContext { ack, ..context }) => written,
         };
-        if !self.client.hears(node, &life).await {
-            return Told::Unknown;
+        if !self.client.response_arrives(node, &boot).await {
+            return CrdtCompletion::Unknown;
         }
         match written {
             Ok(written) => {
-                self.client.take_receipt(key, &written.receipt);
-                Told::Written
+                self.client.apply_receipt(key, &written.receipt);
+                CrdtCompletion::Written
             }
             Err(error) => {
-                self.client.desk.audit.event(format_args!("clerk {} write error: {error}", self.client.id));
-                if error.effect() == Effect::None { Told::Nothing } else { Told::Unknown }
+                self.client.ctx.trace.event(format_args!("clerk {} write error: {error}", self.client.id));
+                if error.effect() == Effect::None { CrdtCompletion::Nothing } else { CrdtCompletion::Unknown }
             }
         }
     }
 
-    fn found(&mut self, key: &Key, found: ReadResult) -> Told {
-        self.client.take_receipt(key, &found.receipt);
-        let state = found.entry.as_ref().and_then(Entry::crdt).unwrap_or_default();
-        let shown: BTreeSet<Bytes> = state.visible_values(self.rule).into_iter().collect();
-        self.seen = Some((key.name.clone(), shown.clone(), state.context().clone()));
-        Told::Found(shown)
+    fn on_read(&mut self, key: &Key, on_read: ReadResult) -> CrdtCompletion {
+        self.client.apply_receipt(key, &on_read.receipt);
+        let state = on_read.entry.as_ref().and_then(Entry::crdt).unwrap_or_default();
+        let elements: BTreeSet<Bytes> = state.visible_values(self.rule).into_iter().collect();
+        self.seen = Some((key.name.clone(), elements.clone(), state.context().clone()));
+        CrdtCompletion::Found(elements)
     }
 
     /// What is written; `None` = it is a read.
-    fn operation(&self, key: &Key, placement: Bytes, asked: &Asked) -> Option<(Operation, WriteAck)> {
+    fn operation(&self, key: &Key, placement: Bytes, op: &CrdtInvocation) -> Option<(Operation, WriteAck)> {
         let (condition, return_previous) = (Condition::Always, false);
         let (key, name) = (placement, &key.name);
-        Some(match asked {
-            Asked::Add(element, replaced, ack) => {
-                let seen = self.seen.as_ref().filter(|(seen, shown, _)| seen == name && shown == replaced);
+        Some(match op {
+            CrdtInvocation::Add(element, replaced, ack) => {
+                let seen = self.seen.as_ref().filter(|(seen, elements, _)| seen == name && elements == replaced);
                 let condition = match self.rule {
                     MergeRule::Siblings => {
                         let context = seen.filter(|_| !replaced.is_empty()).map(|(_, _, context)| context.clone());
@@ -161,30 +164,30 @@ impl Clerk {
                 };
                 (Operation::Put { key, value: element.clone(), ttl_ms: None, condition, return_previous }, *ack)
             }
-            Asked::Remove(element, ack) => {
+            CrdtInvocation::Remove(element, ack) => {
                 (Operation::Delete { key, condition: Condition::Value(element.clone()), return_previous }, *ack)
             }
-            Asked::Count(delta, ack) => (Operation::Increment { key, delta: *delta, return_previous }, *ack),
-            Asked::Read(_) => return None,
+            CrdtInvocation::Count(delta, ack) => (Operation::Increment { key, delta: *delta, return_previous }, *ack),
+            CrdtInvocation::Read(_) => return None,
         })
     }
 }
 
 /// Writes until everybody has it, for a whole world.
-pub async fn insist(seed: u64, desk: &Desk, patience: Duration) -> bool {
-    let Some(mut clerk) = Clerk::new(CLERKS, seed, desk) else { return true };
-    let deadline = Instant::now() + patience;
+pub async fn write_to_all(seed: u64, ctx: &WorkloadContext, timeout: Duration) -> bool {
+    let Some(mut actor) = CrdtClient::new(CLIENTS, seed, ctx) else { return true };
+    let deadline = Instant::now() + timeout;
     while Instant::now() < deadline {
-        clerk.client.sequence += 1;
-        let element = Bytes::from(format!("last-{}", clerk.client.sequence));
-        let asked = match clerk.rule {
-            MergeRule::Counter => Asked::Count(1, WriteAck::All),
+        actor.client.sequence += 1;
+        let element = Bytes::from(format!("last-{}", actor.client.sequence));
+        let op = match actor.rule {
+            MergeRule::Counter => CrdtInvocation::Count(1, WriteAck::All),
             MergeRule::Siblings | MergeRule::Set | MergeRule::Lww => {
-                Asked::Add(element, BTreeSet::new(), WriteAck::All)
+                CrdtInvocation::Add(element, BTreeSet::new(), WriteAck::All)
             }
         };
-        clerk.ask("last".into(), asked).await;
-        if desk.tallies.lock().last().is_some_and(|tally| tally.told == Told::Written) {
+        actor.perform("last".into(), op).await;
+        if ctx.crdt_history.lock().last().is_some_and(|record| record.result == CrdtCompletion::Written) {
             return true;
         }
         sleep(Duration::from_millis(100)).await;

@@ -15,7 +15,7 @@
 pub mod clerks;
 pub mod tallies;
 
-use super::chance::Chance;
+use super::chance::SimRng;
 use kvorum_api::MergeRule;
 
 /// Its name.
@@ -24,5 +24,5 @@ pub const NAME: &str = "tallies";
 /// By which rule it merges under a seed.
 #[must_use]
 pub fn rule_of(seed: u64) -> MergeRule {
-    *Chance::new(seed, "joined").pick(&[MergeRule::Siblings, MergeRule::Counter, MergeRule::Set])
+    *SimRng::new(seed, "joined").pick(&[MergeRule::Siblings, MergeRule::Counter, MergeRule::Set])
 }

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// What a clerk asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Asked {
+pub enum CrdtInvocation {
     /// Add this, which nobody else adds, and take away what was seen before (siblings), or nothing.
     Add(Bytes, BTreeSet<Bytes>, WriteAck),
     /// Take this away (set).
@@ -29,7 +29,7 @@ pub enum Asked {
 
 /// What it was told.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum CrdtCompletion {
     /// It was done.
     Written,
     /// This is there.
@@ -42,110 +42,115 @@ pub enum Told {
 
 /// One request of one clerk.
 #[derive(Clone, Debug)]
-pub struct Tally {
+pub struct CrdtOpRecord {
     /// The key.
     pub name: Bytes,
     /// What was asked.
-    pub asked: Asked,
+    pub op: CrdtInvocation,
     /// What was told.
-    pub told: Told,
+    pub result: CrdtCompletion,
     /// When it was sent, and when the answer came, as numbers of their own.
-    pub moments: (u64, u64),
+    pub ticks: (u64, u64),
 }
 
-impl Tally {
+impl CrdtOpRecord {
     fn ack(&self) -> Option<WriteAck> {
-        match &self.asked {
-            Asked::Add(_, _, ack) | Asked::Remove(_, ack) | Asked::Count(_, ack) => Some(*ack),
-            Asked::Read(_) => None,
+        match &self.op {
+            CrdtInvocation::Add(_, _, ack) | CrdtInvocation::Remove(_, ack) | CrdtInvocation::Count(_, ack) => {
+                Some(*ack)
+            }
+            CrdtInvocation::Read(_) => None,
         }
     }
 
     /// Whether it must be there for whoever looks when as many replicas as answered are gone.
-    fn is_kept(&self, were_given_up: bool) -> bool {
-        let is_of_many = self.ack().is_some_and(|ack| ack >= WriteAck::Quorum);
-        self.told == Told::Written && (is_of_many || !were_given_up)
+    fn must_survive(&self, had_replica_loss: bool) -> bool {
+        let is_quorum = self.ack().is_some_and(|ack| ack >= WriteAck::Quorum);
+        self.result == CrdtCompletion::Written && (is_quorum || !had_replica_loss)
     }
 
     /// Whether a read at that level must show it.
-    fn is_seen_by(&self, read: &Tally) -> bool {
-        let is_before = self.moments.1 < read.moments.0;
-        let asks_all = matches!(read.asked, Asked::Read(ReadLevel::All));
-        is_before && self.told == Told::Written && (asks_all || self.ack() >= Some(WriteAck::Quorum))
+    fn must_be_visible_to(&self, read: &CrdtOpRecord) -> bool {
+        let is_before = self.ticks.1 < read.ticks.0;
+        let asks_all = matches!(read.op, CrdtInvocation::Read(ReadLevel::All));
+        is_before && self.result == CrdtCompletion::Written && (asks_all || self.ack() >= Some(WriteAck::Quorum))
     }
 }
 
-/// What cannot be true of an honest store. `held`: what is shown of each key at the end. `were_given_up`: a replica was
+/// What cannot be true of an honest store. `held`: what is shown of each key at the end. `had_replica_loss`: a replica was
 /// replaced although its node did not answer, so what only that one had may be gone.
 #[must_use]
 pub fn violations(
     rule: MergeRule,
-    tallies: &[Tally],
+    records: &[CrdtOpRecord],
     held: &BTreeMap<Bytes, BTreeSet<Bytes>>,
-    were_given_up: bool,
+    had_replica_loss: bool,
 ) -> Vec<String> {
-    let mut names: BTreeMap<&Bytes, Vec<&Tally>> = BTreeMap::new();
-    tallies.iter().for_each(|tally| names.entry(&tally.name).or_default().push(tally));
+    let mut names: BTreeMap<&Bytes, Vec<&CrdtOpRecord>> = BTreeMap::new();
+    records.iter().for_each(|record| names.entry(&record.name).or_default().push(record));
     let (mut found, none) = (Vec::new(), BTreeSet::new());
-    for (name, tallies) in names {
+    for (name, records) in names {
         let (key, end) = (String::from_utf8_lossy(name), held.get(name).unwrap_or(&none));
-        let wrong = judge(rule, &tallies, end, &|tally| tally.is_kept(were_given_up));
+        let wrong = check_value(rule, &records, end, &|record| record.must_survive(had_replica_loss));
         found.extend(wrong.into_iter().map(|what| format!("{key}: {what} at the end")));
-        for read in &tallies {
-            let (Asked::Read(level @ (ReadLevel::Quorum | ReadLevel::All)), Told::Found(shown)) =
-                (&read.asked, &read.told)
+        for read in &records {
+            let (CrdtInvocation::Read(level @ (ReadLevel::Quorum | ReadLevel::All)), CrdtCompletion::Found(shown)) =
+                (&read.op, &read.result)
             else {
                 continue;
             };
             // What nobody had asked for yet cannot be shown.
-            let began: Vec<&Tally> = tallies.iter().copied().filter(|tally| tally.moments.0 < read.moments.1).collect();
-            let wrong = judge(rule, &began, shown, &|tally| tally.is_kept(were_given_up) && tally.is_seen_by(read));
-            found.extend(wrong.into_iter().map(|what| format!("{key}: {what} at {level}, {:?}", read.moments)));
+            let began: Vec<&CrdtOpRecord> =
+                records.iter().copied().filter(|record| record.ticks.0 < read.ticks.1).collect();
+            let wrong = check_value(rule, &began, shown, &|record| {
+                record.must_survive(had_replica_loss) && record.must_be_visible_to(read)
+            });
+            found.extend(wrong.into_iter().map(|what| format!("{key}: {what} at {level}, {:?}", read.ticks)));
         }
     }
     found
 }
 
 /// What is wrong with what is shown of one key, when some of what was asked of it must be there.
-fn judge(
+fn check_value(
     rule: MergeRule,
-    tallies: &[&Tally],
+    records: &[&CrdtOpRecord],
     shown: &BTreeSet<Bytes>,
-    must_be: &dyn Fn(&Tally) -> bool,
+    is_required: &dyn Fn(&CrdtOpRecord) -> bool,
 ) -> Vec<String> {
     if rule == MergeRule::Counter {
-        let sum = |is_in: &dyn Fn(&Tally) -> bool| {
-            let counted = tallies.iter().filter(|tally| is_in(tally)).filter_map(|tally| match tally.asked {
-                Asked::Count(delta, _) => Some(delta),
-                Asked::Add(..) | Asked::Remove(..) | Asked::Read(_) => None,
+        let sum = |is_in: &dyn Fn(&CrdtOpRecord) -> bool| {
+            let counted = records.iter().filter(|record| is_in(record)).filter_map(|record| match record.op {
+                CrdtInvocation::Count(delta, _) => Some(delta),
+                CrdtInvocation::Add(..) | CrdtInvocation::Remove(..) | CrdtInvocation::Read(_) => None,
             });
             counted.sum::<i64>()
         };
         let shown = shown.first().and_then(|shown| std::str::from_utf8(shown).ok()?.parse().ok()).unwrap_or(0);
-        let (least, most) = (sum(must_be), sum(&|tally| tally.told != Told::Nothing));
+        let (least, most) = (sum(is_required), sum(&|record| record.result != CrdtCompletion::Nothing));
         let is_wrong = !(least..=most).contains(&shown);
         return is_wrong.then(|| format!("{shown} is counted, and {least} to {most} were")).into_iter().collect();
     }
     // Whoever took something away had seen it, or may have.
-    let is_taken = |element: &Bytes| {
-        tallies.iter().filter(|tally| tally.told != Told::Nothing).any(|tally| match &tally.asked {
-            Asked::Add(_, seen, _) => seen.contains(element),
-            Asked::Remove(removed, _) => removed == element,
-            Asked::Count(..) | Asked::Read(_) => false,
+    let is_removed = |element: &Bytes| {
+        records.iter().filter(|record| record.result != CrdtCompletion::Nothing).any(|record| match &record.op {
+            CrdtInvocation::Add(_, seen, _) => seen.contains(element),
+            CrdtInvocation::Remove(removed, _) => removed == element,
+            CrdtInvocation::Count(..) | CrdtInvocation::Read(_) => false,
         })
     };
     let mut found = Vec::new();
-    for tally in tallies {
-        let Asked::Add(element, seen, _) = &tally.asked else { continue };
+    for record in records {
+        let CrdtInvocation::Add(element, seen, _) = &record.op else { continue };
         let text = String::from_utf8_lossy(element);
-        if rule == MergeRule::Siblings && must_be(tally) {
+        if rule == MergeRule::Siblings && is_required(record) {
             let back = seen.intersection(shown).map(|back| String::from_utf8_lossy(back));
             found.extend(back.map(|back| format!("{back} was replaced by {text} and is there again")));
         }
-        if must_be(tally) && !shown.contains(element) && !is_taken(element) {
+        if is_required(record) && !shown.contains(element) && !is_removed(element) {
             found.push(format!("{text} was added and is missing"));
         }
-        if tally.told == Told::Nothing && shown.contains(element) {
+        if record.result == CrdtCompletion::Nothing && shown.contains(element) {
             found.push(format!("{text} was refused with proof and is there"));
         }
     }
@@ -158,62 +163,94 @@ mod tests {
 
     const ACK: WriteAck = WriteAck::Quorum;
 
-    fn tally(at: u64, asked: Asked, told: Told) -> Tally {
-        Tally { name: "k".into(), asked, told, moments: (at, at + 1) }
+    fn record(at: u64, op: CrdtInvocation, result: CrdtCompletion) -> CrdtOpRecord {
+        CrdtOpRecord { name: "k".into(), op, result, ticks: (at, at + 1) }
     }
 
     fn set(elements: &[&'static str]) -> BTreeSet<Bytes> {
         elements.iter().map(|element| Bytes::from(*element)).collect()
     }
 
-    fn add(at: u64, element: &'static str, seen: &[&'static str], told: Told) -> Tally {
-        tally(at, Asked::Add(element.into(), set(seen), ACK), told)
+    fn add(at: u64, element: &'static str, seen: &[&'static str], result: CrdtCompletion) -> CrdtOpRecord {
+        record(at, CrdtInvocation::Add(element.into(), set(seen), ACK), result)
     }
 
-    fn judged(rule: MergeRule, tallies: &[Tally], end: &[&'static str]) -> usize {
-        violations(rule, tallies, &BTreeMap::from([("k".into(), set(end))]), false).len()
+    fn violation_count(rule: MergeRule, records: &[CrdtOpRecord], end: &[&'static str]) -> usize {
+        violations(rule, records, &BTreeMap::from([("k".into(), set(end))]), false).len()
     }
 
     #[test]
-    fn what_was_added_is_there_unless_it_was_seen_and_taken_away() {
-        let adds = [add(1, "a", &[], Told::Written), add(3, "b", &[], Told::Unknown), add(5, "c", &[], Told::Nothing)];
-        let judged = |more: &[Tally], end| judged(MergeRule::Set, &[&adds[..], more].concat(), end);
+    fn added_element_is_present_unless_seen_and_removed() {
+        let adds = [
+            add(1, "a", &[], CrdtCompletion::Written),
+            add(3, "b", &[], CrdtCompletion::Unknown),
+            add(5, "c", &[], CrdtCompletion::Nothing),
+        ];
+        let violation_count =
+            |more: &[CrdtOpRecord], end| violation_count(MergeRule::Set, &[&adds[..], more].concat(), end);
         assert_eq!(
-            [judged(&[], &["a"]), judged(&[], &["a", "b"]), judged(&[], &[]), judged(&[], &["a", "c"])],
+            [
+                violation_count(&[], &["a"]),
+                violation_count(&[], &["a", "b"]),
+                violation_count(&[], &[]),
+                violation_count(&[], &["a", "c"])
+            ],
             [0, 0, 1, 1]
         );
-        let removed = |told| tally(7, Asked::Remove("a".into(), ACK), told);
-        assert_eq!([judged(&[removed(Told::Unknown)], &[]), judged(&[removed(Told::Nothing)], &[])], [0, 1]);
-        let replaced = [add(7, "d", &["a"], Told::Written)];
-        assert_eq!([judged(&replaced, &["d"]), judged(&replaced, &["a"])], [0, 1]);
+        let removed = |result| record(7, CrdtInvocation::Remove("a".into(), ACK), result);
+        assert_eq!(
+            [
+                violation_count(&[removed(CrdtCompletion::Unknown)], &[]),
+                violation_count(&[removed(CrdtCompletion::Nothing)], &[])
+            ],
+            [0, 1]
+        );
+        let replaced = [add(7, "d", &["a"], CrdtCompletion::Written)];
+        assert_eq!([violation_count(&replaced, &["d"]), violation_count(&replaced, &["a"])], [0, 1]);
     }
 
     #[test]
-    fn what_was_replaced_does_not_come_back() {
-        let replaced = |told| [add(1, "a", &[], Told::Written), add(3, "b", &["a"], told)];
-        let judged = |told, end: &[&'static str]| judged(MergeRule::Siblings, &replaced(told), end);
-        assert_eq!([judged(Told::Written, &["b"]), judged(Told::Written, &["a", "b"])], [0, 1]);
-        assert_eq!(judged(Told::Unknown, &["a"]), 0);
+    fn replaced_sibling_does_not_reappear() {
+        let replaced = |result| [add(1, "a", &[], CrdtCompletion::Written), add(3, "b", &["a"], result)];
+        let violation_count =
+            |result, end: &[&'static str]| violation_count(MergeRule::Siblings, &replaced(result), end);
+        assert_eq!(
+            [violation_count(CrdtCompletion::Written, &["b"]), violation_count(CrdtCompletion::Written, &["a", "b"])],
+            [0, 1]
+        );
+        assert_eq!(violation_count(CrdtCompletion::Unknown, &["a"]), 0);
     }
 
     #[test]
-    fn a_counter_lies_between_what_must_be_and_what_may_be_in_it() {
-        let count = |at, delta, told| tally(at, Asked::Count(delta, ACK), told);
-        let counts = [count(1, 2, Told::Written), count(3, 5, Told::Unknown), count(5, 100, Told::Nothing)];
-        let judged = |end| judged(MergeRule::Counter, &counts, &[end]);
-        assert_eq!(["1", "2", "7", "8"].map(judged), [1, 0, 0, 1]);
+    fn counter_lies_between_acknowledged_and_possible_sums() {
+        let count = |at, delta, result| record(at, CrdtInvocation::Count(delta, ACK), result);
+        let counts = [
+            count(1, 2, CrdtCompletion::Written),
+            count(3, 5, CrdtCompletion::Unknown),
+            count(5, 100, CrdtCompletion::Nothing),
+        ];
+        let violation_count = |end| violation_count(MergeRule::Counter, &counts, &[end]);
+        assert_eq!(["1", "2", "7", "8"].map(violation_count), [1, 0, 0, 1]);
     }
 
     #[test]
-    fn a_read_at_quorum_shows_what_a_quorum_had() {
-        let read = |at, level, shown: &[&'static str]| tally(at, Asked::Read(level), Told::Found(set(shown)));
-        let judged = |read| judged(MergeRule::Set, &[add(1, "a", &[], Told::Written), read], &["a"]);
-        assert_eq!(judged(read(3, ReadLevel::Quorum, &[])), 1);
-        assert_eq!(judged(read(3, ReadLevel::Quorum, &["a"])), 0);
-        assert_eq!([judged(read(3, ReadLevel::One, &[])), judged(read(0, ReadLevel::Quorum, &[]))], [0, 0]);
-        let alone =
-            [tally(1, Asked::Add("a".into(), set(&[]), WriteAck::One), Told::Written), read(3, ReadLevel::All, &[])];
-        let found = |given_up| violations(MergeRule::Set, &alone, &BTreeMap::new(), given_up).len();
+    fn quorum_read_reflects_quorum_writes() {
+        let read = |at, level, shown: &[&'static str]| {
+            record(at, CrdtInvocation::Read(level), CrdtCompletion::Found(set(shown)))
+        };
+        let violation_count =
+            |read| violation_count(MergeRule::Set, &[add(1, "a", &[], CrdtCompletion::Written), read], &["a"]);
+        assert_eq!(violation_count(read(3, ReadLevel::Quorum, &[])), 1);
+        assert_eq!(violation_count(read(3, ReadLevel::Quorum, &["a"])), 0);
+        assert_eq!(
+            [violation_count(read(3, ReadLevel::One, &[])), violation_count(read(0, ReadLevel::Quorum, &[]))],
+            [0, 0]
+        );
+        let alone = [
+            record(1, CrdtInvocation::Add("a".into(), set(&[]), WriteAck::One), CrdtCompletion::Written),
+            read(3, ReadLevel::All, &[]),
+        ];
+        let found = |had_replica_loss| violations(MergeRule::Set, &alone, &BTreeMap::new(), had_replica_loss).len();
         assert_eq!([found(false), found(true)], [2, 0]);
     }
 }

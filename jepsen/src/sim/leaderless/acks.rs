@@ -2,52 +2,54 @@
 //! own epoch, and for `local_quorum` those of the coordinator's zone.
 
 use super::handoff::holds;
-use crate::sim::{network::Life, workload::Desk};
+use crate::sim::{network::Boot, workload::WorkloadContext};
 use bytes::Bytes;
 use kvorum_api::{NodeId, Receipt, ShardId, Version, WriteAck};
 use std::collections::BTreeMap;
 
 /// The epoch that each running replica knew when a write began.
-pub struct Epochs(BTreeMap<NodeId, (u64, Life)>);
+pub struct Epochs(BTreeMap<NodeId, (u64, Boot)>);
 
 impl Epochs {
     /// As of now.
-    pub fn of(desk: &Desk, shard: ShardId) -> Self {
+    pub fn of(workload: &WorkloadContext, shard: ShardId) -> Self {
         let known = |id| {
-            let (node, life) = desk.network.node(id)?;
-            Some((id, (node.replicas().ap_replica(shard)?.config().settings.epoch, life)))
+            let (node, boot) = workload.network.node(id)?;
+            Some((id, (node.replicas().ap_replica(shard)?.config().settings.epoch, boot)))
         };
-        Epochs(desk.nodes().into_iter().filter_map(known).collect())
+        Epochs(workload.nodes().into_iter().filter_map(known).collect())
     }
 
     /// Why an acknowledgement that was given just now cannot be true.
     pub fn violation(
         &self,
-        desk: &Desk,
+        workload: &WorkloadContext,
         ack: WriteAck,
         written: (&Bytes, Version),
         receipt: &Receipt,
     ) -> Option<String> {
-        let replica_on = |id| desk.network.node(id)?.0.replicas().ap_replica(receipt.shard);
+        let replica_on = |id| workload.network.node(id)?.0.replicas().ap_replica(receipt.shard);
         let config = replica_on(receipt.node)?.config();
         // A replica that moved on, or whose node was given up, cannot be judged any more.
         if config.settings.epoch != receipt.epoch || ack == WriteAck::One {
             return None;
         }
-        let is_asked =
-            |node: &NodeId| ack != WriteAck::LocalQuorum || desk.drawn.zone(*node) == desk.drawn.zone(receipt.node);
-        let asked: Vec<NodeId> =
+        let is_asked = |node: &NodeId| {
+            ack != WriteAck::LocalQuorum || workload.scenario.zone(*node) == workload.scenario.zone(receipt.node)
+        };
+        let request: Vec<NodeId> =
             config.replicas.iter().filter(|row| row.is_member()).map(|row| row.node).filter(is_asked).collect();
         let may_count = |node: &&NodeId| {
-            let Some((epoch, _)) = self.0.get(node).filter(|(_, life)| life.goes_on()) else { return true };
+            let Some((epoch, _)) = self.0.get(node).filter(|(_, boot)| boot.is_running()) else { return true };
             // A write that is acknowledged from memory need not be in the rows yet.
-            let has_it =
-                |replica: std::sync::Arc<_>| desk.drawn.has_ap_interval() || holds(&replica, written.0, written.1);
+            let has_it = |replica: std::sync::Arc<_>| {
+                workload.scenario.has_ap_interval() || holds(&replica, written.0, written.1)
+            };
             *epoch <= receipt.epoch && replica_on(**node).is_none_or(has_it)
         };
-        let counted = asked.iter().filter(may_count).count();
-        (counted < ack.needs(asked.len())).then(|| {
-            format!("a write at {ack} was acknowledged in epoch {} by {counted} of nodes {asked:?}", receipt.epoch)
+        let counted = request.iter().filter(may_count).count();
+        (counted < ack.needs(request.len())).then(|| {
+            format!("a write at {ack} was acknowledged in epoch {} by {counted} of nodes {request:?}", receipt.epoch)
         })
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** Drawn apart from everything else: a world without one is what it was.
 
-use crate::sim::{chance::Chance, moving::Moving};
+use crate::sim::{chance::SimRng, moving::MembershipScenario};
 use std::{fmt, time::Duration};
 
 /// Of a thousand worlds, those that have one.
@@ -10,17 +10,17 @@ const LEADERLESS_PER_MILLE: u32 = 700;
 
 /// What is drawn.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Leaderless {
+pub struct ApScenario {
     /// Replicas of its one shard.
     pub replicas: u32,
     /// Who uses it.
-    pub guests: u64,
+    pub clients: u64,
     /// How many keys they share.
     pub keys: u64,
     /// How long one of them thinks between two requests, milliseconds, at most.
-    pub thinks_ms: u64,
+    pub think_ms_max: u64,
     /// How long deletes are remembered at least.
-    pub floor_trail: Duration,
+    pub gc_delay: Duration,
     /// Whether faults are aimed at it.
     pub has_nemesis: bool,
     /// The zones that nodes are in, in turn.
@@ -29,42 +29,42 @@ pub struct Leaderless {
     pub interval_ms: Option<u32>,
 }
 
-impl Leaderless {
+impl ApScenario {
     /// What `seed` draws for a world of so many nodes; `None` = it has none.
     #[must_use]
-    pub fn new(seed: u64, moving: Option<&Moving>, nodes: u64) -> Option<Self> {
-        let mut chance = Chance::new(seed, "leaderless");
-        if !chance.hits(LEADERLESS_PER_MILLE) {
+    pub fn new(seed: u64, membership: Option<&MembershipScenario>, nodes: u64) -> Option<Self> {
+        let mut rng = SimRng::new(seed, "leaderless");
+        if !rng.hits(LEADERLESS_PER_MILLE) {
             return None;
         }
-        let replicas = match moving {
-            Some(moving) if moving.founders < 3 => 1,
+        let replicas = match membership {
+            Some(membership) if membership.initial_members < 3 => 1,
             Some(_) => 3,
-            None if nodes >= 5 => *chance.pick(&[3, 5]),
+            None if nodes >= 5 => *rng.pick(&[3, 5]),
             None => 3,
         };
-        Some(Leaderless {
+        Some(ApScenario {
             replicas,
-            guests: chance.within(2..5),
-            keys: *chance.pick(&[2, 4, 12]),
-            thinks_ms: *chance.pick(&[20, 60, 200]),
-            floor_trail: Duration::from_millis(*chance.pick(&[2_500, 2_500, 6_000, 600_000])),
-            has_nemesis: chance.hits(400),
-            zones: if moving.is_none() && chance.hits(500) {
-                chance.pick::<&[&str]>(&[&["a", "b"], &["a", "b", "c"]])
+            clients: rng.within(2..5),
+            keys: *rng.pick(&[2, 4, 12]),
+            think_ms_max: *rng.pick(&[20, 60, 200]),
+            gc_delay: Duration::from_millis(*rng.pick(&[2_500, 2_500, 6_000, 600_000])),
+            has_nemesis: rng.hits(400),
+            zones: if membership.is_none() && rng.hits(500) {
+                rng.pick::<&[&str]>(&[&["a", "b"], &["a", "b", "c"]])
             } else {
                 &[""]
             },
-            interval_ms: (moving.is_none() && chance.hits(300)).then(|| *chance.pick(&[10, 200])),
+            interval_ms: (membership.is_none() && rng.hits(300)).then(|| *rng.pick(&[10, 200])),
         })
     }
 }
 
-impl fmt::Display for Leaderless {
+impl fmt::Display for ApScenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Leaderless { replicas, guests, keys, thinks_ms, floor_trail, has_nemesis, zones, interval_ms } = self;
-        write!(f, "{keys} keys without a leader on {replicas} nodes for {guests} guests who think {thinks_ms} ms")?;
-        write!(f, ", deletes are remembered {floor_trail:?}, {} zones", zones.len())?;
+        let ApScenario { replicas, clients, keys, think_ms_max, gc_delay, has_nemesis, zones, interval_ms } = self;
+        write!(f, "{keys} keys without a leader on {replicas} nodes for {clients} guests who think {think_ms_max} ms")?;
+        write!(f, ", deletes are remembered {gc_delay:?}, {} zones", zones.len())?;
         interval_ms.iter().try_for_each(|interval_ms| write!(f, ", durable within {interval_ms} ms"))?;
         f.write_str(if *has_nemesis { ", with a nemesis" } else { "" })
     }
@@ -75,14 +75,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn most_worlds_have_one_whether_or_not_their_members_stay() {
-        let drawn = |seed| Leaderless::new(seed, Moving::new(seed).as_ref(), 3);
-        let there: Vec<u64> = (0..400).filter(|seed| drawn(*seed).is_some()).collect();
-        assert!((220..340).contains(&there.len()), "{} of 400", there.len());
-        let moving = there.iter().filter(|seed| Moving::new(**seed).is_some()).count();
-        assert!((90..200).contains(&moving), "{moving} of 400");
-        let all: Vec<Leaderless> = (0..100).filter_map(drawn).collect();
-        assert!(all.iter().any(|drawn| drawn.zones.len() == 2) && all.iter().any(|drawn| drawn.interval_ms.is_some()));
-        assert!((0..60).filter_map(|seed| Leaderless::new(seed, None, 5)).any(|drawn| drawn.replicas == 5));
+    fn most_scenarios_have_ap_keyspace_regardless_of_membership() {
+        let scenario = |seed| ApScenario::new(seed, MembershipScenario::new(seed).as_ref(), 3);
+        let ap_seeds: Vec<u64> = (0..400).filter(|seed| scenario(*seed).is_some()).collect();
+        assert!((220..340).contains(&ap_seeds.len()), "{} of 400", ap_seeds.len());
+        let membership = ap_seeds.iter().filter(|seed| MembershipScenario::new(**seed).is_some()).count();
+        assert!((90..200).contains(&membership), "{membership} of 400");
+        let all: Vec<ApScenario> = (0..100).filter_map(scenario).collect();
+        assert!(
+            all.iter().any(|scenario| scenario.zones.len() == 2)
+                && all.iter().any(|scenario| scenario.interval_ms.is_some())
+        );
+        assert!((0..60).filter_map(|seed| ApScenario::new(seed, None, 5)).any(|scenario| scenario.replicas == 5));
     }
 }

@@ -3,7 +3,7 @@
 use super::NAME;
 use crate::sim::{
     joined,
-    world::{PATIENCE, World},
+    world::{CONVERGE_TIMEOUT, World},
 };
 use kvorum_api::{MergeRule, Mode};
 use kvorum_consensus::{
@@ -15,30 +15,30 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long one attempt may take.
-const ATTEMPT: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl World {
     /// Waits until every node knows the first keyspaces, and holds what it should of those without leaders.
-    pub(in crate::sim) async fn found(&mut self) -> bool {
-        if !self.wait_until(PATIENCE, World::is_founded).await {
+    pub(in crate::sim) async fn bootstrap(&mut self) -> bool {
+        if !self.wait_until(CONVERGE_TIMEOUT, World::is_bootstrapped).await {
             return false;
         }
-        let Some(replicas) = self.drawn.leaderless.as_ref().map(|drawn| drawn.replicas) else { return true };
+        let Some(replicas) = self.scenario.leaderless.as_ref().map(|scenario| scenario.replicas) else { return true };
         let images = if self.seed.is_multiple_of(2) { ChangeImages::Keys } else { ChangeImages::NewAndOld };
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + CONVERGE_TIMEOUT;
         while Instant::now() < deadline {
             if let Some((node, _)) = self.leader_of(METADATA_SHARD).and_then(|leader| self.network.node(leader)) {
                 for (name, merge) in [(NAME, MergeRule::Lww), (joined::NAME, joined::rule_of(self.seed))] {
-                    let images = (name == NAME && self.drawn.has_ap_changelog()).then_some(images);
+                    let images = (name == NAME && self.scenario.has_ap_changelog()).then_some(images);
                     let (mode, merge, replicas) = (Some(Mode::Ap), Some(merge), Some(replicas));
-                    let interval_ms = self.drawn.leaderless.as_ref().and_then(|drawn| drawn.interval_ms);
+                    let interval_ms = self.scenario.leaderless.as_ref().and_then(|scenario| scenario.interval_ms);
                     let interval_ms = interval_ms.filter(|_| name == NAME);
                     let spec = KeyspaceSpec { mode, merge, replicas, images, interval_ms, ..KeyspaceSpec::default() };
-                    let told = put_on_map(&node, name, spec).await;
-                    self.audit.event(format_args!("keyspace {name} is put on the map: {told:?}"));
+                    let result = create_keyspace(&node, name, spec).await;
+                    self.trace.event(format_args!("keyspace {name} is put on the map: {result:?}"));
                 }
             }
-            if self.wait_until(ATTEMPT, World::is_laid).await {
+            if self.wait_until(ATTEMPT_TIMEOUT, World::ap_replicas_are_open).await {
                 return true;
             }
         }
@@ -46,12 +46,12 @@ impl World {
     }
 
     /// Whether every node knows the first keyspaces.
-    fn is_founded(&self) -> bool {
-        self.running().all(|(_, node)| node.map().keyspaces.len() >= self.drawn.keyspaces.len())
+    fn is_bootstrapped(&self) -> bool {
+        self.running().all(|(_, node)| node.map().keyspaces.len() >= self.scenario.keyspaces.len())
     }
 
     /// Whether every node that should hold a replica without a leader does.
-    fn is_laid(&self) -> bool {
+    fn ap_replicas_are_open(&self) -> bool {
         self.running().all(|(id, node)| {
             let map = node.map();
             let is_held = |name| {
@@ -70,10 +70,10 @@ pub(super) fn shard_in<'a>(map: &'a ClusterMap, name: &str) -> Option<&'a ShardR
 }
 
 /// Asks for it; an attempt that was made before is seen on the map.
-async fn put_on_map(node: &Node, name: &str, wish: KeyspaceSpec) -> Result<(), String> {
+async fn create_keyspace(node: &Node, name: &str, spec: KeyspaceSpec) -> Result<(), String> {
     if node.map().keyspace(name).is_some() {
         return Ok(());
     }
-    let command = MetadataCommand::CreateKeyspace { name: name.to_owned(), spec: wish };
-    node.change_metadata(command, ATTEMPT).await.map(drop).map_err(|error| error.to_string())
+    let command = MetadataCommand::CreateKeyspace { name: name.to_owned(), spec };
+    node.change_metadata(command, ATTEMPT_TIMEOUT).await.map(drop).map_err(|error| error.to_string())
 }

@@ -5,16 +5,16 @@
 use super::{
     NAME,
     acks::Epochs,
-    draw::Leaderless,
+    draw::ApScenario,
     founding::shard_in,
     nemesis,
-    visits::{Asked, Told, Visit},
+    visits::{ApCompletion, ApInvocation, ApOpRecord},
 };
 use crate::sim::{
-    attempt::Reached,
+    attempt::Target,
     history::Key,
     joined::clerks,
-    workload::{Client, Desk},
+    workload::{Client, WorkloadContext},
 };
 use bytes::Bytes;
 use kvorum_api::{Effect, KeyspaceId, ReadLevel, ShardId, Version, WriteAck, WriteError};
@@ -27,54 +27,55 @@ use tokio::{
 };
 
 /// The number of the first guest: other clients have lower ones.
-const FIRST: u64 = 101;
+const FIRST_ID: u64 = 101;
 
 /// Of a thousand visits, those that begin a new session.
 const NEW_SESSIONS_PER_MILLE: u32 = 20;
 
 /// Somebody who uses the keyspace without leaders.
-pub struct Guest {
+pub struct ApClient {
     client: Client,
     keyspace: KeyspaceId,
     shard: ShardId,
-    drawn: Leaderless,
+    scenario: ApScenario,
 }
 
 /// Has everybody come who was drawn, and the clerks of the keyspace beside it.
-pub fn invite(guests: &mut JoinSet<()>, seed: u64, desk: &Desk) {
-    clerks::invite(guests, seed, desk);
-    if desk.drawn.leaderless.as_ref().is_some_and(|drawn| drawn.has_nemesis) {
-        guests.spawn(nemesis::run(seed, desk.clone()));
+pub fn spawn_clients(tasks: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) {
+    clerks::spawn_clients(tasks, seed, ctx);
+    if ctx.scenario.leaderless.as_ref().is_some_and(|scenario| scenario.has_nemesis) {
+        tasks.spawn(nemesis::run(seed, ctx.clone()));
     }
-    let numbers = 0..desk.drawn.leaderless.as_ref().map_or(0, |drawn| drawn.guests);
-    for guest in numbers.filter_map(|number| Guest::new(number, seed, desk)) {
-        guests.spawn(guest.run());
+    let numbers = 0..ctx.scenario.leaderless.as_ref().map_or(0, |scenario| scenario.clients);
+    for actor in numbers.filter_map(|number| ApClient::new(number, seed, ctx)) {
+        tasks.spawn(actor.run());
     }
 }
 
-impl Guest {
+impl ApClient {
     /// One who has seen nothing; `None` = there is no such keyspace.
-    pub fn new(number: u64, seed: u64, desk: &Desk) -> Option<Self> {
-        let drawn = desk.drawn.leaderless.clone()?;
-        let known = |id| shard_in(&desk.network.node(id)?.0.map(), NAME).map(|row| (row.keyspace, row.shard));
-        let (keyspace, shard) = desk.nodes().into_iter().find_map(known)?;
-        Some(Guest { client: Client::new(FIRST + number, seed, desk.clone()), keyspace, shard, drawn })
+    pub fn new(number: u64, seed: u64, ctx: &WorkloadContext) -> Option<Self> {
+        let scenario = ctx.scenario.leaderless.clone()?;
+        let known = |id| shard_in(&ctx.network.node(id)?.0.map(), NAME).map(|row| (row.keyspace, row.shard));
+        let (keyspace, shard) = ctx.nodes().into_iter().find_map(known)?;
+        Some(ApClient { client: Client::new(FIRST_ID + number, seed, ctx.clone()), keyspace, shard, scenario })
     }
 
     async fn run(mut self) {
-        while Instant::now() < self.client.desk.until {
-            let (name, asked) = self.wish();
-            self.visit(name, asked).await;
-            sleep(self.client.chance.millis(0..self.drawn.thinks_ms)).await;
+        while Instant::now() < self.client.ctx.until {
+            let (name, op) = self.next_op();
+            self.perform(name, op).await;
+            sleep(self.client.rng.millis(0..self.scenario.think_ms_max)).await;
         }
     }
 
     /// Writes until everybody has it, for a whole world.
-    pub(super) async fn insist(&mut self, patience: Duration) -> bool {
-        let deadline = Instant::now() + patience;
+    pub(super) async fn write_to_all(&mut self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
         while Instant::now() < deadline {
             let value = Bytes::from(format!("last-{}", self.client.sequence));
-            if let Told::Written(..) = self.visit("k0".into(), Asked::Put(value, WriteAck::All)).await {
+            if let ApCompletion::Written(..) = self.perform("k0".into(), ApInvocation::Put(value, WriteAck::All)).await
+            {
                 return true;
             }
             sleep(Duration::from_millis(100)).await;
@@ -82,127 +83,133 @@ impl Guest {
         false
     }
 
-    fn wish(&mut self) -> (Bytes, Asked) {
-        let chance = &mut self.client.chance;
-        let name = Bytes::from(format!("k{}", chance.within(0..self.drawn.keys)));
-        let (ack, bound) = (*chance.pick(&WriteAck::ALL), chance.millis(1..2_500));
-        let ack = if self.drawn.interval_ms.is_some() { ack.max(WriteAck::Quorum) } else { ack };
-        let asked = match chance.within(0..20) {
-            0..=7 => Asked::Put(Bytes::from(format!("g{}-{}", self.client.id, self.client.sequence)), ack),
-            8..=9 => Asked::Delete(ack),
-            10..=13 => Asked::Read(ReadLevel::Session),
-            14..=16 => Asked::Read(ReadLevel::Quorum),
-            17 => Asked::Read(ReadLevel::All),
-            18 => Asked::Read(ReadLevel::Bounded(bound)),
-            _ => Asked::Read(ReadLevel::One),
+    fn next_op(&mut self) -> (Bytes, ApInvocation) {
+        let rng = &mut self.client.rng;
+        let name = Bytes::from(format!("k{}", rng.within(0..self.scenario.keys)));
+        let (ack, bound) = (*rng.pick(&WriteAck::ALL), rng.millis(1..2_500));
+        let ack = if self.scenario.interval_ms.is_some() { ack.max(WriteAck::Quorum) } else { ack };
+        let op = match rng.within(0..20) {
+            0..=7 => ApInvocation::Put(Bytes::from(format!("g{}-{}", self.client.id, self.client.sequence)), ack),
+            8..=9 => ApInvocation::Delete(ack),
+            10..=13 => ApInvocation::Read(ReadLevel::Session),
+            14..=16 => ApInvocation::Read(ReadLevel::Quorum),
+            17 => ApInvocation::Read(ReadLevel::All),
+            18 => ApInvocation::Read(ReadLevel::Bounded(bound)),
+            _ => ApInvocation::Read(ReadLevel::One),
         };
-        (name, asked)
+        (name, op)
     }
 
-    async fn visit(&mut self, name: Bytes, asked: Asked) -> Told {
+    async fn perform(&mut self, name: Bytes, op: ApInvocation) -> ApCompletion {
         let client = &mut self.client;
-        if client.stamp.is_none() || client.chance.hits(NEW_SESSIONS_PER_MILLE) {
+        if client.stamp.is_none() || client.rng.hits(NEW_SESSIONS_PER_MILLE) {
             client.sessions.remove(&self.keyspace);
         }
         client.sequence += 1;
         let key = Key { keyspace: self.keyspace, name: name.clone() };
-        let (floor, began, began_at) = (client.floor(&key), client.desk.moment(), Instant::now());
-        client.desk.audit.event(format_args!("guest {} asks {asked:?} of {key}", client.id));
-        let reached = client.reach(&key, false).await;
+        let (session_version, began, began_at) = (client.session_version(&key), client.ctx.tick(), Instant::now());
+        client.ctx.trace.event(format_args!("guest {} asks {op:?} of {key}", client.id));
+        let target = client.pick_target(&key, false).await;
         // A clock too far ahead is not handed on: what it stamped may win over what comes after it.
-        let is_above = |floor: &Version| reached.as_ref().is_some_and(|reached| reached.context.stamp >= floor.stamp);
-        let floor = floor.filter(|floor| matches!(asked, Asked::Read(_)) || is_above(floor));
-        let told = match reached {
-            Some(reached) => self.ask(&key, &asked, reached).await,
-            None => Told::Nothing,
+        let is_above = |session_version: &Version| {
+            target.as_ref().is_some_and(|target| target.context.stamp >= session_version.stamp)
+        };
+        let session_version =
+            session_version.filter(|session_version| matches!(op, ApInvocation::Read(_)) || is_above(session_version));
+        let result = match target {
+            Some(target) => self.send(&key, &op, target).await,
+            None => ApCompletion::Nothing,
         };
         let client = &mut self.client;
-        client.desk.audit.event(format_args!("guest {} is told {told:?}", client.id));
-        let moments = (began, client.desk.moment());
-        let times = (began_at - client.desk.began, client.desk.began.elapsed());
-        let visit = Visit { guest: client.id, name, asked, moments, times, told: told.clone(), floor };
-        if let (Some(version), Some(session)) = (visit.proves(), client.sessions.get_mut(&self.keyspace)) {
-            let newest = session.seen.entry(visit.name.clone()).or_insert(version);
+        client.ctx.trace.event(format_args!("guest {} is told {result:?}", client.id));
+        let ticks = (began, client.ctx.tick());
+        let times = (began_at - client.ctx.began, client.ctx.began.elapsed());
+        let record = ApOpRecord { client: client.id, name, op, ticks, times, result: result.clone(), session_version };
+        if let (Some(version), Some(session)) = (record.observed_version(), client.sessions.get_mut(&self.keyspace)) {
+            let newest = session.seen.entry(record.name.clone()).or_insert(version);
             *newest = (*newest).max(version);
         }
-        client.desk.visits.lock().push(visit);
-        told
+        client.ctx.ap_history.lock().push(record);
+        result
     }
 
-    async fn ask(&mut self, key: &Key, asked: &Asked, reached: Reached) -> Told {
+    async fn send(&mut self, key: &Key, op: &ApInvocation, target: Target) -> ApCompletion {
         let client = &mut self.client;
-        let Reached { node, life, replicator, placement, context } = reached;
-        let context = RequestContext { timeout: client.chance.millis(300..5_000), ..context };
-        let (operation, ack) = match asked {
-            Asked::Read(level) => {
+        let Target { node, boot, replicator, placement, context } = target;
+        let context = RequestContext { timeout: client.rng.millis(300..5_000), ..context };
+        let (operation, ack) = match op {
+            ApInvocation::Read(level) => {
                 // Every other read goes the way of keys that are asked for together.
-                let is_alone = client.sequence.is_multiple_of(2);
+                let is_single_get = client.sequence.is_multiple_of(2);
                 let read = async {
-                    match is_alone {
+                    match is_single_get {
                         true => replicator.get(placement, *level, context).await,
                         false => replicator.get_many(vec![placement], *level, context).await.into_per_key().remove(0),
                     }
                 };
                 let found = tokio::select! {
                     biased;
-                    () = life.ended() => return Told::Nothing,
+                    () = boot.ended() => return ApCompletion::Nothing,
                     found = read => found,
                 };
-                if !client.hears(node, &life).await {
-                    return Told::Nothing;
+                if !client.response_arrives(node, &boot).await {
+                    return ApCompletion::Nothing;
                 }
                 return match found {
                     Ok(found) => {
-                        client.take_receipt(key, &found.receipt);
-                        Told::Found(found.entry.and_then(|entry| Some((entry.version, entry.value?))))
+                        client.apply_receipt(key, &found.receipt);
+                        ApCompletion::Found(found.entry.and_then(|entry| Some((entry.version, entry.value?))))
                     }
                     Err(error) => {
-                        client.desk.audit.event(format_args!("guest {} read error: {error}", client.id));
-                        Told::Nothing
+                        client.ctx.trace.event(format_args!("guest {} read error: {error}", client.id));
+                        ApCompletion::Nothing
                     }
                 };
             }
-            Asked::Put(value, ack) => (put(placement, value.clone()), *ack),
-            Asked::Delete(ack) => {
+            ApInvocation::Put(value, ack) => (put(placement, value.clone()), *ack),
+            ApInvocation::Delete(ack) => {
                 let condition = Condition::Always;
                 (Operation::Delete { key: placement, condition, return_previous: false }, *ack)
             }
         };
-        let (stored_key, epochs) = (operation.key().clone(), Epochs::of(&client.desk, self.shard));
+        let (stored_key, epochs) = (operation.key().clone(), Epochs::of(&client.ctx, self.shard));
         let command = WriteCommand { request: None, operations: vec![operation] };
         let written = tokio::select! {
             biased;
-            () = life.ended() => return Told::Unknown,
+            () = boot.ended() => return ApCompletion::Unknown,
             written = replicator.write(command, RequestContext { ack, ..context }) => written,
         };
         if let Ok(written) = &written {
             let stored = (&stored_key, version_of(&written.outcome));
-            let violation = epochs.violation(&client.desk, ack, stored, &written.receipt);
-            violation.into_iter().for_each(|violation| client.desk.complain(violation));
+            let violation = epochs.violation(&client.ctx, ack, stored, &written.receipt);
+            violation.into_iter().for_each(|violation| client.ctx.report_violation(violation));
         }
-        if !client.hears(node, &life).await {
-            return Told::Unknown;
+        if !client.response_arrives(node, &boot).await {
+            return ApCompletion::Unknown;
         }
-        self.judge_write(key, ack, written)
+        self.check_write(key, ack, written)
     }
 
-    fn judge_write(&mut self, key: &Key, ack: WriteAck, written: Result<WriteResult, WriteError>) -> Told {
+    fn check_write(&mut self, key: &Key, ack: WriteAck, written: Result<WriteResult, WriteError>) -> ApCompletion {
         let client = &mut self.client;
         match written {
             Ok(written) => {
-                client.take_receipt(key, &written.receipt);
+                client.apply_receipt(key, &written.receipt);
                 let durable = written.receipt.durable_replicas as usize;
-                let is_of_all = ack != WriteAck::LocalQuorum || self.drawn.zones.len() == 1;
-                if is_of_all && self.drawn.interval_ms.is_none() && durable < ack.needs(self.drawn.replicas as usize) {
-                    client.desk.complain(format!("a write at {ack} was answered when {durable} had it"));
+                let counts_all_zones = ack != WriteAck::LocalQuorum || self.scenario.zones.len() == 1;
+                if counts_all_zones
+                    && self.scenario.interval_ms.is_none()
+                    && durable < ack.needs(self.scenario.replicas as usize)
+                {
+                    client.ctx.report_violation(format!("a write at {ack} was answered when {durable} had it"));
                 }
-                Told::Written(version_of(&written.outcome), durable)
+                ApCompletion::Written(version_of(&written.outcome), durable)
             }
             Err(error) => {
-                client.desk.audit.event(format_args!("guest {} write error: {error}", client.id));
+                client.ctx.trace.event(format_args!("guest {} write error: {error}", client.id));
                 match error.effect() {
-                    Effect::None => Told::Nothing,
-                    Effect::Unknown => Told::Unknown,
+                    Effect::None => ApCompletion::Nothing,
+                    Effect::Unknown => ApCompletion::Unknown,
                 }
             }
         }

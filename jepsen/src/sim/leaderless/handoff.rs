@@ -44,11 +44,12 @@ impl Handoff {
             let Some((coordinator, receiver)) = replicas.get(from).zip(replicas.get(to)) else { continue };
             let floor = receiver.shard().marks().gc_watermark;
             writes.retain(|(_, key, version)| version.stamp > floor && !holds(receiver, key, *version));
-            let debt = coordinator.shard().state().hints.get(to).copied();
-            let Some(debt) = debt.filter(|debt| !debt.needs_full_repair && !writes.is_empty()) else { continue };
-            let Ok(owed) = coordinator.shard().pending_hints(*to, None, usize::MAX) else { continue };
-            let is_dropped =
-                |(index, key, _): &mut Logged| *index <= debt.acked_index && !owed.iter().any(|owed| owed.0 == *key);
+            let hints = coordinator.shard().state().hints.get(to).copied();
+            let Some(hints) = hints.filter(|hints| !hints.needs_full_repair && !writes.is_empty()) else { continue };
+            let Ok(pending) = coordinator.shard().pending_hints(*to, None, usize::MAX) else { continue };
+            let is_dropped = |(index, key, _): &mut Logged| {
+                *index <= hints.acked_index && !pending.iter().any(|pending| pending.0 == *key)
+            };
             violations.extend(writes.extract_if(.., is_dropped).map(|(_, key, version)| {
                 format!("replica {from} does not owe {key:?} to replica {to}, which lacks {version:?}")
             }));

@@ -2,7 +2,7 @@
 //! writes, or one that serves with an old map: the states in which hinted handoff and moves can go wrong.
 
 use super::{NAME, founding::shard_in};
-use crate::sim::{chance::Chance, network::Filter, workload::Desk};
+use crate::sim::{chance::SimRng, network::Filter, workload::WorkloadContext};
 use kvorum_api::NodeId;
 use kvorum_consensus::metadata::{MetadataCommand, OperatorSpec, Origin};
 use std::time::Duration;
@@ -11,30 +11,30 @@ use tokio::time::{Instant, sleep, timeout};
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs until the clients stop. In worlds whose members change, it moves a replica under these faults.
-pub async fn run(seed: u64, desk: Desk) {
-    let mut rng = Chance::new(seed, "ap nemesis");
-    while Instant::now() < desk.until {
+pub async fn run(seed: u64, workload: WorkloadContext) {
+    let mut rng = SimRng::new(seed, "ap nemesis");
+    while Instant::now() < workload.until {
         sleep(rng.millis(200..1_500)).await;
-        let nodes = desk.nodes();
-        let Some((node, _)) = desk.network.node(*rng.pick(&nodes)) else { continue };
+        let nodes = workload.nodes();
+        let Some((node, _)) = workload.network.node(*rng.pick(&nodes)) else { continue };
         let map = node.map();
         let Some(row) = shard_in(&map, NAME) else { continue };
         let holders: Vec<NodeId> = row.replicas.iter().map(|replica| replica.node).collect();
         let free: Vec<NodeId> = nodes.into_iter().filter(|node| !holders.contains(node)).collect();
         let (from, other) = (*rng.pick(&holders), *rng.pick(&holders));
-        let to = (desk.drawn.moving.is_some() && !free.is_empty()).then(|| *rng.pick(&free));
+        let to = (workload.scenario.membership.is_some() && !free.is_empty()).then(|| *rng.pick(&free));
         let misses_map = to.is_some() && rng.hits(600);
         let filter = Filter { misses_writes: Some(to.unwrap_or(from)), misses_map: misses_map.then_some(other) };
-        desk.audit.event(format_args!("now: {filter:?}"));
-        desk.network.set_filter(filter);
+        workload.trace.event(format_args!("now: {filter:?}"));
+        workload.network.set_filter(filter);
         if let Some(to) = to {
-            let (wish, cause) = (OperatorSpec::Move { from, to }, "the nemesis moves it".to_owned());
-            let command = MetadataCommand::Operate { shard: row.shard, spec: wish, origin: Origin::Balance, cause };
+            let (spec, cause) = (OperatorSpec::Move { from, to }, "the nemesis moves it".to_owned());
+            let command = MetadataCommand::Operate { shard: row.shard, spec, origin: Origin::Balance, cause };
             let reply = timeout(COMMAND_TIMEOUT, node.change_metadata(command, COMMAND_TIMEOUT)).await;
-            desk.audit.event(format_args!("the AP shard moves from node {from} to node {to}: {reply:?}"));
+            workload.trace.event(format_args!("the AP shard moves from node {from} to node {to}: {reply:?}"));
         }
         drop(node);
         sleep(rng.millis(1_000..3_000)).await;
-        desk.network.set_filter(Filter::default());
+        workload.network.set_filter(Filter::default());
     }
 }

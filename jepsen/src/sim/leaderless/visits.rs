@@ -20,7 +20,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 /// What a guest asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Asked {
+pub enum ApInvocation {
     /// Set the key to a value that nobody else writes.
     Put(Bytes, WriteAck),
     /// Delete it.
@@ -31,7 +31,7 @@ pub enum Asked {
 
 /// What it was told.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum ApCompletion {
     /// The write has this version, and so many replicas have it.
     Written(Version, usize),
     /// The read found this.
@@ -44,176 +44,186 @@ pub enum Told {
 
 /// What is known of the replicas while there were visits.
 #[derive(Clone, Copy, Debug)]
-pub struct Replicas {
+pub struct ReplicaHistory {
     /// How many there are.
     pub count: usize,
     /// Whether any of them came or went.
     pub have_changed: bool,
     /// Whether one was replaced although its node did not answer.
-    pub were_given_up: bool,
+    pub had_replica_loss: bool,
     /// Whether they are in several zones.
     pub has_zones: bool,
     /// Deletes below it may be forgotten.
-    pub floor: Stamp,
+    pub gc_watermark: Stamp,
 }
 
 /// One request of one guest. Moments are counted, not timed: two events never share one.
 #[derive(Clone, Debug)]
-pub struct Visit {
+pub struct ApOpRecord {
     /// Whose.
-    pub guest: u64,
+    pub client: u64,
     /// The key.
     pub name: Bytes,
     /// What was asked.
-    pub asked: Asked,
+    pub op: ApInvocation,
     /// When it was sent, and when the answer came.
-    pub moments: (u64, u64),
+    pub ticks: (u64, u64),
     /// The same, as times since the clients began.
     pub times: (Duration, Duration),
     /// What was told.
-    pub told: Told,
+    pub result: ApCompletion,
     /// The newest version of the key that the session had seen or written before.
-    pub floor: Option<Version>,
+    pub session_version: Option<Version>,
 }
 
-impl fmt::Display for Visit {
+impl fmt::Display for ApOpRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Visit { guest, name, asked, moments: (began, ended), told, .. } = self;
-        write!(f, "guest {guest} [{began}..{ended}] {} {asked:?} ─▶ {told:?}", String::from_utf8_lossy(name))
+        let ApOpRecord { client, name, op, ticks: (began, ended), result, .. } = self;
+        write!(f, "guest {client} [{began}..{ended}] {} {op:?} ─▶ {result:?}", String::from_utf8_lossy(name))
     }
 }
 
-impl Visit {
+impl ApOpRecord {
     /// The newest version that it proves to have existed when it completed.
     #[must_use]
-    pub fn proves(&self) -> Option<Version> {
-        match &self.told {
-            Told::Written(version, _) => Some(*version),
-            Told::Found(found) => found.as_ref().map(|(version, _)| *version),
-            Told::Nothing | Told::Unknown => None,
+    pub fn observed_version(&self) -> Option<Version> {
+        match &self.result {
+            ApCompletion::Written(version, _) => Some(*version),
+            ApCompletion::Found(found) => found.as_ref().map(|(version, _)| *version),
+            ApCompletion::Nothing | ApCompletion::Unknown => None,
         }
     }
 
     /// How many replicas had what it proves when it completed, at least.
-    fn held_by(&self, replicas: Replicas) -> usize {
-        let ack = match &self.asked {
-            Asked::Put(_, ack) | Asked::Delete(ack) => *ack,
-            Asked::Read(_) => return self.asks(replicas),
+    fn held_by(&self, replicas: ReplicaHistory) -> usize {
+        let ack = match &self.op {
+            ApInvocation::Put(_, ack) | ApInvocation::Delete(ack) => *ack,
+            ApInvocation::Read(_) => return self.read_replicas(replicas),
         };
-        match &self.told {
-            Told::Written(_, durable) if !replicas.have_changed => *durable,
-            Told::Written(..) if ack == WriteAck::LocalQuorum && replicas.has_zones => 1,
-            Told::Written(..) => ack.needs(replicas.count),
-            Told::Found(_) | Told::Nothing | Told::Unknown => 0,
+        match &self.result {
+            ApCompletion::Written(_, durable) if !replicas.have_changed => *durable,
+            ApCompletion::Written(..) if ack == WriteAck::LocalQuorum && replicas.has_zones => 1,
+            ApCompletion::Written(..) => ack.needs(replicas.count),
+            ApCompletion::Found(_) | ApCompletion::Nothing | ApCompletion::Unknown => 0,
         }
     }
 
     /// Of how many replicas a read has the newest entry. One that is asked alone may be none any more, and not know it.
-    fn asks(&self, replicas: Replicas) -> usize {
-        match self.asked {
-            Asked::Read(ReadLevel::Quorum) => replicas.count / 2 + 1,
-            Asked::Read(ReadLevel::All | ReadLevel::Bounded(_)) => replicas.count,
-            Asked::Read(_) => usize::from(!replicas.have_changed),
-            Asked::Put(..) | Asked::Delete(_) => 0,
+    fn read_replicas(&self, replicas: ReplicaHistory) -> usize {
+        match self.op {
+            ApInvocation::Read(ReadLevel::Quorum) => replicas.count / 2 + 1,
+            ApInvocation::Read(ReadLevel::All | ReadLevel::Bounded(_)) => replicas.count,
+            ApInvocation::Read(_) => usize::from(!replicas.have_changed),
+            ApInvocation::Put(..) | ApInvocation::Delete(_) => 0,
         }
     }
 
     /// The value that was written, or found.
     fn value(&self) -> Option<&Bytes> {
-        match (&self.asked, &self.told) {
-            (Asked::Put(value, _), _) | (_, Told::Found(Some((_, value)))) => Some(value),
+        match (&self.op, &self.result) {
+            (ApInvocation::Put(value, _), _) | (_, ApCompletion::Found(Some((_, value)))) => Some(value),
             _ => None,
         }
     }
 
     /// Whether it may be the delete that hides a version.
     fn may_hide(&self, version: Version) -> bool {
-        let may_be_newer = match self.told {
-            Told::Written(deleted, _) => deleted >= version,
-            Told::Unknown => true,
-            Told::Found(_) | Told::Nothing => false,
+        let may_be_newer = match self.result {
+            ApCompletion::Written(deleted, _) => deleted >= version,
+            ApCompletion::Unknown => true,
+            ApCompletion::Found(_) | ApCompletion::Nothing => false,
         };
-        matches!(self.asked, Asked::Delete(_)) && may_be_newer
+        matches!(self.op, ApInvocation::Delete(_)) && may_be_newer
     }
 }
 
 /// What cannot be true of an honest store with so many replicas. `held`: what all of them hold at the end, tombstones
 /// included.
 #[must_use]
-pub fn violations(visits: &[Visit], replicas: Replicas, held: &BTreeMap<Bytes, Version>) -> Vec<String> {
-    let mut names: BTreeMap<&Bytes, Vec<&Visit>> = BTreeMap::new();
-    for visit in visits {
-        names.entry(&visit.name).or_default().push(visit);
+pub fn violations(records: &[ApOpRecord], replicas: ReplicaHistory, held: &BTreeMap<Bytes, Version>) -> Vec<String> {
+    let mut names: BTreeMap<&Bytes, Vec<&ApOpRecord>> = BTreeMap::new();
+    for record in records {
+        names.entry(&record.name).or_default().push(record);
     }
     let mut found = Vec::new();
-    versions_are_writes(visits, &mut found);
-    for (name, visits) in names {
+    check_unique_versions(records, &mut found);
+    for (name, records) in names {
         let end = held.get(name).copied();
-        let is_kept = |visit: &&&Visit| !replicas.were_given_up || visit.held_by(replicas) > replicas.count / 2;
-        let is_forgotten = |visit: &&&Visit| {
-            let hides = |version: Version| visits.iter().any(|other| other.may_hide(version));
-            end.is_none() && visit.proves().is_some_and(|version| version.stamp <= replicas.floor && hides(version))
+        let must_survive =
+            |record: &&&ApOpRecord| !replicas.had_replica_loss || record.held_by(replicas) > replicas.count / 2;
+        let is_collected = |record: &&&ApOpRecord| {
+            let hides = |version: Version| records.iter().any(|other| other.may_hide(version));
+            end.is_none()
+                && record
+                    .observed_version()
+                    .is_some_and(|version| version.stamp <= replicas.gc_watermark && hides(version))
         };
-        let missing = visits.iter().filter(is_kept).filter(|visit| visit.proves() > end && !is_forgotten(visit));
-        found.extend(missing.map(|visit| format!("acknowledged or shown, and missing at the end ({end:?}): {visit}")));
-        for visit in &visits {
-            sessions_go_on(visit, &visits, &mut found);
-            levels_keep_their_word(visit, &visits, replicas, &mut found);
+        let missing = records
+            .iter()
+            .filter(must_survive)
+            .filter(|record| record.observed_version() > end && !is_collected(record));
+        found
+            .extend(missing.map(|record| format!("acknowledged or shown, and missing at the end ({end:?}): {record}")));
+        for record in &records {
+            check_session(record, &records, &mut found);
+            check_quorum_overlap(record, &records, replicas, &mut found);
         }
     }
     found
 }
 
 /// A version is one write of one key, and what was refused is nowhere.
-fn versions_are_writes(visits: &[Visit], found: &mut Vec<String>) {
+fn check_unique_versions(records: &[ApOpRecord], found: &mut Vec<String>) {
     let mut writes: BTreeMap<Version, (&Bytes, Option<&Bytes>)> = BTreeMap::new();
-    let refused = |visit: &&Visit| visit.told == Told::Nothing;
-    let refused: Vec<&Bytes> = visits.iter().filter(refused).filter_map(Visit::value).collect();
-    for visit in visits {
-        let (Some(version), value) = (visit.proves(), visit.value()) else { continue };
-        let known = *writes.entry(version).or_insert((&visit.name, value));
-        if known != (&visit.name, value) {
-            found.push(format!("version {version:?} is {known:?}, too: {visit}"));
+    let refused = |record: &&ApOpRecord| record.result == ApCompletion::Nothing;
+    let refused: Vec<&Bytes> = records.iter().filter(refused).filter_map(ApOpRecord::value).collect();
+    for record in records {
+        let (Some(version), value) = (record.observed_version(), record.value()) else { continue };
+        let known = *writes.entry(version).or_insert((&record.name, value));
+        if known != (&record.name, value) {
+            found.push(format!("version {version:?} is {known:?}, too: {record}"));
         }
         if value.is_some_and(|value| refused.contains(&value)) {
-            found.push(format!("refused with proof, and there: {visit}"));
+            found.push(format!("refused with proof, and there: {record}"));
         }
     }
 }
 
 /// Whether a read shows this version of the key or a newer one; a key that is gone may have been deleted since.
-fn shows(read: &Visit, version: Version, visits: &[&Visit]) -> bool {
-    match &read.told {
-        Told::Found(Some((found, _))) => *found >= version,
-        Told::Found(None) => visits.iter().any(|other| other.moments.0 < read.moments.1 && other.may_hide(version)),
-        Told::Written(..) | Told::Nothing | Told::Unknown => true,
+fn shows(read: &ApOpRecord, version: Version, records: &[&ApOpRecord]) -> bool {
+    match &read.result {
+        ApCompletion::Found(Some((found, _))) => *found >= version,
+        ApCompletion::Found(None) => {
+            records.iter().any(|other| other.ticks.0 < read.ticks.1 && other.may_hide(version))
+        }
+        ApCompletion::Written(..) | ApCompletion::Nothing | ApCompletion::Unknown => true,
     }
 }
 
 /// A session reads nothing older than what it saw or wrote, and what it writes wins over that.
-fn sessions_go_on(visit: &Visit, visits: &[&Visit], found: &mut Vec<String>) {
-    let Some(floor) = visit.floor else { return };
-    if visit.asked == Asked::Read(ReadLevel::Session) && !shows(visit, floor, visits) {
-        found.push(format!("a session that had seen {floor:?} went back: {visit}"));
+fn check_session(record: &ApOpRecord, records: &[&ApOpRecord], found: &mut Vec<String>) {
+    let Some(session_version) = record.session_version else { return };
+    if record.op == ApInvocation::Read(ReadLevel::Session) && !shows(record, session_version, records) {
+        found.push(format!("a session that had seen {session_version:?} went back: {record}"));
     }
-    if matches!(visit.told, Told::Written(version, _) if version <= floor) {
-        found.push(format!("a session had seen {floor:?}, and its write loses to that: {visit}"));
+    if matches!(record.result, ApCompletion::Written(version, _) if version <= session_version) {
+        found.push(format!("a session had seen {session_version:?}, and its write loses to that: {record}"));
     }
 }
 
 /// Whoever asks enough replicas finds what enough of them had.
-fn levels_keep_their_word(read: &Visit, visits: &[&Visit], replicas: Replicas, found: &mut Vec<String>) {
-    if !matches!(read.told, Told::Found(_)) {
+fn check_quorum_overlap(read: &ApOpRecord, records: &[&ApOpRecord], replicas: ReplicaHistory, found: &mut Vec<String>) {
+    if !matches!(read.result, ApCompletion::Found(_)) {
         return;
     }
-    let is_asked = |earlier: &&&Visit| {
-        let (held_by, asks) = (earlier.held_by(replicas), read.asks(replicas));
-        let is_kept = !replicas.were_given_up || held_by > replicas.count / 2;
-        earlier.moments.1 < read.moments.0 && is_kept && held_by + asks > replicas.count
+    let overlaps = |earlier: &&&ApOpRecord| {
+        let (held_by, read_replicas) = (earlier.held_by(replicas), read.read_replicas(replicas));
+        let must_survive = !replicas.had_replica_loss || held_by > replicas.count / 2;
+        earlier.ticks.1 < read.ticks.0 && must_survive && held_by + read_replicas > replicas.count
     };
-    let newest = visits.iter().filter(is_asked).max_by_key(|earlier| earlier.proves());
-    let Some((newest, version)) = newest.and_then(|newest| Some((newest, newest.proves()?))) else { return };
-    if !shows(read, version, visits) {
+    let newest = records.iter().filter(overlaps).max_by_key(|earlier| earlier.observed_version());
+    let Some((newest, version)) = newest.and_then(|newest| Some((newest, newest.observed_version()?))) else { return };
+    if !shows(read, version, records) {
         found.push(format!("went back: {read} began after {newest} had completed"));
     }
 }
@@ -227,73 +237,84 @@ mod tests {
         Version { stamp: Stamp(stamp), actor: Actor::default() }
     }
 
-    fn visit(began: u64, asked: Asked, told: Told) -> Visit {
-        Visit {
-            guest: 1,
+    fn record(began: u64, op: ApInvocation, result: ApCompletion) -> ApOpRecord {
+        ApOpRecord {
+            client: 1,
             name: "k".into(),
-            asked,
-            moments: (began, began + 1),
+            op,
+            ticks: (began, began + 1),
             times: Default::default(),
-            told,
-            floor: None,
+            result,
+            session_version: None,
         }
     }
 
-    fn put(began: u64, value: &'static str, stamp: u64, durable: usize) -> Visit {
-        visit(began, Asked::Put(value.into(), WriteAck::One), Told::Written(version(stamp), durable))
+    fn put(began: u64, value: &'static str, stamp: u64, durable: usize) -> ApOpRecord {
+        record(began, ApInvocation::Put(value.into(), WriteAck::One), ApCompletion::Written(version(stamp), durable))
     }
 
-    fn read(began: u64, level: ReadLevel, found: Option<(u64, &'static str)>) -> Visit {
+    fn read(began: u64, level: ReadLevel, found: Option<(u64, &'static str)>) -> ApOpRecord {
         let found = found.map(|(stamp, value)| (version(stamp), value.into()));
-        visit(began, Asked::Read(level), Told::Found(found))
+        record(began, ApInvocation::Read(level), ApCompletion::Found(found))
     }
 
-    const STAY: Replicas =
-        Replicas { count: 3, have_changed: false, were_given_up: false, has_zones: false, floor: Stamp(0) };
+    const STABLE: ReplicaHistory = ReplicaHistory {
+        count: 3,
+        have_changed: false,
+        had_replica_loss: false,
+        has_zones: false,
+        gc_watermark: Stamp(0),
+    };
 
-    fn judge(visits: &[Visit], end: u64) -> String {
-        judge_with(STAY, visits, end)
+    fn run_check(records: &[ApOpRecord], end: u64) -> String {
+        run_check_with(STABLE, records, end)
     }
 
-    fn judge_with(replicas: Replicas, visits: &[Visit], end: u64) -> String {
-        violations(visits, replicas, &BTreeMap::from([("k".into(), version(end))])).join("\n")
+    fn run_check_with(replicas: ReplicaHistory, records: &[ApOpRecord], end: u64) -> String {
+        violations(records, replicas, &BTreeMap::from([("k".into(), version(end))])).join("\n")
     }
 
     #[test]
-    fn only_deletes_below_the_floor_are_forgotten() {
-        let judge = |deletes, floor| {
-            let delete = visit(3, Asked::Delete(WriteAck::One), Told::Written(version(6), 1));
-            let visits = [put(1, "a", 5, 1)].into_iter().chain([delete].into_iter().filter(|_| deletes));
-            violations(&visits.collect::<Vec<_>>(), Replicas { floor: Stamp(floor), ..STAY }, &BTreeMap::new()).len()
+    fn only_deletes_below_watermark_may_be_collected() {
+        let run_check = |deletes, watermark| {
+            let delete = record(3, ApInvocation::Delete(WriteAck::One), ApCompletion::Written(version(6), 1));
+            let records = [put(1, "a", 5, 1)].into_iter().chain([delete].into_iter().filter(|_| deletes));
+            violations(
+                &records.collect::<Vec<_>>(),
+                ReplicaHistory { gc_watermark: Stamp(watermark), ..STABLE },
+                &BTreeMap::new(),
+            )
+            .len()
         };
-        assert_eq!([judge(true, 6), judge(false, 6), judge(true, 4)], [0, 1, 2]);
+        assert_eq!([run_check(true, 6), run_check(false, 6), run_check(true, 4)], [0, 1, 2]);
     }
 
     #[test]
-    fn what_only_one_had_may_go_with_a_node_that_was_given_up() {
-        let given_up = Replicas { have_changed: true, were_given_up: true, ..STAY };
-        let at = |ack, durable| visit(1, Asked::Put("a".into(), ack), Told::Written(version(5), durable));
-        assert_eq!(judge_with(given_up, &[at(WriteAck::One, 2)], 4), "");
-        assert!(judge_with(given_up, &[at(WriteAck::Quorum, 2)], 4).contains("missing at the end"));
-        let moved = Replicas { have_changed: true, ..STAY };
-        assert!(judge_with(moved, &[at(WriteAck::One, 1)], 4).contains("missing at the end"));
+    fn minority_write_may_vanish_with_lost_replica() {
+        let after_loss = ReplicaHistory { have_changed: true, had_replica_loss: true, ..STABLE };
+        let at =
+            |ack, durable| record(1, ApInvocation::Put("a".into(), ack), ApCompletion::Written(version(5), durable));
+        assert_eq!(run_check_with(after_loss, &[at(WriteAck::One, 2)], 4), "");
+        assert!(run_check_with(after_loss, &[at(WriteAck::Quorum, 2)], 4).contains("missing at the end"));
+        let moved = ReplicaHistory { have_changed: true, ..STABLE };
+        assert!(run_check_with(moved, &[at(WriteAck::One, 1)], 4).contains("missing at the end"));
         let seen = [at(WriteAck::One, 3), read(5, ReadLevel::One, None)];
-        assert_eq!(judge_with(moved, &seen, 5), "", "three had it, and the one asked may be new");
+        assert_eq!(run_check_with(moved, &seen, 5), "", "three had it, and the one asked may be new");
         let seen = [at(WriteAck::Quorum, 2), read(5, ReadLevel::Quorum, None)];
-        assert!(judge_with(moved, &seen, 5).contains("went back"));
+        assert!(run_check_with(moved, &seen, 5).contains("went back"));
     }
 
     #[test]
-    fn what_is_lost_or_shared_is_found() {
-        assert_eq!(judge(&[put(1, "a", 5, 1)], 5), "");
-        assert!(judge(&[put(1, "a", 5, 1)], 4).contains("missing at the end"));
-        assert!(judge(&[put(1, "a", 5, 1), put(3, "b", 5, 1)], 5).contains("is (b\"k\", Some(b\"a\")), too"));
-        let refused = visit(1, Asked::Put("a".into(), WriteAck::One), Told::Nothing);
-        assert!(judge(&[refused, read(3, ReadLevel::One, Some((5, "a")))], 5).contains("refused with proof"));
+    fn lost_write_reused_version_and_rejected_write_are_detected() {
+        assert_eq!(run_check(&[put(1, "a", 5, 1)], 5), "");
+        assert!(run_check(&[put(1, "a", 5, 1)], 4).contains("missing at the end"));
+        assert!(run_check(&[put(1, "a", 5, 1), put(3, "b", 5, 1)], 5).contains("is (b\"k\", Some(b\"a\")), too"));
+        let refused = record(1, ApInvocation::Put("a".into(), WriteAck::One), ApCompletion::Nothing);
+        assert!(run_check(&[refused, read(3, ReadLevel::One, Some((5, "a")))], 5).contains("refused with proof"));
     }
 
     #[test]
-    fn levels_promise_what_they_share() {
+    fn read_must_reflect_write_when_replica_sets_overlap() {
         for (durable, level, must_see) in [
             (1, ReadLevel::Quorum, false),
             (2, ReadLevel::Quorum, true),
@@ -301,31 +322,31 @@ mod tests {
             (2, ReadLevel::One, false),
             (3, ReadLevel::One, true),
         ] {
-            let visits = [put(1, "a", 5, 1), put(3, "b", 6, durable), read(5, level, Some((5, "a")))];
-            assert_eq!(judge(&visits, 6).contains("went back"), must_see, "{durable} and {level}");
-            let visits = [put(1, "b", 6, durable), read(5, level, None)];
-            assert_eq!(judge(&visits, 6).contains("went back"), must_see, "{durable} and {level}, nothing there");
+            let records = [put(1, "a", 5, 1), put(3, "b", 6, durable), read(5, level, Some((5, "a")))];
+            assert_eq!(run_check(&records, 6).contains("went back"), must_see, "{durable} and {level}");
+            let records = [put(1, "b", 6, durable), read(5, level, None)];
+            assert_eq!(run_check(&records, 6).contains("went back"), must_see, "{durable} and {level}, nothing there");
         }
         let seen = [put(1, "a", 5, 1), read(3, ReadLevel::Quorum, Some((5, "a"))), read(5, ReadLevel::Quorum, None)];
-        assert!(judge(&seen, 5).contains("went back"), "a quorum holds what a quorum was told");
+        assert!(run_check(&seen, 5).contains("went back"), "a quorum holds what a quorum was told");
     }
 
     #[test]
-    fn a_delete_may_hide_what_is_older() {
-        let delete = |told| visit(2, Asked::Delete(WriteAck::One), told);
-        let judged = |told| judge(&[put(1, "a", 5, 3), delete(told), read(5, ReadLevel::One, None)], 9);
-        assert_eq!(judged(Told::Written(version(6), 1)), "");
-        assert_eq!(judged(Told::Unknown), "");
-        assert!(judged(Told::Written(version(4), 1)).contains("went back"));
-        assert!(judged(Told::Nothing).contains("went back"));
+    fn delete_may_hide_older_versions() {
+        let delete = |result| record(2, ApInvocation::Delete(WriteAck::One), result);
+        let check_after = |result| run_check(&[put(1, "a", 5, 3), delete(result), read(5, ReadLevel::One, None)], 9);
+        assert_eq!(check_after(ApCompletion::Written(version(6), 1)), "");
+        assert_eq!(check_after(ApCompletion::Unknown), "");
+        assert!(check_after(ApCompletion::Written(version(4), 1)).contains("went back"));
+        assert!(check_after(ApCompletion::Nothing).contains("went back"));
     }
 
     #[test]
-    fn a_session_never_goes_back() {
-        let seen = |visit: Visit| Visit { floor: Some(version(5)), ..visit };
-        assert!(judge(&[seen(read(1, ReadLevel::Session, Some((4, "a"))))], 5).contains("went back"));
-        assert_eq!(judge(&[seen(read(1, ReadLevel::One, Some((4, "a"))))], 5), "");
-        assert_eq!(judge(&[seen(read(1, ReadLevel::Session, Some((5, "a"))))], 5), "");
-        assert!(judge(&[seen(put(1, "b", 4, 1))], 5).contains("loses to that"));
+    fn session_guarantee_violations_are_detected() {
+        let seen = |record: ApOpRecord| ApOpRecord { session_version: Some(version(5)), ..record };
+        assert!(run_check(&[seen(read(1, ReadLevel::Session, Some((4, "a"))))], 5).contains("went back"));
+        assert_eq!(run_check(&[seen(read(1, ReadLevel::One, Some((4, "a"))))], 5), "");
+        assert_eq!(run_check(&[seen(read(1, ReadLevel::Session, Some((5, "a"))))], 5), "");
+        assert!(run_check(&[seen(put(1, "b", 4, 1))], 5).contains("loses to that"));
     }
 }

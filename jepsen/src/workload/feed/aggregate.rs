@@ -39,8 +39,8 @@ impl<S: Store> Aggregates<S> {
     }
 
     async fn write(&self, caller: &mut Caller) {
-        let group = format!("aggregate/{}", caller.chance.random_range(0..GROUPS));
-        let key = format!("{group}/{}", caller.chance.random_range(0..ROWS_PER_GROUP));
+        let group = format!("aggregate/{}", caller.rng.random_range(0..GROUPS));
+        let key = format!("{group}/{}", caller.rng.random_range(0..ROWS_PER_GROUP));
         write(&self.0, caller, &key, |value| format!(r#"{{"g":"{group}","v":{value}}}"#)).await;
     }
 }
@@ -52,7 +52,7 @@ impl<S: Store> Workload for Aggregates<S> {
 
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            if caller.chance.random_ratio(2, 3) {
+            if caller.rng.random_ratio(2, 3) {
                 self.write(caller).await;
             } else {
                 self.query(caller).await;
@@ -60,7 +60,7 @@ impl<S: Store> Workload for Aggregates<S> {
         })
     }
 
-    fn last<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let began = Instant::now();
             while !self.query(caller).await {

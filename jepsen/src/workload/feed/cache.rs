@@ -3,7 +3,7 @@
 use super::{Store, map, next_value, read, read_finally, version_value};
 use crate::{
     history::Value,
-    workload::{Call, Caller, Failed, Workload, value_of},
+    workload::{Call, CallError, Caller, Workload, value_of},
 };
 use anyhow::Result;
 use futures::future::BoxFuture;
@@ -26,9 +26,9 @@ pub struct Caches<S: Store> {
     caches: Mutex<BTreeMap<u64, Cache<S::Backend>>>,
 }
 
-impl From<CacheError> for Failed {
+impl From<CacheError> for CallError {
     fn from(error: CacheError) -> Self {
-        Failed { effect: error.effect(), reason: error.to_string() }
+        CallError { effect: error.effect(), reason: error.to_string() }
     }
 }
 
@@ -48,8 +48,8 @@ impl<S: Store> Caches<S> {
             2 => Strategy::WriteThrough,
             _ => Strategy::ReadThrough,
         };
-        let bound = Duration::from_millis(BOUNDS_MS[caller.chance.random_range(0..BOUNDS_MS.len())]);
-        let refreshes = strategy != Strategy::CacheAside && caller.chance.random();
+        let bound = Duration::from_millis(BOUNDS_MS[caller.rng.random_range(0..BOUNDS_MS.len())]);
+        let refreshes = strategy != Strategy::CacheAside && caller.rng.random();
         let options = CacheOptions::new(strategy, bound).refresh_ahead(refreshes).idle_after(2 * bound);
         let cache = self.store.cache(caller, PREFIX, options).await.ok()?;
         self.caches.lock().insert(caller.number, cache.clone());
@@ -60,7 +60,7 @@ impl<S: Store> Caches<S> {
         let level = Some(ReadLevel::Bounded(cache.options().staleness_max));
         let call = Call { operation: "get", level, session: session(caller.number), ..Call::read(key) };
         // A slow application, so that invalidations overtake its fill.
-        let (load, delay) = (self.store.read(caller, key), Duration::from_millis(caller.chance.random_range(0..40)));
+        let (load, delay) = (self.store.read(caller, key), Duration::from_millis(caller.rng.random_range(0..40)));
         let made = async {
             let Reply { value, version, source, staleness, .. } = match cache.options().strategy {
                 Strategy::CacheAside => match cache.lookup(key)? {
@@ -97,7 +97,7 @@ impl<S: Store> Caches<S> {
         };
         // A buffer accepts writes during an outage too, so only a flush shows that the store is available.
         caller.record_with(Call { session: session(caller.number), is_write: !is_buffered, ..call }, made).await;
-        if is_buffered && caller.chance.random() {
+        if is_buffered && caller.rng.random() {
             self.flush(caller, caller.number, cache).await;
             read(&self.store, caller, key).await;
         }
@@ -132,8 +132,8 @@ impl<S: Store> Workload for Caches<S> {
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let Some(cache) = self.cache_of(caller).await else { return };
-            let key = format!("{PREFIX}{}", caller.chance.random_range(0..KEYS));
-            if caller.chance.random_ratio(1, 5) {
+            let key = format!("{PREFIX}{}", caller.rng.random_range(0..KEYS));
+            if caller.rng.random_ratio(1, 5) {
                 self.write(caller, &cache, &key).await;
             } else {
                 self.get(caller, &cache, &key).await;
@@ -141,7 +141,7 @@ impl<S: Store> Workload for Caches<S> {
         })
     }
 
-    fn last<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let caches = std::mem::take(&mut *self.caches.lock());
             for (owner, cache) in caches {

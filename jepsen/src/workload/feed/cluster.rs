@@ -1,7 +1,7 @@
 //! The store of the feed workloads on real nodes, through the client library.
 
 use super::{AGGREGATES, Aggregated, Event, FILTER, GROUP_BY, Store, Watch};
-use crate::workload::{Caller, Failed};
+use crate::workload::{CallError, Caller};
 use anyhow::Result;
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -49,9 +49,9 @@ impl ClusterStore {
     }
 }
 
-impl From<WatchError> for Failed {
+impl From<WatchError> for CallError {
     fn from(error: WatchError) -> Self {
-        Failed { effect: Effect::None, reason: error.to_string() }
+        CallError { effect: Effect::None, reason: error.to_string() }
     }
 }
 
@@ -77,7 +77,7 @@ impl Store for ClusterStore {
         caller: &Caller,
         key: &str,
         value: Option<String>,
-    ) -> impl Future<Output = Result<(Receipt, bool), Failed>> + Send + use<> {
+    ) -> impl Future<Output = Result<(Receipt, bool), CallError>> + Send + use<> {
         let (keyspace, key) = (caller.keyspace(self.name), key.to_owned());
         async move {
             let written = match value {
@@ -92,7 +92,7 @@ impl Store for ClusterStore {
         &self,
         caller: &Caller,
         key: &str,
-    ) -> impl Future<Output = Result<(Option<Bytes>, Receipt), Failed>> + Send + use<> {
+    ) -> impl Future<Output = Result<(Option<Bytes>, Receipt), CallError>> + Send + use<> {
         let get = caller.keyspace(self.name).get(key).level(self.level(ReadLevel::All));
         async { Ok(get.await.map(|reply| (reply.entry.map(|entry| entry.value), reply.receipt))?) }
     }
@@ -102,7 +102,7 @@ impl Store for ClusterStore {
         caller: &Caller,
         prefix: &'static str,
         initial: bool,
-    ) -> impl Future<Output = Result<ClusterWatch, Failed>> + Send + use<> {
+    ) -> impl Future<Output = Result<ClusterWatch, CallError>> + Send + use<> {
         let keyspace = caller.keyspace(self.name);
         async move {
             let watch = keyspace.watch_prefix(prefix);
@@ -116,12 +116,12 @@ impl Store for ClusterStore {
         caller: &Caller,
         prefix: &'static str,
         options: CacheOptions,
-    ) -> impl Future<Output = Result<NearCache, Failed>> + Send + use<> {
+    ) -> impl Future<Output = Result<NearCache, CallError>> + Send + use<> {
         let keyspace = caller.keyspace(self.name);
         async move { Ok(keyspace.near_cache_of_prefix(prefix, options).await?) }
     }
 
-    fn aggregate(&self, caller: &Caller) -> impl Future<Output = Result<Aggregated, Failed>> + Send + use<> {
+    fn aggregate(&self, caller: &Caller) -> impl Future<Output = Result<Aggregated, CallError>> + Send + use<> {
         let (admin, name, count) = (caller.admin(), self.name, self.aggregates.fetch_add(1, Ordering::Relaxed) + 1);
         let query = caller.keyspace(name).aggregate(AGGREGATES).filter(FILTER).group_by(GROUP_BY);
         let query = query.level(self.level(ReadLevel::Quorum)).timeout(caller.deadline());
@@ -147,7 +147,7 @@ impl Watch for ClusterWatch {
         self.stream.marker().mark();
     }
 
-    async fn next(&mut self) -> Result<Event, Failed> {
+    async fn next(&mut self) -> Result<Event, CallError> {
         loop {
             match self.stream.next().await.expect("a watch ends only after an error")? {
                 watch::Event::Change(change) => {

@@ -12,7 +12,7 @@ pub use cache::Caches;
 pub use cluster::ClusterStore;
 pub use watch::Watches;
 
-use super::{Call, Caller, Failed, value_of};
+use super::{Call, CallError, Caller, value_of};
 use crate::history::Value;
 use anyhow::{Result, bail};
 use bytes::Bytes;
@@ -44,14 +44,14 @@ pub trait Store: Send + Sync + 'static {
         caller: &Caller,
         key: &str,
         value: Option<String>,
-    ) -> impl Future<Output = Result<(Receipt, bool), Failed>> + Send + use<Self>;
+    ) -> impl Future<Output = Result<(Receipt, bool), CallError>> + Send + use<Self>;
 
     /// Reads a key at `linearizable` or `all`.
     fn read(
         &self,
         caller: &Caller,
         key: &str,
-    ) -> impl Future<Output = Result<(Option<Bytes>, Receipt), Failed>> + Send + use<Self>;
+    ) -> impl Future<Output = Result<(Option<Bytes>, Receipt), CallError>> + Send + use<Self>;
 
     /// Watches a prefix from now, or with `initial` from the current rows.
     fn watch(
@@ -59,7 +59,7 @@ pub trait Store: Send + Sync + 'static {
         caller: &Caller,
         prefix: &'static str,
         initial: bool,
-    ) -> impl Future<Output = Result<Self::Watch, Failed>> + Send + use<Self>;
+    ) -> impl Future<Output = Result<Self::Watch, CallError>> + Send + use<Self>;
 
     /// Opens a cache of a prefix.
     fn cache(
@@ -67,10 +67,10 @@ pub trait Store: Send + Sync + 'static {
         caller: &Caller,
         prefix: &'static str,
         options: CacheOptions,
-    ) -> impl Future<Output = Result<Cache<Self::Backend>, Failed>> + Send + use<Self>;
+    ) -> impl Future<Output = Result<Cache<Self::Backend>, CallError>> + Send + use<Self>;
 
     /// Runs the query of [`Aggregates`] at `linearizable` or `quorum`.
-    fn aggregate(&self, caller: &Caller) -> impl Future<Output = Result<Aggregated, Failed>> + Send + use<Self>;
+    fn aggregate(&self, caller: &Caller) -> impl Future<Output = Result<Aggregated, CallError>> + Send + use<Self>;
 }
 
 /// The count and sum of each group, and the receipt of each shard.
@@ -82,7 +82,7 @@ pub trait Watch: Send + 'static {
     fn mark(&mut self);
 
     /// The next event. Cancel-safe; an error ends the watch.
-    fn next(&mut self) -> impl Future<Output = Result<Event, Failed>> + Send;
+    fn next(&mut self) -> impl Future<Output = Result<Event, CallError>> + Send;
 
     /// Continues from its cursor on a new stream, as another process would.
     fn reopen(&mut self) -> impl Future<Output = ()> + Send {
@@ -127,7 +127,7 @@ fn point_of(receipt: &Receipt) -> Value {
 
 /// A new value, or one time in five `None` for a delete.
 fn next_value(caller: &mut Caller) -> Option<i64> {
-    caller.chance.random_ratio(4, 5).then(|| caller.unique())
+    caller.rng.random_ratio(4, 5).then(|| caller.unique())
 }
 
 /// Puts `encode` of a new value, or deletes the key.

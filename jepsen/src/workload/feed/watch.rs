@@ -101,17 +101,17 @@ impl<S: Store> Workload for Watches<S> {
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let kept = self.watchers.lock().remove(&caller.number);
-            let (key, initial) = (format!("{PREFIX}{}", caller.chance.random_range(0..KEYS)), caller.chance.random());
+            let (key, initial) = (format!("{PREFIX}{}", caller.rng.random_range(0..KEYS)), caller.rng.random());
             let mut watcher = match kept {
-                Some(watcher) if watcher.watch.is_some() && !caller.chance.random_ratio(1, 200) => watcher,
+                Some(watcher) if watcher.watch.is_some() && !caller.rng.random_ratio(1, 200) => watcher,
                 _ => self.open(caller, initial).await,
             };
-            match caller.chance.random_range(0..20) {
+            match caller.rng.random_range(0..20) {
                 0..11 => write(&self.store, caller, &key, |value| value.to_string()).await,
                 11 => drop(read(&self.store, caller, &key).await),
                 12..14 => drop(watcher.poll(caller, None).await),
                 choice => {
-                    let events_max = caller.chance.random_range(1..12);
+                    let events_max = caller.rng.random_range(1..12);
                     watcher.poll(caller, Some(events_max)).await;
                     if let (14, Some(watch)) = (choice, &mut watcher.watch) {
                         watch.reopen().await;
@@ -122,7 +122,7 @@ impl<S: Store> Workload for Watches<S> {
         })
     }
 
-    fn last<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let watchers = std::mem::take(&mut *self.watchers.lock());
             for mut watcher in watchers.into_values() {

@@ -6,7 +6,7 @@
 
 use super::super::{
     Call, Caller, Workload,
-    caller::{told_get, told_write},
+    caller::{run_get, run_write},
 };
 use crate::{history::Value, real::cluster::CARTS};
 use anyhow::Result;
@@ -21,19 +21,19 @@ const WRITES_MAX: u64 = 60;
 
 /// Registers with one writer each.
 #[derive(Default)]
-pub struct Carts {
+pub struct ApRegisters {
     /// By writer: which of its keys it writes now, and how often it has.
     writers: Mutex<BTreeMap<u64, (u64, u64)>>,
 }
 
-fn carts(caller: &mut Caller) -> Keyspace<Ap> {
+fn lww_keyspace(caller: &mut Caller) -> Keyspace<Ap> {
     let node = caller.any_node();
     caller.keyspace_at(CARTS, node).leaderless()
 }
 
-impl Carts {
+impl ApRegisters {
     /// The key that a caller writes next.
-    fn own(&self, caller: &Caller) -> String {
+    fn next_write_key(&self, caller: &Caller) -> String {
         let mut writers = self.writers.lock();
         let (key, writes) = writers.entry(caller.number).or_default();
         *writes += 1;
@@ -43,7 +43,7 @@ impl Carts {
         format!("cart/{}/{key}", caller.number)
     }
 
-    fn give_up(&self, caller: &Caller) {
+    fn retire_key(&self, caller: &Caller) {
         if let Some((key, writes)) = self.writers.lock().get_mut(&caller.number) {
             (*key, *writes) = (*key + 1, 0);
         }
@@ -57,46 +57,46 @@ impl Carts {
     }
 
     /// One to read: of a writer's keys rather a late one.
-    fn any(&self, caller: &mut Caller) -> Option<String> {
+    fn random_key(&self, caller: &mut Caller) -> Option<String> {
         let writers = self.writers.lock();
-        let (writer, (last, _)) = writers.iter().nth(caller.chance.random_range(0..writers.len().max(1)))?;
-        let back = (0..*last).take_while(|_| caller.chance.random_ratio(1, 3)).count() as u64;
+        let (writer, (last, _)) = writers.iter().nth(caller.rng.random_range(0..writers.len().max(1)))?;
+        let back = (0..*last).take_while(|_| caller.rng.random_ratio(1, 3)).count() as u64;
         Some(format!("cart/{writer}/{}", last - back))
     }
 }
 
-impl Workload for Carts {
+impl Workload for ApRegisters {
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let keyspace = carts(caller);
-            let other = if caller.number % 2 == 1 { self.any(caller) } else { None };
+            let keyspace = lww_keyspace(caller);
+            let other = if caller.number % 2 == 1 { self.random_key(caller) } else { None };
             if let Some(key) = other {
                 let get = keyspace.get(key.as_str()).level(ReadLevel::Quorum);
-                caller.record(Call::read(key.as_str()), told_get(get)).await;
+                caller.record(Call::read(key.as_str()), run_get(get)).await;
                 return;
             }
-            let key = self.own(caller);
-            let told = if caller.chance.random_ratio(1, 4) {
+            let key = self.next_write_key(caller);
+            let result = if caller.rng.random_ratio(1, 4) {
                 let delete = keyspace.delete(key.as_str()).ack(WriteAck::Quorum);
-                caller.record(Call::write("delete", key.as_str(), Value::Nil), told_write(delete)).await
+                caller.record(Call::write("delete", key.as_str(), Value::Nil), run_write(delete)).await
             } else {
                 let value = caller.unique();
                 let put = keyspace.put(key.as_str(), value.to_string()).ack(WriteAck::Quorum);
-                caller.record(Call::write("write", key.as_str(), value), told_write(put)).await
+                caller.record(Call::write("write", key.as_str(), value), run_write(put)).await
             };
-            if told.is_none() {
-                self.give_up(caller);
+            if result.is_none() {
+                self.retire_key(caller);
             }
         })
     }
 
-    fn last<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             for key in self.names() {
                 let read = |caller: &Caller| {
-                    told_get(caller.keyspace(CARTS).leaderless().get(key.as_str()).level(ReadLevel::Quorum))
+                    run_get(caller.keyspace(CARTS).leaderless().get(key.as_str()).level(ReadLevel::Quorum))
                 };
-                caller.insist(Call::read(key.as_str()), read).await?;
+                caller.retry_until_ok(Call::read(key.as_str()), read).await?;
             }
             Ok(())
         })

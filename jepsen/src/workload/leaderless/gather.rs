@@ -2,7 +2,7 @@
 
 use super::super::{
     Call, Caller, Workload,
-    caller::{Told, told_write, value_of},
+    caller::{CallResult, run_write, value_of},
 };
 use crate::{history::Value, real::cluster::TAGS};
 use anyhow::{Result, bail};
@@ -19,60 +19,60 @@ use tokio::time::{Instant, sleep};
 const ELEMENTS_MAX: u64 = 100;
 
 /// How long the replicas have to come together by themselves, once everything is whole.
-const PATIENCE: Duration = Duration::from_secs(60);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Replicas of a set.
 const REPLICAS: usize = 3;
 
 /// Sets that grow on one replica each.
 #[derive(Default)]
-pub struct Gather {
+pub struct ApSets {
     adds: AtomicU64,
 }
 
-async fn told_set(get: Get) -> Told {
+async fn read_set(get: Get) -> CallResult {
     let reply = get.await?;
     let elements = reply.values().iter().map(|element| value_of(element)).collect();
     Ok((Value::List(elements), Some(reply.receipt)))
 }
 
-impl Gather {
+impl ApSets {
     /// What one node has, by itself.
-    fn alone(caller: &Caller, set: &str, node: usize) -> Get {
+    fn local_get(caller: &Caller, set: &str, node: usize) -> Get {
         caller.keyspace_at(TAGS, node).sets().get(set).level(ReadLevel::One)
     }
 }
 
-impl Workload for Gather {
+impl Workload for ApSets {
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let set = format!("tags/{}", self.adds.fetch_add(1, Ordering::Relaxed) / ELEMENTS_MAX);
             let (element, node) = (caller.unique(), caller.any_node());
             let add = caller.keyspace_at(TAGS, node).sets().add(set.as_str(), element.to_string()).ack(WriteAck::One);
-            caller.record(Call::write("add", set, element), told_write(add)).await;
+            caller.record(Call::write("add", set, element), run_write(add)).await;
         })
     }
 
-    fn last<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let sets = self.adds.load(Ordering::Relaxed) / ELEMENTS_MAX;
-            let until = Instant::now() + PATIENCE;
+            let until = Instant::now() + CONVERGE_TIMEOUT;
             for set in (0..=sets).map(|set| format!("tags/{set}")) {
                 loop {
                     // By who has answered: a client may have asked another one, and some nodes have no replica.
-                    let mut shown = BTreeMap::new();
+                    let mut by_node = BTreeMap::new();
                     for node in 0..caller.nodes() {
-                        if let Ok((value, Some(receipt))) = told_set(Gather::alone(caller, &set, node)).await {
-                            shown.insert(receipt.node, value);
+                        if let Ok((value, Some(receipt))) = read_set(ApSets::local_get(caller, &set, node)).await {
+                            by_node.insert(receipt.node, value);
                         }
                     }
-                    let mut values = shown.values();
+                    let mut values = by_node.values();
                     let first = values.next();
-                    if shown.len() >= REPLICAS && values.all(|other| Some(other) == first) {
+                    if by_node.len() >= REPLICAS && values.all(|other| Some(other) == first) {
                         break;
                     }
                     if Instant::now() > until {
-                        let (nodes, after) = (shown.len(), PATIENCE.as_secs());
+                        let (nodes, after) = (by_node.len(), CONVERGE_TIMEOUT.as_secs());
                         bail!(
                             "{set:?} is not the same on {REPLICAS} nodes {after} s after everything was whole ({nodes} answered)"
                         );
@@ -80,8 +80,10 @@ impl Workload for Gather {
                     sleep(Duration::from_millis(100)).await;
                 }
                 for node in 0..caller.nodes() {
-                    let read = |caller: &Caller| told_set(Gather::alone(caller, &set, node));
-                    caller.insist(Call { level: Some(ReadLevel::One), ..Call::read(set.as_str()) }, read).await?;
+                    let read = |caller: &Caller| read_set(ApSets::local_get(caller, &set, node));
+                    caller
+                        .retry_until_ok(Call { level: Some(ReadLevel::One), ..Call::read(set.as_str()) }, read)
+                        .await?;
                 }
             }
             Ok(())

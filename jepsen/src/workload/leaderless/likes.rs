@@ -1,6 +1,6 @@
 //! Counters that several nodes count on at once: every increment counts, and counts once.
 
-use super::super::{Call, Caller, Workload, caller::Told, increment::told_number, keys::KeyRing};
+use super::super::{Call, Caller, Workload, caller::CallResult, increment::read_counter, keys::KeyRing};
 use crate::{history::Value, real::cluster::LIKES};
 use anyhow::Result;
 use futures::future::BoxFuture;
@@ -8,48 +8,48 @@ use kvorum_client::{Get, Increment, ReadLevel, Write, WriteAck};
 use rand::Rng as _;
 
 /// Counters without a leader.
-pub struct Likes {
+pub struct ApCounters {
     keys: KeyRing,
 }
 
-impl Default for Likes {
+impl Default for ApCounters {
     fn default() -> Self {
-        Likes { keys: KeyRing::new("likes/", 4, 400) }
+        ApCounters { keys: KeyRing::new("likes/", 4, 400) }
     }
 }
 
 /// The number it is told is what one replica knows, and no bound of what all do.
-async fn told_counted(increment: Write<Increment, kvorum_client::Ap>) -> Told {
-    let told = increment.await?;
-    Ok((Value::Nil, Some(told.written.receipt)))
+async fn run_increment(increment: Write<Increment, kvorum_client::Ap>) -> CallResult {
+    let result = increment.await?;
+    Ok((Value::Nil, Some(result.written.receipt)))
 }
 
 fn read(caller: &Caller, key: &str, node: usize) -> Get {
     caller.keyspace_at(LIKES, node).counters().get(key).level(ReadLevel::Quorum)
 }
 
-impl Workload for Likes {
+impl Workload for ApCounters {
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let (key, node) = (self.keys.pick(&mut caller.chance), caller.any_node());
-            if caller.chance.random_bool(0.3) {
+            let (key, node) = (self.keys.pick(&mut caller.rng), caller.any_node());
+            if caller.rng.random_bool(0.3) {
                 let get = read(caller, &key, node);
                 let call = Call { level: Some(ReadLevel::Quorum), ..Call::read(key.as_str()) };
-                caller.record(call, told_number(get)).await;
+                caller.record(call, read_counter(get)).await;
                 return;
             }
-            let step = caller.chance.random_range(1..=5);
+            let step = caller.rng.random_range(1..=5);
             let counters = caller.keyspace_at(LIKES, node).counters();
             let increment = counters.increment(key.as_str(), step).ack(WriteAck::Quorum);
-            caller.record(Call::write("increment", key.as_str(), step), told_counted(increment)).await;
+            caller.record(Call::write("increment", key.as_str(), step), run_increment(increment)).await;
         })
     }
 
-    fn last<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             for key in self.keys.names() {
                 let call = Call { level: Some(ReadLevel::Quorum), ..Call::read(key.as_str()) };
-                caller.insist(call, |caller| told_number(read(caller, &key, 0))).await?;
+                caller.retry_until_ok(call, |caller| read_counter(read(caller, &key, 0))).await?;
             }
             Ok(())
         })

@@ -8,7 +8,7 @@ mod gather;
 mod likes;
 mod roam;
 
-pub use carts::Carts;
-pub use gather::Gather;
-pub use likes::Likes;
-pub use roam::Roam;
+pub use carts::ApRegisters;
+pub use gather::ApSets;
+pub use likes::ApCounters;
+pub use roam::ApSessions;

@@ -2,7 +2,7 @@
 
 use super::super::{
     Call, Caller, Workload,
-    caller::{told_get, told_write},
+    caller::{run_get, run_write},
 };
 use crate::real::cluster::CARTS;
 use anyhow::Result;
@@ -18,11 +18,11 @@ const KEYS: u32 = 6;
 
 /// Roaming sessions.
 #[derive(Default)]
-pub struct Roam {
+pub struct ApSessions {
     tokens: Mutex<BTreeMap<u64, Bytes>>,
 }
 
-impl Roam {
+impl ApSessions {
     fn resume(&self, caller: &mut Caller) -> Result<Session<Ap>, ClientError> {
         let node = caller.any_node();
         let keyspace = caller.keyspace_at(CARTS, node).leaderless();
@@ -33,33 +33,33 @@ impl Roam {
     }
 }
 
-impl Workload for Roam {
+impl Workload for ApSessions {
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let key = format!("roam/{}", caller.chance.random_range(0..KEYS));
+            let key = format!("roam/{}", caller.rng.random_range(0..KEYS));
             let name = Some(format!("session {}", caller.number));
             let session = self.resume(caller).expect("a token that a session gave is one");
-            if caller.chance.random_bool(0.6) {
+            if caller.rng.random_bool(0.6) {
                 let level = Some(ReadLevel::Session);
                 let call = Call { session: name, level, ..Call::read(key.as_str()) };
-                caller.record(call, told_get(session.get(key.as_str()))).await;
+                caller.record(call, run_get(session.get(key.as_str()))).await;
             } else {
                 let value = caller.unique();
-                let ack = *[WriteAck::One, WriteAck::Quorum].choose(&mut caller.chance).expect("there are two");
+                let ack = *[WriteAck::One, WriteAck::Quorum].choose(&mut caller.rng).expect("there are two");
                 let call = Call { session: name, ..Call::write("write", key.as_str(), value) };
-                caller.record(call, told_write(session.put(key.as_str(), value.to_string()).ack(ack))).await;
+                caller.record(call, run_write(session.put(key.as_str(), value.to_string()).ack(ack))).await;
             }
             self.tokens.lock().insert(caller.number, session.token());
         })
     }
 
-    fn last<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             for key in (0..KEYS).map(|key| format!("roam/{key}")) {
                 let read = |caller: &Caller| {
-                    told_get(caller.keyspace(CARTS).leaderless().get(key.as_str()).level(ReadLevel::All))
+                    run_get(caller.keyspace(CARTS).leaderless().get(key.as_str()).level(ReadLevel::All))
                 };
-                caller.insist(Call { level: Some(ReadLevel::All), ..Call::read(key.as_str()) }, read).await?;
+                caller.retry_until_ok(Call { level: Some(ReadLevel::All), ..Call::read(key.as_str()) }, read).await?;
             }
             Ok(())
         })

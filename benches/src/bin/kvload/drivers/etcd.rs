@@ -68,7 +68,7 @@ fn reason(status: tonic::Status) -> String {
 impl Etcd {
     /// Stores a value under every key.
     pub async fn put(&mut self, keys: &[u64]) -> Result<(), String> {
-        let put = |number: u64| PutRequest { key: key(number), value: self.values.fresh() };
+        let put = |number: u64| PutRequest { key: key(number), value: self.values.next_value() };
         if let [one] = keys {
             return self.kv.put(put(*one)).await.map(drop).map_err(reason);
         }

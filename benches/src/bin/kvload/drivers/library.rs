@@ -3,7 +3,7 @@
 //! **Invariant.** All callers of a cell share one client, as the tasks of one program do; in a session each is one of
 //! its own.
 
-use super::{Driver, REQUEST_TIMEOUT, Target, Values, key, word};
+use super::{Driver, REQUEST_TIMEOUT, Target, Values, error_reason, key};
 use crate::workload::{Level, Workload};
 use anyhow::Result;
 use kvorum_api::{ReadLevel, WriteAck};
@@ -17,8 +17,8 @@ pub struct Library {
 }
 
 enum Mode {
-    Led(Keyspace<Cp>),
-    Leaderless(Keyspace<Ap>, WriteAck),
+    Cp(Keyspace<Cp>),
+    Ap(Keyspace<Ap>, WriteAck),
 }
 
 /// One caller per client.
@@ -31,15 +31,15 @@ pub async fn callers(target: &Target, workload: &Workload, clients: usize) -> Re
     let values = Values::of(workload.value_bytes);
     let caller = |_| {
         let keyspace = if target.driver == Driver::ApStream {
-            let (read, ack) = leaderless(workload.level);
+            let (read, ack) = ap_levels(workload.level);
             let keyspace = keyspace.leaderless();
-            Mode::Leaderless(
+            Mode::Ap(
                 read.map_or_else(|| Keyspace::clone(&keyspace.session()), |read| keyspace.clone().with_level(read)),
                 ack,
             )
         } else {
-            let read = led(workload.level);
-            Mode::Led(
+            let read = cp_level(workload.level);
+            Mode::Cp(
                 read.map_or_else(|| Keyspace::clone(&keyspace.session()), |read| keyspace.clone().with_level(read)),
             )
         };
@@ -51,7 +51,7 @@ pub async fn callers(target: &Target, workload: &Workload, clients: usize) -> Re
 const BOUNDED: ReadLevel = ReadLevel::Bounded(Duration::from_millis(200));
 
 /// How a keyspace with leaders is read; `None` = in a session.
-fn led(level: Option<Level>) -> Option<ReadLevel> {
+fn cp_level(level: Option<Level>) -> Option<ReadLevel> {
     match level {
         Some(Level::Session) => None,
         Some(Level::Bounded) => Some(BOUNDED),
@@ -61,7 +61,7 @@ fn led(level: Option<Level>) -> Option<ReadLevel> {
 }
 
 /// How a keyspace without leaders is read (`None` = in a session) and written.
-fn leaderless(level: Option<Level>) -> (Option<ReadLevel>, WriteAck) {
+fn ap_levels(level: Option<Level>) -> (Option<ReadLevel>, WriteAck) {
     match level {
         Some(Level::Session) => (None, WriteAck::Quorum),
         Some(Level::Bounded) => (Some(BOUNDED), WriteAck::Quorum),
@@ -72,7 +72,7 @@ fn leaderless(level: Option<Level>) -> (Option<ReadLevel>, WriteAck) {
 }
 
 fn reason(error: ClientError) -> String {
-    word(&error.to_string())
+    error_reason(&error.to_string())
 }
 
 impl Library {
@@ -80,16 +80,16 @@ impl Library {
     pub async fn put(&self, keys: &[u64]) -> Result<(), String> {
         let values = self.values;
         let done = match &self.keyspace {
-            Mode::Led(keyspace) => {
+            Mode::Cp(keyspace) => {
                 let puts = keys.iter().map(|number| {
-                    let put = keyspace.put(key(*number), values.fresh());
+                    let put = keyspace.put(key(*number), values.next_value());
                     async move { put.await.map(drop) }
                 });
                 futures::future::try_join_all(puts).await
             }
-            Mode::Leaderless(keyspace, ack) => {
+            Mode::Ap(keyspace, ack) => {
                 let puts = keys.iter().map(|number| {
-                    let put = keyspace.put(key(*number), values.fresh()).ack(*ack);
+                    let put = keyspace.put(key(*number), values.next_value()).ack(*ack);
                     async move { put.await.map(drop) }
                 });
                 futures::future::try_join_all(puts).await
@@ -102,20 +102,20 @@ impl Library {
     pub async fn get(&self, keys: &[u64]) -> Result<bool, String> {
         let found = keys.iter().map(|number| {
             let get = match &self.keyspace {
-                Mode::Led(keyspace) => keyspace.get(key(*number)),
-                Mode::Leaderless(keyspace, _) => keyspace.get(key(*number)),
+                Mode::Cp(keyspace) => keyspace.get(key(*number)),
+                Mode::Ap(keyspace, _) => keyspace.get(key(*number)),
             };
             async move { get.await.map(|found| found.entry.is_some()) }
         });
         let found = futures::future::try_join_all(found).await.map_err(reason)?;
-        Ok(found.into_iter().all(|is_there| is_there))
+        Ok(found.into_iter().all(|exists| exists))
     }
 
     /// Reads so many entries, from that key on.
     pub async fn scan(&self, from: u64, limit: u64) -> Result<(), String> {
         let scan = match &self.keyspace {
-            Mode::Led(keyspace) => keyspace.scan(),
-            Mode::Leaderless(keyspace, _) => keyspace.scan(),
+            Mode::Cp(keyspace) => keyspace.scan(),
+            Mode::Ap(keyspace, _) => keyspace.scan(),
         };
         let mut scan = scan.start(key(from)).end(key(from + limit)).limit(limit).await.map_err(reason)?;
         let mut entries = 0;

@@ -20,10 +20,10 @@ mod values;
 mod zookeeper;
 
 pub use values::Values;
-pub use zookeeper::tell as zookeeper_says;
+pub use zookeeper::four_letter_command as zookeeper_says;
 
 use crate::{
-    peers::Peer,
+    peers::System,
     workload::{Level, Operation, Request, Workload},
 };
 use anyhow::{Context as _, Result, bail};
@@ -74,17 +74,17 @@ impl Driver {
     }
 
     /// Whom it asks.
-    pub fn peer(self) -> Peer {
+    pub fn system(self) -> System {
         match self {
-            Driver::Unary | Driver::Stream | Driver::ApUnary | Driver::ApStream => Peer::Kvorum,
-            Driver::Etcd => Peer::Etcd,
-            Driver::Redis => Peer::Redis,
-            Driver::Zookeeper => Peer::Zookeeper,
+            Driver::Unary | Driver::Stream | Driver::ApUnary | Driver::ApStream => System::Kvorum,
+            Driver::Etcd => System::Etcd,
+            Driver::Redis => System::Redis,
+            Driver::Zookeeper => System::Zookeeper,
         }
     }
 
     /// How the same keys are stored most quickly.
-    pub fn filler(self) -> Driver {
+    pub fn preload_driver(self) -> Driver {
         match self {
             Driver::Unary | Driver::Stream => Driver::Stream,
             Driver::ApUnary | Driver::ApStream => Driver::ApStream,
@@ -108,12 +108,12 @@ impl Driver {
     pub fn check(self, workload: &Workload) -> Result<()> {
         let name = self.name();
         if let Some(level) = workload.level.filter(|level| !self.levels().contains(level)) {
-            let known: Vec<&str> = self.levels().iter().map(|level| level.word()).collect();
+            let known: Vec<&str> = self.levels().iter().map(|level| level.name()).collect();
             let known = if known.is_empty() { "none at all".to_owned() } else { known.join(", ") };
-            bail!("{name} has no level {:?}: {known}", level.word());
+            bail!("{name} has no level {:?}: {known}", level.name());
         }
         let can_scan = matches!(self, Driver::Unary | Driver::Stream | Driver::Etcd);
-        if !can_scan && workload.kind.does(Operation::Scan) {
+        if !can_scan && workload.kind.includes(Operation::Scan) {
             bail!("{name} has no scan in key order: leave it out of {}", workload.kind.name);
         }
         if self == Driver::ApUnary && workload.batch > 1 {
@@ -198,7 +198,7 @@ impl Target {
 
 impl Caller {
     /// Sends one request and waits for its answer; the error is its reason.
-    pub async fn ask(&mut self, request: &Request) -> Result<(), String> {
+    pub async fn send(&mut self, request: &Request) -> Result<(), String> {
         match request {
             Request::Put(keys) => self.put(keys).await,
             Request::Get(keys) => self.get(keys).await,
@@ -221,8 +221,10 @@ impl Caller {
             Caller::Unary(unary) => unary.put(keys).await,
             Caller::Library(library) => library.put(keys).await,
             Caller::Etcd(etcd) => etcd.put(keys).await,
-            Caller::Redis(redis) => redis.put(keys).await.map_err(|error| word(&format!("{error:#}"))),
-            Caller::Zookeeper(zookeeper) => zookeeper.put(keys).await.map_err(|error| word(&format!("{error:#}"))),
+            Caller::Redis(redis) => redis.put(keys).await.map_err(|error| error_reason(&format!("{error:#}"))),
+            Caller::Zookeeper(zookeeper) => {
+                zookeeper.put(keys).await.map_err(|error| error_reason(&format!("{error:#}")))
+            }
         }
     }
 
@@ -232,8 +234,10 @@ impl Caller {
             Caller::Unary(unary) => unary.get(keys).await?,
             Caller::Library(library) => library.get(keys).await?,
             Caller::Etcd(etcd) => etcd.get(keys).await?,
-            Caller::Redis(redis) => redis.get(keys).await.map_err(|error| word(&format!("{error:#}")))?,
-            Caller::Zookeeper(zookeeper) => zookeeper.get(keys).await.map_err(|error| word(&format!("{error:#}")))?,
+            Caller::Redis(redis) => redis.get(keys).await.map_err(|error| error_reason(&format!("{error:#}")))?,
+            Caller::Zookeeper(zookeeper) => {
+                zookeeper.get(keys).await.map_err(|error| error_reason(&format!("{error:#}")))?
+            }
         };
         if are_found { Ok(()) } else { Err("not found".to_owned()) }
     }
@@ -245,7 +249,7 @@ pub fn key(number: u64) -> Bytes {
 }
 
 /// The first words of an error: reasons are counted, sentences are not.
-pub fn word(sentence: &str) -> String {
+pub fn error_reason(sentence: &str) -> String {
     sentence.split([':', ',']).next().unwrap_or(sentence).chars().take(60).collect()
 }
 
@@ -261,19 +265,19 @@ pub async fn channel(address: &str) -> Result<Channel> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::Kind;
+    use crate::workload::Mix;
 
     #[test]
-    fn what_a_driver_cannot_ask_is_said() {
+    fn unsupported_workloads_are_rejected() {
         let of = |name, level, batch| {
-            let kind = Kind::parse(name).unwrap();
+            let kind = Mix::parse(name).unwrap();
             Workload { kind, distribution: kind.distribution, keys: 1, value_bytes: 1, batch, level }
         };
-        let refused = |driver: Driver, workload| driver.check(&workload).unwrap_err().to_string();
-        assert!(refused(Driver::Redis, of("scan", None, 1)).contains("no scan"));
-        assert!(refused(Driver::Etcd, of("get", Some(Level::Quorum), 1)).contains("linearizable, local"));
-        assert!(refused(Driver::Unary, of("get", Some(Level::Session), 1)).contains("no level \"session\""));
-        assert!(refused(Driver::ApUnary, of("put", None, 2)).contains("no atomic batches"));
+        let error_of = |driver: Driver, workload| driver.check(&workload).unwrap_err().to_string();
+        assert!(error_of(Driver::Redis, of("scan", None, 1)).contains("no scan"));
+        assert!(error_of(Driver::Etcd, of("get", Some(Level::Quorum), 1)).contains("linearizable, local"));
+        assert!(error_of(Driver::Unary, of("get", Some(Level::Session), 1)).contains("no level \"session\""));
+        assert!(error_of(Driver::ApUnary, of("put", None, 2)).contains("no atomic batches"));
         Driver::ApStream.check(&of("put", Some(Level::Quorum), 16)).unwrap();
     }
 }

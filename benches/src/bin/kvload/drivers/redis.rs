@@ -17,7 +17,7 @@ const WAIT_MS: &[u8] = b"10000";
 pub struct Redis {
     connection: BufReader<TcpStream>,
     request: Vec<u8>,
-    answer: Vec<u8>,
+    reply: Vec<u8>,
     values: Values,
     /// Who must have a put besides the primary; 0 = it is not waited for anybody.
     replicas: u8,
@@ -35,22 +35,22 @@ impl Redis {
     pub async fn connect(address: &str, values: Values, replicas: u8) -> Result<Self> {
         let stream = TcpStream::connect(address).await.with_context(|| format!("{address} does not answer"))?;
         stream.set_nodelay(true)?;
-        Ok(Redis { connection: BufReader::new(stream), request: Vec::new(), answer: Vec::new(), values, replicas })
+        Ok(Redis { connection: BufReader::new(stream), request: Vec::new(), reply: Vec::new(), values, replicas })
     }
 
     /// Stores a value under every key, and waits until its replicas have them.
     pub async fn put(&mut self, keys: &[u64]) -> Result<()> {
         let values = self.values;
-        keys.iter().for_each(|number| self.ask(&[b"SET", &key(*number), &values.fresh()]));
+        keys.iter().for_each(|number| self.push_command(&[b"SET", &key(*number), &values.next_value()]));
         let replicas = self.replicas;
         if replicas == 0 {
             self.send().await?;
-            return self.answers(keys.len()).await.map(drop);
+            return self.replies(keys.len()).await.map(drop);
         }
-        self.ask(&[b"WAIT", replicas.to_string().as_bytes(), WAIT_MS]);
+        self.push_command(&[b"WAIT", replicas.to_string().as_bytes(), WAIT_MS]);
         self.send().await?;
-        let mut answers = self.answers(keys.len() + 1).await?;
-        let reached = answers.pop().flatten().unwrap_or(0);
+        let mut replies = self.replies(keys.len() + 1).await?;
+        let reached = replies.pop().flatten().unwrap_or(0);
         if reached < usize::from(replicas) {
             bail!("WAIT: {reached} of {replicas} replicas");
         }
@@ -59,21 +59,21 @@ impl Redis {
 
     /// Reads every key. Gives whether all are there.
     pub async fn get(&mut self, keys: &[u64]) -> Result<bool> {
-        keys.iter().for_each(|number| self.ask(&[b"GET", &key(*number)]));
+        keys.iter().for_each(|number| self.push_command(&[b"GET", &key(*number)]));
         self.send().await?;
-        Ok(self.answers(keys.len()).await?.iter().all(Option::is_some))
+        Ok(self.replies(keys.len()).await?.iter().all(Option::is_some))
     }
 
     /// So many answers, or the first that is an error. All are read: they would be taken for those of later requests.
-    async fn answers(&mut self, count: usize) -> Result<Vec<Option<usize>>> {
-        let mut answers = Vec::with_capacity(count);
+    async fn replies(&mut self, count: usize) -> Result<Vec<Option<usize>>> {
+        let mut replies = Vec::with_capacity(count);
         for _ in 0..count {
-            answers.push(self.answer().await?);
+            replies.push(self.reply().await?);
         }
-        answers.into_iter().map(|answer| answer.map_err(anyhow::Error::msg)).collect()
+        replies.into_iter().map(|reply| reply.map_err(anyhow::Error::msg)).collect()
     }
 
-    fn ask(&mut self, words: &[&[u8]]) {
+    fn push_command(&mut self, words: &[&[u8]]) {
         let request = &mut self.request;
         write!(request, "*{}\r\n", words.len()).expect("memory takes it");
         for word in words {
@@ -91,21 +91,21 @@ impl Redis {
 
     /// One answer: a number, the length of a value, or 0 for a word; `None` = nothing is there. Or what Redis says is
     /// wrong.
-    async fn answer(&mut self) -> Result<Result<Option<usize>, String>> {
-        self.answer.clear();
-        self.connection.read_until(b'\n', &mut self.answer).await?;
-        let line = std::str::from_utf8(&self.answer)?.trim_end();
+    async fn reply(&mut self) -> Result<Result<Option<usize>, String>> {
+        self.reply.clear();
+        self.connection.read_until(b'\n', &mut self.reply).await?;
+        let line = std::str::from_utf8(&self.reply)?.trim_end();
         match line.split_at_checked(1) {
             Some(("+", _)) => Ok(Ok(Some(0))),
             Some((":", number)) => Ok(Ok(Some(number.parse()?))),
             Some(("$", "-1")) => Ok(Ok(None)),
             Some(("$", length)) => {
                 let length: usize = length.parse()?;
-                self.answer.resize(length + 2, 0);
-                self.connection.read_exact(&mut self.answer).await?;
+                self.reply.resize(length + 2, 0);
+                self.connection.read_exact(&mut self.reply).await?;
                 Ok(Ok(Some(length)))
             }
-            Some(("-", why)) => Ok(Err(why.to_owned())),
+            Some(("-", message)) => Ok(Err(message.to_owned())),
             _ => bail!("an answer that is none: {line:?}"),
         }
     }
@@ -117,32 +117,35 @@ mod tests {
     use tokio::{net::TcpListener, task::JoinSet};
 
     /// Answers with those bytes, and gives what it was sent.
-    async fn told(answers: &'static [u8], asks: impl AsyncFnOnce(&mut Redis) -> Result<()>) -> (Result<()>, String) {
+    async fn with_mock_server(
+        replies: &'static [u8],
+        run: impl AsyncFnOnce(&mut Redis) -> Result<()>,
+    ) -> (Result<()>, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let mut server = JoinSet::new();
         server.spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
-            stream.write_all(answers).await.unwrap();
+            stream.write_all(replies).await.unwrap();
             let mut sent = String::new();
             stream.read_to_string(&mut sent).await.unwrap();
             sent
         });
         let mut redis = Redis::connect(&address, Values::always(b'v'), 1).await.unwrap();
-        let outcome = asks(&mut redis).await;
+        let outcome = run(&mut redis).await;
         drop(redis);
         (outcome, server.join_next().await.unwrap().unwrap())
     }
 
     #[tokio::test]
-    async fn a_put_counts_once_enough_replicas_have_it() {
-        let (outcome, sent) = told(b"+OK\r\n+OK\r\n:1\r\n", async |redis| redis.put(&[1, 2]).await).await;
+    async fn put_succeeds_only_once_enough_replicas_acknowledge() {
+        let (outcome, sent) = with_mock_server(b"+OK\r\n+OK\r\n:1\r\n", async |redis| redis.put(&[1, 2]).await).await;
         outcome.unwrap();
         let first = "*3\r\n$3\r\nSET\r\n$16\r\nkey-000000000001\r\n$1\r\nv\r\n";
         assert!(sent.starts_with(first) && sent.ends_with("*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$5\r\n10000\r\n"), "{sent}");
-        let (outcome, _) = told(b"+OK\r\n:0\r\n", async |redis| redis.put(&[1]).await).await;
+        let (outcome, _) = with_mock_server(b"+OK\r\n:0\r\n", async |redis| redis.put(&[1]).await).await;
         assert!(outcome.unwrap_err().to_string().contains("0 of 1 replicas"));
-        let outcome = told(b"-MISCONF no room\r\n:1\r\n+OK\r\n:1\r\n", async |redis| {
+        let outcome = with_mock_server(b"-MISCONF no room\r\n:1\r\n+OK\r\n:1\r\n", async |redis| {
             assert!(redis.put(&[1]).await.unwrap_err().to_string().contains("MISCONF"));
             redis.put(&[1]).await
         });
@@ -150,12 +153,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_get_finds_all_or_says_so() {
+    async fn get_reports_whether_all_keys_exist() {
         let both = async |redis: &mut Redis| {
             assert!(redis.get(&[1, 2]).await?);
             assert!(!redis.get(&[3]).await?);
             Ok(())
         };
-        told(b"$3\r\na\r\n\r\n$0\r\n\r\n$-1\r\n", both).await.0.unwrap();
+        with_mock_server(b"$3\r\na\r\n\r\n$0\r\n\r\n$-1\r\n", both).await.0.unwrap();
     }
 }

@@ -3,7 +3,7 @@
 //! **Invariant.** Every write of a keyspace with leaders carries a request id, as the library's do: what is measured is
 //! a write that may be repeated safely.
 
-use super::{CONNECTIONS_MAX, Target, Values, channel, key, word};
+use super::{CONNECTIONS_MAX, Target, Values, channel, error_reason, key};
 use crate::{
     drivers::Driver,
     workload::{Level, Workload},
@@ -23,7 +23,7 @@ use tonic::transport::Channel;
 
 /// One client.
 pub struct Unary {
-    map: Arc<Map>,
+    map: Arc<RoutingTable>,
     is_leaderless: bool,
     level: Option<Level>,
     client: Bytes,
@@ -32,7 +32,7 @@ pub struct Unary {
 }
 
 /// Where each shard's leader is.
-struct Map {
+struct RoutingTable {
     keyspace: String,
     sharding: Sharding,
     shards: Vec<(PlacementRange, KvClient<Channel>)>,
@@ -46,9 +46,9 @@ pub async fn callers(target: &Target, workload: &Workload, clients: usize) -> Re
     for _ in 0..clients.min(CONNECTIONS_MAX) {
         maps.push(Arc::new(map(target).await?));
     }
-    let (values, started) = (Values::of(workload.value_bytes), std::process::id() as u128);
+    let (values, pid) = (Values::of(workload.value_bytes), std::process::id() as u128);
     let caller = |number: usize| {
-        let client = (started << 96) | (u128::from(fresh()) << 32) | number as u128;
+        let client = (pid << 96) | (u128::from(next_id()) << 32) | number as u128;
         Unary {
             map: maps[number % maps.len()].clone(),
             is_leaderless: target.driver == Driver::ApUnary,
@@ -62,7 +62,7 @@ pub async fn callers(target: &Target, workload: &Workload, clients: usize) -> Re
 }
 
 /// The map of the keyspace, with a connection of its own to every leader.
-async fn map(target: &Target) -> Result<Map> {
+async fn map(target: &Target) -> Result<RoutingTable> {
     let mut last = None;
     for address in &target.endpoints {
         let reply = match channel(address).await {
@@ -73,14 +73,14 @@ async fn map(target: &Target) -> Result<Map> {
             Err(error) => Err(error),
         };
         match reply {
-            Ok(reply) => return map_of(&target.keyspace, reply.into_inner()).await,
+            Ok(reply) => return routing_table_from(&target.keyspace, reply.into_inner()).await,
             Err(error) => last = Some(error),
         }
     }
     Err(last.context("no endpoint was given")?)
 }
 
-async fn map_of(keyspace: &str, reply: proto::HandshakeReply) -> Result<Map> {
+async fn routing_table_from(keyspace: &str, reply: proto::HandshakeReply) -> Result<RoutingTable> {
     let found = reply.keyspaces.iter().find(|found| found.name == keyspace);
     let found = found.with_context(|| format!("there is no keyspace {keyspace:?}: create it first"))?;
     let mut connections: BTreeMap<String, KvClient<Channel>> = BTreeMap::new();
@@ -88,7 +88,7 @@ async fn map_of(keyspace: &str, reply: proto::HandshakeReply) -> Result<Map> {
     for shard in &found.shards {
         let leader = shard.replicas.iter().find(|replica| Some(replica.node) == shard.leader);
         // Any replica of a shard without a leader: each table another one.
-        let any = || shard.replicas.get(fresh() as usize % shard.replicas.len().max(1));
+        let any = || shard.replicas.get(next_id() as usize % shard.replicas.len().max(1));
         let leader = leader.or_else(any).context("a shard has no replica")?;
         if !connections.contains_key(&leader.address) {
             connections.insert(leader.address.clone(), KvClient::new(channel(&leader.address).await?));
@@ -96,7 +96,7 @@ async fn map_of(keyspace: &str, reply: proto::HandshakeReply) -> Result<Map> {
         let range = PlacementRange { start: shard.start.clone(), end: shard.end.clone() };
         shards.push((range, connections[&leader.address].clone()));
     }
-    Ok(Map {
+    Ok(RoutingTable {
         keyspace: keyspace.to_owned(),
         sharding: Sharding::parse(&found.shard_by).unwrap_or(Sharding::Range),
         shards,
@@ -105,9 +105,9 @@ async fn map_of(keyspace: &str, reply: proto::HandshakeReply) -> Result<Map> {
 }
 
 /// A number that this process has not given out yet.
-fn fresh() -> u64 {
-    static GIVEN: AtomicU64 = AtomicU64::new(1);
-    GIVEN.fetch_add(1, Ordering::Relaxed)
+fn next_id() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
 impl Unary {
@@ -116,7 +116,7 @@ impl Unary {
         proto::RequestHeader {
             keyspace: self.map.keyspace.clone(),
             stamp: self.map.stamp.load(Ordering::Relaxed),
-            write_ack: ack.map_or_else(String::new, |level| level.word().to_owned()),
+            write_ack: ack.map_or_else(String::new, |level| level.name().to_owned()),
             ..proto::RequestHeader::default()
         }
     }
@@ -153,7 +153,8 @@ impl Unary {
             first_sent: stamp,
             lowest_unanswered: self.sequence,
         });
-        let put = |number: &u64| proto::Put { key: key(*number), value: self.values.fresh(), ..proto::Put::default() };
+        let put =
+            |number: &u64| proto::Put { key: key(*number), value: self.values.next_value(), ..proto::Put::default() };
         let mut leader = self.leader_of(&key(keys[0]));
         let header = Some(self.header(true));
         let reply = match keys {
@@ -172,7 +173,7 @@ impl Unary {
     /// Reads every key, each by a call of its own, all at once; gives whether all are there.
     pub async fn get(&self, keys: &[u64]) -> Result<bool, String> {
         let found = futures::future::try_join_all(keys.iter().map(|number| self.get_one(*number))).await?;
-        Ok(found.into_iter().all(|is_there| is_there))
+        Ok(found.into_iter().all(|exists| exists))
     }
 
     async fn get_one(&self, number: u64) -> Result<bool, String> {
@@ -205,7 +206,7 @@ impl Unary {
 }
 
 fn reason(status: &tonic::Status) -> String {
-    format!("{:?}: {}", status.code(), word(status.message()))
+    format!("{:?}: {}", status.code(), error_reason(status.message()))
 }
 
 /// Whether every shard of the keyspace has a leader that takes a write.

@@ -16,9 +16,9 @@ use std::sync::{
 };
 
 /// Places at which a value may begin: far more than a block of any store holds, and a prime.
-const PLACES: usize = 2_097_143;
+const OFFSETS: usize = 2_097_143;
 
-static NOISE: LazyLock<Bytes> = LazyLock::new(|| payload(PLACES + VALUE_BYTES_DEFAULT, 1));
+static NOISE: LazyLock<Bytes> = LazyLock::new(|| payload(OFFSETS + VALUE_BYTES_DEFAULT, 1));
 
 /// Bytes handed out, to all callers together.
 static TAKEN: AtomicUsize = AtomicUsize::new(0);
@@ -39,13 +39,13 @@ impl Values {
     /// That one byte each time, for tests that look at what is sent.
     #[cfg(test)]
     pub fn always(byte: u8) -> Self {
-        Values { noise: vec![byte; PLACES].leak(), bytes: 1 }
+        Values { noise: vec![byte; OFFSETS].leak(), bytes: 1 }
     }
 
     /// The next one.
-    pub fn fresh(self) -> Bytes {
-        let place = TAKEN.fetch_add(self.bytes, Ordering::Relaxed) % PLACES;
-        Bytes::from_static(&self.noise[place..place + self.bytes])
+    pub fn next_value(self) -> Bytes {
+        let offset = TAKEN.fetch_add(self.bytes, Ordering::Relaxed) % OFFSETS;
+        Bytes::from_static(&self.noise[offset..offset + self.bytes])
     }
 }
 
@@ -55,11 +55,11 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn values_have_their_size_and_share_nothing_with_their_neighbours() {
-        let all: Vec<u8> = (0..256).flat_map(|_| Values::of(256).fresh()).collect();
+    fn values_have_the_requested_size_and_do_not_overlap() {
+        let all: Vec<u8> = (0..256).flat_map(|_| Values::of(256).next_value()).collect();
         assert_eq!(all.windows(8).collect::<BTreeSet<_>>().len(), 256 * 256 - 7, "eight bytes are there twice");
         for bytes in [0, 1, VALUE_BYTES_DEFAULT].repeat(5) {
-            assert_eq!(Values::of(bytes).fresh().len(), bytes);
+            assert_eq!(Values::of(bytes).next_value().len(), bytes);
         }
     }
 }

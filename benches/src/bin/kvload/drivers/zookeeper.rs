@@ -32,13 +32,13 @@ const NODE_EXISTS: i32 = -110;
 const SESSION_MS: i32 = 30_000;
 
 /// An answer above this is none.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// One client with a session of its own.
 pub struct Zookeeper {
     connection: BufReader<TcpStream>,
     request: Vec<u8>,
-    answer: Vec<u8>,
+    response: Vec<u8>,
     values: Values,
     /// Reads whatever the server has.
     is_local: bool,
@@ -48,7 +48,7 @@ pub struct Zookeeper {
 /// The server that leads, by its own account.
 pub async fn leader(endpoints: &[String]) -> Result<String> {
     for address in endpoints {
-        if tell(address, "srvr").await?.contains("Mode: leader") {
+        if four_letter_command(address, "srvr").await?.contains("Mode: leader") {
             return Ok(address.clone());
         }
     }
@@ -56,18 +56,18 @@ pub async fn leader(endpoints: &[String]) -> Result<String> {
 }
 
 /// What a server says to one of its four-letter words.
-pub async fn tell(address: &str, word: &str) -> Result<String> {
+pub async fn four_letter_command(address: &str, command: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address).await.with_context(|| format!("{address} does not answer"))?;
-    stream.write_all(word.as_bytes()).await?;
-    let mut told = String::new();
-    stream.read_to_string(&mut told).await?;
-    Ok(told)
+    stream.write_all(command.as_bytes()).await?;
+    let mut reply = String::new();
+    stream.read_to_string(&mut reply).await?;
+    Ok(reply)
 }
 
 /// Whether there is a leader that takes a write.
 pub async fn is_ready(endpoints: &[String]) -> Result<()> {
     for address in endpoints {
-        if !tell(address, "srvr").await?.contains("Mode: ") {
+        if !four_letter_command(address, "srvr").await?.contains("Mode: ") {
             bail!("{address} has found no leader yet");
         }
     }
@@ -81,7 +81,7 @@ impl Zookeeper {
         let stream = TcpStream::connect(address).await.with_context(|| format!("{address} does not answer"))?;
         stream.set_nodelay(true)?;
         let connection = BufReader::new(stream);
-        let mut client = Zookeeper { connection, request: Vec::new(), answer: Vec::new(), values, is_local, xid: 0 };
+        let mut client = Zookeeper { connection, request: Vec::new(), response: Vec::new(), values, is_local, xid: 0 };
         client.message(|out| {
             out.put_i32(0); // version of the protocol
             out.put_i64(0); // the last change this client has seen
@@ -99,9 +99,9 @@ impl Zookeeper {
     pub async fn put(&mut self, keys: &[u64]) -> Result<()> {
         let values = self.values;
         for number in keys {
-            self.ask(SET_DATA, |out| {
+            self.push_request(SET_DATA, |out| {
                 buffer(out, &path(*number));
-                buffer(out, &values.fresh());
+                buffer(out, &values.next_value());
                 out.put_i32(-1); // whatever its version
             });
         }
@@ -120,9 +120,9 @@ impl Zookeeper {
     async fn create(&mut self, keys: &[u64]) -> Result<()> {
         let values = self.values;
         for number in keys {
-            self.ask(CREATE, |out| {
+            self.push_request(CREATE, |out| {
                 buffer(out, &path(*number));
-                buffer(out, &values.fresh());
+                buffer(out, &values.next_value());
                 out.put_i32(1); // one rule of access
                 out.put_i32(PERMISSIONS);
                 buffer(out, b"world");
@@ -140,26 +140,26 @@ impl Zookeeper {
 
     /// Reads every key, all at once. Gives whether all are there.
     pub async fn get(&mut self, keys: &[u64]) -> Result<bool> {
-        let mut answers = keys.len();
+        let mut responses = keys.len();
         if !self.is_local {
-            self.ask(SYNC, |out| buffer(out, b"/"));
-            answers += 1;
+            self.push_request(SYNC, |out| buffer(out, b"/"));
+            responses += 1;
         }
         for number in keys {
-            self.ask(GET_DATA, |out| {
+            self.push_request(GET_DATA, |out| {
                 buffer(out, &path(*number));
                 out.put_u8(0); // no watch
             });
         }
         self.send().await?;
-        let errors = self.errors(answers).await?;
+        let errors = self.errors(responses).await?;
         if let Some(other) = errors.iter().find(|error| ![0, NO_NODE].contains(error)) {
             bail!("error {other} to getData");
         }
         Ok(!errors.contains(&NO_NODE))
     }
 
-    fn ask(&mut self, kind: i32, record: impl FnOnce(&mut Vec<u8>)) {
+    fn push_request(&mut self, kind: i32, record: impl FnOnce(&mut Vec<u8>)) {
         // Numbers below 0 have a meaning of their own.
         self.xid = self.xid.checked_add(1).unwrap_or(1);
         let xid = self.xid;
@@ -184,14 +184,14 @@ impl Zookeeper {
         Ok(())
     }
 
-    /// One message, in `self.answer`.
+    /// One message, in `self.response`.
     async fn receive(&mut self) -> Result<()> {
         let length = self.connection.read_u32().await? as usize;
-        if length > ANSWER_BYTES_MAX {
+        if length > RESPONSE_BYTES_MAX {
             bail!("an answer of {length} bytes");
         }
-        self.answer.resize(length, 0);
-        self.connection.read_exact(&mut self.answer).await?;
+        self.response.resize(length, 0);
+        self.connection.read_exact(&mut self.response).await?;
         Ok(())
     }
 
@@ -201,16 +201,16 @@ impl Zookeeper {
         let mut errors = Vec::with_capacity(count);
         for number in 0..count {
             self.receive().await?;
-            let mut answer = self.answer.as_slice();
-            if answer.len() < 16 {
-                bail!("an answer of {} bytes", answer.len());
+            let mut response = self.response.as_slice();
+            if response.len() < 16 {
+                bail!("an answer of {} bytes", response.len());
             }
-            let xid = answer.get_i32();
+            let xid = response.get_i32();
             if xid != first + number as i32 {
                 bail!("an answer to request {xid}: expected was {}", first + number as i32);
             }
-            answer.advance(8);
-            errors.push(answer.get_i32());
+            response.advance(8);
+            errors.push(response.get_i32());
         }
         Ok(errors)
     }
@@ -231,9 +231,9 @@ mod tests {
     use tokio::{net::TcpListener, task::JoinSet};
 
     /// Answers a new session, then request after request with those errors; gives the types it was asked for.
-    async fn told(
+    async fn with_mock_server(
         errors: &'static [i32],
-        asks: impl AsyncFnOnce(&mut Zookeeper) -> Result<()>,
+        run: impl AsyncFnOnce(&mut Zookeeper) -> Result<()>,
     ) -> (Result<()>, Vec<i32>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -248,28 +248,28 @@ mod tests {
                 let mut request = request.as_slice();
                 let xid = request.get_i32();
                 kinds.push(request.get_i32());
-                let answer = [&16_i32.to_be_bytes()[..], &xid.to_be_bytes(), &[0; 8], &error.to_be_bytes()].concat();
-                stream.write_all(&answer).await.unwrap();
+                let response = [&16_i32.to_be_bytes()[..], &xid.to_be_bytes(), &[0; 8], &error.to_be_bytes()].concat();
+                stream.write_all(&response).await.unwrap();
             }
             kinds.split_off(1)
         });
         let mut client = Zookeeper::connect(&address, Values::always(b'v'), false).await.unwrap();
-        let outcome = asks(&mut client).await;
+        let outcome = run(&mut client).await;
         (outcome, server.join_next().await.unwrap().unwrap())
     }
 
     #[tokio::test]
-    async fn a_put_sets_and_creates_what_is_missing() {
-        let (outcome, kinds) = told(&[0, NO_NODE, 0], async |client| client.put(&[1, 2]).await).await;
+    async fn put_creates_missing_keys() {
+        let (outcome, kinds) = with_mock_server(&[0, NO_NODE, 0], async |client| client.put(&[1, 2]).await).await;
         outcome.unwrap();
         assert_eq!(kinds, [SET_DATA, SET_DATA, CREATE]);
-        let (outcome, _) = told(&[-4], async |client| client.put(&[1]).await).await;
+        let (outcome, _) = with_mock_server(&[-4], async |client| client.put(&[1]).await).await;
         assert!(outcome.unwrap_err().to_string().contains("error -4"));
     }
 
     #[tokio::test]
-    async fn a_get_is_behind_a_sync_and_says_what_is_missing() {
-        let (outcome, kinds) = told(&[0, 0, 0, NO_NODE], async |client| {
+    async fn get_syncs_first_and_reports_missing_keys() {
+        let (outcome, kinds) = with_mock_server(&[0, 0, 0, NO_NODE], async |client| {
             assert!(client.get(&[1]).await?);
             assert!(!client.get(&[2]).await?);
             Ok(())

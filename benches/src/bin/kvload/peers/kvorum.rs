@@ -4,8 +4,8 @@
 //!   load      cp, sharded by hash          load-ap     ap          load-range     cp, one shard in key order
 //! ```
 
-use super::{Cluster, Peer, Setting, free_ports, local};
-use crate::{drivers::Driver, slow::Detours};
+use super::{Cluster, ClusterOptions, System, free_ports, local};
+use crate::{drivers::Driver, slow::DelayProxies};
 use anyhow::Result;
 use std::{
     fmt::Write as _,
@@ -15,27 +15,32 @@ use std::{
 };
 
 /// For the configuration of a `kvd`: an AP keyspace of so many shards beside the one that is always there.
-pub fn leaderless(shards: u32) -> String {
+pub fn ap_keyspace_config(shards: u32) -> String {
     format!("[[keyspaces]]\nname = \"load-ap\"\nmode = \"ap\"\nshard_by = \"hash:{shards}\"\n\n")
 }
 
 /// The same for a keyspace that is scanned in key order.
-pub fn ordered() -> &'static str {
+pub fn range_keyspace_config() -> &'static str {
     "[[keyspaces]]\nname = \"load-range\"\nmode = \"cp\"\n\n"
 }
 
 /// Other addresses for the last node, that lead through this process.
-pub type Detour<'a> = Option<&'a Detours>;
+pub type OptionalProxies<'a> = Option<&'a DelayProxies>;
 
 impl Cluster {
-    /// Nodes with one keyspace `load` of `shards` shards, and what `more` adds to their configuration.
-    pub async fn kvorum(setting: &Setting, shards: u32, more: &str) -> Result<Self> {
-        Self::kvorum_behind(setting, shards, more, None).await
+    /// Nodes with one keyspace `load` of `shards` shards, and what `extra_config` adds to their configuration.
+    pub async fn kvorum(setting: &ClusterOptions, shards: u32, extra_config: &str) -> Result<Self> {
+        Self::kvorum_with_proxies(setting, shards, extra_config, None).await
     }
 
     /// The same, and everything that the last node is asked takes a detour.
-    pub async fn kvorum_behind(setting: &Setting, shards: u32, more: &str, detours: Detour<'_>) -> Result<Self> {
-        let (nodes, mut cluster) = (setting.nodes, Cluster::new(Peer::Kvorum, &setting.root)?);
+    pub async fn kvorum_with_proxies(
+        setting: &ClusterOptions,
+        shards: u32,
+        extra_config: &str,
+        proxies: OptionalProxies<'_>,
+    ) -> Result<Self> {
+        let (nodes, mut cluster) = (setting.nodes, Cluster::new(System::Kvorum, &setting.root)?);
         let ports = setting.ports(3 * nodes)?;
         let address = |kind: usize, member: usize| local(ports[kind * nodes + member]);
         let key_file = cluster.directory.path().join("cluster.key");
@@ -43,30 +48,30 @@ impl Cluster {
         let mut key = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&key_file)?;
         key.write_all(format!("{}\n", "5a".repeat(32)).as_bytes())?;
         let mut all = format!("[cluster]\nid = \"{}\"\nkey_file = \"{}\"\n\n", "c0".repeat(16), key_file.display());
-        let mut detour = None;
+        let mut proxy_address = None;
         for member in 0..nodes {
             let (mut client, mut peer) = (address(0, member), address(1, member));
-            if let Some(detours) = detours.filter(|_| member == nodes - 1) {
-                (client, peer) = (detours.around(client).await?, detours.around(peer).await?);
-                detour = Some(client.clone());
+            if let Some(proxies) = proxies.filter(|_| member == nodes - 1) {
+                (client, peer) = (proxies.proxy(client).await?, proxies.proxy(peer).await?);
+                proxy_address = Some(client.clone());
             }
             writeln!(all, "[[cluster.nodes]]\nid = {}\nclient = \"{client}\"\npeer = \"{peer}\"\n", member + 1)?;
         }
-        write!(all, "[[keyspaces]]\nname = \"load\"\nmode = \"cp\"\nshard_by = \"hash:{shards}\"\n\n{more}")?;
+        write!(all, "[[keyspaces]]\nname = \"load\"\nmode = \"cp\"\nshard_by = \"hash:{shards}\"\n\n{extra_config}")?;
         for member in 0..nodes {
             let addresses = [0, 1, 2].map(|kind| address(kind, member));
             cluster.start_kvd(setting, addresses, (&format!("id = {}\n", member + 1), &all), &[])?;
         }
         // Clients know the address that the others know.
-        if let (Some(last), Some(detour)) = (cluster.endpoints.last_mut(), detour) {
-            *last = detour;
+        if let (Some(last), Some(proxy_address)) = (cluster.endpoints.last_mut(), proxy_address) {
+            *last = proxy_address;
         }
-        cluster.wait(Driver::Unary).await?;
+        cluster.wait_until_ready(Driver::Unary).await?;
         Ok(cluster)
     }
 
     /// Starts one more `kvd`, that joins; returns before it is in.
-    pub fn join(&mut self, setting: &Setting, more: &str) -> Result<()> {
+    pub fn join(&mut self, setting: &ClusterOptions, extra_config: &str) -> Result<()> {
         let ports = free_ports(3)?;
         let addresses = [0, 1, 2].map(|kind: usize| local(ports[kind]));
         let key_file = self.directory.path().join("cluster.key").to_string_lossy().into_owned();
@@ -74,13 +79,13 @@ impl Cluster {
         let peers: Vec<&str> =
             peers.lines().filter_map(|line| line.strip_prefix("peer = ")).map(|peer| peer.trim_matches('"')).collect();
         let join = ["--join", &peers.join(","), "--cluster-key", &key_file];
-        self.start_kvd(setting, addresses, ("", more), &join)
+        self.start_kvd(setting, addresses, ("", extra_config), &join)
     }
 
     /// Starts the next member, at its addresses for clients, peers and people.
     fn start_kvd(
         &mut self,
-        setting: &Setting,
+        setting: &ClusterOptions,
         [client, peer, admin]: [String; 3],
         (id, rest): (&str, &str),
         arguments: &[&str],

@@ -11,12 +11,12 @@
 mod kvorum;
 mod others;
 
-pub use kvorum::{leaderless, ordered};
+pub use kvorum::{ap_keyspace_config, range_keyspace_config};
 
 use crate::{
     accounting::metric,
-    beside,
     drivers::{Driver, Target, zookeeper_says},
+    find_program,
 };
 use anyhow::{Context as _, Result, bail};
 use serde::{Deserialize, Serialize};
@@ -39,41 +39,41 @@ const ZOOKEEPER: &str = "/usr/share/java/zookeeper.jar";
 /// One kind of system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Peer {
+pub enum System {
     Kvorum,
     Etcd,
     Redis,
     Zookeeper,
 }
 
-impl Peer {
+impl System {
     /// What it is called.
     pub fn name(self) -> &'static str {
         match self {
-            Peer::Kvorum => "Kvorum",
-            Peer::Etcd => "etcd",
-            Peer::Redis => "Redis",
-            Peer::Zookeeper => "ZooKeeper",
+            System::Kvorum => "Kvorum",
+            System::Etcd => "etcd",
+            System::Redis => "Redis",
+            System::Zookeeper => "ZooKeeper",
         }
     }
 
     /// The command that installs it.
-    pub fn install(self) -> &'static str {
+    pub fn install_command(self) -> &'static str {
         match self {
-            Peer::Kvorum => "cargo build --release --locked -p kvorum-server",
-            Peer::Etcd => "apt-get install -y etcd-server",
-            Peer::Redis => "apt-get install -y redis-server",
-            Peer::Zookeeper => "apt-get install -y zookeeper default-jre-headless",
+            System::Kvorum => "cargo build --release --locked -p kvorum-server",
+            System::Etcd => "apt-get install -y etcd-server",
+            System::Redis => "apt-get install -y redis-server",
+            System::Zookeeper => "apt-get install -y zookeeper default-jre-headless",
         }
     }
 
     /// The program, unless a suite names another one.
     pub fn program(self) -> PathBuf {
         match self {
-            Peer::Kvorum => beside("kvd"),
-            Peer::Etcd => PathBuf::from("etcd"),
-            Peer::Redis => PathBuf::from("redis-server"),
-            Peer::Zookeeper => PathBuf::from("java"),
+            System::Kvorum => find_program("kvd"),
+            System::Etcd => PathBuf::from("etcd"),
+            System::Redis => PathBuf::from("redis-server"),
+            System::Zookeeper => PathBuf::from("java"),
         }
     }
 
@@ -81,22 +81,23 @@ impl Peer {
     pub fn version(self, program: Option<&Path>) -> Option<String> {
         let program = program.map_or_else(|| self.program(), Path::to_owned);
         let arguments: &[&str] = match self {
-            Peer::Kvorum | Peer::Etcd | Peer::Redis => &["--version"],
-            Peer::Zookeeper => &["-cp", ZOOKEEPER, "org.apache.zookeeper.version.VersionInfoMain"],
+            System::Kvorum | System::Etcd | System::Redis => &["--version"],
+            System::Zookeeper => &["-cp", ZOOKEEPER, "org.apache.zookeeper.version.VersionInfoMain"],
         };
         let output = Command::new(program).args(arguments).stdin(Stdio::null()).output().ok()?;
-        let said = String::from_utf8_lossy(&output.stdout).lines().next()?.to_owned();
+        let first_line = String::from_utf8_lossy(&output.stdout).lines().next()?.to_owned();
         // Words that look like a version: the rest is decoration.
-        let version = said.split([' ', '=', ',']).find(|word| word.starts_with(|first: char| first.is_ascii_digit()));
-        output.status.success().then(|| format!("{} {}", self.name(), version.unwrap_or(&said)))
+        let version =
+            first_line.split([' ', '=', ',']).find(|word| word.starts_with(|first: char| first.is_ascii_digit()));
+        output.status.success().then(|| format!("{} {}", self.name(), version.unwrap_or(&first_line)))
     }
 
     /// Ports that so many members need.
     pub fn ports(self, nodes: usize) -> usize {
         match self {
-            Peer::Kvorum | Peer::Zookeeper => 3 * nodes,
-            Peer::Etcd => 2 * nodes,
-            Peer::Redis => nodes,
+            System::Kvorum | System::Zookeeper => 3 * nodes,
+            System::Etcd => 2 * nodes,
+            System::Redis => nodes,
         }
     }
 
@@ -108,15 +109,15 @@ impl Peer {
         let mut sum = 0;
         for address in metrics {
             sum += match self {
-                Peer::Kvorum => metric(address, "kv_storage_journal_syncs_total").await?,
-                Peer::Etcd => {
+                System::Kvorum => metric(address, "kv_storage_journal_syncs_total").await?,
+                System::Etcd => {
                     metric(address, "etcd_disk_wal_fsync_duration_seconds_count").await?
                         + metric(address, "etcd_disk_backend_commit_duration_seconds_count").await?
                 }
-                Peer::Redis => return Ok(None),
-                Peer::Zookeeper => {
-                    let told = zookeeper_says(address, "mntr").await?;
-                    let syncs = told.lines().find_map(|line| line.strip_prefix("zk_cnt_fsynctime"));
+                System::Redis => return Ok(None),
+                System::Zookeeper => {
+                    let reply = zookeeper_says(address, "mntr").await?;
+                    let syncs = reply.lines().find_map(|line| line.strip_prefix("zk_cnt_fsynctime"));
                     syncs.context("no zk_cnt_fsynctime")?.trim().parse()?
                 }
             };
@@ -127,7 +128,7 @@ impl Peer {
 
 /// How the members of a cluster are started.
 #[derive(Clone, Debug)]
-pub struct Setting {
+pub struct ClusterOptions {
     /// Another program than the usual one.
     pub program: Option<PathBuf>,
     /// The core they share; `None` = all.
@@ -140,23 +141,23 @@ pub struct Setting {
     pub first_port: Option<u16>,
 }
 
-impl Setting {
+impl ClusterOptions {
     /// Three of them, wherever ports are free.
     pub fn three(program: Option<PathBuf>, core: Option<usize>, root: &Path) -> Self {
-        Setting { program, core, root: root.to_owned(), nodes: 3, first_port: None }
+        ClusterOptions { program, core, root: root.to_owned(), nodes: 3, first_port: None }
     }
 
     fn ports(&self, count: usize) -> Result<Vec<u16>> {
         match self.first_port {
             None => free_ports(count),
-            Some(first) => (first..).take(count).map(|port| is_free(port).map(|()| port)).collect(),
+            Some(first) => (first..).take(count).map(|port| check_port_free(port).map(|()| port)).collect(),
         }
     }
 }
 
 /// A running cluster.
 pub struct Cluster {
-    peer: Peer,
+    system: System,
     members: Vec<Child>,
     /// Client addresses.
     pub endpoints: Vec<String>,
@@ -167,11 +168,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    fn new(peer: Peer, root: &Path) -> Result<Self> {
-        let prefix = format!("kvload-{}-", peer.name().to_lowercase());
+    fn new(system: System, root: &Path) -> Result<Self> {
+        let prefix = format!("kvload-{}-", system.name().to_lowercase());
         let directory = TempDir::with_prefix_in(prefix, root)
             .with_context(|| format!("no data can be written to {}", root.display()))?;
-        Ok(Cluster { peer, members: Vec::new(), endpoints: Vec::new(), metrics: Vec::new(), directory })
+        Ok(Cluster { system, members: Vec::new(), endpoints: Vec::new(), metrics: Vec::new(), directory })
     }
 
     /// It as a target.
@@ -188,25 +189,25 @@ impl Cluster {
 
     /// Kills a member, which does not come back: it loses its number in the lists.
     pub fn kill(&mut self, member: usize) -> Result<()> {
-        let mut gone = self.members.remove(member);
+        let mut child = self.members.remove(member);
         self.endpoints.remove(member);
         self.metrics.remove(member);
-        let killed = gone.kill();
-        gone.wait()?;
+        let killed = child.kill();
+        child.wait()?;
         killed.context("the member ended before it was killed")
     }
 
     /// Waits until all of it takes writes.
-    async fn wait(&mut self, driver: Driver) -> Result<()> {
-        let (until, target, name) = (Instant::now() + READY_MAX, self.target(driver), self.peer.name());
+    async fn wait_until_ready(&mut self, driver: Driver) -> Result<()> {
+        let (until, target, name) = (Instant::now() + READY_MAX, self.target(driver), self.system.name());
         loop {
-            let why = match target.is_ready().await {
+            let error = match target.is_ready().await {
                 Ok(()) => return Ok(()),
-                Err(why) => why,
+                Err(error) => error,
             };
             self.check()?;
             if Instant::now() >= until {
-                bail!("{name} was not ready within {READY_MAX:?}: {why:#}");
+                bail!("{name} was not ready within {READY_MAX:?}: {error:#}");
             }
             sleep(Duration::from_millis(100)).await;
         }
@@ -216,19 +217,19 @@ impl Cluster {
     pub fn check(&mut self) -> Result<()> {
         for (number, member) in self.members.iter_mut().enumerate() {
             if let Some(status) = member.try_wait()? {
-                let (name, words) = (self.peer.name(), last_words(self.directory.path()));
-                bail!("member {} of {name} has ended ({status}); last words: {words}", number + 1);
+                let (name, log_tail) = (self.system.name(), last_log_lines(self.directory.path()));
+                bail!("member {} of {name} has ended ({status}); last words: {log_tail}", number + 1);
             }
         }
         Ok(())
     }
 
     /// Starts the next member; its words go to a log in the directory.
-    fn start(&mut self, setting: &Setting, arguments: &[&str]) -> Result<()> {
-        let program = setting.program.clone().unwrap_or_else(|| self.peer.program());
+    fn start(&mut self, options: &ClusterOptions, arguments: &[&str]) -> Result<()> {
+        let program = options.program.clone().unwrap_or_else(|| self.system.program());
         let log = self.directory.path().join(format!("m{}.log", self.members.len() + 1));
         let output = fs::File::create(log)?;
-        let mut command = match setting.core {
+        let mut command = match options.core {
             Some(core) => {
                 let mut command = Command::new("taskset");
                 command.args(["-c", &core.to_string()]).arg(&program);
@@ -238,7 +239,7 @@ impl Cluster {
         };
         command.args(arguments).stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         let member = command.spawn().with_context(|| {
-            format!("{} cannot be started; to install it: {}", program.display(), self.peer.install())
+            format!("{} cannot be started; to install it: {}", program.display(), self.system.install_command())
         })?;
         self.members.push(member);
         Ok(())
@@ -255,7 +256,7 @@ impl Drop for Cluster {
     }
 }
 
-fn last_words(directory: &Path) -> String {
+fn last_log_lines(directory: &Path) -> String {
     let logs = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     let logs = logs.filter(|path| path.extension().is_some_and(|kind| kind == "log"));
     let last = logs.filter_map(|path| fs::read_to_string(path).ok()?.lines().last().map(str::to_owned));
@@ -263,7 +264,7 @@ fn last_words(directory: &Path) -> String {
 }
 
 /// Says who is in the way if that port of loopback is taken.
-pub fn is_free(port: u16) -> Result<()> {
+pub fn check_port_free(port: u16) -> Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port));
     listener.map(drop).with_context(|| {
         format!("port {port} on loopback is in use: stop what listens there (ss -ltnp 'sport = :{port}')")
@@ -286,17 +287,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_in_use_is_named() {
+    fn port_in_use_error_names_the_port() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
-        let setting = Setting { first_port: Some(port), ..Setting::three(None, None, Path::new("/")) };
-        let error = format!("{:#}", setting.ports(1).unwrap_err());
+        let options = ClusterOptions { first_port: Some(port), ..ClusterOptions::three(None, None, Path::new("/")) };
+        let error = format!("{:#}", options.ports(1).unwrap_err());
         assert!(error.contains(&format!("port {port} on loopback is in use")), "{error}");
         assert_eq!(free_ports(4).unwrap().len(), 4);
     }
 
     #[test]
-    fn who_is_not_installed_has_no_version() {
-        assert_eq!(Peer::Etcd.version(Some(Path::new("/no/such/program"))), None);
+    fn missing_program_has_no_version() {
+        assert_eq!(System::Etcd.version(Some(Path::new("/no/such/program"))), None);
     }
 }

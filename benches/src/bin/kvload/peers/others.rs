@@ -6,25 +6,25 @@
 //!   ZooKeeper   defaults (a sync before every answer); 512 MiB of heap; any number of connections
 //! ```
 
-use super::{Cluster, Peer, Setting, ZOOKEEPER, local};
+use super::{Cluster, ClusterOptions, System, ZOOKEEPER, local};
 use crate::drivers::Driver;
 use anyhow::Result;
 use std::{fmt::Write as _, fs};
 
 impl Cluster {
     /// Any of them but Kvorum.
-    pub async fn other(peer: Peer, setting: &Setting) -> Result<Self> {
-        match peer {
-            Peer::Kvorum => Cluster::kvorum(setting, 1, "").await,
-            Peer::Etcd => Cluster::etcd(setting).await,
-            Peer::Redis => Cluster::redis(setting).await,
-            Peer::Zookeeper => Cluster::zookeeper(setting).await,
+    pub async fn of_system(system: System, options: &ClusterOptions) -> Result<Self> {
+        match system {
+            System::Kvorum => Cluster::kvorum(options, 1, "").await,
+            System::Etcd => Cluster::etcd(options).await,
+            System::Redis => Cluster::redis(options).await,
+            System::Zookeeper => Cluster::zookeeper(options).await,
         }
     }
 
-    async fn etcd(setting: &Setting) -> Result<Self> {
-        let (nodes, mut cluster) = (setting.nodes, Cluster::new(Peer::Etcd, &setting.root)?);
-        let ports = setting.ports(2 * nodes)?;
+    async fn etcd(options: &ClusterOptions) -> Result<Self> {
+        let (nodes, mut cluster) = (options.nodes, Cluster::new(System::Etcd, &options.root)?);
+        let ports = options.ports(2 * nodes)?;
         let client = |member: usize| format!("http://{}", local(ports[member]));
         let peer = |member: usize| format!("http://{}", local(ports[nodes + member]));
         let all: Vec<String> = (0..nodes).map(|member| format!("m{member}={}", peer(member))).collect();
@@ -44,17 +44,17 @@ impl Cluster {
                 ("--log-level", "error".to_owned()),
             ];
             let arguments: Vec<&str> = arguments.iter().flat_map(|(name, value)| [*name, value.as_str()]).collect();
-            cluster.start(setting, &arguments)?;
+            cluster.start(options, &arguments)?;
             cluster.endpoints.push(local(*port));
             cluster.metrics.push(local(*port));
         }
-        cluster.wait(Driver::Etcd).await?;
+        cluster.wait_until_ready(Driver::Etcd).await?;
         Ok(cluster)
     }
 
-    async fn redis(setting: &Setting) -> Result<Self> {
-        let mut cluster = Cluster::new(Peer::Redis, &setting.root)?;
-        let ports = setting.ports(setting.nodes)?;
+    async fn redis(options: &ClusterOptions) -> Result<Self> {
+        let mut cluster = Cluster::new(System::Redis, &options.root)?;
+        let ports = options.ports(options.nodes)?;
         for (member, port) in ports.iter().enumerate() {
             let folder = cluster.directory.path().join(format!("m{member}"));
             fs::create_dir(&folder)?;
@@ -65,16 +65,16 @@ impl Cluster {
             if member > 0 {
                 arguments.extend(["--replicaof", &primary]);
             }
-            cluster.start(setting, &arguments)?;
+            cluster.start(options, &arguments)?;
             cluster.endpoints.push(format!("127.0.0.1:{port}"));
         }
-        cluster.wait(Driver::Redis).await?;
+        cluster.wait_until_ready(Driver::Redis).await?;
         Ok(cluster)
     }
 
-    async fn zookeeper(setting: &Setting) -> Result<Self> {
-        let (nodes, mut cluster) = (setting.nodes, Cluster::new(Peer::Zookeeper, &setting.root)?);
-        let ports = setting.ports(3 * nodes)?;
+    async fn zookeeper(options: &ClusterOptions) -> Result<Self> {
+        let (nodes, mut cluster) = (options.nodes, Cluster::new(System::Zookeeper, &options.root)?);
+        let ports = options.ports(3 * nodes)?;
         let mut servers = String::new();
         for member in 0..nodes {
             let (follow, elect) = (ports[nodes + member], ports[2 * nodes + member]);
@@ -94,11 +94,11 @@ impl Cluster {
             fs::write(&file, config)?;
             let file = file.to_string_lossy().into_owned();
             let main = "org.apache.zookeeper.server.quorum.QuorumPeerMain";
-            cluster.start(setting, &["-Xms512m", "-Xmx512m", "-cp", ZOOKEEPER, main, &file])?;
+            cluster.start(options, &["-Xms512m", "-Xmx512m", "-cp", ZOOKEEPER, main, &file])?;
             cluster.endpoints.push(local(*port));
             cluster.metrics.push(local(*port));
         }
-        cluster.wait(Driver::Zookeeper).await?;
+        cluster.wait_until_ready(Driver::Zookeeper).await?;
         Ok(cluster)
     }
 }

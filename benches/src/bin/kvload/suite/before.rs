@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     load::{Load, check_rate},
-    peers::{Peer, is_free},
+    peers::{System, check_port_free},
     workload::Operation,
 };
 use anyhow::{Context as _, Result, bail};
@@ -30,21 +30,21 @@ const BYTES_PER_SECOND_MAX: f64 = 100e6;
 const BYTES_MIN: f64 = 256e6;
 
 /// Who can be started, with its version. Says who is left out, and ends with whatever would end the suite later.
-pub async fn look(suite: &Suite, plans: &[Plan], data: &Path) -> Result<BTreeMap<Peer, String>> {
+pub async fn preflight(suite: &Suite, plans: &[Plan], data: &Path) -> Result<BTreeMap<System, String>> {
     let mut found = BTreeMap::new();
-    for peer in plans.iter().map(|plan| plan.driver.peer()).collect::<BTreeSet<_>>() {
-        let program = suite.peers.get(&peer).and_then(|started| started.program.as_deref());
-        match peer.version(program) {
-            Some(version) => drop(found.insert(peer, version)),
-            None => eprintln!("{} is left out: it is not installed. {}", peer.name(), peer.install()),
+    for system in plans.iter().map(|plan| plan.driver.system()).collect::<BTreeSet<_>>() {
+        let program = suite.peers.get(&system).and_then(|launch| launch.program.as_deref());
+        match system.version(program) {
+            Some(version) => drop(found.insert(system, version)),
+            None => eprintln!("{} is left out: it is not installed. {}", system.name(), system.install_command()),
         }
     }
     if found.is_empty() {
         bail!("nobody is left who could be measured");
     }
-    let plans: Vec<&Plan> = plans.iter().filter(|plan| found.contains_key(&plan.driver.peer())).collect();
+    let plans: Vec<&Plan> = plans.iter().filter(|plan| found.contains_key(&plan.driver.system())).collect();
     check_ports(suite, &plans)?;
-    check_room(suite, &plans, data)?;
+    check_disk_space(suite, &plans, data)?;
     for plan in plans {
         if let (Load::Open { rate, .. }, None) = (plan.load, &plan.share) {
             check_rate(rate).await.with_context(|| format!("cell {:?}", plan.cell))?;
@@ -55,20 +55,20 @@ pub async fn look(suite: &Suite, plans: &[Plan], data: &Path) -> Result<BTreeMap
 
 fn check_ports(suite: &Suite, plans: &[&Plan]) -> Result<()> {
     let mut given = BTreeMap::new();
-    for (peer, started) in &suite.peers {
-        let Some(first) = started.first_port else { continue };
-        let nodes = plans.iter().filter(|plan| plan.driver.peer() == *peer).map(|plan| plan.stage.nodes).max();
-        for port in (first..).take(peer.ports(nodes.unwrap_or(0))) {
-            is_free(port).with_context(|| format!("{} cannot be started", peer.name()))?;
-            if let Some(other) = given.insert(port, peer) {
-                bail!("{} and {} are both given port {port}", other.name(), peer.name());
+    for (system, launch) in &suite.peers {
+        let Some(first) = launch.first_port else { continue };
+        let nodes = plans.iter().filter(|plan| plan.driver.system() == *system).map(|plan| plan.stage.nodes).max();
+        for port in (first..).take(system.ports(nodes.unwrap_or(0))) {
+            check_port_free(port).with_context(|| format!("{} cannot be started", system.name()))?;
+            if let Some(other) = given.insert(port, system) {
+                bail!("{} and {} are both given port {port}", other.name(), system.name());
             }
         }
     }
     Ok(())
 }
 
-fn check_room(suite: &Suite, plans: &[&Plan], data: &Path) -> Result<()> {
+fn check_disk_space(suite: &Suite, plans: &[&Plan], data: &Path) -> Result<()> {
     let free = free_bytes(data).with_context(|| format!("{} cannot be used for data", data.display()))?;
     let needed = bytes_needed(suite, plans);
     let mib = |bytes: u64| bytes >> 20;
@@ -88,19 +88,19 @@ fn check_room(suite: &Suite, plans: &[&Plan], data: &Path) -> Result<()> {
 
 /// What all members together may write on the stage that writes most: every stage is emptied before the next.
 fn bytes_needed(suite: &Suite, plans: &[&Plan]) -> u64 {
-    let mut stages: BTreeMap<_, BTreeMap<Peer, (f64, f64)>> = BTreeMap::new();
+    let mut stages: BTreeMap<_, BTreeMap<System, (f64, f64)>> = BTreeMap::new();
     for plan in plans {
         let workload = &plan.workload;
         let row = (workload.value_bytes + 64) as f64;
         // Once in the log, once in the tables, once more while those are merged.
         let filled = 3.0 * row * workload.keys as f64;
-        let is_writing = !workload.kind.does(Operation::Scan) && workload.kind.mix != [(Operation::Get, 100)];
+        let is_writing = !workload.kind.includes(Operation::Scan) && workload.kind.mix != [(Operation::Get, 100)];
         let seconds = suite.repetitions as f64 * (suite.seconds + suite.warm_up);
         let written = if is_writing { seconds * (PUTS_MAX * row).min(BYTES_PER_SECOND_MAX) } else { 0.0 };
-        let peer = stages.entry(&plan.stage).or_default().entry(plan.driver.peer()).or_default();
-        *peer = (peer.0.max(filled), peer.1 + written);
+        let system = stages.entry(&plan.stage).or_default().entry(plan.driver.system()).or_default();
+        *system = (system.0.max(filled), system.1 + written);
     }
-    let of = |(stage, peers): (&&super::file::Stage, &BTreeMap<Peer, (f64, f64)>)| {
+    let of = |(stage, peers): (&&super::file::Stage, &BTreeMap<System, (f64, f64)>)| {
         peers.values().map(|(filled, written)| stage.nodes as f64 * (BYTES_MIN + filled + written)).sum::<f64>()
     };
     stages.iter().map(of).fold(0.0, f64::max) as u64
@@ -119,14 +119,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_not_installed_is_left_out_and_nobody_is_an_error() {
+    async fn preflight_fails_if_no_system_is_installed() {
         let (suite, plans) = suite("[peers.etcd]\nprogram = \"/no/such/etcd\"");
-        let error = look(&suite, &plans, Path::new("/tmp")).await.unwrap_err().to_string();
+        let error = preflight(&suite, &plans, Path::new("/tmp")).await.unwrap_err().to_string();
         assert!(error.contains("nobody is left"), "{error}");
     }
 
     #[test]
-    fn a_port_in_use_and_a_full_disk_are_said() {
+    fn preflight_reports_port_in_use_and_full_disk() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let (suite, plans) = suite(&format!("[peers.etcd]\nfirst_port = {port}"));
@@ -134,7 +134,7 @@ mod tests {
         let error = format!("{:#}", check_ports(&suite, &plans).unwrap_err());
         assert!(error.contains("etcd cannot be started") && error.contains("in use"), "{error}");
         // Nothing can be written there, whoever asks.
-        let error = format!("{:#}", check_room(&suite, &plans, Path::new("/proc")).unwrap_err());
+        let error = format!("{:#}", check_disk_space(&suite, &plans, Path::new("/proc")).unwrap_err());
         assert!(error.contains("/proc has 0 MiB left, and this suite may write"), "{error}");
     }
 }

@@ -12,14 +12,14 @@ use super::{
     file::Plan,
     spread::{REPETITIONS_MIN, Spread},
 };
-use crate::cell::Cell;
+use crate::cell::CaseResult;
 use anyhow::{Result, bail};
 use serde::Deserialize;
 
 /// What is judged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Figure {
+pub enum Metric {
     /// Operations per CPU second of the servers: more is better.
     PerCpu,
     /// Median latency: less is better.
@@ -30,29 +30,29 @@ pub enum Figure {
     SyncsPerWrite,
 }
 
-impl Figure {
+impl Metric {
     /// In words.
     pub fn name(self) -> &'static str {
         match self {
-            Figure::PerCpu => "ops per server CPU s",
-            Figure::P50 => "p50 µs",
-            Figure::P99 => "p99 µs",
-            Figure::SyncsPerWrite => "syncs per write and node",
+            Metric::PerCpu => "ops per server CPU s",
+            Metric::P50 => "p50 µs",
+            Metric::P99 => "p99 µs",
+            Metric::SyncsPerWrite => "syncs per write and node",
         }
     }
 
     /// Of one cell; `None` = nobody measured it.
-    pub fn of(self, cell: &Cell) -> Option<f64> {
+    pub fn of(self, cell: &CaseResult) -> Option<f64> {
         match self {
-            Figure::PerCpu => cell.operations_per_server_cpu_second,
-            Figure::P50 => Some(cell.p50_us as f64),
-            Figure::P99 => Some(cell.p99_us as f64),
-            Figure::SyncsPerWrite => cell.syncs_per_write,
+            Metric::PerCpu => cell.operations_per_server_cpu_second,
+            Metric::P50 => Some(cell.p50_us as f64),
+            Metric::P99 => Some(cell.p99_us as f64),
+            Metric::SyncsPerWrite => cell.syncs_per_write,
         }
     }
 
     fn is_more_better(self) -> bool {
-        self == Figure::PerCpu
+        self == Metric::PerCpu
     }
 }
 
@@ -65,29 +65,29 @@ pub struct Budget {
     pub driver: String,
     /// Whose figure it is a multiple of; without it the figure itself is judged.
     pub against: Option<String>,
-    pub figure: Figure,
+    pub figure: Metric,
     pub floor: f64,
     pub aim: f64,
 }
 
 /// How it stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum BudgetResult {
     Aim,
     Floor,
     Missed,
     /// The ranges are too wide to say.
-    Open,
+    Undecided,
 }
 
-impl Verdict {
+impl BudgetResult {
     /// In words.
     pub fn name(self) -> &'static str {
         match self {
-            Verdict::Aim => "reached, and the aim",
-            Verdict::Floor => "reached",
-            Verdict::Missed => "**missed**",
-            Verdict::Open => "undecided",
+            BudgetResult::Aim => "reached, and the aim",
+            BudgetResult::Floor => "reached",
+            BudgetResult::Missed => "**missed**",
+            BudgetResult::Undecided => "undecided",
         }
     }
 }
@@ -95,9 +95,9 @@ impl Verdict {
 impl Budget {
     /// Says what it names that does not run.
     pub fn check(&self, plans: &[Plan]) -> Result<()> {
-        for way in [Some(&self.driver), self.against.as_ref()].into_iter().flatten() {
-            if !plans.iter().any(|plan| (&plan.cell, &plan.way) == (&self.cell, way)) {
-                bail!("{way:?} does not run in cell {:?}", self.cell);
+        for driver_label in [Some(&self.driver), self.against.as_ref()].into_iter().flatten() {
+            if !plans.iter().any(|plan| (&plan.cell, &plan.driver_label) == (&self.cell, driver_label)) {
+                bail!("{driver_label:?} does not run in cell {:?}", self.cell);
             }
         }
         if (self.floor < self.aim) != self.figure.is_more_better() {
@@ -112,13 +112,13 @@ impl Budget {
     }
 
     /// Judges a figure, or how many times another's it is.
-    pub fn judge(&self, mine: &Spread, theirs: Option<&Spread>) -> Verdict {
+    pub fn evaluate(&self, mine: &Spread, theirs: Option<&Spread>) -> BudgetResult {
         if mine.count.min(theirs.map_or(mine.count, |theirs| theirs.count)) < REPETITIONS_MIN {
-            return Verdict::Open;
+            return BudgetResult::Undecided;
         }
         let (least, most) = match theirs {
             None => (mine.median, mine.median),
-            Some(theirs) if mine.is_apart(theirs) => {
+            Some(theirs) if mine.is_disjoint(theirs) => {
                 let ratio = mine.median / theirs.median;
                 (ratio, ratio)
             }
@@ -128,13 +128,13 @@ impl Budget {
         let reaches = |ratio: f64, bound: f64| if is_more_better { ratio >= bound } else { ratio <= bound };
         let (worst, best) = if is_more_better { (least, most) } else { (most, least) };
         if reaches(worst, self.aim) {
-            Verdict::Aim
+            BudgetResult::Aim
         } else if reaches(worst, self.floor) {
-            Verdict::Floor
+            BudgetResult::Floor
         } else if reaches(best, self.floor) {
-            Verdict::Open
+            BudgetResult::Undecided
         } else {
-            Verdict::Missed
+            BudgetResult::Missed
         }
     }
 }
@@ -143,27 +143,27 @@ impl Budget {
 mod tests {
     use super::*;
 
-    fn judged(figure: Figure, (floor, aim): (f64, f64), mine: [f64; 3], theirs: [f64; 3]) -> Verdict {
+    fn evaluated(figure: Metric, (floor, aim): (f64, f64), mine: [f64; 3], theirs: [f64; 3]) -> BudgetResult {
         let (what, cell, driver) = (String::new(), String::new(), String::new());
         let budget = Budget { what, cell, driver, against: None, figure, floor, aim };
-        budget.judge(&Spread::of(mine.to_vec()), Some(&Spread::of(theirs.to_vec())))
+        budget.evaluate(&Spread::of(mine.to_vec()), Some(&Spread::of(theirs.to_vec())))
     }
 
     #[test]
     fn more_is_better_for_throughput_and_less_for_latency() {
-        let twice = |figure, bounds| judged(figure, bounds, [20.0, 21.0, 22.0], [10.0, 10.5, 11.0]);
-        assert_eq!(twice(Figure::PerCpu, (1.5, 4.0)), Verdict::Floor);
-        assert_eq!(twice(Figure::PerCpu, (1.5, 2.0)), Verdict::Aim);
-        assert_eq!(twice(Figure::PerCpu, (2.5, 4.0)), Verdict::Missed);
-        assert_eq!(twice(Figure::P99, (0.7, 0.35)), Verdict::Missed);
-        assert_eq!(twice(Figure::P99, (3.0, 2.5)), Verdict::Aim);
+        let twice = |figure, bounds| evaluated(figure, bounds, [20.0, 21.0, 22.0], [10.0, 10.5, 11.0]);
+        assert_eq!(twice(Metric::PerCpu, (1.5, 4.0)), BudgetResult::Floor);
+        assert_eq!(twice(Metric::PerCpu, (1.5, 2.0)), BudgetResult::Aim);
+        assert_eq!(twice(Metric::PerCpu, (2.5, 4.0)), BudgetResult::Missed);
+        assert_eq!(twice(Metric::P99, (0.7, 0.35)), BudgetResult::Missed);
+        assert_eq!(twice(Metric::P99, (3.0, 2.5)), BudgetResult::Aim);
     }
 
     #[test]
-    fn ranges_that_overlap_decide_only_what_they_rule_out() {
-        let level = |bounds| judged(Figure::PerCpu, bounds, [9.0, 10.0, 12.0], [10.0, 11.0, 13.0]);
-        assert_eq!(level((2.0, 4.0)), Verdict::Missed, "it is 1.2 times at most");
-        assert_eq!(level((0.6, 1.5)), Verdict::Floor, "it is 0.69 times at least");
-        assert_eq!(level((1.0, 1.5)), Verdict::Open);
+    fn overlapping_ranges_are_judged_by_their_extreme_ratios() {
+        let level = |bounds| evaluated(Metric::PerCpu, bounds, [9.0, 10.0, 12.0], [10.0, 11.0, 13.0]);
+        assert_eq!(level((2.0, 4.0)), BudgetResult::Missed, "it is 1.2 times at most");
+        assert_eq!(level((0.6, 1.5)), BudgetResult::Floor, "it is 0.69 times at least");
+        assert_eq!(level((1.0, 1.5)), BudgetResult::Undecided);
     }
 }

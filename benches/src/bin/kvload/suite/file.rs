@@ -15,8 +15,8 @@ use super::budget::Budget;
 use crate::{
     drivers::Driver,
     load::{Arrivals, Load, OPEN_CLIENTS},
-    peers::Peer,
-    workload::{Distribution, Kind, Level, Operation, Workload},
+    peers::System,
+    workload::{Distribution, Level, Mix, Operation, Workload},
 };
 use anyhow::{Context as _, Result, bail};
 use clap::ValueEnum as _;
@@ -43,8 +43,8 @@ pub struct Suite {
     pub servers_core: Option<usize>,
     /// The core of the generator.
     pub generator_core: Option<usize>,
-    pub peers: BTreeMap<Peer, Started>,
-    pub cells: Vec<Written>,
+    pub peers: BTreeMap<System, LaunchSpec>,
+    pub cells: Vec<CaseConfig>,
     #[serde(default)]
     pub budgets: Vec<Budget>,
 }
@@ -52,7 +52,7 @@ pub struct Suite {
 /// How a peer is started; by default as it is installed, wherever ports are free.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Started {
+pub struct LaunchSpec {
     pub program: Option<PathBuf>,
     pub first_port: Option<u16>,
 }
@@ -60,7 +60,7 @@ pub struct Started {
 /// A cell as it is written down.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Written {
+pub struct CaseConfig {
     pub name: String,
     pub workload: String,
     /// Each with `@level` behind it, or without: then its strongest.
@@ -72,12 +72,12 @@ pub struct Written {
     #[serde(default)]
     pub arrivals: Arrivals,
     pub distribution: Option<Distribution>,
-    pub clients: Option<Many>,
-    pub keys: Option<Many>,
-    pub value_bytes: Option<Many>,
+    pub clients: Option<OneOrMany>,
+    pub keys: Option<OneOrMany>,
+    pub value_bytes: Option<OneOrMany>,
     pub batch: Option<u64>,
-    pub nodes: Option<Many>,
-    pub shards: Option<Many>,
+    pub nodes: Option<OneOrMany>,
+    pub shards: Option<OneOrMany>,
 }
 
 /// Requests a second.
@@ -96,19 +96,19 @@ pub enum Rate {
 /// One number, or those along which a cell grows.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(untagged)]
-pub enum Many {
+pub enum OneOrMany {
     One(u64),
     List(Vec<u64>),
 }
 
 /// A driver and what it is asked for.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Way {
+pub struct DriverSpec {
     pub driver: Driver,
     pub level: Option<Level>,
 }
 
-impl Way {
+impl DriverSpec {
     /// `driver` or `driver@level`.
     pub fn parse(text: &str) -> Result<Self> {
         let (driver, level) = text.split_once('@').map_or((text, None), |(driver, level)| (driver, Some(level)));
@@ -121,11 +121,11 @@ impl Way {
             None => None,
             Some((_, Ok(level))) => Some(level),
             Some((level, Err(_))) => {
-                let known = Level::value_variants().iter().map(|level| level.word()).collect();
+                let known = Level::value_variants().iter().map(|level| level.name()).collect();
                 bail!("there is no level {level:?}: {}", names(known));
             }
         };
-        Ok(Way { driver, level })
+        Ok(DriverSpec { driver, level })
     }
 }
 
@@ -133,7 +133,7 @@ impl Way {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stage {
     /// Empty: the one that all cells share that do not grow.
-    pub own: String,
+    pub sweep_point: String,
     pub nodes: usize,
     /// Of Kvorum's keyspaces; the others have none.
     pub shards: u32,
@@ -144,7 +144,7 @@ pub struct Stage {
 pub struct Plan {
     pub cell: String,
     /// As it is written: `driver@level`.
-    pub way: String,
+    pub driver_label: String,
     pub driver: Driver,
     pub workload: Workload,
     /// Its rate is 0 until it is known: see [`Plan::share`].
@@ -166,7 +166,7 @@ impl Suite {
     }
 
     /// Leaves only these cells, and what is judged of them.
-    pub fn keep(&mut self, names: &[String]) -> Result<()> {
+    pub fn retain_cells(&mut self, names: &[String]) -> Result<()> {
         for name in names {
             if !self.cells.iter().any(|cell| cell.name == *name) {
                 let known: Vec<&str> = self.cells.iter().map(|cell| cell.name.as_str()).collect();
@@ -194,15 +194,16 @@ impl Suite {
             plans.extend(cell.plans().with_context(|| format!("cell {:?}", cell.name))?);
         }
         for plan in &plans {
-            if !self.peers.contains_key(&plan.driver.peer()) {
-                let peer = format!("{:?}", plan.driver.peer()).to_lowercase();
-                bail!("cell {:?} asks {}, and [peers.{peer}] is missing", plan.cell, plan.way);
+            if !self.peers.contains_key(&plan.driver.system()) {
+                let peer = format!("{:?}", plan.driver.system()).to_lowercase();
+                bail!("cell {:?} asks {}, and [peers.{peer}] is missing", plan.cell, plan.driver_label);
             }
-            if let Some((_, cell, way)) = &plan.share {
-                let is_it = |other: &&Plan| (&other.cell, &other.way) == (cell, way) && other.share.is_none();
+            if let Some((_, cell, driver_label)) = &plan.share {
+                let is_it =
+                    |other: &&Plan| (&other.cell, &other.driver_label) == (cell, driver_label) && other.share.is_none();
                 let Some(other) = plans.iter().find(is_it) else {
                     bail!(
-                        "cell {:?} needs the throughput of {way} in {cell:?}, a closed loop: there is none",
+                        "cell {:?} needs the throughput of {driver_label} in {cell:?}, a closed loop: there is none",
                         plan.cell
                     );
                 };
@@ -218,7 +219,7 @@ impl Suite {
     }
 }
 
-impl Written {
+impl CaseConfig {
     fn plans(&self) -> Result<Vec<Plan>> {
         let lists = [
             ("clients", &self.clients),
@@ -227,44 +228,47 @@ impl Written {
             ("nodes", &self.nodes),
             ("shards", &self.shards),
         ];
-        let mut grows = lists.iter().filter_map(|(name, many)| match many {
-            Some(Many::List(points)) => Some((*name, points.clone())),
-            Some(Many::One(_)) | None => None,
+        let mut sweeps = lists.iter().filter_map(|(name, many)| match many {
+            Some(OneOrMany::List(points)) => Some((*name, points.clone())),
+            Some(OneOrMany::One(_)) | None => None,
         });
-        let (along, points) = grows.next().map_or((None, vec![0]), |(name, points)| (Some(name), points));
-        if let Some((second, _)) = grows.next() {
-            bail!("it grows along {} and {second}: one list is enough", along.unwrap_or_default());
+        let (parameter, points) = sweeps.next().map_or((None, vec![0]), |(name, points)| (Some(name), points));
+        if let Some((second, _)) = sweeps.next() {
+            bail!("it grows along {} and {second}: one list is enough", parameter.unwrap_or_default());
         }
         if self.drivers.is_empty() || points.is_empty() {
             bail!("it has no driver, or an empty list: nothing would run");
         }
         let mut plans = Vec::new();
         for point in points {
-            for way in &self.drivers {
-                plans.push(self.plan(way, along.map(|along| (along, point))).with_context(|| way.clone())?);
+            for driver_label in &self.drivers {
+                plans.push(
+                    self.plan(driver_label, parameter.map(|parameter| (parameter, point)))
+                        .with_context(|| driver_label.clone())?,
+                );
             }
         }
         Ok(plans)
     }
 
     fn plan(&self, text: &str, point: Option<(&'static str, u64)>) -> Result<Plan> {
-        let way = Way::parse(text)?;
-        let number = |many: &Option<Many>, otherwise: u64| match many {
+        let driver_label = DriverSpec::parse(text)?;
+        let number = |many: &Option<OneOrMany>, otherwise: u64| match many {
             None => otherwise,
-            Some(Many::One(number)) => *number,
-            Some(Many::List(_)) => point.map_or(otherwise, |(_, point)| point),
+            Some(OneOrMany::One(number)) => *number,
+            Some(OneOrMany::List(_)) => point.map_or(otherwise, |(_, point)| point),
         };
-        let kind = Kind::parse(&self.workload)?;
+        let kind = Mix::parse(&self.workload)?;
         let workload = Workload {
             kind,
             distribution: self.distribution.unwrap_or(kind.distribution),
             keys: number(&self.keys, 10_000),
             value_bytes: number(&self.value_bytes, 256) as usize,
             batch: self.batch.unwrap_or(1) as usize,
-            level: way.level,
+            level: driver_label.level,
         };
         workload.check()?;
-        way.driver.check(&workload)?;
+        driver_label.driver.check(&workload)?;
         let open = |rate| Load::Open {
             rate,
             arrivals: self.arrivals,
@@ -276,19 +280,22 @@ impl Written {
             Some(Rate::Share { share, of, driver }) => (open(0.0), Some((*share, of.clone(), driver.clone()))),
         };
         load.check()?;
-        let own = point.map_or_else(String::new, |(along, point)| format!("{along} {point}"));
-        let stage = Stage { own, nodes: number(&self.nodes, 3) as usize, shards: number(&self.shards, 1) as u32 };
-        check_shape(way.driver, &workload, &stage)?;
+        let sweep_point = point.map_or_else(String::new, |(parameter, point)| format!("{parameter} {point}"));
+        let stage =
+            Stage { sweep_point, nodes: number(&self.nodes, 3) as usize, shards: number(&self.shards, 1) as u32 };
+        check_shape(driver_label.driver, &workload, &stage)?;
         let first_other = || {
-            let is_other = |way: &&String| Way::parse(way).is_ok_and(|way| way.driver.peer() != Peer::Kvorum);
+            let is_other = |driver_label: &&String| {
+                DriverSpec::parse(driver_label).is_ok_and(|driver_label| driver_label.driver.system() != System::Kvorum)
+            };
             self.drivers.iter().find(is_other).cloned()
         };
         let against = self.against.clone().or_else(first_other);
         if let Some(missing) = against.as_ref().filter(|against| !self.drivers.contains(against)) {
             bail!("it is compared to {missing:?}, which is none of its drivers");
         }
-        let (cell, way, driver) = (self.name.clone(), text.to_owned(), way.driver);
-        Ok(Plan { cell, way, driver, workload, load, share, point, stage, against })
+        let (cell, driver_label, driver) = (self.name.clone(), text.to_owned(), driver_label.driver);
+        Ok(Plan { cell, driver_label, driver, workload, load, share, point, stage, against })
     }
 }
 
@@ -299,7 +306,7 @@ fn check_shape(driver: Driver, workload: &Workload, stage: &Stage) -> Result<()>
     if !(1..=kvorum_api::placement::SHARDS_MAX).contains(&stage.shards) {
         bail!("{} shards: 1 to {}", stage.shards, kvorum_api::placement::SHARDS_MAX);
     }
-    if stage.shards > 1 && driver == Driver::Unary && workload.batch > 1 && workload.kind.does(Operation::Put) {
+    if stage.shards > 1 && driver == Driver::Unary && workload.batch > 1 && workload.kind.includes(Operation::Put) {
         bail!("a batch of {} is atomic within a shard, and there are {}: use stream", workload.batch, stage.shards);
     }
     Ok(())
@@ -314,27 +321,28 @@ mod tests {
         toml::from_str::<Suite>(&format!("{head}{cells}"))?.plans()
     }
 
-    fn refused(cells: &str) -> String {
+    fn error_of(cells: &str) -> String {
         format!("{:#}", suite(cells).unwrap_err())
     }
 
     #[test]
-    fn a_cell_is_a_plan_for_each_driver_and_point() {
+    fn cell_expands_to_one_plan_per_driver_and_point() {
         let plans = suite(
             "[[cells]]\nname = \"a\"\nworkload = \"get\"\ndrivers = [\"stream@local\", \"etcd\"]\n\
              value_bytes = [16, 64]\n",
         )
         .unwrap();
-        let told = |plan: &Plan| (plan.way.clone(), plan.workload.value_bytes, plan.stage.own.clone());
+        let summary =
+            |plan: &Plan| (plan.driver_label.clone(), plan.workload.value_bytes, plan.stage.sweep_point.clone());
         assert_eq!(plans.len(), 4);
-        assert_eq!(told(&plans[2]), ("stream@local".to_owned(), 64, "value_bytes 64".to_owned()));
+        assert_eq!(summary(&plans[2]), ("stream@local".to_owned(), 64, "value_bytes 64".to_owned()));
         assert_eq!(plans[0].against.as_deref(), Some("etcd"));
         assert_eq!(plans[0].workload.level, Some(Level::Local));
     }
 
     #[test]
-    fn what_is_wrong_is_said_with_the_cell() {
-        let cell = |rest: &str| refused(&format!("[[cells]]\nname = \"a\"\n{rest}"));
+    fn suite_errors_name_the_cell() {
+        let cell = |rest: &str| error_of(&format!("[[cells]]\nname = \"a\"\n{rest}"));
         let error = cell("workload = \"putt\"\ndrivers = [\"etcd\"]");
         assert!(error.contains("cell \"a\"") && error.contains("no workload \"putt\": put, get"), "{error}");
         let error = cell("workload = \"put\"\ndrivers = [\"etdc\"]");

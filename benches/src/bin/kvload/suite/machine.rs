@@ -4,7 +4,7 @@ use rustix::fs::statvfs;
 use std::{fs, path::Path, process::Command};
 
 /// One line about this machine, and where the data lies.
-pub fn described(data: &Path) -> String {
+pub fn describe(data: &Path) -> String {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let field = |text: &str, name: &str| {
         let line = text.lines().find(|line| line.starts_with(name)).and_then(|line| line.split_once(':'));

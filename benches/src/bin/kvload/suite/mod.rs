@@ -19,22 +19,22 @@ mod plot;
 mod report;
 pub mod spread;
 
-pub use file::{Many, Started, Suite, Written};
+pub use file::{CaseConfig, LaunchSpec, OneOrMany, Suite};
 pub use report::cells as table;
 pub use spread::Spread;
 
 use crate::{
-    cell::{Cell, Trial, fill},
+    cell::{CaseResult, CaseSpec, preload},
     drivers::{Driver, Target},
     load::Load,
-    peers::{Cluster, Peer, Setting, leaderless, ordered},
+    peers::{Cluster, ClusterOptions, System, ap_keyspace_config, range_keyspace_config},
     workload::Operation,
 };
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use file::{Plan, Stage};
 use serde::Serialize;
-use spread::round;
+use spread::format_value;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
@@ -47,7 +47,7 @@ use std::{
 const OVERHEAD_SECONDS: f64 = 0.8;
 
 /// Keys that are filled in a second, merging included, where all servers share a core.
-const FILLED_PER_SECOND: f64 = 10_000.0;
+const PRELOAD_KEYS_PER_SECOND: f64 = 10_000.0;
 
 /// Keys whose filling takes so long that it is announced.
 const KEYS_ANNOUNCED: u64 = 1_000_000;
@@ -94,7 +94,7 @@ pub struct Record {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub void: Option<String>,
     #[serde(flatten)]
-    pub cell: Cell,
+    pub cell: CaseResult,
     /// Of which plan, by number.
     #[serde(skip)]
     pub plan: usize,
@@ -106,10 +106,10 @@ pub async fn run(arguments: SuiteArguments) -> Result<()> {
     suite.repetitions = arguments.repetitions.unwrap_or(suite.repetitions);
     suite.seconds = arguments.seconds.unwrap_or(suite.seconds);
     if !arguments.only.is_empty() {
-        suite.keep(&arguments.only)?;
+        suite.retain_cells(&arguments.only)?;
     }
-    if let (Some(kvd), Some(started)) = (&arguments.kvd, suite.peers.get_mut(&Peer::Kvorum)) {
-        started.program = Some(kvd.clone());
+    if let (Some(kvd), Some(launch)) = (&arguments.kvd, suite.peers.get_mut(&System::Kvorum)) {
+        launch.program = Some(kvd.clone());
     }
     let plans = suite.plans()?;
     let data = arguments.directory.clone().unwrap_or_else(std::env::temp_dir);
@@ -118,16 +118,16 @@ pub async fn run(arguments: SuiteArguments) -> Result<()> {
         document::check(&text, &suite.name).with_context(|| path.display().to_string())?;
     }
     let load_before = machine::load_average();
-    let found = before::look(&suite, &plans, &data).await?;
-    let plans = present(plans, &found);
-    say(&format!("{} cells, about {:.0} minutes", plans.len(), minutes(&suite, &plans)));
+    let found = before::preflight(&suite, &plans, &data).await?;
+    let plans = runnable_plans(plans, &found);
+    progress(&format!("{} cells, about {:.0} minutes", plans.len(), minutes(&suite, &plans)));
     if arguments.check {
         return Ok(());
     }
     fs::create_dir_all(&arguments.output).with_context(|| arguments.output.display().to_string())?;
     // What was given by hand may be of any commit.
     let build = arguments.kvd.map_or_else(machine::commit, |kvd| format!("`{}`", kvd.display()));
-    let (versions, machine) = (found.into_values().collect::<Vec<_>>().join(", "), machine::described(&data));
+    let (versions, machine) = (found.into_values().collect::<Vec<_>>().join(", "), machine::describe(&data));
     let only = if arguments.only.is_empty() { String::new() } else { format!(" --only {}", arguments.only.join(",")) };
     let command = format!("kvload suite {}{only}", arguments.file.display());
     // Puts the plots into a folder, and gives the page that finds them under `link`.
@@ -143,43 +143,49 @@ pub async fn run(arguments: SuiteArguments) -> Result<()> {
         Ok(report::page(&suite, &plans, records, (&command, &head), (link, &names)))
     };
     let output = &arguments.output;
-    let keep = |records: &[Record]| {
+    let save_report = |records: &[Record]| {
         // A full disk leaves the last one.
         let new = output.join("report.md.new");
         fs::write(&new, page(records, output, "")?)?;
         Ok(fs::rename(new, output.join("report.md"))?)
     };
     // The report of an earlier run must not pass for this one's.
-    keep(&[])?;
-    let records = measure(&suite, &plans, &data, Some(&output.join("cells.jsonl")), keep).await?;
+    save_report(&[])?;
+    let records = measure(&suite, &plans, &data, Some(&output.join("cells.jsonl")), save_report).await?;
     println!("{}\n\n{}", report::budgets(&suite, &plans, &records), report::cells(&plans, &records));
     println!("written to {}", output.display());
     if let Some(path) = &arguments.document {
         let part = page(&records, Path::new("benches/plots"), "../benches/plots/")?;
-        fs::write(path, document::with_part(&fs::read_to_string(path)?, &suite.name, &part)?)?;
+        fs::write(path, document::replace_section(&fs::read_to_string(path)?, &suite.name, &part)?)?;
     }
     Ok(())
 }
 
 /// Without those who are not installed, and what needs their figures.
-fn present(plans: Vec<Plan>, found: &BTreeMap<Peer, String>) -> Vec<Plan> {
-    let is_there = |way: &str| file::Way::parse(way).is_ok_and(|way| found.contains_key(&way.driver.peer()));
+fn runnable_plans(plans: Vec<Plan>, found: &BTreeMap<System, String>) -> Vec<Plan> {
+    let is_installed = |driver_label: &str| {
+        file::DriverSpec::parse(driver_label)
+            .is_ok_and(|driver_label| found.contains_key(&driver_label.driver.system()))
+    };
     let runs = |plan: &Plan| {
-        let needs = plan.share.as_ref().map(|(_, _, way)| way);
-        if let Some(way) = needs.filter(|way| !is_there(way)) {
-            say(&format!("{} of {} is left out: its rate is a share of what {way} does", plan.way, plan.cell));
+        let needs = plan.share.as_ref().map(|(_, _, driver_label)| driver_label);
+        if let Some(driver_label) = needs.filter(|driver_label| !is_installed(driver_label)) {
+            progress(&format!(
+                "{} of {} is left out: its rate is a share of what {driver_label} does",
+                plan.driver_label, plan.cell
+            ));
             return false;
         }
-        is_there(&plan.way)
+        is_installed(&plan.driver_label)
     };
     plans.into_iter().filter(runs).collect()
 }
 
 fn minutes(suite: &Suite, plans: &[Plan]) -> f64 {
     let each = suite.repetitions as f64 * (suite.seconds + suite.warm_up + OVERHEAD_SECONDS);
-    let fills: BTreeSet<_> = plans.iter().map(|plan| (&plan.stage, plan.driver.peer(), plan.workload.keys)).collect();
+    let fills: BTreeSet<_> = plans.iter().map(|plan| (&plan.stage, plan.driver.system(), plan.workload.keys)).collect();
     let keys: f64 = fills.iter().map(|(_, _, keys)| *keys as f64).sum();
-    (plans.len() as f64 * each + keys / FILLED_PER_SECOND) / 60.0
+    (plans.len() as f64 * each + keys / PRELOAD_KEYS_PER_SECOND) / 60.0
 }
 
 /// Cells that take turns with each other, through all their repetitions.
@@ -195,7 +201,7 @@ enum Pass {
 
 impl Pass {
     fn of(plan: &Plan) -> Pass {
-        match (&plan.share, plan.workload.kind.does_only(Operation::Get)) {
+        match (&plan.share, plan.workload.kind.is_only(Operation::Get)) {
             (Some(_), _) => Pass::Shares,
             (None, true) => Pass::Gets,
             (None, false) => Pass::Writes,
@@ -210,7 +216,7 @@ pub async fn measure(
     plans: &[Plan],
     data: &Path,
     output: Option<&Path>,
-    keep: impl Fn(&[Record]) -> Result<()>,
+    save_report: impl Fn(&[Record]) -> Result<()>,
 ) -> Result<Vec<Record>> {
     let mut output = output.map(|path| File::create(path).with_context(|| path.display().to_string())).transpose()?;
     if let Some(core) = suite.generator_core {
@@ -220,33 +226,33 @@ pub async fn measure(
     for stage in plans.iter().map(|plan| &plan.stage).collect::<BTreeSet<_>>() {
         let here: Vec<(usize, &Plan)> = plans.iter().enumerate().filter(|(_, plan)| plan.stage == *stage).collect();
         let clusters = start(suite, stage, &here, data).await?;
-        let mut ground = Ground { clusters, held: BTreeMap::new(), compiled: BTreeSet::new() };
+        let mut running = RunningStage { clusters, preloaded: BTreeMap::new(), compiled: BTreeSet::new() };
         for pass in [Pass::Writes, Pass::Gets, Pass::Shares] {
             let now: Vec<(usize, Plan)> = here
                 .iter()
                 .filter(|(_, plan)| Pass::of(plan) == pass)
-                .map(|(number, plan)| Ok((*number, known(plan, plans, &records)?)))
+                .map(|(number, plan)| Ok((*number, with_resolved_rate(plan, plans, &records)?)))
                 .collect::<Result<_>>()?;
             if now.is_empty() {
                 continue;
             }
             for repetition in 1..=suite.repetitions {
                 for (number, plan) in &now {
-                    let record = match ground.run(suite, plan, *number, repetition).await {
+                    let record = match running.run(suite, plan, *number, repetition).await {
                         Ok(record) => record,
-                        Err(why) => {
+                        Err(reason) => {
                             // A member that has gone explains more than what its callers saw.
-                            ground.clusters.values_mut().try_for_each(Cluster::check)?;
-                            return Err(why);
+                            running.clusters.values_mut().try_for_each(Cluster::check)?;
+                            return Err(reason);
                         }
                     };
-                    say(&told(suite, &record));
+                    progress(&progress_line(suite, &record));
                     if let Some(output) = &mut output {
                         writeln!(output, "{}", serde_json::to_string(&record)?)?;
                     }
                     records.push(record);
                 }
-                keep(&records)?;
+                save_report(&records)?;
             }
         }
     }
@@ -254,17 +260,17 @@ pub async fn measure(
 }
 
 /// The plan with its rate.
-fn known(plan: &Plan, plans: &[Plan], records: &[Record]) -> Result<Plan> {
-    let (Some((share, cell, way)), Load::Open { arrivals, clients, .. }) = (&plan.share, plan.load) else {
+fn with_resolved_rate(plan: &Plan, plans: &[Plan], records: &[Record]) -> Result<Plan> {
+    let (Some((share, cell, driver_label)), Load::Open { arrivals, clients, .. }) = (&plan.share, plan.load) else {
         return Ok(plan.clone());
     };
     let is_it = |record: &&Record| {
         let other = &plans[record.plan];
-        record.void.is_none() && (&other.cell, &other.way) == (cell, way) && other.stage == plan.stage
+        record.void.is_none() && (&other.cell, &other.driver_label) == (cell, driver_label) && other.stage == plan.stage
     };
     let reached: Vec<f64> = records.iter().filter(is_it).map(|record| record.cell.operations_per_second).collect();
     if reached.is_empty() {
-        bail!("cell {:?} needs the throughput of {way} in {cell:?}, and every run of it was void", plan.cell);
+        bail!("cell {:?} needs the throughput of {driver_label} in {cell:?}, and every run of it was void", plan.cell);
     }
     // Two digits: a rate is chosen, not measured.
     let rate = share * Spread::of(reached).median;
@@ -272,36 +278,41 @@ fn known(plan: &Plan, plans: &[Plan], records: &[Record]) -> Result<Plan> {
     Ok(Plan { load: Load::Open { rate: (rate / unit).round() * unit, arrivals, clients }, ..plan.clone() })
 }
 
-fn told(suite: &Suite, record: &Record) -> String {
+fn progress_line(suite: &Suite, record: &Record) -> String {
     let Record { name, repetition, cell, void, .. } = record;
-    let figures = match void {
-        Some(why) => format!("void: {why}"),
-        None => format!("{} ops/s, p99 {} µs", round(cell.operations_per_second), cell.p99_us),
+    let summary = match void {
+        Some(reason) => format!("void: {reason}"),
+        None => format!("{} ops/s, p99 {} µs", format_value(cell.operations_per_second), cell.p99_us),
     };
-    format!("{repetition}/{} {name}, {}: {figures}", suite.repetitions, cell.driver)
+    format!("{repetition}/{} {name}, {}: {summary}", suite.repetitions, cell.driver)
 }
 
 /// Everybody who is asked on this stage.
-async fn start(suite: &Suite, stage: &Stage, plans: &[(usize, &Plan)], data: &Path) -> Result<BTreeMap<Peer, Cluster>> {
+async fn start(
+    suite: &Suite,
+    stage: &Stage,
+    plans: &[(usize, &Plan)],
+    data: &Path,
+) -> Result<BTreeMap<System, Cluster>> {
     let mut clusters = BTreeMap::new();
-    for peer in plans.iter().map(|(_, plan)| plan.driver.peer()).collect::<BTreeSet<_>>() {
-        let Started { program, first_port } = suite.peers.get(&peer).cloned().unwrap_or_default();
-        let setting =
-            Setting { program, core: suite.servers_core, root: data.to_owned(), nodes: stage.nodes, first_port };
-        let cluster = if peer == Peer::Kvorum {
+    for system in plans.iter().map(|(_, plan)| plan.driver.system()).collect::<BTreeSet<_>>() {
+        let LaunchSpec { program, first_port } = suite.peers.get(&system).cloned().unwrap_or_default();
+        let options =
+            ClusterOptions { program, core: suite.servers_core, root: data.to_owned(), nodes: stage.nodes, first_port };
+        let cluster = if system == System::Kvorum {
             let does = |is_it: fn(&Plan) -> bool| plans.iter().any(|(_, plan)| is_it(plan));
-            let mut more = String::new();
+            let mut extra_config = String::new();
             if does(|plan| matches!(plan.driver, Driver::ApUnary | Driver::ApStream)) {
-                more += &leaderless(stage.shards);
+                extra_config += &ap_keyspace_config(stage.shards);
             }
-            if does(|plan| plan.workload.kind.does(Operation::Scan)) {
-                more += ordered();
+            if does(|plan| plan.workload.kind.includes(Operation::Scan)) {
+                extra_config += range_keyspace_config();
             }
-            Cluster::kvorum(&setting, stage.shards, &more).await?
+            Cluster::kvorum(&options, stage.shards, &extra_config).await?
         } else {
-            Cluster::other(peer, &setting).await?
+            Cluster::of_system(system, &options).await?
         };
-        clusters.insert(peer, cluster);
+        clusters.insert(system, cluster);
     }
     Ok(clusters)
 }
@@ -310,65 +321,68 @@ async fn start(suite: &Suite, stage: &Stage, plans: &[(usize, &Plan)], data: &Pa
 const ATTEMPTS_MAX: usize = 5;
 
 /// How long ZooKeeper runs a workload before it is first measured: cold, it has half its speed.
-const COMPILING: Duration = Duration::from_secs(10);
+const JIT_WARM_UP: Duration = Duration::from_secs(10);
 
 /// Running clusters and what they hold.
-struct Ground {
-    clusters: BTreeMap<Peer, Cluster>,
+struct RunningStage {
+    clusters: BTreeMap<System, Cluster>,
     /// Keys of each keyspace, and the bytes of their values.
-    held: BTreeMap<(Peer, String), (u64, usize)>,
+    preloaded: BTreeMap<(System, String), (u64, usize)>,
     /// Workloads for which ZooKeeper's Java machine has had time to compile.
     compiled: BTreeSet<&'static str>,
 }
 
-impl Ground {
+impl RunningStage {
     async fn run(&mut self, suite: &Suite, plan: &Plan, number: usize, repetition: usize) -> Result<Record> {
-        let peer = plan.driver.peer();
-        let mut target = self.clusters[&peer].target(plan.driver);
-        if peer == Peer::Kvorum && plan.workload.kind.does(Operation::Scan) {
+        let system = plan.driver.system();
+        let mut target = self.clusters[&system].target(plan.driver);
+        if system == System::Kvorum && plan.workload.kind.includes(Operation::Scan) {
             "load-range".clone_into(&mut target.keyspace);
         }
-        self.fill(&target, plan).await.with_context(|| format!("cell {:?}, {}", plan.cell, plan.way))?;
-        let trial = Trial {
+        self.fill(&target, plan).await.with_context(|| format!("cell {:?}, {}", plan.cell, plan.driver_label))?;
+        let spec = CaseSpec {
             workload: plan.workload,
             load: plan.load,
             warm_up: Duration::from_secs_f64(suite.warm_up),
             measured: Duration::from_secs_f64(suite.seconds),
         };
-        if peer == Peer::Zookeeper && self.compiled.insert(plan.workload.kind.name) {
-            Cell::measure(&target, &Trial { measured: COMPILING, ..trial }).await?;
+        if system == System::Zookeeper && self.compiled.insert(plan.workload.kind.name) {
+            CaseResult::measure(&target, &CaseSpec { measured: JIT_WARM_UP, ..spec }).await?;
         }
-        let mut cell = Cell::measure(&target, &trial).await?;
+        let mut cell = CaseResult::measure(&target, &spec).await?;
         for attempt in 1..ATTEMPTS_MAX {
             let is_generators_fault = cell.operations > 0 && cell.errors.is_empty();
-            let Some(why) = cell.void().filter(|_| attempt == 1 || is_generators_fault) else { break };
-            say(&format!("{}, {}: void, and run again: {why}", plan.cell, plan.way));
-            cell = Cell::measure(&target, &trial).await?;
+            let Some(reason) = cell.invalid_reason().filter(|_| attempt == 1 || is_generators_fault) else { break };
+            progress(&format!("{}, {}: void, and run again: {reason}", plan.cell, plan.driver_label));
+            cell = CaseResult::measure(&target, &spec).await?;
         }
         let name = match plan.point {
-            Some((along, point)) => format!("{} ({along} {point})", plan.cell),
+            Some((parameter, point)) => format!("{} ({parameter} {point})", plan.cell),
             None => plan.cell.clone(),
         };
         let Stage { nodes, shards, .. } = plan.stage;
-        Ok(Record { name, repetition, nodes, shards, void: cell.void(), cell, plan: number })
+        Ok(Record { name, repetition, nodes, shards, void: cell.invalid_reason(), cell, plan: number })
     }
 
     /// Every key is there, with a value of that size.
     async fn fill(&mut self, target: &Target, plan: &Plan) -> Result<()> {
-        let held = self.held.entry((plan.driver.peer(), target.keyspace.clone())).or_default();
+        let preloaded = self.preloaded.entry((plan.driver.system(), target.keyspace.clone())).or_default();
         let wanted = (plan.workload.keys, plan.workload.value_bytes);
-        if held.1 != wanted.1 || held.0 < wanted.0 {
+        if preloaded.1 != wanted.1 || preloaded.0 < wanted.0 {
             if wanted.0 >= KEYS_ANNOUNCED {
-                let minutes = wanted.0 as f64 / FILLED_PER_SECOND / 60.0;
-                say(&format!("{}, {}: filling in {} keys, about {minutes:.0} minutes", plan.cell, plan.way, wanted.0));
+                let minutes = wanted.0 as f64 / PRELOAD_KEYS_PER_SECOND / 60.0;
+                progress(&format!(
+                    "{}, {}: filling in {} keys, about {minutes:.0} minutes",
+                    plan.cell, plan.driver_label, wanted.0
+                ));
             }
-            fill(target, &plan.workload).await?;
-            *held = wanted;
+            preload(target, &plan.workload).await?;
+            *preloaded = wanted;
         }
         Ok(())
     }
 }
 
-fn say(what: &str) {
+fn progress(what: &str) {
     eprintln!("{what}");
 }

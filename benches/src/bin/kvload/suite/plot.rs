@@ -49,9 +49,9 @@ impl Scale {
     }
 }
 
-fn text(svg: &mut String, (x, y): (f64, f64), anchor: &str, words: &str) {
-    let words = words.replace('&', "&amp;").replace('<', "&lt;");
-    let _ = writeln!(svg, "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{words}</text>");
+fn text(svg: &mut String, (x, y): (f64, f64), anchor: &str, label: &str) {
+    let label = label.replace('&', "&amp;").replace('<', "&lt;");
+    let _ = writeln!(svg, "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{label}</text>");
 }
 
 fn line(svg: &mut String, (x, y): (f64, f64), (to_x, to_y): (f64, f64), style: &str) {
@@ -80,7 +80,7 @@ pub fn rows(title: &str, rows: &[(String, String, Spread)]) -> String {
     let scale = Scale::over(rows.iter().flat_map(|(_, _, spread)| [spread.low, spread.high]), left, WIDTH - 30.0);
     for tick in scale.ticks() {
         line(&mut svg, (scale.at(tick), 34.0), (scale.at(tick), height), GRID);
-        text(&mut svg, (scale.at(tick), height + 14.0), "middle", &short(tick));
+        text(&mut svg, (scale.at(tick), height + 14.0), "middle", &axis_label(tick));
     }
     let mut drivers: Vec<&String> = Vec::new();
     for (number, (cell, driver, spread)) in rows.iter().enumerate() {
@@ -89,7 +89,7 @@ pub fn rows(title: &str, rows: &[(String, String, Spread)]) -> String {
             text(&mut svg, (MARGIN / 4.0, y + 4.0), "start", cell);
         }
         text(&mut svg, (left - 8.0, y + 4.0), "end", driver);
-        let colour = COLOURS[place(&mut drivers, driver) % COLOURS.len()];
+        let colour = COLOURS[index_of(&mut drivers, driver) % COLOURS.len()];
         let range = format!("stroke=\"{colour}\" stroke-width=\"2\"");
         line(&mut svg, (scale.at(spread.low), y), (scale.at(spread.high), y), &range);
         mark(&mut svg, (scale.at(spread.median), y), colour);
@@ -98,7 +98,7 @@ pub fn rows(title: &str, rows: &[(String, String, Spread)]) -> String {
 }
 
 /// A line for every driver.
-pub fn lines(title: &str, along: &str, series: &[Series]) -> String {
+pub fn lines(title: &str, parameter: &str, series: &[Series]) -> String {
     let (top, bottom) = (40.0, 330.0);
     let mut svg = begin(title, 390.0);
     let points = || series.iter().flat_map(|series| &series.points);
@@ -106,12 +106,12 @@ pub fn lines(title: &str, along: &str, series: &[Series]) -> String {
     let up = Scale::over(points().flat_map(|(_, spread)| [spread.low, spread.high]), bottom, top);
     for tick in up.ticks() {
         line(&mut svg, (MARGIN, up.at(tick)), (WIDTH - 160.0, up.at(tick)), GRID);
-        text(&mut svg, (MARGIN - 6.0, up.at(tick) + 4.0), "end", &short(tick));
+        text(&mut svg, (MARGIN - 6.0, up.at(tick) + 4.0), "end", &axis_label(tick));
     }
     for (x, _) in series.iter().max_by_key(|series| series.points.len()).iter().flat_map(|series| &series.points) {
-        text(&mut svg, (across.at(*x), bottom + 18.0), "middle", &short(*x));
+        text(&mut svg, (across.at(*x), bottom + 18.0), "middle", &axis_label(*x));
     }
-    text(&mut svg, (f64::midpoint(MARGIN, WIDTH - 160.0), bottom + 40.0), "middle", along);
+    text(&mut svg, (f64::midpoint(MARGIN, WIDTH - 160.0), bottom + 40.0), "middle", parameter);
     for (number, Series { name, points }) in series.iter().enumerate() {
         let colour = COLOURS[number % COLOURS.len()];
         let style = format!("stroke=\"{colour}\" stroke-width=\"2\"");
@@ -130,7 +130,7 @@ pub fn lines(title: &str, along: &str, series: &[Series]) -> String {
     svg + "</svg>\n"
 }
 
-fn place<'a>(known: &mut Vec<&'a String>, name: &'a String) -> usize {
+fn index_of<'a>(known: &mut Vec<&'a String>, name: &'a String) -> usize {
     known.iter().position(|known| *known == name).unwrap_or_else(|| {
         known.push(name);
         known.len() - 1
@@ -138,7 +138,7 @@ fn place<'a>(known: &mut Vec<&'a String>, name: &'a String) -> usize {
 }
 
 /// A number as an axis has it.
-fn short(value: f64) -> String {
+fn axis_label(value: f64) -> String {
     match value {
         1e6.. => format!("{} M", (value / 1e4).round() / 1e2),
         1e4..1e6 => format!("{} k", (value / 1e1).round() / 1e2),

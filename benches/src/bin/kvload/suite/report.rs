@@ -1,15 +1,15 @@
 //! Records as people read them: what was promised, every cell, and plots.
 //!
-//! **Invariant.** A ratio is one of [`Spread::over`]: none where the ranges overlap. Nothing is left out silently.
+//! **Invariant.** A ratio is one of [`Spread::ratio_text`]: none where the ranges overlap. Nothing is left out silently.
 
 use super::{
     Record,
-    budget::{Budget, Figure},
+    budget::{Budget, Metric},
     file::{Plan, Suite},
     plot::{self, Series},
-    spread::{Spread, round},
+    spread::{Spread, format_value},
 };
-use crate::cell::Cell;
+use crate::cell::CaseResult;
 use comfy_table::{Table, presets::ASCII_MARKDOWN};
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -17,13 +17,13 @@ use std::{collections::BTreeMap, fmt::Write as _};
 struct Row<'a> {
     plan: &'a Plan,
     name: &'a str,
-    cells: Vec<&'a Cell>,
+    cells: Vec<&'a CaseResult>,
 }
 
 impl Row<'_> {
     /// `None` = nobody measured it.
-    fn spread(&self, figure: impl Fn(&Cell) -> Option<f64>) -> Option<Spread> {
-        let values: Vec<f64> = self.cells.iter().filter_map(|cell| figure(cell)).collect();
+    fn spread(&self, metric: impl Fn(&CaseResult) -> Option<f64>) -> Option<Spread> {
+        let values: Vec<f64> = self.cells.iter().filter_map(|cell| metric(cell)).collect();
         (!values.is_empty()).then(|| Spread::of(values))
     }
 }
@@ -54,23 +54,27 @@ pub fn budgets(suite: &Suite, plans: &[Plan], records: &[Record]) -> String {
     let rows = rows(plans, records);
     let mut table = table(&["what", "figure", "measured", "beside", "times", "floor", "aim", ""]);
     for budget in &suite.budgets {
-        let Budget { what, cell, driver, against, figure, floor, aim } = budget;
-        let spread = |way: &String| {
-            let row = rows.iter().find(|row| (&row.plan.cell, &row.plan.way) == (cell, way))?;
-            row.spread(|cell| figure.of(cell))
+        let Budget { what, cell, driver, against, figure: metric, floor, aim } = budget;
+        let spread = |driver_label: &String| {
+            let row = rows.iter().find(|row| (&row.plan.cell, &row.plan.driver_label) == (cell, driver_label))?;
+            row.spread(|cell| metric.of(cell))
         };
-        let (mine, theirs) = (spread(driver), against.as_ref().map(|way| (way, spread(way))));
-        let (times, verdict) = match (&mine, &theirs) {
-            (Some(mine), None) => (String::new(), budget.judge(mine, None).name()),
-            (Some(mine), Some((_, Some(theirs)))) => (mine.over(theirs), budget.judge(mine, Some(theirs)).name()),
+        let (mine, theirs) =
+            (spread(driver), against.as_ref().map(|driver_label| (driver_label, spread(driver_label))));
+        let (times, outcome) = match (&mine, &theirs) {
+            (Some(mine), None) => (String::new(), budget.evaluate(mine, None).name()),
+            (Some(mine), Some((_, Some(theirs)))) => {
+                (mine.ratio_text(theirs), budget.evaluate(mine, Some(theirs)).name())
+            }
             (None, _) | (_, Some((_, None))) => (String::new(), "not measured"),
         };
         let text = |spread: &Option<Spread>| spread.as_ref().map_or_else(|| "none".to_owned(), Spread::text);
-        let beside = theirs.map_or_else(String::new, |(way, spread)| format!("{way}: {}", text(&spread)));
+        let beside =
+            theirs.map_or_else(String::new, |(driver_label, spread)| format!("{driver_label}: {}", text(&spread)));
         let measured = format!("{driver}: {}", text(&mine));
         let bounds = [round_bound(*floor), round_bound(*aim)];
         let [floor, aim] = bounds;
-        table.add_row([what.as_str(), figure.name(), &measured, &beside, &times, &floor, &aim, verdict]);
+        table.add_row([what.as_str(), metric.name(), &measured, &beside, &times, &floor, &aim, outcome]);
     }
     table.to_string()
 }
@@ -98,26 +102,27 @@ pub fn cells(plans: &[Plan], records: &[Record]) -> String {
         "generator busy",
     ]);
     for row in &rows {
-        let is_it = |other: &&Row<'_>| Some(&other.plan.way) == row.plan.against.as_ref() && other.name == row.name;
-        let other = rows.iter().find(is_it).filter(|other| other.plan.way != row.plan.way);
+        let is_it =
+            |other: &&Row<'_>| Some(&other.plan.driver_label) == row.plan.against.as_ref() && other.name == row.name;
+        let other = rows.iter().find(is_it).filter(|other| other.plan.driver_label != row.plan.driver_label);
         let text = |spread: Option<Spread>| spread.map_or_else(String::new, |spread| spread.text());
-        let times = |figure: Figure| {
-            let of = |row: &Row<'_>| row.spread(|cell| figure.of(cell));
-            of(row).zip(other.and_then(of)).map_or_else(String::new, |(mine, theirs)| mine.over(&theirs))
+        let times = |metric: Metric| {
+            let of = |row: &Row<'_>| row.spread(|cell| metric.of(cell));
+            of(row).zip(other.and_then(of)).map_or_else(String::new, |(mine, theirs)| mine.ratio_text(&theirs))
         };
-        let figure = |figure: Figure| text(row.spread(|cell| figure.of(cell)));
-        let median = |spread: Option<Spread>| spread.map_or_else(String::new, |spread| round(spread.median));
+        let metric = |metric: Metric| text(row.spread(|cell| metric.of(cell)));
+        let median = |spread: Option<Spread>| spread.map_or_else(String::new, |spread| format_value(spread.median));
         table.add_row([
             row.name.to_owned(),
-            row.plan.way.clone(),
+            row.plan.driver_label.clone(),
             text(row.spread(|cell| Some(cell.operations_per_second))),
-            figure(Figure::PerCpu),
-            times(Figure::PerCpu),
-            figure(Figure::P50),
-            times(Figure::P50),
-            figure(Figure::P99),
-            times(Figure::P99),
-            median(row.spread(|cell| Figure::SyncsPerWrite.of(cell))),
+            metric(Metric::PerCpu),
+            times(Metric::PerCpu),
+            metric(Metric::P50),
+            times(Metric::P50),
+            metric(Metric::P99),
+            times(Metric::P99),
+            median(row.spread(|cell| Metric::SyncsPerWrite.of(cell))),
             median(row.spread(|cell| Some(cell.server_written_bytes? as f64 / cell.operations.max(1) as f64))),
             median(row.spread(|cell| cell.server_resident_bytes.map(|bytes| bytes as f64 / f64::from(1 << 20)))),
             median(row.spread(|cell| Some(cell.generator_busy))),
@@ -130,32 +135,32 @@ pub fn cells(plans: &[Plan], records: &[Record]) -> String {
 pub fn plots(suite: &Suite, plans: &[Plan], records: &[Record]) -> Vec<(String, String)> {
     let rows = rows(plans, records);
     let mut plots = Vec::new();
-    let still: Vec<(String, String, Spread)> = rows
+    let unswept: Vec<(String, String, Spread)> = rows
         .iter()
         .filter(|row| row.plan.point.is_none() && row.plan.share.is_none())
         .filter_map(|row| {
-            let spread = row.spread(|cell| Figure::PerCpu.of(cell))?;
-            Some((row.name.to_owned(), row.plan.way.clone(), spread))
+            let spread = row.spread(|cell| Metric::PerCpu.of(cell))?;
+            Some((row.name.to_owned(), row.plan.driver_label.clone(), spread))
         })
         .collect();
-    if !still.is_empty() {
+    if !unswept.is_empty() {
         let title = "Operations per CPU second of all servers: median and range (logarithmic)";
-        plots.push((format!("{}.svg", suite.name), plot::rows(title, &still)));
+        plots.push((format!("{}.svg", suite.name), plot::rows(title, &unswept)));
     }
-    for written in &suite.cells {
+    for config in &suite.cells {
         let mut throughput: BTreeMap<&str, Series> = BTreeMap::new();
         let mut cost: BTreeMap<&str, Series> = BTreeMap::new();
-        let mut along = "";
-        for row in rows.iter().filter(|row| row.plan.cell == written.name) {
+        let mut parameter = "";
+        for row in rows.iter().filter(|row| row.plan.cell == config.name) {
             let Some((name, point)) = row.plan.point else { continue };
-            along = name;
-            let figures = [
+            parameter = name;
+            let metrics = [
                 (&mut throughput, row.spread(|cell| Some(cell.operations_per_second))),
                 (&mut cost, row.spread(|cell| cell.operations_per_server_cpu_second.map(|count| 1e6 / count.max(1.0)))),
             ];
-            for (series, spread) in figures {
-                let empty = || Series { name: row.plan.way.clone(), points: Vec::new() };
-                let series = series.entry(&row.plan.way).or_insert_with(empty);
+            for (series, spread) in metrics {
+                let empty = || Series { name: row.plan.driver_label.clone(), points: Vec::new() };
+                let series = series.entry(&row.plan.driver_label).or_insert_with(empty);
                 series.points.extend(spread.map(|spread| (point as f64, spread)));
             }
         }
@@ -164,10 +169,10 @@ pub fn plots(suite: &Suite, plans: &[Plan], records: &[Record]) -> Vec<(String, 
             ("cost", "CPU microseconds of all servers per operation", cost),
         ] {
             if !series.is_empty() {
-                let title = format!("{}: {what}", written.name);
+                let title = format!("{}: {what}", config.name);
                 let series: Vec<Series> = series.into_values().collect();
-                let name = format!("{}-{}-{kind}.svg", suite.name, written.name.replace([' ', ','], "-"));
-                plots.push((name, plot::lines(&title, along, &series)));
+                let name = format!("{}-{}-{kind}.svg", suite.name, config.name.replace([' ', ','], "-"));
+                plots.push((name, plot::lines(&title, parameter, &series)));
             }
         }
     }
@@ -200,16 +205,16 @@ pub fn page(
     let _ = writeln!(page, "\n{}", cells(plans, records));
     let mut voids: BTreeMap<(&str, &str), (usize, &str)> = BTreeMap::new();
     for record in records {
-        if let Some(why) = &record.void {
-            voids.entry((&record.name, &record.cell.driver)).or_insert((0, why)).0 += 1;
+        if let Some(reason) = &record.void {
+            voids.entry((&record.name, &record.cell.driver)).or_insert((0, reason)).0 += 1;
         }
     }
     if !voids.is_empty() {
         let _ = writeln!(page, "\nVoid, and left out of the medians:\n");
     }
-    for ((name, driver), (count, why)) in voids {
+    for ((name, driver), (count, reason)) in voids {
         let runs = records.iter().filter(|record| record.name == name && record.cell.driver == driver).count();
-        let _ = writeln!(page, "- {name} by {driver}, {count} of {runs}: {why}");
+        let _ = writeln!(page, "- {name} by {driver}, {count} of {runs}: {reason}");
     }
     page
 }

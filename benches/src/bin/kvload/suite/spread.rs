@@ -28,27 +28,27 @@ impl Spread {
     }
 
     /// Whether the ranges have nothing in common.
-    pub fn is_apart(&self, other: &Spread) -> bool {
+    pub fn is_disjoint(&self, other: &Spread) -> bool {
         self.low > other.high || self.high < other.low
     }
 
     /// How many times the other this is, or why that cannot be said.
-    pub fn over(&self, other: &Spread) -> String {
+    pub fn ratio_text(&self, other: &Spread) -> String {
         match self.count.min(other.count) {
             0..REPETITIONS_MIN => format!("under {REPETITIONS_MIN} runs"),
-            _ if !self.is_apart(other) => "overlap".to_owned(),
+            _ if !self.is_disjoint(other) => "overlap".to_owned(),
             _ => format!("{:.2}", self.median / other.median),
         }
     }
 
     /// Median and range.
     pub fn text(&self) -> String {
-        format!("{} [{}, {}]", round(self.median), round(self.low), round(self.high))
+        format!("{} [{}, {}]", format_value(self.median), format_value(self.low), format_value(self.high))
     }
 }
 
 /// Three digits at least, and none that say nothing.
-pub fn round(value: f64) -> String {
+pub fn format_value(value: f64) -> String {
     match value {
         100.0.. => format!("{value:.0}"),
         1.0..100.0 => format!("{value:.2}"),
@@ -61,12 +61,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_that_overlap_have_no_ratio() {
+    fn overlapping_ranges_have_no_ratio() {
         let slow = Spread::of(vec![10.0, 12.0, 11.0]);
         assert_eq!(slow, Spread { count: 3, median: 11.0, low: 10.0, high: 12.0 });
-        assert_eq!(Spread::of(vec![22.0, 24.0, 23.0]).over(&slow), "2.09");
-        assert_eq!(Spread::of(vec![12.0, 30.0, 20.0]).over(&slow), "overlap");
-        assert_eq!(Spread::of(vec![22.0, 24.0]).over(&slow), "under 3 runs", "two points always lie apart");
+        assert_eq!(Spread::of(vec![22.0, 24.0, 23.0]).ratio_text(&slow), "2.09");
+        assert_eq!(Spread::of(vec![12.0, 30.0, 20.0]).ratio_text(&slow), "overlap");
+        assert_eq!(Spread::of(vec![22.0, 24.0]).ratio_text(&slow), "under 3 runs", "two points always lie apart");
         assert_eq!(slow.text(), "11.00 [10.00, 12.00]");
     }
 }
