@@ -1,4 +1,4 @@
-//! Compiles the `.proto` files in pure Rust, so that nobody installs `protoc`.
+//! Compiles the `.proto` files in pure Rust, so that building does not need `protoc`.
 
 use prost::Message as _;
 use std::{env, fs, path::PathBuf};

@@ -1,30 +1,30 @@
-//! What each mode offers: one table, which the doors enforce, `kvctl keyspace capabilities` prints and the client's
-//! types follow.
+//! The capability matrix: which features each mode supports. The server enforces it, `kvctl keyspace capabilities`
+//! prints it, and the client's types follow it.
 //!
-//! **Invariant.** What the table says is refused is refused by name, never ignored; what it offers is served.
+//! **Invariant.** An unsupported feature is rejected by name, never ignored. A supported one is served.
 
 use crate::level::{Mode, ReadLevel};
 use std::time::Duration;
 
-/// What a mode makes of a feature.
+/// A mode's level of support for a feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Support {
-    /// It does it unless told otherwise.
+    /// Supported, and the default.
     Default,
-    /// It does it.
+    /// Supported.
     Yes,
-    /// It always does it: there is nothing to choose.
+    /// Always on, with no alternative.
     Always,
-    /// It never will: the mode cannot keep such a promise.
+    /// Not supported, because the mode cannot give this guarantee.
     Refused,
-    /// It belongs to the mode, and this build does not have it.
+    /// Possible in this mode, but not implemented in this build.
     NotInThisBuild,
 }
 
-/// One row: a feature, and what each mode makes of it.
+/// One row of the matrix: a feature and its support in each mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capability {
-    /// Its name, for people and programs.
+    /// The feature's name, which is also its lookup key.
     pub feature: &'static str,
     /// In a CP keyspace.
     pub cp: Support,
@@ -33,7 +33,7 @@ pub struct Capability {
 }
 
 impl Support {
-    /// The words for the wire and for people.
+    /// The text used on the wire and in output.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -57,7 +57,7 @@ impl Capability {
         Capability { feature, cp, ap }
     }
 
-    /// What a mode makes of it.
+    /// The feature's support in `mode`.
     #[must_use]
     pub const fn offer(&self, mode: Mode) -> Support {
         match mode {
@@ -114,7 +114,7 @@ pub const LEVELS: &[ReadLevel] = &[
     ReadLevel::All,
 ];
 
-/// What a mode makes of a feature, by its name.
+/// The support for the named feature in `mode`.
 ///
 /// # Panics
 /// If there is no feature of that name.
@@ -124,7 +124,7 @@ pub fn offer(feature: &str, mode: Mode) -> Support {
     row.unwrap_or_else(|| panic!("the table has no feature {feature:?}")).offer(mode)
 }
 
-/// What a mode makes of a read level.
+/// The support for a read level in `mode`.
 #[must_use]
 pub fn offer_of_level(level: ReadLevel, mode: Mode) -> Support {
     offer(

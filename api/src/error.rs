@@ -1,12 +1,12 @@
-//! Errors that answer "did it happen?".
+//! Error types. Every write error states whether the write may have happened.
 //!
 //! ```text
 //!   Refused      nothing was tried            Effect::None
-//!   WriteError   Refused, or tried and lost   Effect::None only where it is proven
+//!   WriteError   Refused, or tried and failed Effect::None only where it is proven
 //!   ReadError    reads have no effect
 //! ```
 //!
-//! **Invariant.** `Effect::None` is a proof that the write did not and will not happen. When in doubt: `Unknown`.
+//! **Invariant.** `Effect::None` guarantees that the write did not and will not happen. Any doubt makes it `Unknown`.
 
 mod admin;
 
@@ -32,13 +32,13 @@ pub enum Effect {
 /// What the caller should do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
-    /// Asking again will not help: the request itself is at fault.
+    /// Do not retry: the request itself is at fault.
     Never,
-    /// Ask the leader it names, or any other node, at once.
+    /// Retry at once, at the hinted leader or another node.
     Elsewhere,
-    /// Ask again after a pause.
+    /// Retry after this delay.
     Later(Duration),
-    /// The outcome is unknown: repeat only under the same request id.
+    /// The outcome is unknown: retry only with the same request id.
     SameRequestId,
 }
 
@@ -51,10 +51,10 @@ pub struct LeaderHint {
     pub address: String,
 }
 
-/// Refused at the door: nothing was tried.
+/// A request that was rejected before execution.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Refused {
-    /// A request that cannot be understood; `field` says where.
+    /// A malformed request; `field` says where.
     #[error("{field}: {problem}")]
     Malformed {
         /// The field at fault.
@@ -62,7 +62,7 @@ pub enum Refused {
         /// What is wrong with it and how to fix it.
         problem: String,
     },
-    /// Something is larger than its limit.
+    /// A field exceeds its limit.
     #[error("{field} has {actual}, the limit {limit} is {max}: {fix}")]
     OverLimit {
         /// The field at fault.
@@ -76,25 +76,25 @@ pub enum Refused {
         /// What to do about it.
         fix: &'static str,
     },
-    /// A key of no bytes.
+    /// The key is empty.
     #[error("key is empty: a key has 1 to {max} bytes", max = crate::limits::KEY_BYTES_MAX)]
     KeyEmpty,
     /// No keyspace of that name.
     #[error("unknown keyspace {name:?}: this cluster has {known}")]
     UnknownKeyspace {
-        /// What was asked for.
+        /// The requested name.
         name: String,
-        /// What there is, for people.
+        /// The existing keyspaces, as text.
         known: String,
     },
     /// The mode of the keyspace cannot honour the level.
     #[error("level {level} is not offered by {mode} keyspaces: use {offered}")]
     LevelNotOffered {
-        /// What was asked for.
+        /// The requested level.
         level: ReadLevel,
         /// The keyspace's mode.
         mode: Mode,
-        /// What the mode offers, for people.
+        /// The levels that the mode supports, as text.
         offered: &'static str,
     },
     /// More bytes or calls in flight than the node admits.
@@ -123,7 +123,7 @@ pub enum Refused {
 /// Why a write was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum WriteError {
-    /// Refused at the door.
+    /// Rejected before execution.
     #[error(transparent)]
     Refused(#[from] Refused),
     /// This replica does not lead the shard; checked before proposing.
@@ -131,7 +131,7 @@ pub enum WriteError {
     NotLeader {
         /// The shard.
         shard: ShardId,
-        /// Who leads, if this replica knows.
+        /// The leader, if known.
         leader: Option<LeaderHint>,
     },
     /// This replica leads but cannot reach a majority, or not yet; checked before proposing.
@@ -142,7 +142,7 @@ pub enum WriteError {
         /// What is missing.
         why: String,
     },
-    /// Too few replicas can be reached for the acknowledgement (AP); checked before anything was written.
+    /// Too few replicas are reachable for the acknowledgement level (AP); checked before writing.
     #[error(
         "shard {shard} has {living} of {replicas} replicas within reach{}, and {ack} takes {}",
         zone_suffix(*.ack), .ack.needs(*.replicas)
@@ -150,14 +150,14 @@ pub enum WriteError {
     TooFewReplicas {
         /// The shard.
         shard: ShardId,
-        /// What was asked for.
+        /// The requested acknowledgement level.
         ack: WriteAck,
-        /// Replicas that could have answered, this one included.
+        /// Reachable replicas, including this one.
         living: usize,
-        /// Replicas of the shard; for a local quorum, of those in its zone.
+        /// Replicas of the shard; for a local quorum, those in this zone.
         replicas: usize,
     },
-    /// Written, and too few replicas have said so in time (AP). It is not taken back: repair brings it everywhere.
+    /// Too few replicas acknowledged the write in time (AP). It is not rolled back: repair copies it to all replicas.
     #[error(
         "shard {shard}: {durable} of {replicas} replicas{} have the write, {ack} takes {}; it stays and spreads: {why}",
         zone_suffix(*.ack), .ack.needs(*.replicas)
@@ -165,15 +165,15 @@ pub enum WriteError {
     NotAcknowledged {
         /// The shard.
         shard: ShardId,
-        /// What was asked for.
+        /// The requested acknowledgement level.
         ack: WriteAck,
         /// Replicas that are known to have it durably.
         durable: usize,
         /// Replicas of the shard.
         replicas: usize,
-        /// The version it has.
+        /// The write's version.
         version: Version,
-        /// What the others said.
+        /// The errors of the other replicas.
         why: String,
     },
     /// Below the low-water mark of free disk space.
@@ -182,21 +182,21 @@ pub enum WriteError {
         /// Which node, how much is left.
         why: String,
     },
-    /// The node's clock is off: it neither leads nor coordinates.
+    /// The node's clock is skewed, so it neither leads nor coordinates.
     #[error("clock_suspect: {why}")]
     ClockSuspect {
         /// By how much.
         why: String,
     },
-    /// After a failed write or sync the node promises nothing any more.
+    /// A disk write or sync failed, so the node acknowledges nothing until it restarts.
     #[error("node is poisoned: {why}")]
     Poisoned {
         /// The first failure.
         why: String,
-        /// Whether this write had been handed over before the node was known to be poisoned.
+        /// `Unknown` if the write was proposed before the failure was detected.
         effect: Effect,
     },
-    /// The request id is too old, or below what the shard remembers.
+    /// The request id is outside the shard's deduplication window.
     #[error("request_id_expired: {why}")]
     RequestIdExpired {
         /// What is too old.
@@ -208,17 +208,17 @@ pub enum WriteError {
         /// The shard.
         shard: ShardId,
     },
-    /// The key lies outside the shard's range, or the asker knows an older epoch of the shard.
+    /// The key is outside the shard's range, or the request carries an older epoch.
     #[error("stale_epoch: shard {shard} is at epoch {epoch}: {why}")]
     StaleEpoch {
         /// The shard.
         shard: ShardId,
         /// Its epoch.
         epoch: u64,
-        /// What does not fit.
+        /// The mismatch.
         why: String,
     },
-    /// Handed over, and no answer in time.
+    /// No outcome within the deadline.
     #[error("no outcome for shard {shard} within the deadline of {deadline:?}")]
     DeadlineExceeded {
         /// The shard.
@@ -228,15 +228,15 @@ pub enum WriteError {
         /// Whether it had been proposed.
         effect: Effect,
     },
-    /// Handed over, and the leader lost its office meanwhile.
+    /// The leader was deposed after proposing the write.
     #[error("shard {shard} changed leaders while the write was under way: {why}")]
     LeadershipLost {
         /// The shard.
         shard: ShardId,
-        /// What openraft said.
+        /// openraft's error.
         why: String,
     },
-    /// The replica stopped while the write was under way.
+    /// The replica stopped while the write was in progress.
     #[error("shard {shard} stopped on this node: {why}")]
     Stopped {
         /// The shard.
@@ -264,7 +264,7 @@ impl WriteError {
             WriteError::Poisoned { effect, .. }
             | WriteError::DeadlineExceeded { effect, .. }
             | WriteError::Stopped { effect, .. } => *effect,
-            // The id may name a write that did happen, long ago.
+            // The id may belong to a write that was applied long ago.
             WriteError::RequestIdExpired { .. }
             | WriteError::LeadershipLost { .. }
             | WriteError::NotAcknowledged { .. } => Effect::Unknown,
@@ -276,7 +276,7 @@ impl WriteError {
     pub fn retry(&self) -> Retry {
         match self {
             WriteError::Refused(refused) => refused.retry(),
-            // Nothing remembers a request in an AP keyspace: whoever repeats a write writes anew (rule I4).
+            // AP keyspaces do not deduplicate requests, so a retry would be a new write.
             WriteError::RequestIdExpired { .. } | WriteError::NotAcknowledged { .. } => Retry::Never,
             WriteError::NotLeader { .. }
             | WriteError::ClockSuspect { .. }
@@ -295,10 +295,10 @@ impl WriteError {
     }
 }
 
-/// Why a read was not answered. Reads have no effect.
+/// Why a read failed. Reads have no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ReadError {
-    /// Refused at the door.
+    /// Rejected before execution.
     #[error(transparent)]
     Refused(#[from] Refused),
     /// This replica does not lead the shard and the level needs the leader.
@@ -306,10 +306,10 @@ pub enum ReadError {
     NotLeader {
         /// The shard.
         shard: ShardId,
-        /// Who leads, if this replica knows.
+        /// The leader, if known.
         leader: Option<LeaderHint>,
     },
-    /// The level could not be proven: no majority answered.
+    /// The level could not be guaranteed, because no majority responded.
     #[error("shard {shard} cannot prove the level: {why}")]
     NoQuorum {
         /// The shard.
@@ -323,7 +323,7 @@ pub enum ReadError {
         /// The shard.
         shard: ShardId,
     },
-    /// No answer in time.
+    /// No result within the deadline.
     #[error("no answer from shard {shard} within the deadline of {deadline:?}")]
     DeadlineExceeded {
         /// The shard.
@@ -331,20 +331,20 @@ pub enum ReadError {
         /// The caller's deadline.
         deadline: Duration,
     },
-    /// The node's clock is off: it does not lead.
+    /// The node's clock is skewed, so it does not lead.
     #[error("clock_suspect: {why}")]
     ClockSuspect {
         /// By how much.
         why: String,
     },
-    /// The key lies outside the shard's range, or the asker knows an older epoch of the shard.
+    /// The key is outside the shard's range, or the request carries an older epoch.
     #[error("stale_epoch: shard {shard} is at epoch {epoch}: {why}")]
     StaleEpoch {
         /// The shard.
         shard: ShardId,
         /// Its epoch.
         epoch: u64,
-        /// What does not fit.
+        /// The mismatch.
         why: String,
     },
     /// This replica has not applied what the session token covers.
@@ -352,39 +352,39 @@ pub enum ReadError {
     SessionNotMet {
         /// The shard.
         shard: ShardId,
-        /// Where the replica stands.
+        /// The replica's applied position.
         at: LogPosition,
-        /// What the token asks for.
+        /// The token's position.
         wanted: LogPosition,
-        /// Who surely has it.
+        /// The leader, which has reached that position.
         leader: Option<LeaderHint>,
     },
-    /// The replicas within reach have not all that the session token covers (AP).
+    /// The reachable replicas lack writes that the session token covers (AP).
     #[error("session_not_met: shard {shard}: {why}")]
     SessionNotCovered {
         /// The shard.
         shard: ShardId,
-        /// Who was asked, and what is missing.
+        /// Which replicas were read, and what is missing.
         why: String,
     },
-    /// The asked staleness could not be proven.
+    /// The requested staleness bound could not be proven.
     #[error("staleness of shard {shard} within {bound:?} cannot be proven: {why}")]
     TooStale {
         /// The shard.
         shard: ShardId,
-        /// What was asked.
+        /// The requested bound.
         bound: Duration,
         /// What is missing.
         why: String,
-        /// Who surely is fresh.
+        /// The leader, which is up to date.
         leader: Option<LeaderHint>,
     },
-    /// The bytes could not be read.
+    /// The storage engine failed to read.
     #[error("storage of shard {shard} cannot be read: {why}")]
     Storage {
         /// The shard.
         shard: ShardId,
-        /// What the engine said.
+        /// The engine's error.
         why: String,
     },
     /// The replica stopped.
@@ -435,7 +435,7 @@ impl Refused {
     }
 }
 
-/// Whom an acknowledgement is about, if that is not everybody.
+/// The message suffix for an acknowledgement level that is limited to one zone.
 fn zone_suffix(ack: WriteAck) -> &'static str {
     match ack {
         WriteAck::LocalQuorum => " of its zone",
@@ -462,7 +462,7 @@ mod tests {
         assert_eq!(error.to_string(), "node does not lead shard 1, and knows no leader");
     }
 
-    /// Rule I4: of an AP write that too few have confirmed nobody knows whether it will be seen; it is not repeated.
+    /// An AP write with too few acknowledgements may or may not become visible, and is not retried.
     #[test]
     fn under_acknowledged_ap_write_is_unknown_and_not_retried() {
         let (shard, ack) = (ShardId(1), WriteAck::Quorum);

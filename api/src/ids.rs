@@ -1,7 +1,7 @@
-//! Ids: newtypes, so that a replica id is never taken for a node id.
+//! Identifier newtypes, so that one kind of id cannot be mistaken for another.
 //!
-//! **Invariant.** Node ids and replica ids are never reused: a node that lost its directory is a new node, a replica
-//! that was removed never comes back under its old number.
+//! **Invariant.** Node ids and replica ids are never reused: a node that lost its data directory is a new node, and a
+//! removed replica never returns under its old id.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -28,15 +28,15 @@ macro_rules! id {
 }
 
 id!(
-    /// A process with a data directory. Given once, never reused.
+    /// A node, identified by its data directory. Never reused.
     NodeId(u64)
 );
 id!(
-    /// One copy of one shard. openraft's node id is this, not [`NodeId`]. Given once, never reused.
+    /// One replica of one shard. This, not [`NodeId`], is openraft's node id. Never reused.
     ReplicaId(u64)
 );
 id!(
-    /// A keyspace, by number; its name may change, its number never.
+    /// A keyspace. Unlike its name, the id never changes.
     KeyspaceId(u32)
 );
 id!(
@@ -44,15 +44,15 @@ id!(
     ShardId(u64)
 );
 id!(
-    /// The Raft group of a CP shard, as the journal and the peers know it. Its number is its shard's.
+    /// The Raft group of a CP shard, in the journal and in peer messages. Equal to the shard's id.
     GroupId(u64)
 );
 id!(
-    /// One change of the replicas of a shard, as it is listed and cancelled. Given once, never reused.
+    /// An operator: one change to a shard's replicas or leader. Never reused.
     OperatorId(u64)
 );
 id!(
-    /// Names one run of a data directory, and grows with every start; synced before the node serves.
+    /// Identifies one process run on a data directory. It grows with every start and is synced before the node serves.
     StartCount(u64)
 );
 
@@ -94,16 +94,16 @@ impl From<GroupId> for ShardId {
     }
 }
 
-/// Who stamps: a node in one of its lives. Two lives of one node never issue the same version.
+/// A node in one of its process runs, as the author of versions. Two runs of one node never issue the same version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Actor {
     /// The node.
     pub node: NodeId,
-    /// Which of its lives.
+    /// The process run.
     pub start: StartCount,
 }
 
-/// Which cluster: 16 random bytes, shown as 32 hexadecimal digits.
+/// Identifies a cluster: 16 random bytes, shown as 32 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ClusterId(pub [u8; 16]);
 

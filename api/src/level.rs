@@ -1,18 +1,18 @@
-//! Modes and levels: what a keyspace promises, and what a read asks for.
+//! Consistency modes, read levels and write acknowledgement levels.
 
 use std::{fmt, time::Duration};
 
-/// The promise of a keyspace.
+/// The replication mode of a keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Mode {
-    /// One Raft group per shard: linearizable, stops rather than lies.
+    /// One Raft group per shard: linearizable, and unavailable without a majority.
     Cp,
-    /// Leaderless quorum: answers whatever happens, converges.
+    /// Leaderless quorum replication: highly available and eventually consistent.
     Ap,
 }
 
 impl Mode {
-    /// The mode of that word.
+    /// The inverse of `as_str`.
     #[must_use]
     pub fn parse(word: &str) -> Option<Self> {
         [Mode::Cp, Mode::Ap].into_iter().find(|mode| mode.as_str() == word)
@@ -27,7 +27,7 @@ impl Mode {
         }
     }
 
-    /// The read levels a keyspace of this mode offers, for people.
+    /// The read levels that this mode supports, as text.
     #[must_use]
     pub const fn levels(self) -> &'static str {
         match self {
@@ -43,13 +43,12 @@ impl fmt::Display for Mode {
     }
 }
 
-/// On how many replicas a write of an AP keyspace must be durable before it is acknowledged. CP has no choice: a
-/// majority, always.
+/// On how many replicas an AP write must be durable before it is acknowledged. CP always uses a majority.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum WriteAck {
-    /// The replica that coordinates it.
+    /// The coordinating replica.
     One,
-    /// A majority of the shard's replicas in the zone of the one that coordinates it.
+    /// A majority of the shard's replicas in the coordinator's zone.
     LocalQuorum,
     /// A majority of the shard's replicas.
     #[default]
@@ -59,7 +58,7 @@ pub enum WriteAck {
 }
 
 impl WriteAck {
-    /// Every acknowledgement, from the weakest on.
+    /// All levels, weakest first.
     pub const ALL: [WriteAck; 4] = [WriteAck::One, WriteAck::LocalQuorum, WriteAck::Quorum, WriteAck::All];
 
     /// The word used on the wire and on the command line.
@@ -73,13 +72,13 @@ impl WriteAck {
         }
     }
 
-    /// The acknowledgement of that word.
+    /// The inverse of `as_str`.
     #[must_use]
     pub fn parse(word: &str) -> Option<Self> {
         WriteAck::ALL.into_iter().find(|ack| ack.as_str() == word)
     }
 
-    /// How many of a shard's `replicas` it takes; for a local quorum, of those in the coordinator's zone.
+    /// How many of `replicas` must acknowledge. For a local quorum, pass the number in the coordinator's zone.
     #[must_use]
     pub const fn needs(self, replicas: usize) -> usize {
         match self {
@@ -105,9 +104,9 @@ pub enum ReadLevel {
     Session,
     /// The newest state at some moment at most this long before the request was sent (both modes).
     Bounded(Duration),
-    /// Whatever this replica has, with its staleness (CP).
+    /// The local replica's state, with a staleness bound if one is known (CP).
     Local,
-    /// Whatever one replica has (AP).
+    /// One replica's state (AP).
     One,
     /// A majority of replicas (AP).
     Quorum,

@@ -1,12 +1,10 @@
-//! # api: the shared nouns
+//! Types shared by all Kvorum crates: ids, stamps, versions, consistency levels, receipts, errors, limits, and the code
+//! generated from the `.proto` files ([`proto`]).
 //!
-//! What every room of the house calls the same: ids, stamps, versions, levels, receipts, errors, limits, and the
-//! `.proto` files with their generated code ([`proto`]).
+//! **Invariant.** Each type has one meaning throughout the project, and every write error states whether the write may
+//! have happened ([`Effect`]).
 //!
-//! **Invariant.** A noun here has one meaning in the whole project, and every error answers one question first: may the
-//! write have happened ([`Effect`])?
-//!
-//! **Deliberately absent.** No behaviour that waits, no bytes on disk, no runtime: this crate could be read aloud.
+//! This crate does no I/O and needs no runtime.
 
 pub mod capabilities;
 pub mod error;
@@ -36,7 +34,7 @@ pub use vector::{Dot, VersionVector};
 pub use version::{LogPosition, Stamp, Version};
 pub use watch::{KeyFilter, WatchPosition};
 
-/// Generated from `api/proto`. Stops at the doors: `server/rpc` and `client`.
+/// Generated from `api/proto`. Used only by the server's gRPC layer and the client.
 #[allow(missing_docs, clippy::all, clippy::pedantic, reason = "generated code")]
 pub mod proto {
     tonic::include_proto!("kv.v1");

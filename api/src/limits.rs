@@ -1,25 +1,24 @@
-//! Limits: a number on everything, refused at the door with an error that names it.
+//! Size and time limits. A request that exceeds one is rejected with an error that names it.
 
-/// Bytes of a key, at least one.
+/// Maximum key size in bytes. The minimum is 1.
 pub const KEY_BYTES_MAX: usize = 4_096;
 
-/// Bytes of a value no keyspace may exceed.
+/// The highest value size limit that a keyspace may set, in bytes.
 pub const VALUE_BYTES_CEILING: usize = 16 << 20;
 
-/// Bytes of a value unless the keyspace says otherwise.
+/// The default value size limit in bytes.
 pub const VALUE_BYTES_DEFAULT: usize = 1 << 20;
 
-/// Values that lie side by side under one key of a keyspace that keeps siblings: beyond that a write must have seen
-/// some.
+/// Maximum siblings per key. Beyond this, a write must replace some of them.
 pub const SIBLINGS_MAX: usize = 64;
 
 /// Age of a request id beyond which it is refused, milliseconds.
 pub const REQUEST_ID_AGE_MS_MAX: u64 = 10 * 60 * 1_000;
 
-/// Outcomes a shard remembers per client: more than a client has unanswered.
+/// Outcomes that a shard keeps per client for deduplication. More than a client has in flight.
 pub const REQUEST_OUTCOMES_MAX: u32 = 1_024;
 
-/// Bytes of a previous value the shard remembers with an outcome.
+/// Maximum size of a previous value kept with an outcome, in bytes.
 pub const OUTCOME_VALUE_BYTES_MAX: usize = 4_096;
 
 /// Operations in one atomic batch.
@@ -28,11 +27,11 @@ pub const BATCH_OPERATIONS_MAX: usize = 1_024;
 /// Bytes of keys and values in one atomic batch.
 pub const BATCH_BYTES_MAX: usize = 16 << 20;
 
-/// Bytes that the previous values of one batch may take in its answer: the operations that ask for them times the
-/// largest value of the keyspace.
+/// Maximum bytes of previous values in a batch's response, computed as the operations that request them times the
+/// keyspace's value size limit.
 pub const BATCH_PREVIOUS_BYTES_MAX: usize = 48 << 20;
 
-/// Bytes of entries in one scan message (one larger entry travels alone).
+/// Maximum bytes of entries per scan message. A larger entry is sent alone.
 pub const SCAN_MESSAGE_BYTES_MAX: usize = 256 << 10;
 
 /// Time to live of an entry, milliseconds: a hundred years.
@@ -44,13 +43,13 @@ pub const REQUEST_CLIENT_BYTES: usize = 16;
 /// Bytes of a W3C trace context.
 pub const TRACEPARENT_BYTES_MAX: usize = 128;
 
-/// A clock that is further off than this neither leads nor coordinates, milliseconds.
+/// Maximum clock offset in milliseconds. A node beyond it neither leads nor coordinates.
 pub const CLOCK_OFFSET_MS_MAX: u64 = 500;
 
-/// For how long an acknowledged write may be in memory alone, where a keyspace asks for that, milliseconds.
+/// The longest that a keyspace may let an acknowledged write stay unsynced, in milliseconds.
 pub const INTERVAL_MS_MAX: u32 = 1_000;
 
-/// The limits of one keyspace that a request is checked against at the door.
+/// The per-keyspace limits that requests are validated against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Bytes of a key.

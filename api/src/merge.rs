@@ -1,20 +1,20 @@
-//! Merge rules: what becomes of writes of one key that did not know of each other.
+//! Conflict resolution rules for concurrent writes to one key.
 //!
-//! **Invariant.** A keyspace has one rule for ever: entries of different rules never meet under one key.
+//! **Invariant.** A keyspace's rule never changes, so entries of different rules never meet under one key.
 
 use std::fmt;
 
-/// What a leaderless keyspace makes of writes of one key that did not know of each other.
+/// How an AP keyspace resolves concurrent writes to one key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MergeRule {
     /// The last writer wins: one value is kept, the others are lost.
     #[default]
     Lww,
-    /// All values are kept, side by side, until somebody who has read them writes one.
+    /// Concurrent values are kept as siblings until a write that has read them replaces them.
     Siblings,
-    /// A number: every increment counts.
+    /// A counter CRDT: every increment counts.
     Counter,
-    /// A set: every element that was added stays, until somebody who has seen it removes it.
+    /// An observed-remove set: an element stays until a remove that has seen its addition.
     Set,
 }
 
@@ -33,7 +33,7 @@ impl MergeRule {
         }
     }
 
-    /// The rule of that word.
+    /// The inverse of `as_str`.
     #[must_use]
     pub fn parse(word: &str) -> Option<Self> {
         MergeRule::ALL.into_iter().find(|rule| rule.as_str() == word)

@@ -1,4 +1,4 @@
-//! Placement: which shard a key lies in.
+//! Key placement: maps a key to its shard, by range or by hash.
 //!
 //! ```text
 //!   range   placement key = the key
@@ -23,9 +23,9 @@ pub const SHARDS_MAX: u32 = 4_096;
 /// How keys become placement keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Sharding {
-    /// The key itself: neighbours stay together, and range scans are cheap.
+    /// The key itself: adjacent keys stay together, and range scans are cheap.
     Range,
-    /// A hash in front: load spreads, and a range of keys lies everywhere.
+    /// A hash prefix: load spreads evenly, but a key range spans all shards.
     Hash,
 }
 
@@ -100,7 +100,7 @@ impl PlacementRange {
         placement >= self.start.as_ref() && self.end.as_ref().is_none_or(|end| placement < end.as_ref())
     }
 
-    /// What lies in both; a range in which no key lies if nothing does.
+    /// The overlap of two ranges, which may contain no key.
     #[must_use]
     pub fn intersection(&self, other: &PlacementRange) -> Self {
         let end = match (&self.end, &other.end) {
@@ -123,7 +123,7 @@ impl PlacementRange {
         starts.zip(ends).map(|(start, end)| PlacementRange { start, end }).collect()
     }
 
-    /// The ranges of `shards` equal parts of all hashes.
+    /// Splits the hash space into `shards` equal ranges.
     ///
     /// # Panics
     /// If `shards` is 0 or above [`SHARDS_MAX`].
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// These bytes are in front of stored keys: they never change.
+    /// The hash prefixes stored keys, so it must never change.
     #[test]
     fn hash_prefix_is_stable() {
         let key = Bytes::from_static(b"order-1001");

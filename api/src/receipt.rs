@@ -1,4 +1,4 @@
-//! Receipts: what a reply delivered, not what was asked for.
+//! Receipts: per-response metadata that states the guarantee actually met.
 
 use crate::{
     ids::{NodeId, ShardId},
@@ -17,36 +17,36 @@ pub struct Receipt {
     pub level: Option<ReadLevel>,
     /// AP writes: the acknowledgement delivered. `None` for reads, and for CP, where it is a majority.
     pub ack: Option<WriteAck>,
-    /// Which shard answered.
+    /// The shard that served the request.
     pub shard: ShardId,
     /// Its epoch.
     pub epoch: u64,
     /// Its incarnation: grows when a lost majority is recovered by a new group.
     pub incarnation: u32,
-    /// Who answered.
+    /// The responding node.
     pub node: NodeId,
     /// Version of the entry read or written, if there is one.
     pub version: Option<Version>,
-    /// Where the answering replica stood (CP).
+    /// The responding replica's applied position (CP).
     pub position: LogPosition,
-    /// The writes that the answer covers (AP); empty in CP.
+    /// The writes that the response covers (AP); empty in CP.
     pub seen: VersionVector,
-    /// Reads: the answer is no older than this; `None` = unknown, never "fresh".
+    /// Reads: an upper bound on staleness. `None` = unknown, never "fresh".
     pub staleness: Option<Duration>,
     /// Writes: on how many replicas it is known to be durable (CP: at least a majority). 0 for reads.
     pub durable_replicas: u32,
-    /// AP writes: enough replicas have it in memory, and all of them make it durable within this time; `None` = it is
-    /// durable.
+    /// AP writes: enough replicas have it in memory and will sync it within this time; `None` = it is durable.
     pub at_risk: Option<Duration>,
-    /// The server's clock, to be handed on with the next request.
+    /// The server's hybrid logical clock, to pass on with the next request.
     pub stamp: Stamp,
 }
 
 impl Receipt {
-    /// Whether the other one of the same frame says the same, the version aside: that is each answer's own.
+    /// Whether two receipts of one frame are equal apart from the version. The node and stamp are per frame and not
+    /// compared.
     #[must_use]
     pub fn eq_ignoring_version(&self, other: &Receipt) -> bool {
-        // Each by name: what is added later is not forgotten here.
+        // Destructured, so that a new field cannot be overlooked here.
         let Receipt {
             mode,
             level,

@@ -1,4 +1,4 @@
-//! Session tokens: what a session has seen, per shard.
+//! Session tokens: per-shard positions or version vectors, for read-your-writes and monotonic reads.
 //!
 //! ```text
 //!   version (1) │ keyspace (4) │ highest stamp (8) │ shards (2)
@@ -25,33 +25,33 @@ const FORMAT_VECTORS: u8 = 2;
 const HEADER_BYTES: usize = 1 + 4 + 8 + 2;
 const SHARD_BYTES: usize = 8 + 4 + 8 + 8;
 
-/// Bytes that are no session token.
+/// A malformed session token.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("session token: {0}")]
 pub struct TokenDecodeError(pub String);
 
-/// How far one shard was seen.
+/// A session's position in one CP shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShardPosition {
-    /// Which incarnation of the shard: grows when a lost majority is recovered by a new group.
+    /// The shard's incarnation, which grows when a lost majority is recovered by a new group.
     pub incarnation: u32,
-    /// Up to here.
+    /// The highest log position seen.
     pub position: LogPosition,
 }
 
-/// Which writes of one leaderless shard were seen.
+/// A session's version vector for one AP shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardVector {
-    /// Which incarnation of the shard.
+    /// The shard's incarnation.
     pub incarnation: u32,
-    /// These.
+    /// The writes seen.
     pub writes: VersionVector,
 }
 
 /// What a session has seen of one keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SessionToken {
-    /// The keyspace, by number: a dropped one's number never comes back.
+    /// The keyspace id, which is never reused.
     pub keyspace: KeyspaceId,
     /// The highest stamp of any reply.
     pub stamp: Stamp,
@@ -62,13 +62,13 @@ pub struct SessionToken {
 }
 
 impl SessionToken {
-    /// A token of a keyspace nothing of which was seen.
+    /// An empty token for a keyspace.
     #[must_use]
     pub fn new(keyspace: KeyspaceId) -> Self {
         SessionToken { keyspace, ..SessionToken::default() }
     }
 
-    /// What one reply lets a session see of `keyspace`: the shard that answered, where it stood.
+    /// The token that covers one reply from a shard of `keyspace`.
     #[must_use]
     pub fn of(keyspace: KeyspaceId, receipt: &Receipt) -> Self {
         let (shard, incarnation) = (receipt.shard, receipt.incarnation);
@@ -82,7 +82,7 @@ impl SessionToken {
         token
     }
 
-    /// What of it is about one shard.
+    /// The part of the token that concerns one shard.
     #[must_use]
     pub fn of_shard(&self, shard: ShardId) -> Self {
         SessionToken {
@@ -93,7 +93,7 @@ impl SessionToken {
         }
     }
 
-    /// Takes in what another token of the same keyspace has seen; false = it is of another keyspace, nothing changed.
+    /// Merges another token into this one. Returns false, changing nothing, if it is for another keyspace.
     pub fn merge(&mut self, other: &SessionToken) -> bool {
         if self.keyspace != other.keyspace {
             return false;
@@ -109,10 +109,10 @@ impl SessionToken {
         true
     }
 
-    /// Its bytes.
+    /// Encodes the token.
     ///
     /// # Panics
-    /// If it has seen shards of both modes: a keyspace has one.
+    /// If it has shards of both modes, which a keyspace cannot have.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         assert!(self.shards.is_empty() || self.vectors.is_empty(), "a keyspace has one mode");
@@ -137,30 +137,30 @@ impl SessionToken {
         bytes.freeze()
     }
 
-    /// The reverse of [`SessionToken::encode`].
+    /// The inverse of [`SessionToken::encode`].
     ///
     /// # Errors
-    /// Other bytes.
+    /// Malformed input.
     pub fn decode(mut bytes: &[u8]) -> Result<Self, TokenDecodeError> {
         let invalid = |why: &str| Err(TokenDecodeError(why.to_owned()));
         if bytes.len() < HEADER_BYTES {
-            return invalid("too short: hand back the bytes a reply carried, unchanged");
+            return invalid("too short: pass the token from a reply unchanged");
         }
         let format = bytes.get_u8();
         if !matches!(format, FORMAT_POSITIONS | FORMAT_VECTORS) {
-            return invalid("of a format this build does not know");
+            return invalid("unknown format version");
         }
         let (keyspace, stamp) = (KeyspaceId(bytes.get_u32()), Stamp(bytes.get_u64()));
         let count = usize::from(bytes.get_u16());
         let token = SessionToken { stamp, ..SessionToken::new(keyspace) };
         if format == FORMAT_VECTORS {
             let Some(vectors) = decode_vectors(bytes, count) else {
-                return invalid("cut off or changed: hand back the bytes a reply carried");
+                return invalid("truncated or modified: pass the token from a reply unchanged");
             };
             return Ok(SessionToken { vectors, ..token });
         }
         if bytes.len() != count * SHARD_BYTES {
-            return invalid("cut off: hand back the bytes a reply carried, unchanged");
+            return invalid("truncated: pass the token from a reply unchanged");
         }
         let shards = (0..count).map(|_| {
             let shard = ShardId(bytes.get_u64());
@@ -174,7 +174,7 @@ impl SessionToken {
     }
 }
 
-/// An AP token has at least one shard: one without is written as a CP keyspace's.
+/// An AP token has at least one shard, because an empty token is encoded in the CP format.
 fn decode_vectors(mut bytes: &[u8], count: usize) -> Option<BTreeMap<ShardId, ShardVector>> {
     let mut vectors = BTreeMap::new();
     for _ in 0..count {
@@ -294,7 +294,7 @@ mod tests {
         }
     }
 
-    /// Also whole rows behind a sound head, which random bytes hardly ever are.
+    /// Also splices random bytes onto a valid prefix, which random input rarely has.
     #[test]
     fn fuzz_decode_rejects_or_round_trips() {
         bolero::check!().with_iterations(2_000).with_max_len(160).for_each(|input: &[u8]| {

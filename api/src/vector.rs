@@ -1,37 +1,37 @@
-//! Vectors: which writes of a leaderless shard somebody has seen.
+//! Version vectors with gaps: the set of writes to an AP shard that a replica or session has seen.
 //!
 //! ```text
 //!   actor (node 1, start 4)   1 2 3 4 5 6 7 · · 10 11        up to 7, and 10 to 11 beyond
 //!   actor (node 2, start 1)   1 2 3                          up to 3
-//!   node 3, before start 9    all                            lives of which there is nothing left to hear
+//!   node 3, before start 9    all                            retired runs, fully covered
 //! ```
 //!
-//! A **dot** names one write: who coordinated it, and the how manieth it was of that actor in this shard. A vector is a
-//! set of dots, kept as one number per actor and the few runs beyond a gap. Of a node that was started a thousand times
-//! it does not keep a thousand numbers: lives that have **ended** for everybody are all in it, as one number.
+//! A **dot** identifies one write: the actor that coordinated it, and that actor's sequence number in this shard. A
+//! vector is a set of dots, stored as ranges of sequence numbers per actor. So that it does not grow with every
+//! restart, a node's earlier process runs can be **retired**: all their dots are then included, as a single number.
 //!
-//! **Invariant.** Joining is set union: commutative, associative, idempotent. Equal sets are equal vectors, to the
-//! byte.
+//! **Invariant.** Joining is set union: commutative, associative and idempotent. Equal sets have identical encodings.
 //!
-//! **Deliberately absent.** What the writes were. To *cover* a dot is to hold its entry or a newer one of that key.
+//! A vector says nothing about what was written. A replica *covers* a dot if it holds that entry or a newer one for the
+//! key.
 
 use crate::ids::{Actor, NodeId, StartCount};
 use bytes::{Buf, BufMut};
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-/// Before which there was none.
+/// A node's first process run.
 const FIRST_START: StartCount = StartCount(1);
 
-/// The name of one write in a leaderless shard.
+/// Identifies one write to an AP shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
-    /// Who coordinated it.
+    /// The actor that coordinated it.
     pub actor: Actor,
-    /// The how manieth it was, from 1.
+    /// The actor's sequence number, from 1.
     pub number: u64,
 }
 
-/// A set of dots. Clones share it until one of them is changed: every answer of a leaderless shard carries one.
+/// A set of dots. Copy-on-write, because every AP response carries a clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VersionVector {
     dots: Arc<Dots>,
@@ -39,15 +39,15 @@ pub struct VersionVector {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Dots {
-    /// Per node: the life before which every dot is in it.
+    /// Per node: all dots of process runs before this start count are included.
     retired: BTreeMap<NodeId, StartCount>,
-    /// Per actor that has not ended: runs of numbers, first and last inclusive, ascending, none empty, with a gap
-    /// between any two.
+    /// Per actor that is not retired: inclusive, non-empty ranges of sequence numbers, ascending, with a gap between
+    /// any two.
     runs: BTreeMap<Actor, Vec<(u64, u64)>>,
 }
 
 impl VersionVector {
-    /// No dots.
+    /// An empty vector.
     #[must_use]
     pub fn new() -> Self {
         VersionVector::default()
@@ -78,7 +78,7 @@ impl VersionVector {
             return;
         }
         let runs = Arc::make_mut(&mut self.dots).runs.entry(actor).or_default();
-        // Everything that touches the new run becomes part of it.
+        // Merge all overlapping and adjacent ranges into the new one.
         let from = runs.partition_point(|run| run.1 < first - 1);
         let until = runs.partition_point(|run| run.0 <= last.saturating_add(1));
         let first = runs[from..until].first().map_or(first, |run| run.0.min(first));
@@ -86,7 +86,7 @@ impl VersionVector {
         runs.splice(from..until, [(first, last)]);
     }
 
-    /// Adds every dot of the lives that a node had before this one.
+    /// Adds every dot of the node's process runs before `start_count`.
     pub fn retire_actors_before(&mut self, node: NodeId, start_count: StartCount) {
         if start_count <= FIRST_START || self.dots.retired.get(&node) >= Some(&start_count) {
             return;
@@ -96,27 +96,27 @@ impl VersionVector {
         dots.runs.retain(|actor, _| actor.node != node || actor.start >= start_count);
     }
 
-    /// Whether it has every dot of that actor, because its life has ended.
+    /// Whether the actor is retired, so that all its dots are included.
     #[must_use]
     pub fn is_retired(&self, actor: Actor) -> bool {
         self.dots.retired.get(&actor.node).is_some_and(|start_count| actor.start < *start_count)
     }
 
-    /// What it says of the ended lives of one node.
+    /// A vector of only the retired actors of one node.
     #[must_use]
     pub fn retired_of(&self, node: NodeId) -> VersionVector {
         let retired = self.dots.retired.get(&node).map(|start_count| (node, *start_count)).into_iter().collect();
         VersionVector::of(retired, BTreeMap::new())
     }
 
-    /// How many lives it keeps numbers of beside the last one of each node.
+    /// The number of tracked actors other than each node's latest.
     #[must_use]
     pub fn stale_actor_count(&self) -> usize {
         let actors: Vec<Actor> = self.actors().collect();
         actors.windows(2).filter(|pair| pair[0].node == pair[1].node).count()
     }
 
-    /// Adds everything that the other one has.
+    /// Adds all dots of `other`.
     pub fn join(&mut self, other: &VersionVector) {
         other.dots.retired.iter().for_each(|(node, start_count)| self.retire_actors_before(*node, *start_count));
         for (actor, runs) in &other.dots.runs {
@@ -132,7 +132,7 @@ impl VersionVector {
         self.has_run(dot.actor, dot.number, dot.number)
     }
 
-    /// Whether it has everything that the other one has.
+    /// Whether this vector is a superset of `other`.
     #[must_use]
     pub fn covers(&self, other: &VersionVector) -> bool {
         other.dots.retired.iter().all(|(node, start_count)| self.dots.retired.get(node) >= Some(start_count))
@@ -145,19 +145,19 @@ impl VersionVector {
         runs.get(at).is_some_and(|run| run.0 <= first && last <= run.1)
     }
 
-    /// The highest number of an actor in it; 0 = none, or its life has ended.
+    /// An actor's highest sequence number; 0 if it has none or is retired.
     #[must_use]
     pub fn last_of(&self, actor: Actor) -> u64 {
         self.dots.runs.get(&actor).and_then(|runs| runs.last()).map_or(0, |run| run.1)
     }
 
-    /// The last number of an actor before the first that is missing; 0 = its first is.
+    /// An actor's highest sequence number before the first gap; 0 if its first dot is missing.
     #[must_use]
     pub fn contiguous_max(&self, actor: Actor) -> u64 {
         self.dots.runs.get(&actor).and_then(|runs| runs.first()).filter(|run| run.0 == 1).map_or(0, |run| run.1)
     }
 
-    /// Takes out the numbers of an actor above `last`.
+    /// Removes an actor's dots above `last`.
     pub fn cut(&mut self, actor: Actor, last: u64) {
         if self.last_of(actor) <= last {
             return;
@@ -171,12 +171,12 @@ impl VersionVector {
         }
     }
 
-    /// The actors that it keeps numbers of, in order.
+    /// The tracked actors, in order, excluding retired ones.
     pub fn actors(&self) -> impl Iterator<Item = Actor> + '_ {
         self.dots.runs.keys().copied()
     }
 
-    /// Keeps at most `runs_max` runs per actor, the lowest: it then has less than was added, never more.
+    /// Keeps only the lowest `runs_max` ranges per actor. The result is a subset of the original.
     pub fn trim(&mut self, runs_max: usize) {
         let runs_max = runs_max.max(1);
         if self.dots.runs.values().any(|runs| runs.len() > runs_max) {
@@ -184,7 +184,7 @@ impl VersionVector {
         }
     }
 
-    /// Whether an actor has as many runs as [`VersionVector::trim`] leaves: then it may have less than was added.
+    /// Whether any actor has `runs_max` ranges, so that [`VersionVector::trim`] may have dropped dots.
     #[must_use]
     pub fn is_full(&self, runs_max: usize) -> bool {
         self.dots.runs.values().any(|runs| runs.len() >= runs_max.max(1))
@@ -197,13 +197,13 @@ impl VersionVector {
             + self.dots.runs.values().map(|runs| 8 + 8 + 2 + runs.len() * 16).sum::<usize>()
     }
 
-    /// As bytes: `actors (2) │ per actor: node (8) │ start (8) │ runs (2) │ per run: first (8) │ last (8)`, big-endian.
-    /// An actor without runs stands before the others of its node, and for all that ended before its life.
+    /// Encodes as `actors (2) │ per actor: node (8) │ start (8) │ runs (2) │ per run: first (8) │ last (8)`,
+    /// big-endian. An actor with no runs precedes the others of its node and retires all earlier start counts.
     ///
     /// # Panics
-    /// If there are more than 65,535 actors, or runs of one: who keeps a vector trims it.
+    /// If there are more than 65,535 actors, or runs of one actor. The owner must trim the vector.
     pub fn encode_into(&self, bytes: &mut impl BufMut) {
-        let count = |count: usize| u16::try_from(count).expect("a vector is trimmed by whoever keeps it");
+        let count = |count: usize| u16::try_from(count).expect("a vector's owner keeps it trimmed");
         bytes.put_u16(count(self.dots.retired.len() + self.dots.runs.len()));
         let mut retired = self.dots.retired.iter().peekable();
         let mut put_retired = |bytes: &mut _, until: Option<NodeId>| {
@@ -223,15 +223,15 @@ impl VersionVector {
         put_retired(bytes, None);
     }
 
-    /// The reverse of [`VersionVector::encode_into`]; takes its bytes off the front. `None` for anything that it does not
-    /// write.
+    /// The inverse of [`VersionVector::encode_into`], consuming its bytes. Returns `None` for malformed or
+    /// non-canonical input.
     pub fn decode_from(bytes: &mut impl Buf) -> Option<Self> {
         let (mut retired, mut runs) = (BTreeMap::new(), BTreeMap::new());
         let mut before = None;
         for _ in 0..bytes.try_get_u16().ok()? {
             let actor = Actor { node: NodeId(bytes.try_get_u64().ok()?), start: StartCount(bytes.try_get_u64().ok()?) };
             let count = usize::from(bytes.try_get_u16().ok()?);
-            // The life before which all have ended may be one with numbers of its own, and is named first.
+            // The retirement marker may name an actor that also has dots. The marker comes first.
             let order_key = (actor, count > 0);
             let is_next = before.is_none_or(|before| before < order_key);
             let is_first = before.is_none_or(|(last, _): (Actor, bool)| last.node < actor.node);
@@ -357,7 +357,7 @@ mod tests {
         }
     }
 
-    /// Of three lives of two nodes: what was added, and before which life all was.
+    /// For two nodes with three process runs each: the dots added, and the retirement markers.
     type RetiredCase = (Vec<(u64, u64, u64)>, Vec<(u64, u64)>);
 
     fn retired_case() -> impl Strategy<Value = RetiredCase> {

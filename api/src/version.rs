@@ -1,11 +1,11 @@
-//! Stamps and versions: who wins.
+//! Hybrid logical clock timestamps (stamps), entry versions and log positions.
 //!
 //! ```text
 //!   Stamp (u64)    │ 48 bits: Unix milliseconds │ 16 bits: counter │
 //!   Version        │ Stamp │ node │ start count │   compared in this order
 //! ```
 //!
-//! **Invariant.** A version is issued at most once: the actor names the node *and* which of its lives it was.
+//! **Invariant.** A version is issued at most once, because its actor identifies both the node and the process run.
 
 use crate::ids::{Actor, NodeId, StartCount};
 use std::fmt;
@@ -49,12 +49,12 @@ impl fmt::Display for Stamp {
     }
 }
 
-/// Who wins: the larger one.
+/// The version of an entry. The larger version wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Version {
-    /// When.
+    /// The time of the write.
     pub stamp: Stamp,
-    /// Who, among equals.
+    /// The writer, which breaks ties.
     pub actor: Actor,
 }
 
@@ -86,7 +86,7 @@ impl fmt::Display for Version {
     }
 }
 
-/// Where a CP replica stands: the Raft log id of the last entry it applied.
+/// A CP replica's position: the Raft log id of the last entry it applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LogPosition {
     /// Raft term.

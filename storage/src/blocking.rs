@@ -1,18 +1,18 @@
-//! Where blocking work runs: one bounded pool in production, inline in simulation.
+//! Bounded thread pools for blocking work. In simulation the work runs inline.
 //!
 //! ```text
-//!   run(work) ──▶ a place in the queue (waits) ──▶ queue ──▶ kv-blocking-0 │ kv-blocking-1 │ …  ──▶ result
+//!   run(work) ──▶ queue slot (waits if full) ──▶ queue ──▶ kv-blocking-0 │ kv-blocking-1 │ …  ──▶ result
 //!   background().run(work): the same, with a queue and threads of its own
 //!   upkeep().run(work):     the same, with a queue and one thread
 //! ```
 //!
-//! Threads of our own instead of the runtime's: those have an unbounded queue and grow to hundreds of threads, so a
-//! slow disk would turn into memory instead of waiting. Whoever became idle last works next: its memory is still warm.
+//! Tokio's blocking pool has an unbounded queue and grows to hundreds of threads, so a slow disk would cost memory
+//! instead of causing backpressure. Idle threads are woken in LIFO order, which keeps their caches warm.
 //!
-//! **Invariant.** Work that was queued runs exactly once, even if its caller has gone away; a panic in it reaches its
-//! caller and nobody else. Dropping the last handle runs what is queued and joins the threads.
+//! **Invariant.** A queued job runs exactly once, even if its caller is gone, and a panic in it reaches only its
+//! caller. Dropping the last handle drains the queue and joins the threads.
 //!
-//! **Deliberately absent.** Deadlines: the caller bounds how long it waits, the work bounds itself.
+//! There are no deadlines here: the caller bounds its wait and the job bounds its own work.
 
 use crate::turns;
 use parking_lot::Mutex;
@@ -24,7 +24,7 @@ use std::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-/// Runs work that may wait for a disk. Clones are handles of the same pool.
+/// Runs work that may block on disk I/O. Clones share the same pools.
 #[derive(Clone, Debug)]
 pub struct Blocking {
     /// `None` = inline.
@@ -42,8 +42,8 @@ impl Blocking {
         Blocking { pool: None, background: None, maintenance: None }
     }
 
-    /// A pool of `threads` OS threads with a queue of at most `queue_max` jobs; both at least one. As many more
-    /// are for [`Blocking::background`], and one for [`Blocking::maintenance`].
+    /// Starts `threads` OS threads with a queue of at most `queue_max` jobs (both at least one). Another `threads`
+    /// serve [`Blocking::background`], and one serves [`Blocking::maintenance`].
     #[must_use]
     pub fn pool(threads: usize, queue_max: usize) -> Self {
         let pool = Pool::start("kv-blocking", threads.max(1), queue_max.max(1), || {});
@@ -57,36 +57,36 @@ impl Blocking {
         }
     }
 
-    /// For long work that is no request's: threads of their own, which let others have the processor first.
+    /// The low-priority pool, for long work that no request waits for.
     #[must_use]
     pub fn background(&self) -> Self {
         Blocking { pool: self.background.clone(), ..self.clone() }
     }
 
-    /// For flushing and trimming, which wait for as long as the engine stalls: one after the other, on a thread that
-    /// neither requests nor snapshots need.
+    /// The single thread for flushing and trimming. These block during an engine write stall, so they must not occupy
+    /// threads that requests or snapshots need.
     #[must_use]
     pub fn maintenance(&self) -> Self {
         Blocking { pool: self.maintenance.clone(), ..self.clone() }
     }
 
-    /// Runs `work` and gives its result. A full queue waits. A panic in `work` continues in the caller.
+    /// Runs `work` and returns its result. Waits if the queue is full. A panic in `work` resumes in the caller.
     pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let Some(pool) = &self.pool else { return work() };
         let permit = Arc::clone(&pool.slots).acquire_owned().await.expect("the semaphore is never closed");
         let (reply, receiver) = oneshot::channel();
         pool.queue.push(Job {
-            // The caller may have gone away: the work was done all the same.
+            // The caller may be gone.
             task: Box::new(move || drop(reply.send(catch_unwind(AssertUnwindSafe(work))))),
             _permit: permit,
         });
-        match receiver.await.expect("a queued job always answers") {
+        match receiver.await.expect("a queued job always sends its result") {
             Ok(result) => result,
             Err(panic) => resume_unwind(panic),
         }
     }
 
-    /// Jobs that wait for a thread.
+    /// The number of jobs waiting for a thread.
     #[must_use]
     pub fn queued(&self) -> usize {
         self.pool.as_ref().map_or(0, |pool| pool.queue.state.lock().jobs.len())
@@ -95,7 +95,7 @@ impl Blocking {
 
 struct Job {
     task: Box<dyn FnOnce() + Send>,
-    /// Its place in the queue, free again as soon as a thread takes the job.
+    /// The queue slot, released when a thread takes the job.
     _permit: OwnedSemaphorePermit,
 }
 
@@ -107,7 +107,7 @@ struct Queue {
 #[derive(Default)]
 struct QueueState {
     jobs: VecDeque<Job>,
-    /// Threads that wait for work, the last one first.
+    /// Parked threads, woken in LIFO order.
     idle: Vec<Thread>,
     is_closed: bool,
 }
@@ -128,7 +128,7 @@ impl Queue {
         loop {
             {
                 let mut state = self.state.lock();
-                // Still there if nobody has woken it: a thread may go on by itself.
+                // After a spurious wakeup this thread is still in the list.
                 state.idle.retain(|idle| idle.id() != current.id());
                 if let Some(job) = state.jobs.pop_front() {
                     return Some(job.task);
@@ -171,7 +171,7 @@ impl Pool {
                     }
                 };
                 let thread = thread::Builder::new().name(format!("{name}-{number}")).spawn(work);
-                thread.expect("the system gives a few threads at start")
+                thread.expect("failed to spawn a blocking pool thread")
             })
             .collect();
         Pool { queue, slots: Arc::new(Semaphore::new(queue_max)), threads }
@@ -182,7 +182,7 @@ impl Drop for Pool {
     fn drop(&mut self) {
         self.queue.close();
         for thread in self.threads.drain(..) {
-            // The last handle may have been captured by a job: a thread cannot wait for itself.
+            // A job may hold the last handle, and a thread cannot join itself.
             if thread.thread().id() != thread::current().id() {
                 thread.join().expect("jobs catch their panics");
             }
@@ -269,7 +269,7 @@ mod tests {
     fn idle_threads_are_woken_in_lifo_order() {
         let blocking = Blocking::pool(4, 4);
         let worker = || runtime().block_on(blocking.run(|| thread::current().id()));
-        // Until all have come to wait for the first time, others may come in between.
+        // The order is arbitrary until all threads have parked once.
         while blocking.pool.as_ref().unwrap().queue.state.lock().idle.len() < 4 {
             thread::yield_now();
         }

@@ -1,22 +1,22 @@
-//! # Changelog: the diary
+//! The per-shard changelog, for change data capture.
 //!
 //! ```text
 //!      oldest                      next
 //!        ▼                           ▼
-//!   ░░░░ 41 42 43 44 45 46 47 48 49 (50)        in pages, in the batch of what they tell
+//!   ░░░░ 41 42 43 44 45 46 47 48 49 (50)        stored in pages, in the same batch as the writes
 //!   ▲          ▲                     ▲
 //!   Truncated  a reader catches up   and follows
 //! ```
 //!
-//! `apply` writes it and nobody else. A reader holds a seq and nothing more: a slow one costs nothing, and one that
-//! fell off is told where the diary begins now ([`ChangesError::Truncated`]) and takes the whole map at a seq
+//! Only `apply` writes it. A reader holds just a seq, so a slow reader costs nothing. A reader whose position was
+//! trimmed gets the oldest retained seq ([`ChangesError::Truncated`]) and restarts from a full scan
 //! ([`ChangeReader::resync`]).
 //!
-//! **Invariant.** In CP the record with seq *n* is the same on every replica, so a reader may go on elsewhere. How far
-//! back the diary reaches is each replica's own affair and never replicated.
+//! **Invariant.** In CP the record with seq *n* is the same on every replica, so a reader can resume on another one.
+//! Retention is local to each replica.
 //!
-//! Subscribers that keep up read the in-memory ring instead ([`ChangeSource`]), with full images and without an engine
-//! view.
+//! Subscribers that keep up read the in-memory ring instead ([`ChangeSource`]), which has full images and needs no
+//! engine snapshot.
 
 pub(crate) mod page;
 pub mod reader;
@@ -45,17 +45,17 @@ const HAS_REQUEST: u8 = 2;
 const HAS_NEW: u8 = 4;
 const HAS_OLD: u8 = 8;
 
-/// What happened to a key. Numbers are on disk: append only.
+/// The kind of a change. The numbers are stored on disk: append only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ChangeKind {
-    /// It was not there and is now.
+    /// The key was created.
     Insert = 1,
-    /// It was there and is something else now.
+    /// An existing key was overwritten.
     Modify = 2,
-    /// It was removed.
+    /// The key was deleted.
     Remove = 3,
-    /// Its time had come.
+    /// The key's TTL expired.
     Expire = 4,
     /// AP: a delete of a key that this replica did not hold. A subscriber may have it from another replica.
     RemoveAbsent = 5,
@@ -64,25 +64,24 @@ pub enum ChangeKind {
 /// One change to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// Its place in the diary.
+    /// Position in the changelog.
     pub seq: u64,
-    /// Whether what happened together ends here: the changes of one command share no other mark.
+    /// Set on the last change of a command. Nothing else marks atomic batches.
     pub is_last_of_batch: bool,
-    /// What happened.
     pub kind: ChangeKind,
     /// The placement key.
     pub key: Bytes,
-    /// Version of what was written; of what was there, when its time had come.
+    /// The version written, or the version of the expired entry.
     pub version: Version,
     /// The client and its sequence, if the command had a request id.
     pub request: Option<(u128, u64)>,
-    /// Reserved: on whose behalf. Empty.
+    /// Reserved for the authenticated user. Empty.
     pub principal: Bytes,
     /// The shard's logged time.
     pub time_ms: u64,
-    /// What is there now, if the shard keeps new images.
+    /// The new entry, if the shard keeps new images.
     pub new: Option<Entry>,
-    /// What was there before, if the shard keeps old images.
+    /// The previous entry, if the shard keeps old images.
     pub old: Option<Entry>,
 }
 
@@ -98,7 +97,7 @@ impl Change {
         self
     }
 
-    /// As stored in a `page`.
+    /// Encodes the change as it is stored in a `page`.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::with_capacity(self.encoded_bytes_max());
@@ -106,12 +105,12 @@ impl Change {
         writer.finish()
     }
 
-    /// About the memory it holds.
+    /// Approximate memory use.
     fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.encoded_bytes_max()
     }
 
-    /// Bytes that [`Change::encode`] gives at most.
+    /// Upper bound of the size of [`Change::encode`]'s output.
     fn encoded_bytes_max(&self) -> usize {
         let image_bytes = |image: &Option<Entry>| image.as_ref().map_or(0, |entry| 4 + entry.encoded_bytes());
         67 + self.principal.len() + self.key.len() + image_bytes(&self.new) + image_bytes(&self.old)
@@ -141,7 +140,7 @@ impl Change {
     /// The reverse of [`Change::encode`].
     ///
     /// # Errors
-    /// A format this build does not know, or bytes that are none.
+    /// Unknown format or malformed bytes.
     pub fn decode(seq: u64, bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("change", bytes, FORMAT)?;
         let flags = reader.flags(IS_LAST_OF_BATCH | HAS_REQUEST | HAS_NEW | HAS_OLD)?;
@@ -220,7 +219,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// One with everything in it.
+    /// A change with every optional field set.
     pub(crate) fn sample() -> Change {
         let version = Version::default();
         let entry = |value: &'static str| {

@@ -1,18 +1,18 @@
-//! # Codec: commands and outcomes as bytes
+//! Binary encoding of commands, outcomes and other stored records.
 //!
 //! ```text
 //!   Proposal  │ 1 │ time_ms │ stamp │ node │ start │ count │ command … │      in the journal, and between replicas
-//!   Outcomes  │ 1 │ count │ outcome … │                                     under a remembered request id
+//!   Outcomes  │ 1 │ count │ outcome … │                                     in the deduplication table
 //! ```
 //!
-//! Integers are big-endian, byte strings carry their length in front, every record opens with the number of its format.
-//! [`command`] and [`outcome`] hold the two records; the [`Writer`] and the [`Reader`] here are the alphabet of every
-//! stored value of this crate.
+//! Integers are big-endian, byte strings are length-prefixed, and every record starts with its format number.
+//! [`command`] and [`outcome`] define the two records above; every stored value of this crate is built with [`Writer`]
+//! and [`Reader`].
 //!
-//! **Invariant.** Decoding takes any bytes without a panic and without allocating more than they could hold, and what
-//! decodes encodes to the same bytes again. Numbers are append-only.
+//! **Invariant.** Decoding never panics and never allocates more than the input could hold. Anything that decodes
+//! re-encodes to the same bytes. Tag numbers are append-only.
 //!
-//! **Deliberately absent.** Checksums: the journal, the engine and the snapshot chunks each have their own.
+//! Records have no checksums: the journal, the engine and snapshot chunks have their own.
 
 pub mod command;
 pub mod outcome;
@@ -28,7 +28,7 @@ use kvorum_api::{Actor, LogPosition, NodeId, PlacementRange, Stamp, StartCount, 
 const HAS_RANGE: u8 = 1;
 const HAS_END: u8 = 2;
 
-/// A bit, if it is set.
+/// Returns `bit` if `is_set`, otherwise 0.
 pub(crate) fn flag(bit: u8, is_set: bool) -> u8 {
     if is_set { bit } else { 0 }
 }
@@ -46,48 +46,43 @@ impl Writer {
         Writer(bytes)
     }
 
-    /// Several records, or one whose format is written by others; expected to take about `capacity` bytes.
+    /// A writer that does not emit a format byte, with room for `capacity` bytes.
     pub(crate) fn with_capacity(capacity: usize) -> Self {
         Writer(Vec::with_capacity(capacity))
     }
 
-    /// One byte.
     pub fn u8(&mut self, value: u8) {
         self.0.push(value);
     }
 
-    /// Four bytes.
     pub fn u32(&mut self, value: u32) {
         self.0.extend_from_slice(&value.to_be_bytes());
     }
 
-    /// Eight bytes.
     pub fn u64(&mut self, value: u64) {
         self.0.extend_from_slice(&value.to_be_bytes());
     }
 
-    /// Sixteen bytes.
     pub fn u128(&mut self, value: u128) {
         self.0.extend_from_slice(&value.to_be_bytes());
     }
 
-    /// Eight bytes, two's complement.
     pub fn i64(&mut self, value: i64) {
         self.0.extend_from_slice(&value.to_be_bytes());
     }
 
-    /// A number of things that follow.
+    /// Writes an element count as a `u32`.
     pub fn count(&mut self, count: usize) {
-        self.u32(u32::try_from(count).expect("limits at the door keep counts far below four billion"));
+        self.u32(u32::try_from(count).expect("request limits keep counts below u32::MAX"));
     }
 
-    /// Bytes with their length in front.
+    /// Writes a length-prefixed byte string.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.count(bytes.len());
         self.0.extend_from_slice(bytes);
     }
 
-    /// What `write` writes, with its length in front.
+    /// Writes the output of `write` with a length prefix.
     pub(crate) fn record(&mut self, write: impl FnOnce(&mut Self)) {
         let at = self.0.len();
         self.count(0);
@@ -95,35 +90,31 @@ impl Writer {
         self.set_count(at, self.0.len() - at - 4);
     }
 
-    /// Makes the number at byte `at` another one.
+    /// Overwrites the count at byte offset `at`.
     pub(crate) fn set_count(&mut self, at: usize, count: usize) {
-        let count = u32::try_from(count).expect("limits at the door keep counts far below four billion");
+        let count = u32::try_from(count).expect("request limits keep counts below u32::MAX");
         self.0[at..at + 4].copy_from_slice(&count.to_be_bytes());
     }
 
-    /// Bytes that reach to the end of the record, without a length.
+    /// Writes the final field of a record, without a length prefix.
     pub fn rest(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
     }
 
-    /// A version.
     pub fn version(&mut self, version: Version) {
         self.0.extend_from_slice(&version.to_bytes());
     }
 
-    /// An actor.
     pub fn actor(&mut self, actor: Actor) {
         self.u64(actor.node.0);
         self.u64(actor.start.0);
     }
 
-    /// A place in a log.
     pub fn position(&mut self, position: LogPosition) {
         self.u64(position.term);
         self.u64(position.index);
     }
 
-    /// A range of placement keys, or none.
     pub fn range(&mut self, range: Option<&PlacementRange>) {
         let Some(range) = range else { return self.u8(0) };
         self.u8(HAS_RANGE | flag(HAS_END, range.end.is_some()));
@@ -133,25 +124,22 @@ impl Writer {
         }
     }
 
-    /// A vector.
     pub fn vector(&mut self, vector: &VersionVector) {
         vector.encode_into(&mut self.0);
     }
 
-    /// What was written so far.
     #[must_use]
     pub fn as_slice(&self) -> &[u8] {
         &self.0
     }
 
-    /// The record.
     #[must_use]
     pub fn finish(self) -> Bytes {
         Bytes::from(self.0)
     }
 }
 
-/// Takes one record apart. Byte strings share the record's memory.
+/// Decodes one record. Byte strings share the record's memory.
 #[derive(Clone, Debug)]
 pub struct Reader {
     what: &'static str,
@@ -163,7 +151,7 @@ impl Reader {
     /// Opens a record that must be of format `format`.
     ///
     /// # Errors
-    /// Another format, or no bytes at all.
+    /// A different format, or empty input.
     pub fn open(what: &'static str, bytes: Bytes, format: u8) -> Result<Self, StorageError> {
         let mut reader = Reader { what, bytes, at: 0 };
         match reader.u8()? {
@@ -172,10 +160,10 @@ impl Reader {
         }
     }
 
-    /// Opens a record of any format up to `newest`, and says which.
+    /// Opens a record of any format up to `newest` and returns its format number too.
     ///
     /// # Errors
-    /// A newer format, or no bytes at all.
+    /// A newer format, or empty input.
     pub fn open_up_to(what: &'static str, bytes: Bytes, newest: u8) -> Result<(Self, u8), StorageError> {
         let mut reader = Reader { what, bytes, at: 0 };
         match reader.u8()? {
@@ -184,12 +172,12 @@ impl Reader {
         }
     }
 
-    /// A record whose format is read by others.
+    /// A reader that does not consume a format byte.
     pub(crate) fn without_format(what: &'static str, bytes: Bytes) -> Self {
         Reader { what, bytes, at: 0 }
     }
 
-    /// An error about this record.
+    /// Builds an `UnknownFormat` error for this record.
     #[must_use]
     pub fn format_error(&self, found: impl Into<String>) -> StorageError {
         StorageError::UnknownFormat { what: self.what, found: found.into() }
@@ -197,21 +185,21 @@ impl Reader {
 
     fn take<const LENGTH: usize>(&mut self) -> Result<[u8; LENGTH], StorageError> {
         let Some(bytes) = self.bytes[self.at..].first_chunk::<LENGTH>().copied() else {
-            return Err(self.format_error(format!("an end at byte {} of {}", self.at, self.bytes.len())));
+            return Err(self.format_error(format!("truncated at byte {} of {}", self.at, self.bytes.len())));
         };
         self.at += LENGTH;
         Ok(bytes)
     }
 
-    /// One byte.
+    /// Reads one byte.
     ///
     /// # Errors
-    /// The record ends before; so with every reading below.
+    /// The record is truncated.
     pub fn u8(&mut self) -> Result<u8, StorageError> {
         self.take::<1>().map(|[byte]| byte)
     }
 
-    /// A byte of which only the bits of `known` may be set.
+    /// Reads a flag byte in which only the bits of `known` may be set.
     ///
     /// # Errors
     /// A flag this build does not know.
@@ -255,11 +243,11 @@ impl Reader {
         self.take().map(i64::from_be_bytes)
     }
 
-    /// A number of things that follow, each of at least `bytes_min` bytes: a count the record cannot hold is refused,
-    /// so that nobody allocates for it.
+    /// Reads the count of the elements that follow, each at least `bytes_min` bytes long. A count that cannot fit is
+    /// rejected, so callers can allocate for it safely.
     ///
     /// # Errors
-    /// As [`Reader::u8`], or a count beyond the record.
+    /// As [`Reader::u8`], or the count exceeds the rest of the record.
     pub fn count(&mut self, bytes_min: usize) -> Result<usize, StorageError> {
         let count = self.u32()? as usize;
         if count.saturating_mul(bytes_min) > self.bytes.len() - self.at {
@@ -268,7 +256,7 @@ impl Reader {
         Ok(count)
     }
 
-    /// Bytes with their length in front.
+    /// Reads a length-prefixed byte string.
     ///
     /// # Errors
     /// As [`Reader::count`].
@@ -310,7 +298,7 @@ impl Reader {
         Ok(Actor { node: NodeId(self.u64()?), start: StartCount(self.u64()?) })
     }
 
-    /// A place in a log.
+    /// A log position.
     ///
     /// # Errors
     /// As [`Reader::u8`].
@@ -325,7 +313,7 @@ impl Reader {
     pub fn range(&mut self) -> Result<Option<PlacementRange>, StorageError> {
         match self.flags(HAS_RANGE | HAS_END)? {
             0 => Ok(None),
-            HAS_END => Err(self.format_error("an end of no range")),
+            HAS_END => Err(self.format_error("a range end without a range")),
             flags => {
                 let start = self.bytes()?;
                 let end = if flags & HAS_END != 0 { Some(self.bytes()?) } else { None };
@@ -334,29 +322,28 @@ impl Reader {
         }
     }
 
-    /// A vector.
+    /// A version vector.
     ///
     /// # Errors
-    /// Bytes that are none.
+    /// Malformed bytes.
     pub fn vector(&mut self) -> Result<VersionVector, StorageError> {
         let mut rest = &self.bytes[self.at..];
         let Some(vector) = VersionVector::decode_from(&mut rest) else {
-            return Err(self.format_error("bytes that are no vector"));
+            return Err(self.format_error("a malformed version vector"));
         };
         self.at = self.bytes.len() - rest.len();
         Ok(vector)
     }
 
-    /// Whether everything was read.
     #[must_use]
     pub fn is_at_end(&self) -> bool {
         self.at == self.bytes.len()
     }
 
-    /// Nothing may follow.
+    /// Checks that the record was fully consumed.
     ///
     /// # Errors
-    /// Something does.
+    /// Trailing bytes.
     pub fn end(self) -> Result<(), StorageError> {
         if !self.is_at_end() {
             return Err(self.format_error(format!("{} bytes after the end", self.bytes.len() - self.at)));

@@ -1,15 +1,15 @@
-//! Commands: what a client wants, and what came of it.
+//! State machine commands and their outcomes.
 //!
-//! **Invariant.** A command is evaluated from itself and the shard's replicated state alone: no clock, no chance, no
-//! settings from elsewhere. Two replicas that apply the same commands are equal to the byte.
+//! **Invariant.** A command's outcome depends only on the command and the shard's replicated state: no clock,
+//! randomness or local configuration. Replicas that apply the same commands are byte-identical.
 //!
-//! The operations of a client's frame (`api/src/frame/request.rs`) resemble these and are kept apart on purpose: keys
-//! are placement keys here, and what is in a log must be read for ever, while a frame changes with its clients.
+//! These types are deliberately separate from the client frame's operations (`api/src/frame/request.rs`): keys here are
+//! placement keys, and log entries must stay readable forever, while frames evolve with clients.
 
 use bytes::Bytes;
 use kvorum_api::{Actor, PlacementRange, Stamp, Version, VersionVector};
 
-/// Makes a write safe to repeat.
+/// The idempotency key of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestId {
     /// Chosen once per client instance.
@@ -18,25 +18,25 @@ pub struct RequestId {
     pub sequence: u64,
     /// The client's stamp when the request was first sent.
     pub first_sent: Stamp,
-    /// The shard forgets this client's outcomes below it.
+    /// The client's lowest sequence still awaiting a response. The shard drops its outcomes below this.
     pub lowest_unanswered: u64,
 }
 
-/// What must hold for an operation to happen.
+/// The precondition of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// Nothing.
+    /// Unconditional.
     Always,
-    /// The key is not there.
+    /// The key does not exist.
     Absent,
-    /// The key is there, whatever its value.
+    /// The key exists.
     Present,
-    /// The key is there in exactly this version.
+    /// The key has exactly this version.
     Version(Version),
-    /// The key is there with exactly this value.
+    /// The key has exactly this value.
     Value(Bytes),
-    /// None: the write replaces what its writer had seen, and nothing else. Siblings alone know that, so in a shard
-    /// that agrees it never holds.
+    /// A causal context: the write replaces only the siblings that its writer has seen. It never holds in a CP shard,
+    /// which has no siblings.
     Seen(VersionVector),
 }
 
@@ -45,76 +45,69 @@ pub enum Condition {
 pub enum Operation {
     /// Sets a value.
     Put {
-        /// The key.
         key: Bytes,
-        /// The value.
         value: Bytes,
-        /// Lives at least this long, measured on the shard's logged time.
+        /// Minimum lifetime, measured in the shard's logged time.
         ttl_ms: Option<u64>,
-        /// What must hold.
         condition: Condition,
-        /// Whether the outcome carries what was there.
+        /// Whether the outcome includes the previous entry.
         return_previous: bool,
     },
     /// Removes a key.
     Delete {
-        /// The key.
         key: Bytes,
-        /// What must hold.
         condition: Condition,
-        /// Whether the outcome carries what was there.
+        /// Whether the outcome includes the previous entry.
         return_previous: bool,
     },
     /// Adds to a decimal 64-bit signed integer; absent counts as 0; the expiry is kept.
     Increment {
-        /// The key.
         key: Bytes,
-        /// How much.
         delta: i64,
-        /// Whether the outcome carries what was there.
+        /// Whether the outcome includes the previous entry.
         return_previous: bool,
     },
 }
 
-/// One client's write: all of it happens, or nothing.
+/// An atomic client write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteCommand {
-    /// Its name, if it may be repeated.
+    /// Set if retries must be deduplicated.
     pub request: Option<RequestId>,
-    /// What it does, in order; later operations see earlier ones.
+    /// Applied in order; later operations see earlier ones.
     pub operations: Vec<Operation>,
 }
 
-/// What the log carries.
+/// A command in the replicated log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// A client's write.
     Write(WriteCommand),
-    /// Entries due at or before `up_to_ms` are gone: raises the shard's logged time and removes some of them.
+    /// Advances the shard's logged time and removes a bounded number of entries that expire at or before `up_to_ms`.
     Expire {
         /// Unix milliseconds by the leader's clock.
         up_to_ms: u64,
     },
-    /// Sets the shard's replicated settings. The founding one is a group's first command.
+    /// Sets the shard's replicated settings. Every group's first command is a `Configure`.
     Configure(Settings),
 }
 
 /// Settings that change what `apply` does: replicated state, changed only by a logged `Configure`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Version of the behaviour of `apply`. A replica that does not know it stops applying and says so.
+    /// The feature version of `apply`. A replica that does not support it stops applying and reports an error.
     pub feature_version: u32,
     /// Which images a change record carries.
     pub images: ChangeImages,
-    /// How long request ids are remembered, milliseconds of logged time.
+    /// How long request ids are deduplicated, in milliseconds of logged time.
     pub request_window_ms: u64,
-    /// Outcomes remembered per client.
+    /// Maximum number of outcomes kept per client.
     pub request_outcomes_max: u32,
-    /// The placement keys that are the shard's own: nothing outside is written (rule C3).
+    /// The placement keys that the shard owns. Writes outside it are rejected.
     pub range: PlacementRange,
     /// Grows with every change of the range.
     pub epoch: u64,
-    /// Whether the leader may answer linearizable reads by its lease (rule G5).
+    /// Whether the leader may serve linearizable reads under its lease.
     pub has_leases: bool,
 }
 
@@ -124,58 +117,55 @@ pub struct Settings {
 pub enum ChangeImages {
     /// The key and the version.
     Keys = 1,
-    /// And the new value.
+    /// The key, the version and the new value.
     New = 2,
-    /// And the old one.
+    /// The key, the version and both the new and the old value.
     NewAndOld = 3,
 }
 
-/// Several commands that travel as one entry of the log, with what their evaluation needs from outside.
+/// The commands of one log entry, with the non-deterministic inputs that their evaluation needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
     /// The leader's physical clock, Unix milliseconds: the shard's logged time is the highest seen.
     pub time_ms: u64,
-    /// The leader's stamp: a hint, `apply` assigns versions that grow.
+    /// The leader's HLC stamp. Only a hint: `apply` assigns strictly increasing versions.
     pub stamp: Stamp,
-    /// Who proposed.
+    /// The proposer.
     pub actor: Actor,
     /// In order.
     pub commands: Vec<Command>,
 }
 
-/// What came of one command.
+/// The outcome of one command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// A write was evaluated: see its results. `applied` is false if a condition failed, and then nothing happened.
+    /// A write was evaluated.
     Written {
-        /// Whether it happened.
+        /// False if an operation failed, in which case nothing was written.
         applied: bool,
-        /// Whether this is the remembered outcome of an earlier attempt.
+        /// Whether this is the stored outcome of an earlier attempt.
         repeated: bool,
         /// One per operation, in order.
         results: Vec<OperationResult>,
     },
-    /// The request id is older than the window or below the floor; nothing was done now, something may have been then.
-    RequestIdExpired {
-        /// Which rule.
-        why: RequestExpiry,
-    },
-    /// `Expire`: how many entries it removed, and whether more are due.
+    /// The request can no longer be deduplicated. This attempt had no effect, but an earlier one may have been applied.
+    RequestIdExpired { why: RequestExpiry },
+    /// The result of `Expire`.
     Expired {
-        /// Removed by this command.
+        /// Entries removed by this command.
         removed: u32,
-        /// Whether another one is needed.
+        /// Whether more entries are due.
         more: bool,
     },
-    /// `Configure` is in force.
+    /// `Configure` took effect.
     Configured,
-    /// A write names a placement key outside the shard's range (rule C3): nothing of it happened, and nothing is
-    /// remembered under its id, so that it may happen once the key is here.
+    /// A write has a placement key outside the shard's range. It had no effect and its request id is not recorded, so a
+    /// retry can succeed once the shard owns the key.
     OutOfRange {
         /// The shard's epoch.
         epoch: u64,
     },
-    /// `Configure` came with an older epoch, or with another range in the same epoch: nothing changed.
+    /// `Configure` had an older epoch, or a different range in the same epoch. Nothing changed.
     ConfigureRefused {
         /// The shard's epoch.
         epoch: u64,
@@ -185,18 +175,17 @@ pub enum Outcome {
 /// Why a request id was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestExpiry {
-    /// First sent longer ago than the window, by the shard's logged time.
+    /// First sent before the deduplication window, by the shard's logged time.
     TooOld,
-    /// Below what the client said it still waits for, or below what the shard had room to remember.
+    /// Below the client's ack watermark, or evicted because of the per-client outcome limit.
     BelowWatermark,
 }
 
-/// What came of one operation.
+/// The result of one operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OperationResult {
-    /// How it went.
     pub status: OperationStatus,
-    /// What was there before: on request, and when a condition failed.
+    /// The previous entry; set on request and when a condition failed.
     pub previous: Previous,
     /// Increments: the new value.
     pub number: Option<i64>,
@@ -204,11 +193,9 @@ pub struct OperationResult {
     pub version: Option<Version>,
 }
 
-/// How one operation went.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum OperationStatus {
-    /// It happened.
     Applied = 0,
     /// Its condition did not hold.
     ConditionFailed = 1,
@@ -216,25 +203,21 @@ pub enum OperationStatus {
     NotANumber = 2,
     /// An increment beyond 64 bits.
     Overflow = 3,
-    /// Another operation of the same command failed.
+    /// Not applied because another operation of the same command failed.
     Skipped = 4,
 }
 
-/// What was there before.
+/// A key's entry before an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Previous {
-    /// Not asked for.
     NotRequested,
-    /// Nothing was there.
     Absent,
-    /// This was there.
     Found(crate::Entry),
-    /// A repeated request whose previous value was too large to remember: only its version is known.
+    /// Returned for a duplicate request whose previous value was too large to store with its outcome.
     VersionOnly(Version),
 }
 
 impl Operation {
-    /// The key it is about.
     #[must_use]
     pub fn key(&self) -> &Bytes {
         match self {

@@ -1,13 +1,13 @@
-//! Entry: what is stored under a key.
+//! The versioned entry stored under a key, and its conflict resolution.
 //!
 //! ```text
 //!   │ 1 │ flags │ version (24) │ number (8)? │ expires_ms (8)? │ rule (1)? │ value … │
 //!   flags: bit 0 has a value, 1 expires, 2 has a number, 3 has a rule, 4 to 7 codec (0 plain)
 //! ```
 //!
-//! Where the last writer does not simply win, the value is a [`CrdtState`] state.
+//! Unless the merge rule is last-writer-wins (LWW), the value is an encoded [`CrdtState`].
 //!
-//! **Invariant.** [`Entry::merge`] is the one place that decides who wins.
+//! **Invariant.** [`Entry::merge`] is the only place that resolves conflicts.
 
 use crate::{
     codec::{Reader, Writer, flag},
@@ -28,30 +28,29 @@ const HAS_RULE: u8 = 8;
 /// What is stored under a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Who wins.
     pub version: Version,
-    /// The value, or `None` for a tombstone (AP alone keeps those).
+    /// The value, or `None` for a tombstone (AP only).
     pub value: Option<Bytes>,
-    /// Gone when the shard's logged time reaches this, Unix milliseconds.
+    /// The entry expires when the shard's logged time reaches this, in Unix milliseconds.
     pub expires_ms: Option<u64>,
-    /// The how manieth write in its shard of whoever coordinated it (AP); 0 in CP. With the version's actor it is the
-    /// [`Dot`] that travels with every copy.
+    /// AP: the coordinator's write counter in this shard; with the version's actor it forms the entry's [`Dot`]. 0 in
+    /// CP.
     pub number: u64,
-    /// What becomes of it and another one (AP). The value is a [`CrdtState`] state unless the last writer wins.
+    /// How concurrent entries merge (AP). Unless LWW, the value is an encoded [`CrdtState`].
     pub rule: MergeRule,
 }
 
-/// What tells an entry from every other one that was ever under its key.
+/// Distinguishes an entry from every other entry of the same key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryDigest {
-    /// Its version: of a joined state the highest in it, which others may have, too.
+    /// The entry's version. For a CRDT this is the highest merged version, which different states can share.
     pub version: Version,
-    /// Of a joined state: which writes are in it, as a hash. Else 0.
+    /// A hash of the CRDT's causal context; 0 for LWW.
     pub context_hash: u64,
 }
 
 impl EntryDigest {
-    /// Whether an entry with this imprint can do without another one of that imprint.
+    /// Whether this entry is known to make `other` redundant.
     #[must_use]
     pub fn covers(&self, other: &EntryDigest) -> bool {
         if self.context_hash == 0 { self.version >= other.version } else { self == other }
@@ -59,18 +58,18 @@ impl EntryDigest {
 }
 
 impl Entry {
-    /// An entry with a joined state.
+    /// An entry that holds a CRDT state.
     #[must_use]
     pub fn from_crdt(rule: MergeRule, version: Version, number: u64, state: &CrdtState) -> Self {
         Entry { version, value: Some(state.encode()), expires_ms: None, number, rule }
     }
 
-    /// Decides who wins: the larger version, or both together if the rule of the keyspace says so. A join: commutative,
-    /// associative, idempotent.
+    /// Resolves a conflict: the higher version wins under LWW; CRDT states are merged. Commutative, associative and
+    /// idempotent.
     #[must_use]
     pub fn merge(self, other: Entry) -> Entry {
         if self.rule != other.rule {
-            // No keyspace has two rules; if one had, its replicas would still agree.
+            // A keyspace has only one rule, but replicas would converge even if the rules differed.
             return if other.rule > self.rule { other } else { self };
         }
         let crdt = self.crdt().zip(other.crdt()).map(|(state, others)| state.merge(others).encode());
@@ -81,17 +80,16 @@ impl Entry {
         }
     }
 
-    /// The joined state, unless the last writer wins.
+    /// The decoded CRDT state; `None` under LWW.
     #[must_use]
     pub fn crdt(&self) -> Option<CrdtState> {
         if self.rule == MergeRule::Lww {
             return None;
         }
         let stored = self.value.clone().unwrap_or_default();
-        Some(CrdtState::decode(stored).expect("what is no joined state is refused where an entry is read"))
+        Some(CrdtState::decode(stored).expect("CRDT state is validated when the entry is decoded"))
     }
 
-    /// What tells it from every other one that was ever under its key.
     #[must_use]
     pub fn digest(&self) -> EntryDigest {
         let context_hash = match (self.rule, &self.value) {
@@ -101,20 +99,20 @@ impl Entry {
         EntryDigest { version: self.version, context_hash }
     }
 
-    /// Whether there is nothing to be read: it stays to say that.
+    /// Whether this is a tombstone or a CRDT with no visible value.
     #[must_use]
     pub fn is_deleted(&self) -> bool {
         self.value.is_none() || self.crdt().is_some_and(|state| state.visible_values(self.rule).is_empty())
     }
 
-    /// The name of the write that made it, in a leaderless shard.
+    /// The dot of the write that produced this entry (AP only).
     #[must_use]
     pub fn dot(&self) -> Option<Dot> {
         (self.number > 0).then_some(Dot { actor: self.version.actor, number: self.number })
     }
 
-    /// Adds to a vector what whoever has a copy of it covers: the write that made it, and of a joined state the newest
-    /// of each actor.
+    /// Adds the dots that a holder of this entry has seen to `vector`: the entry's own and, for a CRDT, the latest of
+    /// each actor.
     pub fn add_dots_to(&self, vector: &mut VersionVector) {
         self.dot().into_iter().for_each(|dot| vector.add(dot));
         if let Some(state) = self.crdt() {
@@ -122,13 +120,12 @@ impl Entry {
         }
     }
 
-    /// Whether it is gone at `time_ms`, by a shard's logged time.
+    /// Whether the entry has expired at the shard's logged time `time_ms`.
     #[must_use]
     pub fn is_expired_at(&self, time_ms: u64) -> bool {
         self.expires_ms.is_some_and(|expires_ms| expires_ms <= time_ms)
     }
 
-    /// As stored.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::new(FORMAT, self.encoded_bytes());
@@ -136,14 +133,14 @@ impl Entry {
         writer.finish()
     }
 
-    /// Adds the entry as stored to another record, its length in front.
+    /// Appends the encoded entry to another record, with a length prefix.
     pub(crate) fn encode_into(&self, writer: &mut Writer) {
         writer.count(self.encoded_bytes());
         writer.u8(FORMAT);
         self.put_fields(writer);
     }
 
-    /// Bytes that [`Entry::encode`] gives.
+    /// The size of [`Entry::encode`]'s output.
     pub(crate) fn encoded_bytes(&self) -> usize {
         let rule = usize::from(self.rule != MergeRule::Lww);
         let more = if self.number > 0 { 8 } else { 0 } + self.expires_ms.map_or(0, |_| 8) + rule;
@@ -171,14 +168,14 @@ impl Entry {
     /// The reverse of [`Entry::encode`]. The value shares the memory of `bytes`.
     ///
     /// # Errors
-    /// A format this build does not know, or bytes that are none.
+    /// Unknown format or malformed bytes.
     pub fn decode(bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("entry", bytes, FORMAT)?;
         let flags = reader.flags(HAS_VALUE | EXPIRES | HAS_NUMBER | HAS_RULE)?;
         let version = reader.version()?;
         let number = if flags & HAS_NUMBER != 0 { reader.u64()? } else { 0 };
         if flags & HAS_NUMBER != 0 && number == 0 {
-            return Err(reader.format_error("a write that has no number"));
+            return Err(reader.format_error("a dot with number 0"));
         }
         let expires_ms = if flags & EXPIRES != 0 { Some(reader.u64()?) } else { None };
         let rule = if flags & HAS_RULE != 0 { Some(reader.u8()?) } else { None };
@@ -196,7 +193,7 @@ impl Entry {
     }
 }
 
-/// Of the rules that are written: who has none is of the last writer.
+/// The stored number of a rule. LWW is never written: it is implied when the field is absent.
 fn rule_number(rule: MergeRule) -> u8 {
     match rule {
         MergeRule::Lww => 0,
@@ -245,7 +242,6 @@ pub(crate) mod tests {
     }
 
     proptest! {
-        /// Invariant 2: merge is a join.
         #[test]
         fn merge_is_idempotent_commutative_and_associative(a in any_entry(), b in any_entry(), c in any_entry()) {
             // A version is issued once, so equal versions are equal entries.

@@ -1,55 +1,45 @@
-//! What can go wrong between this node and its disk.
+//! The storage error type.
 
 use thiserror::Error;
 
-/// A failure of the disk or of what was found on it. Cloned to everybody who waits.
+/// An I/O failure or invalid stored data. `Clone`, so that every waiter gets a copy.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum StorageError {
-    /// The operating system said no.
+    /// A system call failed.
     #[error("{operation} of {path}: {why}")]
-    Io {
-        /// What was tried.
-        operation: &'static str,
-        /// On which file.
-        path: String,
-        /// What the system said.
-        why: String,
-    },
-    /// Bytes that were once synced are not what was written.
+    Io { operation: &'static str, path: String, why: String },
+    /// Synced data no longer matches what was written.
     #[error("corruption in {file} at byte {offset}: {why}")]
     Corrupt {
-        /// Which file.
         file: String,
-        /// Where in it.
         offset: u64,
         /// What was found, and what to do.
         why: String,
     },
-    /// An earlier write or sync failed: this node promises nothing any more until it is restarted.
+    /// An earlier write or sync failed. The node acknowledges no writes until it is restarted.
     #[error("poisoned: {0}")]
     Poisoned(String),
     /// Not enough free space for this kind of write.
     #[error("disk_full: {0}")]
     DiskFull(String),
-    /// The engine refused.
+    /// Any other engine error.
     #[error("engine: {0}")]
     Engine(String),
     /// Bytes whose format this build does not know.
     #[error("unknown format of {what}: {found}")]
     UnknownFormat {
-        /// What was read.
+        /// The kind of record.
         what: &'static str,
-        /// What was found.
         found: String,
     },
-    /// What another node sent is not what it should be: nothing of this node is in doubt.
+    /// Data from another node was invalid. Local state is unaffected.
     #[error("refused: {0}")]
     Refused(String),
     /// The shard is being rebuilt from a snapshot.
     #[error("installing a snapshot")]
     Installing,
-    /// The key is not this shard's (rule C3).
-    #[error("the key is not this shard's in its epoch {epoch}")]
+    /// The key is outside the shard's range.
+    #[error("the key is outside this shard's range in epoch {epoch}")]
     OutOfRange {
         /// The shard's epoch.
         epoch: u64,

@@ -1,21 +1,21 @@
-//! Joined: what lies under a key whose writes do not simply replace each other.
+//! State-based CRDTs: multi-value register (siblings), observed-remove set and counter.
 //!
 //! ```text
-//!            items                    context: which writes of the key are in here
-//!   here     1:5 milk                 node 1 up to 7                 both have it: it stays
-//!   there    1:5 milk   2:4 eggs      node 1 up to 5, node 2 to 4    one has it: it stays unless the other one
-//!   joined   1:5 milk   2:4 eggs      node 1 up to 7, node 2 to 4    knows the write, and so has seen it go
+//!            items                    context: the key's writes merged so far
+//!   local    1:5 milk                 node 1 up to 7                 an item on both sides stays
+//!   remote   1:5 milk   2:4 eggs      node 1 up to 5, node 2 to 4    an item on one side stays, unless the other
+//!   merged   1:5 milk   2:4 eggs      node 1 up to 7, node 2 to 4    context has its dot: then it was removed
 //!
 //!   │ 1 │ context with its length │ count │ per item: actor (16), number (8), payload │
 //! ```
 //!
-//! An item is called by the [`Dot`] of the write that left it. Siblings, counters and sets differ in what a write makes
-//! of the items ([`CrdtOp`]) and in what a reader is shown ([`CrdtState::visible_values`]); joining is the same for all of them.
+//! Each item is tagged with the [`Dot`] of the write that created it. The three types differ in how a write changes the
+//! items ([`CrdtOp`]) and how they are read ([`CrdtState::visible_values`]); they share one merge.
 //!
-//! **Invariant.** The context says everything: two states with the same context are the same. It holds because whoever
-//! coordinates a write builds on all that it has coordinated for the key before, and ships the whole state.
+//! **Invariant.** Two states of a key with the same causal context are equal. This holds because a coordinator builds
+//! each write on all of its own earlier writes to the key, and replicates the whole state.
 //!
-//! **Deliberately absent.** Versions, keys, limits: those are the entry's and the coordinator's.
+//! Versions, keys and size limits are handled by the entry and the coordinator.
 
 mod counter;
 #[cfg(test)]
@@ -32,38 +32,38 @@ use std::collections::BTreeSet;
 use thiserror::Error;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The format of joined states this build writes.
+/// The CRDT state format this build writes.
 const FORMAT: u8 = 1;
 
 /// Bytes of an item without its payload.
 const ITEM_OVERHEAD_BYTES: usize = 16 + 8 + 4;
 
-/// What lies under a key whose writes do not simply replace each other.
+/// The state of a CRDT value: dotted items and their causal context.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CrdtState {
     context: VersionVector,
     items: BTreeSet<(Dot, Bytes)>,
 }
 
-/// What one write does to what lies under its key.
+/// An operation on a CRDT value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CrdtOp {
-    /// Siblings: replaces what its writer had seen, by a value or by nothing.
+    /// Siblings: replaces the values that the writer has seen.
     Replace {
-        /// What the writer had read.
+        /// The causal context of the writer's read.
         seen: VersionVector,
-        /// The value.
+        /// The new value; `None` deletes.
         value: Option<Bytes>,
     },
-    /// Set: an element is in.
+    /// Set: adds an element.
     Add(Bytes),
-    /// Set: an element is out, as far as it is seen.
+    /// Set: removes the observed additions of an element.
     Remove(Bytes),
-    /// Counter: counts on.
+    /// Counter: adds a delta.
     Increment(i64),
-    /// Set: whatever is seen is out.
+    /// Set: removes all observed elements.
     Clear,
-    /// Counter: whatever is seen of it counts no more.
+    /// Counter: cancels all observed increments.
     Reset,
 }
 
@@ -73,7 +73,7 @@ pub enum CrdtOp {
 pub struct Overflow(pub i128);
 
 impl CrdtState {
-    /// Which writes of the key are in it.
+    /// The causal context: the key's writes that this state includes.
     #[must_use]
     pub fn context(&self) -> &VersionVector {
         &self.context
@@ -84,10 +84,11 @@ impl CrdtState {
         self.context.actors().map(|actor| Dot { actor, number: self.context.last_of(actor) })
     }
 
-    /// Makes a change whose write has this dot, the newest of its actor; gives what a counter says then.
+    /// Applies an operation under `dot`, which must be its actor's newest. Returns the counter's new value for an
+    /// increment.
     ///
     /// # Errors
-    /// [`Overflow`]: nothing was changed.
+    /// [`Overflow`]; the state is unchanged.
     pub fn change(&mut self, dot: Dot, change: CrdtOp) -> Result<Option<i64>, Overflow> {
         let mut number = None;
         match change {
@@ -105,12 +106,12 @@ impl CrdtState {
             CrdtOp::Clear => self.items.clear(),
             CrdtOp::Reset => counter::reset(&mut self.items, dot),
         }
-        // A context has no gaps: what the actor did before is in here, too, or was of other keys.
+        // The context has no gaps: the actor's earlier writes are either included or were to other keys.
         self.context.add_run(dot.actor, 1, dot.number);
         Ok(number)
     }
 
-    /// What both together know: commutative, associative, idempotent.
+    /// Merges two states. Commutative, associative and idempotent.
     #[must_use]
     pub fn merge(mut self, other: CrdtState) -> CrdtState {
         let keeps_all = planted!("bug-joined-by-sum");
@@ -120,8 +121,8 @@ impl CrdtState {
         self
     }
 
-    /// What a reader is shown, in order and each once: siblings, the elements of a set, the number of a counter as
-    /// decimal text. Empty = nothing is there.
+    /// The values that a read returns, sorted and deduplicated: the siblings, the set's elements, or the counter as
+    /// decimal text. Empty if the key is absent.
     #[must_use]
     pub fn visible_values(&self, rule: MergeRule) -> Vec<Bytes> {
         if rule == MergeRule::Counter {
@@ -131,19 +132,18 @@ impl CrdtState {
         values.into_iter().cloned().collect()
     }
 
-    /// Bytes of its items as stored.
+    /// The encoded size of the items.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.items.iter().map(|(_, payload)| ITEM_OVERHEAD_BYTES + payload.len()).sum()
     }
 
-    /// How many items there are.
+    /// The number of items.
     #[must_use]
     pub fn items(&self) -> usize {
         self.items.len()
     }
 
-    /// As stored.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::new(FORMAT, 8 + self.context.encoded_bytes() + self.bytes());
@@ -161,20 +161,20 @@ impl CrdtState {
     /// The reverse of [`CrdtState::encode`]. Payloads share the memory of `bytes`.
     ///
     /// # Errors
-    /// A format this build does not know, or bytes that are none.
+    /// Unknown format or malformed bytes.
     pub fn decode(bytes: Bytes) -> Result<Self, StorageError> {
-        const WHAT: &str = "joined state";
+        const WHAT: &str = "CRDT state";
         let mut reader = Reader::open(WHAT, bytes, FORMAT)?;
         let length = reader.count(1)?;
         let context = reader.vector()?;
         if length != context.encoded_bytes() {
-            return Err(reader.format_error("a context of another length"));
+            return Err(reader.format_error("a context length mismatch"));
         }
         let mut items = BTreeSet::new();
         for _ in 0..reader.count(ITEM_OVERHEAD_BYTES)? {
             let item = (Dot { actor: reader.actor()?, number: reader.u64()? }, reader.bytes()?);
             if !context.has(item.0) || items.last().is_some_and(|before| *before >= item) {
-                return Err(reader.format_error("an item that cannot be"));
+                return Err(reader.format_error("an item that is out of order or not in the context"));
             }
             items.insert(item);
         }
@@ -182,10 +182,10 @@ impl CrdtState {
         Ok(CrdtState { context, items })
     }
 
-    /// A hash of the context of a state as stored: it tells the states of a key apart.
+    /// Hashes the causal context of an encoded state, which identifies the state among those of its key.
     pub(crate) fn context_hash(stored: &[u8]) -> u64 {
         let length = stored.get(1..5).and_then(|length| length.try_into().ok()).map_or(0, u32::from_be_bytes);
-        // 0 is the mark of what has no context.
+        // 0 is reserved for entries without a context.
         stored.get(5..5 + length as usize).map_or(0, |context| xxh3_64(context).max(1))
     }
 }

@@ -1,27 +1,27 @@
-//! # Keys: every key layout, in one table
+//! The layout of every key in the engine.
 //!
 //! | column | key | value |
 //! |---|---|---|
 //! | `data` | keyspace u32 · placement key | [`Entry`](crate::Entry) |
 //! | `changes` | shard u64 · last seq u64 | a page of [`Change`](crate::changelog::Change)s |
-//! | `meta` | 1 · shard u64 | where the replica stands: [`Applied`](crate::shard::Applied) |
+//! | `meta` | 1 · shard u64 | the applied position: [`Applied`](crate::shard::Applied) |
 //! | `meta` | 2 · shard u64 | replicated scalars: last version, next seq, logged time, settings, rolling hash |
 //! | `meta` | 3 · shard u64 · expires_ms u64 · placement key | the expiry index (the value is its format alone) |
-//! | `meta` | 4 · shard u64 · client u128 | a client's floor and when it was last seen |
-//! | `meta` | 5 · shard u64 · client u128 · sequence u64 | the outcome remembered under a request id |
+//! | `meta` | 4 · shard u64 · client u128 | a client's ack watermark and last-seen time |
+//! | `meta` | 5 · shard u64 · client u128 · sequence u64 | the stored outcome of a request |
 //! | `meta` | 6 · shard u64 · seen_ms u64 · client u128 | clients by age (the value is its format alone) |
-//! | `meta` | 7 · shard u64 | the ends of this replica's diary |
-//! | `meta` | 8 · shard u64 | of a leaderless replica: what it is, covers and owes, [`crate::merging`] |
-//! | `meta` | 9 · shard u64 · replica u64 · placement key | the version of a write that the other replica may lack |
+//! | `meta` | 7 · shard u64 | the bounds of a CP replica's changelog |
+//! | `meta` | 8 · shard u64 | an AP replica's state, see [`crate::merging`] |
+//! | `meta` | 9 · shard u64 · replica u64 · placement key | a hint: the version of a write that the peer may lack |
 //! | `meta` | 10 · shard u64 | the bounds of an AP replica's changelog |
 //!
-//! Integers are big-endian: byte order is number order, so a range of keys is a range of numbers.
+//! Integers are big-endian, so key order is numeric order.
 //!
-//! **Invariant.** The numbers are on disk: append only, never reuse. Everything of one shard lies in the ranges that
-//! [`shard_ranges`] names, and nothing of another does: shards of one keyspace have ranges that do not meet.
+//! **Invariant.** The numbers are stored on disk: append only, never reuse. The ranges from [`shard_ranges`] hold all
+//! data of one shard and none of any other, because the shards of a keyspace have disjoint ranges.
 //!
-//! **Deliberately absent.** Any idea of which range a shard has: it is replicated state, and who asks here says it. A
-//! shard that has none yet (no founding `Configure` was applied) has no rows.
+//! A shard's range is replicated state, so callers pass it in. A shard that has not applied its first `Configure` has
+//! no range and no rows.
 
 use crate::{
     engine::{ColumnFamily, KeyRange},
@@ -30,27 +30,27 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, PlacementRange, ReplicaId, ShardId};
 
-/// What a key of the `meta` column is about.
+/// The first byte of a key in the `meta` column family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum MetaKind {
-    /// Where the replica stands.
+    /// The applied position.
     Position = 1,
     /// Replicated scalars.
     State = 2,
     /// The expiry index.
     Expiry = 3,
-    /// Clients and their floors.
+    /// Clients and their ack watermarks.
     Client = 4,
-    /// Remembered outcomes.
+    /// Stored outcomes, for request deduplication.
     Outcome = 5,
     /// Clients by age.
     ClientAge = 6,
-    /// The ends of the diary.
+    /// The bounds of a CP replica's changelog.
     ChangelogBounds = 7,
-    /// What a leaderless replica is, covers and owes.
+    /// The state of an AP replica.
     ApState = 8,
-    /// What a leaderless replica owes to others, key by key.
+    /// A hinted-handoff entry of an AP replica.
     Hint = 9,
     /// The bounds of an AP replica's changelog.
     ApChangelog = 10,
@@ -71,8 +71,8 @@ impl MetaKind {
         MetaKind::ApChangelog,
     ];
 
-    /// The kinds that a snapshot carries (rule S3), in number order: the replicated ones. Position and diary are each
-    /// replica's own, and a leaderless one sends no snapshots.
+    /// The replicated kinds, which a snapshot carries, in number order. The position and the changelog are local to
+    /// each replica, and AP replicas send no snapshots.
     pub const REPLICATED: [MetaKind; 5] =
         [MetaKind::State, MetaKind::Expiry, MetaKind::Client, MetaKind::Outcome, MetaKind::ClientAge];
 }
@@ -80,10 +80,10 @@ impl MetaKind {
 /// Bytes of `kind · shard`.
 const META_PREFIX_BYTES: usize = 1 + 8;
 
-/// The format of values that say nothing but that their key is there.
+/// The value of index rows, where only the key matters: just a format byte.
 pub const MARKER: &[u8] = &[1];
 
-/// Where the entry of a key lies.
+/// The engine key of a user key's entry.
 #[must_use]
 pub fn data_key(keyspace: KeyspaceId, key: &[u8]) -> Bytes {
     let mut bytes = Vec::with_capacity(4 + key.len());
@@ -91,14 +91,14 @@ pub fn data_key(keyspace: KeyspaceId, key: &[u8]) -> Bytes {
     Bytes::from(bytes)
 }
 
-/// The same in the place of what `into` held: for keys that are looked up and not kept.
+/// Like `data_key`, but reuses the buffer `into`.
 pub(crate) fn write_data_key(into: &mut Vec<u8>, keyspace: KeyspaceId, key: &[u8]) {
     into.clear();
     into.extend_from_slice(&keyspace.0.to_be_bytes());
     into.extend_from_slice(key);
 }
 
-/// The keys of the `data` column for several placement keys, side by side in `buffer`.
+/// The `data` keys of several placement keys, packed into `buffer`.
 pub(crate) fn data_keys<'a>(buffer: &'a mut Vec<u8>, keyspace: KeyspaceId, keys: &[Bytes]) -> Vec<&'a [u8]> {
     let prefix = keyspace.0.to_be_bytes();
     *buffer = Vec::with_capacity(keys.iter().map(|key| prefix.len() + key.len()).sum());
@@ -119,7 +119,7 @@ pub fn placement_key(data_key: &Bytes) -> Bytes {
 /// The keyspace inside a key of the `data` column.
 ///
 /// # Panics
-/// If the key is none of that column.
+/// If the key is not a `data` key.
 #[must_use]
 pub fn keyspace_of(data_key: &[u8]) -> KeyspaceId {
     KeyspaceId(u32::from_be_bytes(data_key[..4].try_into().expect("four bytes")))
@@ -141,7 +141,7 @@ pub fn data_range(keyspace: KeyspaceId, range: &PlacementRange) -> KeyRange {
     KeyRange { start: data_key(keyspace, &range.start).to_vec(), end }
 }
 
-/// Where the page of the diary lies that ends with a change.
+/// The key of the changelog page that ends with `seq`.
 #[must_use]
 pub fn change_key(shard: ShardId, seq: u64) -> Bytes {
     let mut bytes = [0; 16];
@@ -150,28 +150,28 @@ pub fn change_key(shard: ShardId, seq: u64) -> Bytes {
     Bytes::copy_from_slice(&bytes)
 }
 
-/// The last seq of a page of the diary, from its key.
+/// The last seq of a changelog page, from its key.
 ///
 /// # Panics
-/// If the key is none of the `changes` column.
+/// If the key is not a `changes` key.
 #[must_use]
 pub fn change_seq(key: &[u8]) -> u64 {
     u64::from_be_bytes(key[8..].try_into().expect("a change key is sixteen bytes"))
 }
 
-/// The pages of a shard's diary from the one with `from` on.
+/// A shard's changelog pages, starting with the one that contains `from`.
 #[must_use]
 pub fn changes_from(shard: ShardId, from: u64) -> KeyRange {
     KeyRange { start: change_key(shard, from).to_vec(), ..KeyRange::prefix(shard.0.to_be_bytes()) }
 }
 
-/// `kind · shard`: the key of a shard's position, state and diary.
+/// `kind · shard`: the key of a shard's position, state or changelog bounds.
 #[must_use]
 pub fn meta_key(kind: MetaKind, shard: ShardId) -> Bytes {
     Bytes::from(meta_prefix(kind, shard, 0))
 }
 
-/// Where an expiry is noted.
+/// The key of an entry in the expiry index.
 #[must_use]
 pub fn expiry_key(shard: ShardId, expires_ms: u64, key: &[u8]) -> Bytes {
     let mut bytes = meta_prefix(MetaKind::Expiry, shard, 8 + key.len());
@@ -183,7 +183,7 @@ pub fn expiry_key(shard: ShardId, expires_ms: u64, key: &[u8]) -> Bytes {
 /// The expiry and the placement key of a key of the expiry index.
 ///
 /// # Panics
-/// If it is none.
+/// If the key is malformed.
 #[must_use]
 pub fn parse_expiry_key(key: &Bytes) -> (u64, Bytes) {
     (u64_at(key, META_PREFIX_BYTES), key.slice(META_PREFIX_BYTES + 8..))
@@ -199,7 +199,7 @@ pub fn expiry_range(shard: ShardId, from_ms: u64, up_to_ms: u64) -> KeyRange {
     }
 }
 
-/// Where a client's record lies.
+/// The key of a client's deduplication record.
 #[must_use]
 pub fn client_key(shard: ShardId, client: u128) -> Bytes {
     let mut bytes = meta_prefix(MetaKind::Client, shard, 16);
@@ -207,7 +207,7 @@ pub fn client_key(shard: ShardId, client: u128) -> Bytes {
     Bytes::from(bytes)
 }
 
-/// Where an outcome lies.
+/// The key of a stored outcome.
 #[must_use]
 pub fn outcome_key(shard: ShardId, client: u128, sequence: u64) -> Bytes {
     let mut bytes = meta_prefix(MetaKind::Outcome, shard, 24);
@@ -219,7 +219,7 @@ pub fn outcome_key(shard: ShardId, client: u128, sequence: u64) -> Bytes {
 /// The sequence inside the key of an outcome.
 ///
 /// # Panics
-/// If it is none.
+/// If the key is malformed.
 #[must_use]
 pub fn outcome_sequence(key: &[u8]) -> u64 {
     u64_at(key, META_PREFIX_BYTES + 16)
@@ -233,7 +233,7 @@ pub fn outcome_range(shard: ShardId, client: u128) -> KeyRange {
     KeyRange::prefix(prefix)
 }
 
-/// Where a client's age is noted.
+/// The key of a client in the index by last-seen time.
 #[must_use]
 pub fn client_age_key(shard: ShardId, seen_ms: u64, client: u128) -> Bytes {
     let mut bytes = meta_prefix(MetaKind::ClientAge, shard, 24);
@@ -242,23 +242,23 @@ pub fn client_age_key(shard: ShardId, seen_ms: u64, client: u128) -> Bytes {
     Bytes::from(bytes)
 }
 
-/// When a client was noted as seen, and who, from a key of the index by age.
+/// The last-seen time and the client, from a key of the index by age.
 ///
 /// # Panics
-/// If it is none.
+/// If the key is malformed.
 #[must_use]
 pub fn parse_client_age_key(key: &[u8]) -> (u64, u128) {
     let client = key[META_PREFIX_BYTES + 8..].try_into().expect("an age key ends with sixteen bytes of client");
     (u64_at(key, META_PREFIX_BYTES), u128::from_be_bytes(client))
 }
 
-/// The clients noted as seen before `before_ms`.
+/// The clients last seen before `before_ms`.
 #[must_use]
 pub fn client_age_range(shard: ShardId, before_ms: u64) -> KeyRange {
     KeyRange { start: client_age_key(shard, 0, 0).to_vec(), end: Some(client_age_key(shard, before_ms, 0).to_vec()) }
 }
 
-/// Where it is noted that another replica may lack a write of a key.
+/// The key of a hint that `replica` may lack a write to `key`.
 #[must_use]
 pub fn hint_key(shard: ShardId, replica: ReplicaId, key: &[u8]) -> Bytes {
     let mut bytes = hint_prefix(shard, replica, key.len());
@@ -266,16 +266,16 @@ pub fn hint_key(shard: ShardId, replica: ReplicaId, key: &[u8]) -> Bytes {
     Bytes::from(bytes)
 }
 
-/// The placement key inside a dirty key.
+/// The placement key inside a hint key.
 ///
 /// # Panics
-/// If it is none.
+/// If the key is malformed.
 #[must_use]
 pub fn parse_hint_key(key: &Bytes) -> Bytes {
     key.slice(META_PREFIX_BYTES + 8..)
 }
 
-/// Everything that is noted for another replica, of the keys above `after`; `None` = of all.
+/// The hints for `replica` with keys above `after`; `None` = all of them.
 #[must_use]
 pub fn hint_range(shard: ShardId, replica: ReplicaId, after: Option<&[u8]>) -> KeyRange {
     let all = KeyRange::prefix(hint_prefix(shard, replica, 0));
@@ -292,8 +292,8 @@ fn hint_prefix(shard: ShardId, replica: ReplicaId, more: usize) -> Vec<u8> {
     bytes
 }
 
-/// Whether a key of the `meta` column is one of its kind. What comes from elsewhere is asked before it is stored: the
-/// readers of this file take every key apart.
+/// Whether `key` is a well-formed `meta` key. Check keys from other nodes before storing them: the parsers in this file
+/// panic on malformed keys.
 #[must_use]
 pub fn is_meta_key(key: &[u8]) -> bool {
     let Some(kind) = MetaKind::ALL.into_iter().find(|kind| key.first() == Some(&(*kind as u8))) else { return false };
@@ -316,14 +316,14 @@ pub fn meta_range(kind: MetaKind, shard: ShardId) -> KeyRange {
     KeyRange::prefix(meta_prefix(kind, shard, 0))
 }
 
-/// Everything that is named by the shard: all but its rows.
+/// The ranges keyed by shard id: everything except the shard's data rows.
 pub fn own_ranges(shard: ShardId) -> impl Iterator<Item = (ColumnFamily, KeyRange)> + use<> {
     let changes = (ColumnFamily::Changes, changes_from(shard, 0));
     std::iter::once(changes)
         .chain(MetaKind::ALL.into_iter().map(move |kind| (ColumnFamily::Meta, meta_range(kind, shard))))
 }
 
-/// Everything a shard with this range has anywhere, and all that installing a snapshot replaces.
+/// All of a shard's ranges, which a snapshot install replaces.
 pub fn shard_ranges(
     spec: ShardSpec,
     range: Option<&PlacementRange>,
@@ -332,7 +332,7 @@ pub fn shard_ranges(
     data.into_iter().chain(own_ranges(spec.shard))
 }
 
-/// What a snapshot of a shard with this range carries (rule S3), in the order in which it travels.
+/// The ranges that a snapshot carries, in transfer order.
 pub fn snapshot_ranges(
     spec: ShardSpec,
     range: Option<&PlacementRange>,

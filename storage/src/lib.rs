@@ -1,19 +1,19 @@
-//! # storage: the bytes of one node
+//! A node's local storage: state machines, write-ahead log, engine and changelog.
 //!
 //! ```text
-//!   WORKSHOP   shard      apply(position, commands): the only door to user data
-//!              merging    the same for a shard without a leader: merge(records)
-//!   CELLAR     journal    one log for all groups, one fsync for everybody
-//!              engine     ordered bytes: rocks │ mem
-//!   DIARY      changelog  what happened, in order; readers keep their own position
+//!   cp_shard   the Raft state machine: apply(position, commands) makes every write
+//!   ap_shard   the store of a leaderless replica: merge(records)
+//!   journal    the write-ahead log of all groups, with group commit
+//!   engine     the ordered key-value store: rocks │ mem
+//!   changelog  each shard's changes in order; readers keep their own position
 //! ```
 //!
 //! Start reading at [`shard`].
 //!
-//! **Invariant.** The engine never gets ahead of the journal; data, change record and position are one batch.
+//! **Invariant.** The engine is never ahead of the journal. Data, change records and the applied position are written
+//! in one batch.
 //!
-//! **Deliberately absent.** Other nodes. This crate waits for disks, never for the network, and reads no clock: time
-//! arrives in the commands.
+//! This crate does no network I/O and reads no wall clock: time arrives in the commands.
 
 pub mod blocking;
 pub mod changelog;

@@ -1,41 +1,37 @@
-//! # Merging: the door to the data of a shard without a leader
+//! The store of one replica of an AP (leaderless) shard.
 //!
-//! Any replica of such a shard takes writes, and they meet in any order. One replica is a log and the rows it makes of
-//! it; this file is the door to the rows, and behind it:
+//! Any replica accepts writes, and they arrive in any order. A replica consists of a log and the rows merged from it;
+//! this module owns the rows:
 //!
 //! ```text
 //!    records of the log ──▶ merge ─────────────────────────────────────┐
-//!      (merge: their bytes)   │  the newer entry of each key wins      │ one batch, atomic
+//!      (ApRecord)             │  the newer entry of each key wins      │ one batch, atomic
 //!                                                                      ▼
 //!                              ┌─────────────────────────────────────────────────────┐
 //!    reads ──▶ entry, scan ───▶│ data     rows, tombstones among them                │
-//!    walks ──▶ portions ──────▶│ meta     state: merged │ vector │ highest │ debts   │
-//!    peers ──▶ debts ─────────▶│          dirty keys                                 │
+//!    repair ─▶ digests ───────▶│ meta     state: merged │ vector │ highest │ peers   │
+//!    peers ──▶ hints ─────────▶│          hint keys                                │
 //!                              └─────────────────────────────────────────────────────┘
 //! ```
 //!
-//! **The story of one write.** The coordinator gives it a version and a dot and logs a [`ApRecord`], whose bytes go to the
-//! other replicas and into their logs. What is durable in a log is merged here, in its order: of the entry held and the
-//! entry that comes, [`Entry::merge`] keeps the newer one, and the dot joins the vector. Replicas that have merged the
-//! same records in any order hold the same rows.
+//! **Write path.** The coordinator assigns a version and a dot and logs a [`ApRecord`]; the other replicas log the same
+//! bytes. Durable records are merged here in log order: [`Entry::merge`] resolves the stored entry against the incoming
+//! one, and the dot joins the version vector. Replicas that merged the same records in any order hold the same rows.
 //!
-//! **What a crash leaves.** The engine goes back to its last flush, and there rows and state agree, because they were
-//! one batch. The log is merged again from `merged + 1` on; it must still have everything beyond
-//! [`ApShard::flushed`], which also waits for what others have not confirmed.
+//! **Crash recovery.** The engine returns to its last flush, where rows and state agree because they are written in one
+//! batch. The log is replayed from `merged + 1`. It must retain everything after [`ApShard::flushed`], which also
+//! covers writes that peers have not acknowledged.
 //!
-//! **Who may be here at once.** One writer under a lock, any number of readers beside it. A batch is visible in the
-//! rows a moment before the state says so, and therefore there are two vectors:
+//! **Concurrency.** One writer holds a lock; readers do not take it. A batch is visible in the rows shortly before the
+//! state is updated, so there are two version vectors:
 //!
-//! - [`ApShard::vector`] was published *after* its rows. Who looks at it *before* reading finds all it covers.
-//! - [`ApShard::seen`] was published *before* its rows. Who looks at it *after* reading has a vector that covers
-//!   what was read.
+//! - [`ApShard::vector`] is published *after* its rows. Fetch it *before* a read, and the read sees all that it covers.
+//! - [`ApShard::seen`] is published *before* its rows. Fetch it *after* a read, and it covers all that was read.
 //!
-//! **Invariant.** The vector covers a dot only if the entry, or a newer one of its key, is in the rows (004).
+//! **Invariant.** The vector covers a dot only if that entry, or a newer one of its key, is in the rows.
 //!
-//! **What is forgotten.** Tombstones and expired entries stay until the replicas have agreed on a floor above them
-//! (`gc_watermark`); then they go, and what comes late from below it is not taken.
-//!
-//! **Deliberately absent.** The log, clocks, other nodes, levels.
+//! **Garbage collection.** Tombstones and expired entries stay until the replicas agree on a GC watermark above them.
+//! Then they are removed, and late writes from below the watermark are ignored.
 
 mod changelog;
 mod debts;
@@ -79,26 +75,26 @@ use std::{
     },
 };
 
-/// How many runs of an actor's dots a vector keeps. Who misses more than that lacks them until it is handed over.
+/// The most runs of dots that a vector keeps per actor. Dots beyond that count as missing until repair hands them over.
 pub const RUNS_MAX: usize = 256;
 
-/// A write that changed nothing, because an entry that wins was there.
+/// A write that had no effect because a newer entry was already stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Superseded {
-    /// Its place in its record.
+    /// The write's position in its record.
     pub position: u32,
-    /// The stamp of the entry that wins.
+    /// The stamp of the winning entry.
     pub by: Stamp,
-    /// Whether that one was coordinated here before this one came by: whoever wrote it had not seen this one.
+    /// Whether the winner was coordinated here before this write arrived, and so without having seen it.
     pub is_concurrent: bool,
 }
 
-/// What a lookup that must not wait found.
+/// The result of a non-blocking lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ApLookup {
     /// The entry as stored, if there is one.
     Known(Option<Entry>),
-    /// The disk would have to be asked: ask again on the blocking pool, with [`ApShard::entry`].
+    /// The lookup needs disk I/O: retry with [`ApShard::entry`] on the blocking pool.
     WouldBlock,
 }
 
@@ -111,12 +107,12 @@ impl ApLookup {
     }
 }
 
-/// Where the rows stand.
+/// The in-memory state published to readers.
 #[derive(Clone, Debug)]
 struct Published {
     merged: u64,
     vector: Arc<VersionVector>,
-    /// The vector of the batch that is being written, or the same.
+    /// Like `vector`, but includes the batch being written.
     seen: Arc<VersionVector>,
     logged: Arc<VersionVector>,
     highest: Stamp,
@@ -135,31 +131,30 @@ impl Published {
 pub struct ApShard {
     spec: ApShardSpec,
     engine: Arc<dyn Engine>,
-    /// Held by whoever changes rows.
+    /// The writer lock.
     writer: Mutex<LogState>,
     ring: RingSlot,
     row_cache: Arc<KeyspaceCache>,
     published: RwLock<Published>,
     hints: Mutex<BTreeMap<ReplicaId, PendingHints>>,
-    /// The lowest floor at which something may go that came since the last sweep began.
+    /// The lowest GC watermark at which an entry merged since the current sweep began can be collected.
     gc_due_since_sweep: Mutex<Stamp>,
-    /// How many keys are noted for one replica.
+    /// The limit of hints per peer.
     hints_max: u64,
-    /// Rides along with the next batch.
+    /// Persisted with the next batch.
     lost_updates: AtomicU64,
     overwritten: Mutex<Vec<OverwrittenWrite>>,
     is_removed: AtomicBool,
 }
 
 impl ApShard {
-    /// Opens a shard as the engine holds it.
+    /// Opens a shard from its stored state.
     ///
     /// # Errors
-    /// The engine's, or a format this build does not know.
+    /// An engine error or an unknown format.
     ///
     /// # Panics
-    /// If the shard or the keyspace has the last number, which is reserved, or if the engine holds another shard of
-    /// this number.
+    /// If the shard or keyspace id is the reserved maximum, or if the stored shard with this id has a different spec.
     pub fn open(engine: Arc<dyn Engine>, spec: ApShardSpec) -> Result<Arc<Self>, StorageError> {
         Self::open_with(engine, spec, HINTS_MAX)
     }
@@ -193,21 +188,20 @@ impl ApShard {
         }))
     }
 
-    /// What it is.
     #[must_use]
     pub fn spec(&self) -> &ApShardSpec {
         &self.spec
     }
 
-    /// Merges records of the log, in order and without a gap, as one batch with the state. Only what is durable in the
-    /// log may come here. Gives the writes of each record that were beaten.
+    /// Merges consecutive log records and writes them in one batch with the state. The records must be durable in the
+    /// log. Returns the superseded writes of each record.
     ///
     /// # Errors
-    /// The engine's, or `Installing`. Nothing was merged then.
+    /// An engine error, or `Installing`. Nothing is merged then.
     ///
     /// # Panics
-    /// If a record is not the next one, or writes beyond the range of the shard: who logs one has asked
-    /// [`ApRecord::is_within`].
+    /// If a record is out of order or writes outside the shard's range. Check [`ApRecord::is_within`] before logging
+    /// it.
     pub fn merge(&self, records: &[(u64, ApRecord)]) -> Result<Vec<Vec<Superseded>>, StorageError> {
         let mut log = self.begin_write()?;
         if records.is_empty() {
@@ -233,21 +227,21 @@ impl ApShard {
                     gc_due = gc_due.min(write.entry.gc_due());
                 }
             }
-            // What it binds to counts from the next record on: its own writes are what it is about.
+            // A record's marks apply from the next record on, not to its own writes.
             state.marks.join(record.marks);
             superseded.push(losers);
             record.add_dots_to(vector);
             if record.first.is_some_and(|first| first.actor.node == self.spec.node) {
                 record.add_dots_to(Arc::make_mut(&mut state.logged));
             } else if !record.covered.is_empty() {
-                // Of lives that have ended for everybody nothing is owed to anybody.
+                // Runs of this node that every replica has retired need no more hints.
                 Arc::make_mut(&mut state.logged).join(&record.covered.retired_of(self.spec.node));
             }
             state.merged = *index;
         }
         log.note_overflow(vector);
         vector.trim(RUNS_MAX);
-        // On a copy, which counts only if the engine takes the batch.
+        // Update a copy, which is adopted only if the engine accepts the batch.
         let appended = pending.map(|pending| {
             let mut after = log.clone();
             (after.append(&mut batch, self.spec.shard, pending, vector), after)
@@ -264,8 +258,7 @@ impl ApShard {
         Ok(superseded)
     }
 
-    /// Puts an entry unless the one that is there wins: then gives its version. Later writes of a batch see the
-    /// earlier ones.
+    /// Merges one write into the batch, where later writes see it. Returns the stored entry's version if that one wins.
     fn merge_write(
         &self,
         batch: &mut Batch,
@@ -290,13 +283,13 @@ impl ApShard {
                 self.record_overwritten(&stored, &write.entry);
                 let winner = stored.merge(write.entry.clone());
                 if winner.digest() == digest {
-                    // Where writes are joined none is ever beaten: what it says was here before it came.
+                    // A CRDT write never loses: its effect was merged already.
                     let is_superseded = write.entry.rule == MergeRule::Lww && version != write.entry.version;
                     return Ok(is_superseded.then_some(version));
                 }
                 winner
             }
-            // It was deleted, or expired, and that was forgotten.
+            // The key was deleted or expired, and then garbage-collected.
             None if write.entry.version.stamp <= gc_watermark => return Ok(None),
             None => write.entry.clone(),
         };
@@ -307,7 +300,7 @@ impl ApShard {
         Ok(None)
     }
 
-    /// Where it stands and what it owes; from memory.
+    /// The replica's state, including its hints per peer. No I/O.
     #[must_use]
     pub fn state(&self) -> ApShardState {
         let Published { merged, vector, seen: _, logged, highest, marks, gc_due } = self.published.read().clone();
@@ -316,56 +309,56 @@ impl ApShard {
         ApShardState { merged, vector, logged, highest, marks, gc_due, lost_updates, hints }
     }
 
-    /// The last record of the log that was merged; 0 = none.
+    /// The index of the last merged log record; 0 = none.
     #[must_use]
     pub fn merged(&self) -> u64 {
         self.published.read().merged
     }
 
-    /// What the rows cover: an entry read *after* this call is at least as new. From memory.
+    /// The version vector of the rows: an entry read *after* this call is at least as new. No I/O.
     #[must_use]
     pub fn vector(&self) -> Arc<VersionVector> {
         self.published.read().vector.clone()
     }
 
-    /// Whether that vector says all that it could: one with as many gaps as are kept may cover less than there is. Who
-    /// is to be compared with another replica may as well.
+    /// Whether `vector` is precise. It may cover less than is stored if it is at its limit of runs or a full repair is
+    /// pending.
     #[must_use]
     pub fn is_exact(&self) -> bool {
         let needs_repair = self.hints.lock().values().any(|pending| pending.peer_hints.needs_full_repair);
         !needs_repair && !self.published.read().vector.is_full(RUNS_MAX)
     }
 
-    /// What the rows may show: covers every entry that was read *before* this call. From memory.
+    /// A version vector that covers every entry read *before* this call. No I/O.
     #[must_use]
     pub fn seen(&self) -> Arc<VersionVector> {
         self.published.read().seen.clone()
     }
 
-    /// The highest stamp of any entry that came by, those that were read before this call among them: whoever writes
-    /// above it wins over all of them. From memory.
+    /// The highest stamp of any merged entry, including those read before this call. A write with a higher stamp wins
+    /// over all of them. No I/O.
     #[must_use]
     pub fn highest(&self) -> Stamp {
         self.published.read().highest
     }
 
-    /// What it has bound itself to. From memory.
+    /// The replica's durable protocol state. No I/O.
     #[must_use]
     pub fn marks(&self) -> DurableMarks {
         self.published.read().marks
     }
 
-    /// The entry of a key as stored, be it a tombstone or expired. May wait for the disk.
+    /// The stored entry of a key, even if it is a tombstone or expired. May block on disk I/O.
     ///
     /// # Errors
-    /// The engine's, `Refused` for a key of another shard, or `Installing`.
+    /// An engine error, `Refused` for a key of another shard, or `Installing`.
     pub fn entry(&self, key: &[u8]) -> Result<Option<Entry>, StorageError> {
         let stored = self.engine.read_row(&self.data_key(key)?, &self.row_cache)?;
         self.require_present()?;
         stored.map(Entry::decode).transpose()
     }
 
-    /// The same without waiting for the disk.
+    /// Like `entry`, but without disk I/O.
     ///
     /// # Errors
     /// As [`ApShard::entry`].
@@ -375,8 +368,8 @@ impl ApShard {
         ApLookup::of(found)
     }
 
-    /// The same for several keys, in their order. All are found before the first one is read: rows lie anywhere in
-    /// memory, and so it is waited for several of them at a time.
+    /// `entry_cached` for several keys, in order. All rows are located and prefetched before any is decoded, so that
+    /// the cache misses overlap.
     ///
     /// # Errors
     /// As [`ApShard::entry`].
@@ -394,11 +387,11 @@ impl ApShard {
         Ok(entries)
     }
 
-    /// The last record of the log that a crash now would not need again: merged, and settled with every other replica,
-    /// as of the last flush. The log is kept from the next one on. May wait for the disk.
+    /// The last log record that recovery would not need: merged, and acknowledged by or hinted for every peer, as of
+    /// the last flush. The log must be kept from the next record on. May block on disk I/O.
     ///
     /// # Errors
-    /// The engine's, or a format this build does not know.
+    /// An engine error or an unknown format.
     pub fn flushed(&self) -> Result<u64, StorageError> {
         let row = self.engine.get_persisted(ColumnFamily::Meta, &keys::meta_key(MetaKind::ApState, self.spec.shard))?;
         let Some(row) = row else { return Ok(0) };
@@ -416,12 +409,11 @@ impl ApShard {
         Ok(acked.fold(state.merged, u64::min))
     }
 
-    /// Removes everything of the shard from the engine, durably with the engine's next flush. Repeating it is harmless,
-    /// also after a crash that interrupted it. From the moment it begins, the shard answers `Installing` for ever; one
-    /// that is opened afterwards is pristine.
+    /// Deletes all of the shard's data; durable with the engine's next flush. Idempotent, also after a crash. From the
+    /// start of the call this handle always returns `Installing`; a shard opened afterwards is empty.
     ///
     /// # Errors
-    /// The engine's: then it is to be repeated.
+    /// An engine error; retry.
     pub fn remove(&self) -> Result<(), StorageError> {
         let _writer = self.writer.lock();
         self.is_removed.store(true, Ordering::SeqCst);
@@ -434,14 +426,14 @@ impl ApShard {
         self.engine.write(&batch)
     }
 
-    /// Shows what rows that are about to be written may show: before anybody can read them.
+    /// Publishes `seen` and `highest` for rows that are about to be written, before they can be read.
     fn publish_seen(&self, state: &ApShardState) {
         let mut published = self.published.write();
         published.seen = state.vector.clone();
         published.highest = state.highest;
     }
 
-    /// Writes a batch with the state that goes with it, and shows the state after the rows.
+    /// Writes a batch together with the state, then publishes the state.
     fn write(&self, batch: Batch, state: ApShardState) -> Result<(), StorageError> {
         self.write_with_changes(batch, state, None)
     }
@@ -472,7 +464,7 @@ impl ApShard {
         self.require_present().map(|()| writer)
     }
 
-    /// Looked at after reading: what is gone because the shard is being removed is no answer.
+    /// Call after a read: a row that is missing because the shard is being removed must not be reported as absent.
     fn require_present(&self) -> Result<(), StorageError> {
         if self.is_removed.load(Ordering::SeqCst) { Err(StorageError::Installing) } else { Ok(()) }
     }
@@ -490,11 +482,11 @@ impl ApShard {
     fn require_own(&self, key: &[u8]) -> Result<(), StorageError> {
         match self.spec.range.contains(key) {
             true => Ok(()),
-            false => Err(StorageError::Refused(format!("the key is not one of shard {}", self.spec.shard))),
+            false => Err(StorageError::Refused(format!("the key is outside shard {}", self.spec.shard))),
         }
     }
 
-    /// The rows of a range, as far as it is the shard's own.
+    /// The engine keys of the part of `range` that the shard owns.
     fn rows(&self, range: &PlacementRange) -> KeyRange {
         keys::data_range(self.spec.keyspace, &self.spec.range.intersection(range))
     }

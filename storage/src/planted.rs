@@ -1,16 +1,15 @@
-//! Planted bugs: what the harness must convict, or it shows nothing.
+//! Planted bugs: deliberate faults that prove the test harness can detect them.
 //!
 //! ```text
-//!   features bug-* ─▶ which are compiled in ─▶ KVORUM_PLANTED=a,b: which of them act ─▶ planted!("bug-a") at its site
+//!   features bug-* ─▶ which are compiled in ─▶ KVORUM_PLANTED=a,b: which are active ─▶ planted!("bug-a") at its site
 //! ```
 //!
-//! A build with one bug acts on it. A build with many (feature `bugs` of `jepsen` and `server`) is told which one, so
-//! that one build shows them all. Unset, the variable means all that are compiled in; empty, none of them.
+//! A build with many bugs (feature `bugs` of `jepsen` and `server`) selects them with the environment variable, so one
+//! build can test them all. If it is unset, all compiled-in bugs are active; if it is empty, none. The `jepsen` crate
+//! describes each bug.
 //!
-//! **Invariant.** A build without these features has nothing of them: the condition at each site is the constant
-//! `false`. A name that is not compiled in is refused.
-//!
-//! **Deliberately absent.** What each bug is: that is said where the harness lists them, in `jepsen`.
+//! **Invariant.** Without these features the condition at each site is the constant `false`. A name that is not
+//! compiled in is rejected.
 
 use std::sync::LazyLock;
 use thiserror::Error;
@@ -112,23 +111,21 @@ pub const COMPILED_IN: &[&str] = &[
     "mirror-not-caught-up",
 ];
 
-/// What the variable says, read once.
+/// The active bugs, read once from the environment.
 static ACTIVE: LazyLock<Result<Vec<&'static str>, UnknownBug>> = LazyLock::new(|| {
     let named = std::env::var_os(VARIABLE);
     choose(named.map(|named| named.to_string_lossy().into_owned()).as_deref(), COMPILED_IN)
 });
 
-/// A bug was asked for that this build does not have.
+/// The environment variable names a bug that is not compiled in.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{VARIABLE} names {name:?}, which is not compiled in; {}", there(.compiled_in))]
 pub struct UnknownBug {
-    /// As it was asked for.
     pub name: String,
-    /// What might have been asked for.
     pub compiled_in: Vec<&'static str>,
 }
 
-/// Whether a planted bug acts here: a constant `false` unless its feature is on in the crate of the site.
+/// Whether a planted bug is active: the constant `false` unless the calling crate has its feature.
 #[macro_export]
 macro_rules! planted {
     ($bug:literal) => {
@@ -136,19 +133,18 @@ macro_rules! planted {
     };
 }
 
-/// The bugs that act in this process. Programs ask before they begin, so that a wrong name is refused.
+/// The bugs that are active in this process. Programs call this at startup to reject a wrong name.
 ///
 /// # Errors
-/// One is named that is not compiled in.
+/// A named bug is not compiled in.
 pub fn active() -> Result<&'static [&'static str], UnknownBug> {
     ACTIVE.as_ref().map(Vec::as_slice).map_err(UnknownBug::clone)
 }
 
-/// Whether the bug of this feature acts.
+/// Whether the bug of this feature is active.
 ///
 /// # Panics
-/// If the variable names a bug that is not compiled in: a bug that quietly does nothing would be taken for one that
-/// nobody can find.
+/// If the variable names a bug that is not compiled in. Ignoring it would look like a bug that the harness cannot find.
 #[must_use]
 pub fn is_chosen(feature: &str) -> bool {
     match active() {
@@ -157,10 +153,10 @@ pub fn is_chosen(feature: &str) -> bool {
     }
 }
 
-/// Which bugs act. `named`: what the variable says, separated by commas; `compiled_in`: what there is.
+/// Selects the active bugs from `compiled_in`. `named` is the variable's comma-separated value.
 ///
 /// # Errors
-/// One is named that is not compiled in.
+/// A named bug is not compiled in.
 pub fn choose(named: Option<&str>, compiled_in: &[&'static str]) -> Result<Vec<&'static str>, UnknownBug> {
     let Some(named) = named else { return Ok(compiled_in.to_vec()) };
     let names = named.split(',').map(str::trim).filter(|name| !name.is_empty());
@@ -171,7 +167,7 @@ pub fn choose(named: Option<&str>, compiled_in: &[&'static str]) -> Result<Vec<&
     names.map(find).collect()
 }
 
-/// The name of a bug, from that of its feature or its own.
+/// Strips the `bug-` prefix of a feature name, if present.
 fn without_prefix(name: &str) -> &str {
     name.strip_prefix("bug-").unwrap_or(name)
 }

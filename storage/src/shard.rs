@@ -1,45 +1,41 @@
-//! # Shard: the only door to user data
+//! The Raft state machine of a CP shard.
 //!
-//! A shard is a map from keys to entries that changes in one way: the group agrees on a log, and every replica applies
-//! the log's entries in order. This file is the door; behind it:
+//! A shard is a map from keys to entries. The group agrees on a log, and every replica applies its entries in order:
 //!
 //! ```text
 //!    log entries ──▶ apply ──────────────────────────────────────────────────────┐
-//!                      │  run        entry by entry, command by command          │
-//!                      │  clients    was this request here before?               │  one batch,
+//!                      │  apply      entry by entry, command by command          │
+//!                      │  dedup      is this request a duplicate?               │  one batch,
 //!                      │  evaluate   what would it do? (pure)                    │  atomic
-//!                      │  draft      the batch so far, over the engine           ▼
+//!                      │  overlay    the batch so far, over the engine           ▼
 //!                                            ┌──────────────────────────────────────────────────┐
 //!                                            │ data     rows                                    │
-//!    reads ──▶ get, scan ───────────────────▶│ changes  the diary, a page for each entry        │
+//!    reads ──▶ get, scan ───────────────────▶│ changes  the changelog, a page for each entry     │
 //!    watchers ──▶ changes ──────────────────▶│ meta     position │ replicated scalars │ expiry  │
-//!    another replica ──▶ snapshot ──────────▶│          index │ clients │ outcomes │ diary ends │
+//!    another replica ──▶ snapshot ──────────▶│          index │ dedup table │ changelog bounds  │
 //!                        receive ─▶ install ▶└──────────────────────────────────────────────────┘
 //! ```
 //!
-//! **The story of one write.** The leader packs commands into a [`Proposal`](crate::command::Proposal) with its clock
-//! and stamp, and the group agrees. [`CpShard::apply`] raises the shard's *logged time* to the proposal's, so that from
-//! here on no clock is asked: what is due, what is too old, follows from the log. A command that names a request id is
-//! first looked up: remembered, it gets the outcome it got then; too old or below the client's floor, it is refused;
-//! else it goes on. `evaluate` judges its operations against the rows, later ones seeing earlier ones, and says what
-//! would become of each row, or which operation failed, and then nothing happens. Each row that changes gets a version,
-//! the proposer's stamp or one above the shard's last, whichever is larger, and a record in the diary. At the end of
-//! the entry the *rolling hash* is chained over everything that was edited, and at the end of the run rows, records,
-//! outcomes, hash and position go to the engine as one batch.
+//! **Write path.** The leader packs commands into a [`Proposal`](crate::command::Proposal) with its clock and stamp,
+//! and the group commits it. [`CpShard::apply`] advances the shard's *logged time* to the proposal's; expiry and
+//! request ages use only that time, never a clock. A command with a request id is first deduplicated: a duplicate gets
+//! its stored outcome, and an id that is too old or below the client's ack watermark is rejected. `evaluate` then
+//! computes the row changes, with later operations seeing earlier ones; if one fails, nothing changes. Each changed row
+//! gets a changelog record and a version: the proposer's stamp or one above the shard's last, whichever is larger.
+//! After each entry the *rolling hash* is chained over its edits. Finally rows, change records, outcomes, hash and
+//! position go to the engine as one batch.
 //!
-//! **What a crash leaves.** The engine has no log of its own: a crash takes it back to its last flush, and there
-//! position, rows, diary and hash agree, because they were one batch. The group then applies the log from that position
-//! again, and comes out where it was, to the byte. [`CpShard::flushed`] says where that is.
+//! **Crash recovery.** The engine has no log of its own and returns to its last flush, where position, rows, changelog
+//! and hash agree because they are written in one batch. The group replays the log from that position,
+//! [`CpShard::flushed`], and reaches a byte-identical state.
 //!
-//! **Who may be here at once.** One writer (`apply`, `install`, trimming) under a lock, any number of readers beside
-//! it. Readers take the published state before the engine is asked and look again afterwards: if a batch came between,
-//! they read rows and state from one view, so that every answer is of exactly the position it names; if the shard was
-//! being replaced under them, they are refused.
+//! **Concurrency.** One writer (`apply`, `install`, trimming) holds a lock; readers do not take it. They read the
+//! published state, read the engine, and validate as with a seqlock. If a batch came between, they read rows and state
+//! from one view, so every result matches the position that it reports. If a snapshot install came between, they fail.
 //!
-//! **Invariant.** User data changes only here: through `apply`, and through its two chores, `install` and
-//! `collect_changes`. `apply` sees the entry and the replicated state, nothing else.
-//!
-//! **Deliberately absent.** The network, clocks, chance, and any opinion on who may read: levels are the replicator's.
+//! **Invariant.** User data changes only here: through `apply`, `install` and `collect_changes`. `apply` depends only
+//! on the entry and the replicated state, with no network, clock or randomness. Consistency levels are the replicator's
+//! job.
 
 mod chunk;
 mod clients;
@@ -94,57 +90,54 @@ use std::sync::{
 };
 use tokio::sync::watch;
 
-/// Operations that are applied at once, by a thread that has others to serve.
+/// The most operations that are applied inline on an async runtime thread.
 const INLINE_OPERATIONS_MAX: usize = 64;
 
-/// What a lookup found.
+/// The result of a get.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GetResult {
-    /// The entry, if there is one.
     pub entry: Option<Entry>,
-    /// Where the replica stood: the answer holds everything decided up to here, and nothing beyond.
+    /// The applied position: the result reflects all entries up to it and none after.
     pub position: Option<LogPosition>,
 }
 
-/// What a lookup that must not wait found.
+/// The result of a non-blocking get.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lookup {
-    /// The answer.
     Known(GetResult),
-    /// The disk would have to be asked, or a batch is being written: ask again on the blocking pool, with
-    /// [`CpShard::get`].
+    /// The read needs disk I/O, or a batch is being written: retry with [`CpShard::get`] on the blocking pool.
     WouldBlock,
 }
 
-/// One shard on this node.
+/// One replica's state machine for a CP shard.
 pub struct CpShard {
     spec: ShardSpec,
     engine: Arc<dyn Engine>,
-    /// Held by whoever changes the shard, with what only a writer needs.
+    /// The writer lock, which also guards the deduplication cache.
     writer: Mutex<DedupTable>,
-    /// Held by whoever trims the diary, with what it knows of the oldest change.
+    /// Serializes changelog trimming and caches the oldest page.
     trim_lock: Mutex<OldestPage>,
-    /// What the engine holds, as of the last batch.
+    /// The state as of the last written batch.
     state: RwLock<ShardState>,
-    /// Odd while everything is being replaced; another number afterwards than before.
+    /// A seqlock counter: odd while a snapshot is being installed.
     installs: AtomicU64,
-    /// Odd while a batch is on its way from the engine to the published state; another number afterwards than before.
+    /// A seqlock counter: odd from the start of a batch's write until its state is published.
     batches: AtomicU64,
     applied: watch::Sender<Option<LogPosition>>,
-    /// The seq the next change will get, for readers of the diary that wait.
+    /// The seq of the next change, which changelog readers wait on.
     tail: watch::Sender<u64>,
     ring: RingSlot,
     row_cache: Arc<KeyspaceCache>,
 }
 
 impl CpShard {
-    /// Opens a shard as the engine holds it.
+    /// Opens a shard from its stored state.
     ///
     /// # Errors
-    /// The engine's, or a format this build does not know.
+    /// An engine error or an unknown format.
     ///
     /// # Panics
-    /// If the shard or the keyspace has the last number, which is reserved.
+    /// If the shard or keyspace id is the reserved maximum.
     pub fn open(engine: Arc<dyn Engine>, spec: ShardSpec) -> Result<Arc<CpShard>, StorageError> {
         let is_numbered = spec.shard < ShardId(u64::MAX) && spec.keyspace < KeyspaceId(u32::MAX);
         assert!(is_numbered, "the last shard and the last keyspace are reserved");
@@ -165,21 +158,19 @@ impl CpShard {
         Ok(Arc::new(shard))
     }
 
-    /// What it is.
     #[must_use]
     pub fn spec(&self) -> ShardSpec {
         self.spec
     }
 
-    /// Applies entries of the log, in order, as one batch: entries, change records, outcomes, rolling hash, position.
-    /// One list of outcomes per entry, one outcome per command. Entries at or below the position are refused by an
-    /// assertion: the caller replays from `applied`.
+    /// Applies log entries in order and writes rows, change records, outcomes, rolling hash and position as one batch.
+    /// Returns one outcome per command for each entry. The caller replays from `applied`.
     ///
     /// # Errors
-    /// The engine's, `Installing`, or a behaviour version this build does not know. Nothing was applied then.
+    /// An engine error, `Installing`, or an unsupported feature version. Nothing is applied then.
     ///
     /// # Panics
-    /// If an entry was applied before, or a write comes before the founding `Configure` (rule C1).
+    /// If an entry was applied before, or a write precedes the group's first `Configure`.
     pub fn apply(&self, entries: &[LoggedEntry]) -> Result<Vec<Vec<Outcome>>, StorageError> {
         let mut dedup = self.writer.lock();
         let state = self.state();
@@ -191,21 +182,21 @@ impl CpShard {
         }
         let applied = self.apply_to(state, entries, &mut dedup);
         if applied.is_err() {
-            // They may remember what was never written.
+            // The cache may hold changes that were never written.
             dedup.clear();
         }
         applied
     }
 
-    /// Whether [`CpShard::apply`] would find everything in memory and be done with these in microseconds, so that a
-    /// thread which must not wait can do it. Asked in vain it costs a lookup for each operation.
+    /// Whether [`CpShard::apply`] would find everything in memory and finish in microseconds, so that it can run on a
+    /// thread that must not block. Costs one lookup per operation.
     #[must_use]
     pub fn can_apply_inline(&self, entries: &[LoggedEntry]) -> bool {
         let Some(dedup) = self.writer.try_lock() else { return false };
         if !self.engine.can_write_inline() {
             return false;
         }
-        // To forget clients, or to find what expires next, an index is walked: that needs a view, which may wait.
+        // Evicting clients or finding the next expiry scans an index. That needs a view, which may block.
         let state = self.state();
         let expires_next = |row: &Bytes| {
             state.next_expiry_ms.is_some()
@@ -255,15 +246,14 @@ impl CpShard {
         written.map(|()| outcomes)
     }
 
-    /// Drops what it keeps in memory for writes to come; the next write reads it again. For a shard that has become
-    /// idle: cheap, and nothing at all while somebody writes.
+    /// Drops the deduplication cache of an idle shard; the next write reloads it. Does nothing during a write.
     pub fn release_caches(&self) {
         if let Some(mut dedup) = self.writer.try_lock() {
             dedup.clear();
         }
     }
 
-    /// Where it stands and what it knows; from memory, never waits.
+    /// The current state. No I/O.
     #[must_use]
     pub fn state(&self) -> ShardState {
         let mut state = self.state.read().clone();
@@ -271,32 +261,32 @@ impl CpShard {
         state
     }
 
-    /// The last entry that was applied, and the rolling hash behind it.
+    /// The last applied index and the rolling hash at that index.
     #[must_use]
     pub fn applied_hash(&self) -> Option<(u64, u128)> {
         let state = self.state.read();
         state.applied.position.map(|position| (position.index, state.rolling_hash))
     }
 
-    /// Follows the applied position.
+    /// Subscribes to the applied position.
     #[must_use]
     pub fn watch_applied(&self) -> watch::Receiver<Option<LogPosition>> {
         self.applied.subscribe()
     }
 
-    /// What a crash now would leave behind: the position key, read with the persisted read tier. May wait for the disk.
+    /// The applied position as of the last flush, which is what a crash would leave. May block on disk I/O.
     ///
     /// # Errors
-    /// The engine's.
+    /// An engine error.
     pub fn flushed(&self) -> Result<Applied, StorageError> {
         let key = keys::meta_key(MetaKind::Position, self.spec.shard);
         self.engine.get_persisted(ColumnFamily::Meta, &key)?.map_or_else(|| Ok(Applied::default()), Applied::decode)
     }
 
-    /// The entry of a key, gone ones left out by the shard's logged time. May wait for the disk.
+    /// The entry of a key, unless it has expired by the shard's logged time. May block on disk I/O.
     ///
     /// # Errors
-    /// The engine's, `Installing`, or `OutOfRange` (rule C3).
+    /// An engine error, `Installing`, or `OutOfRange`.
     pub fn get(&self, key: &[u8]) -> Result<GetResult, StorageError> {
         let data_key = keys::data_key(self.spec.keyspace, key);
         let stable = self.unless_installing(|| {
@@ -311,7 +301,7 @@ impl CpShard {
         }
     }
 
-    /// The same without waiting for the disk.
+    /// Like `get`, but without disk I/O.
     ///
     /// # Errors
     /// As [`CpShard::get`].
@@ -329,7 +319,7 @@ impl CpShard {
         Ok(stable.unwrap_or(Lookup::WouldBlock))
     }
 
-    /// Row and position from one view, while batches come and go.
+    /// Reads row and position from one view: the fallback when a batch is written concurrently.
     fn get_pinned(&self, key: &[u8], data_key: &[u8]) -> Result<GetResult, StorageError> {
         let (view, state) = self.pinned()?;
         match ReadPoint::of(&state, key)? {
@@ -338,38 +328,38 @@ impl CpShard {
         }
     }
 
-    /// A scan over one unmoving view, at one position; of what is asked for, the part that is the shard's own.
+    /// Scans the part of `range` that the shard owns, at one log position.
     ///
     /// # Errors
-    /// The engine's, or `Installing`.
+    /// An engine error, or `Installing`.
     pub fn scan(&self, range: ScanRange) -> Result<Scan, StorageError> {
         let (view, state) = self.pinned()?;
         Ok(Scan::over(&*view, self.spec, &state, &range))
     }
 
-    /// Reads the diary from `next_seq` on; a seq that has not been given out yet is waited for.
+    /// A changelog reader that starts at `next_seq`, which need not exist yet.
     #[must_use]
     pub fn changes(self: &Arc<Self>, next_seq: u64) -> ChangeReader {
         ChangeReader::new(self.clone(), next_seq, self.tail.subscribe())
     }
 
-    /// A pinned view of everything, its metadata taken from inside the view (rule S1).
+    /// A snapshot of the whole shard. Its metadata is read from the same view as its rows.
     ///
     /// # Errors
-    /// The engine's, or `Installing`.
+    /// An engine error, or `Installing`.
     pub fn snapshot(&self) -> Result<ShardSnapshot, StorageError> {
         self.unless_installing(|| ShardSnapshot::over(self.engine.view(), self.spec))
     }
 
-    /// Begins to receive a snapshot of this shard into stage `stage` (rules S3, S4).
+    /// Starts receiving a snapshot of this shard into stage `stage`.
     ///
     /// # Errors
-    /// The engine's.
+    /// An engine error.
     pub fn receive_snapshot(&self, stage: u64) -> Result<SnapshotReceiver, StorageError> {
         SnapshotReceiver::begin(&*self.engine, self.spec, stage)
     }
 
-    /// Refuses reads and applies until [`CpShard::install`] has succeeded: a start found an open `InstallBegin`.
+    /// Rejects reads and applies until [`CpShard::install`] succeeds. Called when startup finds an open `InstallBegin`.
     pub fn begin_installing(&self) {
         self.installs.fetch_or(1, Ordering::SeqCst);
     }
@@ -378,13 +368,13 @@ impl CpShard {
         self.installs.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Whether the diary ends before `seq`, as published: who follows it need not ask the engine.
+    /// Whether the published changelog ends before `seq`, so that a reader can skip the engine.
     pub(crate) fn has_no_change_from(&self, seq: u64) -> bool {
         let state = self.state();
         !state.is_installing && seq >= state.change_next_seq
     }
 
-    /// A view, and the state inside it.
+    /// A view and the state read from it.
     pub(crate) fn pinned(&self) -> Result<(Arc<dyn View>, ShardState), StorageError> {
         self.unless_installing(|| {
             let view = self.engine.view();
@@ -393,7 +383,7 @@ impl CpShard {
         })
     }
 
-    /// Reads only while nothing is being installed.
+    /// Runs `read`; fails with `Installing` if a snapshot install overlaps it.
     fn unless_installing<T>(&self, read: impl FnOnce() -> Result<T, StorageError>) -> Result<T, StorageError> {
         let installs = self.installs.load(Ordering::SeqCst);
         if installs % 2 == 1 {
@@ -406,8 +396,8 @@ impl CpShard {
         Ok(result)
     }
 
-    /// Reads only if no batch comes between the published state and the rows; `None` = one did. A row may be read
-    /// before the position that goes with it is published, and a session that saw the one must not be told the other.
+    /// Runs `read`; returns `None` if a batch overlaps it. A row becomes readable before its position is published, and
+    /// a session must not get the new row with the old position.
     fn between_batches<T>(&self, read: impl FnOnce() -> Result<T, StorageError>) -> Result<Option<T>, StorageError> {
         let batches = self.batches.load(Ordering::SeqCst);
         if batches % 2 == 1 {
@@ -417,12 +407,12 @@ impl CpShard {
         Ok((self.batches.load(Ordering::SeqCst) == batches).then_some(result))
     }
 
-    /// What the row of a key is judged by, as published.
+    /// The read point of the published state.
     fn read_point(&self, key: &[u8]) -> Result<Option<ReadPoint>, StorageError> {
         ReadPoint::of(&self.state.read(), key)
     }
 
-    /// Everything the engine holds of the state.
+    /// Loads the state from the engine.
     fn load(&self) -> Result<ShardState, StorageError> {
         let view = self.engine.view();
         let mut state = ShardState::in_view(&*view, self.spec)?;
@@ -436,7 +426,7 @@ impl CpShard {
         }
     }
 
-    /// Shows a state to readers, after the engine shows its rows.
+    /// Publishes a state to readers. Its rows must already be visible in the engine.
     fn publish(&self, state: ShardState) {
         let (position, tail) = (state.applied.position, state.change_next_seq);
         *self.state.write() = state;
@@ -445,14 +435,14 @@ impl CpShard {
     }
 }
 
-/// What a row is judged by: logged time and position of one state.
+/// The logged time and position at which a read happens.
 struct ReadPoint {
     time_ms: u64,
     position: Option<LogPosition>,
 }
 
 impl ReadPoint {
-    /// `None` = a pristine shard has no rows.
+    /// `None` if the shard is not configured yet and so has no rows.
     fn of(state: &ShardState, key: &[u8]) -> Result<Option<Self>, StorageError> {
         let Some(settings) = &state.settings else { return Ok(None) };
         if !settings.range.contains(key) {
@@ -461,7 +451,7 @@ impl ReadPoint {
         Ok(Some(ReadPoint { time_ms: state.logged_time_ms, position: state.applied.position }))
     }
 
-    /// What is stored, unless it is gone by then.
+    /// Decodes the stored entry and drops it if it has expired.
     fn resolve(&self, stored: Option<Bytes>) -> Result<GetResult, StorageError> {
         let entry = stored.map(Entry::decode).transpose()?;
         Ok(GetResult { entry: entry.filter(|entry| !entry.is_expired_at(self.time_ms)), position: self.position })

@@ -1,49 +1,48 @@
-//! # Turns: when a thread gets a processor that others want, too
+//! Linux scheduler time-slice tuning for the journal thread and background work.
 //!
 //! ```text
-//!   the journal, few records a batch   short turns: whoever runs is interrupted as soon as the disk has answered
-//!   the journal, many                  usual turns, and others first: whoever is about to append shares the batch
-//!   snapshots, flushes, compactions    long turns: they interrupt nobody, and everybody may interrupt them
+//!   the journal, small batches         short slices: it preempts others as soon as its I/O completes
+//!   the journal, large batches         default slices, and it yields first so that more appends join the batch
+//!   snapshots, flushes, compactions    long slices: they never preempt, and any thread may preempt them
 //! ```
 //!
-//! The journal's thread computes for some microseconds and waits for the disk, several times a sync, and somebody waits
-//! for it. With turns as long as everybody's it stands behind each thread that has just begun one, for milliseconds; so
-//! does a request behind a chunk of a snapshot. Linux lets a thread ask for the length of its turns, and prefers the
-//! shorter ones (`sched_setattr(2)`, from 6.12 on). Where it does not, the journal always lets others go first. Where
-//! every thread has a processor of its own, none of this matters.
+//! The journal thread alternates between microseconds of CPU and disk waits, several times per sync, while callers wait
+//! for it. With the default slice it can queue for milliseconds behind a thread that just started its own, as can a
+//! request behind a snapshot chunk. Linux 6.12 and later let a thread choose its slice length and prefer shorter ones
+//! (`sched_setattr(2)`). Without that, the journal thread always yields. None of this matters when every thread has its
+//! own core.
 //!
-//! **Invariant.** No thread's share of a processor changes: a node that is busy all the time still heals and compacts.
+//! **Invariant.** No thread's CPU share changes, so a saturated node still repairs and compacts.
 
 use std::thread;
 
-/// Records in a batch from which on it is worth waiting for more.
+/// From this many records per batch on, it pays to wait for more.
 const LARGE_BATCH_RECORDS: usize = 4;
 
-/// The shortest turn that Linux grants, in nanoseconds.
+/// The shortest slice that Linux grants.
 const SHORT_NS: u64 = 100_000;
 
-/// The longest.
+/// The longest slice that Linux grants.
 const LONG_NS: u64 = 100_000_000;
 
-/// Lets those who serve requests go before this thread from now on, as far as the system can.
+/// Marks this thread as background work, so that request threads preempt it, where the system supports that.
 pub fn mark_thread_as_background() {
     request_slice(LONG_NS);
 }
 
-/// The turns of the journal's thread.
+/// The journal thread's slice setting.
 #[derive(Debug, Default)]
 pub(crate) enum SchedSlice {
-    /// As everybody's, and nothing else was asked for yet.
+    /// The default slice.
     #[default]
     Normal,
-    /// Short ones.
     Short,
-    /// As everybody's: there are no others here.
+    /// The default slice, because the system does not support others.
     Unsupported,
 }
 
 impl SchedSlice {
-    /// To be called before a batch is written, with the number of records in the last one.
+    /// Call before writing a batch, with the number of records in the previous one.
     pub(crate) fn before_batch(&mut self, records: usize) {
         match self {
             SchedSlice::Normal if records < LARGE_BATCH_RECORDS => {
@@ -61,15 +60,15 @@ impl SchedSlice {
     }
 }
 
-/// Asks for turns of so many nanoseconds for this thread; 0 = the usual ones. Whether it has them now.
+/// Requests a slice of this length for the current thread (0 = default). Returns whether it took effect.
 #[cfg(target_os = "linux")]
-#[allow(unsafe_code, reason = "no library asks for the turns of a thread")]
+#[allow(unsafe_code, reason = "no safe wrapper sets a thread's scheduler slice")]
 fn request_slice(nanoseconds: u64) -> bool {
-    // What the operator has chosen for the process stays.
+    // Keep the niceness that the process was started with.
     let Ok(nice) = rustix::process::getpriority_process(None) else { return false };
-    // SAFETY: it only asks.
+    // SAFETY: the call only reads the scheduling policy.
     let is_usual = unsafe { libc::sched_getscheduler(0) } == libc::SCHED_OTHER;
-    // A thread of this policy interrupts nobody when it wakes.
+    // A `SCHED_BATCH` thread does not preempt others when it wakes.
     let becomes_batch = is_usual && nanoseconds == LONG_NS;
     let size = size_of::<libc::sched_attr>() as u32;
     let mut attributes = libc::sched_attr {
@@ -83,8 +82,8 @@ fn request_slice(nanoseconds: u64) -> bool {
         sched_period: 0,
     };
     let pointer = &raw mut attributes;
-    // SAFETY: the structure lives through both calls, which write at most the size that they are told. What an older
-    // kernel ignores, or a filter refuses, is found out by the second one.
+    // SAFETY: the struct outlives both calls, which write at most the given size. The second call reveals whether an
+    // older kernel ignored the request or a filter rejected it.
     let is_read = unsafe {
         libc::syscall(libc::SYS_sched_setattr, 0, pointer, 0);
         libc::syscall(libc::SYS_sched_getattr, 0, pointer, size, 0) == 0
@@ -101,7 +100,7 @@ fn request_slice(_: u64) -> bool {
 mod tests {
     use super::*;
 
-    /// What the kernel says of this thread, where it says it.
+    /// This thread's slice, if the kernel reports it.
     fn slice_ns() -> Option<u64> {
         let reported = std::fs::read_to_string("/proc/thread-self/sched").ok()?;
         let line = reported.lines().find(|line| line.starts_with("se.slice"))?;
@@ -132,7 +131,7 @@ mod tests {
         let mut sched = SchedSlice::default();
         sched.before_batch(0);
         if let SchedSlice::Unsupported = sched {
-            assert_eq!(slice_ns(), usual, "what was refused has no effect");
+            assert_eq!(slice_ns(), usual, "an unsupported request has no effect");
             return;
         }
         assert_eq!(slice_ns(), Some(SHORT_NS));

@@ -1,6 +1,6 @@
-//! What ten thousand shards cost a node that does not use them: memory, and nothing else.
+//! Measures the memory that ten thousand idle shards cost a node.
 //!
-//! Alone in its process: it looks at the memory of all of it.
+//! It has its own test binary because it reads the memory of the whole process.
 
 #![expect(clippy::unwrap_used, reason = "this is a test")]
 
@@ -17,10 +17,10 @@ use std::sync::Arc;
 
 const SHARDS: u64 = 10_000;
 
-/// Bytes that an open, founded and resting shard takes besides its rows in the engine.
+/// The memory limit of an open, configured, idle shard, excluding its rows in the engine.
 const SHARD_BYTES_MAX: u64 = 1_500;
 
-/// Bytes that the journal keeps for a group with a vote, a committed mark and one entry.
+/// The journal's memory limit for a group with a vote, a commit position and one entry.
 const GROUP_BYTES_MAX: u64 = 2_500;
 
 /// Resident memory of this process.
@@ -55,7 +55,7 @@ fn apply(shard: &CpShard, index: u64, command: Command) -> Outcome {
     shard.apply(&[entry]).unwrap().remove(0).remove(0)
 }
 
-/// Each has a range of its own, as shards of one keyspace do.
+/// Configures a shard with its own range, like the shards of one keyspace.
 fn configure(shard: &CpShard, number: u64) {
     let members = LoggedEntry {
         position: LogPosition { term: 1, index: 1 },
@@ -82,7 +82,7 @@ fn ten_thousand_idle_shards_and_groups_are_small() {
     for (number, shard) in (0..).zip(&pristine) {
         configure(shard, number);
     }
-    // Opened beside those that were founded, so that no memory they gave back is counted for them.
+    // Keep the first set open, so that its freed memory is not reused and does not hide the cost.
     let (configured_bytes, configured) = bytes_each(|number| open(&engine, number));
     assert!(configured.iter().all(|shard| shard.state().settings.is_some()));
 
@@ -97,7 +97,7 @@ fn ten_thousand_idle_shards_and_groups_are_small() {
         journal.append_meta(group, MetaRecord::Committed(Bytes::from(vec![1; 17])), Completion::None).unwrap();
     });
     let group_bytes = group_bytes - (disk.used_bytes() - disk_bytes) / SHARDS;
-    println!("a pristine shard: {pristine_bytes} bytes; a founded one: {configured_bytes}; a group: {group_bytes}");
+    println!("an empty shard: {pristine_bytes} bytes; a configured one: {configured_bytes}; a group: {group_bytes}");
     assert!(configured_bytes <= SHARD_BYTES_MAX, "{configured_bytes} bytes a shard");
     assert!(group_bytes <= GROUP_BYTES_MAX, "{group_bytes} bytes a group");
     assert_eq!(journal.groups().len() as u64, SHARDS);

@@ -1,4 +1,4 @@
-//! The journal over real files: threads, locks, and what a killed process leaves behind.
+//! Tests of the journal on real files: threads, locks and recovery after a kill.
 
 #![expect(clippy::unwrap_used, reason = "the helpers of a test are a test")]
 
@@ -34,7 +34,7 @@ fn killed(dir: &Path) -> TempDir {
         let mut copied = entries.map(|entry| std::fs::copy(entry.path(), copy.path().join(entry.file_name())));
         match copied.find_map(Result::err) {
             None => return copy,
-            // A segment was renamed meanwhile: what was copied is of no one moment.
+            // A segment was renamed during the copy, so the copy is inconsistent: retry.
             Some(why) => assert_eq!(why.kind(), std::io::ErrorKind::NotFound, "{why}"),
         }
     }
@@ -64,10 +64,10 @@ fn records_acked_to_many_threads_survive_a_kill() {
         let expected: Vec<_> = (1..=60).map(|index| record(index, 700)).collect();
         assert_eq!(found.entries(GroupId(group), 0..100, usize::MAX).unwrap(), expected);
     }
-    assert!(journal.status().syncs < 240, "what arrives during a sync rides the next one");
+    assert!(journal.status().syncs < 240, "records that arrive during a sync share the next one");
 }
 
-/// J1: after a short rest the last batch is proven as well, without another one and without a stop.
+/// An idle journal soon writes a sync marker for its last batch, without another batch or a stop.
 #[test]
 fn corruption_in_the_last_batch_is_detected_after_a_short_idle() {
     let dir = TempDir::new().unwrap();
@@ -88,12 +88,12 @@ fn corruption_in_the_last_batch_is_detected_after_a_short_idle() {
         match FileJournal::open(copy.path(), options()) {
             Err(StorageError::Corrupt { .. }) => return,
             Err(other) => panic!("{other}"),
-            Ok(_) => assert!(began.elapsed() < Duration::from_secs(10), "it passes for a torn end"),
+            Ok(_) => assert!(began.elapsed() < Duration::from_secs(10), "the corruption still looks like a torn tail"),
         }
     }
 }
 
-/// A large payload goes to the file from where it lies, and comes back whole.
+/// Large payloads take the zero-copy write path.
 #[test]
 fn large_records_are_read_back() {
     let dir = TempDir::new().unwrap();
@@ -127,7 +127,7 @@ fn changing_the_segment_size_keeps_existing_segments() {
     assert_eq!(journal.entries(GroupId(1), 0..999, usize::MAX).unwrap(), expected);
 }
 
-/// Files of others are left alone, and an impossible size is refused before anything is written.
+/// Unrelated files are left alone, and an invalid size is rejected before anything is written.
 #[test]
 fn foreign_files_are_kept_and_invalid_options_rejected() {
     let dir = TempDir::new().unwrap();

@@ -1,16 +1,16 @@
-//! Why the cluster itself was not changed.
+//! Errors of admin operations.
 
 use super::{Effect, Refused, Retry};
 use std::time::Duration;
 use thiserror::Error;
 
-/// Why a change of the cluster (a keyspace, a node) was not made.
+/// Why a change to the cluster, such as to a keyspace or node, failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum AdminError {
-    /// Refused at the door.
+    /// Rejected before execution.
     #[error(transparent)]
     Refused(#[from] Refused),
-    /// The wish itself cannot be: `field` says where, the sentence what works.
+    /// The requested settings are invalid.
     #[error("{field}: {problem}")]
     Invalid {
         /// The field at fault.
@@ -18,23 +18,23 @@ pub enum AdminError {
         /// What is wrong with it and how to fix it.
         problem: String,
     },
-    /// There is one of that name already.
+    /// An object with that name already exists.
     #[error("{what} already exists")]
     Exists {
-        /// What.
+        /// The object.
         what: String,
     },
-    /// There is none of that name.
+    /// No object has that name.
     #[error("there is no {what}")]
     NotFound {
-        /// What.
+        /// The object.
         what: String,
     },
-    /// A joining node does not know the cluster's key.
-    #[error("the proof does not fit the cluster's key: start the node with the key file of a node that is in")]
+    /// A joining node has the wrong cluster key.
+    #[error("cluster key mismatch: start this node with the key file of an existing member")]
     WrongKey,
-    /// The metadata has no leader with a majority, or the answer got lost.
-    #[error("the metadata cannot decide now: {why}")]
+    /// The metadata group has no leader with a majority, or its response was lost.
+    #[error("the metadata group is unavailable: {why}")]
     Unavailable {
         /// What is missing.
         why: String,
@@ -63,7 +63,7 @@ impl AdminError {
         match self {
             AdminError::Refused(refused) => refused.retry(),
             AdminError::Unavailable { effect: Effect::None, .. } => Retry::Later(Duration::from_millis(250)),
-            // Every change is made at most once by name, so asking for it again is safe; the answer may differ.
+            // Changes are keyed by name and applied at most once, so a retry is safe. Its response may differ.
             AdminError::Unavailable { effect: Effect::Unknown, .. } => Retry::SameRequestId,
             AdminError::Invalid { .. }
             | AdminError::Exists { .. }

@@ -1,7 +1,7 @@
-//! What a server answers to one call.
+//! Wire format of the response to one call.
 //!
 //! ```text
-//!   answer     id (8) │ kind (1) │ …
+//!   response   id (8) │ kind (1) │ …
 //!   found      1 … receipt │ flags (1) │ entry? │ context?
 //!   written    2 … receipt │ flags (1) │ count (4) │ results
 //!   failed     3 … gRPC code (1) │ reason │ message │ count (4) │ name value …
@@ -12,12 +12,12 @@
 //!   result     status (1) │ flags (1) │ previous entry? │ previous version (24)? │ number (8)? │ version (24)?
 //! ```
 //!
-//! Keys do not travel back: the call that is answered names them. Node and stamp of every receipt are the frame's.
+//! Responses omit keys, since the call has them. The node and stamp of every receipt come from the frame header.
 //!
-//! Answers of one shard that are ready together nearly always say the same in their receipts. Version 2 says it once:
+//! Responses of one shard that complete together nearly always have the same receipt. Version 2 encodes it once:
 //!
 //! ```text
-//!   receipt    flags with 8: as the last one before it in this frame │ version (24)?
+//!   receipt    flags with 8: same as the previous receipt in this frame │ version (24)?
 //!   entry      flags with 4: its version is the receipt's │ value │ expires ms (8)? │ count (4), values?
 //! ```
 
@@ -39,123 +39,123 @@ use bytes::Bytes;
 use std::{collections::BTreeMap, time::Duration};
 
 pub(super) const RESPONSE_BYTES_MIN: usize = 8 + 1 + 1 + 1;
-/// Of a receipt: it says what the last one before it says.
+/// Receipt flag: same as the previous receipt, apart from the version.
 const SAME_AS_PREVIOUS: u8 = 8;
 const RESULT_BYTES_MIN: usize = 1 + 1;
 const PAIR_BYTES_MIN: usize = 4 + 4;
 
-/// One answer.
+/// The response to one call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
-    /// Of the call it answers.
+    /// The id of the call.
     pub id: u64,
-    /// What came of it.
+    /// The call's outcome.
     pub outcome: Outcome,
 }
 
-/// What came of a call.
+/// The outcome of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Of a get.
+    /// The result of a get.
     Found {
-        /// What is guaranteed.
+        /// The receipt.
         delivered: WireReceipt,
         /// The entry, if there is one.
         entry: Option<Entry>,
-        /// Siblings: what the asker has read, for the write that is to replace it. Else empty.
+        /// Siblings: the causal context to pass to the write that replaces these values. Otherwise empty.
         context: Bytes,
     },
-    /// Of a write.
+    /// The result of a write.
     Written {
-        /// What is guaranteed.
+        /// The receipt.
         delivered: WireReceipt,
         /// False: a condition did not hold or a value was not a number; nothing happened.
         applied: bool,
-        /// This request id had been applied before; this is its first outcome.
+        /// The request is a duplicate, and this is its first outcome.
         repeated: bool,
         /// One per operation, in order.
         results: Vec<OperationResult>,
     },
-    /// Not answered.
+    /// The call failed.
     Failed(Failure),
 }
 
-/// What an answer guarantees.
+/// A receipt and its keyspace, as sent on the wire.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WireReceipt {
-    /// The keyspace, by number: a token says it.
+    /// The keyspace id, needed for the session token.
     pub keyspace: KeyspaceId,
-    /// Everything else. Its node and stamp travel once, as those of the frame.
+    /// The receipt. Its node and stamp are sent once, in the frame header.
     pub receipt: Receipt,
 }
 
-/// What is stored under a key the asker named.
+/// The entry stored under the requested key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// Its value; empty if there are several.
     pub value: Bytes,
-    /// All values of a keyspace that keeps several under a key: siblings, or the elements of a set. Else empty.
+    /// All siblings or set elements, in a keyspace that has them. Otherwise empty.
     pub values: Vec<Bytes>,
-    /// Who won.
+    /// The entry's version.
     pub version: Version,
-    /// Unix milliseconds of the shard's logged time; a minimum.
+    /// In the shard's logged time, Unix milliseconds. The entry lives at least until then.
     pub expires_ms: Option<u64>,
 }
 
-/// What came of one operation.
+/// The result of one operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OperationResult {
-    /// Whether it happened.
+    /// Whether it was applied.
     pub status: OperationStatus,
-    /// What was there before.
+    /// The previous entry.
     pub previous: Previous,
     /// Increments: the new value.
     pub number: Option<i64>,
-    /// Of what was written.
+    /// The version written.
     pub version: Option<Version>,
 }
 
-/// Whether an operation happened.
+/// Whether an operation was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OperationStatus {
-    /// It did.
+    /// It was applied.
     Applied,
-    /// Its condition did not hold; `previous` is what is there.
+    /// Its condition did not hold; `previous` is the current entry.
     ConditionFailed,
-    /// The value is no decimal 64-bit number.
+    /// The value is not a decimal 64-bit integer.
     NotANumber,
-    /// The number would leave 64 bits.
+    /// The result would overflow 64 bits.
     Overflow,
     /// Another operation of the batch failed.
     Skipped,
 }
 
-/// What was there before an operation.
+/// The entry before an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Previous {
-    /// Nothing, or nobody asked.
+    /// There was none, or it was not requested.
     None,
-    /// This.
+    /// The previous entry.
     Found(Entry),
-    /// Something of this version; its value was too large to remember for a repeated request.
+    /// Only its version is known: the value was too large to keep for a duplicate request.
     Forgotten(Version),
 }
 
-/// What a `google.rpc.ErrorInfo` of a unary call says, in the same words.
+/// An error, with the same content as the `google.rpc.ErrorInfo` of a unary call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The gRPC code.
     pub code: u8,
-    /// Which error.
+    /// The machine-readable reason.
     pub reason: String,
-    /// One sentence for people.
+    /// The human-readable message.
     pub message: String,
-    /// `effect`, `retry` and whatever else applies.
+    /// `effect`, `retry` and other details.
     pub metadata: BTreeMap<String, String>,
 }
 
 impl WireReceipt {
-    /// What a session has seen with this answer.
+    /// The session token that covers this response.
     #[must_use]
     pub fn session_token(&self) -> SessionToken {
         SessionToken::of(self.keyspace, &self.receipt)
@@ -166,12 +166,12 @@ impl WireReceipt {
         FIXED_BYTES_MAX + self.receipt.seen.encoded_bytes()
     }
 
-    /// Whether the other one of the same frame says the same, the version aside.
+    /// Whether two receipts of one frame are equal apart from the version.
     pub(super) fn eq_ignoring_version(&self, other: &WireReceipt) -> bool {
         self.keyspace == other.keyspace && self.receipt.eq_ignoring_version(&other.receipt)
     }
 
-    /// `repeats`: the last one before it in its frame, which the reader knows.
+    /// With `repeats`, writes only a reference to the frame's previous receipt.
     fn write(&self, writer: &mut Writer, repeats: bool) {
         let receipt = &self.receipt;
         if repeats {
@@ -206,7 +206,7 @@ impl WireReceipt {
             let Some(WireReceipt { keyspace, receipt }) =
                 previous_receipt.filter(|_| flags & !(SAME_AS_PREVIOUS | 1) == 0)
             else {
-                return decode_error("a receipt refers to one before it, and there is none, or says more");
+                return decode_error("a receipt refers to one before it, but there is none or it has extra flags");
             };
             let version = if flags & 1 != 0 { Some(reader.version()?) } else { None };
             return Ok(WireReceipt { keyspace: *keyspace, receipt: Receipt { version, ..receipt.clone() } });
@@ -237,13 +237,13 @@ impl WireReceipt {
     }
 }
 
-/// Rounded up: what is answered is no older than this.
+/// Rounds up, so that the result is still an upper bound.
 fn ceil_ms(staleness: Duration) -> u64 {
     u64::try_from(staleness.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
 impl Response {
-    /// Bytes of its encoding, at most.
+    /// An upper bound on the encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         9 + match &self.outcome {
@@ -260,7 +260,7 @@ impl Response {
         }
     }
 
-    /// What it guarantees, if it is answered.
+    /// The receipt, unless the call failed.
     pub(super) fn delivered(&self) -> Option<&WireReceipt> {
         match &self.outcome {
             Outcome::Found { delivered, .. } | Outcome::Written { delivered, .. } => Some(delivered),
@@ -313,7 +313,7 @@ impl Response {
                 Outcome::Written { delivered, applied: flags & 1 != 0, repeated: flags & 2 != 0, results }
             }
             3 => Outcome::Failed(Failure::read(reader)?),
-            other => return decode_error(format!("unknown kind of answer {other}")),
+            other => return decode_error(format!("unknown kind of response {other}")),
         };
         Ok(Response { id, outcome })
     }
@@ -350,7 +350,7 @@ impl Entry {
         1 + Version::BYTES + 4 + self.value.len() + 8 + 4 + values.sum::<usize>()
     }
 
-    /// `known`: the version that its answer has said already, if the format refers to it.
+    /// `known` is the receipt's version, if the format can refer to it.
     fn write(&self, writer: &mut Writer, known: Option<Version>) {
         let is_known = known == Some(self.version);
         writer.u8(flags([self.expires_ms.is_some(), !self.values.is_empty(), is_known]));

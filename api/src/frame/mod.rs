@@ -1,21 +1,21 @@
-//! # Frames of a stream: many requests in one message, answers in any order
+//! Frames of the multiplexed client stream: many calls per message, with responses in any order.
 //!
 //! ```text
 //!   request │ 1 │ stamp (8) │ client (16) │ lowest unanswered (8) │ keyspace │ traceparent │ token │ count (4) │ calls
-//!   reply   │ 1 or 2 │ node (8) │ stamp (8) │ count (4) │ answers
+//!   reply   │ 1 or 2 │ node (8) │ stamp (8) │ count (4) │ responses
 //! ```
 //!
-//! A client says in the metadata of the call that opens the stream which replies it reads ([`REPLIES`]); who says
-//! nothing gets version 1.
+//! A client states the newest reply version it supports in the stream's metadata ([`REPLIES`]). The default
+//! is version 1.
 //!
-//! Integers are big-endian; bytes and text are a length (4) and that many bytes; an option is a bit of the flags in
-//! front of it. What is decoded shares the memory of the frame.
+//! Integers are big-endian. Bytes and text have a 4-byte length prefix. An optional field has a bit in the preceding
+//! flags. Decoded values share the frame's memory.
 //!
-//! **Invariant.** The leading byte is the version; numbers are append-only. No bytes make decoding panic, and nothing
-//! is allocated for items that the bytes at hand could not hold.
+//! **Invariant.** The first byte is the version, and numbers are append-only. Decoding never panics, and never
+//! allocates for items that the input is too short to hold.
 //!
-//! **Deliberately absent.** Judgement: whether a key is too long or a level is offered is decided at the door, which
-//! answers that one call; only bytes that are no frame end the stream.
+//! Requests are not validated here. The server's frontend checks key sizes and levels and fails only that call; only a
+//! malformed frame ends the stream.
 
 mod answer;
 mod read;
@@ -31,23 +31,23 @@ pub use request::{Body, Call, Condition, Operation, Request, RequestIdSuffix};
 
 use thiserror::Error;
 
-/// The format of requests.
+/// The format version of requests.
 pub const FORMAT: u8 = 1;
 
-/// Metadata of the call that opens a stream: the newest version of replies that its client reads, in decimal digits.
+/// The stream metadata key for the newest reply version that the client supports, in decimal.
 pub const REPLIES: &str = "kv-replies";
 
-/// Calls in one frame.
+/// Maximum calls per frame.
 pub const CALLS_MAX: usize = 1_024;
 
-/// Operations in all batches of one frame: above what any batch may have, so that a batch that has too many is answered
-/// by itself.
+/// Maximum operations in all batches of one frame. It exceeds the batch limit, so that an oversized batch fails alone
+/// instead of ending the stream.
 pub const OPERATIONS_MAX: usize = 16 * crate::limits::BATCH_OPERATIONS_MAX;
 
-/// Bytes of one frame; one larger call travels alone.
+/// Maximum bytes per frame. A larger call is sent in a frame of its own.
 pub const BYTES_MAX: usize = 4 << 20;
 
-/// Bytes that are no frame.
+/// A malformed frame.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("frame: {0}")]
 pub struct FrameDecodeError(pub String);

@@ -1,6 +1,6 @@
-//! Reads what [`super::write`] writes, without trusting a byte of it.
+//! Decodes the primitives that [`super::write`] encodes, from untrusted input.
 //!
-//! **Invariant.** Never reads past the end and never allocates for what is announced but cannot be there.
+//! **Invariant.** Never reads past the end, and never allocates for more items than the input can hold.
 
 use super::{FrameDecodeError, decode_error};
 use crate::{
@@ -13,11 +13,11 @@ use std::time::Duration;
 
 pub(super) type Read<T> = Result<T, FrameDecodeError>;
 
-/// What is left of a frame.
+/// The unread part of a frame.
 pub(super) struct Reader(Bytes);
 
 impl Reader {
-    /// After the version byte, which is given too: one from 1 to `newest`.
+    /// Reads the version byte, which must be from 1 to `newest`, and returns it with the reader.
     pub fn new(frame: Bytes, newest: u8) -> Read<(Self, u8)> {
         let mut reader = Reader(frame);
         match reader.u8()? {
@@ -79,7 +79,7 @@ impl Reader {
         }
     }
 
-    /// Flags none of which lies outside `known`.
+    /// Reads flags, rejecting any outside `known`.
     pub fn flags(&mut self, known: u8) -> Read<u8> {
         let flags = self.u8()?;
         match flags & !known {
@@ -88,7 +88,7 @@ impl Reader {
         }
     }
 
-    /// `None` = the level of the keyspace (request), or no read (receipt).
+    /// `None` = the keyspace's default (request), or not a read (receipt).
     pub fn level(&mut self) -> Read<Option<ReadLevel>> {
         Ok(Some(match self.u8()? {
             0 => return Ok(None),
@@ -103,7 +103,7 @@ impl Reader {
         }))
     }
 
-    /// `None` = that of the keyspace (request), or no AP write (receipt).
+    /// `None` = the keyspace's default (request), or not an AP write (receipt).
     pub fn ack(&mut self) -> Read<Option<WriteAck>> {
         Ok(Some(match self.u8()? {
             0 => return Ok(None),
@@ -126,7 +126,7 @@ impl Reader {
         Ok(count)
     }
 
-    /// As many items as are announced, each of at least `bytes_min` bytes.
+    /// Reads a count and that many items, each of at least `bytes_min` bytes.
     pub fn items<T>(&mut self, bytes_min: usize, mut item: impl FnMut(&mut Self) -> Read<T>) -> Read<Vec<T>> {
         let count = self.count(bytes_min)?;
         (0..count).map(|_| item(self)).collect()

@@ -1,6 +1,6 @@
-//! Replies: frames of answers, as answers become ready.
+//! Response frames, which carry responses in the order they complete.
 //!
-//! **Invariant.** What is read does not depend on the format that was written.
+//! **Invariant.** A frame decodes to the same value in every format.
 
 use super::{
     CALLS_MAX, FrameDecodeError,
@@ -11,25 +11,25 @@ use super::{
 use crate::{ids::NodeId, version::Stamp};
 use bytes::Bytes;
 
-/// One frame of answers.
+/// One frame of responses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResponseFrame {
-    /// Who answers.
+    /// The responding node.
     pub node: NodeId,
-    /// Its clock, to be handed on with the next request.
+    /// The node's hybrid logical clock, to pass on with the next request.
     pub stamp: Stamp,
-    /// In any order.
+    /// The responses, in any order.
     pub answers: Vec<Response>,
 }
 
-/// How replies are written. Numbers are on the wire: append only.
+/// The format version of a response frame. The numbers are on the wire and append-only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum ReplyFormat {
-    /// Every answer says everything.
+    /// Every response has a full receipt.
     #[default]
     Whole = 1,
-    /// What answers have in common is said once.
+    /// Repeated receipts and versions are encoded once.
     Brief = 2,
 }
 
@@ -39,17 +39,17 @@ const NEWEST: ReplyFormat = ReplyFormat::Brief;
 /// Version, node, stamp and count.
 const HEAD_BYTES: usize = 1 + 8 + 8 + 4;
 
-/// A reply that is written answer by answer.
+/// Encodes a response frame incrementally.
 #[derive(Debug)]
 pub struct ReplyWriter {
     format: ReplyFormat,
     writer: Writer,
     count: usize,
-    /// What the last answer that guarantees anything says, its version aside.
+    /// The previous receipt, which the next one may refer to.
     previous: Option<WireReceipt>,
 }
 
-/// What a frame says for all of its answers.
+/// The header fields shared by all responses of a frame.
 pub(super) struct FrameHeader {
     pub(super) format: ReplyFormat,
     pub(super) node: NodeId,
@@ -57,7 +57,7 @@ pub(super) struct FrameHeader {
 }
 
 impl ReplyFormat {
-    /// The newest that a client reads which says so in [`REPLIES`](super::REPLIES), or nothing.
+    /// The newest format that a client supports, given its [`REPLIES`](super::REPLIES) header.
     #[must_use]
     pub fn negotiate(header: Option<&str>) -> Self {
         match header.and_then(|header| header.parse::<u64>().ok()) {
@@ -66,7 +66,7 @@ impl ReplyFormat {
         }
     }
 
-    /// What a client of this build says in [`REPLIES`](super::REPLIES).
+    /// The [`REPLIES`](super::REPLIES) header value that a client of this build sends.
     #[must_use]
     pub fn header_value() -> String {
         (NEWEST as u8).to_string()
@@ -74,16 +74,16 @@ impl ReplyFormat {
 }
 
 impl ReplyWriter {
-    /// Without answers, and with room for about so many bytes.
+    /// Starts an empty frame with capacity for about `bytes` bytes.
     #[must_use]
     pub fn new(format: ReplyFormat, bytes: usize) -> Self {
         let mut writer = Writer::new(format as u8, bytes);
-        // Who answers, its clock, and how many answers there are, is known in the end.
+        // `finish` fills in the node, stamp and count.
         [0; HEAD_BYTES - 1].iter().for_each(|byte| writer.u8(*byte));
         ReplyWriter { format, writer, count: 0, previous: None }
     }
 
-    /// One more answer.
+    /// Appends a response.
     pub fn push(&mut self, answer: &Response) {
         let delivered = answer.delivered();
         let repeats = match (&self.previous, delivered) {
@@ -97,19 +97,19 @@ impl ReplyWriter {
         self.count += 1;
     }
 
-    /// How many answers it has.
+    /// The number of responses so far.
     #[must_use]
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// How many bytes it has.
+    /// The encoded size so far.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.writer.len()
     }
 
-    /// Its bytes.
+    /// Completes the header and returns the frame.
     #[must_use]
     pub fn finish(mut self, node: NodeId, stamp: Stamp) -> Bytes {
         let count = u32::try_from(self.count).expect("a frame holds less than 4 GiB");
@@ -120,7 +120,7 @@ impl ReplyWriter {
 }
 
 impl ResponseFrame {
-    /// Its bytes.
+    /// Encodes the frame.
     #[must_use]
     pub fn encode(&self, format: ReplyFormat) -> Bytes {
         let bytes = HEAD_BYTES + self.answers.iter().map(Response::size).sum::<usize>();
@@ -129,16 +129,16 @@ impl ResponseFrame {
         writer.finish(self.node, self.stamp)
     }
 
-    /// The reverse of [`ResponseFrame::encode`].
+    /// The inverse of [`ResponseFrame::encode`].
     ///
     /// # Errors
-    /// Other bytes.
+    /// Malformed input.
     pub fn decode(frame: Bytes) -> Result<Self, FrameDecodeError> {
         let (mut reader, version) = Reader::new(frame, NEWEST as u8)?;
         let format = if version == 1 { ReplyFormat::Whole } else { ReplyFormat::Brief };
         let frame = FrameHeader { format, node: NodeId(reader.u64()?), stamp: Stamp(reader.u64()?) };
         let count = reader.count(RESPONSE_BYTES_MIN)?;
-        // An answer is larger here than on the wire: more than a server sends is believed once it is there.
+        // A decoded response is larger than its encoding, so preallocate no more than a server would send.
         let (mut answers, mut previous) = (Vec::<Response>::with_capacity(count.min(CALLS_MAX)), None);
         for index in 0..count {
             let answer = Response::read(

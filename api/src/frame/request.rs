@@ -1,4 +1,4 @@
-//! What a client asks, many calls at once.
+//! Wire format of request frames, each carrying many calls.
 //!
 //! ```text
 //!   call       kind (1) │ id (8) │ deadline ms (4) │ epoch (8) │ …
@@ -13,9 +13,9 @@
 //!   condition  0 none │ 1 absent │ 2 version (24) │ 3 value │ 4 present │ 5 context
 //! ```
 //!
-//! What operations say here resembles what the log says of them (`storage/src/command.rs`), and is kept apart on
-//! purpose: keys are the client's here and placement keys there; a frame changes with its clients, and what is in a log
-//! must be read for ever.
+//! These operations resemble the log commands in `storage/src/command.rs` but are deliberately separate: they use
+//! client keys rather than placement keys, and the frame format evolves with clients while the log must stay readable
+//! forever.
 
 use super::{
     BYTES_MAX, CALLS_MAX, FORMAT, FrameDecodeError, OPERATIONS_MAX, decode_error,
@@ -44,13 +44,13 @@ pub struct Request {
     pub keyspace: String,
     /// The highest stamp this client got, plus the monotonic time since; 0 = none yet.
     pub stamp: Stamp,
-    /// Who asks, in the ids of its writes; chosen once per client instance.
+    /// The client part of its request ids, chosen once per client instance.
     pub client: u128,
-    /// Shards forget every outcome of this client below it.
+    /// Shards may drop this client's outcomes below this sequence.
     pub lowest_unanswered: u64,
     /// W3C trace context, empty = none.
     pub traceparent: String,
-    /// What this session has seen, empty = nothing. Needed by level session.
+    /// The session token, empty = none. Needed by level `session`.
     pub session_token: Bytes,
     /// At most [`CALLS_MAX`].
     pub calls: Vec<Call>,
@@ -59,45 +59,45 @@ pub struct Request {
 /// One request within a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
-    /// Repeated by the answer; unique among the calls of this stream that are not answered.
+    /// Echoed in the response. Unique among the stream's calls in flight.
     pub id: u64,
     /// How long the caller waits from now on, milliseconds; 0 = the server's default.
     pub deadline_ms: u32,
-    /// The epoch of the shard, as the client knows it; 0 = whatever the server knows.
+    /// The shard's epoch as known to the client; 0 = any.
     pub epoch: u64,
-    /// Writes of an AP keyspace: on how many replicas; `None` = the keyspace's own. Of a read it is not sent.
+    /// The acknowledgement level of an AP write; `None` = the keyspace's default. Not sent for reads.
     pub ack: Option<WriteAck>,
-    /// What is asked.
+    /// The operation.
     pub body: Body,
 }
 
-/// What a call asks.
+/// The operation of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// One key.
+    /// Reads one key.
     Get {
-        /// Which.
+        /// The key.
         key: Bytes,
-        /// `None` = the keyspace's own.
+        /// `None` = the keyspace's default.
         level: Option<ReadLevel>,
     },
     /// One change.
     Single {
-        /// What makes it safe to repeat.
+        /// The request id, which makes retries idempotent.
         request: Option<RequestIdSuffix>,
         /// The change.
         operation: Operation,
     },
     /// Several changes, atomic within one shard.
     Batch {
-        /// What makes it safe to repeat.
+        /// The request id, which makes retries idempotent.
         request: Option<RequestIdSuffix>,
         /// The changes.
         operations: Vec<Operation>,
     },
 }
 
-/// The parts of a request id that its frame does not say.
+/// The per-call part of a request id. The rest is in the frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestIdSuffix {
     /// Grows by one per request, starts at 1.
@@ -109,7 +109,7 @@ pub struct RequestIdSuffix {
 /// What must hold for a change to be applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// Nothing.
+    /// No condition.
     None,
     /// There is no entry.
     Absent,
@@ -119,7 +119,7 @@ pub enum Condition {
     Value(Bytes),
     /// There is an entry.
     Present,
-    /// Siblings: the change replaces what its asker has read, as the context of that answer says.
+    /// Siblings: replaces the values covered by this causal context, from an earlier read.
     Seen(Bytes),
 }
 
@@ -128,45 +128,45 @@ pub enum Condition {
 pub enum Operation {
     /// Sets a value.
     Put {
-        /// Of this key.
+        /// The key.
         key: Bytes,
         /// The value.
         value: Bytes,
-        /// How long it lives at least, milliseconds; `None` = it stays.
+        /// The minimum time to live in milliseconds; `None` = no expiry.
         ttl_ms: Option<u64>,
-        /// If this holds.
+        /// The precondition.
         condition: Condition,
-        /// Whether to answer with the entry there was.
+        /// Whether to return the previous entry.
         return_previous: bool,
     },
     /// Removes an entry.
     Delete {
-        /// Of this key.
+        /// The key.
         key: Bytes,
-        /// If this holds.
+        /// The precondition.
         condition: Condition,
-        /// Whether to answer with the entry there was.
+        /// Whether to return the previous entry.
         return_previous: bool,
     },
     /// Adds to a number.
     Increment {
-        /// Of this key.
+        /// The key.
         key: Bytes,
-        /// How much.
+        /// The amount to add.
         delta: i64,
-        /// Whether to answer with the entry there was.
+        /// Whether to return the previous entry.
         return_previous: bool,
     },
     /// Adds an element to a set.
     Add {
-        /// Of this key.
+        /// The set's key.
         key: Bytes,
         /// The element.
         element: Bytes,
     },
     /// Removes an element from a set.
     Remove {
-        /// Of this key.
+        /// The set's key.
         key: Bytes,
         /// The element.
         element: Bytes,
@@ -174,7 +174,7 @@ pub enum Operation {
 }
 
 impl Request {
-    /// Its bytes.
+    /// Encodes the frame.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::new(FORMAT, self.size());
@@ -189,7 +189,7 @@ impl Request {
         writer.finish()
     }
 
-    /// Bytes of its encoding, exactly.
+    /// The exact encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         let header = 1 + 8 + 16 + 8 + 4;
@@ -197,10 +197,10 @@ impl Request {
         header + texts + self.calls.iter().map(Call::size).sum::<usize>()
     }
 
-    /// The reverse of [`Request::encode`].
+    /// The inverse of [`Request::encode`].
     ///
     /// # Errors
-    /// Other bytes, or more calls, operations or bytes than one frame may have.
+    /// Malformed input, or more calls, operations or bytes than a frame may have.
     pub fn decode(frame: Bytes) -> Result<Self, FrameDecodeError> {
         let bytes = frame.len();
         let (mut reader, _version) = Reader::new(frame, FORMAT)?;
@@ -213,7 +213,7 @@ impl Request {
             session_token: reader.bytes()?,
             calls: Vec::new(),
         };
-        // Judged before they are read: small calls are larger here than on the wire.
+        // Check the limits before decoding, since a decoded call is larger than its encoding.
         let calls = reader.count(CALL_BYTES_MIN)?;
         if calls > CALLS_MAX {
             return decode_error(format!("has {calls} calls, the limit frame_calls_max is {CALLS_MAX}: send several"));
@@ -234,7 +234,7 @@ impl Request {
 }
 
 impl Call {
-    /// Bytes of its encoding, exactly: frames are cut by it.
+    /// The exact encoded size in bytes, used to split calls into frames.
     #[must_use]
     pub fn size(&self) -> usize {
         CALL_BYTES_MIN
@@ -251,7 +251,7 @@ impl Call {
     fn kind(&self) -> u8 {
         match &self.body {
             Body::Get { .. } => 1,
-            // 5 was taken before there were sets.
+            // Kind 5 is a batch, so set operations use 6 and 7.
             Body::Single { operation: operation @ (Operation::Add { .. } | Operation::Remove { .. }), .. } => {
                 2 + operation.kind()
             }
@@ -312,7 +312,7 @@ impl Call {
 }
 
 impl Operation {
-    /// The key it is about.
+    /// The operation's key.
     #[must_use]
     pub fn key(&self) -> &Bytes {
         match self {

@@ -1,4 +1,4 @@
-//! What was written is read back, and no bytes do harm.
+//! Round-trip, golden-byte and fuzz tests of the frame codec.
 
 use super::*;
 use crate::{
@@ -110,7 +110,7 @@ fn entry() -> impl Strategy<Value = Entry> {
         .prop_map(|(value, values, version, expires_ms)| Entry { value, values, version, expires_ms })
 }
 
-/// Of a frame of node 7 at stamp 8.
+/// A receipt in a frame from node 7 at stamp 8.
 fn delivered() -> impl Strategy<Value = WireReceipt> {
     let receipt = (
         prop_oneof![Just(Mode::Cp), Just(Mode::Ap)],
@@ -191,7 +191,7 @@ proptest! {
         prop_assert_eq!(Request::decode(frame), Ok(request));
     }
 
-    /// Also where answers say the same as others before them.
+    /// Includes responses that repeat earlier receipts.
     #[test]
     fn reply_round_trips(mut answers in vec(answer(), 0..6), duplicates in vec(any::<(usize, usize)>(), 0..4)) {
         let count = answers.len();
@@ -201,13 +201,13 @@ proptest! {
         let reply = ResponseFrame { node: NodeId(7), stamp: Stamp(8), answers };
         let sizes: usize = reply.answers.iter().map(Response::size).sum();
         let [whole, brief] = FORMATS.map(|format| reply.encode(format));
-        prop_assert!(whole.len() <= 21 + sizes, "an answer says at least its bytes");
+        prop_assert!(whole.len() <= 21 + sizes, "`size` is an upper bound");
         prop_assert!(brief.len() <= whole.len());
         prop_assert_eq!(ResponseFrame::decode(whole), Ok(reply.clone()));
         prop_assert_eq!(ResponseFrame::decode(brief), Ok(reply));
     }
 
-    /// Bytes that are nearly a frame go deeper than random ones.
+    /// A slightly corrupted frame reaches deeper into the decoder than random bytes.
     #[test]
     fn corrupted_frames_do_not_panic(
         request in request(), answers in vec(answer(), 0..4), at: usize, to: u8, cut: usize
@@ -224,7 +224,7 @@ proptest! {
     }
 }
 
-/// A frame of the format this build speaks, with anything behind; one that is read says what it holds.
+/// Random bytes after a valid version byte. Whatever decodes must round-trip.
 #[test]
 fn fuzz_decode_rejects_or_round_trips() {
     bolero::check!().with_iterations(2_000).with_max_len(400).for_each(|input: &[u8]| {
@@ -280,7 +280,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Hexadecimal digits with the names of their parts filled in and the space between them taken out.
+/// Expands the named parts in a hex fixture and removes whitespace.
 fn digits(text: &str, parts: &[(&str, &str)]) -> String {
     let filled = parts.iter().rev().fold(text.to_owned(), |text, (name, digits)| text.replace(name, digits));
     filled.split_whitespace().collect()
@@ -363,7 +363,7 @@ const PARTS_OF_A_REPLY: [(&str, &str); 3] = [
     ),
 ];
 
-/// The first entry has the version of its receipt, and the second receipt says what the first one says.
+/// The first entry has its receipt's version, and the second receipt repeats the first.
 #[test]
 fn reply_version_2_golden_bytes() {
     let expected = "
@@ -384,7 +384,6 @@ fn missing_or_invalid_header_negotiates_version_1() {
     assert_eq!(ReplyFormat::negotiate(Some(&ReplyFormat::header_value())), brief);
 }
 
-/// What refers to a receipt that is not there, or says more than a version of its own, is no frame.
 #[test]
 fn reference_to_missing_receipt_is_rejected() {
     let reply = |flags: u8| {
@@ -395,7 +394,6 @@ fn reference_to_missing_receipt_is_rejected() {
     assert!(reply(16).contains("unknown flags"));
 }
 
-/// An announced count costs nothing until its items are there.
 #[test]
 fn oversized_count_is_rejected_before_allocating() {
     let mut frame = Request::default().encode().to_vec();

@@ -1,4 +1,4 @@
-//! Writes what every part of a frame is made of.
+//! Encodes the primitives of a frame.
 
 use crate::{
     level::{ReadLevel, WriteAck},
@@ -12,7 +12,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 pub(super) struct Writer(BytesMut);
 
 impl Writer {
-    /// After the version byte, with room for `bytes` bytes in all.
+    /// Writes the version byte and reserves `bytes` bytes in total.
     pub fn new(version: u8, bytes: usize) -> Self {
         let mut writer = Writer(BytesMut::with_capacity(bytes));
         writer.u8(version);
@@ -59,7 +59,7 @@ impl Writer {
             Some(ReadLevel::Session) => self.u8(2),
             Some(ReadLevel::Bounded(bound)) => {
                 self.u8(3);
-                // A bound beyond 49 days asks for nothing.
+                // Saturates at about 49 days, which is effectively unbounded.
                 self.u32(u32::try_from(bound.as_millis()).unwrap_or(u32::MAX));
             }
             Some(ReadLevel::Local) => self.u8(4),
@@ -69,7 +69,7 @@ impl Writer {
         }
     }
 
-    /// `None` = that of the keyspace (request), or no AP write (receipt).
+    /// `None` = the keyspace's default (request), or not an AP write (receipt).
     pub fn ack(&mut self, ack: Option<WriteAck>) {
         self.u8(match ack {
             None => 0,
@@ -88,7 +88,7 @@ impl Writer {
         self.0.len()
     }
 
-    /// Puts bytes in the place of others.
+    /// Overwrites bytes at offset `at`.
     pub fn overwrite(&mut self, at: usize, bytes: &[u8]) {
         self.0[at..at + bytes.len()].copy_from_slice(bytes);
     }
@@ -98,12 +98,12 @@ impl Writer {
     }
 }
 
-/// The bits of those that are true, the first one lowest.
+/// Packs booleans into a byte, the first in the lowest bit.
 pub(super) fn flags<const N: usize>(bits: [bool; N]) -> u8 {
     bits.into_iter().enumerate().fold(0, |flags, (index, bit)| flags | u8::from(bit) << index)
 }
 
-/// Bytes of a text or of bytes on the wire.
+/// The encoded size of a length-prefixed byte string.
 pub(super) const fn size(bytes: usize) -> usize {
     4 + bytes
 }

@@ -1,15 +1,15 @@
-//! Page: the changes of one entry of the log as one row, or several if they are long.
+//! Changelog pages: the changes of one log entry, packed into one row (several if they are large).
 //!
 //! ```text
-//!   shard · 49  ─▶  │ 2 │ count 3 │ change 47 │ change 48 │ change 49 │       filed under its last seq
-//!   shard · 50  ─▶  │ change 50 │                                            one alone is written as it is
+//!   shard · 49  ─▶  │ 2 │ count 3 │ change 47 │ change 48 │ change 49 │       keyed by its last seq
+//!   shard · 50  ─▶  │ change 50 │                                            a single change has no header
 //! ```
 //!
-//! A row costs an engine far more than the hundred bytes of a change. Filed under the last seq, the first row at or
-//! above a seq is the page with it.
+//! An engine row costs far more than the hundred or so bytes of a change. A page is keyed by its last seq, so the first
+//! row at or above a seq contains that seq.
 //!
-//! **Invariant.** Where pages end follows from the entry alone: replicas write the same ones. A page of one is what was
-//! written before there were pages, and a shard whose behaviour is older has no others.
+//! **Invariant.** Page boundaries depend only on the log entry, so all replicas write the same pages. Shards below
+//! feature version 3 write only single-change pages.
 
 use super::Change;
 use crate::{
@@ -18,19 +18,19 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// The format of pages this build writes. The number is one that no change has.
+/// The page format this build writes. It differs from every change format, so the first byte identifies a page.
 const FORMAT: u8 = 2;
 
-/// The first behaviour with several changes in a row.
+/// The first feature version that packs several changes into one row.
 const FEATURE_VERSION_MIN: u32 = 3;
 
-/// A page ends with the change that reaches this.
+/// A page ends with the change that takes it to this size.
 const BYTES_MAX: usize = 16 << 10;
 
-/// Where the changes begin: behind format and count.
+/// Size of the header: format and count.
 const HEADER_BYTES: usize = 5;
 
-/// The page that an entry is writing.
+/// A page under construction.
 #[derive(Debug, Default)]
 pub(crate) struct Page {
     writer: Writer,
@@ -38,7 +38,7 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// Adds a change, and says whether the page ends with it.
+    /// Adds a change and returns whether the page is now full.
     pub(crate) fn add(&mut self, change: &Change, feature_version: u32) -> bool {
         if self.count == 0 {
             self.writer = Writer::new(FORMAT, HEADER_BYTES + 4 + change.encoded_bytes_max());
@@ -49,7 +49,7 @@ impl Page {
         feature_version < FEATURE_VERSION_MIN || self.writer.as_slice().len() >= BYTES_MAX
     }
 
-    /// The row, if there is one, and an empty page.
+    /// Returns the encoded row, or `None` if the page is empty, and resets the page.
     pub(crate) fn finish(&mut self) -> Option<Bytes> {
         let Page { mut writer, count } = std::mem::take(self);
         match count {
@@ -63,7 +63,7 @@ impl Page {
     }
 }
 
-/// The changes of a stored page, in order.
+/// Iterates over the changes of a stored page.
 #[derive(Clone, Debug)]
 pub(crate) struct PageReader {
     next_seq: u64,
@@ -73,7 +73,7 @@ pub(crate) struct PageReader {
 }
 
 impl PageReader {
-    /// Opens the row that is filed under `last_seq`.
+    /// Opens the row stored under `last_seq`.
     pub(crate) fn open(last_seq: u64, row: Bytes) -> Result<Self, StorageError> {
         if row.first() != Some(&FORMAT) {
             return Ok(PageReader {
@@ -91,18 +91,17 @@ impl PageReader {
         Ok(PageReader { next_seq: last_seq + 1 - count, last_seq, rest, is_single: false })
     }
 
-    /// The seq of the change that comes next.
     pub(crate) fn next_seq(&self) -> u64 {
         self.next_seq
     }
 
-    /// The next change as stored, with its seq.
+    /// The next encoded change and its seq.
     pub(crate) fn next(&mut self) -> Result<Option<(u64, Bytes)>, StorageError> {
         if self.next_seq > self.last_seq {
             return if self.rest.is_at_end() {
                 Ok(None)
             } else {
-                Err(self.rest.format_error("more behind the last change"))
+                Err(self.rest.format_error("trailing bytes after the last change"))
             };
         }
         let seq = self.next_seq;
@@ -111,7 +110,7 @@ impl PageReader {
         Ok(Some((seq, change)))
     }
 
-    /// The last change.
+    /// Decodes the last change.
     pub(crate) fn last(mut self) -> Result<Change, StorageError> {
         loop {
             let (seq, bytes) = self.next()?.expect("a page ends with its last change");

@@ -1,13 +1,14 @@
-//! Reader: catches up from a seq, then follows; takes the whole map when it fell off.
+//! Changelog reader: catches up from a seq, then follows the tail. Resyncs from a full scan if its position was
+//! trimmed.
 //!
 //! ```text
 //!        read ──▶ changes ──▶ read … ──▶ nothing more ──▶ wait ──▶ read
 //!          │
-//!          └──▶ Truncated ──▶ resync: a pinned scan, and the seq to go on from
+//!          └──▶ Truncated ──▶ resync: a pinned scan, and the seq to resume from
 //! ```
 //!
-//! **Invariant.** Seqs are given out without a gap and without a repetition. A reader ahead of the diary (it comes from
-//! a replica that was further) waits.
+//! **Invariant.** Seqs are returned without gaps or duplicates. A reader ahead of the changelog (it moved from a more
+//! advanced replica) waits.
 
 use super::{Change, page::PageReader};
 use crate::{
@@ -21,31 +22,30 @@ use std::sync::Arc;
 use thiserror::Error;
 use tokio::sync::watch;
 
-/// Why a reader gets no changes.
+/// A changelog read failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ChangesError {
-    /// It fell off: the diary begins later now.
+    /// The requested seq was trimmed.
     #[error("truncated: the oldest change is {oldest}")]
     Truncated {
         /// The oldest seq this replica has.
         oldest: u64,
     },
-    /// The storage's own.
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
 
-/// The whole map at one moment, and where the diary goes on from there.
+/// A consistent scan of the whole shard and the changelog position that follows it.
 pub struct Resync {
-    /// Every row, in portions.
+    /// All rows, in pages.
     pub scan: Scan,
-    /// Where the replica stands in the log.
+    /// The replica's applied log position.
     pub position: Option<LogPosition>,
-    /// The seq of the first change that is not in the map.
+    /// The seq of the first change that the scan does not include.
     pub next_seq: u64,
 }
 
-/// Reads a shard's diary at its own pace.
+/// A cursor over a shard's changelog.
 pub struct ChangeReader {
     shard: Arc<CpShard>,
     next_seq: u64,
@@ -57,24 +57,23 @@ impl ChangeReader {
         ChangeReader { shard, next_seq, tail }
     }
 
-    /// The seq of the change it gives next.
     #[must_use]
     pub fn next_seq(&self) -> u64 {
         self.next_seq
     }
 
-    /// Waits until there is something to read, or the diary was replaced.
+    /// Waits until the changelog has a change at or after `next_seq`.
     pub async fn wait(&mut self) {
         let next_seq = self.next_seq;
-        // The sender lives in the shard that this reader holds.
+        // Cannot fail: the sender is owned by the shard, which this reader keeps alive.
         let _ = self.tail.wait_for(|tail| *tail > next_seq).await;
     }
 
-    /// The next changes, at least one unless there is none yet, then until `bytes_max` or `changes_max`. May wait for
-    /// the disk.
+    /// Returns the next changes, up to `bytes_max` and `changes_max` but at least one if any exists. May block on disk
+    /// I/O.
     ///
     /// # Errors
-    /// [`ChangesError::Truncated`] if it fell off, or the engine's.
+    /// [`ChangesError::Truncated`] if the position was trimmed, or an engine error.
     pub fn read(&mut self, bytes_max: usize, changes_max: usize) -> Result<Vec<Change>, ChangesError> {
         let changes = Self::read_from(&self.shard, self.next_seq, bytes_max, changes_max)?;
         self.next_seq += changes.len() as u64;
@@ -104,8 +103,8 @@ impl ChangeReader {
         while !is_full && let Some((key, row)) = cursor.next()? {
             let mut page = PageReader::open(keys::change_seq(&key), row)?;
             if page.next_seq() > next_seq {
-                let found = format!("seq {} where {next_seq} belongs", page.next_seq());
-                return Err(StorageError::UnknownFormat { what: "diary", found }.into());
+                let found = format!("seq {} where {next_seq} was expected", page.next_seq());
+                return Err(StorageError::UnknownFormat { what: "changelog", found }.into());
             }
             while !is_full && let Some((seq, change)) = page.next()? {
                 if seq < next_seq {
@@ -124,10 +123,11 @@ impl ChangeReader {
         Ok(changes)
     }
 
-    /// The whole map, pinned, for a reader that fell off or begins; it goes on with what comes after.
+    /// Returns a pinned scan of the whole shard and moves the reader to the first change after it. For a new or
+    /// truncated reader.
     ///
     /// # Errors
-    /// The engine's, or `Installing`.
+    /// An engine error, or `Installing`.
     pub fn resync(&mut self) -> Result<Resync, StorageError> {
         let (view, state) = self.shard.pinned()?;
         let scan = Scan::over(&*view, self.shard.spec(), &state, &ScanRange::default());

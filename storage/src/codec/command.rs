@@ -1,4 +1,4 @@
-//! Proposals and commands as bytes.
+//! Binary encoding of proposals and commands.
 //!
 //! ```text
 //!   command    1 write │ request? │ count │ operation …      2 expire │ up_to_ms      3 configure │ settings
@@ -21,7 +21,7 @@ use bytes::Bytes;
 /// The format of proposals this build writes.
 const FORMAT: u8 = 1;
 
-/// Bytes of a proposal before its commands.
+/// Size of a proposal's header.
 const HEADER_BYTES: usize = 1 + 8 + 8 + 16 + 4;
 
 const WRITE: u8 = 1;
@@ -35,7 +35,6 @@ const INCREMENT: u8 = 3;
 const RETURN_PREVIOUS: u8 = 1;
 const HAS_TTL: u8 = 2;
 
-/// A proposal as bytes.
 #[must_use]
 pub fn encode_proposal(proposal: &Proposal) -> Bytes {
     let capacity = HEADER_BYTES + proposal.commands.iter().map(encoded_command_bytes).sum::<usize>();
@@ -53,7 +52,7 @@ pub fn encode_proposal(proposal: &Proposal) -> Bytes {
 /// The reverse of [`encode_proposal`]. Keys and values share the memory of `bytes`.
 ///
 /// # Errors
-/// A format this build does not know, or bytes that are none.
+/// Unknown format or malformed bytes.
 pub fn decode_proposal(bytes: Bytes) -> Result<Proposal, StorageError> {
     let mut reader = Reader::open("proposal", bytes, FORMAT)?;
     let (time_ms, stamp, actor) = (reader.u64()?, reader.stamp()?, reader.actor()?);
@@ -346,7 +345,7 @@ mod tests {
         });
     }
 
-    /// Something of everything.
+    /// A proposal with every kind of command and operation.
     fn sample_proposal() -> Proposal {
         Proposal {
             time_ms: 0x0102,

@@ -1,11 +1,11 @@
-//! Outcomes as bytes.
+//! Binary encoding of command outcomes.
 //!
 //! ```text
 //!   outcome    1 written │ flags │ count │ result …     2 request id expired │ why
 //!              3 expired │ removed │ more               4 configured
 //!              5 out of range │ epoch                   6 configure refused │ epoch
 //!   result     status │ flags │ number? │ version? │ previous
-//!   previous   0 not asked   1 absent   2 found │ entry   3 forgotten │ version
+//!   previous   0 not requested   1 absent   2 found │ entry   3 value omitted │ version
 //! ```
 
 use super::{Reader, Writer};
@@ -32,7 +32,6 @@ const REPEATED: u8 = 2;
 const HAS_NUMBER: u8 = 1;
 const HAS_VERSION: u8 = 2;
 
-/// Outcomes as bytes.
 #[must_use]
 pub fn encode_outcomes(outcomes: &[Outcome]) -> Bytes {
     let mut writer = Writer::new(FORMAT, 4 + 64 * outcomes.len());
@@ -46,7 +45,7 @@ pub fn encode_outcomes(outcomes: &[Outcome]) -> Bytes {
 /// The reverse of [`encode_outcomes`].
 ///
 /// # Errors
-/// A format this build does not know, or bytes that are none.
+/// Unknown format or malformed bytes.
 pub fn decode_outcomes(bytes: Bytes) -> Result<Vec<Outcome>, StorageError> {
     let mut reader = Reader::open("outcomes", bytes, FORMAT)?;
     let count = reader.count(1)?;
@@ -82,7 +81,7 @@ pub(crate) fn put_outcome(writer: &mut Writer, outcome: &Outcome) {
     }
 }
 
-/// What a write is answered with.
+/// Encodes `Outcome::Written` from its fields.
 pub(crate) fn put_written(writer: &mut Writer, applied: bool, repeated: bool, results: &[OperationResult]) {
     writer.u8(WRITTEN);
     writer.u8(if applied { APPLIED } else { 0 } | if repeated { REPEATED } else { 0 });

@@ -1,12 +1,12 @@
-//! Settings as bytes, inside a `Configure` and inside the shard's state.
+//! Binary encoding of shard settings, used in `Configure` commands and in the shard state.
 //!
 //! ```text
-//!   behaviour │ images │ request window │ outcomes per client                                          whole
-//!   behaviour │ images + 128 │ request window │ outcomes per client │ epoch │ flags │ start │ end?     with a range
+//!   feature version │ images │ request window │ outcomes per client                                       short
+//!   feature version │ images + 128 │ request window │ outcomes per client │ epoch │ flags │ start │ end?  ranged
 //! ```
 //!
-//! **Invariant.** Settings have one layout each: whole ones (every key, the first epoch, no leases) are written without
-//! a range, so that a log from before ranges were known still gives the same bytes and the same rolling hash.
+//! **Invariant.** Each value has exactly one encoding. Settings with the full key range, epoch 1 and no leases must use
+//! the short layout, so that existing logs re-encode to the same bytes and the same rolling hash.
 
 use super::{Reader, Writer, flag};
 use crate::{
@@ -15,21 +15,21 @@ use crate::{
 };
 use kvorum_api::PlacementRange;
 
-/// Bytes of whole settings.
+/// Size of the short layout.
 const SETTINGS_BYTES: usize = 4 + 1 + 8 + 4;
 
-/// Added to the number of the images when epoch, flags and range follow.
+/// Set in the images byte when epoch, flags and range follow.
 const WITH_RANGE: u8 = 0x80;
 
 const HAS_LEASES: u8 = 1;
 const HAS_END: u8 = 2;
 
-/// Whether settings say nothing that the layout without a range cannot say.
+/// Whether the short layout can represent these settings.
 fn fits_short_layout(settings: &Settings) -> bool {
     settings.range == PlacementRange::all() && settings.epoch == 1 && !settings.has_leases
 }
 
-/// How many bytes settings take.
+/// The encoded size of `settings`.
 pub(super) fn settings_bytes(settings: &Settings) -> usize {
     if fits_short_layout(settings) {
         return SETTINGS_BYTES;
@@ -38,7 +38,6 @@ pub(super) fn settings_bytes(settings: &Settings) -> usize {
     SETTINGS_BYTES + 8 + 1 + 4 + settings.range.start.len() + end
 }
 
-/// Adds settings to a record.
 pub(crate) fn put_settings(writer: &mut Writer, settings: &Settings) {
     let with_range = flag(WITH_RANGE, !fits_short_layout(settings));
     writer.u32(settings.feature_version);
@@ -55,7 +54,8 @@ pub(crate) fn put_settings(writer: &mut Writer, settings: &Settings) {
     }
 }
 
-/// The reverse of [`put_settings`]. An unknown behaviour decodes: `apply` is what refuses it, by name.
+/// The reverse of [`put_settings`]. An unknown feature version decodes successfully; `apply` rejects it with a specific
+/// error.
 pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
     let behaviour = reader.u32()?;
     let number = reader.u8()?;
@@ -81,7 +81,7 @@ pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
         settings.range.start = reader.bytes()?;
         settings.range.end = if flags & HAS_END != 0 { Some(reader.bytes()?) } else { None };
         if fits_short_layout(&settings) {
-            return Err(reader.format_error("whole settings in the layout with a range"));
+            return Err(reader.format_error("the ranged layout for settings that fit the short one"));
         }
     }
     Ok(settings)
@@ -93,7 +93,7 @@ pub(super) mod tests {
     use bytes::Bytes;
     use proptest::prelude::*;
 
-    /// Whole settings, and settings with a range of their own.
+    /// Settings of both layouts.
     pub(crate) fn any_settings() -> impl Strategy<Value = Settings> {
         let images = prop_oneof![Just(ChangeImages::Keys), Just(ChangeImages::New), Just(ChangeImages::NewAndOld)];
         let key = || proptest::collection::vec(any::<u8>(), 0..20).prop_map(Bytes::from);
@@ -139,7 +139,7 @@ pub(super) mod tests {
     #[test]
     fn fuzz_decode_rejects_or_round_trips() {
         bolero::check!().with_iterations(2_000).with_max_len(60).for_each(|input: &[u8]| {
-            // Most bytes are no settings within their first two fields; these get further.
+            // Most random inputs fail in the first two fields, so also try them after a valid prefix.
             let images = input.first().copied().unwrap_or_default() & WITH_RANGE | 2;
             for bytes in [input, &[&[1, 0, 0, 0, 1, images], input].concat()] {
                 if let Ok(settings) = read(bytes) {

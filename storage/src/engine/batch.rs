@@ -1,30 +1,29 @@
-//! A batch: edits that become visible together, with reads that see them before they are.
+//! An atomic write batch with read-your-writes lookups.
 //!
 //! ```text
 //!   edits     put a 1 │ put b 2 │ delete range [a, b) │ put a 3      (the order in which they were made)
-//!   newest    a ▸ edit 3      b ▸ edit 1                             (per column and key, the last edit that names it)
+//!   newest    a ▸ edit 3      b ▸ edit 1                             (per column and key, the index of its last edit)
 //!   ranges    edit 2
-//!   ordered   as newest, in the order of keys, once somebody walks a column
+//!   ordered   like newest, in key order; built on a column's first range read
 //! ```
 //!
-//! A read looks the key up in `newest` and then asks whether a later range removal covers it, so it costs one lookup
-//! however long the batch is.
+//! A read looks the key up in `newest` and then checks whether a later range delete covers it, so its cost does not
+//! grow with the number of point edits.
 //!
-//! **Invariant.** What [`Batch::get`] answers is what the engine would answer after the batch was written.
+//! **Invariant.** [`Batch::get`] returns what the engine would return after the batch is written.
 //!
-//! **Deliberately absent.** Undoing an edit: a caller that may fail evaluates first and edits last.
+//! Edits cannot be undone: a caller that may fail evaluates first and edits last.
 
 use super::{ColumnFamily, KeyRange};
 use bytes::Bytes;
 use hashbrown::{DefaultHashBuilder, HashTable, hash_table::Entry};
 use std::{collections::BTreeMap, hash::BuildHasher, ops::Bound};
 
-/// One edit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Edit {
     /// Sets a key.
     Put(ColumnFamily, Bytes, Bytes),
-    /// The same of a key that is nowhere in the engine: once it is removed again, nothing of it needs to be written.
+    /// Sets a key that is not in the engine. If it is deleted while still buffered, nothing needs to be written.
     PutNew(ColumnFamily, Bytes, Bytes),
     /// Removes a key.
     Delete(ColumnFamily, Bytes),
@@ -33,7 +32,7 @@ pub enum Edit {
 }
 
 impl Edit {
-    /// Its column, and its key or the first of its range.
+    /// The column family and the key (the start key for a range delete).
     fn column_and_key(&self) -> (ColumnFamily, &[u8]) {
         match self {
             Edit::Put(column, key, _)
@@ -43,7 +42,7 @@ impl Edit {
         }
     }
 
-    /// What its key is set to; `None` = removed.
+    /// The new value; `None` for a delete.
     fn value(&self) -> Option<&Bytes> {
         match self {
             Edit::Put(_, _, value) | Edit::PutNew(_, _, value) => Some(value),
@@ -66,7 +65,8 @@ impl Edit {
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     edits: Vec<Edit>,
-    /// Found by the hash of column and key, never walked.
+    /// Indexes into `edits`, hashed by column family and key. The iteration order is random and must not affect
+    /// results.
     newest: HashTable<usize>,
     ordered: [Option<BTreeMap<Bytes, usize>>; ColumnFamily::ALL.len()],
     ranges: Vec<usize>,
@@ -75,18 +75,16 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// No edits yet.
     #[must_use]
     pub fn new() -> Self {
         Batch::default()
     }
 
-    /// Sets a key.
     pub fn put(&mut self, column: ColumnFamily, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.add(Edit::Put(column, key.into(), value.into()));
     }
 
-    /// Sets a key that neither the engine holds nor this batch has named: the caller knows.
+    /// Sets a key that the caller knows to be absent from both the engine and this batch.
     pub fn put_new(&mut self, column: ColumnFamily, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.add(Edit::PutNew(column, key.into(), value.into()));
     }
@@ -96,7 +94,7 @@ impl Batch {
         self.add(Edit::Delete(column, key.into()));
     }
 
-    /// Adds an edit of one key.
+    /// Adds a point edit.
     fn add(&mut self, edit: Edit) {
         let (edits, hasher, index) = (&self.edits, &self.hasher, self.edits.len());
         let (column, key) = edit.column_and_key();
@@ -115,8 +113,8 @@ impl Batch {
         self.edits.push(edit);
     }
 
-    /// Removes every key from `start` (inclusive) to `end` (exclusive), those put earlier in this batch included. A
-    /// range that holds nothing (`start >= end`) is no edit.
+    /// Removes every key from `start` (inclusive) to `end` (exclusive), including those put earlier in this batch. An
+    /// empty range is ignored.
     pub fn delete_range(&mut self, column: ColumnFamily, start: impl Into<Bytes>, end: impl Into<Bytes>) {
         let (start, end) = (start.into(), end.into());
         if start >= end {
@@ -127,8 +125,7 @@ impl Batch {
         self.edits.push(Edit::DeleteRange(column, start, end));
     }
 
-    /// What the batch says about a key: `None` = nothing, ask the engine; `Some(None)` = removed; `Some(Some(value))` =
-    /// set to this.
+    /// Looks up a key: `None` if the batch does not touch it, `Some(None)` if deleted, `Some(Some(value))` if set.
     #[must_use]
     pub fn get(&self, column: ColumnFamily, key: &[u8]) -> Option<Option<&Bytes>> {
         let hash = self.hasher.hash_one((column, key));
@@ -141,8 +138,8 @@ impl Batch {
         }
     }
 
-    /// The keys of a range that the batch names one by one, ascending, with what it says about them; not those that
-    /// only a range removal covers. The first walk of a column puts its keys in order, and later edits keep them so.
+    /// The keys in `range` that have a point edit, ascending, with their resulting values. The first call for a column
+    /// family builds its sorted index, which later edits maintain.
     pub fn point_edits(
         &mut self,
         column: ColumnFamily,
@@ -168,13 +165,11 @@ impl Batch {
         })
     }
 
-    /// The edits, in order.
     #[must_use]
     pub fn edits(&self) -> &[Edit] {
         &self.edits
     }
 
-    /// The same, when nothing else of the batch is needed.
     #[must_use]
     pub fn into_edits(self) -> Vec<Edit> {
         self.edits
@@ -186,14 +181,13 @@ impl Batch {
         self.bytes
     }
 
-    /// Whether there is nothing to write.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.edits.is_empty()
     }
 }
 
-/// The last range removal that covers a key.
+/// The index of the last range delete that covers `key`.
 fn last_covering_range(edits: &[Edit], ranges: &[usize], column: ColumnFamily, key: &[u8]) -> Option<usize> {
     ranges.iter().rev().copied().find(|edit| match &edits[*edit] {
         Edit::DeleteRange(edit_column, start, end) => {
@@ -218,7 +212,7 @@ mod tests {
         assert_eq!(batch.get(ColumnFamily::Data, b"a"), Some(None), "the range removal came later");
         assert_eq!(batch.get(ColumnFamily::Data, b"b"), Some(Some(&Bytes::from("2"))), "the end is exclusive");
         assert_eq!(batch.get(ColumnFamily::Data, b"c"), None);
-        assert_eq!(batch.get(ColumnFamily::Meta, b"a"), None, "columns do not see each other");
+        assert_eq!(batch.get(ColumnFamily::Meta, b"a"), None, "column families are independent");
         batch.put(ColumnFamily::Data, "a", "33");
         batch.delete(ColumnFamily::Data, "b");
         assert_eq!(batch.get(ColumnFamily::Data, b"a"), Some(Some(&Bytes::from("33"))));
@@ -236,7 +230,7 @@ mod tests {
         assert_eq!(batch.point_edits(ColumnFamily::Data, &KeyRange::new("c", Some("b"))).count(), 0);
     }
 
-    /// A small batch over few keys, so that edits meet.
+    /// A small batch over few keys, so that edits collide.
     fn edits() -> impl Strategy<Value = Vec<(u8, u8, u8)>> {
         proptest::collection::vec((0u8..3, 0u8..8, 0u8..8), 0..24)
     }

@@ -1,20 +1,20 @@
-//! Buffer: the newest rows, in memory, in front of an engine.
+//! An in-memory write-back buffer and row cache in front of an engine.
 //!
 //! ```text
-//!   write ─▶ open ──full──▶ settling ──one batch, in key order──▶ engine
-//!                               └─▶ former: read until the next layer takes its place ─▶ rows: read while in use
-//!   get   ─▶ open, settling or former, rows, engine: the first that knows the key
-//!   view, flush, ingest, estimate, range removals ─▶ everything settles first
+//!   write ─▶ active ──full──▶ frozen ──write-back: one batch, in key order──▶ engine
+//!                               └─▶ stays readable until the next one is frozen ─▶ row cache
+//!   get   ─▶ active, frozen, row cache, engine: the first that has the key
+//!   view, flush, ingest, estimate, range deletes ─▶ everything is written back first
 //! ```
 //!
-//! A row that is written again and again, a position, a client's floor, reaches the engine once a layer instead of once
-//! a batch, and one that is written and removed meanwhile never does. Inserting into an engine's sorted memory is what
-//! applying a write costs most, three times over in a cluster.
+//! Inserting into the engine's sorted memtable is the main cost of applying a write, on every replica. With this buffer
+//! a hot row (the applied position, a client's watermark) reaches the engine once per memtable instead of once per
+//! batch, and a row that is created and deleted within one memtable never does.
 //!
-//! **Invariant.** A layer ends between two batches and settles as one: what the engine holds, and so what a crash
-//! leaves, is always a state between two batches, with all their predecessors in it.
+//! **Invariant.** A memtable holds whole batches and is written back atomically, so the engine, and therefore the state
+//! after a crash, always holds a prefix of the batches.
 //!
-//! **Deliberately absent.** Durability: like the memory of the engine behind it, this is what the journal makes good.
+//! The buffer is not durable. Like the engine's own memtables, it is recovered from the journal.
 
 mod layer;
 mod row_cache;
@@ -33,13 +33,13 @@ use parking_lot::{Mutex, RwLock};
 use settler::WritebackThread;
 use std::sync::Arc;
 
-/// Layers that may have gathered before a writer settles them itself.
+/// Backlog, in memtables, at which a writer does the write-back itself.
 const BACKLOG_MAX: usize = 4;
 
-/// An engine with a buffer in front of it.
+/// An engine with a write-back buffer in front of it.
 pub struct Buffer {
     shared: Arc<Shared>,
-    /// `None` = whoever fills a layer settles it.
+    /// `None`: writers do the write-back inline.
     writeback: Option<WritebackThread>,
 }
 
@@ -47,23 +47,23 @@ struct Shared {
     engine: Arc<dyn Engine>,
     memtables: RwLock<Memtables>,
     rows: RowCache,
-    /// Held by whoever takes rows to the engine.
+    /// Serializes writes to the engine.
     writeback_lock: Mutex<()>,
-    /// Of one layer.
+    /// Size limit of one memtable.
     bytes_max: usize,
 }
 
-/// How much a buffer holds.
+/// Size limits of a buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BufferOptions {
-    /// Bytes of one layer: there are two, and up to five of them when an engine is slow.
+    /// Size of one memtable. The buffer holds twice this, and up to five times when the engine is slow.
     pub memtable_bytes: usize,
-    /// Bytes of rows that are kept because they were read or written lately.
+    /// Capacity of the row cache.
     pub row_bytes: usize,
 }
 
 impl Buffer {
-    /// A buffer whose writers settle a layer once it is full: for simulation and tests.
+    /// A buffer whose writers write back a full memtable themselves. For simulation and tests.
     #[must_use]
     pub fn inline(engine: Arc<dyn Engine>, options: BufferOptions) -> Self {
         let (memtables, writeback_lock, rows) = (RwLock::default(), Mutex::default(), RowCache::new(options.row_bytes));
@@ -73,17 +73,17 @@ impl Buffer {
         }
     }
 
-    /// A buffer with a thread that settles a layer while the next one fills.
+    /// A buffer with a thread that writes back one memtable while the next fills.
     #[must_use]
     pub fn with_writeback_thread(engine: Arc<dyn Engine>, options: BufferOptions) -> Self {
         let mut buffer = Buffer::inline(engine, options);
         let shared = Arc::clone(&buffer.shared);
-        // What fails here is told to whoever writes next.
+        // A failure is reported to a later writer, which retries the write-back.
         buffer.writeback = Some(WritebackThread::start(move || drop(shared.write_back())));
         buffer
     }
 
-    /// Makes room for a batch, if there is none.
+    /// Applies backpressure: writes back inline if the backlog is at its limit.
     fn admit(&self) -> Result<(), StorageError> {
         if let Some(error) = self.shared.engine.background_error() {
             return Err(error);
@@ -111,14 +111,14 @@ impl Buffer {
 }
 
 impl Shared {
-    /// Takes everything written so far to the engine. What it refuses stays, and is tried again with the next.
+    /// Writes all buffered rows to the engine. On failure they stay buffered and the next call retries.
     fn write_back(&self) -> Result<(), StorageError> {
         let _guard = self.writeback_lock.lock();
         self.write_back_locked()
     }
 
     fn write_back_locked(&self) -> Result<(), StorageError> {
-        // One that was refused comes first.
+        // Retry a failed write-back first.
         self.write_back_frozen()?;
         let frozen = {
             let memtables = self.memtables.read();
@@ -131,7 +131,7 @@ impl Shared {
             self.rows.take_over(&frozen);
         }
         let replaced = self.memtables.write().freeze();
-        // Thousands of rows are let go of here, and not while others wait for the layers.
+        // Free the thousands of rows outside the lock.
         drop(replaced);
         self.write_back_frozen()
     }
@@ -143,7 +143,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Edits that no layer can hold, with nothing between them and what was written before.
+    /// Writes edits that a memtable cannot hold (range deletes) straight to the engine, after everything buffered.
     fn write_through(&self, edits: &[Edit]) -> Result<(), StorageError> {
         let _guard = self.writeback_lock.lock();
         self.write_back_locked()?;
@@ -152,13 +152,13 @@ impl Shared {
             self.engine.write_rows(&memtables.active.sorted_rows())?;
             memtables.active = Memtable::default();
         }
-        // In one moment: some of the rows are older than what the layer said that hides them.
+        // Drop both under one lock: some cached rows are older than the frozen memtable that hides them.
         memtables.drop_frozen();
         self.rows.clear();
         self.engine.write_edits(edits)
     }
 
-    /// Lets a former layer go that the engine has.
+    /// Drops the frozen memtable, which must be written back already, after updating the row cache from it.
     fn release_frozen(&self) {
         let frozen = self.memtables.read().frozen();
         if let Some(frozen) = frozen {
@@ -167,7 +167,7 @@ impl Shared {
         self.memtables.write().drop_frozen();
     }
 
-    /// What the layers or the row cache know of a key, or else the current turn.
+    /// Looks a key up in the memtables and the row cache. A miss returns the current generation.
     fn get_buffered(&self, column: ColumnFamily, key: &[u8], reader: Reader<'_>) -> Result<Option<Bytes>, u64> {
         let generation = {
             let memtables = self.memtables.read();
@@ -201,7 +201,7 @@ impl Shared {
         }
     }
 
-    /// What the engine has in memory of a key that nothing in front of it knew in `turn`.
+    /// Looks in the engine's memory for a key that missed the buffer in `generation`.
     fn get_cached_from_engine(
         &self,
         column: ColumnFamily,
@@ -216,7 +216,8 @@ impl Shared {
         Ok(found)
     }
 
-    /// Keeps what the engine said, unless a layer has gone since `turn`: it may have hidden something newer.
+    /// Caches a value read from the engine, unless a memtable was dropped since `generation`: it may have held a newer
+    /// value.
     fn fill_cache(&self, column: ColumnFamily, key: &[u8], value: Option<&Bytes>, generation: u64, reader: Reader<'_>) {
         if value.is_none() && reader.is_none() {
             return;
@@ -229,7 +230,7 @@ impl Shared {
     }
 }
 
-/// The keyspace on whose behalf a read looks a row up; `None` = a write or the node itself does.
+/// The keyspace that a client read is accounted to; `None` for writes and internal reads.
 type Reader<'a> = Option<&'a KeyspaceCache>;
 
 fn count(reader: Reader<'_>, source: ReadSource) {
@@ -314,11 +315,11 @@ impl Engine for Buffer {
     fn ingest(&self, manifest: &StageManifest) -> Result<(), StorageError> {
         let _guard = self.shared.writeback_lock.lock();
         self.shared.write_back_locked()?;
-        // The rows that come are newer than what it says of them. Of all others the newest are kept: whoever writes
-        // meanwhile decides by them.
+        // Ingested rows supersede the frozen memtable. Other keys must keep reading their newest value, because
+        // concurrent writers evaluate against it.
         self.shared.release_frozen();
         let ingested = self.shared.engine.ingest(manifest);
-        // Another turn: whoever read while they came keeps nothing.
+        // Advance the generation so that reads that overlapped the ingest do not fill the cache.
         self.shared.memtables.write().drop_frozen();
         self.shared.rows.clear();
         ingested
@@ -350,13 +351,14 @@ impl Engine for Buffer {
     }
 
     fn estimate(&self, column: ColumnFamily, ranges: &[KeyRange]) -> Vec<u64> {
-        // Cheaper than a look at every row for every range. What cannot settle is left out: it is an estimate.
+        // A write-back is cheaper than checking every buffered row against every range. If it fails, the estimate omits
+        // those rows.
         let _ = self.shared.write_back();
         self.shared.engine.estimate(column, ranges)
     }
 }
 
-/// Of an engine that does not take its newest rows: an older view would pass for one of now.
+/// The view returned when write-back fails. Every read fails, since the engine's own view would be stale.
 struct FailedView {
     why: StorageError,
 }

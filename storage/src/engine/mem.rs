@@ -1,18 +1,18 @@
-//! The engine in memory: ordered maps that can lose power.
+//! An in-memory engine that simulates power loss, for tests and the simulator.
 //!
 //! ```text
-//!   write ──▶ MemEngine.now ──flush──▶ MemDisk.flushed        both are persistent maps: a copy of one costs nothing,
+//!   write ──▶ MemEngine.live ──flush──▶ MemDisk.flushed       both are persistent maps with O(1) copies,
 //!                  │                        │                 so a view is a copy and a flush is an assignment
-//!               view()                  open() of the next life
+//!               view()                  open() after a restart
 //! ```
 //!
-//! [`MemDisk`] is what survives; a [`MemEngine`] is one life of a node on it. Opening the disk again, or losing power,
-//! ends the lives before: they refuse everything from then on, as a killed process would.
+//! [`MemDisk`] is the durable state; a [`MemEngine`] is one boot of a node on it. Reopening the disk or losing power
+//! stops all earlier engines, which then fail every call as a killed process would.
 //!
-//! **Invariant.** `flushed` only ever changes by assignment of a whole `live`: a crash leaves every batch wholly or not
-//! at all, in all columns alike.
+//! **Invariant.** `flushed` changes only by assignment of the whole `live` state, so a crash keeps or loses each batch
+//! atomically across column families.
 //!
-//! **Deliberately absent.** Time and chance. Faults happen when a test asks for them.
+//! There is no clock and no randomness: faults happen only when a test injects them.
 
 mod disk;
 mod stage;
@@ -35,10 +35,10 @@ use std::{
     },
 };
 
-/// Rows a cursor takes from its map at a time: enough to pay for finding the place again.
+/// Rows that a cursor fetches at a time, to amortize the seek.
 const CURSOR_ROWS: usize = 64;
 
-/// The rows of every column. A clone shares everything with its original until one of the two changes.
+/// The rows of every column family. Clones are copy-on-write.
 #[derive(Clone, Debug, Default)]
 struct Columns {
     maps: [RedBlackTreeMapSync<Bytes, Bytes>; ColumnFamily::ALL.len()],
@@ -88,7 +88,7 @@ impl Columns {
     }
 }
 
-/// One life of a node on a [`MemDisk`].
+/// One boot of a node on a [`MemDisk`].
 pub struct MemEngine {
     disk: MemDisk,
     boot: u64,
@@ -103,7 +103,7 @@ impl MemEngine {
         MemDisk::new().open()
     }
 
-    /// The disk under it, which outlives it.
+    /// The underlying disk, which outlives the engine.
     #[must_use]
     pub fn disk(&self) -> &MemDisk {
         &self.disk
@@ -221,7 +221,7 @@ impl Engine for MemEngine {
     }
 }
 
-/// A copy of the maps, which shares all they hold.
+/// A copy-on-write snapshot of the maps.
 struct MemView {
     columns: Columns,
 }
@@ -237,7 +237,7 @@ impl View for MemView {
     }
 }
 
-/// Walks a map of its own, a few rows at a time.
+/// Iterates over its own copy of a map, a few rows at a time.
 struct MemCursor {
     map: RedBlackTreeMapSync<Bytes, Bytes>,
     range: KeyRange,
@@ -247,7 +247,7 @@ struct MemCursor {
 }
 
 impl MemCursor {
-    /// What is left of the range: beyond the last row given out.
+    /// Fetches the next rows after the last one returned.
     fn refill(&mut self) {
         let mut start = Bound::Included(self.range.start.as_slice());
         let mut end = self.range.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);

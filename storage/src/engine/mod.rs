@@ -1,14 +1,14 @@
-//! # Engine: ordered bytes of one node
+//! The storage engine trait: a node's ordered key-value store.
 //!
-//! A seam. `rocks` is RocksDB without its write-ahead log (the journal is the log); `mem` is ordered maps that can lose
-//! power; `buffer` keeps the newest rows in memory in front of either. All pass [`suite`].
+//! `rocks` is RocksDB with its write-ahead log disabled (the journal replaces it), `mem` is an in-memory engine that
+//! simulates power loss, and `buffer` is a write-back buffer in front of either. All pass [`suite`].
 //!
 //! ```text
 //!   write ──▶ visible at once, in memory ──flush──▶ durable, all columns together
 //! ```
 //!
-//! **Invariant.** A batch is visible wholly or not at all, and durable wholly or not at all: flushing is atomic over
-//! all columns, so a position key that is durable proves that everything applied up to it is durable too.
+//! **Invariant.** A batch becomes visible atomically and durable atomically. A flush covers all column families, so a
+//! durable position key proves that everything applied up to it is durable.
 
 pub mod batch;
 pub mod buffer;
@@ -26,7 +26,7 @@ use crate::error::StorageError;
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// What a key of a column shall be; `None` = removed.
+/// A borrowed row to write; a `None` value deletes the key.
 pub type RowRef<'a> = (ColumnFamily, &'a Bytes, Option<&'a Bytes>);
 
 /// A column family. Numbers are on disk: append only, never reuse.
@@ -35,7 +35,7 @@ pub type RowRef<'a> = (ColumnFamily, &'a Bytes, Option<&'a Bytes>);
 pub enum ColumnFamily {
     /// The newest entry of each key.
     Data = 1,
-    /// The diary.
+    /// The changelog.
     Changes = 2,
     /// Positions, replicated shard state, request outcomes, expiry index.
     Meta = 3,
@@ -50,7 +50,7 @@ impl ColumnFamily {
     pub const ALL: [ColumnFamily; 5] =
         [ColumnFamily::Data, ColumnFamily::Changes, ColumnFamily::Meta, ColumnFamily::History, ColumnFamily::Locks];
 
-    /// Its name in the engine.
+    /// The column family's name in the engine.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -62,7 +62,7 @@ impl ColumnFamily {
         }
     }
 
-    /// Its place in an array with one element a column.
+    /// Zero-based index for per-column-family arrays.
     #[must_use]
     pub const fn slot(self) -> usize {
         self as usize - 1
@@ -72,9 +72,7 @@ impl ColumnFamily {
 /// Keys from `start` (inclusive) to `end` (exclusive; `None` = to the end of the column).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRange {
-    /// First key.
     pub start: Vec<u8>,
-    /// First key beyond.
     pub end: Option<Vec<u8>>,
 }
 
@@ -95,7 +93,7 @@ impl KeyRange {
     #[must_use]
     pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
         let start = prefix.into();
-        // The first key beyond: the prefix without its trailing 0xff bytes, its last byte one higher.
+        // The end is the prefix without its trailing 0xff bytes, with the last byte incremented.
         let end = start.iter().rposition(|byte| *byte != 0xff).map(|last| {
             let mut end = start[..=last].to_vec();
             end[last] += 1;
@@ -104,20 +102,18 @@ impl KeyRange {
         KeyRange { start, end }
     }
 
-    /// Whether a key lies in it.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         self.start.as_slice() <= key && self.end.as_deref().is_none_or(|end| key < end)
     }
 
-    /// Whether no key can lie in it.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.end.as_deref().is_some_and(|end| end <= self.start.as_slice())
     }
 }
 
-/// Which way a cursor walks.
+/// The iteration order of a cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     /// Ascending keys.
@@ -126,29 +122,28 @@ pub enum Direction {
     Reverse,
 }
 
-/// What a read that must not wait for the disk found.
+/// The result of a non-blocking read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cached {
-    /// The answer (which may be "nothing there").
+    /// The value, or `None` if the key does not exist.
     Known(Option<Bytes>),
-    /// The disk would have to be asked: use the blocking pool.
+    /// The read needs disk I/O: retry on the blocking pool.
     WouldBlock,
 }
 
-/// Bytes that a processor gets from memory at once.
 const CACHE_LINE_BYTES: usize = 64;
 
-/// Of a row these are asked for ahead; what follows comes by itself once it is read.
+/// How much of a row is prefetched. The hardware prefetcher handles the rest.
 const PREFETCH_BYTES: usize = 8 * CACHE_LINE_BYTES;
 
-/// Has a row brought from memory, without waiting for it: several that lie anywhere then come at the same time.
+/// Touches a row's cache lines, so that the cache misses of several rows overlap.
 fn prefetch(row: &[u8]) {
     let head = &row[..row.len().min(PREFETCH_BYTES)];
     head.iter().step_by(CACHE_LINE_BYTES).chain(head.last()).for_each(|byte| _ = std::hint::black_box(*byte));
 }
 
 impl Cached {
-    /// Has the row brought from memory, without waiting for it.
+    /// Prefetches the row into the CPU cache.
     pub fn prefetch(&self) {
         if let Cached::Known(Some(row)) = self {
             prefetch(row);
@@ -156,43 +151,40 @@ impl Cached {
     }
 }
 
-/// Files of sorted rows, written and synced, that can be taken into the engine as a whole.
+/// Describes a stage: a set of sorted, synced files that the engine can ingest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StageManifest {
-    /// Names the stage on this node, for ever.
+    /// Unique on this node; never reused.
     pub id: u64,
-    /// Its files.
     pub files: Vec<StageFile>,
 }
 
 /// One file of a stage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StageFile {
-    /// Column its rows belong to.
     pub column: ColumnFamily,
-    /// Its name inside the stage's directory.
+    /// The file name inside the stage's directory.
     pub name: String,
-    /// Its size.
     pub bytes: u64,
     /// CRC-32 of its bytes.
     pub crc: u32,
 }
 
-/// Ordered bytes of one node. Every call may wait for the disk unless it says otherwise: callers on an async runtime go
+/// A node's ordered key-value store. Any call may block on disk I/O unless documented otherwise, so async callers go
 /// through [`crate::Blocking`].
 pub trait Engine: Send + Sync + 'static {
-    /// The value of a key now.
+    /// The current value of a key.
     fn get(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
-    /// The value of a key now, without waiting for the disk.
+    /// The current value of a key, without disk I/O.
     fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<Cached, StorageError>;
 
-    /// [`Engine::get`] of the `data` column on behalf of a read, which the row cache counts and may cache.
+    /// [`Engine::get`] in the `data` column family for a client read, which the row cache counts and may cache.
     fn read_row(&self, key: &[u8], _reader: &KeyspaceCache) -> Result<Option<Bytes>, StorageError> {
         self.get(ColumnFamily::Data, key)
     }
 
-    /// [`Engine::read_row`] without waiting for the disk.
+    /// [`Engine::read_row`] without disk I/O.
     fn read_row_cached(&self, key: &[u8], _reader: &KeyspaceCache) -> Result<Cached, StorageError> {
         self.get_cached(ColumnFamily::Data, key)
     }
@@ -207,26 +199,26 @@ pub trait Engine: Send + Sync + 'static {
         None
     }
 
-    /// The value of a key as of the last flush: what a crash now would leave behind.
+    /// The value of a key as of the last flush, which is what a crash would leave.
     fn get_persisted(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
-    /// Everything as of now, unmoved by later writes. Holding one keeps old bytes alive: give it a deadline.
+    /// A point-in-time snapshot. It pins old data, so bound how long it is held.
     fn view(&self) -> Arc<dyn View>;
 
     /// Applies edits in their order: atomic, visible on return, *not* durable.
     fn write_edits(&self, edits: &[Edit]) -> Result<(), StorageError>;
 
-    /// The same with a batch.
+    /// `write_edits` for a batch.
     fn write(&self, batch: &Batch) -> Result<(), StorageError> {
         self.write_edits(batch.edits())
     }
 
-    /// The same with a batch that nobody needs afterwards: an engine that keeps rows in memory takes them as they are.
+    /// Like `write`, but consumes the batch so that a buffering engine can keep its rows without cloning them.
     fn write_consuming(&self, batch: Batch) -> Result<(), StorageError> {
         self.write(&batch)
     }
 
-    /// Sets or removes each of these keys, all at once: as edits, and nobody has to own them.
+    /// Atomically sets or deletes borrowed rows.
     fn write_rows(&self, rows: &[RowRef<'_>]) -> Result<(), StorageError> {
         let edits = rows.iter().map(|&(column, key, value)| match value {
             Some(value) => Edit::Put(column, key.clone(), value.clone()),
@@ -235,30 +227,29 @@ pub trait Engine: Send + Sync + 'static {
         self.write_edits(&edits.collect::<Vec<_>>())
     }
 
-    /// Whether a write now would touch memory only, and be done in microseconds.
+    /// Whether a write now would only touch memory and finish in microseconds.
     fn can_write_inline(&self) -> bool {
         false
     }
 
-    /// Makes everything written so far durable, all columns together. An engine that is behind with compaction catches
-    /// up first, which may take minutes: no work for a thread that requests need.
+    /// Makes all earlier writes durable, atomically across column families. May stall for minutes if compaction is
+    /// lagging, so never call it on a thread that serves requests.
     fn flush(&self) -> Result<(), StorageError>;
 
-    /// Begins a stage: sorted files that [`Engine::ingest`] takes in. An existing stage of that id is replaced.
+    /// Starts writing a stage: sorted files for [`Engine::ingest`]. Replaces an existing stage with the same id.
     fn stage(&self, id: u64) -> Result<Box<dyn IngestWriter>, StorageError>;
 
-    /// Checks that every file of a stage is there with its size and checksum.
+    /// Checks that every file of a stage exists with the right size and checksum.
     fn verify_stage(&self, manifest: &StageManifest) -> Result<(), StorageError>;
 
-    /// Takes the rows of a verified stage in, durably, and with them everything written before: no staged row is
-    /// durable where an earlier write is not. Repeating it is harmless. The stage's files stay until
-    /// [`Engine::discard_stage`].
+    /// Durably ingests a verified stage. Earlier writes become durable no later than any staged row. Idempotent. The
+    /// stage's files remain until [`Engine::discard_stage`].
     fn ingest(&self, manifest: &StageManifest) -> Result<(), StorageError>;
 
-    /// The stages that lie on the disk.
+    /// The ids of the stages on disk.
     fn stages(&self) -> Result<Vec<u64>, StorageError>;
 
-    /// Removes a stage; one that is not there is no error.
+    /// Removes a stage, if it exists.
     fn discard_stage(&self, id: u64) -> Result<(), StorageError>;
 
     /// The first background failure (flush, compaction), if any: the node must poison itself.
@@ -273,24 +264,24 @@ pub trait Engine: Send + Sync + 'static {
     /// calls finish the work, and then cost nothing.
     fn reclaim(&self) {}
 
-    /// Figures for `/metrics` and status.
+    /// Statistics for `/metrics` and node status.
     fn stats(&self) -> EngineStats;
 
-    /// About how many bytes lie in each of these ranges of a column, without reading them: good enough to weigh shards
-    /// against each other, never to be decided on by a protocol.
+    /// Estimates the bytes in each range without reading it. Good enough for balancing; never base a protocol decision
+    /// on it.
     fn estimate(&self, column: ColumnFamily, ranges: &[KeyRange]) -> Vec<u64>;
 }
 
-/// An unmoving view of the engine.
+/// A point-in-time snapshot of the engine.
 pub trait View: Send + Sync {
     /// The value of a key in this view.
     fn get(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
-    /// Walks a range of this view. `fill_cache` is false for walks that touch much and come once.
+    /// Iterates over a range of this view.
     fn cursor(&self, column: ColumnFamily, range: KeyRange, direction: Direction) -> Box<dyn Cursor>;
 }
 
-/// Walks rows in key order. Owns its view.
+/// An iterator over rows in key order. Keeps its view alive.
 pub trait Cursor: Send {
     /// The next row, or `None` at the end.
     fn next(&mut self) -> Result<Option<(Bytes, Bytes)>, StorageError>;
@@ -298,14 +289,12 @@ pub trait Cursor: Send {
 
 /// Writes the files of one stage. Rows arrive in ascending key order within a column, one column after the other.
 pub trait IngestWriter: Send {
-    /// Adds one row.
     fn put(&mut self, column: ColumnFamily, key: &[u8], value: &[u8]) -> Result<(), StorageError>;
 
     /// Finishes and syncs all files and their directory.
     fn finish(self: Box<Self>) -> Result<StageManifest, StorageError>;
 }
 
-/// Figures of an engine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EngineStats {
     /// Bytes written but not flushed.
@@ -314,6 +303,6 @@ pub struct EngineStats {
     pub disk_bytes: u64,
     /// Bytes of the block cache in use.
     pub cache_bytes: u64,
-    /// Whether writes are being slowed down.
+    /// Whether writes are throttled or stopped.
     pub is_stalled: bool,
 }

@@ -1,31 +1,28 @@
-//! The order in which rows enter a stage: ascending keys within a column, one column after the other.
+//! Checks the order of staged rows: ascending keys within a column family, one column family after another.
 //!
-//! **Invariant.** Both engines refuse the same sequences, so that a mistake shows in the simulation first.
-//!
-//! **Deliberately absent.** Sorting: whoever stages rows reads them from something ordered.
+//! Both engines use it, so they reject the same sequences and the simulator catches ordering bugs.
 
 use super::ColumnFamily;
 use crate::error::StorageError;
 use bytes::{Bytes, BytesMut};
 
-/// Checks the order of rows.
 #[derive(Debug, Default)]
 pub(super) struct RowOrder {
     started: Vec<ColumnFamily>,
     last_key: BytesMut,
 }
 
-/// Where an admitted row stands.
+/// The position of an accepted row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RowPosition {
-    /// It opens its column: rows of the former one are complete.
+    /// The first row of its column family; the previous one is complete.
     FirstOfColumn,
-    /// It follows another row of its column.
+    /// A later row of the same column family.
     Following,
 }
 
 impl RowOrder {
-    /// Admits a row, or says why it must not come now.
+    /// Accepts the next row, or fails if it is out of order.
     pub(super) fn check_next(&mut self, column: ColumnFamily, key: &[u8]) -> Result<RowPosition, StorageError> {
         let is_current = self.started.last() == Some(&column);
         if !is_current && self.started.contains(&column) {

@@ -1,16 +1,16 @@
-//! The engine on RocksDB, without its write-ahead log: the journal is the log.
+//! The RocksDB engine. Its write-ahead log is disabled: the journal replaces it.
 //!
 //! ```text
-//!   <dir>/db        RocksDB: one column family a column, flushed all together or not at all
-//!   <dir>/stage/7   files of stage 7: sorted, synced, with checksums; `ingest` gives them a second name in db
+//!   <dir>/db        RocksDB: all column families are flushed atomically
+//!   <dir>/stage/7   files of stage 7: sorted, synced, with checksums; `ingest` hard-links them into db
 //! ```
 //!
-//! **Invariant.** Only a flush makes anything durable: closing does not flush, and after the first failure of a write,
-//! a flush or a background chore every further write and flush is refused with that failure, for the rest of this life.
-//! A second try could succeed over the loss of the first. Only a compaction without space is retried.
+//! **Invariant.** Only a flush makes data durable; closing does not flush. After the first failure of a write, flush or
+//! background job, every write and flush fails with that error until restart, because a successful retry could hide
+//! lost data. Only a compaction that ran out of space is retried.
 //!
-//! **Deliberately absent.** RocksDB's own recovery from background errors (switched off), its write-ahead log, its
-//! transactions, and prefix extractors: shards are ranges, not prefixes, so every seek is in total order.
+//! RocksDB's automatic recovery from background errors, transactions and prefix extractors are not used. Shards are
+//! ranges rather than prefixes, so every seek is in total order.
 
 mod failure;
 mod foreign;
@@ -38,13 +38,13 @@ use std::{
 };
 use view::RocksView;
 
-/// What a row costs in a batch besides its bytes: kind, column, lengths.
+/// Per-row overhead in a write batch: kind, column family, lengths.
 const ROW_OVERHEAD_BYTES: usize = 12;
 
 type Handles<'db> = [Arc<BoundColumnFamily<'db>>; ColumnFamily::ALL.len()];
 
 self_cell!(
-    /// The database with the handles of its columns, looked up once instead of by name at every read.
+    /// The database with its column family handles, cached to avoid a lookup by name on every read.
     struct Database {
         owner: DB,
         #[covariant]
@@ -62,7 +62,7 @@ impl Database {
     }
 }
 
-/// RocksDB as an [`Engine`]. Views and cursors keep the database open after it.
+/// RocksDB as an [`Engine`]. Views and cursors keep the database open after the engine is dropped.
 pub struct RocksEngine {
     database: Arc<Database>,
     health: Arc<Health>,
@@ -77,10 +77,10 @@ pub struct RocksEngine {
 }
 
 impl RocksEngine {
-    /// Opens the engine in `directory`, which is made if it is not there.
+    /// Opens the engine in `directory`, creating it if needed.
     ///
     /// # Errors
-    /// The directory is in use by another process, cannot be written, or holds something damaged.
+    /// The directory is in use by another process, is not writable, or is corrupt.
     pub fn open(directory: &Path, options: &RocksOptions) -> Result<Self, StorageError> {
         foreign::return_freed_memory();
         let stages = StageDirectory::open(directory)?;
@@ -111,7 +111,6 @@ impl RocksEngine {
         })
     }
 
-    /// Where it lies.
     #[must_use]
     pub fn directory(&self) -> &Path {
         &self.directory
@@ -129,7 +128,7 @@ impl RocksEngine {
 
     fn sum_over_columns(&self, property: &properties::PropName) -> u64 {
         let of = |column| self.database.db().property_int_value_cf(self.database.handle(column), property);
-        // A figure that cannot be had counts as nothing: it is shown, never decided on.
+        // An unavailable property counts as 0.
         ColumnFamily::ALL.into_iter().filter_map(|column| of(column).ok().flatten()).sum()
     }
 
@@ -138,8 +137,8 @@ impl RocksEngine {
     }
 }
 
-/// The input of a compaction of level 0, the only one whose size is not bounded: that level and the next in use.
-/// `levels` is RocksDB's table with the columns level, files and MiB.
+/// The input size of a level 0 compaction, the only unbounded kind: level 0 plus the next non-empty level. `levels` is
+/// RocksDB's table with the columns level, files and MiB.
 fn level_zero_compaction_bytes(levels: &str) -> u64 {
     let row = |line: &str| <[u64; 3]>::try_from(line.split_whitespace().flat_map(str::parse).collect::<Vec<_>>()).ok();
     let mut in_use = levels.lines().filter_map(row).filter(|[_, files, _]| *files > 0);
@@ -225,9 +224,9 @@ impl Engine for RocksEngine {
     }
 
     fn ingest(&self, manifest: &StageManifest) -> Result<(), StorageError> {
-        // Missing files are the stage's fault, not the database's: found before anything changes.
+        // Check for missing files before changing anything, so that they fail the ingest and not the engine.
         let files = self.stages.links(manifest)?;
-        // The rows that follow are durable at once: what was written before them must be so first.
+        // Ingested rows are durable immediately, so earlier writes must be flushed first.
         self.flush()?;
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);

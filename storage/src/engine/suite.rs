@@ -1,13 +1,11 @@
-//! The conformance suite of the engine seam: every promise of [`Engine`], as a case that a [`Fixture`] runs.
+//! The conformance suite of the [`Engine`] trait, run against a [`Fixture`].
 //!
 //! ```text
-//!   CASES   one promise each, small and readable
+//!   CASES   one guarantee each
 //!   script  long random histories against ordered maps       (property tests feed it bytes)
 //! ```
 //!
-//! **Invariant.** A case knows nothing of the engine but the seam and what the lab can do to its disk.
-//!
-//! **Deliberately absent.** Speed.
+//! A case uses only the trait and the fixture's fault injection. Performance is not tested.
 
 #![expect(clippy::unwrap_used, reason = "a suite is test code that other crates compile")]
 
@@ -21,18 +19,18 @@ use crate::error::StorageError;
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// What a test does to the bytes of a file.
+/// Corrupts a file's bytes.
 pub type Damage<'a> = &'a dyn Fn(&mut Vec<u8>);
 
-/// One engine on a disk that can be mistreated.
+/// An engine on a disk with fault injection.
 pub trait Fixture {
-    /// The engine of the present life.
+    /// The running engine.
     fn engine(&self) -> &dyn Engine;
 
-    /// Loses power: what was not flushed is gone. A new life begins.
+    /// Simulates a power loss, which drops unflushed data, and restarts the engine.
     fn lose_power(&mut self);
 
-    /// Closes in order, without a flush, and opens again.
+    /// Closes the engine cleanly, without a flush, and reopens it.
     fn reopen(&mut self);
 
     /// Makes the next flush fail.
@@ -45,46 +43,45 @@ pub trait Fixture {
     fn remove_stage_file(&mut self, id: u64, name: &str);
 }
 
-/// A named promise.
+/// A test case and its name.
 pub type Case = (&'static str, fn(&mut dyn Fixture));
 
-/// Every promise.
 pub const CASES: &[Case] = &[
     ("reads see earlier writes", reads_see_earlier_writes),
-    ("columns are apart", column_families_are_independent),
+    ("column families are independent", column_families_are_independent),
     ("a batch applies in its order", a_batch_applies_in_its_order),
     ("an empty batch is harmless", an_empty_batch_is_harmless),
-    ("a range removal is half open", range_delete_is_half_open),
+    ("range delete is half open", range_delete_is_half_open),
     ("scans are ordered and half open both ways", scans_are_ordered_and_half_open_both_ways),
     ("long scans lose and repeat nothing", long_scans_lose_and_repeat_nothing),
-    ("views are unmoved by later writes", views_ignore_later_writes),
+    ("views ignore later writes", views_ignore_later_writes),
     ("cursors own their view", cursors_own_their_view),
-    ("what is flushed survives", flushed_data_survives_restart),
-    ("what is not flushed is lost wholly", unflushed_data_is_lost_atomically),
+    ("flushed data survives restart", flushed_data_survives_restart),
+    ("unflushed data is lost atomically", unflushed_data_is_lost_atomically),
     ("a flush is atomic over columns", a_flush_is_atomic_over_columns),
     ("persisted reads see the last flush only", persisted_reads_see_the_last_flush_only),
     ("persisted reads survive a restart", persisted_reads_survive_a_restart),
-    ("cached reads never invent", cached_reads_are_correct_or_would_block),
-    ("a failed flush is a background error that stays", failed_flush_is_a_sticky_background_error),
-    ("figures move", stats_reflect_writes_and_flushes),
-    ("estimates weigh ranges", estimates_reflect_range_sizes),
-    ("a stage is taken in durably", stages::ingest_is_durable),
-    ("taking in makes earlier writes durable", stages::ingest_makes_earlier_writes_durable),
+    ("cached reads are correct or would block", cached_reads_are_correct_or_would_block),
+    ("failed flush is a sticky background error", failed_flush_is_a_sticky_background_error),
+    ("stats reflect writes and flushes", stats_reflect_writes_and_flushes),
+    ("estimates reflect range sizes", estimates_reflect_range_sizes),
+    ("ingest is durable", stages::ingest_is_durable),
+    ("ingest makes earlier writes durable", stages::ingest_makes_earlier_writes_durable),
     ("rows of a stage win over older rows", stages::rows_of_a_stage_win_over_older_rows),
     ("a stage replaces a removed range", stages::a_stage_replaces_a_removed_range),
-    ("taking in twice is harmless", stages::ingest_is_idempotent),
-    ("taking in is repeated after a crash", stages::ingest_can_be_repeated_after_a_crash),
-    ("views do not see what is taken in later", stages::views_ignore_later_ingests),
-    ("an empty stage is a stage", stages::empty_stage_can_be_ingested),
+    ("ingest is idempotent", stages::ingest_is_idempotent),
+    ("ingest can be repeated after a crash", stages::ingest_can_be_repeated_after_a_crash),
+    ("views ignore later ingests", stages::views_ignore_later_ingests),
+    ("empty stage can be ingested", stages::empty_stage_can_be_ingested),
     ("large stages have several files", stages::large_stages_have_several_files),
     ("a damaged stage does not verify", stages::a_damaged_stage_does_not_verify),
-    ("a name that leads out of the stage is refused", stages::file_name_outside_the_stage_is_rejected),
+    ("file name outside the stage is rejected", stages::file_name_outside_the_stage_is_rejected),
     ("rows out of order are refused", stages::rows_out_of_order_are_refused),
     ("stages are listed and discarded", stages::stages_are_listed_and_discarded),
     ("an existing stage is replaced", stages::an_existing_stage_is_replaced),
 ];
 
-/// Runs every case, each in a lab of its own.
+/// Runs every case with a fresh fixture.
 pub fn run_cases<L: Fixture>(new_fixture: impl Fn() -> L) {
     for (name, case) in CASES {
         tracing::info!(case = name, "engine suite");
@@ -109,7 +106,7 @@ fn text(bytes: Bytes) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-/// Everything a cursor gives, as text.
+/// Collects a cursor's rows as text.
 fn collect_rows(
     view: &Arc<dyn View>,
     column: ColumnFamily,
@@ -121,7 +118,7 @@ fn collect_rows(
     while let Some((key, value)) = cursor.next().unwrap() {
         rows.push((text(key), text(value)));
     }
-    assert_eq!(cursor.next().unwrap(), None, "the end of a walk stays the end");
+    assert_eq!(cursor.next().unwrap(), None, "an exhausted cursor stays exhausted");
     rows
 }
 
@@ -301,9 +298,9 @@ fn unflushed_data_is_lost_atomically(fixture: &mut dyn Fixture) {
         } else {
             fixture.reopen()
         }
-        assert_eq!(get(fixture.engine(), ColumnFamily::Data, "lost"), None, "life {boot}");
-        assert_eq!(get(fixture.engine(), ColumnFamily::Meta, "position"), None, "life {boot}");
-        assert_eq!(get(fixture.engine(), ColumnFamily::Data, "kept").as_deref(), Some("1"), "life {boot}");
+        assert_eq!(get(fixture.engine(), ColumnFamily::Data, "lost"), None, "boot {boot}");
+        assert_eq!(get(fixture.engine(), ColumnFamily::Meta, "position"), None, "boot {boot}");
+        assert_eq!(get(fixture.engine(), ColumnFamily::Data, "kept").as_deref(), Some("1"), "boot {boot}");
     }
 }
 
@@ -311,7 +308,7 @@ fn a_flush_is_atomic_over_columns(fixture: &mut dyn Fixture) {
     for round in 0..4u32 {
         let value = round.to_string();
         let mut batch = Batch::new();
-        // Not the same columns every time: those left out must not be held back or carried ahead.
+        // Vary the column families: one that a batch omits must neither lag nor run ahead.
         for column in ColumnFamily::ALL.into_iter().filter(|column| round % 2 == 0 || *column != ColumnFamily::Changes)
         {
             batch.put(column, "position", value.clone());
@@ -380,9 +377,9 @@ fn failed_flush_is_a_sticky_background_error(fixture: &mut dyn Fixture) {
     engine.flush().unwrap_err();
     let error = engine.background_error().expect("the flush failed");
     assert_eq!(engine.write(&puts(ColumnFamily::Data, &[("b", "1")])), Err(error.clone()));
-    assert_eq!(engine.flush(), Err(error.clone()), "no second try: the first may have lost something");
-    assert_eq!(engine.background_error(), Some(error), "the first one stays");
-    assert_eq!(get(engine, ColumnFamily::Data, "a").as_deref(), Some("2"), "reads go on for diagnosis");
+    assert_eq!(engine.flush(), Err(error.clone()), "no retry: the failed flush may have lost data");
+    assert_eq!(engine.background_error(), Some(error), "the first error is sticky");
+    assert_eq!(get(engine, ColumnFamily::Data, "a").as_deref(), Some("2"), "reads still work, for diagnosis");
 }
 
 fn stats_reflect_writes_and_flushes(fixture: &mut dyn Fixture) {
@@ -408,7 +405,7 @@ fn estimates_reflect_range_sizes(fixture: &mut dyn Fixture) {
         for key in keys {
             for row in 0..rows {
                 let [high, low] = row.to_be_bytes();
-                // What repeats itself would be compressed to nothing.
+                // Repetitive values would compress to nothing.
                 let value: Vec<u8> =
                     (0..1_024_u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8 ^ low).collect();
                 batch.put(ColumnFamily::Data, vec![key, high, low], value);

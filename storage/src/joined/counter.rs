@@ -1,16 +1,15 @@
-//! Counter: one cell per actor, and what was reset of them.
+//! A resettable counter CRDT: one cell per actor, plus reset records.
 //!
 //! ```text
-//!   cell       1:9 counted to 120 ┐
-//!   cell       2:4 counted to 7   ├─▶ 120 + 7 - 100 = 27
-//!   reset      3:1 when 1:7 said 100 ┘
+//!   cell       1:9 total 120        ┐
+//!   cell       2:4 total 7          ├─▶ 120 + 7 - 100 = 27
+//!   reset      3:1 saw 1:7 at 100   ┘
 //! ```
 //!
-//! An actor counts on in its own cell, of which the newest says all that it ever counted. A reset takes the cells that
-//! it sees away and keeps what they said: whoever counted on meanwhile has a newer cell, of which that much is taken
-//! off.
+//! Each actor keeps its running total in its own cell. A reset removes the cells it has seen and records their totals.
+//! An actor that incremented concurrently has a newer cell, from which the recorded total is subtracted.
 //!
-//! **Invariant.** The number is the sum of all increments that no reset has seen. Nobody but its actor writes a cell.
+//! **Invariant.** The value is the sum of all increments that no reset has seen. Only its actor writes a cell.
 
 use super::Overflow;
 use crate::codec::{Reader, Writer};
@@ -23,23 +22,23 @@ type Items = BTreeSet<(Dot, Bytes)>;
 const CELL: u8 = 1;
 const RESET: u8 = 2;
 
-/// Bytes of what a reset says of one actor.
+/// The size of one actor's record in a reset.
 const RESET_ENTRY_BYTES: usize = 16 + 8 + 16;
 
-/// What an actor has counted, up to one of its writes.
+/// An actor's running total as of one of its writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct ActorTotal {
     /// The number of the write.
     number: u64,
-    /// Of all increments in its life. Those have 64 bits, so it takes longer than a life to fill 128.
+    /// The sum of the actor's increments. They are 64-bit, so 128 bits cannot overflow in practice.
     total: i128,
 }
 
-/// Items, taken apart.
+/// The decoded items of a counter.
 #[derive(Debug, Default)]
 struct CounterState {
     cells: BTreeMap<Actor, ActorTotal>,
-    /// Per actor the newest that any reset has seen.
+    /// Per actor, the newest total that any reset has seen.
     resets: BTreeMap<Actor, ActorTotal>,
 }
 
@@ -83,13 +82,13 @@ impl CounterState {
     }
 }
 
-/// What it says; `None` = nobody has counted since the last reset.
+/// The counter's value; `None` if there was no increment since the last reset.
 pub(super) fn value(items: &Items) -> Option<i128> {
     let state = CounterState::decode(items);
     (!state.cells.is_empty()).then(|| state.sum())
 }
 
-/// Counts on in the actor's own cell; gives the new number.
+/// Adds `delta` to the actor's own cell and returns the counter's new value.
 pub(super) fn increment(items: &mut Items, dot: Dot, delta: i64) -> Result<i64, Overflow> {
     let state = CounterState::decode(items);
     let sum = state.sum() + i128::from(delta);
@@ -102,7 +101,7 @@ pub(super) fn increment(items: &mut Items, dot: Dot, delta: i64) -> Result<i64, 
     Ok(number)
 }
 
-/// Takes away what is seen, and keeps what it said.
+/// Replaces all observed cells with a record of their totals.
 pub(super) fn reset(items: &mut Items, dot: Dot) {
     let CounterState { cells, mut resets } = CounterState::decode(items);
     resets.extend(cells);

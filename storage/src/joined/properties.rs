@@ -1,8 +1,7 @@
-//! What holds whatever happens in which order: replicas that know the same hold the same, and it is what a model says
-//! that has never heard of dots.
+//! Property tests of the CRDTs: replicas that saw the same writes are equal and match a reference model without dots.
 //!
-//! Three replicas write, send what they hold, get it late, twice or never, and begin new lives, perhaps from an older
-//! state. The model knows of every write which ones its writer had seen.
+//! Three replicas write, exchange states (delayed, duplicated or lost) and restart, possibly from an older state. The
+//! model records for each write which earlier writes it had seen.
 
 use super::{CrdtOp, CrdtState};
 use bytes::Bytes;
@@ -12,16 +11,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// A write of this value (or element, or so much) at a replica, or its removal; siblings go by what was read last.
+    /// A write (value, element or delta) or a removal at a replica. Siblings use the context of the last read.
     Write(usize, u8, bool),
-    /// A reader takes a context along from a replica.
+    /// A client reads a replica's causal context.
     Read(usize),
     Send(usize),
-    /// One of the messages arrives, and may arrive again.
+    /// Delivers one of the messages, which may be delivered again later.
     Deliver(prop::sample::Index, usize),
-    /// What a replica holds now survives everything.
+    /// Makes a replica's current state durable.
     Flush(usize),
-    /// A new life; what came after the last flush is lost if it says so.
+    /// Restarts a replica; if the flag is set, it loses its unflushed state.
     Restart(usize, bool),
 }
 
@@ -36,13 +35,13 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What somebody holds, and which writes of the model are in it.
+/// A replica's state and the model writes that it includes.
 type ReplicaState = (CrdtState, BTreeSet<usize>);
 
 struct ModelWrite {
     what: u8,
     adds: bool,
-    /// The writes whose effects it may take away.
+    /// The writes that this one observed and can cancel.
     seen: BTreeSet<usize>,
 }
 
@@ -119,7 +118,7 @@ impl Model {
             let mut context = Vec::new();
             state.context().encode_into(&mut context);
             let known = self.states.entry(context).or_insert_with(|| state.clone());
-            assert_eq!(known, state, "the context says everything");
+            assert_eq!(known, state, "equal contexts imply equal states");
             assert_eq!(CrdtState::decode(state.encode()).as_ref(), Ok(state));
         }
     }
@@ -131,7 +130,7 @@ impl Model {
         self.local[at] = (local.merge(state), knows.union(&known).copied().collect());
     }
 
-    /// What is shown to whoever knows these writes.
+    /// The expected read result after the `known` writes.
     fn expected(&self, known: &BTreeSet<usize>) -> Vec<Bytes> {
         let cancels = |by: &ModelWrite, write: &ModelWrite| match self.rule {
             MergeRule::Siblings => true,

@@ -1,6 +1,6 @@
-//! Contents: whose records each batch of a journal holds, for whoever judges what a recovery has kept.
+//! Offline inspection of a journal, for checkers that verify what recovery kept.
 //!
-//! **Invariant.** Reads a copy that nobody else has open, and believes what any start would believe.
+//! It reads a private copy of the disk and accepts the same batches as recovery would.
 
 use super::BatchNumber;
 use super::disk::MemDisk;
@@ -11,9 +11,8 @@ use crate::error::StorageError;
 use kvorum_api::GroupId;
 use std::collections::BTreeMap;
 
-/// The batches that stand whole in the segments of a disk and have records, and whose records these are, in order.
-/// Every start keeps the numbers of batches, and of a torn one the first records: so what a recovery has cut off is
-/// what is here and not in its own contents.
+/// Maps each complete, non-empty batch on the disk to the groups of its records, in order. Recovery preserves batch
+/// numbers and a prefix of a torn batch, so comparing the result before and after shows what recovery truncated.
 ///
 /// # Errors
 /// The disk cannot be read, or holds a format this build does not know.
@@ -21,7 +20,7 @@ use std::collections::BTreeMap;
 /// # Panics
 /// If a journal has the disk open.
 pub fn contents(disk: &MemDisk) -> Result<BTreeMap<BatchNumber, Vec<GroupId>>, StorageError> {
-    let fs = disk.try_lock().expect("nobody else has the copy open");
+    let fs = disk.try_lock().expect("the disk copy is not open elsewhere");
     let io = |operation, why: std::io::Error| StorageError::io(operation, fs.path("."), &why);
     let mut batches: BTreeMap<BatchNumber, Vec<GroupId>> = BTreeMap::new();
     for name in fs.names().map_err(|why| io("list", why))? {

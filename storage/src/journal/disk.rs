@@ -1,14 +1,15 @@
-//! # MemDisk: a directory that can lose power
+//! A simulated disk for the journal, with sector-level power loss.
 //!
 //! ```text
-//!   write ──▶ sectors of 512 bytes, each with the bytes it had at the last sync ──sync──▶ for good
+//!   write ──▶ sectors of 512 bytes, each with the bytes it had at the last sync ──sync──▶ durable
 //!                        └──── lose_power: each one keeps the new bytes or falls back to the old ────┘
 //! ```
 //!
-//! A cheap handle; it survives the journal that was opened on it, so a simulated node starts again on the same disk.
+//! `MemDisk` is a cheap handle that outlives the journal opened on it, so a simulated node can restart on the same
+//! disk.
 //!
-//! **Invariant.** Synced sectors survive everything but the damage a test asks for by name. Names change in order: a
-//! lost rename takes all later ones with it, as on a journalling file system.
+//! **Invariant.** Synced sectors change only through explicit fault injection. Directory operations persist in order:
+//! if one is lost, so are all later ones, as on a journalling file system.
 
 use super::medium::{FileSystem, SegmentFile};
 use parking_lot::Mutex;
@@ -16,7 +17,7 @@ use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
 
-/// Bytes that survive or fall back together.
+/// The unit of atomic writes.
 pub const SECTOR_BYTES: u64 = 512;
 
 /// A simulated disk with one directory.
@@ -25,19 +26,18 @@ pub struct MemDisk {
     disk: Arc<Mutex<Disk>>,
 }
 
-/// A sector that was written and not synced when the power failed.
+/// A change that was not synced when the power failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unsynced {
-    /// This sector of this file.
+    /// A write to one sector.
     Sector {
-        /// Its name.
         file: String,
-        /// Which sector, counted from 0.
+        /// Zero-based.
         sector: u64,
     },
-    /// A creation, renaming or removal, counted from 0; when one is lost, all later ones are.
+    /// A create, rename or remove. If one is lost, so are all later ones.
     Name {
-        /// Which change.
+        /// Zero-based position among the unsynced directory operations.
         change: usize,
     },
 }
@@ -52,14 +52,14 @@ struct Disk {
     /// The names after each change since the last sync of the directory.
     names_unsynced: Vec<BTreeMap<String, FileId>>,
     next_file: FileId,
-    /// Who may write: handles of an earlier life are dead.
+    /// Incremented by every crash, which invalidates older handles.
     boot: u64,
     is_open: bool,
     is_stalled: bool,
     capacity_bytes: Option<u64>,
     failing_syncs: u32,
     failing_writes: u32,
-    /// Writing operations until the power fails.
+    /// Write operations left until the power fails.
     operations_left: Option<u64>,
 }
 
@@ -71,7 +71,7 @@ struct Content {
 }
 
 impl Content {
-    /// Remembers what the sectors of this range held, unless that is known already.
+    /// Saves the synced contents of the sectors in this range, unless they are saved already.
     fn touch(&mut self, from: u64, to: u64) {
         for sector in from / SECTOR_BYTES..to.div_ceil(SECTOR_BYTES) {
             let start = (sector * SECTOR_BYTES) as usize;
@@ -149,33 +149,33 @@ impl MemDisk {
         MemDisk::default()
     }
 
-    /// The power fails: of what is not synced, `survives` decides. Whoever had the disk open has lost it.
+    /// Simulates a power loss: `survives` decides which unsynced changes are kept. Invalidates open handles.
     pub fn lose_power(&self, mut survives: impl FnMut(&Unsynced) -> bool) {
         self.disk.lock().lose_power(&mut survives);
     }
 
-    /// The process dies and the machine does not: everything written stays, whoever had the disk open has lost it.
+    /// Simulates a process crash: written data is kept, and open handles are invalidated.
     pub fn kill(&self) {
         self.disk.lock().crash();
     }
 
-    /// After this many writing operations all fail, until [`MemDisk::lose_power`].
+    /// After this many write operations, everything fails until [`MemDisk::lose_power`].
     pub fn fail_after_operations(&self, operations: u64) {
         self.disk.lock().operations_left = Some(operations);
     }
 
-    /// Whether the power has failed by [`MemDisk::fail_after_operations`], and is not back.
+    /// Whether [`MemDisk::fail_after_operations`] has cut the power.
     #[must_use]
     pub fn is_out_of_power(&self) -> bool {
         self.disk.lock().operations_left == Some(0)
     }
 
-    /// The power does not fail after all.
+    /// Cancels a scheduled power loss.
     pub fn cancel_power_loss(&self) {
         self.disk.lock().operations_left = None;
     }
 
-    /// The next sync fails; what it should have synced stays unsynced.
+    /// Makes the next sync fail, leaving its data unsynced.
     pub fn fail_next_sync(&self) {
         self.disk.lock().failing_syncs += 1;
     }
@@ -185,29 +185,28 @@ impl MemDisk {
         self.disk.lock().failing_writes += 1;
     }
 
-    /// While stalled, a journal on this disk writes and does not sync.
+    /// While stalled, a journal on this disk writes but does not sync.
     pub fn stall(&self, is_stalled: bool) {
         self.disk.lock().is_stalled = is_stalled;
     }
 
-    /// Whether syncs are stalled.
     #[must_use]
     pub fn is_stalled(&self) -> bool {
         self.disk.lock().is_stalled
     }
 
-    /// Prewriting beyond this many bytes fails as on a full disk. `None`: no limit.
+    /// Preallocating beyond this many bytes fails as on a full disk. `None`: no limit.
     pub fn set_capacity_bytes(&self, capacity_bytes: Option<u64>) {
         self.disk.lock().capacity_bytes = capacity_bytes;
     }
 
-    /// Bytes that files take.
+    /// Total size of all files.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
         self.disk.lock().files.values().map(|content| content.bytes.len() as u64).sum()
     }
 
-    /// An independent copy of what a reader sees now, as a backup taken while the node runs.
+    /// An independent copy of the current contents, synced or not, like a backup of a running node.
     #[must_use]
     pub fn image(&self) -> MemDisk {
         let mut disk = self.disk.lock().clone();
@@ -228,20 +227,20 @@ impl MemDisk {
         disk.files.get(disk.names.get(name)?).map(|content| content.bytes.clone())
     }
 
-    /// Damage: changes the bytes of a file behind everybody's back.
+    /// Corrupts a file in place.
     ///
     /// # Panics
     /// If there is no such file.
     pub fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let mut disk = self.disk.lock();
-        let id = *disk.names.get(name).expect("only what is there can be damaged");
+        let id = *disk.names.get(name).expect("the file to damage must exist");
         let content = disk.files.get_mut(&id).expect("a name belongs to a file");
         change(&mut content.bytes);
         let length = content.bytes.len() as u64;
         content.synced.retain(|sector, old| sector * SECTOR_BYTES + old.len() as u64 <= length);
     }
 
-    /// Takes the disk for one journal; `None` if another has it.
+    /// Locks the disk for one journal; `None` if it is locked already.
     pub(super) fn try_lock(&self) -> Option<MemFileSystem> {
         let mut disk = self.disk.lock();
         let is_free = !std::mem::replace(&mut disk.is_open, true);
@@ -249,7 +248,7 @@ impl MemDisk {
     }
 }
 
-/// The disk in the hands of one journal.
+/// One journal's exclusive handle to the disk.
 pub(super) struct MemFileSystem {
     disk: Arc<Mutex<Disk>>,
     boot: u64,
@@ -265,7 +264,7 @@ impl Drop for MemFileSystem {
 }
 
 fn missing(name: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, format!("{name} is not there"))
+    io::Error::new(io::ErrorKind::NotFound, format!("{name} does not exist"))
 }
 
 impl MemFileSystem {
@@ -361,11 +360,11 @@ impl SegmentFile for MemFile {
         disk.check_write(self.boot)?;
         if disk.failing_writes > 0 {
             disk.failing_writes -= 1;
-            return Err(io::Error::other("the write was told to fail"));
+            return Err(io::Error::other("injected write failure"));
         }
         let content = disk.files.get_mut(&self.id).ok_or_else(|| missing("the file"))?;
         let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
-        assert!(offset + bytes <= content.bytes.len() as u64, "a journal writes into prewritten space only");
+        assert!(offset + bytes <= content.bytes.len() as u64, "the journal writes only into preallocated space");
         content.touch(offset, offset + bytes);
         let mut at = offset as usize;
         for part in parts {
@@ -383,7 +382,7 @@ impl SegmentFile for MemFile {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is full"));
         }
         let content = disk.files.get_mut(&self.id).ok_or_else(|| missing("the file"))?;
-        assert_eq!(content.bytes.len() as u64, from, "prewriting goes on where it ended");
+        assert_eq!(content.bytes.len() as u64, from, "preallocation continues at the end of the file");
         content.bytes.resize(to as usize, 0);
         Ok(())
     }
@@ -393,7 +392,7 @@ impl SegmentFile for MemFile {
         disk.check_write(self.boot)?;
         if disk.failing_syncs > 0 {
             disk.failing_syncs -= 1;
-            return Err(io::Error::other("the sync was told to fail"));
+            return Err(io::Error::other("injected sync failure"));
         }
         disk.files.get_mut(&self.id).ok_or_else(|| missing("the file"))?.synced.clear();
         Ok(())
@@ -427,7 +426,7 @@ mod tests {
             assert_eq!(candidates.len(), 2);
             let bytes = disk.read("a").unwrap();
             assert_eq!((bytes[500] == 1, bytes[530] == 2), (kept == 0, kept == 1));
-            assert!(fs.names().is_err(), "who had the disk has lost it");
+            assert!(fs.names().is_err(), "a power loss invalidates open handles");
         }
     }
 

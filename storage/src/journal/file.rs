@@ -1,14 +1,14 @@
-//! # FileJournal: the journal over real files
+//! The journal on real files.
 //!
 //! ```text
-//!   callers ──lock──▶ queue ──notify──▶ one OS thread: pwritev, fdatasync, tell everybody
+//!   callers ──lock──▶ queue ──notify──▶ one OS thread: pwritev, fdatasync, run completions
 //! ```
 //!
-//! The thread owns the files and the writing; callers read entries themselves. The directory is locked: a second
-//! process is refused.
+//! One thread owns the files and does all writing; callers read entries themselves. A lock file keeps other processes
+//! out of the directory.
 //!
-//! **Invariant.** A caller waits for the disk in two cases only: it reads an entry that is not cached, or its records
-//! would outrun the prewritten space while more is being prepared.
+//! **Invariant.** A caller blocks on the disk in only two cases: it reads an entry that is not cached, or its records
+//! exceed the preallocated space while more is being prepared.
 
 use super::medium::{FileSystem, SegmentFile};
 use super::record::RecordBody;
@@ -33,14 +33,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-/// The file whose lock says that a process has the directory.
+/// The name of the lock file.
 const LOCK: &str = "lock";
 
-/// How long a synced batch waits for the next one, which names it as synced, before it gets a header that does. Until
-/// then rot in it would pass for a torn end (rule J1).
+/// How long the writer waits for a next batch, whose header would record that this one is synced, before it writes an
+/// empty batch as a sync marker. Until then, corruption in this batch would look like a torn tail.
 const SYNC_MARKER_DELAY: Duration = Duration::from_millis(10);
 
-/// A journal in a directory. See the module.
+/// A journal in a directory.
 pub struct FileJournal {
     signals: Arc<Signals>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -51,16 +51,15 @@ struct Signals {
     shared: Arc<Shared>,
     /// Something was queued, or the journal stops.
     work: Condvar,
-    /// Room was made, or could not be.
+    /// Signalled after the writer has tried to preallocate space.
     space: Condvar,
 }
 
 impl FileJournal {
-    /// Opens the journal in `dir`, which is made if it is not there, and writes its last segment anew.
+    /// Opens the journal in `dir`, creating the directory if needed, and rewrites its last segment.
     ///
     /// # Errors
-    /// Another process has it open; the disk refuses; or its bytes are not what was synced (then the file and the byte
-    /// are named).
+    /// Another process has it open, I/O fails, or synced data is corrupt (the error names the file and offset).
     pub fn open(dir: &Path, options: JournalOptions) -> Result<Arc<FileJournal>, StorageError> {
         let fs = Directory::open(dir)?;
         let writer = recover::open(Box::new(fs), options)?;
@@ -82,7 +81,7 @@ impl FileJournal {
         Ok(())
     }
 
-    /// Wakes the thread if there is something that somebody waits for.
+    /// Wakes the writer thread if a sync is due.
     fn wake(&self) {
         if self.shared().state.lock().is_due() {
             self.signals.work.notify_one();
@@ -96,14 +95,16 @@ impl FileJournal {
             return Err(StorageError::DiskFull(why.clone()));
         }
         if is_writer {
-            // A completion that appends: the thread that would make room is this one.
-            return Err(StorageError::DiskFull("no prewritten segment is ready".to_owned()));
+            // Called from a completion: the writer thread cannot wait for itself.
+            return Err(StorageError::DiskFull("no preallocated journal segment is ready".to_owned()));
         }
         state.space.spares_wanted = state.space.spares_wanted.max(no_space.spares);
         self.signals.work.notify_one();
         if self.signals.space.wait_for(state, RETRY_INTERVAL).timed_out() {
-            // A disk that stalls must not hold the caller: the queue is full of bytes, which is what the limit is for.
-            return Err(StorageError::DiskFull("the disk does not keep up, no prewritten segment is ready".to_owned()));
+            // Do not block the caller on a stalled disk. The queue has reached its limit, so reject the write.
+            return Err(StorageError::DiskFull(
+                "the disk is too slow: no preallocated journal segment is ready".to_owned(),
+            ));
         }
         Ok(())
     }
@@ -207,7 +208,7 @@ impl Journal for FileJournal {
         self.shared().state.lock().is_stopped = true;
         self.signals.work.notify_one();
         let Some(thread) = self.thread.lock().take() else { return };
-        // A completion may be the last to hold the journal: the thread then ends by itself.
+        // A completion may hold the last reference. The thread then exits without being joined.
         if thread.thread().id() != thread::current().id() && thread.join().is_err() {
             tracing::error!("the journal's thread has panicked");
         }
@@ -220,11 +221,11 @@ impl Drop for FileJournal {
     }
 }
 
-/// A directory of the file system, locked.
+/// A locked directory of the real file system.
 struct Directory {
     path: PathBuf,
     handle: File,
-    /// Closing it gives the lock back.
+    /// Closing it releases the lock.
     _lock: File,
 }
 
@@ -284,7 +285,7 @@ impl FileSystem for Directory {
     }
 }
 
-/// Bytes that the kernel keeps together: it reads what a write leaves over of them, unless it has them in memory.
+/// The page size. A partial write of an uncached page makes the kernel read the page first.
 const PAGE_BYTES: usize = 4096;
 
 /// Bytes of zeros written at once.
@@ -293,7 +294,7 @@ const ZEROS_BYTES: usize = 1 << 20;
 /// Zeros up to the end of a page.
 const ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
-/// Has writes of a file go to the disk past the kernel's cache, or no more.
+/// Turns direct I/O on or off for a file.
 #[cfg(target_os = "linux")]
 fn set_direct_io(file: &File, is_direct: bool) -> io::Result<()> {
     use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
@@ -302,7 +303,7 @@ fn set_direct_io(file: &File, is_direct: bool) -> io::Result<()> {
     Ok(fcntl_setfl(file, flags)?)
 }
 
-/// Elsewhere they always go through it.
+/// Direct I/O is supported only on Linux.
 #[cfg(not(target_os = "linux"))]
 fn set_direct_io(_: &File, is_direct: bool) -> io::Result<()> {
     if is_direct { Err(io::ErrorKind::Unsupported.into()) } else { Ok(()) }
@@ -310,7 +311,7 @@ fn set_direct_io(_: &File, is_direct: bool) -> io::Result<()> {
 
 fn write_zeros(file: &File, from: u64, to: u64) -> io::Result<()> {
     let buffer = vec![0; ZEROS_BYTES + PAGE_BYTES];
-    // The disk fetches them itself, from where a page begins.
+    // Direct I/O needs a page-aligned buffer.
     let zeros = &buffer[buffer.as_ptr().align_offset(PAGE_BYTES)..][..ZEROS_BYTES];
     let mut at = from;
     while at < to {
@@ -321,11 +322,11 @@ fn write_zeros(file: &File, from: u64, to: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// A file that is written only where it was prewritten.
+/// A file that is written only within its preallocated length.
 struct PreallocatedFile {
     file: File,
-    /// Its length in bytes. Not asked for again: a file system that has shown the time of the last change notes the
-    /// next one exactly, which costs some of them a write more at every sync.
+    /// Cached to avoid `stat`. Once its timestamps were read, a file gets a fine-grained one on the next write, which
+    /// on some file systems costs an extra write per sync.
     length: AtomicU64,
 }
 
@@ -349,7 +350,7 @@ impl SegmentFile for PreallocatedFile {
 
     fn write_at(&self, offset: u64, parts: &mut [IoSlice<'_>]) -> io::Result<()> {
         let end = offset + parts.iter().map(|part| part.len() as u64).sum::<u64>();
-        // A whole page: nobody has to read what was there.
+        // Pad to the end of the page so that the kernel need not read it first.
         let page_end = end.next_multiple_of(PAGE_BYTES as u64).min(self.length()?);
         let rest = IoSlice::new(&ZEROS[..page_end.saturating_sub(end) as usize]);
         let mut parts: Vec<IoSlice<'_>> = parts.iter().copied().chain([rest]).collect();
@@ -371,8 +372,8 @@ impl SegmentFile for PreallocatedFile {
     }
 
     fn preallocate(&self, from: u64, to: u64) -> io::Result<()> {
-        // Past the kernel's cache where the file system can: zeros would only take the place of something of use, and a
-        // page costs more there than on the disk.
+        // Use direct I/O where possible: cached zeros would evict useful pages, and caching a page costs more than
+        // writing it.
         let written = set_direct_io(&self.file, true).and_then(|()| write_zeros(&self.file, from, to));
         set_direct_io(&self.file, false)?;
         match written {

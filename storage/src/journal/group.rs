@@ -1,24 +1,24 @@
-//! # Group: what the journal knows of one log
+//! The in-memory index of one group's log.
 //!
 //! ```text
 //!   purged ──┐   first                                   last
 //!            ▼   ▼                                       ▼
 //!   ░░░░░░░░░░░ [synced][synced][synced][pending][pending]   next append: last + 1
-//!                 └ a place in a segment  └ bytes in memory
+//!                 └ a segment location    └ bytes in memory
 //! ```
 //!
-//! **Invariant.** Entries have no gaps and begin after the purge mark. What is not synced is in memory.
+//! **Invariant.** Entries have no gaps and start right after the purged index. Unsynced entries are always in memory.
 
 use super::segment::Epoch;
 use super::{BatchNumber, GroupState};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
-/// The place of a record in the queue: grows by one per record.
+/// A record's sequence number in the write queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Ticket(pub(super) u64);
 
-/// Where a synced record lies.
+/// The location of a synced record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordLocation {
     pub(super) epoch: Epoch,
@@ -28,7 +28,7 @@ pub(super) struct RecordLocation {
     pub(super) batch: BatchNumber,
 }
 
-/// How far a record has come.
+/// Whether a record is durable yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SyncState {
     /// Queued, perhaps written, not synced.
@@ -51,18 +51,18 @@ pub(super) struct Slot {
     pub(super) term: u64,
     pub(super) sync_state: SyncState,
     pub(super) payload_bytes: u32,
-    /// Always there while pending; afterwards as long as the cache has room.
+    /// Always present while pending; afterwards until the cache evicts it.
     pub(super) payload: Option<Bytes>,
 }
 
-/// The newest mark of one kind.
+/// The latest meta record of one kind.
 #[derive(Clone, Debug)]
 pub(super) struct LatestMeta {
     pub(super) bytes: Bytes,
     pub(super) sync_state: SyncState,
 }
 
-/// The kinds of marks of which the newest is kept.
+/// The kinds of meta records whose latest value is retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MetaRecordKind {
     Vote,
@@ -93,7 +93,7 @@ pub(super) struct Span {
     pub(super) index_max: u64,
 }
 
-/// One group.
+/// One group's entries and meta records.
 #[derive(Clone, Debug, Default)]
 pub(super) struct GroupLog {
     meta: [Option<LatestMeta>; 6],
@@ -101,7 +101,7 @@ pub(super) struct GroupLog {
     /// Index of the front of `entries`.
     first: u64,
     entries: VecDeque<Slot>,
-    /// Oldest first by the time of the first entry; a group rarely spans more than two segments.
+    /// In order of creation. A group rarely spans more than two segments.
     spans: Vec<Span>,
 }
 
@@ -119,7 +119,6 @@ impl GroupLog {
         }
     }
 
-    /// Nothing is known of it.
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.meta.iter().all(Option::is_none)
     }
@@ -145,7 +144,7 @@ impl GroupLog {
         self.entries.get_mut(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 
-    /// The index that the next entry must have; `None`: the log has not begun, any will do.
+    /// The index that the next entry must have; `None` if any index is allowed.
     pub(super) fn next_index(&self) -> Option<u64> {
         self.range().map(|(_, last)| last + 1).or(self.purged_index.map(|purged| purged + 1))
     }
@@ -158,7 +157,7 @@ impl GroupLog {
         self.entries.push_back(slot);
     }
 
-    /// Takes all entries at or below `index` out.
+    /// Removes and returns all entries at or below `index`.
     pub(super) fn take_through(&mut self, index: u64) -> Vec<Slot> {
         let Some((first, last)) = self.range().filter(|(first, _)| *first <= index) else { return Vec::new() };
         let count = (index.min(last) - first + 1) as usize;
@@ -170,7 +169,7 @@ impl GroupLog {
         taken
     }
 
-    /// Takes all entries above `last_kept` out (`None`: all).
+    /// Removes and returns all entries above `last_kept` (`None`: all).
     pub(super) fn take_after(&mut self, last_kept: Option<u64>) -> Vec<Slot> {
         let kept = last_kept.map_or(0, |last| (last + 1).saturating_sub(self.first));
         let kept = usize::try_from(kept).unwrap_or(usize::MAX).min(self.entries.len());
@@ -181,7 +180,7 @@ impl GroupLog {
         &self.spans
     }
 
-    /// Notes that an entry of this group now lies at `location`.
+    /// Counts a synced entry in its segment's span.
     pub(super) fn hold(&mut self, index: u64, location: RecordLocation) {
         let position = self.spans.iter().rposition(|span| span.epoch == location.epoch).unwrap_or_else(|| {
             self.spans.push(Span { epoch: location.epoch, entries: 0, bytes: 0, index_max: index });
@@ -193,7 +192,7 @@ impl GroupLog {
         span.index_max = span.index_max.max(index);
     }
 
-    /// Notes that an entry that lay at `location` is gone.
+    /// Removes an entry from its segment's span.
     pub(super) fn release(&mut self, location: RecordLocation) {
         let position = self.spans.iter().position(|span| span.epoch == location.epoch);
         let position = position.expect("a released entry was held");
@@ -205,7 +204,7 @@ impl GroupLog {
         }
     }
 
-    /// Indexes and places of the entries that `epoch` holds.
+    /// The indexes and locations of the entries in segment `epoch`.
     pub(super) fn entries_in(&self, epoch: Epoch) -> Vec<(u64, RecordLocation)> {
         if !self.spans.iter().any(|span| span.epoch == epoch) {
             return Vec::new();
@@ -217,7 +216,7 @@ impl GroupLog {
             .collect()
     }
 
-    /// The ticket of the youngest record of this group that is not synced.
+    /// The ticket of this group's latest unsynced record.
     pub(super) fn last_pending(&self) -> Option<Ticket> {
         let meta = self.meta.iter().flatten().map(|latest| latest.sync_state);
         let sync_states = meta.chain(self.entries.back().map(|slot| slot.sync_state));

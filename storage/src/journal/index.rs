@@ -1,13 +1,11 @@
-//! # Index: where every live record is
+//! The journal's in-memory index: the location of every live record.
 //!
-//! Groups and their logs, the bounded cache of synced entries, and per segment the count of what still lives in it.
-//! Changed when a record is queued (so that it is readable at once) and once more when it is synced (so that it has a
-//! place).
+//! It holds each group's log, a bounded cache of synced entries, and the count of live records per segment. It is
+//! updated when a record is queued, which makes the record readable, and again when it is synced, which gives it a
+//! location. It does no I/O.
 //!
-//! **Invariant.** A segment counts as empty only when everything that was in it has a synced successor: `released_by`
-//! is the youngest record that took something out of it, and the segment stays until that one is synced (J4).
-//!
-//! **Deliberately absent.** Files. This is bookkeeping.
+//! **Invariant.** A segment is reusable only when all its records are superseded by synced ones. `released_by` is the
+//! latest record that superseded something in it, and the segment stays until that record is synced.
 
 use super::group::{GroupLog, LatestMeta, MetaRecordKind, RecordLocation, Slot, SyncState, Ticket};
 use super::record::{be_u64, u64_bytes};
@@ -18,7 +16,7 @@ use kvorum_api::GroupId;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-/// What still lives in one segment.
+/// The live records of one segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LiveCounts {
     pub(super) entries: u64,
@@ -27,14 +25,14 @@ pub(super) struct LiveCounts {
     pub(super) released_by: Ticket,
 }
 
-/// One entry as asked for: in memory or on disk.
+/// Where a requested entry is read from.
 #[derive(Clone, Debug)]
 pub(super) enum EntrySource {
     Memory(LogRecord),
     Disk { index: u64, location: RecordLocation },
 }
 
-/// All groups.
+/// The index of all groups.
 #[derive(Debug, Default)]
 pub(super) struct Index {
     groups: BTreeMap<GroupId, GroupLog>,
@@ -48,7 +46,7 @@ struct Cache {
     bytes_max: usize,
     bytes: usize,
     entries: usize,
-    /// May name entries that have gone; swept when they are the majority.
+    /// May list removed entries; compacted when they are the majority.
     order: VecDeque<(GroupId, u64)>,
 }
 
@@ -73,7 +71,7 @@ impl Index {
         self.live.get(&epoch).copied().unwrap_or_default()
     }
 
-    /// Forgets the counters of a segment that has left the log.
+    /// Drops the counters of a segment that has left the log.
     pub(super) fn remove_segment(&mut self, epoch: Epoch) {
         self.live.remove(&epoch);
     }
@@ -83,12 +81,12 @@ impl Index {
         let mut next = self.groups.get(&group).and_then(GroupLog::next_index);
         for index in indexes {
             let expected = next.unwrap_or(index);
-            assert_eq!(index, expected, "entries of group {group} follow each other");
+            assert_eq!(index, expected, "entries of group {group} must be contiguous");
             next = Some(expected + 1);
         }
     }
 
-    /// A queued entry; readable from here on.
+    /// Adds a queued entry, which is readable immediately.
     pub(super) fn append(&mut self, group: GroupId, record: &LogRecord, ticket: Ticket) {
         let slot = Slot {
             term: record.term,
@@ -99,7 +97,7 @@ impl Index {
         self.groups.entry(group).or_default().push(record.index, slot);
     }
 
-    /// A queued mark; its effect is immediate.
+    /// Applies a queued meta record, which takes effect immediately.
     pub(super) fn meta(&mut self, group: GroupId, meta: &MetaRecord, ticket: Ticket) {
         match meta {
             MetaRecord::Vote(bytes) => self.set_latest(group, MetaRecordKind::Vote, bytes, ticket),
@@ -110,7 +108,7 @@ impl Index {
             MetaRecord::Purged { index, log_id } => {
                 let log = self.groups.entry(group).or_default();
                 if log.purged_index > Some(*index) {
-                    // Two owners raced: the higher mark stands.
+                    // Two purges raced: the higher index wins.
                     return;
                 }
                 log.purged_index = Some(*index);
@@ -171,7 +169,7 @@ impl Index {
         self.groups.remove(&group);
     }
 
-    /// The entry queued as `ticket` is synced at `location`, if it still counts.
+    /// Records that the entry queued as `ticket` is synced at `location`, unless it was removed meanwhile.
     pub(super) fn entry_synced(&mut self, group: GroupId, index: u64, ticket: Ticket, location: RecordLocation) {
         let Some(log) = self.groups.get_mut(&group) else { return };
         let Some(slot) = log.slot_mut(index).filter(|slot| slot.sync_state == SyncState::Pending(ticket)) else {
@@ -185,7 +183,7 @@ impl Index {
         self.evict();
     }
 
-    /// The mark queued as `ticket` is synced at `location`, if it is still the newest.
+    /// Records that the meta record queued as `ticket` is synced at `location`, unless it was superseded meanwhile.
     pub(super) fn meta_synced(
         &mut self,
         group: GroupId,
@@ -206,12 +204,12 @@ impl Index {
         live.entry_bytes += u64::from(location.bytes);
     }
 
-    /// A group as recovery found it: everything in it is synced, nothing in memory.
+    /// Adds a group found by recovery: all synced, nothing cached.
     pub(super) fn restore(&mut self, group: GroupId, mut log: GroupLog) {
         if let Some((first, last)) = log.range() {
             for index in first..=last {
                 let location =
-                    log.slot(index).and_then(|slot| slot.sync_state.location()).expect("recovered entries lie on disk");
+                    log.slot(index).and_then(|slot| slot.sync_state.location()).expect("recovered entries are on disk");
                 log.hold(index, location);
                 self.count_entry(location);
             }
@@ -239,13 +237,13 @@ impl Index {
                     EntrySource::Memory(LogRecord { index, term: slot.term, payload: payload.clone() })
                 }
                 (None, SyncState::Synced(location)) => EntrySource::Disk { index, location },
-                (None, SyncState::Pending(_)) => unreachable!("what is not synced is in memory"),
+                (None, SyncState::Pending(_)) => unreachable!("unsynced entries are in memory"),
             });
         }
         found
     }
 
-    /// The newest marks that only `epoch` holds, as they can be queued again.
+    /// The live meta records in segment `epoch`, ready to be queued again.
     pub(super) fn meta_records_in(&self, epoch: Epoch) -> Vec<(GroupId, MetaRecord)> {
         let is_here =
             |latest: &&LatestMeta| latest.sync_state.location().is_some_and(|location| location.epoch == epoch);
@@ -277,7 +275,7 @@ impl Index {
         groups.flat_map(|(group, log)| log.entries_in(epoch).into_iter().map(|(i, p)| (*group, i, p))).collect()
     }
 
-    /// An entry that lay at `location` is queued again as `ticket`; false if it has gone meanwhile.
+    /// Records that the entry at `location` is queued again as `ticket`. Returns false if it was removed meanwhile.
     pub(super) fn copy_queued(
         &mut self,
         group: GroupId,
@@ -294,7 +292,7 @@ impl Index {
         true
     }
 
-    /// The group that holds most of `epoch`, and its last index there.
+    /// The group with the most live bytes in segment `epoch`, and its last index there.
     pub(super) fn holder(&self, epoch: Epoch) -> Option<(GroupId, u64)> {
         let spans = self.groups.iter().flat_map(|(group, log)| log.spans().iter().map(move |span| (group, log, span)));
         let (group, log, span) =
@@ -323,13 +321,13 @@ impl Index {
 }
 
 impl Cache {
-    /// A synced entry that is in memory.
+    /// Accounts for a newly cached entry.
     fn add(&mut self, slot: &Slot) {
         self.bytes += slot.payload_bytes as usize;
         self.entries += 1;
     }
 
-    /// A synced entry leaves the memory, if it was there.
+    /// Accounts for an entry leaving the cache, if it was cached.
     fn remove(&mut self, slot: &Slot) {
         if slot.payload.is_some() {
             self.bytes -= slot.payload_bytes as usize;

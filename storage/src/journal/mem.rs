@@ -1,10 +1,10 @@
-//! # MemJournal: the journal over simulated sectors
+//! The journal on a simulated disk.
 //!
-//! The same code and the same bytes as `file`, driven by whoever calls it. *Automatic*: everything that somebody may
-//! wait for is written, synced and told before `append` or `mark` returns. *Stepped*: records wait until
-//! [`MemJournal::step`], so that a simulator can let time pass, or the power fail, between a write and its sync.
+//! It has the same code and format as `file`, but runs on the caller's thread. In *automatic* mode, `append` and
+//! `append_meta` write, sync and run completions before they return. In *stepped* mode, records wait for
+//! [`MemJournal::step`], so a simulator can advance time or cut the power between a write and its sync.
 //!
-//! **Invariant.** No thread, no clock but tokio's, no chance: the same calls give the same bytes.
+//! **Invariant.** Deterministic: no threads, no randomness and only tokio's clock.
 
 use super::disk::MemDisk;
 use super::record::RecordBody;
@@ -20,23 +20,23 @@ use std::cell::RefCell;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// A journal in memory. See the module.
+/// A journal on a [`MemDisk`].
 pub struct MemJournal {
     shared: Arc<Shared>,
-    /// `None` once stopped. Other threads wait for it; a completion that comes back on the same thread finds it
-    /// borrowed.
+    /// `None` once stopped. Other threads block on the mutex; a completion that re-enters on the same thread finds the
+    /// cell borrowed.
     writer: ReentrantMutex<RefCell<Option<Writer>>>,
     disk: MemDisk,
     is_stepped: bool,
 }
 
 impl MemJournal {
-    /// Opens the journal on `disk`; every record is synced before the call that brought it returns, unless the disk is
-    /// stalled (then it is once [`MemJournal::run`] or the next call finds the disk running). Completions are told on
-    /// the caller's thread.
+    /// Opens the journal on `disk` in automatic mode: records are synced before the call that queued them returns. On a
+    /// stalled disk they wait for [`MemJournal::run`] or the next call after the stall. Completions run on the caller's
+    /// thread.
     ///
     /// # Errors
-    /// The disk is in use, or its bytes are not a journal's.
+    /// The disk is in use or corrupt.
     pub fn open(disk: MemDisk, options: JournalOptions) -> Result<Arc<MemJournal>, StorageError> {
         let journal = MemJournal::make(disk, options, false)?;
         journal.run();
@@ -61,17 +61,16 @@ impl MemJournal {
         Ok(Arc::new(MemJournal { shared, writer: ReentrantMutex::new(RefCell::new(Some(writer))), disk, is_stepped }))
     }
 
-    /// The disk it was opened on.
     #[must_use]
     pub fn disk(&self) -> &MemDisk {
         &self.disk
     }
 
-    /// Does the next thing: writes what is queued as one batch, or syncs the batch that was written and tells
-    /// everybody. A stalled disk does not sync.
+    /// Writes the queue as one batch, or syncs the written batch and runs its completions. A stalled disk does not
+    /// sync.
     pub fn step(&self) -> Step {
         let guard = self.writer.lock();
-        // A completion that comes back here leaves the work to whoever told it.
+        // Re-entered from a completion: the outer call does the work.
         let Ok(mut borrowed) = guard.try_borrow_mut() else { return Step::Idle };
         let Some(writer) = borrowed.as_mut() else { return Step::Idle };
         if writer.unsynced() > 0 && self.disk.is_stalled() {
@@ -114,7 +113,7 @@ impl MemJournal {
         }
         state.space.spares_wanted = 0;
         let why = state.space.full.clone();
-        Err(StorageError::DiskFull(why.unwrap_or_else(|| "no prewritten segment is ready".to_owned())))
+        Err(StorageError::DiskFull(why.unwrap_or_else(|| "no preallocated journal segment is ready".to_owned())))
     }
 }
 

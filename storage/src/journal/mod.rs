@@ -1,26 +1,24 @@
-//! # Journal: one log for all groups, one fsync for everybody
+//! The write-ahead log shared by all groups of a node, with group commit.
 //!
-//! A seam. `file` owns the disk with one OS thread; `mem` is the same format over simulated sectors, driven inline.
-//! Both pass [`suite`].
+//! `file` writes real files from one OS thread; `mem` writes the same format to a simulated disk, inline. Both pass
+//! [`suite`].
 //!
 //! ```text
 //!   append(group, entries) ─┐                                    ┌▶ done
-//!   mark(group, vote)      ─┼─▶ queue ─▶ one batch: one write, ──┼▶ done
+//!   append_meta(group, ..) ─┼─▶ queue ─▶ one batch: one write, ──┼▶ done
 //!   append(group, entries) ─┘            one sync                └▶ done
 //! ```
 //!
-//! What arrives during a sync rides the next one; there is no timer. The journal knows what a log is (entries by
-//! index, marks of which the newest counts), so that it can recycle its segments without asking anybody: it copies
-//! forward what must survive (rule J4). It does not know what an entry means.
+//! Records that arrive during a sync join the next batch; there is no timer. The journal tracks each group's entries by
+//! index and its meta records (vote, commit, purge), of which the latest wins. It can therefore recycle segments on its
+//! own, by copying live records forward. Payloads are opaque: it knows nothing of Raft.
 //!
-//! A record's way: `shared` and `state` (admission, queue) → `writer` (one batch) → `record`, `segment` (bytes) →
-//! `index` (readable, then placed) → `recycle` (copied forward, or gone). A start's way: `recover` → `walk` → `replay`
-//! → `rewrite`. The bytes are written down in `docs/storage-format.md`.
+//! Write path: `handle` and `state` (admission, queue) → `write` (one batch) → `format` (bytes) → `index` (readable
+//! when queued, located when synced) → `recycle` (copied forward or dropped). Startup: `recovery` → `scan` → `replay` →
+//! `rewrite`. The format is in `docs/internals/storage-format.md`.
 //!
-//! **Invariant.** What was reported done survives the loss of power; what recovery cuts off was never reported. An
-//! entry is readable as soon as `append` returns.
-//!
-//! **Deliberately absent.** Raft. Votes, committed marks and memberships are bytes here.
+//! **Invariant.** A record reported durable survives a power loss; recovery truncates only records that were never
+//! reported. An entry is readable as soon as `append` returns.
 
 mod contents;
 mod disk;
@@ -59,7 +57,7 @@ use bytes::Bytes;
 use kvorum_api::GroupId;
 use std::ops::Range;
 
-/// The number of a batch: grows by one per sync, over all lives of the directory.
+/// A batch's sequence number. It keeps increasing across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BatchNumber(pub u64);
 
@@ -70,75 +68,70 @@ pub struct LogRecord {
     pub index: u64,
     /// The Raft term under which it was written.
     pub term: u64,
-    /// Its bytes.
     pub payload: Bytes,
 }
 
-/// Something of a group of which only the newest counts.
+/// Per-group metadata in the journal. The latest record of each kind wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MetaRecord {
-    /// For whom and in which term this replica voted.
+    /// The candidate and term of this replica's vote.
     Vote(Bytes),
-    /// How far the group has committed, as this replica knew it. With `Completion::None` it asks for no sync of its
-    /// own: it rides the next one.
+    /// The commit position known to this replica. With `Completion::None` it triggers no sync and is written with the
+    /// next batch.
     Committed(Bytes),
-    /// Everything up to `index` is forgotten; `log_id` is its full name.
+    /// Entries up to `index` are purged.
     Purged {
-        /// The last index forgotten.
+        /// The last purged index.
         index: u64,
         /// Its log id, encoded by the owner.
         log_id: Bytes,
     },
-    /// Every entry after `index` is void (`None`: all of them).
+    /// Removes all entries after this index (`None`: all of them).
     TruncatedAfter(Option<u64>),
     /// A snapshot installation has begun; it is open until [`MetaRecord::InstallDone`].
     InstallBegin(Bytes),
-    /// The installation that was open is complete. The log continues after `index`.
+    /// The open snapshot install is complete.
     InstallDone,
-    /// The replica is gone: its entries and marks may be forgotten.
+    /// The replica was removed: drops its entries and meta records.
     ReplicaRemoved,
-    /// Whose log, vote and rows the group's data are: the replica's id, before anything else of it.
+    /// The id of the replica that owns the group's log, vote and rows. Written before any of them.
     Replica(u64),
-    /// A note of the owner's own, under [`NODE_GROUP`]: what the node must remember about its peers and its clock.
+    /// Persistent node state (peer identities, clock bound), stored under [`NODE_GROUP`].
     NodeState(Bytes),
 }
 
-/// The group under which a node keeps its own notes. It has no entries.
+/// The pseudo-group that holds the node's own state. It has no entries.
 pub const NODE_GROUP: GroupId = GroupId(u64::MAX);
 
-/// Who is told when something is durable.
-///
-/// On success a `Watermark` is told only if it is the newest of its group in its batch: it stands for all before it
-/// (rule J5). On failure everybody is told.
+/// The callback that runs when a record is durable. On failure every callback runs.
 pub enum Completion {
-    /// Nobody waits.
     None,
-    /// Told at most once per sync and group: the newest stands for the older ones.
+    /// On success, runs only if it is the group's last `Watermark` in its batch; it covers the earlier ones.
     Watermark(Box<dyn FnOnce(Result<(), StorageError>) + Send>),
-    /// Always told.
+    /// Always runs.
     Signal(Box<dyn FnOnce(Result<(), StorageError>) + Send>),
 }
 
-/// What the journal knows of one group.
+/// One group's state in the journal.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupState {
     /// Newest vote.
     pub vote: Option<Bytes>,
-    /// Newest committed mark.
+    /// Latest commit position.
     pub committed: Option<Bytes>,
-    /// Newest purge mark: last index forgotten and its log id.
+    /// The last purged index and its log id.
     pub purged: Option<(u64, Bytes)>,
     /// First and last index present, both inclusive; `None` = no entries.
     pub entries: Option<(u64, u64)>,
-    /// An installation that was begun and not finished.
+    /// An unfinished snapshot install.
     pub installing: Option<Bytes>,
-    /// Newest note.
+    /// Latest node state.
     pub node_state: Option<Bytes>,
-    /// Whose data it is, if that was said.
+    /// The replica that owns the data, if recorded.
     pub replica: Option<u64>,
 }
 
-/// Figures of a journal.
+/// Journal statistics and health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JournalStatus {
     /// Segments in use.
@@ -151,29 +144,31 @@ pub struct JournalStatus {
     pub syncs: u64,
     /// Records since start.
     pub records: u64,
-    /// Microseconds for which the oldest record that somebody may wait for has not been synced; 0 = there is none (rule
-    /// J6).
+    /// How long the oldest record that is due has waited for its sync, in microseconds; 0 if there is none. Used to
+    /// detect a stalled disk.
     pub sync_pending_us: u64,
-    /// The first failure, after which nothing is promised any more.
+    /// The first failure, after which the journal accepts no records.
     pub poisoned: Option<String>,
 }
 
-/// The log of one node. Cheap to call from async code: nothing here waits for a sync; `entries` may wait for a read,
-/// and `append` for a moment when more is queued than there is prewritten space. Completions are told on the writer's
-/// thread, or, by a journal without one, on the caller's before the call returns: a caller holds no lock that they
-/// want.
+/// A node's write-ahead log.
+///
+/// Safe to call from async code: no method waits for a sync, though `entries` may block on a read and `append` may
+/// block briefly when the queue exceeds the preallocated space. Completions run on the writer thread or, in a journal
+/// without one, on the caller's before the call returns. So a caller must not hold a lock that its completions take.
 pub trait Journal: Send + Sync + 'static {
-    /// Queues entries of one group. Indexes follow each other and the group's last one. Readable on return, durable
-    /// when `done` is told.
+    /// Queues entries of one group, which must be contiguous and follow its last entry. They are readable on return and
+    /// durable when `done` runs.
     ///
     /// # Errors
-    /// Poisoned, stopped, disk full, or a record larger than a segment (nothing was queued; `done` is dropped untold).
+    /// Poisoned, stopped, disk full, or a record larger than a segment. Nothing is queued, and `done` is dropped
+    /// without running.
     ///
     /// # Panics
-    /// If the entries leave a gap: that is a defect of the caller, and a log with a hole could not be told from rot.
+    /// If the entries leave a gap. That is a bug in the caller, and recovery would take the gap for corruption.
     fn append(&self, group: GroupId, entries: Vec<LogRecord>, done: Completion) -> Result<(), StorageError>;
 
-    /// Queues a mark, in order with everything else of the group. Its effect on reads is immediate.
+    /// Queues a meta record, ordered with the group's other records. It affects reads immediately.
     ///
     /// # Errors
     /// As [`Journal::append`].
@@ -185,26 +180,27 @@ pub trait Journal: Send + Sync + 'static {
     /// An I/O failure, or corruption found while reading.
     fn entries(&self, group: GroupId, range: Range<u64>, bytes_max: usize) -> Result<Vec<LogRecord>, StorageError>;
 
-    /// What is known of a group; all empty for one never seen.
+    /// A group's state; empty for an unknown group.
     fn group(&self, group: GroupId) -> GroupState;
 
-    /// Every group with anything in the journal. Looks at every group: for a start.
+    /// Every group with data in the journal. Takes time linear in the number of groups; meant for startup.
     fn groups(&self) -> Vec<GroupId>;
 
-    /// Tells `done` once everything queued for `group` up to the entry `index` is durable here (at once if it is), and
-    /// with it the number of the batch that holds it (rules J2, J3).
+    /// Calls `done` once everything queued for `group` up to entry `index` is durable on this node (immediately if it
+    /// is already), with the number of the batch that holds it.
     fn when_durable(&self, group: GroupId, index: u64, done: Box<dyn FnOnce(Result<BatchNumber, StorageError>) + Send>);
 
-    /// The last batch known durable, which every envelope carries (rule J7). One load: asked as often as anybody likes.
+    /// The last durable batch. Every envelope carries it, so that peers can detect a wiped or restored directory. A
+    /// single atomic load.
     fn last_synced(&self) -> BatchNumber;
 
-    /// Figures, the last synced batch among them. As cheap for a hundred thousand groups as for one.
+    /// Statistics and health. The cost does not depend on the number of groups.
     fn status(&self) -> JournalStatus;
 
-    /// Who holds the oldest segment, if it is not the only one: the group with most bytes in it, and its last index
-    /// there. Looks at every group: for people who wonder why the journal does not shrink.
+    /// The group with the most bytes in the oldest segment, and its last index there; `None` if there is only one
+    /// segment. Visits every group; meant for diagnosing why the journal does not shrink.
     fn oldest_held_by(&self) -> Option<(GroupId, u64)>;
 
-    /// Refuses further records, syncs what is queued, releases the files.
+    /// Rejects new records, syncs the queued ones and closes the files.
     fn stop(&self);
 }

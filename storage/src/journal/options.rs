@@ -1,19 +1,18 @@
-//! What a journal can be told when it is opened.
+//! Journal settings.
 
 use super::BatchNumber;
 
-/// Settings of a journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JournalOptions {
     /// Bytes of a new segment. A record must fit into one; segments found on disk keep the size they have.
     pub segment_bytes: u64,
-    /// Bytes in segments beyond which the journal copies the few live records of its oldest segment forward.
+    /// Above this total size, the journal frees its oldest segment by copying its few live records forward.
     pub bytes_max: u64,
-    /// Bytes of synced entries kept in memory. Entries that are not synced yet are always there.
+    /// Size of the cache of synced entries. Unsynced entries are always in memory.
     pub cache_bytes_max: usize,
-    /// Bytes after which a batch is closed and synced, so that the first ones in a long queue do not wait for the last.
+    /// The size limit of a batch, so that the head of a long queue does not wait for its tail.
     pub batch_bytes_max: usize,
-    /// New batches are numbered above this one: the highest batch named by any position of the engine.
+    /// New batches are numbered above this: the highest batch that any position in the engine refers to.
     pub resume_above: BatchNumber,
 }
 

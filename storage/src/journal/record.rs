@@ -1,4 +1,4 @@
-//! # Record: what a batch is made of
+//! The journal's record format.
 //!
 //! ```text
 //!   0        4        8                16     17
@@ -19,14 +19,14 @@
 //! | 7 | install begin | | the owner's bytes |
 //! | 8 | install done | | |
 //! | 9 | replica removed | | |
-//! | 10 | note | | the owner's bytes |
+//! | 10 | node state | | the owner's bytes |
 //! | 11 | replica | id (8) | |
 //!
-//! Integers are big-endian; numbers of kinds are for ever. The checksum covers length, group, kind, fixed part and
-//! payload and is seeded with the segment's epoch: two different seeds never give the same checksum for the same bytes,
-//! so a recycled record never passes.
+//! Integers are big-endian, and kind numbers are never reused. The checksum covers length, group, kind, fixed part and
+//! payload. It is seeded with the segment's epoch: different seeds give different checksums for the same bytes, so a
+//! stale record in a recycled segment never validates.
 //!
-//! **Invariant.** Decoding any bytes gives a record that was written, or says why not; it never panics.
+//! **Invariant.** Decoding returns a record that was written, or an error; it never panics.
 
 use super::{LogRecord, MetaRecord};
 use bytes::{BufMut, Bytes};
@@ -37,7 +37,7 @@ use std::io::IoSlice;
 pub(super) const HEADER_BYTES: usize = 17;
 /// Records begin on multiples of this.
 pub(super) const ALIGNMENT: usize = 8;
-/// A payload of at least this many bytes is written from where it lies instead of being copied into the batch.
+/// Payloads of at least this size are written from their own buffer instead of being copied into the batch.
 const LARGE_BYTES: usize = 16 << 10;
 
 const ENTRY: u8 = 1;
@@ -52,32 +52,29 @@ const REPLICA_REMOVED: u8 = 9;
 const NODE_STATE: u8 = 10;
 const REPLICA: u8 = 11;
 
-/// What one record says about its group.
+/// The body of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RecordBody {
     /// An entry that follows the group's last one.
     Entry(LogRecord),
-    /// An entry that an older segment held and that stands here again; younger entries may come before it.
+    /// An entry copied forward from an older segment. Entries with higher indexes may precede it.
     EntryCopy(LogRecord),
-    /// Anything of which only the newest counts.
     Meta(MetaRecord),
 }
 
-/// A record as read back.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DecodedRecord {
     pub(super) group: GroupId,
     pub(super) content: RecordBody,
-    /// Bytes it takes, padding included.
+    /// Size on disk, including padding.
     pub(super) total: usize,
 }
 
 /// Why bytes are not a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BadRecord {
-    /// It claims more bytes than there are.
+    /// The length field exceeds the available bytes.
     Short,
-    /// Header or payload are not what was written.
     Checksum,
     /// The checksum is right, but the kind is of a later format.
     Kind(u8),
@@ -106,7 +103,7 @@ fn padded(bytes: usize) -> usize {
     bytes.next_multiple_of(ALIGNMENT)
 }
 
-/// What is written for a content: kind, fixed part, payload.
+/// A record's kind, fixed part and payload, ready to be written.
 struct RecordLayout<'a> {
     kind: u8,
     fixed: [u8; 16],
@@ -161,7 +158,7 @@ impl<'a> RecordLayout<'a> {
     }
 }
 
-/// The bytes of one batch on their way to the disk: small parts copied together, large payloads where they lie.
+/// The write buffer of one batch. Small pieces are copied into one buffer; large payloads are only referenced.
 #[derive(Debug, Default)]
 pub(super) struct BatchBuffer {
     small: Vec<u8>,
@@ -182,7 +179,7 @@ impl BatchBuffer {
         self.small.len() + self.large_bytes
     }
 
-    /// Appends bytes as they are.
+    /// Appends raw bytes.
     pub(super) fn put(&mut self, bytes: &[u8]) {
         self.small.extend_from_slice(bytes);
     }
@@ -215,7 +212,7 @@ impl BatchBuffer {
         self.small.put_bytes(0, padding);
     }
 
-    /// What to write, in order.
+    /// The slices for a vectored write, in order.
     pub(super) fn slices(&self) -> Vec<IoSlice<'_>> {
         let mut slices = Vec::with_capacity(self.large.len() * 2 + 1);
         let mut from = 0;
@@ -229,7 +226,7 @@ impl BatchBuffer {
     }
 }
 
-/// `head` is a record up to its payload; its own checksum field is left out.
+/// `head` is the record up to its payload; its checksum field is skipped.
 fn checksum(seed: u32, head: &[u8], payload: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new_with_initial(seed);
     hasher.update(&head[..4]);
@@ -253,7 +250,7 @@ pub(super) fn decode(bytes: &Bytes, seed: u32) -> Result<DecodedRecord, BadRecor
     Ok(DecodedRecord { group: GroupId(be_u64(&bytes[8..16])), content, total })
 }
 
-/// Bytes the record at the start of `bytes` claims to take, padding included.
+/// The size, including padding, that the header at the start of `bytes` declares.
 pub(super) fn peek_total(bytes: &[u8]) -> Result<usize, BadRecord> {
     if bytes.len() < HEADER_BYTES {
         return Err(BadRecord::Short);
@@ -291,17 +288,14 @@ fn entry(body: &Bytes) -> Result<LogRecord, BadRecord> {
     Ok(LogRecord { index: be_u64(&body[..8]), term: be_u64(&body[8..16]), payload: body.slice(16..) })
 }
 
-/// Eight bytes.
 pub(super) fn u64_bytes(u64_bytes: u64) -> Bytes {
     Bytes::copy_from_slice(&u64_bytes.to_be_bytes())
 }
 
-/// Reads four bytes.
 pub(super) fn be_u32(bytes: &[u8]) -> u32 {
     u32::from_be_bytes(bytes[..4].try_into().expect("four bytes"))
 }
 
-/// Reads eight bytes.
 pub(super) fn be_u64(bytes: &[u8]) -> u64 {
     u64::from_be_bytes(bytes[..8].try_into().expect("eight bytes"))
 }
@@ -356,11 +350,11 @@ mod tests {
         }
     }
 
-    /// Also records whose length and checksum fit what they say.
+    /// Also tries records with a valid length and checksum.
     #[test]
     fn fuzz_decode_rejects_or_round_trips() {
         bolero::check!().with_iterations(4_000).with_max_len(100).for_each(|input: &[u8]| {
-            assert!(decode(&Bytes::copy_from_slice(input), 5).is_err(), "a checksum does not fit by chance");
+            assert!(decode(&Bytes::copy_from_slice(input), 5).is_err(), "random bytes must fail the checksum");
             let Some((kind, body)) = input.split_first() else { return };
             let mut bytes =
                 [&(body.len() as u32).to_be_bytes()[..], &[0; 4], &7_u64.to_be_bytes(), &[kind % 12]].concat();

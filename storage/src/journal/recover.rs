@@ -1,17 +1,16 @@
-//! # Recovery: what a start makes of the files it finds
+//! Crash recovery of the journal.
 //!
 //! ```text
-//!   names ─▶ walk segments, oldest first ─▶ bad place, in batch n ─┬─ some header shows n synced: corruption, refuse
-//!                                                                  └─ none does: torn tail, cut
-//!         ─▶ write the last segment anew, sync it, drop the old one ─▶ serve
+//!   names ─▶ scan segments, oldest first ─▶ bad bytes, in batch n ─┬─ some header shows n synced: corruption, refuse
+//!                                                                  └─ none does: torn tail, truncate
+//!         ─▶ rewrite the last segment, sync it, drop the old one ─▶ serve
 //! ```
 //!
-//! The last segment is written anew because what a killed process left may lie in the page cache alone, and because a
-//! failed sync may have left pages that look clean and are not. All older segments were synced before a younger one
-//! began.
+//! The last segment is rewritten because what a killed process wrote may be only in the page cache, and because a
+//! failed sync may leave unwritten pages marked clean. Older segments were synced before the next one began.
 //!
-//! **Invariant (J1).** What is cut was never reported done. The one exception, rot inside the very last synced batch,
-//! is kept short by the bare header behind it.
+//! **Invariant.** Truncated records were never reported durable. The one exception is corruption inside the last synced
+//! batch; the sync marker (an empty batch) written after it keeps that window short.
 
 use super::medium::FileSystem;
 use super::record::BatchBuffer;
@@ -31,10 +30,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-/// Segments smaller than this hold nothing but headers, larger ones exceed the offsets of batch headers.
+/// Smaller segments would hold only headers; larger ones would overflow the offsets in batch headers.
 const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 1 << 10..=1 << 30;
 
-/// Reads the directory and makes it ready for writing.
+/// Recovers the directory and prepares it for writing.
 pub(super) fn open(fs: Box<dyn FileSystem>, options: JournalOptions) -> Result<Writer, StorageError> {
     let directory = fs.path(".");
     let directory = directory.trim_end_matches("/.").to_owned();
@@ -81,7 +80,7 @@ pub(super) fn open(fs: Box<dyn FileSystem>, options: JournalOptions) -> Result<W
     Ok(writer)
 }
 
-/// What lies in the directory.
+/// The files found in the directory.
 struct Recovery<'a> {
     fs: &'a dyn FileSystem,
     options: &'a JournalOptions,
@@ -100,10 +99,10 @@ struct LogEnd {
     number_max: BatchNumber,
 }
 
-/// What a rewrite must know of the segment it repeats.
+/// What the rewrite needs to know about the last segment.
 #[derive(Clone, Copy)]
 pub(super) struct Tail {
-    /// The last batch of the segment before; `None`: it is the oldest.
+    /// The last batch of the previous segment; `None` if there is no previous one.
     pub(super) before: Option<BatchNumber>,
 }
 
@@ -137,7 +136,7 @@ impl<'a> Recovery<'a> {
         self.fs.path(&Role::Segment.name(segment.epoch))
     }
 
-    /// A start that was killed between renaming the new last segment in and the old one out left both.
+    /// Retires segments that a rewrite replaced. A crash between its two renames leaves both files.
     fn drop_replaced(&mut self) -> Result<(), StorageError> {
         let mut replaced = Vec::new();
         for segment in &self.segments {
@@ -163,7 +162,7 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    /// Walks all segments and finds the end of the log, or refuses.
+    /// Scans all segments and finds the end of the log. Fails on corruption.
     fn find_end(&self) -> Result<LogEnd, StorageError> {
         let mut number_max = BatchNumber(0);
         let mut last = self.last_with_content()?;
@@ -214,7 +213,7 @@ impl<'a> Recovery<'a> {
         Ok(self.header(next)?.is_some_and(|header| header.previous == scanned.complete))
     }
 
-    /// Tells a torn tail from corruption: looks at every header behind the first bad place.
+    /// Distinguishes a torn tail from corruption by checking every header after the first bad byte.
     fn check_torn_tail(&self, position: usize, scanned: &ScanResult) -> Result<SyncEvidence, StorageError> {
         let segment = &self.segments[position];
         let here = SyncEvidence::search(segment, &self.path(segment), scanned.end)?;
@@ -227,7 +226,7 @@ impl<'a> Recovery<'a> {
         }
         let next = self.segments.get(position + 1);
         let (corrupt, offset, why) = match next {
-            // Nothing more is in this segment, and the next one has lost its header: that is where the rot is.
+            // This segment ended cleanly, so the corruption is in the next one's header.
             Some(next) if !here.is_found && self.header(next)?.is_none() => (next, 0, "the segment header is damaged"),
             _ => (segment, scanned.end, scanned.why),
         };
@@ -236,7 +235,7 @@ impl<'a> Recovery<'a> {
         Err(StorageError::Corrupt { file: self.path(corrupt), offset, why })
     }
 
-    /// Takes the segments behind the end of the log out of it. They hold nothing that was ever synced.
+    /// Retires the segments after the end of the log. They hold nothing that was ever synced.
     fn drop_beyond(&mut self, last: Option<(usize, Tail)>) -> Result<Option<Tail>, StorageError> {
         let kept = last.map_or(0, |(position, _)| position + 1);
         while self.segments.len() > kept {

@@ -1,18 +1,18 @@
-//! # Recycling: the oldest segment first, and only when nothing needs it
+//! Segment recycling: frees the oldest segment once it has no live records.
 //!
 //! ```text
-//!   oldest                                        youngest
+//!   oldest                                        newest
 //!   [ · · m · ]  [ e e · m ]  [ e e e e ]  [ e e m    │ ← m, e queued again
-//!      │  └ newest mark: stands again at the end, synced ──▶┘
-//!      └ everything else has a younger successor, synced ──▶ the file becomes a spare
+//!      │  └ live meta record: re-appended, then synced ────▶┘
+//!      └ everything else is superseded by a synced record ──▶ the file becomes a spare
 //! ```
 //!
-//! Oldest first is what keeps truncation and removal honest: what they made void is in the same segment as they or in
-//! an older one, so it is gone before them. Only live entries are copied, as *copies*, which a replay puts at their
-//! index without touching what is around them.
+//! Oldest-first order keeps truncations and removals correct: the records they voided are in the same or an older
+//! segment, so those never outlive them. Only live entries are copied, as *copy* records, which replay puts at their
+//! index without affecting other entries.
 //!
-//! **Invariant (J4).** A segment leaves the log only when nothing live is in it and the youngest record that took
-//! something out of it is synced. The log never has a hole: each removal survives before the next.
+//! **Invariant.** A segment leaves the log only when it has no live records and the latest record that superseded
+//! something in it is synced. The log never has a hole: each removal is durable before the next.
 
 use super::segment::{Epoch, Role, Segment};
 use super::spares::Spare;
@@ -21,7 +21,7 @@ use crate::error::StorageError;
 use crate::planted;
 use std::sync::Arc;
 
-/// A segment is copied forward only if at most one part in so many of it lives: copying then frees more than it takes.
+/// Entries are copied forward only if at most 1/N of the segment is live, so that copying frees more than it writes.
 const LIVE_FRACTION_DIVISOR: u64 = 2;
 
 /// What to do about the oldest segment.
@@ -32,7 +32,7 @@ enum Plan {
 }
 
 impl Writer {
-    /// Frees what can be freed, and queues what stands in the way and is small.
+    /// Recycles the segments that are free, and re-queues the few live records that pin the oldest one.
     pub(super) fn recycle(&mut self) -> Result<(), StorageError> {
         loop {
             match self.plan() {
@@ -82,7 +82,7 @@ impl Writer {
         }
     }
 
-    /// Queues the live entries of `epoch` once more. They are read while nobody waits for the state.
+    /// Re-queues the live entries of segment `epoch`. Reads them without holding the state lock.
     fn copy_entries(&mut self, epoch: Epoch) -> Result<(), StorageError> {
         let (entries, segment) = {
             let state = self.shared.state.lock();
@@ -93,7 +93,7 @@ impl Writer {
             match self.shared.read_one(group, index, location, &segment) {
                 Ok(record) => self.shared.state.lock().queue_copy(group, record, location),
                 Err(error) => {
-                    // The entry is lost here, its peers have it: the segment stays, and a reader gets the same answer.
+                    // Other replicas still have the entry. Keep the segment, so that a reader gets the same error.
                     tracing::error!(%error, "a live entry cannot be copied forward");
                     self.is_copying_blocked = true;
                     break;

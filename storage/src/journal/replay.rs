@@ -1,9 +1,9 @@
-//! # Replay: from records back to logs
+//! Replays journal records to rebuild each group's log.
 //!
-//! Records arrive in the order in which they were queued, except that the oldest ones may be missing (recycled) and
-//! that copies of entries come late. So entries are collected by index and checked for gaps at the end.
+//! Records arrive in queue order, except that the oldest may be missing (recycled) and copied entries arrive late. So
+//! entries are collected by index and checked for gaps at the end.
 //!
-//! **Invariant.** The result is what the index held when the last record was queued.
+//! **Invariant.** The result equals the index as it was when the last record was queued.
 
 use super::group::{GroupLog, LatestMeta, MetaRecordKind, RecordLocation, Slot, SyncState};
 use super::index::Index;
@@ -15,13 +15,13 @@ use bytes::Bytes;
 use kvorum_api::GroupId;
 use std::collections::BTreeMap;
 
-/// All logs, while they are read.
+/// All logs being rebuilt.
 #[derive(Default)]
 pub(super) struct Replay {
     groups: BTreeMap<GroupId, ReplayedLog>,
 }
 
-/// One log, while it is read.
+/// One log being rebuilt.
 #[derive(Default)]
 struct ReplayedLog {
     group: GroupLog,
@@ -41,7 +41,7 @@ impl Replay {
                 MetaRecord::InstallBegin(bytes) => log.set(MetaRecordKind::Installing, bytes, location),
                 MetaRecord::NodeState(bytes) => log.set(MetaRecordKind::NodeState, bytes, location),
                 MetaRecord::Replica(id) => log.set(MetaRecordKind::Replica, &u64_bytes(*id), location),
-                // Two owners raced, and the index kept the higher mark.
+                // Two purges raced, and the index kept the higher one.
                 MetaRecord::Purged { index, .. } if log.group.purged_index > Some(*index) => {}
                 MetaRecord::Purged { index, log_id } => {
                     log.group.purged_index = Some(*index);
@@ -60,7 +60,7 @@ impl Replay {
         }
     }
 
-    /// The index of what was read.
+    /// Builds the index. Fails if a log has a gap.
     pub(super) fn finish(self, cache_bytes_max: usize, directory: &str) -> Result<Index, StorageError> {
         let mut index = Index::new(cache_bytes_max);
         for (id, ReplayedLog { mut group, entries }) in self.groups {
@@ -84,7 +84,7 @@ impl Replay {
 
 impl ReplayedLog {
     fn set(&mut self, kind: MetaRecordKind, bytes: &Bytes, location: RecordLocation) {
-        // Copied: a slice would keep the whole window it was read with in memory.
+        // Copy: a slice would keep the whole read window in memory.
         let bytes = Bytes::copy_from_slice(bytes);
         *self.group.latest_mut(kind) = Some(LatestMeta { bytes, sync_state: SyncState::Synced(location) });
     }

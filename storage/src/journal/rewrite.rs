@@ -1,14 +1,14 @@
-//! # Rewrite: the last segment once more, on fresh blocks
+//! Rewrites the last segment into a new file at startup.
 //!
-//! Every start does this before anything else. The new file becomes part of the log by a rename after its sync, and its
-//! header names the segment it replaces: whatever moment the power fails, a start finds one of the two whole.
+//! The new file joins the log by a rename after its sync, and its header names the segment that it replaces. So after a
+//! power loss at any point, recovery finds one of the two complete.
 //!
-//! It takes a spare if there is one, and else new space. Where the disk has none for a whole segment, a shorter one
-//! does: the segment it replaces then becomes the spare that was missing. So a node that was killed on a full disk
-//! starts on it as long as there is room for what its last segment holds (S5).
+//! It uses a spare segment if there is one and otherwise allocates. If the disk has no room for a full segment, a
+//! shorter one is used, and the replaced segment becomes the missing spare. A node killed on a full disk can therefore
+//! restart as long as the contents of its last segment fit.
 //!
-//! **Invariant.** The same records, batches and order; batch numbers stay, empty batches go, and one bare header at the
-//! end carries the number from which this life counts on.
+//! **Invariant.** Records, batch numbers and order are preserved, except that empty batches are dropped. One empty
+//! batch at the end carries the number from which this boot continues.
 
 use super::group::RecordLocation;
 use super::medium::{FileSystem, SegmentFile};
@@ -31,19 +31,19 @@ const WRITE_BYTES: usize = 1 << 20;
 /// Lengths of files are multiples of this.
 const BLOCK_BYTES: u64 = 512;
 
-/// What a segment that is shorter than others takes besides what it repeats.
+/// Room for meta records in a shortened segment, beyond the copied data.
 const META_BYTES: u64 = 64 << 10;
 
-/// The making of the first segment of this life.
+/// Builds the first segment of this boot.
 pub(super) struct Rewrite<'a> {
     pub(super) fs: &'a dyn FileSystem,
     pub(super) options: &'a JournalOptions,
-    /// The number of the bare header at the end.
+    /// The number of the final empty batch.
     pub(super) number: BatchNumber,
 }
 
 impl Rewrite<'_> {
-    /// Writes what `old` holds into a fresh segment and replays it. Without `old` the log begins here.
+    /// Copies `old` into a new segment and replays it. Without `old`, starts an empty log.
     pub(super) fn run(
         &self,
         old: Option<&Segment>,
@@ -88,13 +88,13 @@ impl Rewrite<'_> {
         if let Some(before) = tail.before {
             return Ok(before);
         }
-        // The oldest segment says itself what came before it; without a readable header it holds nothing.
+        // For the oldest segment, use its own header. If that is unreadable, the segment holds nothing.
         let path = self.fs.path(&Role::Segment.name(old.epoch));
         let previous = SegmentScanner::new(old, &path).previous()?;
         Ok(previous.unwrap_or_default())
     }
 
-    /// What the new segment must take: all that `old` holds, and some marks.
+    /// The minimum size of the new segment: the contents of `old` plus room for some meta records.
     fn min_bytes(&self, old: Option<&Segment>, tail: Option<Tail>) -> Result<u64, StorageError> {
         let used = match old {
             Some(old) => {
@@ -108,7 +108,7 @@ impl Rewrite<'_> {
         Ok(bytes.next_multiple_of(BLOCK_BYTES))
     }
 
-    /// A prewritten file under a name that no other life has had.
+    /// A preallocated file, renamed to an epoch that was never used.
     fn fresh_file(
         &self,
         full_bytes: u64,
@@ -126,7 +126,7 @@ impl Rewrite<'_> {
         Ok(FreshFile { file: spare.file, epoch, length: spare.length })
     }
 
-    /// New space: for a whole segment, or else for half of that, and so on down to the least that does.
+    /// Allocates a full segment. On a full disk, halves the size down to the minimum.
     fn prepare(
         &self,
         full_bytes: u64,
@@ -151,23 +151,23 @@ impl Rewrite<'_> {
             }
             let least = least()?;
             if length <= least {
-                let why = format!("a start needs {least} free bytes for the journal in {directory}: {failed}");
+                let why = format!("startup needs {least} free bytes for the journal in {directory}: {failed}");
                 return Err(StorageError::DiskFull(why));
             }
-            tracing::warn!(bytes = length, %failed, "no space for a journal segment, a shorter one is tried");
+            tracing::warn!(bytes = length, %failed, "no space for a journal segment; trying a shorter one");
             length = (length / 2).next_multiple_of(BLOCK_BYTES).min(length - BLOCK_BYTES).max(least);
         }
     }
 }
 
-/// A prewritten file that is about to become a segment.
+/// A preallocated file that is about to become a segment.
 struct FreshFile {
     file: Arc<dyn SegmentFile>,
     epoch: Epoch,
     length: u64,
 }
 
-/// Records on their way from one segment to another.
+/// Copies records from the old segment to the new one.
 struct SegmentCopier<'a> {
     out: Output<'a>,
     epoch: Epoch,
@@ -204,7 +204,7 @@ impl SegmentCopier<'_> {
     }
 
     fn put_batch(&mut self, number: BatchNumber, records: u32) -> std::io::Result<()> {
-        // True when it is read: the file joins the log after its sync.
+        // This holds by the time anything reads it: the file joins the log only after its sync.
         let synced = self.previous;
         let (offset, bytes) = (self.out.offset, self.buffer.len() as u32);
         let header = BatchHeader { number, previous: self.previous, synced, offset, records, bytes };
@@ -217,7 +217,7 @@ impl SegmentCopier<'_> {
         Ok(())
     }
 
-    /// Writes the bare header and gives the end of the log.
+    /// Writes the final empty batch and returns the log's end offset.
     fn finish(mut self, number: BatchNumber) -> std::io::Result<u64> {
         self.end_batch()?;
         self.put_batch(number, 0)?;
@@ -226,7 +226,7 @@ impl SegmentCopier<'_> {
     }
 }
 
-/// A file written from its start on.
+/// A buffered sequential file writer.
 struct Output<'a> {
     file: &'a dyn SegmentFile,
     /// Where the next byte goes, those still in `bytes` included.

@@ -1,4 +1,4 @@
-//! # Segment: a file of the journal
+//! The journal's segment file format: segment headers and batch headers.
 //!
 //! ```text
 //!   0                64              112                        (8-byte boundaries)
@@ -13,11 +13,11 @@
 //! Batch header, 48 bytes: magic `KVJB`, CRC-32, number u64, number of the batch before u64, number of the last batch
 //! known synced u64, its own offset u32, count of records u32, bytes of records u32, 4 zeros.
 //!
-//! Both checksums are seeded with the epoch and cover everything but themselves. A name carries the epoch:
-//! `segment-<16 hex digits>` is part of the log, `spare-…` is prewritten and waits, `rewrite-…` and `preparing-…` are
-//! unfinished. Epochs grow for ever, whatever the kind of name.
+//! Both checksums are seeded with the epoch and cover all other header bytes. File names carry the epoch: `segment-<16
+//! hex digits>` is part of the log, `spare-…` is preallocated and unused, `rewrite-…` and `preparing-…` are unfinished.
+//! Epochs always increase, across all kinds of names.
 //!
-//! **Invariant.** Bytes written under one epoch never pass under another.
+//! **Invariant.** Bytes written under one epoch never validate under another.
 
 use super::BatchNumber;
 use super::medium::SegmentFile;
@@ -36,12 +36,12 @@ pub(super) const BATCH_HEADER_BYTES: usize = 48;
 const SEGMENT_MAGIC: &[u8; 4] = b"KVJS";
 const BATCH_MAGIC: &[u8; 4] = b"KVJB";
 
-/// The number of a segment's life: another one each time its file is used.
+/// Identifies one use of a segment file. A recycled file gets a new epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Epoch(pub(super) u64);
 
 impl Epoch {
-    /// What checksums of this life begin with.
+    /// The checksum seed for this epoch.
     pub(super) fn seed(self) -> u32 {
         self.0 as u32
     }
@@ -51,7 +51,7 @@ impl Epoch {
     }
 }
 
-/// What the name of a file says it is.
+/// A file's role, encoded in its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     Segment,
@@ -77,7 +77,7 @@ impl Role {
         format!("{}-{:016x}", self.prefix(), epoch.0)
     }
 
-    /// What a name says; `None` for a file that is not the journal's.
+    /// Parses a file name; `None` if it is not a journal file.
     pub(super) fn parse(name: &str) -> Option<(Role, Epoch)> {
         let (prefix, digits) = name.split_once('-')?;
         let role = Role::ALL.into_iter().find(|role| role.prefix() == prefix)?;
@@ -85,12 +85,12 @@ impl Role {
             return None;
         }
         let epoch = Epoch(u64::from_str_radix(digits, 16).ok()?);
-        // Capitals and signs are digits to the parser: another name of a file that is there, perhaps.
+        // The parser accepts capitals and signs, which could alias another file: require the canonical name.
         Some((role, epoch)).filter(|_| role.name(epoch) == name)
     }
 }
 
-/// A file and the life it is in. Clones are what readers hold while they read.
+/// An open segment file. Readers hold a clone, which keeps it from being recycled.
 #[derive(Clone)]
 pub(super) struct Segment {
     pub(super) epoch: Epoch,
@@ -102,7 +102,7 @@ pub(super) struct Segment {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
     pub(super) epoch: Epoch,
-    /// The segment whose batches this one repeats: both together are one too many.
+    /// The segment that this one is a rewrite of. Recovery drops that one if both exist.
     pub(super) replaces: Option<Epoch>,
     pub(super) length: u64,
     /// The last batch of the segment before.
@@ -125,7 +125,7 @@ impl SegmentHeader {
         with_checksum(bytes, 8, self.epoch.seed())
     }
 
-    /// `None`: these bytes are no header of this epoch.
+    /// `None` if the bytes are not a valid header for this epoch.
     pub(super) fn decode(bytes: &[u8], epoch: Epoch, path: &str) -> Result<Option<SegmentHeader>, StorageError> {
         if !has_valid_checksum::<SEGMENT_HEADER_BYTES>(bytes, SEGMENT_MAGIC, 8, epoch.seed())
             || be_u64(&bytes[16..]) != epoch.0
@@ -153,11 +153,12 @@ impl SegmentHeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BatchHeader {
     pub(super) number: BatchNumber,
-    /// The batch before it. Numbers may jump: a start resumes above all it found.
+    /// The previous batch. Numbers may jump: recovery resumes above the highest it found.
     pub(super) previous: BatchNumber,
-    /// The last batch known synced when this one was written (J1).
+    /// The last batch known to be synced when this one was written. Recovery uses it to tell corruption from a torn
+    /// tail.
     pub(super) synced: BatchNumber,
-    /// Where this header stands in its segment.
+    /// This header's offset in its segment.
     pub(super) offset: u64,
     pub(super) records: u32,
     /// Bytes of the records that follow, padding included.
@@ -179,7 +180,7 @@ impl BatchHeader {
         with_checksum(bytes, 4, epoch.seed())
     }
 
-    /// `None`: these bytes are no header of this epoch at this offset.
+    /// `None` if the bytes are not a valid header for this epoch and offset.
     pub(super) fn decode(bytes: &[u8], epoch: Epoch, offset: u64) -> Option<BatchHeader> {
         if !has_valid_checksum::<BATCH_HEADER_BYTES>(bytes, BATCH_MAGIC, 4, epoch.seed()) {
             return None;
@@ -195,7 +196,7 @@ impl BatchHeader {
         (header.offset == offset).then_some(header)
     }
 
-    /// Whether a batch header could begin here: cheap enough to ask at every boundary of a segment.
+    /// A cheap test for the magic, for scanning every boundary of a segment.
     pub(super) fn may_begin(bytes: &[u8]) -> bool {
         bytes.starts_with(BATCH_MAGIC)
     }
@@ -334,7 +335,7 @@ mod tests {
         }
     }
 
-    /// Also headers whose checksum fits what they say.
+    /// Also tries headers with a valid checksum.
     #[test]
     fn fuzz_header_decode_rejects_or_round_trips() {
         let (segment, batch) = (segment_header().encode(), batch_header().encode(Epoch(5)));

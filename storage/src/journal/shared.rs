@@ -1,8 +1,6 @@
-//! # Shared: the caller's half of a journal
+//! The caller-side API that `file` and `mem` share: admission, reads and durability waits.
 //!
-//! What `file` and `mem` have in common: admission, reading back, waiting. Each adds how its writer is driven.
-//!
-//! **Invariant.** No completion is told while the state is locked, so a completion may call the journal again.
+//! **Invariant.** Completions never run under the state lock, so they may call back into the journal.
 
 use super::group::RecordLocation;
 use super::index::EntrySource;
@@ -18,25 +16,24 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// What an operator can do about rot that this node cannot repair.
-pub(super) const CORRUPTION_ADVICE: &str = "other nodes, if there are any, still have their replicas: `kvctl node forget` has \
-                                 those of this one made again, and it may return as a new node, with an empty \
-                                 directory, `--join` and `--cluster-key`";
+/// Recovery advice appended to corruption errors.
+pub(super) const CORRUPTION_ADVICE: &str = "if other nodes hold replicas of this data, run `kvctl node forget` to re-replicate this node's shards, then \
+     start it as a new node with an empty directory, `--join` and `--cluster-key`";
 
-/// Bytes read from a segment at once when entries lie close together.
+/// The size limit of one coalesced read of nearby entries.
 const READ_BYTES: u64 = 256 << 10;
-/// Bytes between two entries that are read along rather than asked for separately.
+/// The largest gap between two entries that a coalesced read spans.
 const READ_GAP_BYTES: u64 = 16 << 10;
 
-/// Has prewritten space prepared while the state may be unlocked, or says why there is none.
+/// Gets more space preallocated, or fails. May release the state lock meanwhile.
 type MakeSpace<'a> = &'a dyn Fn(&mut MutexGuard<'_, State>, NoSpace) -> Result<(), StorageError>;
 
-/// The state, and where it lies.
+/// The state shared between callers and the writer.
 pub(super) struct Shared {
     pub(super) state: Mutex<State>,
-    /// The last batch known durable, for who asks without wanting to wait for the state.
+    /// The last durable batch, readable without the state lock.
     pub(super) last_synced: AtomicU64,
-    /// The directory, as an operator would name it.
+    /// The directory's path, for error messages.
     pub(super) directory: String,
 }
 
@@ -45,7 +42,7 @@ impl Shared {
         BatchNumber(self.last_synced.load(Ordering::Acquire))
     }
 
-    /// Queues records of one group. Where prewritten space lacks, `make_space` has one more prepared or says why not.
+    /// Queues records of one group. Calls `make_space` until there is enough preallocated space or it fails.
     pub(super) fn submit(
         &self,
         group: GroupId,
@@ -65,7 +62,7 @@ impl Shared {
         Ok(())
     }
 
-    /// An append of nothing is done when everything before it is.
+    /// An empty append completes when the group's earlier records are durable.
     pub(super) fn submit_empty(&self, group: GroupId, done: Completion) -> Result<(), StorageError> {
         self.state.lock().check_open()?;
         match done {
@@ -99,7 +96,7 @@ impl Shared {
     ) -> Result<Vec<LogRecord>, StorageError> {
         let state = self.state.lock();
         let found = state.index.find(group, range, bytes_max);
-        // Held until the read is over: a segment is not used again while somebody reads it.
+        // Hold the segments until the read is over, so that they are not recycled.
         let mut segments = BTreeMap::new();
         for location in found.iter().filter_map(EntrySource::location) {
             let Some(segment) = state.segments.get(&location.epoch) else { return Err(StorageError::Stopped) };
@@ -138,7 +135,7 @@ impl Shared {
         Ok(records)
     }
 
-    /// One entry from its place.
+    /// Reads one entry from disk.
     pub(super) fn read_one(
         &self,
         group: GroupId,
@@ -166,14 +163,14 @@ impl Shared {
             }) if found == group && record.index == index => {
                 return Ok(record);
             }
-            Ok(_) => "another record is in the place of an entry",
+            Ok(_) => "found a different record at the entry's location",
             Err(bad) => bad.reason(),
         };
         let why = format!("{why}; {CORRUPTION_ADVICE}");
         Err(StorageError::Corrupt { file: self.path(location.epoch), offset: u64::from(location.offset), why })
     }
 
-    /// Lets the files go. Entries in memory can still be read.
+    /// Closes the files. Cached entries remain readable.
     pub(super) fn release(&self) {
         self.state.lock().segments.clear();
     }
@@ -192,7 +189,7 @@ impl EntrySource {
     }
 }
 
-/// Bytes from `first` on that hold it and those of `next` that lie close behind it.
+/// The length of one read that covers `first` and the entries of `next` that closely follow it.
 fn coalesced_read_bytes<'a>(first: RecordLocation, next: impl Iterator<Item = &'a RecordLocation>) -> u64 {
     let start = u64::from(first.offset);
     let mut end = start + u64::from(first.bytes);
@@ -207,7 +204,7 @@ fn coalesced_read_bytes<'a>(first: RecordLocation, next: impl Iterator<Item = &'
     end - start
 }
 
-/// A piece of a segment in memory.
+/// A byte range read from a segment.
 #[derive(Default)]
 struct ReadBuffer {
     epoch: Epoch,
@@ -238,7 +235,6 @@ impl ReadBuffer {
     }
 }
 
-/// Tells everybody who waits for a batch number.
 pub(super) fn notify_waiters(waiters: Vec<Waiter>, result: &Result<BatchNumber, StorageError>) {
     for waiter in waiters {
         waiter(result.clone());
@@ -246,7 +242,7 @@ pub(super) fn notify_waiters(waiters: Vec<Waiter>, result: &Result<BatchNumber, 
 }
 
 impl Completion {
-    /// Tells whoever waits, if somebody does.
+    /// Runs the callback, if there is one.
     pub(super) fn complete(self, result: Result<(), StorageError>) {
         match self {
             Completion::None => {}

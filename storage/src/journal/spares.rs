@@ -1,10 +1,11 @@
-//! # Spares: prewritten segments that wait for their turn
+//! Segment preallocation: the pool of spare segments.
 //!
-//! A segment is prewritten once, a piece at a time between two batches, so that no append waits for a whole one; later
-//! it is recycled by renaming. One spare is always kept for marks (S5), a second one once the active segment fills up.
+//! A segment is preallocated once, in pieces between batches so that no append waits for a whole one, and is later
+//! recycled by renaming. One spare is always reserved for meta records, so that a purge fits on a full disk. A second
+//! is prepared once the active segment is a quarter full.
 //!
-//! **Invariant.** A spare has real blocks and its full length; under its old epoch it never passes as a segment,
-//! because it gets a new one before its first record.
+//! **Invariant.** A spare has its full length in real blocks. Its old contents never validate, because it gets a new
+//! epoch before its first record.
 
 use super::JournalOptions;
 use super::medium::{FileSystem, SegmentFile};
@@ -16,15 +17,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Spares beyond this many are removed, unless somebody waits for them.
+/// Spares beyond this many are removed, unless a caller is waiting for them.
 const SPARES_MAX: u64 = 4;
-/// Bytes prewritten at once, between two batches: a batch waits for it.
+/// Bytes preallocated in one step between batches. The next batch waits for it.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// How long a full disk is left alone, unless somebody waits.
+/// The retry interval on a full disk, unless a caller is waiting.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A prewritten file.
+/// A preallocated, unused segment file.
 pub(super) struct Spare {
     pub(super) epoch: Epoch,
     pub(super) role: Role,
@@ -39,7 +40,7 @@ impl Spare {
         Ok(Segment { epoch, length: self.length, file: self.file })
     }
 
-    /// Takes a file out of the log, or removes it if it has not the size of new segments.
+    /// Turns a segment into a spare, or removes it if it does not have the configured size.
     pub(super) fn retire(
         segment: Segment,
         role: Role,
@@ -56,31 +57,31 @@ impl Spare {
     }
 }
 
-/// Renames a file and makes the new name survive.
+/// Renames a file durably.
 pub(super) fn rename(fs: &dyn FileSystem, from: &str, to: &str) -> Result<(), StorageError> {
     let renamed = fs.rename(from, to).and_then(|()| fs.sync_directory());
     renamed.map_err(|why| StorageError::io("rename", fs.path(from), &why))
 }
 
-/// Removes a file for good.
+/// Removes a file durably.
 pub(super) fn remove(fs: &dyn FileSystem, name: &str) -> Result<(), StorageError> {
     let removed = fs.remove(name).and_then(|()| fs.sync_directory());
     removed.map_err(|why| StorageError::io("remove", fs.path(name), &why))
 }
 
-/// The spare that is being prewritten.
+/// The spare that is being preallocated.
 struct Preparing {
     epoch: Epoch,
     file: Arc<dyn SegmentFile>,
     written: u64,
 }
 
-/// All spares.
+/// The pool of spare segments.
 #[derive(Default)]
 pub(super) struct SegmentPool {
     ready: Vec<Spare>,
     preparing: Option<Preparing>,
-    /// When preparing one failed, if the last attempt did.
+    /// When the last preallocation failed; `None` after a success.
     failed: Option<Instant>,
 }
 
@@ -102,7 +103,7 @@ impl SegmentPool {
         self.ready.push(spare);
     }
 
-    /// Does one piece of the work of one more spare. True: it is ready.
+    /// Preallocates the next piece of a spare. Returns true when the spare is complete.
     pub(super) fn prepare_piece(
         &mut self,
         fs: &dyn FileSystem,
@@ -132,29 +133,28 @@ impl SegmentPool {
         Ok(true)
     }
 
-    /// Gives the space of an unfinished spare back.
+    /// Removes an unfinished spare.
     pub(super) fn abandon(&mut self, fs: &dyn FileSystem) {
         let Some(preparing) = self.preparing.take() else { return };
         if let Err(error) = remove(fs, &Role::Preparing.name(preparing.epoch)) {
-            tracing::warn!(%error, "an unfinished segment stays behind");
+            tracing::warn!(%error, "could not remove an unfinished journal segment");
         }
     }
 }
 
 impl Writer {
-    /// Spares that should be ready now.
+    /// The number of spares that should be ready now.
     fn spares_due(&self) -> u64 {
         let is_filling = self.active.offset > self.active.segment.length / 4;
         let wanted = self.shared.state.lock().space.spares_wanted;
         (1 + u64::from(is_filling)).max(wanted)
     }
 
-    /// Whether a spare is missing.
     pub(super) fn needs_spares(&self) -> bool {
         self.spares.len() < self.spares_due()
     }
 
-    /// Prepares spares: one piece, or all that are due if somebody waits or `is_urgent`.
+    /// Preallocates one piece, or all missing spares if `is_urgent` or a caller is waiting.
     pub(super) fn prepare(&mut self, is_urgent: bool) {
         loop {
             let due = self.spares_due().max(u64::from(is_urgent));
@@ -190,12 +190,12 @@ impl Writer {
         state.space.spares_wanted = 0;
     }
 
-    /// There are enough: more than that go back to the file system.
+    /// Called when there are enough spares: removes the excess and clears the disk-full state.
     fn trim_spares(&mut self, due: u64) {
         while self.spares.len() > due.max(SPARES_MAX) {
             let Some(spare) = self.spares.take() else { break };
             if let Err(error) = remove(&*self.fs, &spare.role.name(spare.epoch)) {
-                tracing::warn!(%error, "a spare segment stays behind");
+                tracing::warn!(%error, "could not remove a spare journal segment");
             }
         }
         self.spares.failed = None;

@@ -1,7 +1,6 @@
-//! # Spoiled directories: what recovery makes of files that rotted
+//! Fuzz tests of journal recovery on corrupted files.
 //!
-//! **Invariant (J1).** A journal on spoiled files opens or refuses; what it serves is what was written. One flipped bit
-//! costs at most the very last batch.
+//! The journal must either fail to open or serve only what was written. One flipped bit loses at most the last batch.
 
 use super::{Completion, Journal, JournalOptions, LogRecord, MemDisk, MemJournal, MetaRecord};
 use crate::{error::StorageError, spoil::mutate};
@@ -47,23 +46,23 @@ fn segments(disk: &MemDisk) -> Vec<String> {
     disk.files().into_iter().filter(|name| name.starts_with("segment-")).collect()
 }
 
-/// Opens, or refuses with a reason that names what is wrong.
+/// Opens the journal; `None` if it reports corruption.
 fn try_open(disk: &MemDisk) -> Option<Arc<MemJournal>> {
     match MemJournal::open(disk.clone(), options()) {
         Ok(journal) => Some(journal),
         Err(StorageError::Corrupt { .. } | StorageError::UnknownFormat { .. }) => None,
-        Err(other) => panic!("{other} is no word for rot"),
+        Err(other) => panic!("expected a corruption error, got {other}"),
     }
 }
 
-/// Everything that is served is what was written; how many entries that is.
+/// Checks that every readable entry is as written, and returns their number.
 fn verify_entries(journal: &MemJournal) -> usize {
     let mut count = 0;
     for group in GROUPS {
         let found = match journal.entries(group, 0..u64::MAX, usize::MAX) {
             Ok(found) => found,
             Err(StorageError::Corrupt { .. }) => continue,
-            Err(other) => panic!("{other} is no word for rot"),
+            Err(other) => panic!("expected a corruption error, got {other}"),
         };
         count += found.len();
         let first = found.first().map_or(1, |first| first.index);
@@ -74,7 +73,7 @@ fn verify_entries(journal: &MemJournal) -> usize {
     count
 }
 
-/// Rule J1: a flipped bit is refused, or makes no difference, or costs the very last batch.
+/// A flipped bit is detected, is harmless, or loses only the last batch.
 #[test]
 fn fuzz_bit_flip_loses_at_most_the_last_batch() {
     let disk = AssertUnwindSafe(directory());
@@ -94,7 +93,7 @@ fn fuzz_bit_flip_loses_at_most_the_last_batch() {
     });
 }
 
-/// Rule J1: whatever lies in the files, nothing is served that was not written, also when it rots afterwards.
+/// Corrupts files both before and after opening the journal.
 #[test]
 fn fuzz_corrupt_files_are_rejected_or_serve_written_data() {
     let disk = AssertUnwindSafe(directory());

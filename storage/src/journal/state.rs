@@ -1,14 +1,14 @@
-//! # State: what callers and the writer share
+//! The journal's queue and space accounting, shared by callers and the writer.
 //!
 //! ```text
-//!   callers ──▶ admission (room) ──▶ index: readable ──▶ queue ─┐
+//!   callers ──▶ admission (space) ─▶ index: readable ──▶ queue ─┐
 //!                                                               ▼ writer: one batch, one sync
-//!   callers ◀── completions, waiters ◀── index: has a place ◀───┘
+//!   callers ◀── completions, waiters ◀── index: located ◀───────┘
 //! ```
 //!
-//! **Invariant.** What is accepted fits into space that is already prewritten, so a full disk refuses and never poisons
-//! (S5); the last spare segment is for marks alone, so that a purge always has room. After the first failed write or
-//! sync nothing is accepted or promised any more.
+//! **Invariant.** Accepted records always fit into preallocated space, so a full disk rejects writes and never poisons
+//! the journal. The last spare segment is reserved for meta records, so a purge always fits. After the first failed
+//! write or sync, nothing is accepted or reported durable.
 
 use super::group::{GroupLog, MetaRecordKind, RecordLocation, SyncState, Ticket};
 use super::index::{Index, LiveCounts};
@@ -20,10 +20,10 @@ use kvorum_api::GroupId;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
-/// Told with the batch that made something durable.
+/// A callback that gets the number of the batch that made a record durable.
 pub(super) type Waiter = Box<dyn FnOnce(Result<BatchNumber, StorageError>) + Send>;
 
-/// A record on its way to the disk.
+/// A record waiting to be written.
 pub(super) struct QueuedRecord {
     pub(super) ticket: Ticket,
     pub(super) group: GroupId,
@@ -33,12 +33,12 @@ pub(super) struct QueuedRecord {
     pub(super) done: Completion,
 }
 
-/// Headers that one more record may cost: its own batch and the bare header behind it.
+/// Worst-case header overhead per record: its own batch header and the sync marker after it.
 const OVERHEAD_BYTES: u64 = 2 * BATCH_HEADER_BYTES as u64;
-/// Bytes at the end of a segment that only a bare header may take.
+/// Bytes at the end of a segment reserved for a sync marker.
 pub(super) const RESERVE_BYTES: u64 = BATCH_HEADER_BYTES as u64;
 
-/// What a submission asks of the prewritten space.
+/// The preallocated space that a submission needs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Reservation {
     records: u64,
@@ -47,32 +47,32 @@ pub(super) struct Reservation {
     is_meta: bool,
 }
 
-/// Why a submission was not accepted yet.
+/// A submission does not fit yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct NoSpace {
-    /// Spares with which it would fit.
+    /// The number of spare segments with which it would fit.
     pub(super) spares: u64,
 }
 
-/// Records that nobody waits for and that are written all the same once there are so many.
+/// Deferrable records are written anyway once the queue is this long.
 const DEFERRED_RECORDS_MAX: usize = 1_024;
 
-/// Whether records may wait until somebody waits for others: a committed mark is only ever a little better than the one
-/// before it, and a sync of its own would make the next append wait.
+/// Whether these records can wait for a sync that something else triggers. That holds for commit positions without a
+/// completion: each is only slightly newer than the last, and its own sync would delay the next append.
 fn is_deferrable(contents: &[RecordBody], done: &Completion) -> bool {
     let is_unwaited = matches!(done, Completion::None);
     is_unwaited && contents.iter().all(|content| matches!(content, RecordBody::Meta(MetaRecord::Committed(_))))
 }
 
-/// The prewritten space, and what is queued for it.
+/// The preallocated space and how much of it queued records have reserved.
 #[derive(Debug, Default)]
 pub(super) struct SpaceAccounting {
-    /// Bytes of records that the active segment still takes.
+    /// Bytes left for records in the active segment.
     pub(super) active_free: u64,
     pub(super) spares: u64,
-    /// Spares somebody waits for.
+    /// The number of spares that a blocked caller needs.
     pub(super) spares_wanted: u64,
-    /// Bytes of records that a spare takes.
+    /// Bytes of records that fit into a spare.
     pub(super) spare_capacity: u64,
     /// Why the last attempt to prepare a spare failed.
     pub(super) full: Option<String>,
@@ -85,12 +85,12 @@ impl SpaceAccounting {
         SpaceAccounting { spare_capacity: options.segment_bytes.saturating_sub(taken), ..SpaceAccounting::default() }
     }
 
-    /// Records are placed in order and never split, so each segment may lose the bytes of one largest record.
+    /// Records are written in order and never split, so each segment may waste up to the largest record's size.
     fn check(&self, reservation: Reservation) -> Result<(), NoSpace> {
         let bytes = self.queued.bytes + reservation.bytes;
         let reserve = u64::from(!reservation.is_meta);
         if bytes <= self.active_free {
-            // Also an active segment that was the reserve is not for entries until there is another one.
+            // If the reserve spare became the active segment, reject entries until there is a new reserve.
             return if self.spares >= reserve { Ok(()) } else { Err(NoSpace { spares: reserve }) };
         }
         let largest = self.queued.largest.max(reservation.largest);
@@ -106,7 +106,7 @@ impl SpaceAccounting {
         self.queued.largest = self.queued.largest.max(reservation.largest);
     }
 
-    /// Records have left the queue for the active segment.
+    /// Releases the reservation of records that were written.
     fn release(&mut self, records: u64, bytes: u64) {
         self.queued.records -= records;
         self.queued.bytes -= bytes;
@@ -116,11 +116,11 @@ impl SpaceAccounting {
     }
 }
 
-/// All of it, under one lock.
+/// The journal's mutable state, under one lock.
 pub(super) struct State {
     pub(super) index: Index,
     pub(super) queue: Vec<QueuedRecord>,
-    /// Whether the queue holds anything that somebody waits for, or may.
+    /// Whether the queue holds a record that cannot be deferred.
     is_awaited: bool,
     pub(super) space: SpaceAccounting,
     /// The log, oldest first; the last one is being written.
@@ -158,7 +158,7 @@ impl State {
         }
     }
 
-    /// Refuses a poisoned or stopped journal.
+    /// Fails if the journal is poisoned or stopped.
     pub(super) fn check_open(&self) -> Result<(), StorageError> {
         match &self.poisoned {
             Some(why) => Err(StorageError::Poisoned(why.clone())),
@@ -167,7 +167,7 @@ impl State {
         }
     }
 
-    /// What `contents` would take; refused if one of them fits into no segment.
+    /// The space that `contents` needs. Fails if a record is larger than a segment.
     pub(super) fn reservation_for(&self, contents: &[RecordBody]) -> Result<Reservation, StorageError> {
         let mut reservation = Reservation::default();
         for content in contents {
@@ -184,12 +184,12 @@ impl State {
         Ok(reservation)
     }
 
-    /// Whether there is prewritten space for `need`.
+    /// Checks that the reservation fits into preallocated space.
     pub(super) fn check_space(&self, reservation: Reservation) -> Result<(), NoSpace> {
         self.space.check(reservation)
     }
 
-    /// Queues records of one group. `done` belongs to all of them.
+    /// Queues records of one group. `done` runs when all of them are durable.
     pub(super) fn queue(
         &mut self,
         group: GroupId,
@@ -217,7 +217,7 @@ impl State {
         self.start_stall_timer();
     }
 
-    /// From the moment somebody waits, whatever the writer is busy with (J6).
+    /// Starts the stall timer as soon as a sync is due, even if the writer is busy with something else.
     pub(super) fn start_stall_timer(&mut self) {
         if self.is_due() && self.sync_began.is_none() {
             self.sync_began = Some(Instant::now());
@@ -233,7 +233,7 @@ impl State {
         self.index.assert_follows(group, indexes);
     }
 
-    /// Whether all live entries of a segment could be queued once more.
+    /// Whether there is space to re-queue all live entries of a segment.
     pub(super) fn has_space_to_copy(&self, live: LiveCounts) -> bool {
         let bytes = live.entry_bytes + live.entries * OVERHEAD_BYTES;
         let reservation =
@@ -241,7 +241,7 @@ impl State {
         reservation.largest <= self.space.spare_capacity && self.space.check(reservation).is_ok()
     }
 
-    /// Queues a mark of the journal's own (J4). False: no room.
+    /// Re-queues a live meta record so that its segment can be recycled. Returns false if there is no space.
     pub(super) fn requeue_meta(&mut self, group: GroupId, meta: MetaRecord) -> bool {
         let contents = vec![RecordBody::Meta(meta)];
         let Some(reservation) =
@@ -250,12 +250,12 @@ impl State {
             return false;
         };
         self.queue(group, contents, reservation, Completion::None);
-        // The segment that held it waits to be used again.
+        // Sync soon: its old segment is waiting to be recycled.
         self.is_awaited = true;
         true
     }
 
-    /// Queues an entry once more, if it still lies at `location` and there is room.
+    /// Re-queues an entry if it is still at `location` and there is space.
     pub(super) fn queue_copy(&mut self, group: GroupId, record: LogRecord, location: RecordLocation) {
         let ticket = Ticket(self.last_ticket.0 + 1);
         let content = RecordBody::EntryCopy(record);
@@ -271,14 +271,15 @@ impl State {
         self.queue.push(QueuedRecord { ticket, group, content, bytes, done: Completion::None });
     }
 
-    /// Calls back at once, or keeps `done` until everything of `group` up to the entry `index` is synced.
+    /// Keeps `done` until `group` is synced up to entry `index`. If it is already, returns `done` for the caller to
+    /// run.
     pub(super) fn when_durable(&mut self, group: GroupId, index: u64, done: Waiter) -> Option<(Waiter, BatchNumber)> {
         let log = self.index.group(group);
         let sync_state = log.and_then(|log| log.slot(index)).map(|slot| slot.sync_state);
         let pending = match sync_state {
             Some(SyncState::Synced(location)) => return Some((done, location.batch)),
             Some(SyncState::Pending(ticket)) => Some(ticket),
-            // Purged, or beyond the last: all that is queued for the group stands for it.
+            // Purged or beyond the end: wait for everything queued for the group.
             None => log.and_then(GroupLog::last_pending),
         };
         let Some(ticket) = pending else { return Some((done, self.last_synced)) };
@@ -288,13 +289,13 @@ impl State {
         None
     }
 
-    /// Whether the queue is worth a sync. What nobody waits for rides along with what somebody does.
+    /// Whether the queue needs a sync now. Deferrable records alone do not trigger one.
     pub(super) fn is_due(&self) -> bool {
         let is_full = self.queue.len() >= DEFERRED_RECORDS_MAX;
         !self.queue.is_empty() && (self.is_awaited || self.is_stopped || is_full)
     }
 
-    /// Takes over what is due.
+    /// Takes the queue if a sync is due.
     pub(super) fn take_due(&mut self) -> Vec<QueuedRecord> {
         if !self.is_due() {
             return Vec::new();
@@ -303,14 +304,14 @@ impl State {
         std::mem::take(&mut self.queue)
     }
 
-    /// Records have been written into the active segment, which takes `active_free` bytes more.
+    /// Accounts for records written to the active segment, which has `active_free` bytes left.
     pub(super) fn written(&mut self, records: &[WrittenRecord], active_free: u64) {
         let bytes = records.iter().map(|record| u64::from(record.location.bytes) + OVERHEAD_BYTES).sum();
         self.space.release(records.len() as u64, bytes);
         self.space.active_free = active_free;
     }
 
-    /// A batch is synced: its records get their places. Gives who waited for them.
+    /// Records the locations of a synced batch in the index and returns the waiters to notify.
     pub(super) fn batch_synced(&mut self, number: BatchNumber, records: &[WrittenRecord]) -> Vec<Waiter> {
         self.last_synced = number;
         self.syncs += 1;
@@ -332,7 +333,7 @@ impl State {
         std::mem::replace(&mut self.waiters, later).into_values().flatten().collect()
     }
 
-    /// Nothing is promised from here on. Gives everybody who waits for something that is not in the writer's hands.
+    /// Poisons the journal. Returns the queued records and the waiters, for the caller to fail.
     pub(super) fn poison(&mut self, why: &str) -> (Vec<QueuedRecord>, Vec<Waiter>) {
         self.poisoned.get_or_insert_with(|| why.to_owned());
         self.sync_began = None;
@@ -367,12 +368,12 @@ pub(super) struct WrittenRecord {
     pub(super) done: Completion,
 }
 
-/// What a record becomes once it is synced.
+/// The index update to make when a record is synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IndexUpdate {
     Entry(u64),
     Meta(MetaRecordKind),
-    /// Its effect was all there is to it.
+    /// The record took effect when it was queued and needs no location.
     Untracked,
 }
 

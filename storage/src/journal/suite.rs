@@ -1,9 +1,7 @@
-//! # The conformance suite of the journal
+//! The conformance suite of the [`Journal`] trait, run against a [`Fixture`].
 //!
-//! What every form of the journal must do, as plain functions over a [`Fixture`]. Cases about the loss of power are not
-//! here: only simulated sectors can lose it.
-//!
-//! **Invariant.** A case uses the [`Journal`] trait and the damage a lab offers, nothing else.
+//! A case uses only the trait and the fixture's file corruption. Power loss is tested elsewhere, since only the
+//! simulated disk supports it.
 
 use super::{BatchNumber, Completion, GroupState, Journal, JournalOptions, LogRecord, MetaRecord, NODE_GROUP};
 use crate::error::StorageError;
@@ -11,12 +9,12 @@ use bytes::Bytes;
 use kvorum_api::GroupId;
 use std::sync::{Arc, mpsc};
 
-/// One empty directory on which journals are opened, one after the other.
+/// A directory, initially empty, on which journals are opened one after another.
 pub trait Fixture {
     /// Opens the journal.
     ///
     /// # Errors
-    /// As the form's own constructor.
+    /// As the implementation's constructor.
     fn open(&self, options: JournalOptions) -> Result<Arc<dyn Journal>, StorageError>;
 
     /// Names of the files.
@@ -29,29 +27,32 @@ pub trait Fixture {
 /// Name and body of a case.
 pub type Case = (&'static str, fn(&dyn Fixture));
 
-/// All cases. Each wants a lab of its own.
+/// All cases. Each needs a fresh fixture.
 pub const CASES: &[Case] = &[
     ("an entry is readable as soon as append returns", an_entry_is_readable_as_soon_as_append_returns),
-    ("what was reported done is there after a start", durable_records_survive_restart),
-    ("entries are cut off by bytes but never to nothing", reads_respect_the_byte_limit_but_return_one_entry),
-    ("the newest mark of each kind counts", latest_meta_record_of_each_kind_wins),
-    ("a committed mark that nobody waits for rides along", commit_without_completion_shares_the_next_sync),
+    ("durable records survive restart", durable_records_survive_restart),
+    ("reads respect the byte limit but return at least one entry", reads_respect_the_byte_limit_but_return_one_entry),
+    ("latest meta record of each kind wins", latest_meta_record_of_each_kind_wins),
+    ("commit position without a completion shares the next sync", commit_without_completion_shares_the_next_sync),
     ("a truncated entry never comes back", a_truncated_entry_never_comes_back),
-    ("after a purge beyond the end the log continues behind it", after_a_purge_beyond_the_end_the_log_continues),
-    ("a lower purge mark that comes late changes nothing", late_lower_purge_is_ignored),
+    ("log continues after a purge beyond its end", after_a_purge_beyond_the_end_the_log_continues),
+    ("late lower purge is ignored", late_lower_purge_is_ignored),
     ("a removed replica leaves nothing", a_removed_replica_leaves_nothing),
     ("an install stays open until it is done", an_install_stays_open_until_it_is_done),
-    ("a gap is refused loudly", append_with_a_gap_panics),
-    ("durable is told with the batch that holds the entry", when_durable_returns_the_batch_of_the_entry),
+    ("append with a gap panics", append_with_a_gap_panics),
+    ("when_durable returns the batch of the entry", when_durable_returns_the_batch_of_the_entry),
     ("batch numbers resume above all that was found", batch_numbers_resume_above_all_that_was_found),
     ("entries are read back from the file once the cache is full", entries_are_read_back_from_the_file),
-    ("purged segments are recycled and marks carried forward", purged_segments_are_recycled_and_meta_copied_forward),
+    (
+        "purged segments are recycled and meta records copied forward",
+        purged_segments_are_recycled_and_meta_copied_forward,
+    ),
     ("few live entries are copied forward over the byte limit", few_live_entries_are_copied_forward),
     ("the holder of the oldest segment is named", the_holder_of_the_oldest_segment_is_named),
     ("a record larger than a segment is refused by its limit", a_record_larger_than_a_segment_is_refused),
     ("a large append fits even if several segments are needed", a_large_append_fits),
     ("a second journal is refused while the first is open", a_second_journal_is_refused),
-    ("rot below a later header is refused by file and byte", corruption_is_reported_with_file_and_offset),
+    ("corruption is reported with file and offset", corruption_is_reported_with_file_and_offset),
     ("a lost segment is noticed", a_lost_segment_is_noticed),
     ("a stopped journal refuses records", a_stopped_journal_refuses_records),
     ("a completion may call the journal again", a_completion_may_call_the_journal_again),
@@ -64,7 +65,7 @@ fn tiny() -> JournalOptions {
 }
 
 fn open(fixture: &dyn Fixture) -> Arc<dyn Journal> {
-    fixture.open(tiny()).expect("an honest directory opens")
+    fixture.open(tiny()).expect("an intact directory opens")
 }
 
 fn record(index: u64) -> LogRecord {
@@ -79,7 +80,7 @@ fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// A completion, and a way to wait for it.
+/// A completion and the receiver of its result.
 fn signal() -> (Completion, mpsc::Receiver<Result<(), StorageError>>) {
     let (sender, receiver) = mpsc::channel();
     (Completion::Signal(Box::new(move |result| sender.send(result).unwrap_or_default())), receiver)
@@ -88,13 +89,13 @@ fn signal() -> (Completion, mpsc::Receiver<Result<(), StorageError>>) {
 fn append(journal: &dyn Journal, group: GroupId, entries: Vec<LogRecord>) {
     let (done, receiver) = signal();
     journal.append(group, entries, done).expect("a healthy journal accepts");
-    receiver.recv().expect("told").expect("durable");
+    receiver.recv().expect("told").expect("completion runs");
 }
 
 fn append_meta(journal: &dyn Journal, group: GroupId, meta: MetaRecord) {
     let (done, receiver) = signal();
     journal.append_meta(group, meta, done).expect("a healthy journal accepts");
-    receiver.recv().expect("told").expect("durable");
+    receiver.recv().expect("told").expect("completion runs");
 }
 
 fn purge(journal: &dyn Journal, group: GroupId, index: u64) {
@@ -179,7 +180,7 @@ fn commit_without_completion_shares_the_next_sync(fixture: &dyn Fixture) {
     journal.append_meta(GROUP, committed, Completion::None).expect("a healthy journal accepts");
     let (sender, receiver) = mpsc::channel();
     journal.when_durable(GROUP, 9, Box::new(move |result| sender.send(result.is_ok()).unwrap_or_default()));
-    assert!(receiver.recv().expect("told"), "whoever asks for everything gets it synced");
+    assert!(receiver.recv().expect("told"), "waiting for the whole group triggers a sync");
     let journal = restart(fixture, journal);
     assert_eq!(journal.group(GROUP).committed, Some(bytes("the last one")));
 }
@@ -199,7 +200,7 @@ fn a_truncated_entry_never_comes_back(fixture: &dyn Fixture) {
     assert_eq!(journal.group(GROUP).entries, None);
 }
 
-/// S4: an installed snapshot lies beyond the log; the log goes on after it.
+/// An installed snapshot can be beyond the end of the log.
 fn after_a_purge_beyond_the_end_the_log_continues(fixture: &dyn Fixture) {
     let journal = open(fixture);
     append(&*journal, GROUP, records(1..=9));
@@ -237,7 +238,7 @@ fn a_removed_replica_leaves_nothing(fixture: &dyn Fixture) {
     assert_eq!(all(&*journal, GROUP), records(40..=41));
 }
 
-/// S4: a start that finds begin without done repeats the installation.
+/// Recovery repeats an install that has a begin record but no done record.
 fn an_install_stays_open_until_it_is_done(fixture: &dyn Fixture) {
     let journal = open(fixture);
     append_meta(&*journal, GROUP, MetaRecord::InstallBegin(bytes("files and checksums")));
@@ -253,11 +254,10 @@ fn append_with_a_gap_panics(fixture: &dyn Fixture) {
     append(&*journal, GROUP, records(1..=2));
     let gap = || journal.append(GROUP, records(4..=4), Completion::None);
     let panicked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(gap));
-    assert!(panicked.is_err(), "an entry that does not follow is a defect of the caller");
+    assert!(panicked.is_err(), "a gap is a bug in the caller");
     append(&*journal, GROUP, records(3..=3));
 }
 
-/// J2, J3: durable is told together with the batch.
 fn when_durable_returns_the_batch_of_the_entry(fixture: &dyn Fixture) {
     let journal = open(fixture);
     let durable = |index| {
@@ -266,15 +266,15 @@ fn when_durable_returns_the_batch_of_the_entry(fixture: &dyn Fixture) {
         receiver
     };
     journal.append(GROUP, records(1..=2), Completion::None).expect("accepted");
-    let first = durable(2).recv().expect("told").expect("durable");
+    let first = durable(2).recv().expect("callback runs").expect("durable");
     append(&*journal, GROUP, records(3..=3));
-    let second = durable(3).recv().expect("told").expect("durable");
+    let second = durable(3).recv().expect("callback runs").expect("durable");
     assert!(first < second);
     assert!(journal.last_synced() >= second);
-    assert_eq!(durable(1).recv().expect("told"), Ok(first), "an old entry keeps its batch");
+    assert_eq!(durable(1).recv().expect("callback runs"), Ok(first), "an old entry keeps its batch");
     purge(&*journal, GROUP, 3);
-    assert!(durable(2).recv().expect("told").expect("durable") >= second, "a purged entry is behind us");
-    assert!(durable(9).recv().expect("told").is_ok(), "nothing queued is missing");
+    assert!(durable(2).recv().expect("callback runs").expect("durable") >= second, "a purged entry is durable");
+    assert!(durable(9).recv().expect("callback runs").is_ok(), "nothing queued is missing");
 }
 
 fn batch_numbers_resume_above_all_that_was_found(fixture: &dyn Fixture) {
@@ -302,7 +302,7 @@ fn entries_are_read_back_from_the_file(fixture: &dyn Fixture) {
     assert_eq!(journal.entries(GROUP, 7..9, usize::MAX).expect("readable"), records(7..=8));
 }
 
-/// J4: a segment is used again only when the newest marks of every group stand in a younger one.
+/// A segment is reused only after every group's latest meta records are in a newer one.
 fn purged_segments_are_recycled_and_meta_copied_forward(fixture: &dyn Fixture) {
     let journal = open(fixture);
     let quiet = GroupId(2);
@@ -327,7 +327,7 @@ fn purged_segments_are_recycled_and_meta_copied_forward(fixture: &dyn Fixture) {
     assert_eq!(journal.group(GroupId(3)).purged, Some((12, bytes("log id 12"))));
 }
 
-/// J4: the journal copies a closed group's entries itself.
+/// The journal copies an idle group's entries forward by itself.
 fn few_live_entries_are_copied_forward(fixture: &dyn Fixture) {
     let journal = open(fixture);
     let quiet = GroupId(2);
@@ -389,7 +389,7 @@ fn a_second_journal_is_refused(fixture: &dyn Fixture) {
     append(&*journal, GROUP, records(1..=1));
 }
 
-/// J1: rot in a batch that a later header shows to be synced.
+/// Corrupts a batch that a later header records as synced.
 fn corruption_is_reported_with_file_and_offset(fixture: &dyn Fixture) {
     let journal = open(fixture);
     append(&*journal, GROUP, records(1..=3));
@@ -401,7 +401,7 @@ fn corruption_is_reported_with_file_and_offset(fixture: &dyn Fixture) {
         let position = at(bytes);
         bytes[position] ^= 1;
     });
-    let refused = fixture.open(tiny()).err().expect("rot is refused");
+    let refused = fixture.open(tiny()).err().expect("corruption is detected");
     let StorageError::Corrupt { file: named, offset, why } = &refused else { panic!("{refused}") };
     assert!(named.ends_with(&file), "{refused}");
     assert!(why.contains("kvctl node forget"), "{refused}");
@@ -411,7 +411,7 @@ fn corruption_is_reported_with_file_and_offset(fixture: &dyn Fixture) {
         assert!((offset as usize) < position && position - (offset as usize) < 128, "{offset} is the record's start");
         bytes[position] ^= 1;
     });
-    assert_eq!(all(&*open(fixture), GROUP), records(1..=3), "a refusal changes nothing");
+    assert_eq!(all(&*open(fixture), GROUP), records(1..=3), "a failed open changes nothing");
 }
 
 fn a_lost_segment_is_noticed(fixture: &dyn Fixture) {
@@ -431,7 +431,7 @@ fn a_stopped_journal_refuses_records(fixture: &dyn Fixture) {
     let (done, receiver) = signal();
     journal.append(GROUP, records(1..=2), done).expect("accepted");
     journal.stop();
-    assert_eq!(receiver.recv().expect("told"), Ok(()), "what was queued is synced");
+    assert_eq!(receiver.recv().expect("completion runs"), Ok(()), "what was queued is synced");
     assert_eq!(journal.append(GROUP, records(3..=3), Completion::None), Err(StorageError::Stopped));
     assert_eq!(journal.append_meta(GROUP, MetaRecord::InstallDone, Completion::None), Err(StorageError::Stopped));
     journal.stop();
@@ -447,7 +447,7 @@ fn a_completion_may_call_the_journal_again(fixture: &dyn Fixture) {
         again.append(GROUP, records(2..=2), done).expect("accepted");
     }));
     journal.append(GROUP, records(1..=1), chain).expect("accepted");
-    receiver.recv().expect("told").expect("durable");
+    receiver.recv().expect("completion runs").expect("durable");
     assert_eq!(all(&*restart(fixture, journal), GROUP), records(1..=2));
 }
 

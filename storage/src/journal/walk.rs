@@ -1,11 +1,11 @@
-//! # Walk: reading a segment as far as it can be trusted
+//! Scans a segment up to its first invalid byte.
 //!
 //! ```text
-//!   header ✓ │ batch n ✓ │ batch n+1 ✓ … ✗      the walk ends here
-//!                                        └──────▶ evidence: does any valid header behind it show that this was synced?
+//!   header ✓ │ batch n ✓ │ batch n+1 ✓ … ✗      the scan ends here
+//!                                        └──────▶ evidence: does any valid header after it show that this was synced?
 //! ```
 //!
-//! **Invariant.** What a walk visits was written, in this order, under this epoch. It never panics on any bytes.
+//! **Invariant.** A scan visits only what was written under this epoch, in order. It never panics on any input.
 
 use super::BatchNumber;
 use super::group::RecordLocation;
@@ -13,18 +13,18 @@ use super::record::{self, BadRecord, DecodedRecord, HEADER_BYTES};
 use super::segment::{BATCH_HEADER_BYTES, BatchHeader, SEGMENT_HEADER_BYTES, Segment, SegmentHeader, Window};
 use crate::error::StorageError;
 
-/// What a walk comes by.
+/// An item that a scan visits.
 pub(super) enum ScanItem {
     Batch(BatchHeader),
     Record { record: DecodedRecord, location: RecordLocation },
 }
 
-/// How far a walk came.
+/// Where and why a scan ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ScanResult {
-    /// The last whole batch, or the one before the segment.
+    /// The last complete batch, or the one before the segment.
     pub(super) complete: BatchNumber,
-    /// Offset of the first byte that is not trusted.
+    /// Offset of the first invalid byte.
     pub(super) end: u64,
     /// The batch to which the bytes at `end` must belong, if they belong to any.
     pub(super) expected: BatchNumber,
@@ -33,7 +33,7 @@ pub(super) struct ScanResult {
     pub(super) number_max: BatchNumber,
 }
 
-/// A segment being read.
+/// Reads a segment's batches and records in order.
 pub(super) struct SegmentScanner<'a> {
     segment: &'a Segment,
     path: &'a str,
@@ -41,7 +41,7 @@ pub(super) struct SegmentScanner<'a> {
     result: ScanResult,
 }
 
-/// Why a batch is not whole: where, and what is wrong.
+/// The offset and reason at which a batch is incomplete.
 type Torn = (u64, &'static str);
 
 impl<'a> SegmentScanner<'a> {
@@ -57,7 +57,8 @@ impl<'a> SegmentScanner<'a> {
         Ok(SegmentHeader::decode(&bytes, self.segment.epoch, self.path)?.map(|header| header.previous))
     }
 
-    /// Visits everything trusted. `before` is the last batch of the segment before, `None` for the oldest segment.
+    /// Visits all valid batches and records. `before` is the previous segment's last batch; `None` for the oldest
+    /// segment.
     pub(super) fn run(
         mut self,
         before: Option<BatchNumber>,
@@ -130,7 +131,7 @@ impl<'a> SegmentScanner<'a> {
     }
 }
 
-/// What valid headers say, wherever they stand.
+/// What the valid headers anywhere in a segment prove about synced batches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SyncEvidence {
     /// Some header was valid.
@@ -150,7 +151,7 @@ impl SyncEvidence {
         }
     }
 
-    /// Looks for headers of `segment` from byte `from` on, at every boundary where one may stand.
+    /// Searches `segment` for headers at every 8-byte boundary from `from` on.
     pub(super) fn search(segment: &Segment, path: &str, from: u64) -> Result<SyncEvidence, StorageError> {
         let mut found = SyncEvidence::default();
         let mut window = Window::new(segment);
@@ -184,5 +185,5 @@ impl SyncEvidence {
     }
 }
 
-/// Bytes looked through at once; a multiple of eight.
+/// The chunk size of the search; a multiple of eight.
 const SEARCH_BYTES: usize = 1 << 20;

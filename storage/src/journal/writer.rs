@@ -1,19 +1,17 @@
-//! # Writer: one batch, one write, one sync, everybody told
+//! The group-commit writer: one write and one sync per batch.
 //!
 //! ```text
-//!   Idle ───due───▶ write batch n ──▶ Written ──▶ sync ──▶ Synced: tell, recycle, prepare spares
+//!   Idle ───due───▶ write batch n ──▶ Written ──▶ sync ──▶ Synced: notify, recycle, prepare spares
 //!    ▲                                                        │
-//!    └──────── nothing due: bare header "n is synced" ◀───────┘
-//!              (the next batch says it, too: a driver may wait a moment for one)
+//!    └──────── nothing due: sync marker "n is synced" ◀───────┘
+//!              (the next batch header records that too, so a driver may wait briefly for one)
 //! ```
 //!
-//! Owned by whoever drives it: a thread in `file`, the caller in `mem`. A driver repeats [`Writer::step`]; between two
-//! steps a simulator may let time pass or the power fail.
+//! The driver (a thread in `file`, the caller in `mem`) owns the writer and calls [`Writer::step`] repeatedly. Between
+//! steps a simulator can advance time or cut the power. There is no timer: records that arrive during a sync join the
+//! next batch.
 //!
-//! **Invariant.** Batch n + 1 is written only after batch n is synced; after a failed write or sync nothing is written
-//! again.
-//!
-//! **Deliberately absent.** A timer: what arrives during a sync rides the next one.
+//! **Invariant.** Batch n + 1 is written only after batch n is synced. Nothing is written after a failed write or sync.
 
 use super::group::RecordLocation;
 use super::medium::FileSystem;
@@ -32,23 +30,23 @@ use tokio::time::Instant;
 /// What a step did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Nothing: nobody waits for anything, or the journal is poisoned.
+    /// No sync is due, or the journal is poisoned.
     Idle,
     /// A batch was written. It is lost if the power fails now.
     Written,
-    /// The batch was synced and everybody told.
+    /// The batch was synced and its completions ran.
     Synced,
 }
 
 /// The segment that is being written.
 pub(super) struct ActiveSegment {
     pub(super) segment: Segment,
-    /// Where the next batch goes; 0: not even the segment header is there.
+    /// Offset of the next batch; 0 if the segment header is not written yet.
     pub(super) offset: u64,
 }
 
 impl ActiveSegment {
-    /// Bytes of records that one more batch may bring.
+    /// Bytes available for the records of the next batch.
     pub(super) fn free(&self) -> u64 {
         let header = if self.offset == 0 { SEGMENT_HEADER_BYTES as u64 } else { 0 };
         self.segment.length.saturating_sub(self.offset + header + BATCH_HEADER_BYTES as u64 + RESERVE_BYTES)
@@ -67,7 +65,7 @@ pub(super) struct Writer {
     pub(super) last_synced: BatchNumber,
     pub(super) backlog: VecDeque<QueuedRecord>,
     pub(super) unsynced: Option<Vec<WrittenRecord>>,
-    /// No header says yet that the last batch is synced.
+    /// No header records yet that the last batch is synced.
     pub(super) needs_sync_marker: bool,
     pub(super) buffer: BatchBuffer,
     /// A read for copying forward failed: the oldest segment stays as it is.
@@ -75,7 +73,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Does the next thing: writes the next batch, or syncs the one that was written.
+    /// Writes the next batch, or syncs the one that was written.
     pub(super) fn step(&mut self) -> Step {
         if self.shared.state.lock().poisoned.is_some() {
             return Step::Idle;
@@ -90,12 +88,12 @@ impl Writer {
         })
     }
 
-    /// Whether records that were due wait for the next batch.
+    /// Whether records that did not fit are waiting for the next batch.
     pub(super) fn has_more(&self) -> bool {
         !self.backlog.is_empty()
     }
 
-    /// Records of the batch that is written and not synced; 0 if there is none.
+    /// The number of records in the written but unsynced batch.
     pub(super) fn unsynced(&self) -> usize {
         self.unsynced.as_ref().map_or(0, Vec::len)
     }
@@ -115,7 +113,7 @@ impl Writer {
         self.shared.state.lock().sync_began.get_or_insert_with(Instant::now);
         let number = BatchNumber(self.last_batch.0 + 1);
         let written = self.build(number);
-        // What follows can only fail as a whole: the records go with the batch, so that poison finds them.
+        // Store the records before writing, so that `poison` finds them if the write fails.
         self.unsynced = Some(written);
         let mut slices = self.buffer.slices();
         let file = &self.active.segment.file;
@@ -128,7 +126,7 @@ impl Writer {
         Ok(Step::Written)
     }
 
-    /// Encodes as much of the backlog as one batch and the active segment take.
+    /// Encodes as much of the backlog as fits into one batch and the active segment.
     fn build(&mut self, number: BatchNumber) -> Vec<WrittenRecord> {
         let (epoch, start) = (self.active.segment.epoch, self.active.offset);
         let bytes_max = self.active.free().min(self.options.batch_bytes_max as u64);
@@ -145,7 +143,7 @@ impl Writer {
             if bytes > bytes_max && !written.is_empty() {
                 break;
             }
-            let queued = self.backlog.pop_front().expect("looked at just now");
+            let queued = self.backlog.pop_front().expect("the backlog is not empty");
             let offset = (start + self.buffer.len() as u64) as u32;
             let location = RecordLocation { epoch, offset, bytes: queued.bytes, batch: number };
             self.buffer.put_record(queued.group, &queued.content, epoch.seed());
@@ -178,7 +176,7 @@ impl Writer {
         let number = self.last_batch;
         self.last_synced = number;
         self.needs_sync_marker = true;
-        // Before anybody is told: who was told what is durable names at least that batch.
+        // Publish before running completions, so that a notified caller sees at least this batch number.
         self.shared.last_synced.store(number.0, Ordering::Release);
         let waiters = {
             let mut state = self.shared.state.lock();
@@ -197,8 +195,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Where no batch follows, one more header tells the next start that the last one is synced (J1). It is not waited
-    /// for.
+    /// If no batch follows, writes an empty one whose header shows recovery that the last batch is synced. It is not
+    /// synced itself.
     fn write_sync_marker(&mut self) -> Result<(), StorageError> {
         let end = self.active.offset + BATCH_HEADER_BYTES as u64;
         if !std::mem::take(&mut self.needs_sync_marker) || self.active.offset == 0 || end > self.active.segment.length {
@@ -217,10 +215,10 @@ impl Writer {
         Ok(())
     }
 
-    /// Goes on in a spare. Its name survives before its first record can be acknowledged.
+    /// Switches to a spare segment. The rename is durable before its first record can be acknowledged.
     fn rotate(&mut self) -> Result<(), StorageError> {
         if self.last_synced < self.last_batch {
-            // A bare header that was not waited for: nothing may stand in a younger segment before it is synced.
+            // Sync the trailing sync marker: a segment must be fully synced before the next one is written.
             self.active.segment.file.sync().map_err(|why| self.io("sync", &why))?;
             self.last_synced = self.last_batch;
         }
@@ -228,7 +226,7 @@ impl Writer {
             self.prepare(true);
         }
         let Some(spare) = self.spares.take() else {
-            let why = "no prewritten segment is left".to_owned();
+            let why = "no preallocated segment is left".to_owned();
             return Err(StorageError::Io { operation: "rotate", path: self.fs.path("."), why });
         };
         self.last_epoch = self.last_epoch.next();
@@ -242,7 +240,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Nothing is promised from here on: everybody is told why (invariant 5 of the house).
+    /// Stops accepting records and fails every pending completion and waiter.
     pub(super) fn poison(&mut self, error: &StorageError) {
         let why = error.to_string();
         tracing::error!(why, "the journal is poisoned");
@@ -257,16 +255,16 @@ impl Writer {
         notify_waiters(waiters, &Err(refused));
     }
 
-    /// After the last batch: syncs the header that names it.
+    /// At shutdown: writes and syncs the last sync marker.
     pub(super) fn finish(&mut self) {
         if self.shared.state.lock().poisoned.is_some() {
             return;
         }
         if let Err(error) = self.write_sync_marker() {
-            tracing::warn!(%error, "the last header of the journal is not written");
+            tracing::warn!(%error, "could not write the journal's final sync marker");
         }
         if let Err(why) = self.active.segment.file.sync() {
-            tracing::warn!(%why, "the last header of the journal is not synced");
+            tracing::warn!(%why, "could not sync the journal's final sync marker");
         }
     }
 
@@ -275,7 +273,7 @@ impl Writer {
     }
 }
 
-/// Who is told of a success, oldest first: of the watermarks of a group only the newest (J5).
+/// The completions to run on success, oldest first. Of a group's watermarks only the newest is kept.
 fn completions_to_run(written: Vec<WrittenRecord>) -> Vec<Completion> {
     let mut seen = BTreeSet::new();
     let mut completions = Vec::new();

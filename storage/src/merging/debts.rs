@@ -1,15 +1,15 @@
-//! Debts: what other replicas may lack of what was coordinated here.
+//! Hinted handoff: tracks which locally coordinated writes each peer may lack.
 //!
 //! ```text
-//!                     settle                          owe                          begin_walk … walked
-//!   confirmed ──▶ a number in memory    missed ──▶ dirty keys ──too many──▶ a walk ─────────────▶ nothing
-//!                                                      └──paid──▶ nothing
+//!                     ack_up_to                     add_hints                    begin_full_repair … finish_full_repair
+//!   acked ──▶ an index in memory        missed ──▶ hint keys ──too many──▶ full repair ─────────▶ done
+//!                                                      └──ack_hints──▶ done
 //! ```
 //!
-//! **Invariant.** Every write of the own log is confirmed, or a dirty key, or the walk's, or above the `acked_index` of the
-//! last flush, and then the log still has it: see [`ApShard::flushed`].
+//! **Invariant.** Every write in this replica's log is acknowledged by the peer, has a hint, is covered by a pending
+//! full repair, or is above the last flushed `acked_index` and so still in the log: see [`ApShard::flushed`].
 //!
-//! **Deliberately absent.** Values: what is sent is what is held when it is sent.
+//! Hints hold no values: replay sends the key's current entry.
 
 use super::{
     ApShard,
@@ -25,22 +25,23 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{ReplicaId, Version};
 
-/// The format of dirty rows this build writes.
+/// The hint format this build writes.
 const FORMAT: u8 = 1;
 
-/// How many keys are noted for one replica. Beyond that, comparing everything is cheaper, and so is noting nothing.
+/// The limit of hints per peer. Beyond it, a full repair is cheaper than recording and replaying hints.
 pub const HINTS_MAX: u64 = 100_000;
 
-/// A debt, and what only this life knows of it.
+/// A peer's hint state, with the parts that are kept only in memory.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingHints {
     pub(super) peer_hints: PeerHints,
-    /// Where it began, for as long as no row on the disk says anything of it.
+    /// The initial `acked_index`, which limits log purging until this peer appears in a flushed state row.
     pub(super) initial_acked_index: u64,
-    /// What was owed when this record had been merged was not noted by key: a walk that began earlier may have missed
-    /// some of it.
+    /// The merged index when a missed write last went without a hint. A full repair that began earlier may not cover
+    /// that write.
     pub(super) lost_at: u64,
-    /// Whether a walk is under way that began after the last loss: what it may have passed is noted by key again.
+    /// Whether a full repair that began after `lost_at` is running. New misses then need hints, since it may have
+    /// passed their keys.
     pub(super) is_repairing: bool,
 }
 
@@ -49,50 +50,49 @@ impl PendingHints {
         PendingHints { peer_hints, initial_acked_index: peer_hints.acked_index, lost_at: merged, is_repairing: false }
     }
 
-    /// Something is owed that no key says: it is the next walk's.
+    /// Records a miss that has no hint, which the next full repair must cover.
     fn record_unhinted_miss(&mut self, merged: u64) {
         self.peer_hints.needs_full_repair = true;
         (self.lost_at, self.is_repairing) = (merged, false);
     }
 }
 
-/// A walk that has begun.
+/// A full repair in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[must_use = "a walk that nobody ends pays nothing"]
+#[must_use = "a full repair has no effect until it is finished"]
 pub struct FullRepair {
     replica: ReplicaId,
-    /// What was merged when it began.
+    /// The merged index when it began.
     merged: u64,
 }
 
 impl ApShard {
-    /// Says which other replicas there are. The debts of those not known yet begin so, the others stay what they are.
-    /// To be called before the first record is merged, and whenever the replicas change.
+    /// Adds the peers that are not known yet, with the given initial state; known peers are unchanged. Call it before
+    /// the first record is merged and whenever the membership changes.
     ///
     /// # Panics
-    /// If a debt begins with keys: those are noted here or nowhere.
+    /// If an initial state has a non-zero hint count.
     pub fn add_peers(&self, replicas: &[(ReplicaId, PeerHints)]) {
         let merged = self.merged();
         let mut hints = self.hints.lock();
         for (replica, peer_hints) in replicas {
-            assert_eq!(peer_hints.keys, 0, "a debt begins without keys");
+            assert_eq!(peer_hints.keys, 0, "a new peer has no hints");
             hints.entry(*replica).or_insert_with(|| PendingHints::new(*peer_hints, merged));
         }
     }
 
-    /// Another replica has confirmed everything of the own log up to here, except what is owed to it. In memory only:
-    /// the number rides along with the next batch, or with [`ApShard::persist_hints`].
+    /// Records that the peer has acknowledged this replica's log up to `up_to`, except for hinted writes. In memory
+    /// only: persisted with the next batch or by [`ApShard::persist_hints`].
     pub fn ack_up_to(&self, replica: ReplicaId, up_to: u64) {
         if let Some(pending) = self.hints.lock().get_mut(&replica) {
             pending.peer_hints.acked_index = pending.peer_hints.acked_index.max(up_to);
         }
     }
 
-    /// Writes the state row alone, if it would say more than the last one: a shard that nobody writes to any more would
-    /// hold its log back for ever.
+    /// Writes the state row if it has changed. Otherwise an idle shard could never purge its log.
     ///
     /// # Errors
-    /// The engine's, or `Installing`.
+    /// An engine error, or `Installing`.
     pub fn persist_hints(&self) -> Result<(), StorageError> {
         let _writer = self.begin_write()?;
         let state = self.state();
@@ -100,12 +100,12 @@ impl ApShard {
         if row == Some(state::encode(&self.spec, &state)) { Ok(()) } else { self.write(Batch::new(), state) }
     }
 
-    /// Another replica may lack these writes, and has confirmed or is owed everything up to `acked_index`. Keys and number
-    /// are one batch. All of the writes must have been merged here: a walk covers what is in the rows. Nothing happens
-    /// for a replica that is not known.
+    /// Adds hints for writes that the peer may lack and, in the same batch, records that everything up to `acked_index`
+    /// is acknowledged or hinted. The writes must be merged already, because a full repair covers only the rows.
+    /// Ignores an unknown peer.
     ///
     /// # Errors
-    /// The engine's, or `Installing`: nothing was noted or settled then.
+    /// An engine error, or `Installing`. Nothing is recorded then.
     pub fn add_hints(
         &self,
         replica: ReplicaId,
@@ -117,7 +117,7 @@ impl ApShard {
         let Some(mut pending) = self.peer(replica) else { return Ok(()) };
         pending.peer_hints.acked_index = pending.peer_hints.acked_index.max(acked_index);
         if pending.peer_hints.needs_full_repair && !pending.is_repairing {
-            // The walk to come covers them, and nothing needs to be written for a replica that is away for days.
+            // The pending full repair covers them, so a peer that is down for days costs no writes.
             pending.record_unhinted_miss(merged);
             self.update_peer(replica, pending);
             return Ok(());
@@ -139,10 +139,10 @@ impl ApShard {
         self.write_peer(batch, replica, pending)
     }
 
-    /// What is owed to another replica, by key, from the first one above `after` on. May wait for the disk.
+    /// The peer's hints in key order, starting after `after`. May block on disk I/O.
     ///
     /// # Errors
-    /// The engine's, or `Installing`.
+    /// An engine error, or `Installing`.
     pub fn pending_hints(
         &self,
         replica: ReplicaId,
@@ -159,11 +159,10 @@ impl ApShard {
         Ok(hints)
     }
 
-    /// Another replica has merged what was held here of these keys when the versions were owed. A key that was written
-    /// again since stays owed.
+    /// Removes hints that were replayed to the peer. A key that got a newer hint meanwhile keeps it.
     ///
     /// # Errors
-    /// The engine's, or `Installing`.
+    /// An engine error, or `Installing`.
     pub fn ack_hints(&self, replica: ReplicaId, replayed: &[(Bytes, Version)]) -> Result<(), StorageError> {
         let _writer = self.begin_write()?;
         let Some(mut pending) = self.peer(replica) else { return Ok(()) };
@@ -179,10 +178,10 @@ impl ApShard {
         if batch.is_empty() { Ok(()) } else { self.write_peer(batch, replica, pending) }
     }
 
-    /// Whatever is known of another replica, it is to be compared with as a whole.
+    /// Requires a full repair with the peer, whatever its hints say.
     ///
     /// # Errors
-    /// The engine's, or `Installing`.
+    /// An engine error, or `Installing`.
     pub fn request_full_repair(&self, replica: ReplicaId) -> Result<(), StorageError> {
         let _writer = self.begin_write()?;
         let Some(mut pending) = self.peer(replica) else { return Ok(()) };
@@ -190,8 +189,8 @@ impl ApShard {
         self.write_peer(Batch::new(), replica, pending)
     }
 
-    /// A walk with another replica begins: what is owed from now on is noted by key again, for the walk may have passed
-    /// it. May wait for a batch that is being written.
+    /// Starts a full repair with the peer. From now on, misses get hints again, since the repair may have passed their
+    /// keys. May wait for the writer lock.
     pub fn begin_full_repair(&self, replica: ReplicaId) -> FullRepair {
         let _writer = self.writer.lock();
         if let Some(pending) = self.hints.lock().get_mut(&replica) {
@@ -200,11 +199,11 @@ impl ApShard {
         FullRepair { replica, merged: self.merged() }
     }
 
-    /// A walk has ended, and the other replica has everything that was here when it began. The debt needs none any
-    /// more, unless more was lost meanwhile than keys could be noted.
+    /// Records that the peer now has everything that was here when the repair began. Clears the need for a full repair,
+    /// unless the hints overflowed meanwhile.
     ///
     /// # Errors
-    /// The engine's, or `Installing`.
+    /// An engine error, or `Installing`.
     pub fn finish_full_repair(&self, repair: FullRepair) -> Result<(), StorageError> {
         let _writer = self.begin_write()?;
         let Some(mut pending) = self.peer(repair.replica) else { return Ok(()) };
@@ -215,10 +214,10 @@ impl ApShard {
         self.write_peer(Batch::new(), repair.replica, pending)
     }
 
-    /// Another replica is gone for good, and its debt with it.
+    /// Drops all hint state of a peer that was permanently removed.
     ///
     /// # Errors
-    /// The engine's, or `Installing`: the debt stays then.
+    /// An engine error, or `Installing`. The state is kept then.
     pub fn drop_peer(&self, replica: ReplicaId) -> Result<(), StorageError> {
         let _writer = self.begin_write()?;
         if self.peer(replica).is_none() {
@@ -235,7 +234,7 @@ impl ApShard {
         self.hints.lock().get(&replica).copied()
     }
 
-    /// The version under a dirty key, as it will be once the batch is written.
+    /// The hinted version as it will be once the batch is written.
     fn hinted(&self, batch: &Batch, hint_key: &[u8]) -> Result<Option<Version>, StorageError> {
         let hinted = match batch.get(ColumnFamily::Meta, hint_key) {
             Some(batched) => batched.cloned(),
@@ -244,7 +243,7 @@ impl ApShard {
         hinted.map(decode).transpose()
     }
 
-    /// A batch that removes every dirty key of a replica.
+    /// A batch that deletes all hints of a peer.
     fn delete_hints_batch(&self, replica: ReplicaId) -> Batch {
         let range = keys::hint_range(self.spec.shard, replica, None);
         let mut batch = Batch::new();
@@ -252,7 +251,7 @@ impl ApShard {
         batch
     }
 
-    /// Writes a batch with a debt that has changed, and believes the change once it is written.
+    /// Writes a batch with a peer's changed state, and updates the in-memory state only on success.
     fn write_peer(&self, batch: Batch, replica: ReplicaId, pending: PendingHints) -> Result<(), StorageError> {
         let mut state = self.state();
         state.hints.insert(replica, pending.peer_hints);
@@ -261,7 +260,7 @@ impl ApShard {
         Ok(())
     }
 
-    /// Only the number changes without the writer's lock, and it only grows.
+    /// `acked_index` can advance without the writer lock, so keep the higher value.
     fn update_peer(&self, replica: ReplicaId, mut pending: PendingHints) {
         let mut hints = self.hints.lock();
         let acked_index = hints.get(&replica).map_or(0, |now| now.peer_hints.acked_index);
@@ -270,7 +269,7 @@ impl ApShard {
     }
 }
 
-/// What lies under a dirty key: `│ 1 │ version │`.
+/// A hint's value: `│ 1 │ version │`.
 fn encode(version: Version) -> Bytes {
     let mut writer = Writer::new(FORMAT, Version::BYTES);
     writer.version(version);
@@ -278,7 +277,7 @@ fn encode(version: Version) -> Bytes {
 }
 
 fn decode(bytes: Bytes) -> Result<Version, StorageError> {
-    let mut reader = Reader::open("dirty key", bytes, FORMAT)?;
+    let mut reader = Reader::open("hint", bytes, FORMAT)?;
     let version = reader.version()?;
     reader.end()?;
     Ok(version)

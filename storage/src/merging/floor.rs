@@ -1,18 +1,17 @@
-//! Floor: what every replica has may be forgotten where it says nothing.
+//! Tombstone garbage collection for AP shards.
 //!
 //! ```text
-//!   floor ────────────────────────────────┐
+//!   GC watermark ─────────────────────────┐
 //!   a  deleted at 3   b  written at 5,    │   c  deleted at 9
-//!      goes              expired at 7: goes      stays, and is due when the floor reaches 9
+//!      removed           expired at 7: removed   kept until the watermark reaches 9
 //! ```
 //!
-//! The rows are swept portion by portion. What came while a sweep was under way is remembered beside it, so that the
-//! shard always knows the lowest floor at which something may go: one in which nothing ever will asks nobody for one.
+//! A sweep goes through the rows in steps. Entries merged during a sweep are tracked separately, so the shard always
+//! knows the lowest watermark at which something can be collected. A shard with nothing to collect starts no GC round.
+//! The `consensus` crate agrees on the watermark.
 //!
-//! **Invariant.** What goes is at or below the floor and shows nothing to anybody, whatever comes later: an entry at or
-//! below the floor of a key that is not there is not taken.
-//!
-//! **Deliberately absent.** How replicas agree on a floor.
+//! **Invariant.** A collected entry is invisible and at or below the watermark, and its key cannot be resurrected: a
+//! write at or below the watermark to an absent key is ignored.
 
 use super::ApShard;
 use crate::{
@@ -24,26 +23,26 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{PlacementRange, Stamp};
 
-/// The floor at which a shard has nothing to forget.
+/// The `gc_due` value of a shard or entry with nothing to collect.
 pub const NEVER: Stamp = Stamp(u64::MAX);
 
-/// Rows are read for a sweep so many bytes at a time.
+/// The most bytes that one step of a sweep reads.
 const SWEEP_BYTES: usize = 2 << 20;
 
-/// What one step of a sweep has done.
+/// The result of one step of a sweep.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GcProgress {
-    /// Where the next one begins; `None` = this was the last.
+    /// Where the next step starts; `None` after the last.
     pub next: Option<Bytes>,
-    /// How many rows went.
+    /// The number of rows removed.
     pub removed: u64,
-    /// The lowest floor at which another of these rows may go; [`NEVER`] = none ever.
+    /// The lowest watermark at which one of the remaining rows can be collected, or [`NEVER`].
     pub gc_due: Stamp,
 }
 
 impl Entry {
-    /// The floor at which it may be forgotten; [`NEVER`] = as long as it is the newest, it may not. A joined state
-    /// never may: what it says of writes that were taken away would be missed by one that begins anew.
+    /// The GC watermark at which this entry can be collected; [`NEVER`] for a live value. A CRDT is never collected: a
+    /// state started from scratch would lack its record of removed writes.
     pub(super) fn gc_due(&self) -> Stamp {
         let stamp = self.version.stamp;
         match (&self.value, self.expires_ms) {
@@ -55,13 +54,13 @@ impl Entry {
 }
 
 impl ApShard {
-    /// The lowest floor at which something may be forgotten, or one below it; [`NEVER`] = nothing ever. From memory.
+    /// A lower bound of the watermark at which something can be collected, or [`NEVER`]. No I/O.
     #[must_use]
     pub fn gc_due(&self) -> Stamp {
         self.published.read().gc_due
     }
 
-    /// Whether an entry with that imprint would say anything new, were it offered. May wait for the disk.
+    /// Whether the offered entry would add anything to this replica. May block on disk I/O.
     ///
     /// # Errors
     /// As [`ApShard::entry`].
@@ -70,24 +69,23 @@ impl ApShard {
         Ok(self.entry(key)?.map_or(offered.version.stamp > gc_watermark, |own| !own.digest().covers(offered)))
     }
 
-    /// A sweep begins: what is merged from now on is remembered beside it.
+    /// Starts a sweep. Entries merged from now on are tracked separately.
     pub fn begin_sweep(&self) {
         let _writer = self.writer.lock();
         *self.gc_due_since_sweep.lock() = NEVER;
     }
 
-    /// Forgets what the floor has passed among the next `rows_max` rows, from a placement key on. May wait for the
-    /// disk.
+    /// Collects the garbage among the next `rows_max` rows from the placement key `start`. May block on disk I/O.
     ///
     /// # Errors
-    /// The engine's, or `Installing`: nothing of this step is gone then.
+    /// An engine error, or `Installing`. This step removes nothing then.
     pub fn sweep(&self, start: &[u8], rows_max: usize) -> Result<GcProgress, StorageError> {
         let (garbage, progress) = self.find_garbage(start, rows_max)?;
         let removed = if garbage.is_empty() { 0 } else { self.delete_garbage(&garbage)? };
         Ok(GcProgress { removed, ..progress })
     }
 
-    /// The rows that may go, as the engine names them.
+    /// The engine keys of the collectable rows of one step.
     pub(super) fn find_garbage(&self, start: &[u8], rows_max: usize) -> Result<(Vec<Bytes>, GcProgress), StorageError> {
         let range = PlacementRange { start: Bytes::copy_from_slice(start), end: None };
         let gc_watermark = self.marks().gc_watermark;
@@ -108,7 +106,7 @@ impl ApShard {
         Ok((garbage, progress))
     }
 
-    /// Removes rows that may go, unless they were written again since they were looked at.
+    /// Deletes collectable rows, unless they were overwritten since they were found.
     pub(super) fn delete_garbage(&self, garbage: &[Bytes]) -> Result<u64, StorageError> {
         let _writer = self.begin_write()?;
         let (mut batch, mut removed, gc_watermark) = (Batch::new(), 0, self.marks().gc_watermark);
@@ -123,7 +121,7 @@ impl ApShard {
         Ok(removed)
     }
 
-    /// A sweep has ended, and found nothing that may go below `gc_due`.
+    /// Ends a sweep that found nothing collectable below `gc_due`.
     pub fn end_sweep(&self, gc_due: Stamp) {
         let _writer = self.writer.lock();
         let since_sweep = *self.gc_due_since_sweep.lock();

@@ -1,17 +1,15 @@
-//! Merge: the one record of a leaderless shard.
+//! The log record of an AP shard, which is also its replication message.
 //!
 //! ```text
-//!   │ 1 │ flags │ actor (16), number (8)? │ marks: turned, promised, floor, begun, rested (8 each)? │ epoch (8)? │
-//!   │ life (8)?
-//!   │ count │ per write: key │ entry as stored │ … │ covered besides │
+//!   │ 1 │ flags │ actor (16), number (8)? │ durable marks (5 × 8, in field order)? │ epoch (8)? │
+//!   │ boot (8)?
+//!   │ count │ per write: key │ entry as stored │ … │ covered vector │
 //! ```
 //!
-//! The coordinator logs it, sends it, and whoever receives it logs the same bytes.
+//! The coordinator logs and sends a record, and each receiver logs the same bytes.
 //!
-//! **Invariant.** What decodes encodes to the same bytes again, and its dots can be counted: none is 0, none beyond the
-//! last number.
-//!
-//! **Deliberately absent.** Who owes it to whom: that is each replica's own.
+//! **Invariant.** A decoded record re-encodes to the same bytes, and its dot numbers are valid: none is 0 and none
+//! overflows.
 
 use crate::{
     codec::{Reader, Writer, flag},
@@ -29,7 +27,7 @@ const HAS_MARKS: u8 = 2;
 const HAS_EPOCH: u8 = 4;
 const HAS_BOOT: u8 = 8;
 
-/// Bytes of a write at least: two lengths, and an entry without expiry and value.
+/// The minimum size of a write: two lengths and an entry without expiry and value.
 const WRITE_BYTES_MIN: usize = 4 + 4 + 2 + Version::BYTES;
 
 /// One write as it is logged, sent and merged.
@@ -37,29 +35,27 @@ const WRITE_BYTES_MIN: usize = 4 + 4 + 2 + Version::BYTES;
 pub struct ApWrite {
     /// Its placement key.
     pub key: Bytes,
-    /// What was written there.
     pub entry: Entry,
 }
 
-/// What a replica has bound itself to. Each only grows.
+/// An AP replica's durable protocol state. Every field only increases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DurableMarks {
-    /// The last epoch in which it has heard that a newcomer is ready: from then on what is asked of a quorum of the
-    /// replicas there were is asked of a quorum of those to be, too.
+    /// The last epoch in which the replica learned that a joining replica is ready. From then on, requests need a
+    /// quorum of both the old and the new replica set.
     pub joint_epoch: u64,
-    /// It takes no write at or below this stamp any more, neither as coordinator nor from one.
+    /// The replica rejects writes at or below this stamp, both as coordinator and from one.
     pub gc_fence: Stamp,
-    /// Everything at or below this stamp is settled: every replica has it, and of a key that is not there it says
-    /// nothing new.
+    /// Every replica has all writes at or below this stamp, so such a write to an absent key is ignored.
     pub gc_watermark: Stamp,
-    /// The last life (start count) of its node in which it took writes that it answered from memory.
+    /// The last start count under which the replica acknowledged writes before syncing them.
     pub last_start: u64,
-    /// The last of these that ended in order, with everything durable that it had answered for.
+    /// The last such start count that ended in a clean shutdown, with all acknowledged writes durable.
     pub last_clean_shutdown: u64,
 }
 
 impl DurableMarks {
-    /// Takes the other's in.
+    /// Takes the maximum of each field.
     pub fn join(&mut self, other: DurableMarks) {
         self.joint_epoch = self.joint_epoch.max(other.joint_epoch);
         self.gc_fence = self.gc_fence.max(other.gc_fence);
@@ -72,23 +68,22 @@ impl DurableMarks {
 /// One record of a leaderless replica's log, and the message between replicas: the same bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ApRecord {
-    /// Coordinated writes: the dot of the first; those that follow have the next numbers. `None` = copies, each with
-    /// the dot that it got then.
+    /// For newly coordinated writes, the dot of the first; the others follow consecutively. `None` for copies, which
+    /// carry their original dots.
     pub first: Option<Dot>,
     /// The writes, in order.
     pub writes: Vec<ApWrite>,
-    /// What whoever merges this covers besides.
+    /// Additional dots that a replica covers once it has merged this record.
     pub covered: VersionVector,
-    /// What whoever merges this is bound to from now on.
+    /// Marks that a replica adopts when it merges this record.
     pub marks: DurableMarks,
-    /// The epoch in which its sender counts who has it; 0 = it does not.
+    /// The epoch in which the sender counts acknowledgements; 0 if it does not.
     pub epoch: u64,
-    /// The life (start count) of the receiver's node that `covered` was compared with; 0 = any.
+    /// The receiver's start count for which `covered` was computed; 0 = any.
     pub boot: u64,
 }
 
 impl ApRecord {
-    /// As logged and sent.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let writes = self.writes.iter().map(|write| 4 + write.key.len() + 4 + write.entry.encoded_bytes());
@@ -117,7 +112,7 @@ impl ApRecord {
     /// The reverse of [`ApRecord::encode`]. Keys and values share the memory of `bytes`.
     ///
     /// # Errors
-    /// A format this build does not know, or bytes that are none.
+    /// Unknown format or malformed bytes.
     pub fn decode(bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("merge", bytes, FORMAT)?;
         let flags = reader.flags(HAS_DOTS | HAS_MARKS | HAS_EPOCH | HAS_BOOT)?;
@@ -130,11 +125,11 @@ impl ApRecord {
         let boot = if flags & HAS_BOOT != 0 { reader.u64()? } else { 0 };
         let fields = [(HAS_MARKS, marks != DurableMarks::default()), (HAS_EPOCH, epoch > 0), (HAS_BOOT, boot > 0)];
         if fields.iter().any(|(flag, is_set)| flags & flag != 0 && !is_set) {
-            return Err(reader.format_error("marks, an epoch or a life that say nothing"));
+            return Err(reader.format_error("marks, an epoch or a boot that is flagged but zero"));
         }
         let count = reader.count(WRITE_BYTES_MIN)?;
         if first.is_some_and(|first| first.number == 0 || first.number.checked_add(count as u64).is_none()) {
-            return Err(reader.format_error("dots that cannot be counted"));
+            return Err(reader.format_error("dot numbers out of range"));
         }
         let mut writes = Vec::with_capacity(count);
         for _ in 0..count {
@@ -145,13 +140,13 @@ impl ApRecord {
         Ok(ApRecord { first, writes, covered, marks, epoch, boot })
     }
 
-    /// Whether all of its writes lie in a range: who takes a record from elsewhere asks before it is logged.
+    /// Whether all writes are inside `range`. Check a peer's record before logging it.
     #[must_use]
     pub fn is_within(&self, range: &PlacementRange) -> bool {
         self.writes.iter().all(|write| range.contains(&write.key))
     }
 
-    /// Adds to a vector what whoever merges this covers: the write that made each entry, and what is said besides.
+    /// Adds the dots of this record's writes, and `covered`, to `vector`.
     pub(super) fn add_dots_to(&self, vector: &mut VersionVector) {
         match self.first {
             Some(first) => vector.add_run(first.actor, first.number, first.number + self.writes.len() as u64 - 1),

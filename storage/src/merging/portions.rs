@@ -1,16 +1,16 @@
-//! Portions: what two replicas compare when they walk through all they have.
+//! Range digests for anti-entropy: what two replicas compare in a full repair.
 //!
 //! ```text
-//!   one replica      a b c d │ e f g h │ i j          portion(start, 4): where it ends, and its digest
+//!   one replica      a b c d │ e f g h │ i j          next_range_digest(start, 4): its end and its digest
 //!   the other one    a b c d │ e   g h │ i j          digest(range): the same over its own rows
 //!                                 ▲ versions(range) on both sides say which rows differ
 //! ```
 //!
-//! **Invariant.** Two replicas that hold the same entries in a range have the same digest of it, tombstones and expired
-//! included, except what their floor has passed: whether that is still there is each one's own. An [`EntryDigest`] says
-//! which entry it is, so keys and imprints say everything.
+//! **Invariant.** Replicas that hold the same entries in a range compute the same digest. It includes tombstones and
+//! expired entries, except those that the GC watermark has passed, which a replica may or may not have removed. An
+//! [`EntryDigest`] identifies an entry, so hashing keys and entry digests is enough.
 //!
-//! **Deliberately absent.** Digests kept with the data: vectors say whether a walk is due at all.
+//! Digests are computed on demand and not stored: version vectors decide whether a full repair is needed.
 
 use super::ApShard;
 use crate::{
@@ -23,41 +23,40 @@ use bytes::Bytes;
 use kvorum_api::{PlacementRange, Stamp};
 use xxhash_rust::xxh3::Xxh3;
 
-/// Bytes of rows after which a portion ends: they are all read for it.
+/// A range ends after this many bytes of rows, since all of them must be read.
 const RANGE_BYTES_MAX: usize = 2 << 20;
 
-/// Some rows that follow one another, in short.
+/// A key range and the digest of its rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeDigest {
-    /// The first placement key it speaks of.
+    /// The first placement key (inclusive).
     pub start: Bytes,
-    /// The first one beyond; `None` = it was the last portion.
+    /// The end (exclusive); `None` for the last range.
     pub end: Option<Bytes>,
-    /// How many rows there are.
     pub rows: u32,
-    /// Over their keys and imprints.
+    /// A hash of the keys and entry digests.
     pub digest: u64,
-    /// Of all of them, keys and entries.
+    /// Total size of the keys and entries.
     pub bytes: usize,
 }
 
-/// Some rows that follow one another, as one replica has them.
+/// One replica's rows for a page of a quorum scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanPage {
-    /// What was looked at: these are all of the rows in it.
+    /// The range that `rows` covers completely.
     pub range: PlacementRange,
-    /// Keys and entries in placement order, without what the floor has passed.
+    /// Keys and entries in placement order, without collectable ones.
     pub rows: Vec<(Bytes, Entry)>,
-    /// Over them, as [`ApShard::digest`] has it.
+    /// The digest of `rows`, as [`ApShard::digest`] computes it.
     pub digest: u64,
 }
 
 impl ApShard {
-    /// The first rows of a range, or the last ones with `reverse`: at most `rows_max`, at least one unless there is
-    /// none, all from one view. May wait for the disk.
+    /// The first rows of a range, or the last with `reverse`, from one view: at most `rows_max`, and at least one if
+    /// there is any. May block on disk I/O.
     ///
     /// # Errors
-    /// The engine's, or `Installing`.
+    /// An engine error, or `Installing`.
     pub fn scan_page(&self, range: &PlacementRange, reverse: bool, rows_max: usize) -> Result<ScanPage, StorageError> {
         let mut range = self.spec.range.intersection(range);
         let direction = if reverse { Direction::Reverse } else { Direction::Forward };
@@ -83,10 +82,11 @@ impl ApShard {
         Ok(ScanPage { range, rows, digest: digest.hash.digest() })
     }
 
-    /// The portion that begins at a placement key: at most `rows_max` rows, at least one. May wait for the disk.
+    /// Digests the range that starts at a placement key and has at most `rows_max` rows, but at least one. May block on
+    /// disk I/O.
     ///
     /// # Errors
-    /// The engine's, or `Installing`.
+    /// An engine error, or `Installing`.
     pub fn next_range_digest(&self, start: &[u8], rows_max: usize) -> Result<RangeDigest, StorageError> {
         let start = Bytes::copy_from_slice(start);
         let mut versions = self.digest_cursor(&PlacementRange { start: start.clone(), end: None })?;
@@ -101,11 +101,10 @@ impl ApShard {
         Ok(digest.finish(start, None, versions.bytes))
     }
 
-    /// How many rows a range has here, and the digest of their keys and imprints; beyond `rows_max` neither is looked
-    /// for. May wait for the disk.
+    /// The row count and digest of a range, stopping after `rows_max` rows. May block on disk I/O.
     ///
     /// # Errors
-    /// The engine's, or `Installing`.
+    /// An engine error, or `Installing`.
     pub fn digest(&self, range: &PlacementRange, rows_max: u32) -> Result<(u32, u64), StorageError> {
         let mut versions = self.digest_cursor(range)?;
         let mut digest = DigestBuilder::default();
@@ -117,10 +116,10 @@ impl ApShard {
         Ok((digest.rows, digest.hash.digest()))
     }
 
-    /// The first `rows_max` keys of a range and the imprints of their entries. May wait for the disk.
+    /// The first `rows_max` keys of a range with their entry digests. May block on disk I/O.
     ///
     /// # Errors
-    /// The engine's, or `Installing`.
+    /// An engine error, or `Installing`.
     pub fn versions(&self, range: &PlacementRange, rows_max: usize) -> Result<Vec<(Bytes, EntryDigest)>, StorageError> {
         let mut versions = self.digest_cursor(range)?;
         let mut found = Vec::new();
@@ -141,12 +140,12 @@ impl ApShard {
     }
 }
 
-/// Keys and imprints of rows.
+/// Iterates over keys and their entry digests.
 struct DigestCursor {
     rows: Box<dyn Cursor>,
-    /// What may be forgotten is passed over.
+    /// Entries that are collectable at this watermark are skipped.
     gc_watermark: Stamp,
-    /// Of the rows read so far.
+    /// Bytes read so far.
     bytes: usize,
 }
 
@@ -170,7 +169,6 @@ impl DigestCursor {
     }
 }
 
-/// A digest under way.
 #[derive(Default)]
 struct DigestBuilder {
     rows: u32,

@@ -1,7 +1,7 @@
-//! What holds whatever happens in which order: replicas converge, and no debt is forgotten.
+//! Property tests of the AP shard store: replicas converge, and no hint is lost.
 //!
-//! The first property merges the same records in many orders, with crashes; the second is a coordinator and one other
-//! replica, and looks after every step whether anything that the other one lacks is still known to be lacking.
+//! The first merges the same records in many orders, with crashes. The second models a coordinator and one peer, and
+//! checks after every step that each write the peer lacks is still tracked.
 
 use super::{ApRecord, ApShard, ApShardSpec, ApWrite, FullRepair, PeerHints, suite::SHARD};
 use crate::{engine::Engine, engine::mem::MemDisk, engine::mem::MemEngine, entry::Entry};
@@ -61,7 +61,7 @@ fn rows_of(shard: &ApShard) -> BTreeMap<Bytes, Entry> {
     versions.into_iter().map(|(key, _)| (key.clone(), shard.entry(&key).unwrap().unwrap())).collect()
 }
 
-/// Merges a log in runs, with flushes and crashes: seeds say when.
+/// Merges a log in batches; `seeds` choose the batch sizes, flushes and crashes.
 fn merged_with_crashes(log: &[ApRecord], seeds: &[u8]) -> Arc<ApShard> {
     let disk = MemDisk::new();
     let mut engine = disk.open();
@@ -121,24 +121,24 @@ proptest! {
 
 const PEER: ReplicaId = ReplicaId(2);
 
-/// How many keys are noted at most: few, so that a walk is soon due.
+/// A low hint limit, so that a full repair is soon needed.
 const HINTS_MAX: u64 = 2;
 
-/// A coordinator with its log, and what one other replica has got.
+/// A coordinator with its log, and the writes that its peer has received.
 struct Model {
     disk: MemDisk,
     engine: Arc<MemEngine>,
     shard: Arc<ApShard>,
     log: BTreeMap<u64, ApRecord>,
-    /// The last record that a crash leaves in the log.
+    /// The last durable log record.
     durable: u64,
-    /// Records of which the other replica has answered, or what it missed is owed.
+    /// Records that the peer acknowledged or that have hints.
     resolved: BTreeSet<u64>,
     has: BTreeMap<Bytes, Version>,
     stamp: u64,
-    /// A replay on its way: what was owed, and what is held.
+    /// The hints of a replay in progress.
     replay: Option<Vec<(Bytes, Version)>>,
-    /// A walk on its way, and what was held when it began.
+    /// A full repair in progress, and the rows when it began.
     repair: Option<(FullRepair, Vec<(Bytes, Version)>)>,
 }
 
@@ -147,7 +147,7 @@ enum Step {
     Write(u8, u8),
     Sync,
     Merge(u8),
-    /// The other replica has one of the records that it was sent, and says so; or nothing is heard of it.
+    /// The peer acknowledges one of the outstanding records, or fails to respond.
     Respond(u8, bool),
     BeginReplay(u8),
     EndReplay,
@@ -228,7 +228,7 @@ impl Model {
     fn respond(&mut self, at: u8, is_ack: bool) {
         let open: Vec<u64> = self.log.keys().copied().filter(|index| !self.resolved.contains(index)).collect();
         let Some(index) = open.get(usize::from(at)).copied() else { return };
-        // Whatever is owed was merged before.
+        // Hints are added only for merged records.
         if !is_ack && index > self.shard.merged() {
             return;
         }
@@ -255,7 +255,7 @@ impl Model {
         self.shard = Self::open(&self.engine);
         self.log.retain(|index, _| *index <= self.durable);
         (self.replay, self.repair) = (None, None);
-        // A start takes every record beyond the number as not answered.
+        // After a restart, every record above the acked index counts as unacknowledged.
         let acked_index = self.acked_index();
         self.resolved.retain(|index| *index <= acked_index);
     }
@@ -298,8 +298,8 @@ impl Model {
         }
     }
 
-    /// Everything that the other replica lacks is in a record that is not settled, under a dirty key, or the walk's;
-    /// and everything that is not merged is in the log.
+    /// Checks that every write the peer lacks is in an unacknowledged log record, has a hint or awaits a full repair,
+    /// and that every unmerged record is in the log.
     fn check(&self, written: &BTreeMap<(u64, Bytes), Version>) {
         let hints = self.shard.state().hints[&PEER];
         let hinted: BTreeMap<Bytes, Version> =
@@ -313,7 +313,7 @@ impl Model {
             let is_hinted = hinted.get(key).is_some_and(|hinted| hinted >= version);
             assert!(
                 is_delivered || is_in_log || is_hinted || hints.needs_full_repair,
-                "{key:?} of {index} is forgotten: {hints:?}"
+                "{key:?} of {index} is not tracked: {hints:?}"
             );
         }
     }
@@ -327,7 +327,7 @@ proptest! {
         let mut written = BTreeMap::new();
         for step in steps {
             model.apply(step);
-            // What a crash took out of the log before it was durable was never written.
+            // Ignore records that a crash removed before they were durable.
             written.retain(|(index, _), _| *index <= model.last());
             for (index, merge) in &model.log {
                 written.extend(merge.writes.iter().map(|write| ((*index, write.key.clone()), write.entry.version)));

@@ -1,31 +1,29 @@
-//! Replaced: writes of this node that those of another one have taken the place of, perhaps without having seen them.
+//! Lost-update accounting: records local writes that another node's writes overwrote, possibly without having seen
+//! them.
 //!
-//! **Invariant.** Only the last writer's rule loses anything, and only where something is owed can a coordinator have
-//! missed what it replaces; while nothing is, nothing is noted.
-//!
-//! **Deliberately absent.** Whether it had seen them: its vector says so, and `consensus` asks for that.
+//! Only LWW loses updates, and a coordinator can have missed a write only while hints or a full repair are pending, so
+//! nothing is recorded otherwise. The `consensus` crate checks the other node's version vector to decide whether it had
+//! seen the write.
 
 use super::ApShard;
 use crate::entry::Entry;
 use kvorum_api::{Dot, MergeRule, NodeId, Version};
 use std::sync::atomic::Ordering;
 
-/// So many are remembered: a count that misses some is still a lower bound.
+/// The most overwritten writes that are kept. The count is a lower bound, so dropping some is safe.
 const OVERWRITTEN_MAX: usize = 100_000;
 
-/// A write that was coordinated here and is gone.
+/// A locally coordinated write that was overwritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OverwrittenWrite {
-    /// Its name.
     pub dot: Dot,
-    /// Its version.
     pub version: Version,
-    /// The node that coordinated what took its place.
+    /// The node that coordinated the winning write.
     pub by: NodeId,
 }
 
 impl ApShard {
-    /// Notes a write of this node that is about to be replaced by one of another.
+    /// Records a local write that another node's write is about to overwrite.
     pub(super) fn record_overwritten(&self, stored: &Entry, incoming: &Entry) {
         let (here, by) = (self.spec.node, incoming.version.actor.node);
         if stored.version.actor.node != here
@@ -48,12 +46,12 @@ impl ApShard {
         }
     }
 
-    /// Writes of this node that those of that one have replaced since this was last asked.
+    /// Takes the local writes that node `by` has overwritten since the last call.
     pub fn take_overwritten(&self, by: NodeId) -> Vec<OverwrittenWrite> {
         self.overwritten.lock().extract_if(.., |write| write.by == by).collect()
     }
 
-    /// So many more writes that were coordinated here have lost to one that had not seen them.
+    /// Counts local writes that lost to a write that had not seen them.
     pub fn add_lost_updates(&self, count: u64) {
         self.lost_updates.fetch_add(count, Ordering::Relaxed);
     }

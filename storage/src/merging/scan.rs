@@ -1,8 +1,8 @@
-//! Scan: living rows in placement order, and the vector of the view they are read from.
+//! Scans of an AP shard: live rows in placement order, with the version vector of their view.
 //!
-//! **Invariant.** All rows are of one moment, and the vector covers exactly what was merged until then.
+//! **Invariant.** All rows come from one snapshot, and the vector covers exactly what was merged at that point.
 //!
-//! **Deliberately absent.** A deadline, as in [`crate::shard::Scan`]: who holds a scan is the one who ends it.
+//! As with [`crate::shard::Scan`], there is no deadline: the holder bounds a scan's lifetime.
 
 use super::{ApShard, state};
 use crate::{
@@ -14,35 +14,33 @@ use crate::{
 use kvorum_api::{PlacementRange, VersionVector};
 use std::sync::Arc;
 
-/// A scan over one unmoving view.
+/// A scan over one engine snapshot.
 pub struct ApScan {
     rows: RowPager,
     vector: Arc<VersionVector>,
 }
 
 impl ApScan {
-    /// What the rows cover.
+    /// The version vector of the scanned snapshot.
     #[must_use]
     pub fn vector(&self) -> &Arc<VersionVector> {
         &self.vector
     }
 
-    /// The next rows, at least one unless at the end, then until `bytes_max` or `rows_max`. Empty = end. May wait for
-    /// the disk.
+    /// The next rows, up to `bytes_max` and `rows_max` but at least one; empty at the end. May block on disk I/O.
     ///
     /// # Errors
-    /// The engine's.
+    /// An engine error.
     pub fn next(&mut self, bytes_max: usize, rows_max: usize) -> Result<Vec<Row>, StorageError> {
         self.rows.next(bytes_max, rows_max)
     }
 }
 
 impl ApShard {
-    /// A scan over one unmoving view, of what is neither deleted nor expired at `now_ms`; of what is asked for, the
-    /// part that is the shard's own.
+    /// Scans the part of `range` that the shard owns, skipping tombstones and entries expired at `now_ms`.
     ///
     /// # Errors
-    /// The engine's, or `Installing`.
+    /// An engine error, or `Installing`.
     pub fn scan(&self, range: ScanRange, now_ms: u64) -> Result<ApScan, StorageError> {
         let view = self.view()?;
         let requested = PlacementRange { start: range.start.clone(), end: range.end.clone() };

@@ -1,15 +1,14 @@
-//! State: what a leaderless replica is, covers and owes, as one row.
+//! The persistent state of an AP replica, stored as one row.
 //!
 //! ```text
-//!   │ 2 │ keyspace │ range │ node │ merged │ highest stamp │ marks │ due │ lost updates │ vector │ logged │
-//!   │ count │ per debt: replica │ settled │ keys │ flags │
+//!   │ 2 │ keyspace │ range │ node │ merged │ highest stamp │ marks │ GC due │ lost updates │ vector │ logged │
+//!   │ count │ per peer: replica │ acked index │ hint count │ flags │
 //! ```
 //!
-//! **Invariant.** It is written with every batch of rows, so it is as old as they are. No debt in it is settled beyond
-//! `merged`: what a crash takes out of the log is another record when it comes again.
+//! **Invariant.** The row is written with every batch, so it is always consistent with the data. No stored
+//! `acked_index` exceeds `merged`: a crash can drop later log records, and their indexes are then reused.
 //!
-//! **Deliberately absent.** Anything replicated: two replicas that cover the same have rows alike and states of their
-//! own.
+//! None of this is replicated: replicas with equal data can have different states.
 
 use super::{NEVER, merge::DurableMarks};
 use crate::{
@@ -22,82 +21,77 @@ use bytes::Bytes;
 use kvorum_api::{KeyspaceId, NodeId, PlacementRange, ReplicaId, ShardId, Stamp, VersionVector};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The format of the state row this build writes. The first one knew no floor and counted no losses.
+/// The state format this build writes. Format 1 lacks the marks, `gc_due` and the lost-update count.
 const FORMAT: u8 = 2;
 
 const NEEDS_FULL_REPAIR: u8 = 1;
 
-/// Bytes of a debt.
+/// The encoded size of one peer's hint state.
 const PEER_BYTES: usize = 8 + 8 + 8 + 1;
 
-/// What a leaderless shard is.
+/// The identity of an AP replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApShardSpec {
-    /// Its id.
     pub shard: ShardId,
-    /// The keyspace it belongs to.
     pub keyspace: KeyspaceId,
-    /// The placement keys that are its own.
+    /// The placement keys that the shard owns.
     pub range: PlacementRange,
-    /// The node it is on: what that one has coordinated, it owes to the others.
+    /// The local node. The replica keeps hints for the writes that this node coordinated.
     pub node: NodeId,
 }
 
 impl ApShardSpec {
-    /// What the engine holds of a shard says that it is; `None` = it holds nothing, or not of a leaderless one. For
-    /// leftovers of which no map knows any more.
+    /// The spec stored for `shard`; `None` if the engine has no AP state for it. For leftover data that the cluster map
+    /// no longer lists.
     ///
     /// # Errors
-    /// The engine's, or a format this build does not know.
+    /// An engine error or an unknown format.
     pub fn stored(engine: &dyn Engine, shard: ShardId) -> Result<Option<Self>, StorageError> {
         let row = engine.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::ApState, shard))?;
         Ok(row.map(|row| decode(shard, row)).transpose()?.map(|(spec, _)| spec))
     }
 }
 
-/// What a replica owes to another one.
+/// The hinted-handoff state for one peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerHints {
-    /// Every write that was coordinated here, up to this record of the own log, was confirmed by that replica, or is
-    /// owed to it: by key, or by the walk.
+    /// Every locally coordinated write up to this log index is acknowledged by the peer, has a hint, or is covered by
+    /// the pending full repair.
     pub acked_index: u64,
-    /// How many keys are owed.
+    /// The number of hints.
     pub keys: u64,
-    /// Whether more is owed than the keys say, so that both must be compared as a whole.
+    /// Whether the peer may lack writes that have no hint.
     pub needs_full_repair: bool,
 }
 
-/// Where a leaderless replica stands.
+/// The state of an AP replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApShardState {
-    /// The last record of the log that was merged; 0 = none.
+    /// The index of the last merged log record; 0 = none.
     pub merged: u64,
-    /// What the rows cover.
+    /// The version vector of the rows.
     pub vector: Arc<VersionVector>,
-    /// What of it was coordinated here, as the own log has it. The rest came from others, some of it perhaps this
-    /// node's own that a crash had taken: of that nobody noted here to whom it is owed.
+    /// The part of `vector` that was coordinated here and went through the local log. The rest came from peers. It can
+    /// include this node's own writes that a crash lost, for which there are no hints here.
     pub logged: Arc<VersionVector>,
-    /// The highest stamp of any entry that came by.
+    /// The highest stamp of any merged entry.
     pub highest: Stamp,
-    /// What it is bound to.
     pub marks: DurableMarks,
-    /// The lowest floor at which something may be forgotten, or one below it.
+    /// A lower bound of the GC watermark at which something can be collected.
     pub gc_due: Stamp,
-    /// Writes that were coordinated here and lost to one that had not seen them: at least so many.
+    /// A lower bound of the locally coordinated writes that lost to a write that had not seen them.
     pub lost_updates: u64,
-    /// What is owed, to every other replica that is known.
+    /// The hint state of every known peer.
     pub hints: BTreeMap<ReplicaId, PeerHints>,
 }
 
 impl Default for ApShardState {
-    /// Nothing has come by.
     fn default() -> Self {
         let (vector, logged, hints, marks) = Default::default();
         ApShardState { merged: 0, vector, logged, highest: Stamp(0), marks, gc_due: NEVER, lost_updates: 0, hints }
     }
 }
 
-/// The state row.
 pub(super) fn encode(spec: &ApShardSpec, state: &ApShardState) -> Bytes {
     let range = 1 + 4 + spec.range.start.len() + 4 + spec.range.end.as_ref().map_or(0, Bytes::len);
     let vectors = state.vector.encoded_bytes() + state.logged.encoded_bytes();
@@ -125,12 +119,12 @@ pub(super) fn encode(spec: &ApShardSpec, state: &ApShardState) -> Bytes {
 
 /// The reverse of [`encode`].
 pub(super) fn decode(shard: ShardId, row: Bytes) -> Result<(ApShardSpec, ApShardState), StorageError> {
-    let (mut reader, format) = Reader::open_up_to("merging state", row, FORMAT)?;
+    let (mut reader, format) = Reader::open_up_to("AP replica state", row, FORMAT)?;
     let keyspace = KeyspaceId(reader.u32()?);
     let Some(range) = reader.range()? else { return Err(reader.format_error("no range")) };
     let node = NodeId(reader.u64()?);
     let (merged, highest) = (reader.u64()?, reader.stamp()?);
-    // What the first format has not said may be due at any time.
+    // Format 1 has no `gc_due`, so assume that there may be garbage.
     let (marks, gc_due, lost_updates) = match format {
         1 => (DurableMarks::default(), Stamp(0), 0),
         _ => (reader.marks()?, reader.stamp()?, reader.u64()?),
@@ -142,7 +136,7 @@ pub(super) fn decode(shard: ShardId, row: Bytes) -> Result<(ApShardSpec, ApShard
         let (acked_index, keys) = (reader.u64()?, reader.u64()?);
         let peer = PeerHints { acked_index, keys, needs_full_repair: reader.flags(NEEDS_FULL_REPAIR)? != 0 };
         if acked_index > merged || hints.last_key_value().is_some_and(|(before, _)| *before >= replica) {
-            return Err(reader.format_error("a debt that cannot be"));
+            return Err(reader.format_error("a peer that is out of order or acked beyond the merged index"));
         }
         hints.insert(replica, peer);
     }
@@ -202,7 +196,7 @@ mod tests {
             let (highest, gc_due) = (Stamp(highest), Stamp(gc_due));
             let mut state = ApShardState { merged, vector, logged, highest, marks, gc_due, lost_updates, hints };
             let read = decode(ShardId(1), encode(&spec(), &state)).unwrap();
-            // What is settled beyond what is merged may be of records that a crash takes away.
+            // Encoding caps the acked index at `merged`, since a crash can drop later records.
             state.hints.values_mut().for_each(|peer| peer.acked_index = peer.acked_index.min(merged));
             prop_assert_eq!(read, (spec(), state));
         }

@@ -1,15 +1,13 @@
-//! The promises of a leaderless replica's rows, as cases that run over any engine.
+//! The conformance suite of the AP shard store, which runs on any engine.
 //!
 //! ```text
-//!   rows     who wins, what readers see, what a crash leaves, what goes with the shard
-//!   debts    what is owed, paid, walked, and holds the log back
-//!   floor    what is forgotten, and stays so
+//!   rows           conflict resolution, reads, crash recovery, shard removal
+//!   hints          hinted handoff, full repair, log retention
+//!   tombstone_gc   garbage collection without resurrection
 //! ```
 //!
-//! **Invariant.** As in [`crate::shard::suite`], a case knows nothing of the engine but how to begin a new life on its
-//! disk.
-//!
-//! **Deliberately absent.** Other replicas: the rows of one are the same whoever sent the records.
+//! As in [`crate::shard::suite`], a case can only restart the engine on its disk. There are no other replicas: the rows
+//! do not depend on who sent the records.
 
 #![expect(clippy::unwrap_used, reason = "a suite is test code that other crates compile")]
 
@@ -32,7 +30,6 @@ pub(super) static SHARD: ApShardSpec = ApShardSpec {
     node: NodeId(1),
 };
 
-/// Every promise.
 #[must_use]
 pub fn cases() -> Vec<Case> {
     [rows::CASES, debts::CASES, floor::CASES, changelog::CASES].concat()
@@ -63,12 +60,12 @@ fn delete(key: &'static str, stamp: u64) -> ApWrite {
     }
 }
 
-/// A record of node 1, whose first write is the `number`th there.
+/// A record coordinated by node 1 whose first dot has this number.
 fn record(number: u64, writes: Vec<ApWrite>) -> ApRecord {
     ApRecord { first: Some(Dot { actor: actor(1), number }), writes, ..ApRecord::default() }
 }
 
-/// Merges records as the next ones of the log, in one run.
+/// Merges records as the next ones of the log, in one batch.
 fn merge(shard: &ApShard, records: impl IntoIterator<Item = ApRecord>) {
     let next = shard.merged() + 1;
     shard.merge(&(next..).zip(records).collect::<Vec<_>>()).unwrap();

@@ -1,16 +1,15 @@
-//! Chunks: how a snapshot travels.
+//! The wire format of snapshot chunks.
 //!
 //! ```text
 //!   │ 1 │ kind │ sequence │ shard │ keyspace │ body …                           │ CRC-32 of everything before │
-//!            1 head   where the snapshot stands, of a shard that has every key
+//!            1 head   applied position (a shard with the full key range)
 //!            2 rows   column │ key, value │ key, value │ …
 //!            3 end    chunks │ rows │ bytes of rows
-//!            4 head   range? │ where the snapshot stands
+//!            4 head   range? │ applied position
 //! ```
 //!
-//! **Invariant.** A chunk says by itself what it is, whose, and which in order, and proves that it arrived whole. A
-//! head says whose rows follow before the first of them does; a shard that has every key says it as releases did that
-//! knew no ranges.
+//! **Invariant.** Every chunk is self-describing (kind, shard, sequence) and checksummed. The head gives the key range
+//! before any row. A shard with the full range uses head kind 1, which releases without ranges can read.
 
 use super::state::{Applied, ShardSpec};
 use crate::{
@@ -31,12 +30,11 @@ const HEAD_WITH_RANGE: u8 = 4;
 
 const CRC_BYTES: usize = 4;
 
-/// What a whole snapshot consists of.
+/// The totals of a snapshot, which the receiver verifies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Totals {
     /// Chunks of rows.
     pub(super) chunks: u64,
-    /// Rows.
     pub(super) rows: u64,
     /// Bytes of their keys and values.
     pub(super) bytes: u64,
@@ -49,16 +47,15 @@ impl Totals {
     }
 }
 
-/// One chunk, taken apart.
+/// A decoded chunk.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Chunk {
     pub(super) spec: ShardSpec,
-    /// Its place in the order, from 0.
+    /// Zero-based.
     pub(super) sequence: u64,
     pub(super) body: Body,
 }
 
-/// What a chunk carries.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Body {
     Head(Head),
@@ -66,12 +63,12 @@ pub(super) enum Body {
     End(Totals),
 }
 
-/// What comes first.
+/// The first chunk of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Head {
-    /// Where the snapshot stands.
+    /// The snapshot's applied position.
     pub(super) applied: Applied,
-    /// Which placement keys its rows have; `None` = it has no rows.
+    /// The shard's key range; `None` if it has no rows.
     pub(super) range: Option<PlacementRange>,
 }
 
@@ -139,7 +136,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Chunk, StorageError> {
         return Err(damaged(bytes.len(), "is too short for its checksum"));
     };
     if crc32fast::hash(content) != u32::from_be_bytes(*crc) {
-        return Err(damaged(bytes.len(), "does not have the checksum it names"));
+        return Err(damaged(bytes.len(), "fails its checksum"));
     }
     let mut reader = Reader::open("snapshot chunk", Bytes::copy_from_slice(content), FORMAT)?;
     let kind = reader.u8()?;
@@ -214,7 +211,7 @@ mod tests {
         }
     }
 
-    /// What no honest sender makes, but with a checksum that holds.
+    /// Malformed contents with a valid checksum.
     #[test]
     fn fuzz_decode_with_valid_checksum_never_panics() {
         let applied = Applied { position: Some(LogPosition { term: 4, index: 5 }), ..Applied::default() };
@@ -225,7 +222,7 @@ mod tests {
             encode_end(SPEC, 4, Totals { chunks: 1, rows: 2, bytes: 9 }),
         ];
         bolero::check!().with_iterations(3_000).with_max_len(100).for_each(|input: &[u8]| {
-            assert!(decode(input).is_err(), "a checksum does not fit by chance");
+            assert!(decode(input).is_err(), "random bytes must fail the checksum");
             for chunk in &valid {
                 for content in raw_and_mutated(&chunk[..chunk.len() - CRC_BYTES], input) {
                     let bytes = [&content[..], &crc32fast::hash(&content).to_be_bytes()].concat();

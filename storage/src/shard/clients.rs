@@ -1,19 +1,20 @@
-//! Clients: request ids, so that a write that is sent twice happens once (rules I1, I2).
+//! Request deduplication: a write that is sent twice is applied once.
 //!
 //! ```text
-//!      forgotten, refused │ remembered or new
-//!   ──────────────────────┼──────●───●─●●───────▶ sequence         too old by `first_sent`: refused, whatever the
-//!                       floor    outcomes                          sequence
+//!        dropped, rejected │ stored or new
+//!   ──────────────────────┼──────●───●─●●───────▶ sequence         too old by `first_sent`: rejected, whatever the
+//!                     ack watermark  outcomes                          sequence
 //! ```
 //!
-//! A client's floor rises to what it no longer waits for, and above what there is no room to remember. A client that is
-//! not heard for longer than the window is forgotten, a few rows an entry, found through an index by age.
+//! A client's ack watermark rises to the lowest sequence that it still waits for, and above outcomes evicted by the
+//! per-client limit. A client that is idle for longer than the window is evicted, a few rows per log entry, using an
+//! index by age.
 //!
-//! **Invariant.** An id is executed at most once: below the floor it is refused, at or above the floor its outcome is
-//! here, and a client is forgotten only when every id it ever used here is too old, for ever.
+//! **Invariant.** A request id is executed at most once. Below the watermark it is rejected; at or above it, its
+//! outcome is stored. A client is evicted only when all ids that it used here are permanently too old.
 //!
-//! **Deliberately absent.** Anything replicated: the rows are the truth, and what this keeps in memory (floors and
-//! which sequences have outcomes) can be dropped at any moment and read again.
+//! The rows are authoritative. The in-memory state (watermarks, and which sequences have outcomes) is a cache that can
+//! be dropped at any time.
 
 use super::{draft::BatchOverlay, state::ShardState};
 use crate::{
@@ -33,41 +34,41 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The format of client and outcome records this build writes.
 const FORMAT: u8 = 1;
 
-/// A client is forgotten this much later than its last id became too old: room for ids that were on their way, from
-/// clients whose stamps do not grow as they should.
+/// A client is evicted this long after its last id became too old. The margin covers in-flight requests from clients
+/// whose stamps are not monotonic.
 const MARGIN_MS: u64 = 60_000;
 
-/// Rows that one entry removes at most to forget idle clients.
+/// The most rows that one log entry deletes to evict idle clients.
 const EVICT_ROWS_MAX: u32 = 256;
 
 /// Clients and sequences kept in memory, per generation of the cache.
 const CACHED_MAX: usize = 4_096;
 
-/// What is known of one client.
+/// One client's deduplication state.
 #[derive(Debug, Default)]
 struct ClientState {
-    /// Sequences below are refused.
+    /// Sequences below this are rejected.
     ack_watermark: u64,
     /// The latest of logged time and `first_sent` over its commands.
     seen_ms: u64,
-    /// Where the index by age has it: at most `seen_ms`. `None` = not yet.
+    /// Its time in the index by age, at most `seen_ms`; `None` if not indexed yet.
     indexed_ms: Option<u64>,
-    /// Sequences with a remembered outcome, all at or above the floor.
+    /// Sequences with a stored outcome, all at or above the watermark.
     sequences: BTreeSet<u64>,
 }
 
-/// The request ids of one shard.
+/// One shard's deduplication table.
 #[derive(Debug)]
 pub(super) struct DedupTable {
     shard: ShardId,
-    /// Recently used clients; when they are many, they become the former ones, and those are dropped.
+    /// A two-generation cache: when `recent` is full it replaces `previous`.
     recent: BTreeMap<u128, ClientState>,
     previous: BTreeMap<u128, ClientState>,
-    /// About what `recent` holds, clients and sequences.
+    /// Approximate number of clients and sequences in `recent`.
     recent_weight: usize,
-    /// Clients whose record the entry under way changed.
+    /// Clients that the current log entry changed.
     changed: BTreeSet<u128>,
-    /// No client is noted in the index by age before this.
+    /// A lower bound of the times in the index by age.
     oldest_indexed_ms: u64,
 }
 
@@ -83,17 +84,16 @@ impl DedupTable {
         }
     }
 
-    /// Drops everything kept in memory: after a batch that was not written, or after the rows were replaced.
+    /// Drops the cache. Required after a failed batch and after a snapshot install.
     pub(super) fn clear(&mut self) {
         *self = DedupTable::new(self.shard);
     }
 
-    /// Whether a client is in memory.
     pub(super) fn is_cached(&self, id: u128) -> bool {
         self.recent.contains_key(&id) || self.previous.contains_key(&id)
     }
 
-    /// Whether a request is to be executed (`None`), or what to answer instead.
+    /// Returns `None` if the request must be executed, otherwise the outcome to respond with.
     pub(super) fn admit(
         &mut self,
         overlay: &mut BatchOverlay<'_>,
@@ -123,12 +123,12 @@ impl DedupTable {
             return Ok(None);
         }
         let key = keys::outcome_key(shard, request.client, request.sequence);
-        let stored = overlay.get(ColumnFamily::Meta, &key)?.expect("a remembered sequence has its outcome row");
+        let stored = overlay.get(ColumnFamily::Meta, &key)?.expect("a recorded sequence has an outcome row");
         decode_outcome(stored).map(Some)
     }
 
-    /// Remembers what came of a request that [`DedupTable::admit`] let pass in the same entry. `key` is the placement key
-    /// it is filed under.
+    /// Stores the outcome of a request that [`DedupTable::admit`] accepted in the same entry, together with its
+    /// placement key.
     pub(super) fn record_outcome(
         &mut self,
         overlay: &mut BatchOverlay<'_>,
@@ -138,7 +138,7 @@ impl DedupTable {
     ) {
         let outcomes_max = state.settings.as_ref().map_or(0, |settings| settings.request_outcomes_max as usize);
         let row = keys::outcome_key(self.shard, request.client, request.sequence);
-        // Most are removed before the engine's buffer has let go of them, and then never reach the engine.
+        // Most outcomes are deleted while still in the write-back buffer, and so never reach the engine.
         overlay.put_new(ColumnFamily::Meta, row, encode_outcome(key, outcome));
         self.recent_weight += 1;
         let client = self.recent.get_mut(&request.client).expect("admit has loaded the client");
@@ -171,12 +171,12 @@ impl DedupTable {
         }
     }
 
-    /// Whether [`DedupTable::evict_idle`] would look for somebody in an entry of that time.
+    /// Whether [`DedupTable::evict_idle`] would scan the index for an entry with this time.
     pub(super) fn may_evict(&self, state: &ShardState, time_ms: u64) -> bool {
         self.oldest_indexed_ms < state.request_horizon_at(time_ms).saturating_sub(MARGIN_MS)
     }
 
-    /// Forgets clients that have not been heard for longer than the window, a bounded number of rows.
+    /// Evicts clients that were idle for longer than the window, deleting a bounded number of rows.
     pub(super) fn evict_idle(
         &mut self,
         overlay: &mut BatchOverlay<'_>,
@@ -187,7 +187,7 @@ impl DedupTable {
             return Ok(());
         }
         let shard = self.shard;
-        // Looks one beyond: whatever is noted first says until when there is nothing to look for.
+        // Scan past the cutoff: the first remaining client determines when the next scan is needed.
         let mut cursor = overlay.cursor(ColumnFamily::Meta, keys::client_age_range(shard, u64::MAX));
         let mut rows_left = EVICT_ROWS_MAX;
         while let Some((row, _)) = cursor.next(overlay)? {
@@ -199,7 +199,8 @@ impl DedupTable {
             rows_left -= 1;
             let client = self.client(overlay, id)?;
             if client.seen_ms >= before_ms {
-                // It was heard since it was noted: noted anew, once per window and not with every command.
+                // The client was active since it was indexed. Re-index it here, once per window instead of on every
+                // command.
                 client.indexed_ms = None;
                 overlay.delete(ColumnFamily::Meta, row);
                 self.changed.insert(id);
@@ -218,12 +219,12 @@ impl DedupTable {
             overlay.delete(ColumnFamily::Meta, keys::client_key(shard, id));
             overlay.delete(ColumnFamily::Meta, row);
         }
-        // Nobody is noted; whoever will be lowers it.
+        // The index is empty; the next indexed client lowers this.
         self.oldest_indexed_ms = u64::MAX;
         Ok(())
     }
 
-    /// A client, from memory or from its rows; a new one if there are none.
+    /// A client from the cache or the rows, or a new one.
     fn client(&mut self, overlay: &mut BatchOverlay<'_>, id: u128) -> Result<&mut ClientState, StorageError> {
         if !self.recent.contains_key(&id) {
             let client = match self.previous.remove(&id) {
@@ -260,8 +261,8 @@ fn encode_client(client: &ClientState, indexed_ms: u64) -> Bytes {
     writer.finish()
 }
 
-/// An outcome as remembered: with the placement key it is filed under, so that a split can copy it, and without
-/// previous values that are too large to keep.
+/// Encodes an outcome for storage, with its placement key so that a split can copy it, and without previous values that
+/// are too large.
 fn encode_outcome(key: &[u8], outcome: &Outcome) -> Bytes {
     let mut writer = Writer::new(FORMAT, 64 + key.len());
     writer.bytes(key);
@@ -288,7 +289,7 @@ fn too_large(result: &OperationResult) -> Option<Version> {
 }
 
 fn decode_outcome(bytes: Bytes) -> Result<Outcome, StorageError> {
-    let mut reader = Reader::open("remembered outcome", bytes, FORMAT)?;
+    let mut reader = Reader::open("stored outcome", bytes, FORMAT)?;
     reader.bytes()?;
     let outcome = outcome(&mut reader)?;
     reader.end()?;

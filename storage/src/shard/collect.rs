@@ -1,7 +1,6 @@
-//! Collect: trims the diary, by age and by bytes.
+//! Changelog retention: trims a CP shard's changelog by age and size.
 //!
-//! **Invariant.** A chore of each replica alone: it changes how far back the diary reaches and nothing that any other
-//! read may see.
+//! Trimming is local to each replica. It affects only how far back the changelog reaches.
 
 use super::CpShard;
 use crate::{
@@ -11,17 +10,17 @@ use crate::{
     keys,
 };
 
-/// Changes after which one call looks at no other page.
+/// A call stops at the next page boundary after removing this many changes.
 const TRIMMED_MAX: u64 = 4_096;
 
-/// The oldest page that trimming found and left, so that it need not be read again to see that it is still young.
+/// The oldest remaining page, cached so that it need not be re-read to check its age.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct OldestPage {
     seq: u64,
     time_ms: u64,
 }
 
-/// What one round of trimming did.
+/// The result of one trimming call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TrimResult {
     /// Changes removed.
@@ -33,16 +32,16 @@ pub struct TrimResult {
 }
 
 impl CpShard {
-    /// Removes the oldest pages of changes: those whose last was made longer than `age_ms_max` ago by logged time, and
-    /// as many as the diary needs to fit into `bytes_max`. A bounded number per call. May wait for the disk.
+    /// Removes the oldest pages: those whose last change is older than `age_ms_max` in logged time, and as many as
+    /// needed to fit into `bytes_max`. Bounded per call. May block on disk I/O.
     ///
     /// # Errors
-    /// The engine's, or `Installing`.
+    /// An engine error, or `Installing`.
     pub fn trim_changelog(&self, age_ms_max: u64, bytes_max: u64) -> Result<TrimResult, StorageError> {
         let mut oldest = self.trim_lock.lock();
-        // Page by page: the removal of a range costs a buffer all the rows that it keeps, those of every shard.
+        // Delete page by page: a range delete would clear the row cache of every shard.
         let mut batch = Batch::new();
-        // Looked up without the writer's lock: whatever is appended meanwhile comes after what is removed.
+        // No writer lock is needed for the scan: concurrent appends come after the removed pages.
         let (state, trimmed) = self.unless_installing(|| {
             let state = self.state();
             let cutoff_ms = state.logged_time_ms.saturating_sub(age_ms_max);
@@ -59,7 +58,7 @@ impl CpShard {
                 let (seq, changes) = (page.next_seq(), keys::change_seq(&key) + 1 - page.next_seq());
                 let is_over = state.change_bytes - trimmed.bytes > bytes_max;
                 if !is_over {
-                    // A page goes once its youngest change may.
+                    // A page's age is that of its newest change.
                     let time_ms = page.last()?.time_ms;
                     if time_ms >= cutoff_ms {
                         *oldest = OldestPage { seq, time_ms };

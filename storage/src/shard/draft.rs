@@ -1,12 +1,12 @@
-//! Draft: what the engine will hold once the batch is written.
+//! A write batch overlaid on the engine, so that `apply` reads its own writes.
 //!
 //! ```text
-//!   get, walk ──▶ batch so far ──▶ engine
-//!   put, delete ─▶ batch, and the rolling hash of the entry under way
+//!   get, cursor ▶ batch so far ──▶ engine
+//!   put, delete ─▶ batch, and the rolling hash of the current entry
 //! ```
 //!
-//! **Invariant.** What a draft answers does not depend on where runs of entries were cut: an edit of the batch and a
-//! row of the engine look the same. So does the hash, which is taken over edits, entry by entry.
+//! **Invariant.** Reads do not depend on how log entries were split into batches: a pending edit and a stored row look
+//! the same. Neither does the hash, which covers each entry's edits.
 
 use crate::{
     engine::{Batch, ColumnFamily, Cursor, Direction, Engine, KeyRange, View},
@@ -17,7 +17,7 @@ use kvorum_api::LogPosition;
 use std::sync::Arc;
 use xxhash_rust::xxh3::Xxh3;
 
-/// What the engine will hold once the batch is written.
+/// The engine as it will be once the batch is written.
 pub(super) struct BatchOverlay<'a> {
     engine: &'a dyn Engine,
     view: Option<Arc<dyn View>>,
@@ -30,14 +30,14 @@ impl<'a> BatchOverlay<'a> {
         BatchOverlay { engine, view: None, batch: Batch::new(), hash: Xxh3::new() }
     }
 
-    /// Begins the hash of an entry, chained to the one before it.
+    /// Starts an entry's hash, chained to the previous one.
     pub(super) fn begin_entry(&mut self, hash_before: u128, position: LogPosition) {
         self.hash.reset();
         self.hash.update(&hash_before.to_be_bytes());
         self.hash.update(&position.index.to_be_bytes());
     }
 
-    /// Adds bytes to the hash of the entry that are written, but not as a row of their own.
+    /// Adds data that is not a row of its own to the entry's hash.
     pub(super) fn hash(&mut self, bytes: &[u8]) {
         self.hash.update(&(bytes.len() as u64).to_be_bytes());
         self.hash.update(bytes);
@@ -62,7 +62,7 @@ impl<'a> BatchOverlay<'a> {
         self.batch.put(column, key, value);
     }
 
-    /// As [`BatchOverlay::put`], of a key that the engine does not hold.
+    /// Like [`BatchOverlay::put`], for a key that is not in the engine.
     pub(super) fn put_new(&mut self, column: ColumnFamily, key: Bytes, value: Bytes) {
         self.hash.update(&[column as u8, 1]);
         self.hash(&key);
@@ -76,14 +76,14 @@ impl<'a> BatchOverlay<'a> {
         self.batch.delete(column, key);
     }
 
-    /// Adds a page of the diary. Left out of the hash: it says nothing that the rows and the next seq do not.
+    /// Adds a changelog page. It is not hashed, since the rows and the next seq determine it.
     pub(super) fn put_change(&mut self, key: Bytes, value: Bytes) {
         self.batch.put_new(ColumnFamily::Changes, key, value);
     }
 
-    /// Walks the rows of a range upwards. The draft may be edited between two steps, behind the walk.
+    /// Iterates over a range in ascending order. The overlay may be edited between steps.
     pub(super) fn cursor(&mut self, column: ColumnFamily, range: KeyRange) -> OverlayCursor {
-        // Nobody else writes this shard's rows during a run, so the first view serves all walks of the run.
+        // Only this apply writes the shard's rows, so one view serves all its cursors.
         let view = self.view.get_or_insert_with(|| self.engine.view());
         let cursor = view.cursor(column, range.clone(), Direction::Forward);
         OverlayCursor { column, range, cursor, peeked: None, is_drained: false }
@@ -95,7 +95,7 @@ impl<'a> BatchOverlay<'a> {
     }
 }
 
-/// Walks the rows of a draft.
+/// Merges the engine's rows with the pending edits.
 pub(super) struct OverlayCursor {
     column: ColumnFamily,
     range: KeyRange,
@@ -127,7 +127,7 @@ impl OverlayCursor {
         Ok(row)
     }
 
-    /// Finds the next row of the engine of which the draft says nothing.
+    /// Advances to the next stored row that the batch does not override.
     fn look_ahead(&mut self, overlay: &BatchOverlay<'_>) -> Result<(), StorageError> {
         while !self.is_drained {
             if self.peeked.as_ref().is_some_and(|(key, _)| overlay.batch.get(self.column, key).is_none()) {

@@ -1,14 +1,12 @@
-//! Evaluate: what a write would do, from the command, the rows it names and the shard's replicated state alone.
+//! Pure evaluation of a write from the command, its rows and the shard's replicated state.
 //!
 //! ```text
-//!   operations ──▶ judge each against what is there ──▶ all hold:   rows before and after, versions
+//!   operations ──▶ check each against its row ──▶ all hold:   rows before and after, versions
 //!                     (later ones see earlier ones)     one fails:  its reason; the others skipped
 //! ```
 //!
-//! **Invariant.** A pure function (invariant 3): it edits nothing, so a command that fails halfway leaves nothing to
-//! undo and has used no version.
-//!
-//! **Deliberately absent.** Request ids, positions, the diary: the shell's.
+//! **Invariant.** Evaluation edits nothing, so a command that fails halfway needs no undo and consumes no version. The
+//! caller handles request ids, positions and the changelog.
 
 use crate::{
     command::{Condition, Operation, OperationResult, OperationStatus, Previous, WriteCommand},
@@ -20,7 +18,7 @@ use bytes::Bytes;
 use kvorum_api::{Actor, MergeRule, Stamp, Version};
 use std::collections::BTreeMap;
 
-/// What a write is judged by besides the rows it names.
+/// The inputs of an evaluation besides the rows.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EvalContext {
     /// The shard's logged time.
@@ -44,38 +42,38 @@ impl EvalContext {
 /// What a write would do.
 #[derive(Debug)]
 pub(super) struct Evaluation {
-    /// Whether it happens.
+    /// False if an operation failed.
     pub(super) is_applied: bool,
     /// One per operation.
     pub(super) results: Vec<OperationResult>,
-    /// What becomes of rows, in order. Empty if it does not happen.
+    /// The row changes, in order. Empty if the write is not applied.
     pub(super) rows: Vec<RowChange>,
-    /// The highest version assigned now.
+    /// The highest version assigned, including by this write.
     pub(super) last_version: Version,
 }
 
-/// What becomes of one row.
+/// The change to one row.
 #[derive(Debug)]
 pub(super) struct RowChange {
     pub(super) key: Bytes,
-    /// What is stored there, gone or not.
+    /// The stored entry, even if expired.
     pub(super) stored: Option<Entry>,
-    /// Whether what is stored there was gone already, by logged time.
+    /// Whether the stored entry had expired by logged time.
     pub(super) was_expired: bool,
-    /// What will be there; `None` = nothing.
+    /// The new entry; `None` deletes.
     pub(super) after: Option<Entry>,
     /// The version of this change.
     pub(super) version: Version,
 }
 
-/// What one operation would do to what is there.
+/// The effect of one operation on its row.
 enum RowAction {
     Nothing,
     Remove,
     Put { value: Bytes, expires_ms: Option<u64>, number: Option<i64> },
 }
 
-/// Evaluates a write. `stored` gives the row of a key as the shard holds it, gone or not.
+/// Evaluates a write. `stored` returns a key's stored entry, even if expired.
 pub(super) fn evaluate(
     write: &WriteCommand,
     mut context: EvalContext,
@@ -162,13 +160,13 @@ fn require(condition: &Condition, found: Option<&Entry>) -> Result<(), Operation
         Condition::Version(version) => found
             .is_some_and(|entry| entry.version == *version || (planted!("bug-stale-swap") && entry.version > *version)),
         Condition::Value(value) => found.is_some_and(|entry| entry.value.as_ref() == Some(value)),
-        // There are no siblings where everybody agrees; the door refuses it.
+        // CP shards have no siblings; the frontend rejects this condition.
         Condition::Seen(_) => false,
     };
     if holds { Ok(()) } else { Err(OperationStatus::ConditionFailed) }
 }
 
-/// A decimal 64-bit signed integer as people write it; no plus sign, no blanks.
+/// Parses the value as a decimal `i64`, without a plus sign or whitespace.
 fn number(entry: &Entry) -> Option<i64> {
     let text = std::str::from_utf8(entry.value.as_deref()?).ok()?;
     if text.starts_with('+') { None } else { text.parse().ok() }
@@ -190,7 +188,8 @@ fn applied(previous: Previous, number: Option<i64>, version: Option<Version>) ->
     OperationResult { status: OperationStatus::Applied, previous, number, version }
 }
 
-/// Everything skipped but the operation at `at`, which says why and what it met.
+/// The results of a failed write: the operation at `at` has its status and the entry it found, and the rest are
+/// skipped.
 fn failure_results(count: usize, at: usize, status: OperationStatus, found: Option<&Entry>) -> Vec<OperationResult> {
     let skipped = OperationResult {
         status: OperationStatus::Skipped,

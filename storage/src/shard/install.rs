@@ -1,18 +1,16 @@
-//! Install: replaces everything a shard has by a staged snapshot.
+//! Snapshot install: replaces a shard's data with a staged snapshot.
 //!
 //! ```text
-//!   InstallBegin is durable ─▶ remove every row ─▶ ingest, durably ─▶ position and diary, flush ─▶ InstallDone
+//!   InstallBegin is durable ─▶ remove every row ─▶ ingest, durably ─▶ position, bounds, flush ─▶ InstallDone
 //!                                     ▲                                        │
 //!                                     └────────── power lost anywhere ─────────┘
 //! ```
 //!
-//! What is removed is what the replica's own settings name and what the snapshot names: a replica without settings has
-//! no rows but those that an interrupted attempt took in, and its neighbours in the keyspace are none of its affair.
+//! It deletes both the replica's current range and the snapshot's. A replica without settings has only the rows of an
+//! interrupted install, and other shards of the keyspace must stay untouched.
 //!
-//! **Invariant.** A redo: whatever an interrupted attempt left behind, the next one ends in the same state. Until one
-//! has succeeded the shard answers nothing.
-//!
-//! **Deliberately absent.** The journal: who calls writes `InstallBegin` before and `InstallDone` after (rule S4).
+//! **Invariant.** The install is idempotent: a retry reaches the same state whatever an interrupted attempt left. The
+//! shard serves nothing until one succeeds. The caller journals `InstallBegin` before and `InstallDone` after.
 
 use super::{CpShard, receive::StagedSnapshot, state::ShardState};
 use crate::{
@@ -23,14 +21,14 @@ use crate::{
 use kvorum_api::PlacementRange;
 
 impl CpShard {
-    /// Replaces everything by a staged snapshot. A redo: the caller has `InstallBegin` durable before and writes
-    /// `InstallDone` after; repeating it is harmless. Reads and applies are refused meanwhile, and after a failure.
+    /// Replaces the shard's data with a staged snapshot. Idempotent. The caller makes `InstallBegin` durable before and
+    /// writes `InstallDone` after. Reads and applies are rejected during the install and after a failed one.
     ///
     /// # Errors
-    /// The engine's, or a stage that does not verify.
+    /// An engine error, or a stage that fails verification.
     ///
     /// # Panics
-    /// If the snapshot is another shard's.
+    /// If the snapshot is of another shard.
     pub fn install(&self, staged: &StagedSnapshot) -> Result<(), StorageError> {
         assert_eq!(staged.spec, self.spec, "a snapshot is installed into its own shard");
         let mut dedup = self.writer.lock();
@@ -47,11 +45,11 @@ impl CpShard {
         Ok(())
     }
 
-    /// Removes everything that the engine holds of the shard, and its rows in `range`. One batch: where the range is
-    /// forgotten, the rows in it are gone. Not flushed: a flush or an ingestion makes it durable.
+    /// Deletes all of the shard's data, and the rows in `range`. One batch, so that the rows go together with the
+    /// settings that name their range. Durable with the next flush or ingest.
     ///
-    /// A range without rows is left alone. The removal would lie above whatever is taken in there later, which then
-    /// could not go where it belongs at once, but would have to be compacted down to there.
+    /// Empty ranges are skipped: a range tombstone would force later ingested files into an upper level, from where
+    /// they would have to be compacted down.
     pub(super) fn remove_rows(&self, range: Option<&PlacementRange>) -> Result<(), StorageError> {
         let view = self.engine.view();
         let state = ShardState::in_view(&*view, self.spec)?;
@@ -67,12 +65,12 @@ impl CpShard {
         self.engine.write(&batch)
     }
 
-    /// What a snapshot does not carry because it is each replica's own. The position comes last: where it is found,
-    /// everything else is there.
+    /// Writes the replica-local records that a snapshot does not carry. The position is written last, so its presence
+    /// proves that the install is complete.
     fn write_local_records(&self, staged: &StagedSnapshot) -> Result<(), StorageError> {
         let mut state = ShardState::in_view(&*self.engine.view(), self.spec)?;
         state.applied = staged.applied.clone();
-        // Rule S3: the diary does not travel, so this replica's begins here.
+        // Snapshots do not carry the changelog, so this replica's starts here.
         state.change_oldest_seq = state.change_next_seq;
         state.change_bytes = 0;
         let mut batch = Batch::new();

@@ -1,8 +1,8 @@
-//! Property: two shards of one keyspace in one engine are two ordered maps that know nothing of each other (rule C3).
+//! Property test: two shards of one keyspace in one engine behave as independent ordered maps.
 //!
 //! ```text
-//!   deeds, each for one of the two ──▶ shard below `m` │ shard from `m` on     one engine, one keyspace
-//!                                 └──▶ map of the one  │ map of the other      equal after every deed
+//!   steps, each for one of the two ──▶ shard below `m` │ shard from `m` on     one engine, one keyspace
+//!                                 └──▶ map of the one  │ map of the other      equal after every step
 //! ```
 
 use super::{
@@ -22,7 +22,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 const KEYS: [&str; 6] = ["", "a", "lz", "m", "ma", "z"];
 
-/// What one shard should hold: values and when they are due, and the time it has logged.
+/// The expected contents of one shard: values with their expiry, and its logged time.
 #[derive(Clone, Default)]
 struct Model {
     is_configured: bool,
@@ -46,7 +46,7 @@ impl Model {
                     let expires_ms = ttl_ms.map(|ttl_ms| self.time_ms + ttl_ms);
                     self.rows.insert(key.clone(), (value.clone(), expires_ms));
                 }
-                // What is due already is not there to be removed: `Expire` does that.
+                // A delete ignores an expired entry; `Expire` removes it.
                 Operation::Delete { key, .. } => {
                     let is_due = |(_, expires_ms): &(Bytes, Option<u64>)| {
                         expires_ms.is_some_and(|expires_ms| expires_ms <= self.time_ms)
@@ -55,24 +55,24 @@ impl Model {
                         self.rows.remove(key);
                     }
                 }
-                Operation::Increment { .. } => unreachable!("not among the deeds"),
+                Operation::Increment { .. } => unreachable!("the test generates no increments"),
             }
         }
     }
 }
 
-/// What happens next, to one of the two or to both.
+/// A step for one shard or both.
 #[derive(Clone, Debug)]
 enum Step {
-    /// A write, of keys that may not be its own.
+    /// A write whose keys may be outside the shard's range.
     Write(Vec<Operation>),
-    /// Time passes for one shard, and what is due goes.
+    /// Advances one shard's time and removes its expired entries.
     Expire {
         after_ms: u64,
     },
-    /// It is sent to itself and installed.
+    /// The shard installs a snapshot of itself.
     Install,
-    /// It is removed; the next write founds it anew.
+    /// Removes the shard; the next write configures it again.
     Remove,
     Flush,
     LosePower,
@@ -112,7 +112,7 @@ fn ranges() -> [PlacementRange; 2] {
     ranges.try_into().expect("one point makes two ranges")
 }
 
-/// Two shards in one engine, and what they should hold.
+/// Two shards in one engine, with their models.
 struct ShardPair {
     fixture: MemFixture,
     engine: Arc<dyn Engine>,
@@ -234,7 +234,7 @@ proptest! {
             pair.perform(side, step);
             pair.check();
         }
-        // And what is left when both are gone is nothing.
+        // Removing both leaves nothing.
         for shard in &pair.shards {
             shard.remove(None, &[]).unwrap();
         }

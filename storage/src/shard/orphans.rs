@@ -1,18 +1,18 @@
-//! Orphans: what dropped shards have left in the engine, once no replica knows of them any more.
+//! Deletes the data of dropped shards that no longer have a replica.
 //!
 //! ```text
-//!   diary, state, position   of each shard that is named      ┐
-//!   rows                     of every keyspace that is no more ┴─▶ one batch ─▶ discard the stages ─▶ caller's flush
+//!   changelog, state, position   of each listed shard          ┐
+//!   rows                         of every dropped keyspace     ┴─▶ one batch ─▶ discard the stages ─▶ caller's flush
 //! ```
 //!
-//! A node that learns only after a restart that a shard was dropped has nothing but its number: the range and even the
-//! keyspace of its rows may be unknown. A keyspace that is no more has no living shard, so all its rows go.
+//! A node that learns only after a restart that a shard was dropped knows just its id, and perhaps not its range or
+//! keyspace. A dropped keyspace has no live shard, so all its rows can go.
 //!
-//! **Invariant.** What belongs to a living shard is untouched: diary and state are named by shard, and rows go only
-//! with their whole keyspace. Durable with the engine's next flush; repeating it is harmless.
+//! **Invariant.** Live shards are untouched: changelog and state are keyed by shard, and rows are deleted only with
+//! their whole keyspace. Idempotent, and durable with the engine's next flush.
 //!
-//! **Deliberately absent.** Which shards and keyspaces are no more: who calls has a map. A shard that still has a
-//! replica: it is removed by [`Shard::remove`](super::Shard::remove), which also keeps everybody out.
+//! The caller decides from the cluster map what was dropped. A shard that still has a replica is removed by
+//! [`Shard::remove`](super::Shard::remove), which also blocks access to it.
 
 use crate::{
     engine::{Batch, ColumnFamily, Direction, Engine, KeyRange, View},
@@ -21,21 +21,21 @@ use crate::{
 };
 use kvorum_api::{KeyspaceId, ShardId};
 
-/// What nobody holds any more.
+/// Leftover data of dropped shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Orphans {
     /// Shards that were dropped.
     pub shards: Vec<ShardId>,
-    /// The ids of what lies staged for them.
+    /// The ids of their snapshot stages.
     pub stages: Vec<u64>,
 }
 
 impl Orphans {
-    /// Removes everything of these shards from the engine, and the rows of every keyspace of which `is_dropped` says
-    /// so, durably with the engine's next flush. Looks once at each keyspace that has rows.
+    /// Deletes the data of these shards and the rows of every keyspace for which `is_dropped` is true; durable with the
+    /// engine's next flush. Costs one seek per keyspace with rows.
     ///
     /// # Errors
-    /// The engine's: then it is to be repeated.
+    /// An engine error; retry.
     pub fn erase(&self, engine: &dyn Engine, is_dropped: impl Fn(KeyspaceId) -> bool) -> Result<(), StorageError> {
         let view = engine.view();
         let mut batch = Batch::new();

@@ -1,9 +1,9 @@
-//! Properties of the shard over random histories.
+//! Property tests of the CP state machine over random histories.
 //!
 //! ```text
 //!   a log ──▶ one entry at a time ──┐
-//!         └─▶ in random runs, with  ├──▶ equal to the byte, equal to ordered maps, equal to its diary played back
-//!             losses of power       ┘
+//!         └─▶ in random batches,    ├──▶ byte-identical, equal to ordered maps and to the replayed changelog
+//!             with power losses     ┘
 //! ```
 
 use super::{
@@ -74,13 +74,13 @@ fn command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// Entries: what each does, and how far the leader's clock moves before it; once in a while very far.
+/// Log entries: the commands of each, and how far the leader's clock advances before it (occasionally very far).
 fn history() -> impl Strategy<Value = Vec<(Vec<Command>, u64)>> {
     let step_ms = prop_oneof![9 => 0..15u64, 1 => Just(100_000u64)];
     proptest::collection::vec((proptest::collection::vec(command(), 0..5), step_ms), 1..25)
 }
 
-/// What the diary says is there, gone or not.
+/// Replays a changelog into rows, including expired ones.
 fn play_back(changes: &[Change]) -> BTreeMap<Bytes, Entry> {
     let mut rows = BTreeMap::new();
     for change in changes {
@@ -91,14 +91,14 @@ fn play_back(changes: &[Change]) -> BTreeMap<Bytes, Entry> {
             ChangeKind::Remove | ChangeKind::Expire => rows.remove(&change.key),
             ChangeKind::RemoveAbsent => unreachable!("CP does not merge"),
         };
-        assert_eq!(before, change.old, "the old image is what the one before left behind");
+        assert_eq!(before, change.old, "the old image equals the previous new image");
     }
     rows
 }
 
 proptest! {
-    /// Invariant 3: a replica that applies entries one by one and one that applies them in runs, losing power and
-    /// resting in between, end equal to the byte.
+    /// Determinism: a replica that applies entries one by one is byte-identical to one that applies them in batches,
+    /// with power losses and dropped caches in between.
     #[test]
     fn state_is_independent_of_batching_and_crashes(
         history in history(), runs in proptest::collection::vec((1..9usize, 0..4u8), 1..9)
@@ -120,7 +120,7 @@ proptest! {
                 2 => other.shard.release_caches(),
                 _ => {}
             }
-            // A loss of power before the first flush would repeat for ever.
+            // A power loss before the first flush would repeat forever.
             if applied == end || end == other.log.len() {
                 break;
             }
@@ -134,7 +134,7 @@ proptest! {
         prop_assert_eq!(dump(&*other.engine, &other.shard), dump(&*single.engine, &single.shard));
     }
 
-    /// Invariant 1: rows, diary and expiry index are one story.
+    /// Rows, changelog and expiry index are consistent.
     #[test]
     fn replayed_changelog_equals_the_rows(history in history()) {
         let mut fixture = MemFixture::default();
@@ -182,14 +182,14 @@ proptest! {
     }
 }
 
-/// What a client and the network between do next.
+/// The next action of a client or the network.
 #[derive(Clone, Debug)]
 enum Step {
-    /// A client sends its next request; it may stay on its way.
+    /// A client sends its next request, which may be delayed.
     Send { client: usize, arrives: bool },
-    /// Any copy ever sent arrives, with the floor it was sent with, or as a retry with the floor of now.
+    /// A copy of an earlier request arrives, with its original ack watermark or, as a retry, the current one.
     Arrive { which: prop::sample::Index, is_retry: bool },
-    /// A client has its outcome, or drops the handle: it waits no longer for its oldest.
+    /// A client stops waiting for its oldest request.
     Acknowledge { client: usize },
     /// Time passes, in hundredths of the window.
     Pass { hundredths: u64 },
@@ -208,7 +208,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Three clients, and all copies of their requests that are anywhere.
+/// Three clients and every request that they have sent.
 #[derive(Default)]
 struct Schedule {
     sent: Vec<RequestId>,
@@ -229,7 +229,7 @@ impl Schedule {
             }
             Outcome::Written { applied, repeated: true, results } => {
                 let first = Outcome::Written { applied: *applied, repeated: false, results: results.clone() };
-                assert_eq!(self.executed.get(&name), Some(&first), "{name:?} is answered as at first");
+                assert_eq!(self.executed.get(&name), Some(&first), "{name:?} must get its original outcome");
             }
             _ => {
                 self.refused.insert(name, outcome);
@@ -248,7 +248,7 @@ impl Schedule {
                     let name = (id.client, id.sequence);
                     assert!(
                         self.executed.contains_key(&name),
-                        "{name:?} is young and was never here: {:?}",
+                        "{name:?} is new and must be executed: {:?}",
                         self.refused
                     );
                 }
@@ -279,8 +279,7 @@ impl Schedule {
 }
 
 proptest! {
-    /// Rules I1, I2: whatever is repeated, reordered or late, no id is executed twice, and one that was refused is
-    /// never executed.
+    /// With duplicated, reordered and delayed requests, no id is executed twice and a rejected id is never executed.
     #[test]
     fn no_schedule_executes_an_id_twice(
         steps in proptest::collection::vec(step(), 1..120), request_outcomes_max in 1..5u32
@@ -300,9 +299,8 @@ proptest! {
     }
 }
 
-/// Rule C1: the founding configure is a group's first command.
 #[test]
-#[should_panic(expected = "rule C1")]
+#[should_panic(expected = "first command must be")]
 fn write_before_the_first_configure_panics() {
     let mut fixture = MemFixture::default();
     TestReplica::empty(&mut fixture).write(vec![put("a", "1")]);
@@ -318,8 +316,8 @@ fn an_entry_is_not_applied_twice() {
     let _ = replica.shard.apply(&[entry]);
 }
 
-/// A key that is due all the time and rewritten in the very entry that raises the time is never absent to a reader, and
-/// what one command writes is seen together.
+/// A key that keeps expiring and is rewritten by the same entry that advances the time is never absent to a reader, and
+/// one command's writes are seen together.
 #[test]
 fn concurrent_readers_see_only_committed_states() {
     let mut fixture = MemFixture::default();
@@ -329,7 +327,7 @@ fn concurrent_readers_see_only_committed_states() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done.load(Ordering::SeqCst) {
-                assert!(shard.get(b"a").unwrap().entry.is_some(), "gone, and not yet rewritten: no such state");
+                assert!(shard.get(b"a").unwrap().entry.is_some(), "read a state between expiry and rewrite");
                 let mut scan = shard.scan(super::ScanRange::default()).unwrap();
                 let rows = scan.next(usize::MAX, usize::MAX).unwrap();
                 assert_eq!(rows.len(), 2);

@@ -1,9 +1,8 @@
-//! Receive: takes the chunks of a snapshot in, verifies each, and lays the rows down as files of this node's engine.
+//! Snapshot receiver: verifies each chunk and stages the rows as engine files.
 //!
-//! **Invariant.** A [`StagedSnapshot`] exists only if every chunk verified, in order, the totals agree, and the files
-//! and their directory are synced (rule S4). Nothing of the shard itself has been touched by then. What the sender got
-//! wrong is `Refused`; every other error is this node's own disk. The range in the head is the range in the replicated
-//! state that follows.
+//! **Invariant.** A [`StagedSnapshot`] exists only if every chunk verified and arrived in order, the totals match, the
+//! head's range equals the range in the replicated state, and the files and their directory are synced. The shard
+//! itself is not touched. Invalid input is `Refused`; any other error is a local disk failure.
 
 use super::{
     chunk::{self, Body, Head, Totals},
@@ -19,38 +18,36 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, PlacementRange, ShardId};
 
-/// The format of staged snapshots of shards that have every key: the only one of releases that knew no ranges.
+/// The format for a shard with the full key range, which releases without ranges can read.
 const FORMAT_FULL_RANGE: u8 = 1;
-/// The format of all others.
+/// The format for all other shards.
 const FORMAT_WITH_RANGE: u8 = 2;
 
-/// Takes the chunks of a [`ShardSnapshot`](super::ShardSnapshot) in, on another node.
+/// Receives the chunks of a [`ShardSnapshot`](super::ShardSnapshot) from another node.
 pub struct SnapshotReceiver {
     spec: ShardSpec,
     stage: Box<dyn IngestWriter>,
     next_sequence: u64,
     head: Option<Head>,
-    /// The range that the replicated state names.
+    /// The range in the received replicated state.
     range_seen: Option<PlacementRange>,
-    /// What may still come, in order.
+    /// The key ranges that may still arrive, in order.
     ranges: Vec<(ColumnFamily, KeyRange)>,
-    /// The last row that came.
+    /// The last row received.
     last: Option<(ColumnFamily, Bytes)>,
     totals: Totals,
     is_ended: bool,
 }
 
-/// A snapshot that lies complete, verified and synced in this node's stage, ready to be installed; survives a crash
-/// through [`StagedSnapshot::encode`] in the journal's `InstallBegin`.
+/// A complete, verified and synced snapshot, ready to be installed. It survives a crash as [`StagedSnapshot::encode`]
+/// in the journal's `InstallBegin`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StagedSnapshot {
-    /// The shard.
     pub spec: ShardSpec,
-    /// Where it stands. The batch is 0: nothing of it lies in this node's journal.
+    /// Its applied position. The batch is 0, since none of it is in this node's journal.
     pub applied: Applied,
-    /// Which placement keys its rows have; `None` = it has no rows.
+    /// The shard's key range; `None` if it has no rows.
     pub range: Option<PlacementRange>,
-    /// Its files.
     pub manifest: StageManifest,
 }
 
@@ -69,10 +66,10 @@ impl SnapshotReceiver {
         })
     }
 
-    /// Takes the next chunk in. Chunks arrive in order.
+    /// Verifies and stages the next chunk.
     ///
     /// # Errors
-    /// `Refused` or `UnknownFormat` for a chunk that does not verify or is out of order, or the engine's.
+    /// `Refused` or `UnknownFormat` for an invalid or out-of-order chunk, or an engine error.
     pub fn put_chunk(&mut self, chunk: &[u8]) -> Result<(), StorageError> {
         let chunk = chunk::decode(chunk)?;
         if chunk.spec != self.spec {
@@ -99,17 +96,17 @@ impl SnapshotReceiver {
                 self.is_ended = true;
             }
             Body::Head(_) | Body::Rows(..) | Body::End(_) => {
-                return Err(self.refused("the head comes first, and once"));
+                return Err(self.refused("the head must be the first chunk and appear once"));
             }
         }
         self.next_sequence += 1;
         Ok(())
     }
 
-    /// After the last chunk: everything verified and synced.
+    /// Finishes after the last chunk and syncs the files.
     ///
     /// # Errors
-    /// `Refused` if something is missing, or the engine's.
+    /// `Refused` if the snapshot is incomplete, or an engine error.
     pub fn finish(mut self) -> Result<StagedSnapshot, StorageError> {
         let Some(Head { applied, range }) = self.head.take().filter(|_| self.is_ended) else {
             return Err(self.refused("the last chunk has not arrived"));
@@ -120,17 +117,17 @@ impl SnapshotReceiver {
         Ok(StagedSnapshot { spec: self.spec, applied, range, manifest: self.stage.finish()? })
     }
 
-    /// Rows lie in the ranges of this shard that a snapshot carries, one range after the other.
+    /// Stages a row. Rows must be inside the shard's snapshot ranges, one range after another.
     fn put_row(&mut self, column: ColumnFamily, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
         let holds = |(of, range): &(ColumnFamily, KeyRange)| *of == column && range.contains(key);
         let Some(at) = self.ranges.iter().position(holds) else {
             return Err(self.refused(format!("a row of column {} that is not this shard's", column.name())));
         };
         if column == ColumnFamily::Meta && !keys::is_meta_key(key) {
-            return Err(self.refused("a row whose key is not one of its kind"));
+            return Err(self.refused("a row with a malformed meta key"));
         }
         self.ranges.drain(..at);
-        // Checked before the stage does: to the engine it would be a mistake of this node.
+        // Check here: the stage would report it as a local engine error.
         if self.last.as_ref().is_some_and(|(of, last)| *of == column && key <= last.as_ref()) {
             return Err(self.refused(format!("a row of column {} that is out of order", column.name())));
         }
@@ -149,7 +146,7 @@ impl SnapshotReceiver {
 }
 
 impl StagedSnapshot {
-    /// For `InstallBegin`.
+    /// Encodes the snapshot for `InstallBegin`.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let is_full_range = self.range.as_ref() == Some(&PlacementRange::all());
@@ -171,7 +168,7 @@ impl StagedSnapshot {
         writer.finish()
     }
 
-    /// The reverse.
+    /// The reverse of `encode`.
     ///
     /// # Errors
     /// A format this build does not know.
@@ -182,7 +179,7 @@ impl StagedSnapshot {
         let spec = ShardSpec { shard: ShardId(reader.u64()?), keyspace: KeyspaceId(reader.u32()?) };
         let range = if has_range { reader.range()? } else { Some(PlacementRange::all()) };
         if has_range && range.as_ref() == Some(&PlacementRange::all()) {
-            return Err(reader.format_error("every key, in the layout with a range"));
+            return Err(reader.format_error("the full range in the ranged layout"));
         }
         let applied = Applied::decode(reader.bytes()?)?;
         let id = reader.u64()?;
@@ -237,7 +234,7 @@ mod tests {
         });
     }
 
-    /// Such a row would make every later start panic: the expiry index is read at once.
+    /// Such a row would make every later startup panic when it reads the expiry index.
     #[test]
     fn row_with_a_malformed_meta_key_is_rejected() {
         let spec = ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(2) };
@@ -286,6 +283,6 @@ mod tests {
             assert_eq!(StagedSnapshot::decode(&fixture).unwrap(), staged(range));
         }
         let whole = [head, &[1, 0, 0, 0, 0], tail].concat();
-        assert!(StagedSnapshot::decode(&whole).is_err(), "every key is written in format 1");
+        assert!(StagedSnapshot::decode(&whole).is_err(), "the full range must use format 1");
     }
 }

@@ -1,13 +1,13 @@
-//! Run: applies entries of the log to a draft.
+//! Applies a batch of log entries to the state machine.
 //!
 //! ```text
-//!   entry ─▶ raise the logged time ─▶ forget idle clients ─▶ each command:
-//!            request id known or refused? ─▶ evaluate ─▶ rows, expiry index, diary, outcome
-//!   end of the run ─▶ position, replicated state, ends of the diary ─▶ one batch
+//!   entry ─▶ raise the logged time ─▶ evict idle clients ─▶ each command:
+//!            deduplicate ─▶ evaluate ─▶ rows, expiry index, changelog, outcome
+//!   at the end ─▶ position, replicated state, changelog bounds ─▶ one batch
 //! ```
 //!
-//! **Invariant.** What an entry does depends on the entry and on what is replicated, never on where the run began: a
-//! replica that applies entries one by one and one that applies a thousand at once end equal to the byte.
+//! **Invariant.** An entry's effect depends only on the entry and the replicated state, never on batch boundaries:
+//! replicas are byte-identical whether they apply one entry at a time or a thousand.
 
 use super::{
     clients::DedupTable,
@@ -27,29 +27,31 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::Version;
 
-/// The newest version of the behaviour of `apply` that this build knows; it knows all before it as well, from 1 on.
-/// 2 applies as 1 does; in a cluster that was raised to it, every node knows AP keyspaces. From 3 on the diary has
-/// pages. 4 applies as 3 does; in a cluster that was raised to it, every node knows keyspace options and AP changelogs.
+/// The newest feature version of `apply` that this build supports; it supports all from 1 on.
+///
+/// - 2: applies like 1; every node of the cluster supports AP keyspaces.
+/// - 3: the changelog has multi-change pages.
+/// - 4: applies like 3; every node supports keyspace options and AP changelogs.
 pub const FEATURE_VERSION: u32 = 4;
 
-/// Entries that one `Expire` removes at most.
+/// The most entries that one `Expire` removes.
 pub const EXPIRED_PER_COMMAND_MAX: u32 = 1_024;
 
-/// Entries of the log on their way into one batch.
+/// The state of applying log entries into one batch.
 pub(super) struct ApplyContext<'a> {
     spec: ShardSpec,
     overlay: BatchOverlay<'a>,
     dedup: &'a mut DedupTable,
     state: ShardState,
-    /// What a planted bug writes instead: the state before.
+    /// The state before the batch, which a planted bug writes instead.
     before: Option<ShardState>,
-    /// Nothing is due before this; `None` = nothing is due ever.
+    /// A lower bound of the next expiry; `None` if nothing expires.
     expiry_min_ms: Option<u64>,
-    /// Whether the first entry of the expiry index may be gone.
+    /// Whether the first entry of the expiry index may have been removed.
     is_expiry_head_moved: bool,
-    /// The key that was looked up last: its room serves the next.
+    /// A reusable buffer for key lookups.
     data_key: Vec<u8>,
-    /// What the entry under way has noted in the diary.
+    /// The current entry's changelog page.
     page: Page,
     /// The changes with full images, if the shard has subscribers.
     collected: Option<Vec<Change>>,
@@ -136,7 +138,7 @@ impl<'a> ApplyContext<'a> {
             return self.configure(settings);
         }
         let images = self.state.settings.as_ref().map(|settings| settings.images);
-        let images = images.expect("rule C1: the founding configure is a group's first command");
+        let images = images.expect("a group's first command must be Configure");
         match command {
             Command::Write(write) => self.request(proposal, write, images),
             Command::Expire { up_to_ms } => self.expire(*up_to_ms, images),
@@ -144,7 +146,7 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    /// Rule C3: ranges and epochs are replicated state, and one epoch names one range.
+    /// Applies new settings. The epoch must not decrease, and one epoch has exactly one range.
     fn configure(&mut self, settings: &Settings) -> Result<Outcome, StorageError> {
         require_supported(settings)?;
         if let Some(Settings { epoch, range, .. }) = &self.state.settings
@@ -156,8 +158,8 @@ impl<'a> ApplyContext<'a> {
         Ok(Outcome::Configured)
     }
 
-    /// A write under its request id, if it has one. What is known of the id comes before the range (rule I1): a
-    /// repetition gets its outcome also where its keys have left.
+    /// Applies a write with deduplication. The id is checked before the range, so that a retry gets its stored outcome
+    /// even if its keys have moved to another shard.
     fn request(
         &mut self,
         proposal: &Proposal,
@@ -181,7 +183,7 @@ impl<'a> ApplyContext<'a> {
         Ok(outcome)
     }
 
-    /// Rule C3: a write that names a key of another shard is refused as a whole.
+    /// Rejects the whole write if any key is outside the shard's range.
     fn out_of_range(&self, write: &WriteCommand) -> Option<Outcome> {
         let Settings { range, epoch, .. } = self.state.settings.as_ref()?;
         let is_own = write.operations.iter().all(|operation| range.contains(operation.key()));
@@ -213,7 +215,7 @@ impl<'a> ApplyContext<'a> {
         Ok(Outcome::Written { applied: evaluated.is_applied, repeated: false, results: evaluated.results })
     }
 
-    /// Makes one row what it shall be, and notes it in the diary.
+    /// Writes one row change and records it in the changelog.
     fn change_row(
         &mut self,
         row: RowChange,
@@ -230,7 +232,7 @@ impl<'a> ApplyContext<'a> {
         let expiry_before = stored.as_ref().and_then(|entry| entry.expires_ms);
         self.move_expiry(&key, expiry_before, after.as_ref().and_then(|entry| entry.expires_ms));
         let old = match stored {
-            // Readers of the diary see it go before they see what took its place.
+            // Changelog readers see the expiry before the write that replaces it.
             Some(expired) if was_expired => {
                 self.record_expiry(key.clone(), expired, images, false);
                 None
@@ -261,14 +263,14 @@ impl<'a> ApplyContext<'a> {
             scanned += 1;
             let (expires_ms, key) = keys::parse_expiry_key(&index_key);
             if !self.state.range().is_some_and(|range| range.contains(&key)) {
-                // It was ours when it was noted; the row is another shard's by now, and so is its end.
+                // The key has moved to another shard since it was indexed, and that shard expires it.
                 self.move_expiry(&key, Some(expires_ms), None);
                 continue;
             }
             let data_key = keys::data_key(self.spec.keyspace, &key);
             let stored = self.overlay.get(ColumnFamily::Data, &data_key)?.map(Entry::decode).transpose()?;
             let expired = stored.filter(|entry| entry.expires_ms == Some(expires_ms));
-            let expired = expired.expect("the expiry index names entries that are there and expire then");
+            let expired = expired.expect("the expiry index matches the stored entries");
             self.overlay.delete(ColumnFamily::Data, data_key);
             self.move_expiry(&key, Some(expires_ms), None);
             self.record_expiry(key, expired, images, true);
@@ -305,7 +307,7 @@ impl<'a> ApplyContext<'a> {
         self.record_change(pending, images, is_last_of_batch);
     }
 
-    /// Notes a change in the diary.
+    /// Appends a change to the changelog.
     fn record_change(&mut self, pending: PendingChange, images: ChangeImages, is_last_of_batch: bool) {
         let seq = self.state.change_next_seq;
         let change = Change {
@@ -338,7 +340,7 @@ impl<'a> ApplyContext<'a> {
     }
 }
 
-/// What a record of the diary says, besides when.
+/// A change before it gets its seq and time.
 struct PendingChange {
     kind: ChangeKind,
     key: Bytes,
@@ -348,13 +350,13 @@ struct PendingChange {
     old: Option<Entry>,
 }
 
-/// Refuses settings of a behaviour that this build does not know.
+/// Fails if this build does not support the settings' feature version.
 pub(super) fn require_supported(settings: &Settings) -> Result<(), StorageError> {
     if (1..=FEATURE_VERSION).contains(&settings.feature_version) {
         return Ok(());
     }
     Err(StorageError::UnknownFormat {
-        what: "behaviour of apply",
+        what: "state machine feature version",
         found: format!("version {} (this build knows {FEATURE_VERSION})", settings.feature_version),
     })
 }

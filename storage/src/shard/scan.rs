@@ -1,9 +1,9 @@
-//! Scan: rows in placement order, over one unmoving view.
+//! Scans of a CP shard: rows in placement order, from one engine snapshot.
 //!
-//! **Invariant.** All rows are of one position, whatever is written meanwhile, and of the shard's own range, whatever
-//! is asked for; at most one portion of them is in memory.
+//! **Invariant.** All rows are from one log position and inside the shard's own range. At most one page of them is in
+//! memory.
 //!
-//! **Deliberately absent.** A deadline: who holds a scan keeps old bytes alive and is the one who ends it.
+//! There is no deadline: a scan pins old data, and its holder must end it.
 
 use super::state::{Applied, ShardSpec, ShardState};
 use crate::{
@@ -15,14 +15,14 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{LogPosition, MergeRule, PlacementRange};
 
-/// What a scan walks, in placement keys.
+/// The bounds and options of a scan, in placement keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanRange {
     /// First key, inclusive; empty = from the first.
     pub start: Bytes,
-    /// First key beyond; `None` = to the last.
+    /// End key, exclusive; `None` = to the last.
     pub end: Option<Bytes>,
-    /// Whether to walk downwards.
+    /// Whether to scan in descending order.
     pub reverse: bool,
     /// Whether to leave the values out: entries then carry an empty one.
     pub keys_only: bool,
@@ -33,19 +33,18 @@ pub struct ScanRange {
 pub struct Row {
     /// Its placement key.
     pub key: Bytes,
-    /// What is stored there.
     pub entry: Entry,
 }
 
 impl Row {
-    /// Of key and value.
+    /// Size of key and value.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.key.len() + self.entry.value.as_ref().map_or(0, Bytes::len)
     }
 }
 
-/// A scan over one unmoving view.
+/// A scan over one engine snapshot.
 pub struct Scan {
     rows: RowPager,
     applied: Applied,
@@ -70,40 +69,39 @@ impl Scan {
         self.rows
     }
 
-    /// Where the replica stood when the view was taken.
+    /// The applied position of the scanned snapshot.
     #[must_use]
     pub fn position(&self) -> Option<LogPosition> {
         self.applied.position
     }
 
-    /// The seq of the first change that is not in these rows: who has them all goes on with
-    /// [`Shard::changes`](super::Shard::changes) from here.
+    /// The seq of the first change that these rows do not include. Continue from it with
+    /// [`Shard::changes`](super::Shard::changes).
     #[must_use]
     pub fn change_next_seq(&self) -> u64 {
         self.change_next_seq
     }
 
-    /// The next rows, at least one unless at the end, then until `bytes_max` or `rows_max`. Empty = end. May wait for
-    /// the disk.
+    /// The next rows, up to `bytes_max` and `rows_max` but at least one; empty at the end. May block on disk I/O.
     ///
     /// # Errors
-    /// The engine's.
+    /// An engine error.
     pub fn next(&mut self, bytes_max: usize, rows_max: usize) -> Result<Vec<Row>, StorageError> {
         self.rows.next(bytes_max, rows_max)
     }
 }
 
-/// The living rows of a view, portion by portion.
+/// Pages through the live rows of a view.
 pub(crate) struct RowPager {
     cursor: Box<dyn Cursor>,
     time_ms: u64,
     keys_only: bool,
-    /// A row that did not fit into the last portion.
+    /// A row that did not fit into the last page.
     peeked: Option<Row>,
 }
 
 impl RowPager {
-    /// Those within `bounds`, walked as `range` says, that live at `time_ms`.
+    /// The rows within `bounds` that are live at `time_ms`, with the options of `range`.
     pub(crate) fn over(view: &dyn View, bounds: KeyRange, range: &ScanRange, time_ms: u64) -> Self {
         let direction = if range.reverse { Direction::Reverse } else { Direction::Forward };
         let cursor = view.cursor(ColumnFamily::Data, bounds, direction);

@@ -1,14 +1,14 @@
-//! Snapshot: a whole shard at one position, to be sent to another replica.
+//! Snapshot producer: streams a whole shard at one log position to another replica.
 //!
 //! ```text
 //!   pin a view (O(1)) ─▶ head ─▶ data rows … ─▶ replicated meta rows … ─▶ end, with totals
 //! ```
 //!
-//! **Invariant.** Where it stands is read from inside the view (rule S1), so head and rows are of one position. At most
-//! one chunk is in memory.
+//! **Invariant.** The position is read from the same view as the rows, so head and rows match. At most one chunk is in
+//! memory.
 //!
-//! **Deliberately absent.** The diary and the sender's own place in its journal (rule S3). A file: the view is the
-//! snapshot.
+//! A snapshot is just a pinned view, with no file. It does not carry the changelog, and the sender's journal batch
+//! number means nothing to the receiver.
 
 use super::{
     chunk::{self, Head, RowsWriter, Totals},
@@ -22,17 +22,16 @@ use crate::{
 use bytes::Bytes;
 use std::{collections::VecDeque, sync::Arc};
 
-/// Bytes set aside for a chunk beforehand; a larger one grows.
+/// The most bytes preallocated for a chunk; a larger one grows.
 const CHUNK_CAPACITY_MAX: usize = 1 << 20;
 
-/// A pinned view of a whole shard, to be sent to another replica. Making one costs nothing; holding one keeps old
-/// bytes.
+/// A pinned view of a whole shard, to be sent to another replica. Cheap to create, but it keeps old data alive.
 pub struct ShardSnapshot {
     spec: ShardSpec,
     view: Arc<dyn View>,
     head: Head,
     sequence: u64,
-    /// The range under way.
+    /// The range being read.
     cursor: Option<(ColumnFamily, Box<dyn Cursor>)>,
     /// The ranges after it.
     ranges: VecDeque<(ColumnFamily, KeyRange)>,
@@ -62,17 +61,17 @@ impl ShardSnapshot {
         })
     }
 
-    /// Where it stands.
+    /// The snapshot's applied position.
     #[must_use]
     pub fn applied(&self) -> &Applied {
         &self.head.applied
     }
 
-    /// The next chunk (self-describing, checksummed, about `bytes_max`), or `None` after the last. May wait for the
-    /// disk.
+    /// The next chunk (self-describing, checksummed, about `bytes_max`), or `None` after the last. May block on disk
+    /// I/O.
     ///
     /// # Errors
-    /// The engine's.
+    /// An engine error.
     pub fn next_chunk(&mut self, bytes_max: usize) -> Result<Option<Bytes>, StorageError> {
         if self.is_ended {
             return Ok(None);

@@ -1,7 +1,7 @@
-//! # Spoiled snapshots: what a receiver makes of chunks that no honest sender makes
+//! Fuzz tests of the snapshot receiver with malformed chunks that have valid checksums.
 //!
-//! **Invariant.** A snapshot with spoiled contents under sound checksums is refused, or taken in whole; a shard that
-//! took it in answers, and never panics over a row it holds.
+//! Such a snapshot must be rejected or installed completely, and a shard that installed it must never panic on its
+//! rows.
 
 use super::{
     CpShard,
@@ -27,7 +27,7 @@ fn chunks_of(shard: &CpShard) -> Vec<Bytes> {
     std::iter::from_fn(|| snapshot.next_chunk(200).unwrap()).collect()
 }
 
-/// The chunks of a shard with something of everything.
+/// The snapshot chunks of a shard with every kind of row.
 fn chunks() -> Vec<Bytes> {
     let shard = CpShard::open(MemEngine::fresh(), SPEC).unwrap();
     apply_next(&shard, BEGIN_MS, vec![Command::Configure(settings())]);
@@ -47,13 +47,13 @@ fn chunks() -> Vec<Bytes> {
     chunks_of(&shard)
 }
 
-/// The chunk with other contents, under a checksum that fits them.
+/// A mutated chunk with a valid checksum.
 fn mutate_with_checksum(chunk: &[u8], script: &[u8]) -> Vec<u8> {
     let content = mutate(&chunk[..chunk.len() - 4], script);
     [&content[..], &crc32fast::hash(&content).to_be_bytes()].concat()
 }
 
-/// Takes the chunks in and looks at everything. The engine is this node's own: only the chunks can be wrong.
+/// Installs the chunks and reads everything back. The engine is healthy, so only the chunks can cause errors.
 fn install_and_read(chunks: &[Vec<u8>]) -> Result<(), StorageError> {
     let engine = MemEngine::fresh();
     let shard = CpShard::open(engine.clone(), SPEC)?;
@@ -113,7 +113,7 @@ fn fuzz_mutated_chunks_are_rejected_or_installed() {
         chunks[at] = mutate_with_checksum(&chunks[at], script);
         match install_and_read(&chunks) {
             Ok(()) | Err(StorageError::Refused(_) | StorageError::UnknownFormat { .. }) => {}
-            Err(other) => panic!("{other} blames this node"),
+            Err(other) => panic!("bad input was reported as a local failure: {other}"),
         }
     });
 }

@@ -1,13 +1,13 @@
-//! What a shard knows besides its rows, and how it is stored.
+//! A CP shard's persistent state besides its rows, and its encoding.
 //!
 //! ```text
-//!   position  │ 1 │ flags │ term, index? │ batch │ membership … │                        this replica's
+//!   position  │ 1 │ flags │ term, index? │ batch │ membership … │                        local
 //!   state     │ 1 │ flags │ last version │ next seq │ logged time │ horizon │ hash │ settings? │    replicated
-//!   diary     │ 1 │ oldest seq │ bytes │                                                this replica's
+//!   changelog │ 1 │ oldest seq │ bytes │                                                local
 //! ```
 //!
-//! **Invariant.** `state` holds what every replica agrees on at a position and nothing else; what is a replica's own
-//! lies beside it, so that a snapshot can carry the one and not the other.
+//! **Invariant.** `state` holds only what all replicas agree on at a position. Replica-local data is in separate
+//! records, so that a snapshot can leave it out.
 
 use crate::{
     codec::{
@@ -32,16 +32,14 @@ const HAS_SETTINGS: u8 = 1;
 /// The seq of a shard's first change.
 const FIRST_SEQ: u64 = 1;
 
-/// What a shard is.
+/// The identity of a CP shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShardSpec {
-    /// Its id.
     pub shard: ShardId,
-    /// The keyspace it belongs to.
     pub keyspace: KeyspaceId,
 }
 
-/// Where a replica stands.
+/// A replica's applied position and membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
     /// The last entry applied; `None` = nothing yet.
@@ -69,7 +67,7 @@ impl Applied {
     /// The reverse of [`Applied::encode`].
     ///
     /// # Errors
-    /// A format this build does not know, or bytes that are none.
+    /// Unknown format or malformed bytes.
     pub fn decode(bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("position", bytes, FORMAT)?;
         let flags = reader.flags(HAS_POSITION)?;
@@ -77,30 +75,29 @@ impl Applied {
         Ok(Applied { position, batch: BatchNumber(reader.u64()?), membership: reader.rest() })
     }
 
-    /// Where the replica stands in a view.
+    /// Reads the applied position from a view.
     pub(super) fn in_view(view: &dyn View, shard: ShardId) -> Result<Self, StorageError> {
         let stored = view.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::Position, shard))?;
         stored.map_or_else(|| Ok(Applied::default()), Applied::decode)
     }
 }
 
-/// The replicated state of a shard besides its rows, and the ends of its diary.
+/// A shard's replicated state besides its rows, with its applied position and changelog bounds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardState {
-    /// Where the replica stands.
     pub applied: Applied,
     /// The highest version assigned.
     pub last_version: Version,
-    /// The shard's logged time, Unix milliseconds: expiry and request-id ages are judged by it alone.
+    /// The shard's logged time in Unix milliseconds: the only time used for expiry and request-id ages.
     pub logged_time_ms: u64,
-    /// Request ids first sent before this are too old for ever. It only grows, also when the window is made longer: an
-    /// id that was forgotten must not become young again.
+    /// Request ids first sent before this are permanently too old. It never decreases, even if the window grows, so
+    /// that an evicted id cannot become valid again.
     pub request_horizon_ms: u64,
-    /// When the next entry is due, by logged time.
+    /// When the next entry expires, in logged time.
     pub next_expiry_ms: Option<u64>,
     /// Chained over everything applied: equal at equal positions on every replica.
     pub rolling_hash: u128,
-    /// Replicated settings; `None` until the founding `Configure` is applied.
+    /// Replicated settings; `None` until the first `Configure` is applied.
     pub settings: Option<Settings>,
     /// The oldest change this replica still has.
     pub change_oldest_seq: u64,
@@ -131,34 +128,34 @@ impl Default for ShardState {
 }
 
 impl ShardState {
-    /// The placement keys that are the shard's own; `None` until the founding `Configure` is applied.
+    /// The placement keys that the shard owns; `None` until the first `Configure` is applied.
     #[must_use]
     pub fn range(&self) -> Option<&PlacementRange> {
         self.settings.as_ref().map(|settings| &settings.range)
     }
 
-    /// The range that a record under the state key names.
+    /// The range in an encoded state record.
     pub(super) fn range_of(record: Bytes) -> Result<Option<PlacementRange>, StorageError> {
         let mut state = ShardState::default();
         state.decode_replicated(record)?;
         Ok(state.settings.map(|settings| settings.range))
     }
 
-    /// Everything of it that a view holds.
+    /// Reads the state from a view, except for `next_expiry_ms`.
     pub(super) fn in_view(view: &dyn View, spec: ShardSpec) -> Result<Self, StorageError> {
         let mut state = ShardState { applied: Applied::in_view(view, spec.shard)?, ..ShardState::default() };
         if let Some(bytes) = view.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::State, spec.shard))? {
             state.decode_replicated(bytes)?;
         }
         if let Some(bytes) = view.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::ChangelogBounds, spec.shard))? {
-            let mut reader = Reader::open("diary", bytes, FORMAT)?;
+            let mut reader = Reader::open("changelog bounds", bytes, FORMAT)?;
             (state.change_oldest_seq, state.change_bytes) = (reader.u64()?, reader.u64()?);
             reader.end()?;
         }
         Ok(state)
     }
 
-    /// When the first entry of the expiry index is due, in a view.
+    /// The earliest time in a view's expiry index.
     pub(super) fn first_expiry(view: &dyn View, shard: ShardId) -> Result<Option<u64>, StorageError> {
         let mut cursor = view.cursor(ColumnFamily::Meta, keys::meta_range(MetaKind::Expiry, shard), Direction::Forward);
         Ok(cursor.next()?.map(|(key, _)| keys::parse_expiry_key(&key).0))
@@ -171,7 +168,7 @@ impl ShardState {
         self.put_changelog_bounds_into(batch, shard);
     }
 
-    /// Adds the ends of the diary to a batch.
+    /// Adds the changelog bounds to a batch.
     pub(super) fn put_changelog_bounds_into(&self, batch: &mut Batch, shard: ShardId) {
         let mut writer = Writer::new(FORMAT, 16);
         writer.u64(self.change_oldest_seq);
@@ -179,7 +176,7 @@ impl ShardState {
         batch.put(ColumnFamily::Meta, keys::meta_key(MetaKind::ChangelogBounds, shard), writer.finish());
     }
 
-    /// Raises the logged time (rule T2), and the horizon of request ids with it.
+    /// Advances the logged time, which never decreases, and the request-id horizon with it.
     pub(super) fn raise_time(&mut self, time_ms: u64) {
         self.logged_time_ms = self.logged_time_ms.max(time_ms);
         self.request_horizon_ms = self.request_horizon_at(time_ms);
@@ -191,7 +188,7 @@ impl ShardState {
         self.request_horizon_ms.max(self.logged_time_ms.max(time_ms).saturating_sub(settings.request_window_ms))
     }
 
-    /// As stored under the state key: what every replica agrees on.
+    /// Encodes the replicated part, as stored under the state key.
     pub(super) fn encode_replicated(&self) -> Bytes {
         let mut writer = Writer::new(FORMAT, 1 + Version::BYTES + 3 * 8 + 16 + 17);
         writer.u8(if self.settings.is_some() { HAS_SETTINGS } else { 0 });
@@ -327,7 +324,6 @@ mod tests {
         assert_eq!(read.settings, state.settings);
     }
 
-    /// Rule T2: the logged time is the highest seen.
     #[test]
     fn logged_time_and_the_horizon_never_go_back() {
         let mut state = state();
@@ -337,6 +333,6 @@ mod tests {
         assert_eq!((state.logged_time_ms, state.request_horizon_ms), (100, 90));
         state.settings.as_mut().unwrap().request_window_ms = 60;
         state.raise_time(101);
-        assert_eq!((state.logged_time_ms, state.request_horizon_ms), (101, 90), "forgotten ids stay too old");
+        assert_eq!((state.logged_time_ms, state.request_horizon_ms), (101, 90), "evicted ids stay too old");
     }
 }

@@ -1,15 +1,13 @@
-//! The promises of the shard, as cases that run over any engine.
+//! The conformance suite of the CP state machine, which runs on any engine.
 //!
 //! ```text
-//!   writes     conditions, atomicity, versions          diary       kinds, images, following, trimming
+//!   writes     conditions, atomicity, versions          changelog   kinds, images, following, trimming
 //!   expiry     logged time, the index, `expire`         snapshots   chunks, installing, power lost at every step
-//!   requests   once and never twice                     crashes     what a flush keeps, what a replay gives
-//!   ranges     neighbours in one keyspace                orphans     what dropped shards have left
+//!   requests   deduplication                     crashes     flush and replay
+//!   ranges     shards of one keyspace                   orphans     leftovers of dropped shards
 //! ```
 //!
-//! **Invariant.** A case knows nothing of the engine but how to begin a new life on its disk.
-//!
-//! **Deliberately absent.** Speed, and the engine's own promises: it has a suite of its own.
+//! A case can only restart the engine on its disk. Performance is not tested, and the engine has its own suite.
 
 #![expect(clippy::unwrap_used, reason = "a suite is test code that other crates compile")]
 
@@ -32,16 +30,15 @@ pub use world::{
 use crate::engine::Engine;
 use std::sync::Arc;
 
-/// One disk.
+/// A disk on which engines are started.
 pub trait Fixture {
-    /// Loses power, if there was a life before: what was not flushed is gone. A new life begins.
+    /// Simulates a power loss, which drops unflushed data, and starts a new engine.
     fn restart(&mut self) -> Arc<dyn Engine>;
 }
 
-/// A named promise.
+/// A test case and its name.
 pub type Case = (&'static str, fn(&mut dyn Fixture));
 
-/// Every promise.
 #[must_use]
 pub fn cases() -> Vec<Case> {
     let data = [writes::CASES, expiry::CASES, requests::CASES, diary::CASES].concat();
@@ -54,7 +51,6 @@ pub(crate) mod tests {
     use super::*;
     use crate::engine::mem::MemDisk;
 
-    /// A disk in memory.
     #[derive(Default)]
     pub(crate) struct MemFixture(pub(crate) MemDisk);
 

@@ -1,10 +1,11 @@
-//! Rot and cuts: a wrong byte is refused by name or harmless, and never an entry that nobody wrote.
+//! Bit flips and truncation: corruption is reported with file and offset or is harmless, and never yields an entry that
+//! was not written.
 
 use crate::model::{Model, Op, snapshot, tiny};
 use kvorum_storage::StorageError;
 use kvorum_storage::journal::{Journal, MemDisk, MemJournal};
 
-/// A journal whose files have been recycled, in its last batch idle, and what it holds.
+/// A cleanly stopped journal whose segments were recycled, and its model.
 fn recycled_journal(rounds: u64) -> (MemDisk, Model) {
     let disk = MemDisk::new();
     let journal = MemJournal::open(disk.clone(), tiny()).unwrap();
@@ -28,7 +29,7 @@ fn segments(disk: &MemDisk) -> Vec<String> {
     disk.files().into_iter().filter(|name| name.starts_with("segment")).collect()
 }
 
-/// J1: a bare header names the last batch, so every synced byte is proven by a later header.
+/// A sync marker follows the last batch, so a later header proves that every byte was synced.
 #[test]
 fn every_bit_flip_is_reported_with_file_and_offset_or_harmless() {
     let (disk, model) = recycled_journal(6);
@@ -44,7 +45,8 @@ fn every_bit_flip_is_reported_with_file_and_offset_or_harmless() {
                 Err(StorageError::Corrupt { file, offset, why }) => {
                     refusals += 1;
                     assert!(file.ends_with(&segment), "bit {bit} of {segment}, not {file}");
-                    let distance = (bit as u64 / 8).checked_sub(offset).expect("the bad record begins before its rot");
+                    let distance =
+                        (bit as u64 / 8).checked_sub(offset).expect("the reported offset is at or before the flip");
                     assert!(distance < 160, "byte {} of {segment}, not {offset}", bit / 8);
                     assert!(why.contains("kvctl node forget"), "{why}");
                 }
@@ -55,7 +57,7 @@ fn every_bit_flip_is_reported_with_file_and_offset_or_harmless() {
     assert!(refusals > 4_000, "{refusals}: hardly anything was tried");
 }
 
-/// A journal in which every record lives, so that nothing has been recycled.
+/// A journal in which every record is live, so that nothing was recycled.
 fn unrecycled_journal() -> (MemDisk, Model) {
     let disk = MemDisk::new();
     let journal = MemJournal::open(disk.clone(), tiny()).unwrap();
@@ -66,7 +68,7 @@ fn unrecycled_journal() -> (MemDisk, Model) {
             model.submit(&*journal, &Op::Append { group, count: 2, bytes: 40 }).unwrap();
         }
         model.submit(&*journal, &Op::Append { group: 3, count: 2, bytes: 4 }).unwrap();
-        // Between them, so that no two pictures are alike.
+        // Makes every state of the model distinct.
         model.submit(&*journal, &Op::Vote { group: 3 }).unwrap();
         model.submit(&*journal, &Op::TruncateAfter { group: 3, back: 1 }).unwrap();
     }
@@ -74,7 +76,7 @@ fn unrecycled_journal() -> (MemDisk, Model) {
     (disk, model)
 }
 
-/// A cut of the last segment leaves exactly the records before it; a cut of an older one is refused.
+/// Truncating the last segment keeps exactly the records before the cut; truncating an older one is an error.
 #[test]
 fn truncation_at_every_byte_keeps_the_records_before_it() {
     let (disk, model) = unrecycled_journal();
@@ -104,7 +106,7 @@ fn truncation_at_every_byte_keeps_the_records_before_it() {
     }
 }
 
-/// A cut that takes marks which have been carried forward with it loses them; what remains is still what was written.
+/// Truncation can lose meta records that were copied forward, but all that remains must have been written.
 #[test]
 fn truncated_recycled_journal_returns_only_written_entries() {
     let (disk, model) = recycled_journal(12);
@@ -124,7 +126,7 @@ fn truncated_recycled_journal_returns_only_written_entries() {
     }
 }
 
-/// Bytes of an earlier life of a segment never pass, wherever the present life ends.
+/// Bytes from a segment's earlier epoch never validate, wherever the current data ends.
 #[test]
 fn recycled_segments_never_show_old_records() {
     let (disk, model) = recycled_journal(20);
@@ -140,7 +142,7 @@ fn recycled_segments_never_show_old_records() {
     assert_eq!(model.matching(&snapshot(&*journal)), Some(model.last()));
 }
 
-/// Without the bare header the rot would look like a torn tail.
+/// Without the sync marker this corruption would look like a torn tail.
 #[test]
 fn corruption_in_the_last_synced_batch_is_detected() {
     let disk = MemDisk::new();

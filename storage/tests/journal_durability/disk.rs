@@ -1,4 +1,4 @@
-//! Disks that stall, fail and fill up.
+//! Journal tests with disks that stall, fail and fill up.
 
 use bytes::Bytes;
 use kvorum_api::GroupId;
@@ -33,7 +33,7 @@ fn names(completed: &Completions) -> Vec<&'static str> {
     completed.lock().iter().map(|(name, _)| *name).collect()
 }
 
-/// J5: of the watermarks of a group only the newest is told, signals always, oldest first.
+/// Of a group's watermark completions only the newest runs; signals always run, oldest first.
 #[test]
 fn only_the_newest_watermark_of_each_group_completes() {
     let journal = MemJournal::open_stepped(MemDisk::new(), tiny()).unwrap();
@@ -48,7 +48,7 @@ fn only_the_newest_watermark_of_each_group_completes() {
     assert_eq!(names(&completed), ["vote", "other", "new"]);
 }
 
-/// J6: a failed sync poisons; everybody is told, reads go on, nothing is accepted.
+/// After a failed sync every pending completion fails, reads still work, and no record is accepted.
 #[test]
 fn failed_sync_poisons_and_fails_all_completions() {
     let disk = MemDisk::new();
@@ -91,7 +91,7 @@ fn a_failed_write_poisons_too() {
     assert!(matches!(completed_later.lock()[0].1, Err(StorageError::Poisoned(_))));
 }
 
-/// J6: the sync under way is visible while the disk stalls; nothing is reported; a start after power loss forgets it.
+/// A stalled sync shows in the status and completes nothing; a power loss drops its records.
 #[test]
 fn stalled_sync_is_visible_and_completes_nothing() {
     let disk = MemDisk::new();
@@ -118,8 +118,8 @@ fn stalled_sync_is_visible_and_completes_nothing() {
     assert_eq!(journal.group(GROUP).entries, Some((1, 2)));
 }
 
-/// S5: a full disk refuses entries, queues nothing, is not poisoned; marks and a purge have room, and it resumes by
-/// itself.
+/// A full disk rejects entries without poisoning the journal. Meta records, including a purge, still fit, and appends
+/// then resume.
 #[test]
 fn full_disk_rejects_entries_but_accepts_meta_records() {
     let disk = MemDisk::new();
@@ -156,8 +156,8 @@ fn full_disk_rejects_entries_but_accepts_meta_records() {
     assert_eq!(reopened.group(GROUP).vote, Some(Bytes::from_static(b"a vote")));
 }
 
-/// S5: a node that only restarts needs no whole segment: where there is none ready and no room for one, a shorter one
-/// does, and what it replaces becomes the spare.
+/// A restart needs no full segment. Without a spare or the space for one it uses a shorter segment, and the replaced
+/// one becomes the spare.
 #[test]
 fn journal_starts_on_a_full_disk_if_its_last_segment_fits() {
     let disk = MemDisk::new();
@@ -170,18 +170,18 @@ fn journal_starts_on_a_full_disk_if_its_last_segment_fits() {
     disk.kill();
     disk.set_capacity_bytes(Some(disk.used_bytes()));
     let refused = MemJournal::open(disk.clone(), tiny()).err().unwrap().to_string();
-    assert!(refused.starts_with("disk_full: a start needs ") && refused.contains("in memory: "), "{refused}");
+    assert!(refused.starts_with("disk_full: startup needs ") && refused.contains("in memory: "), "{refused}");
     let needed: u64 = refused.split(' ').find_map(|word| word.parse().ok()).unwrap();
     assert!(needed < tiny().segment_bytes / 2, "{needed}");
     disk.kill();
-    // And some, because each start leaves a vote more.
+    // Add some slack, because each restart adds a vote.
     disk.set_capacity_bytes(Some(disk.used_bytes() + needed + 1024));
     let check = |journal: &MemJournal| {
         assert_eq!(journal.group(GROUP).entries, Some((1, full - 1)));
         assert_eq!(journal.group(GROUP).vote, Some(Bytes::from_static(b"a vote")));
         assert_eq!(journal.entries(GROUP, 1..full, 1 << 20).unwrap().len() as u64, full - 1);
     };
-    // Again and again: no start makes it worse.
+    // Repeated restarts need no more space.
     for _ in 0..3 {
         let journal = MemJournal::open(disk.clone(), tiny()).unwrap();
         check(&journal);
@@ -192,7 +192,7 @@ fn journal_starts_on_a_full_disk_if_its_last_segment_fits() {
         assert_eq!(names(&completed), ["vote"]);
         disk.lose_power(|_| false);
     }
-    // With room for segments all is as before.
+    // With space available again, the journal works normally.
     disk.set_capacity_bytes(None);
     let journal = MemJournal::open(disk, tiny()).unwrap();
     check(&journal);
@@ -202,7 +202,6 @@ fn journal_starts_on_a_full_disk_if_its_last_segment_fits() {
     assert_eq!(journal.entries(GROUP, 1..full + 40, 1 << 20).unwrap().len() as u64, full + 39);
 }
 
-/// S5: a full disk that gets room again is used without anybody's doing.
 #[test]
 fn appends_resume_when_disk_space_returns() {
     let disk = MemDisk::new();
@@ -213,7 +212,7 @@ fn appends_resume_when_disk_space_returns() {
     journal.append(GROUP, vec![record(full)], Completion::None).unwrap();
 }
 
-/// J7: an image taken while the node ran shows a lower last batch than its peers have seen.
+/// A backup of a running node has a lower last batch than its peers have seen, which lets them detect a restore.
 #[test]
 fn an_older_copy_of_the_disk_shows_a_lower_batch() {
     let disk = MemDisk::new();
@@ -230,7 +229,7 @@ fn an_older_copy_of_the_disk_shows_a_lower_batch() {
     assert!(MemJournal::open(disk, tiny()).unwrap().status().last_synced > seen);
 }
 
-/// A reader holds its segment: it is not used again before the read is over, even if its entries are purged meanwhile.
+/// A segment is not reused while a reader holds it, even if its entries are purged meanwhile.
 #[test]
 fn entries_stay_readable_while_another_group_recycles() {
     let journal = MemJournal::open(MemDisk::new(), JournalOptions { cache_bytes_max: 0, ..tiny() }).unwrap();

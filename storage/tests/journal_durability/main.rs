@@ -1,6 +1,6 @@
-//! What the journal promises about the loss of power, rot and full disks, tried on simulated sectors.
+//! Durability tests of the journal on a simulated disk: power loss, corruption and full disks.
 //!
-//! `model` says what a journal must hold after each record; the other files break things and compare.
+//! `model` defines what a journal must hold after each record; the other modules inject faults and compare.
 
 #![expect(clippy::unwrap_used, reason = "the helpers of a test are a test")]
 

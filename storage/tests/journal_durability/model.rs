@@ -1,4 +1,4 @@
-//! The specification: logs as plain maps, one picture of them after every record.
+//! The reference model of the journal: logs as plain maps, with a snapshot after every record.
 
 use bytes::Bytes;
 use kvorum_api::GroupId;
@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Everything a journal can be asked.
+/// Everything that can be read from a journal.
 pub type Snapshot = BTreeMap<GroupId, (GroupState, Vec<LogRecord>)>;
 
-/// What a journal answers now.
+/// Reads a journal's current contents.
 pub fn snapshot(journal: &dyn Journal) -> Snapshot {
     try_snapshot(journal).expect("a running disk reads")
 }
@@ -27,7 +27,7 @@ pub fn tiny() -> JournalOptions {
     JournalOptions { segment_bytes: 2048, bytes_max: 6 << 10, cache_bytes_max: 200, ..JournalOptions::small() }
 }
 
-/// Something a caller may ask of a journal.
+/// A journal operation.
 #[derive(Clone, Debug)]
 pub enum Op {
     Append { group: u64, count: u64, bytes: usize },
@@ -58,11 +58,11 @@ pub fn ops() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// All pictures so far, and how many of them are known to survive.
+/// All snapshots so far, and the last one that was reported durable.
 pub struct Model {
     history: Vec<Snapshot>,
     reported: Arc<AtomicUsize>,
-    /// Makes every payload and mark unlike all others.
+    /// Makes every payload and meta record unique.
     unique: u64,
 }
 
@@ -80,7 +80,7 @@ impl Model {
         Bytes::from(format!("<{}>", self.unique))
     }
 
-    /// Asks the journal for `op`; once accepted, the model has it too.
+    /// Submits `op` to the journal and, if it is accepted, to the model.
     pub fn submit(&mut self, journal: &dyn Journal, op: &Op) -> Result<(), StorageError> {
         let (group, records) = self.records(op);
         if records.is_empty() {
@@ -152,29 +152,29 @@ impl Model {
         (GroupId(group), vec![Record::Meta(meta)])
     }
 
-    /// How many pictures a journal in this state has, if nothing that was reported is missing and nothing is wrong.
+    /// The index of the latest snapshot equal to `found`, if that includes everything reported durable.
     pub fn matching(&self, found: &Snapshot) -> Option<usize> {
         let reported = self.reported.load(Ordering::SeqCst);
         let position = self.history[reported..].iter().rposition(|snapshot| snapshot == found)?;
         Some(reported + position)
     }
 
-    /// The last picture.
+    /// The index of the last snapshot.
     pub fn last(&self) -> usize {
         self.history.len() - 1
     }
 
-    /// Whether this entry ever stood in the log of `group`.
+    /// Whether this entry was ever in the log of `group`.
     pub fn was_written(&self, group: GroupId, entry: &LogRecord) -> bool {
         self.history.iter().filter_map(|snapshot| snapshot.get(&group)).any(|(_, entries)| entries.contains(entry))
     }
 
-    /// Lets go of what was reported, for damage that no journal can prove.
+    /// Drops the durability reports, for damage that recovery cannot detect.
     pub fn clear_reports(&self) {
         self.reported.store(0, Ordering::SeqCst);
     }
 
-    /// Goes on from what a start has found.
+    /// Continues from the state that recovery found.
     pub fn resume(&mut self, found: Snapshot) {
         self.history = vec![found];
         self.reported = Arc::default();

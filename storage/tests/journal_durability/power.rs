@@ -1,4 +1,4 @@
-//! Power fails at any operation and any subset of unsynced sectors survives.
+//! Power-loss tests: the power fails at any operation, and any subset of unsynced sectors survives.
 
 use crate::model::{Model, Op, ops, snapshot, tiny};
 use bytes::Bytes;
@@ -9,13 +9,13 @@ use kvorum_storage::journal::{
 };
 use proptest::prelude::*;
 
-/// What the world does to one life of a journal.
+/// The actions and faults of one boot of a journal.
 #[derive(Clone, Debug)]
 struct Boot {
     actions: Vec<Action>,
-    /// Writing operations until the power fails in the middle of one.
+    /// Write operations until the power fails.
     operations: Option<u64>,
-    /// The same for starts that do not come to their end.
+    /// The same for each interrupted recovery before this boot.
     starts: Vec<u64>,
     survivors: Survivors,
 }
@@ -67,12 +67,12 @@ fn boot() -> impl Strategy<Value = Boot> {
         .prop_map(|(actions, operations, starts, survivors)| Boot { actions, operations, starts, survivors })
 }
 
-/// Lets the power fail during starts; each leaves a directory that the next one must accept.
+/// Cuts the power during recovery. The next recovery must accept what each attempt leaves.
 fn interrupted_starts(disk: &MemDisk, boot: &Boot) {
     for operations in &boot.starts {
         disk.fail_after_operations(*operations);
         if let Err(error) = MemJournal::open_stepped(disk.clone(), tiny()) {
-            assert!(!matches!(error, StorageError::Corrupt { .. }), "an honest node is stopped: {error}");
+            assert!(!matches!(error, StorageError::Corrupt { .. }), "power loss was reported as corruption: {error}");
         }
         boot.survivors.lose_power(disk);
     }
@@ -84,9 +84,12 @@ fn run_boots(boots: &[Boot]) {
     let mut synced = BatchNumber(0);
     for boot in boots {
         interrupted_starts(&disk, boot);
-        let journal = MemJournal::open_stepped(disk.clone(), tiny()).expect("an honest node is never stopped");
+        let journal = MemJournal::open_stepped(disk.clone(), tiny()).expect("recovery succeeds after a power loss");
         let found = snapshot(&*journal);
-        assert!(model.matching(&found).is_some(), "something reported is lost, or something else is there: {found:?}");
+        assert!(
+            model.matching(&found).is_some(),
+            "recovery lost a durable record or found an unwritten one: {found:?}"
+        );
         model.resume(found);
         assert!(journal.status().last_synced >= synced, "batch numbers never go back");
         if let Some(operations) = boot.operations {
@@ -106,22 +109,22 @@ fn run_boots(boots: &[Boot]) {
         boot.survivors.lose_power(&disk);
         assert_eq!(journal.step(), Step::Idle, "a dead journal does nothing");
     }
-    let journal = MemJournal::open(disk, tiny()).expect("an honest node is never stopped");
+    let journal = MemJournal::open(disk, tiny()).expect("recovery succeeds after a power loss");
     assert!(model.matching(&snapshot(&*journal)).is_some());
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
-    /// J1, J4: what recovery cuts was never reported, copies and recycled segments never bring anything back, and no
-    /// honest node is ever stopped.
+    /// Recovery truncates only unreported records, copies and recycled segments resurrect nothing, and a power loss is
+    /// never taken for corruption.
     #[test]
     fn power_loss_keeps_durable_records_and_recovery_succeeds(boots in proptest::collection::vec(boot(), 1..5)) {
         run_boots(&boots);
     }
 }
 
-/// Every moment of one fixed life, so that no run depends on luck to cut a start or a recycling in half.
+/// Tries every crash point of one fixed workload, so that recovery and recycling are always interrupted.
 #[test]
 fn power_may_fail_at_every_single_operation() {
     let append = |group| Action::Submit(Op::Append { group, count: 2, bytes: 100 });
@@ -145,12 +148,12 @@ fn power_may_fail_at_every_single_operation() {
     }
 }
 
-/// A batch whose header survives and whose records fall back to what the recycled file held there before: records of
-/// the same shape at the same place, told apart by the epoch in their checksums alone.
+/// A batch's header survives, but its records revert to the recycled file's old contents: records of the same shape at
+/// the same offset, distinguished only by the epoch in their checksums.
 #[test]
 fn a_torn_batch_in_a_recycled_segment_never_shows_the_old_record() {
     const GROUP: GroupId = GroupId(1);
-    // Fills the first sector behind the headers, so that the entry begins with the second.
+    // Fills the rest of the first sector, so that the entry starts in the second.
     let vote = || MetaRecord::Vote(Bytes::from(vec![7; 383]));
     let entry = |index| LogRecord { index, term: 1, payload: Bytes::from(vec![index as u8; 1000]) };
     for kept in 0..16u64 {

@@ -1,29 +1,29 @@
-//! Layers: what a buffer holds, newest first.
+//! The buffer's memtables: hash maps of the most recent writes.
 //!
-//! **Invariant.** A key that was put as new and removed within one layer is named by it no more; every other edit
-//! leaves a row, so that no older layer shows through.
+//! **Invariant.** A key that is put as new and deleted within one memtable leaves no row. Every other edit leaves a row
+//! or a tombstone, which hides older values.
 
 use crate::engine::{ColumnFamily, Edit, RowRef, prefetch};
 use bytes::Bytes;
 use hashbrown::{HashMap, hash_map::Entry};
 use std::{hash::BuildHasher as _, hint::black_box, sync::Arc};
 
-/// Bytes a row costs besides its own.
+/// Memory overhead per row.
 pub(super) const ROW_OVERHEAD_BYTES: usize = 96;
 
-/// Up to this size, rows that are read together are copied: to share one is to wait for the memory that counts its
-/// holders, one row after the other.
+/// A multi-get copies values up to this size: sharing one costs a cache miss on its reference count, and those misses
+/// do not overlap.
 const COPIED_BYTES_MAX: usize = 512;
 
-/// What a layer says of a key.
+/// The latest edit of a key.
 struct Row {
     /// `None` = removed.
     value: Option<Bytes>,
-    /// Nothing behind this layer holds the key.
+    /// The key is in neither an older memtable nor the engine.
     is_new: bool,
 }
 
-/// Rows by column and key: the last edit of each. Nobody walks them but in the order of keys.
+/// The last edit of each key, by column family. Rows are sorted before they go to the engine.
 #[derive(Default)]
 pub(super) struct Memtable {
     rows: [HashMap<Bytes, Row>; ColumnFamily::ALL.len()],
@@ -31,7 +31,7 @@ pub(super) struct Memtable {
 }
 
 impl Memtable {
-    /// Takes an edit in. Range removals are none of its edits.
+    /// Applies a point edit. Panics on a range delete.
     pub(super) fn apply(&mut self, edit: Edit) {
         match edit {
             Edit::Put(column, key, value) => self.put(column, key, value, false),
@@ -73,15 +73,15 @@ impl Memtable {
         }
     }
 
-    /// What it says of a key; `None` = nothing.
+    /// `None` if the key is not here, `Some(None)` if it is deleted.
     fn get(&self, column: ColumnFamily, key: &[u8]) -> Option<&Option<Bytes>> {
         self.rows[column.slot()].get(key).map(|row| &row.value)
     }
 
-    /// Adds what it says of those `keys` of which nothing is `results` yet.
+    /// Looks up the `keys` whose slot in `results` is still empty.
     fn get_all<'a>(&'a self, column: ColumnFamily, keys: &[&[u8]], results: &mut [Option<&'a Option<Bytes>>]) {
         let rows = &self.rows[column.slot()];
-        // Nothing is compared until all rows are asked for, so no step waits for the memory of the one before it.
+        // Probe for all keys before comparing any, so that the cache misses overlap.
         let mut candidates = Vec::with_capacity(keys.len());
         for (key, results) in keys.iter().zip(results).filter(|(_, results)| results.is_none()) {
             let found = rows.raw_entry().from_hash(rows.hasher().hash_one(key), |_| true);
@@ -96,7 +96,7 @@ impl Memtable {
         }
     }
 
-    /// About what it takes in memory.
+    /// Approximate memory use.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -105,13 +105,13 @@ impl Memtable {
         self.rows.iter().all(HashMap::is_empty)
     }
 
-    /// An empty one with room for as many rows.
+    /// An empty memtable with the same capacity.
     fn empty_like(&self) -> Memtable {
         let with_same_capacity = |rows: &HashMap<_, _>| HashMap::with_capacity(rows.capacity());
         Memtable { rows: self.rows.each_ref().map(with_same_capacity), bytes: 0 }
     }
 
-    /// Everything it says, column by column in the order of keys, which is how an engine takes them fastest.
+    /// All rows, sorted by column family and key: the order in which an engine inserts them fastest.
     pub(super) fn sorted_rows(&self) -> Vec<RowRef<'_>> {
         let mut all = Vec::with_capacity(self.rows.iter().map(HashMap::len).sum());
         for column in ColumnFamily::ALL {
@@ -124,44 +124,45 @@ impl Memtable {
         all
     }
 
-    /// What it says of each key of a column, in no order.
+    /// The rows of one column family, unordered.
     pub(super) fn rows(&self, column: ColumnFamily) -> impl Iterator<Item = (&Bytes, Option<&Bytes>)> {
         self.rows[column.slot()].iter().map(|(key, row)| (key, row.value.as_ref()))
     }
 }
 
-/// How many bytes all keys begin with alike.
+/// The length of the keys' common prefix.
 fn common_prefix_len<'a>(mut keys: impl Iterator<Item = &'a Bytes>) -> usize {
     let Some(first) = keys.next() else { return 0 };
     let shared = |key: &Bytes, of: usize| first[..of].iter().zip(key).take_while(|(one, other)| one == other).count();
     keys.fold(first.len(), |bytes, key| shared(key, bytes))
 }
 
-/// Eight bytes of a key, so that most pairs are told apart without a look at the keys themselves, which lie anywhere.
+/// Eight bytes of `key` from offset `at`, as a sort prefix. It decides most comparisons without a cache miss on the
+/// key.
 fn sort_prefix(key: &[u8], at: usize) -> u64 {
     let mut word = [0; 8];
     word.iter_mut().zip(&key[at..]).for_each(|(to, from)| *to = *from);
     u64::from_be_bytes(word)
 }
 
-/// The layer that is written to, and the one before it.
+/// The active memtable and the frozen one before it.
 #[derive(Default)]
 pub(super) struct Memtables {
     pub(super) active: Memtable,
     frozen: Option<Arc<Memtable>>,
-    /// Whether the engine has the former one.
+    /// Whether the frozen memtable is in the engine.
     pub(super) is_written_back: bool,
-    /// Another number whenever a layer has gone.
+    /// Incremented whenever the frozen memtable is replaced or dropped.
     pub(super) generation: u64,
 }
 
 impl Memtables {
-    /// What the newest layer that knows a key says of it.
+    /// Looks a key up, newest memtable first.
     pub(super) fn get(&self, column: ColumnFamily, key: &[u8]) -> Option<Option<Bytes>> {
         self.active.get(column, key).or_else(|| self.frozen.as_ref()?.get(column, key)).cloned()
     }
 
-    /// [`Memtables::get`] of each key, with one wait for memory instead of several a key.
+    /// [`Memtables::get`] for several keys, with overlapping cache misses.
     pub(super) fn get_all(&self, column: ColumnFamily, keys: &[&[u8]]) -> Vec<Option<Option<Bytes>>> {
         let mut results = vec![None; keys.len()];
         for memtable in [&self.active].into_iter().chain(self.frozen.as_deref()) {
@@ -176,12 +177,13 @@ impl Memtables {
         results.iter().map(|results| results.map(|value| value.as_ref().map(&mut own))).collect()
     }
 
-    /// The former layer, if the engine lacks it.
+    /// The frozen memtable, if it is not written back yet.
     pub(super) fn pending_writeback(&self) -> Option<Arc<Memtable>> {
         self.frozen.clone().filter(|_| !self.is_written_back)
     }
 
-    /// The open layer becomes the former one, unless it is empty. Gives the one before, which the engine has.
+    /// Freezes the active memtable unless it is empty. Returns the previous frozen one, which must be written back
+    /// already.
     pub(super) fn freeze(&mut self) -> Option<Arc<Memtable>> {
         if self.active.is_empty() {
             return None;
@@ -192,12 +194,10 @@ impl Memtables {
         self.frozen.replace(Arc::new(std::mem::replace(&mut self.active, next)))
     }
 
-    /// The former layer.
     pub(super) fn frozen(&self) -> Option<Arc<Memtable>> {
         self.frozen.clone()
     }
 
-    /// The engine knows better from now on.
     pub(super) fn drop_frozen(&mut self) {
         self.frozen = None;
         self.generation += 1;
@@ -212,7 +212,7 @@ impl Memtables {
 mod tests {
     use super::*;
 
-    /// With so many keys, some have a neighbour in the table that looks the same until it is compared.
+    /// With this many keys, some probes first hit a different key with the same hash tag.
     #[test]
     fn multi_get_matches_single_gets() {
         let keys: Vec<Bytes> = (0..6_000).map(|number| Bytes::from(format!("{number}"))).collect();

@@ -1,6 +1,6 @@
-//! The thread that settles layers while writers go on.
+//! The background thread that writes memtables back to the engine.
 //!
-//! **Invariant.** It ends with its owner; a wake-up that comes while it works is not lost.
+//! **Invariant.** The thread stops when its owner is dropped. A wakeup that arrives while it works is not lost.
 
 use parking_lot::{Condvar, Mutex};
 use std::{
@@ -45,7 +45,7 @@ impl WritebackThread {
             }
         };
         let thread = thread::Builder::new().name("engine-buffer".to_owned()).spawn(run);
-        WritebackThread { wakeup, thread: Some(thread.expect("the system gives a few threads at start")) }
+        WritebackThread { wakeup, thread: Some(thread.expect("failed to spawn the write-back thread")) }
     }
 
     pub(super) fn wake(&self) {
@@ -62,7 +62,7 @@ impl Drop for WritebackThread {
         *self.wakeup.signal.lock() = Signal::Stop;
         self.wakeup.condvar.notify_one();
         if let Some(thread) = self.thread.take() {
-            // A panic there was a bug that has been printed; dropping is no place for another.
+            // A panic in the thread was already printed; do not panic again in `drop`.
             let _ = thread.join();
         }
     }

@@ -1,4 +1,4 @@
-//! A buffer keeps every promise of an engine, whatever the size of its layers, and spares it what came and went.
+//! Tests of the write-back buffer: the engine contract at several memtable sizes, write coalescing and the row cache.
 
 use super::*;
 use crate::engine::{
@@ -13,7 +13,7 @@ use crate::{
 };
 use proptest::prelude::*;
 
-/// A buffer over an engine whose disk can be mistreated.
+/// A buffer over an in-memory engine with fault injection.
 struct BufferFixture {
     disk: MemDisk,
     buffer: Buffer,
@@ -68,7 +68,7 @@ fn buffer_passes_the_engine_suite() {
     }
 }
 
-/// An engine of which a test knows what was written to it.
+/// A buffer and the engine under it.
 fn engine_and_buffer() -> (Arc<MemEngine>, Buffer) {
     let engine = MemEngine::fresh();
     (engine.clone(), Buffer::inline(engine, BufferOptions { memtable_bytes: 1 << 20, row_bytes: 1 << 20 }))
@@ -99,15 +99,15 @@ fn row_created_and_deleted_in_one_memtable_skips_the_engine() {
     assert_eq!(buffer.get(ColumnFamily::Meta, b"outcome").unwrap(), None);
     let left = (ColumnFamily::Meta, &"floor".into(), Some(&"2".into()));
     assert_eq!(buffer.shared.memtables.read().active.sorted_rows(), [left]);
-    assert_eq!(engine.stats().memory_bytes, 0, "nothing has settled");
-    assert_eq!(keys_of(&buffer, ColumnFamily::Meta), ["floor"], "a view settles everything");
+    assert_eq!(engine.stats().memory_bytes, 0, "nothing was written back");
+    assert_eq!(keys_of(&buffer, ColumnFamily::Meta), ["floor"], "a view writes everything back");
     assert_eq!(engine.get(ColumnFamily::Meta, b"floor").unwrap(), Some("2".into()));
 }
 
 #[test]
 fn rows_are_written_back_in_key_order() {
     let mut memtable = Memtable::default();
-    // Shorter and longer than the word they are told apart by, one the beginning of the other, with zeros at the end.
+    // Keys shorter and longer than the sort prefix, keys that prefix each other, and trailing zeros.
     let keys = ["row", "row\0", "row\0\0", "row/a", "row/a-long-key-1", "row/a-long-key-2", "row/b", "s"];
     for key in [5, 2, 7, 0, 3, 6, 1, 4].map(|at| keys[at]) {
         memtable.apply(Edit::Put(ColumnFamily::Data, key.into(), Bytes::new()));
@@ -121,14 +121,14 @@ fn failed_write_back_stays_buffered_and_is_retried() {
     buffer.write(&put("a", "1")).unwrap();
     engine.disk().fail_next_write(StorageError::Engine("not now".to_owned()));
     let view = buffer.view();
-    assert!(view.get(ColumnFamily::Data, b"a").is_err(), "no view rather than an older one");
+    assert!(view.get(ColumnFamily::Data, b"a").is_err(), "the view must fail rather than be stale");
     assert!(view.cursor(ColumnFamily::Data, KeyRange::all(), Direction::Forward).next().is_err());
     buffer.write(&put("b", "2")).unwrap();
     assert_eq!(buffer.get(ColumnFamily::Data, b"a").unwrap(), Some("1".into()));
     assert_eq!(keys_of(&buffer, ColumnFamily::Data), ["a", "b"]);
 }
 
-/// Somebody looks for a key, the key is written and its layer goes, and only then comes what the engine said before.
+/// A read misses, the key is overwritten and its memtable dropped, and only then does the read try to cache its value.
 #[test]
 fn read_from_an_older_generation_does_not_fill_the_cache() {
     let (_, buffer) = engine_and_buffer();
@@ -146,13 +146,13 @@ fn read_from_an_older_generation_does_not_fill_the_cache() {
     assert_eq!(buffer.get(ColumnFamily::Data, b"a").unwrap(), Some("3".into()));
 }
 
-/// Other shards go on while one takes a snapshot in, and decide by what they read.
+/// Other shards keep applying writes, based on what they read, while one installs a snapshot.
 #[test]
 fn reads_of_other_rows_are_not_stale_during_ingest() {
     let fuse = FaultyEngine::new(MemEngine::fresh(), u64::MAX);
     let options = BufferOptions { memtable_bytes: 1 << 20, row_bytes: 1 << 20 };
     let buffer = Arc::new(Buffer::inline(fuse.clone(), options));
-    // 1 is kept among the rows, 2 is in the layer that goes.
+    // "1" is in the row cache; "2" is in the frozen memtable that the ingest drops.
     for (key, value) in [("a", "1"), ("b", "1"), ("a", "2")] {
         buffer.write(&put(key, value)).unwrap();
         buffer.flush().unwrap();
@@ -173,16 +173,16 @@ fn repeated_read_is_served_from_the_row_cache() {
     let (engine, buffer) = engine_and_buffer();
     engine.write(&put("a", "1")).unwrap();
     assert_eq!(buffer.get(ColumnFamily::Data, b"a").unwrap(), Some("1".into()));
-    // Nobody writes behind a buffer's back but a test.
+    // Bypass the buffer to tell cached reads from engine reads.
     engine.write(&put("a", "2")).unwrap();
     assert_eq!(buffer.get(ColumnFamily::Data, b"a").unwrap(), Some("1".into()));
     let mut batch = Batch::new();
     batch.delete_range(ColumnFamily::Data, "x", "y");
     buffer.write(&batch).unwrap();
-    assert_eq!(buffer.get(ColumnFamily::Data, b"a").unwrap(), Some("2".into()), "a range removal forgets all");
+    assert_eq!(buffer.get(ColumnFamily::Data, b"a").unwrap(), Some("2".into()), "a range delete clears the cache");
 }
 
-/// A diary that is as old or as large as it may be is trimmed every second, for ever.
+/// A changelog at its retention limit is trimmed every second.
 #[test]
 fn changelog_trimming_does_not_clear_the_row_cache() {
     let (engine, buffer) = engine_and_buffer();
@@ -197,7 +197,7 @@ fn changelog_trimming_does_not_clear_the_row_cache() {
     assert!(keys_of(&*buffer, ColumnFamily::Changes).is_empty());
 }
 
-/// A view waits for a stalled engine, and a thread that serves requests must not.
+/// Taking a view blocks on a stalled engine, which a request thread must not do.
 #[test]
 fn entries_that_need_a_view_are_not_applied_inline() {
     struct Buffered;
@@ -213,12 +213,12 @@ fn entries_that_need_a_view_are_not_applied_inline() {
         [world.log(vec![Command::Write(WriteCommand { request: None, operations: vec![shards::put(key, "w")] })])]
     });
     assert!(world.shard.can_apply_inline(&later));
-    assert!(!world.shard.can_apply_inline(&first), "what expires next would be looked for");
+    assert!(!world.shard.can_apply_inline(&first), "needs a scan for the next expiry");
     let opened = CpShard::open(world.engine.clone(), shards::SPEC).unwrap();
-    assert!(!opened.can_apply_inline(&later), "idle clients would be looked for");
+    assert!(!opened.can_apply_inline(&later), "needs a scan for idle clients");
 }
 
-/// One edit of a history: which key, and what becomes of it.
+/// Batches of edits, each a key and its new value (`None` deletes).
 fn edits() -> impl Strategy<Value = Vec<Vec<(u8, Option<u8>)>>> {
     proptest::collection::vec(proptest::collection::vec((0u8..6, any::<Option<u8>>()), 1..5), 0..30)
 }
@@ -233,7 +233,7 @@ proptest! {
         suite::run_script(&script, &mut BufferFixture::new(memtable_bytes, row_bytes, has_thread));
     }
 
-    /// With keys that are announced as new whenever they are: what a crash leaves is a state between two batches.
+    /// Uses `put_new` wherever it is allowed.
     #[test]
     fn a_crash_leaves_a_state_between_two_batches(
         batches in edits(), memtable_bytes in 0usize..1_500, flush_at in 0usize..30,
@@ -283,7 +283,7 @@ fn row_cache_follows_the_policy_of_each_keyspace() {
         buffer.row_cache().unwrap().set_policies(&[(id, policy)].into());
         let keyspace = buffer.row_cache().unwrap().keyspace(id);
         let write_out = |key, value| {
-            // The second layer pushes the first one out.
+            // The second memtable displaces the first.
             for batch in [put(key, value), put("another keyspace", "1")] {
                 buffer.write(&batch).unwrap();
                 buffer.flush().unwrap();

@@ -1,8 +1,8 @@
-//! The disk under a [`MemEngine`]: what survives the loss of power, and the faults a test asks for.
+//! The simulated disk under a [`MemEngine`]: durable state and fault injection.
 //!
-//! **Invariant.** Only the newest life of the disk reads or changes it; every older one is answered `Stopped`.
+//! **Invariant.** Only the latest boot can read or change the disk; earlier ones get `Stopped`.
 //!
-//! **Deliberately absent.** Faults by chance: the simulation rolls the dice and calls these methods.
+//! The disk never fails at random: the simulator chooses the faults and calls these methods.
 
 use super::{Columns, MemEngine, stage::MemFiles};
 use crate::error::StorageError;
@@ -15,7 +15,7 @@ use std::{
     },
 };
 
-/// What survives. Clones are handles of the same disk.
+/// The state that survives a power loss. Clones share the same disk.
 #[derive(Clone, Default)]
 pub struct MemDisk {
     shared: Arc<Shared>,
@@ -23,12 +23,12 @@ pub struct MemDisk {
 
 #[derive(Default)]
 struct Shared {
-    /// Counts up with every opening and every loss of power. Read without the lock on the read path.
+    /// Incremented by every open and every power loss. Atomic so that reads need no lock.
     boot: AtomicU64,
     state: Mutex<DiskState>,
 }
 
-/// What lies on the disk, and what is about to go wrong with it.
+/// The disk's contents and pending faults.
 #[derive(Default)]
 pub(super) struct DiskState {
     pub(super) flushed: Columns,
@@ -39,12 +39,12 @@ pub(super) struct DiskState {
     next_flush_error: Option<StorageError>,
     /// Durable operations until the power fails.
     operations_left: Option<u64>,
-    /// Durable operations until the power fails, from the beginning of the next installation.
+    /// Becomes `operations_left` when the next snapshot install begins.
     operations_left_in_install: Option<u64>,
 }
 
 impl DiskState {
-    /// Whether a write may happen now.
+    /// Fails if a write fault is pending.
     pub(super) fn admit_write(&mut self) -> Result<(), StorageError> {
         if let Some(error) = &self.background_error {
             return Err(error.clone());
@@ -55,7 +55,7 @@ impl DiskState {
         self.next_write_error.take().map_or(Ok(()), Err)
     }
 
-    /// Whether a flush may happen now. A failed flush is a background error that stays, as it is in RocksDB.
+    /// Fails if a flush fault is pending. As in RocksDB, a failed flush becomes a sticky background error.
     pub(super) fn admit_flush(&mut self) -> Result<(), StorageError> {
         self.count_operation()?;
         if self.background_error.is_none() {
@@ -66,12 +66,12 @@ impl DiskState {
 }
 
 impl DiskState {
-    /// An installation begins: from now on operations are counted if that was asked for.
+    /// Starts the countdown set by `fail_in_installation`, if any.
     pub(super) fn begin_installation(&mut self) {
         self.operations_left = self.operations_left_in_install.take().or(self.operations_left);
     }
 
-    /// Whether the power lasts for one more durable operation.
+    /// Counts one durable operation; fails once the power is out.
     pub(super) fn count_operation(&mut self) -> Result<(), StorageError> {
         match &mut self.operations_left {
             Some(0) => Err(StorageError::Stopped),
@@ -91,7 +91,7 @@ impl MemDisk {
         MemDisk::default()
     }
 
-    /// Starts a new life on this disk with what was flushed. Every life before it is over.
+    /// Starts a new engine from the flushed state and stops all earlier ones.
     #[must_use]
     pub fn open(&self) -> Arc<MemEngine> {
         let mut state = self.shared.state.lock();
@@ -102,7 +102,7 @@ impl MemDisk {
         Arc::new(MemEngine { disk: self.clone(), boot, live, unflushed_bytes: AtomicU64::new(0) })
     }
 
-    /// Cuts the power: everything that is not flushed is gone, and the engine that runs on this disk with it.
+    /// Simulates a power loss: drops unflushed data and stops the running engine.
     pub fn lose_power(&self) {
         let mut state = self.shared.state.lock();
         (state.next_write_error, state.next_flush_error) = (None, None);
@@ -131,49 +131,48 @@ impl MemDisk {
         self.shared.state.lock().next_flush_error = Some(error);
     }
 
-    /// After this many flushes, ingestions and changes of stages the power fails: nothing is written any more until the
-    /// next life.
+    /// Cuts the power after this many flushes, ingests and stage changes. Writes then fail until the disk is reopened.
     pub fn fail_after_operations(&self, operations: u64) {
         self.shared.state.lock().operations_left = Some(operations);
     }
 
-    /// After this many of those operations of the next installation the power fails. An installation begins where its
-    /// stage is verified; what comes before it does not count, nor does the end of a life.
+    /// Like `fail_after_operations`, but counts from the start of the next snapshot install (its `verify_stage`). The
+    /// setting survives restarts.
     pub fn fail_in_installation(&self, operations: u64) {
         self.shared.state.lock().operations_left_in_install = Some(operations);
     }
 
-    /// Whether the power has failed by [`MemDisk::fail_after_operations`], and is not back.
+    /// Whether [`MemDisk::fail_after_operations`] has cut the power since the last open.
     #[must_use]
     pub fn is_out_of_power(&self) -> bool {
         self.shared.state.lock().operations_left == Some(0)
     }
 
-    /// The power does not fail after all.
+    /// Cancels any scheduled power loss.
     pub fn cancel_power_loss(&self) {
         let mut state = self.shared.state.lock();
         (state.operations_left, state.operations_left_in_install) = (None, None);
     }
 
-    /// A background chore fails: from now on every write and flush of this life is refused with `error`.
+    /// Injects a background error: every write and flush fails with `error` until the disk is reopened.
     pub fn fail_in_background(&self, error: StorageError) {
         self.shared.state.lock().background_error = Some(error);
     }
 
-    /// How often this disk was flushed, over all lives.
+    /// The number of flushes over all boots.
     #[must_use]
     pub fn flushes(&self) -> u64 {
         self.shared.state.lock().flushes
     }
 
-    /// Damages a file of a stage. Answers whether there was such a file.
+    /// Corrupts a stage file. Returns whether it exists.
     pub fn damage_stage_file(&self, id: u64, name: &str, damage: impl FnOnce(&mut Vec<u8>)) -> bool {
         let mut state = self.shared.state.lock();
         let file = state.stages.get_mut(&id).and_then(|files| files.get_mut(name));
         file.map(damage).is_some()
     }
 
-    /// Removes a file of a stage. Answers whether there was such a file.
+    /// Removes a stage file. Returns whether it existed.
     pub fn remove_stage_file(&self, id: u64, name: &str) -> bool {
         let mut state = self.shared.state.lock();
         state.stages.get_mut(&id).is_some_and(|files| files.remove(name).is_some())
@@ -183,7 +182,7 @@ impl MemDisk {
         self.shared.boot.load(Ordering::SeqCst)
     }
 
-    /// Runs `f` on the disk if `boot` is still the newest one.
+    /// Runs `f` on the disk if `boot` is still the latest.
     pub(super) fn with_state<T>(
         &self,
         boot: u64,

@@ -1,10 +1,11 @@
-//! Stages of the engine in memory: the same files, sizes and checksums as on a real disk, in a map.
+//! Staged ingest files for the in-memory engine, with sizes and checksums as on a real disk.
 //!
 //! ```text
 //!   file   row row row …        row   u32 key bytes │ u32 value bytes │ key │ value        (big-endian)
 //! ```
 //!
-//! **Invariant.** A file is on the disk as soon as it is complete, whole; the manifest exists after the last one only.
+//! **Invariant.** A file appears on the disk atomically when it is complete. The manifest exists only after the last
+//! file.
 
 use super::disk::MemDisk;
 use crate::{
@@ -17,7 +18,7 @@ use crate::{
 use bytes::{Buf, BufMut, Bytes};
 use std::collections::BTreeMap;
 
-/// A file is completed when it has grown beyond this.
+/// The size at which a new file is started.
 const FILE_BYTES: usize = 256 * 1024;
 
 /// The files of one stage, by name.
@@ -50,7 +51,7 @@ impl MemIngestWriter {
         self.manifest.files.push(StageFile { column, name: name.clone(), bytes: bytes.len() as u64, crc });
         self.disk.with_state(self.boot, |state| {
             state.count_operation()?;
-            // A stage that was discarded while it was written is gone for good.
+            // Do not recreate a stage that was discarded while it was being written.
             let Some(files) = state.stages.get_mut(&self.manifest.id) else {
                 return Err(StorageError::Engine(format!("stage {} was discarded", self.manifest.id)));
             };
@@ -88,7 +89,7 @@ pub(super) fn verify(stages: &BTreeMap<u64, MemFiles>, manifest: &StageManifest)
             return Err(corrupt(manifest.id, file, format!("{} bytes instead of {}", bytes.len(), file.bytes)));
         }
         if crc32fast::hash(bytes) != file.crc {
-            return Err(corrupt(manifest.id, file, "its checksum differs".to_owned()));
+            return Err(corrupt(manifest.id, file, "checksum mismatch".to_owned()));
         }
     }
     Ok(())
@@ -104,7 +105,7 @@ pub(super) fn rows(
         let mut rest = Bytes::copy_from_slice(bytes_of(stages, manifest.id, file)?);
         while rest.has_remaining() {
             let (key, value) =
-                take_row(&mut rest).ok_or_else(|| corrupt(manifest.id, file, "a row ends too early".to_owned()))?;
+                take_row(&mut rest).ok_or_else(|| corrupt(manifest.id, file, "truncated row".to_owned()))?;
             rows.push((file.column, key, value));
         }
     }
@@ -119,7 +120,7 @@ fn take_row(rest: &mut Bytes) -> Option<(Bytes, Bytes)> {
 
 fn bytes_of<'a>(stages: &'a BTreeMap<u64, MemFiles>, id: u64, file: &StageFile) -> Result<&'a Vec<u8>, StorageError> {
     let found = stages.get(&id).and_then(|files| files.get(&file.name));
-    found.ok_or_else(|| corrupt(id, file, "it is missing".to_owned()))
+    found.ok_or_else(|| corrupt(id, file, "file is missing".to_owned()))
 }
 
 fn corrupt(id: u64, file: &StageFile, why: String) -> StorageError {

@@ -1,9 +1,7 @@
-//! What RocksDB says when something fails, in our words, and the first failure, which stays.
+//! Maps RocksDB errors to `StorageError` and latches the first one.
 //!
-//! **Invariant.** The first failure is never replaced or forgotten in this life of the engine.
-//!
-//! **Deliberately absent.** Judging which failures are harmless: whoever asks for a write gets one answer, and a node
-//! with a failed engine is poisoned until it starts again.
+//! **Invariant.** The first failure is never replaced or cleared. No failure is treated as harmless: a node with a
+//! failed engine is poisoned until it restarts.
 
 use crate::error::StorageError;
 use std::{path::Path, sync::OnceLock};
@@ -15,7 +13,7 @@ pub(super) struct Health {
 }
 
 impl Health {
-    /// Notes a failure; gives the first one, which may be an earlier one.
+    /// Records a failure and returns the first one recorded.
     pub(super) fn fail(&self, error: StorageError) -> StorageError {
         let first = self.first.get_or_init(|| {
             tracing::error!(%error, "engine failed");
@@ -30,12 +28,11 @@ impl Health {
     }
 }
 
-/// An error of a call.
 pub(super) fn engine_error(operation: &'static str, error: &rocksdb::Error) -> StorageError {
     from_message(operation, error.as_ref())
 }
 
-/// An error at opening: the commonest one is a directory that is in use.
+/// Maps an error from opening the database, most often a locked directory.
 pub(super) fn open_error(path: &Path, error: &rocksdb::Error) -> StorageError {
     let message: &str = error.as_ref();
     let path = path.display();

@@ -1,17 +1,16 @@
-//! What the safe interface of RocksDB leaves out: to hear of background errors, not to retry after one, not to flush at
-//! closing, to give the memory of flushed write buffers back, to estimate what is not flushed yet, and to write and
-//! delete files without holding up those who sync others.
+//! C API calls for what the safe RocksDB binding lacks: a background-error listener, disabling automatic resume and
+//! flush on close, allocator tuning, size estimates that include memtables, and paced file writes and deletes that do
+//! not stall other fsyncs.
 //!
 //! ```text
 //!   RocksDB thread ──on_background_error(state, reason, status)──▶ Health.fail(status as text)
-//!                  ├─on_flush_begin, on_compaction_begin─▶ it stands back (`turns`)
-//!                  └─on_compaction_completed(state, database, job)─▶ Graves.expect(each input)
+//!                  ├─on_flush_begin, on_compaction_begin─▶ the thread yields the CPU to others (`sched`)
+//!                  └─on_compaction_completed(state, database, job)─▶ FileDeleter.watch(each input)
 //! ```
 //!
-//! **Invariant.** The state handed to RocksDB is one [`ErrorListener`], given back by the listener's destructor and by
-//! nothing else.
+//! **Invariant.** The state passed to RocksDB is one [`ErrorListener`], freed only by the listener's destructor.
 //!
-//! **Deliberately absent.** The other callbacks: stalls and sizes are polled, they need not be heard at once.
+//! The other callbacks are unused: stalls and sizes are polled.
 
 #![expect(
     unsafe_code,
@@ -36,7 +35,7 @@ use std::{
     sync::{Arc, Once},
 };
 
-/// Who is told what RocksDB does by itself.
+/// The state of the RocksDB event listener.
 struct ErrorListener {
     health: Arc<Health>,
     deleter: FileDeleter,
@@ -45,33 +44,33 @@ struct ErrorListener {
 /// RocksDB's `BackgroundErrorReason::kCompaction`.
 const REASON_COMPACTION: u32 = 1;
 
-/// Blocks from this size on go back to the system when they are freed.
+/// Blocks of at least this size are returned to the OS when freed.
 #[cfg(target_env = "gnu")]
 const RETURNED_BLOCK_BYTES: i32 = 128 * 1024;
 
-/// Makes the allocator that RocksDB uses return large blocks when they are freed. By default it raises its own limit
-/// with the first large block, and then an idle node keeps the memory of write buffers it flushed long ago.
+/// Pins glibc's mmap threshold so that large blocks are returned to the OS. By default the threshold rises after the
+/// first large free, and an idle node then keeps the memory of long-flushed write buffers.
 pub(super) fn return_freed_memory() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         #[cfg(target_env = "gnu")]
-        // SAFETY: `mallopt` takes two integers, locks what it changes, and refuses what it does not know. A refusal
-        // costs memory only, so its answer is not needed.
+        // SAFETY: `mallopt` takes two integers, locks what it changes, and rejects unknown parameters. A failure only
+        // costs memory, so the result is ignored.
         unsafe {
             libc::mallopt(libc::M_MMAP_THRESHOLD, RETURNED_BLOCK_BYTES);
         }
     });
 }
 
-/// Puts a range of a file on the disk, a portion at a time: each has arrived before the next one leaves. A hint, which
-/// promises nothing: a sync of the whole file later finds little left that would hold up others.
+/// Writes a file range to disk in small synchronous chunks, so that a later fsync has little left to write and does not
+/// stall others. Only a hint: it guarantees no durability.
 #[cfg(target_os = "linux")]
 pub(super) fn write_back(file: &File, range: Range<u64>) {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     for begin in range.clone().step_by(SYNC_CHUNK_BYTES as usize) {
         let bytes = SYNC_CHUNK_BYTES.min(range.end - begin);
-        // SAFETY: the descriptor is open for this call, which changes nothing but when pages are written. A refusal
-        // costs time only, so its answer is not needed.
+        // SAFETY: the descriptor is open for this call, which only affects when pages are written. A failure only costs
+        // time, so the result is ignored.
         unsafe {
             libc::sync_file_range(file.as_raw_fd(), begin as i64, bytes as i64, flags);
         }
@@ -82,15 +81,15 @@ pub(super) fn write_back(file: &File, range: Range<u64>) {
 #[cfg(not(target_os = "linux"))]
 pub(super) fn write_back(_file: &File, _range: Range<u64>) {}
 
-/// Makes every database opened with `options` report its background errors to `health`, never retry after one by
-/// itself, never flush at closing (only a flush that was asked for makes anything durable), and never have more than a
-/// portion of a file on its way to the disk.
+/// Configures `options` so that the database reports background errors to `health`, never resumes after one by itself,
+/// never flushes on close (only an explicit flush makes data durable), and has at most one chunk of a file in flight to
+/// the disk.
 pub(super) fn configure(options: &Options, health: Arc<Health>) {
     let state = Box::into_raw(Box::new(ErrorListener { health, deleter: FileDeleter::start() })).cast::<c_void>();
     // SAFETY: the pointer is that of a live `Options`, used within this call only; the setters copy their argument. The
-    // listener takes `state` (one witness, released in `release`) and ten functions that live as long as the
-    // program; `rocksdb_options_add_eventlistener` takes the listener, so that it is freed with the last of the options
-    // and the databases that share it, and the destructor runs once.
+    // listener takes `state` (one `ErrorListener`, freed in `release`) and ten static functions.
+    // `rocksdb_options_add_eventlistener` takes ownership of the listener, so it is freed with the last options or
+    // database that shares it, and the destructor runs once.
     unsafe {
         let options = options.as_raw_ptr();
         ffi::rocksdb_options_set_max_bgerror_resume_count(options, 0);
@@ -114,12 +113,11 @@ pub(super) fn configure(options: &Options, health: Arc<Health>) {
     }
 }
 
-/// About how many bytes lie in each of these ranges of a column, in files and in write buffers. What cannot be
-/// estimated counts as nothing.
+/// Estimates the bytes in each range, in SST files and memtables. Returns zeros on error.
 pub(super) fn estimate(db: &DB, column: &impl AsColumnFamilyRef, ranges: &[KeyRange]) -> Vec<u64> {
     let starts: Vec<_> = ranges.iter().map(|range| range.start.as_ptr().cast::<c_char>()).collect();
     let start_bytes: Vec<usize> = ranges.iter().map(|range| range.start.len()).collect();
-    // A range without an end reaches to the end of the column, where no key of ours lies.
+    // An open-ended range ends at a key above all of ours.
     let ends: Vec<&[u8]> = ranges.iter().map(|range| range.end.as_deref().unwrap_or(&[0xff; 16])).collect();
     let end_pointers: Vec<_> = ends.iter().map(|end| end.as_ptr().cast::<c_char>()).collect();
     let end_bytes: Vec<usize> = ends.iter().map(|end| end.len()).collect();
@@ -127,8 +125,8 @@ pub(super) fn estimate(db: &DB, column: &impl AsColumnFamilyRef, ranges: &[KeyRa
     let flags =
         ffi::rocksdb_size_approximation_flags_include_memtable | ffi::rocksdb_size_approximation_flags_include_files;
     let mut message: *mut c_char = ptr::null_mut();
-    // SAFETY: database and column are alive for this call; the five arrays have as many elements as there are ranges,
-    // and each pointer is of as many bytes as the array beside it says. A message is a C string that we own and free.
+    // SAFETY: the database and column family outlive this call. The five arrays have one element per range, and each
+    // key pointer is valid for the matching length. An error message is a C string that we own and free.
     unsafe {
         ffi::rocksdb_approximate_sizes_cf_with_flags(
             db.as_raw_ptr(),
@@ -153,8 +151,8 @@ pub(super) fn estimate(db: &DB, column: &impl AsColumnFamilyRef, ranges: &[KeyRa
 /// Marks every file above the last level for compaction.
 pub(super) fn suggest_compaction(db: &DB, column: &impl AsColumnFamilyRef) {
     let mut message: *mut c_char = ptr::null_mut();
-    // SAFETY: database and column are alive for this call, and null keys mean the whole column. A message is a C string
-    // that we own and free; the caller asks again anyway.
+    // SAFETY: the database and column family outlive this call, and null keys mean the whole key range. An error
+    // message is a C string that we own and free; the caller retries anyway.
     unsafe {
         let all = ptr::null();
         ffi::rocksdb_suggest_compact_range_cf(db.as_raw_ptr(), column.inner(), all, 0, all, 0, &raw mut message);
@@ -167,15 +165,15 @@ unsafe extern "C" fn release(state: *mut c_void) {
     drop(unsafe { Box::from_raw(state.cast::<ErrorListener>()) });
 }
 
-/// Called before the files that went into a compaction are deleted.
+/// Called before a compaction's input files are deleted.
 unsafe extern "C" fn on_compaction_completed(
     state: *mut c_void,
     _: *mut ffi::rocksdb_t,
     job: *const ffi::rocksdb_compactionjobinfo_t,
 ) {
-    // SAFETY: `state` is the witness that `release` gives back, alive while the listener is, and `Sync`, as RocksDB
-    // calls from threads of its own. `job` is valid for this call, and so are the names in it, each of as many bytes as
-    // it says.
+    // SAFETY: `state` is the `ErrorListener` that `release` frees. It lives as long as the listener and is `Sync`, as
+    // RocksDB calls from its own threads. `job` and its file names, each of the reported length, are valid for this
+    // call.
     unsafe {
         let listener = &*state.cast_const().cast::<ErrorListener>();
         for at in 0..ffi::rocksdb_compactionjobinfo_input_files_count(job) {
@@ -189,8 +187,8 @@ unsafe extern "C" fn on_compaction_completed(
 
 unsafe extern "C" fn on_background_error(state: *mut c_void, reason: u32, status: *mut ffi::rocksdb_status_ptr_t) {
     let mut message: *mut c_char = ptr::null_mut();
-    // SAFETY: `state` is the witness that `release` gives back, alive while the listener is, and `Sync`, as RocksDB
-    // calls from threads of its own. `status` is valid for this call; its text is a C string that we own and free.
+    // SAFETY: `state` is the `ErrorListener` that `release` frees. It lives as long as the listener and is `Sync`, as
+    // RocksDB calls from its own threads. `status` is valid for this call; its text is a C string that we own and free.
     let (health, text) = unsafe {
         ffi::rocksdb_status_ptr_get_error(status, &raw mut message);
         let text = if message.is_null() {
@@ -204,21 +202,21 @@ unsafe extern "C" fn on_background_error(state: *mut c_void, reason: u32, status
     };
     match from_message("background work", &text) {
         StorageError::DiskFull(why) if reason == REASON_COMPACTION => {
-            tracing::debug!(why, "compaction is retried");
-            // SAFETY: `status` is valid for this call. Resetting it tells RocksDB to go on as if nothing had failed.
+            tracing::debug!(why, "compaction ran out of disk space; it will be retried");
+            // SAFETY: `status` is valid for this call. Resetting it makes RocksDB ignore the error.
             unsafe { ffi::rocksdb_reset_status(status) };
         }
         error => drop(health.fail(error)),
     }
 }
 
-/// Called on the thread that flushes, which is one of RocksDB's.
+/// Called on RocksDB's flush thread.
 unsafe extern "C" fn on_flush_begin(_: *mut c_void, _: *mut ffi::rocksdb_t, _: *const ffi::rocksdb_flushjobinfo_t) {
     turns::mark_thread_as_background();
 }
 
-/// Called on the thread that compacts. With a lower priority it would get next to nothing of a busy processor: files
-/// would pile up, every write would look into all of them, and in the end RocksDB would stall.
+/// Called on the compaction thread. Its priority is not lowered: on a busy CPU it would starve, files would pile up,
+/// every write would search them all, and RocksDB would stall.
 unsafe extern "C" fn on_compaction_begin(
     _: *mut c_void,
     _: *mut ffi::rocksdb_t,

@@ -1,14 +1,14 @@
-//! Graves: the room of deleted files is given back in small portions.
+//! Frees deleted SST files gradually by truncating them.
 //!
 //! ```text
-//!   compaction done ─▶ its inputs are opened ─▶ RocksDB removes their names ─▶ no name is left: cut, 2 MiB at a time
+//!   compaction done ─▶ its inputs are opened ─▶ RocksDB unlinks them ─▶ no links left: truncate, 2 MiB at a time
 //! ```
 //!
-//! A file system frees a file at once, and until it has, every sync on the disk waits, the journal's too: 17 ms for
-//! 32 MiB on ext4, and 3 ms for 4 MiB.
+//! A file system frees a file in one step and blocks every fsync on the disk meanwhile, including the journal's: on
+//! ext4, 17 ms for 32 MiB and 3 ms for 4 MiB.
 //!
-//! **Invariant.** Only what has no name any more is cut: RocksDB removes a name after the last reader has gone, and
-//! nobody can open the file again. A crash leaves nothing behind: the file system frees what has no name.
+//! **Invariant.** Only files with no links left are truncated. RocksDB unlinks a file after its last reader is done,
+//! and it cannot be opened again. A crash leaks nothing, since the file system frees unlinked files.
 
 use parking_lot::{Condvar, Mutex};
 use std::{
@@ -21,25 +21,27 @@ use std::{
     time::Duration,
 };
 
-/// Freed at once. The more files wait, the more portions there are between two pauses.
+/// Bytes freed per truncation.
 const TRUNCATE_BYTES: u64 = 2 << 20;
 
 /// Files below this size are freed quickly enough.
 const FILE_BYTES_MIN: u64 = 2 * TRUNCATE_BYTES;
 
-/// Between two portions, and between two looks at what still has a name.
+/// The pause between passes over the watched files.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Looks after which a file is let go that still has a name: a long scan reads it, or it only changed its level.
+/// A file that is still linked after this many checks is no longer watched: a long scan pins it, or it only moved to
+/// another level.
 const CHECKS_MAX: u32 = 1_500;
 
 /// Files watched at once.
 const WATCHED_MAX: usize = 256;
 
-/// So many files more are a portion more: a backlog takes room that RocksDB believes to be free.
+/// Each pass truncates once more per this many watched files, because a backlog holds space that RocksDB believes to be
+/// free.
 const FILES_PER_EXTRA_STEP: usize = 8;
 
-/// Frees deleted files slowly.
+/// Frees deleted files gradually on a background thread.
 pub(super) struct FileDeleter {
     shared: Arc<DeleterState>,
     thread: Option<JoinHandle<()>>,
@@ -68,10 +70,11 @@ impl FileDeleter {
         let shared = Arc::new(DeleterState::default());
         let worker = Arc::clone(&shared);
         let thread = thread::Builder::new().name("engine-graves".to_owned()).spawn(move || worker.run());
-        FileDeleter { shared, thread: Some(thread.expect("the system gives a few threads at start")) }
+        FileDeleter { shared, thread: Some(thread.expect("failed to spawn the file deleter thread")) }
     }
 
-    /// Expects a file to be deleted soon. What cannot be opened, or is small, is left to the file system.
+    /// Watches a file that is about to be deleted. Small files and those that cannot be opened are left to the file
+    /// system.
     pub(super) fn watch(&self, path: &Path) {
         let Ok(file) = OpenOptions::new().write(true).open(path) else { return };
         if file.metadata().is_ok_and(|metadata| metadata.len() < FILE_BYTES_MIN) {
@@ -90,7 +93,7 @@ impl Drop for FileDeleter {
         self.shared.state.lock().is_stopped = true;
         self.shared.condvar.notify_one();
         if let Some(thread) = self.thread.take() {
-            // A panic there was a bug that has been printed; dropping is no place for another.
+            // A panic in the thread was already printed; do not panic again in `drop`.
             let _ = thread.join();
         }
     }
@@ -106,7 +109,7 @@ impl DeleterState {
             if state.is_stopped {
                 return;
             }
-            // Without the lock: RocksDB's threads must not wait for the file system.
+            // Release the lock: RocksDB's threads must not wait for the file system.
             let mut watched = mem::take(&mut state.watched);
             drop(state);
             truncate_pass(&mut watched);
@@ -119,7 +122,7 @@ impl DeleterState {
     }
 }
 
-/// Frees what may go between two pauses, and forgets what needs no more.
+/// One pass: truncates within the pass's budget and drops finished files.
 fn truncate_pass(watched: &mut Vec<WatchedFile>) {
     let mut steps = 1 + watched.len() / FILES_PER_EXTRA_STEP;
     watched.retain_mut(|watched| {
@@ -136,18 +139,18 @@ fn truncate_pass(watched: &mut Vec<WatchedFile>) {
 
 #[derive(PartialEq, Eq)]
 enum Progress {
-    /// It still has a name.
+    /// The file is still linked.
     Linked,
-    /// A portion was cut off.
+    /// One chunk was freed.
     Truncated,
-    /// Nothing, or nothing that can be freed here.
+    /// Nothing more to do for this file.
     Done,
 }
 
 impl WatchedFile {
     fn step(&mut self) -> Progress {
         let Ok(metadata) = self.file.metadata() else { return Progress::Done };
-        // Asked twice: to cut a file that is in use would be the end of its rows.
+        // Check both the link count and the path: truncating a live file would lose data.
         let exists = fs::metadata(&self.path).is_ok_and(|there| there.ino() == metadata.ino());
         if metadata.nlink() > 0 || exists {
             self.checks += 1;
@@ -178,7 +181,7 @@ mod tests {
         let (_directory, path) = file(3 * TRUNCATE_BYTES);
         let mut watched = watched(&path);
         let checks = std::iter::repeat_with(|| watched.step()).take_while(|left| *left == Progress::Linked).count();
-        assert_eq!(checks as u32, CHECKS_MAX - 1, "it is let go in the end");
+        assert_eq!(checks as u32, CHECKS_MAX - 1, "watching stops eventually");
         assert_eq!(fs::metadata(&path).unwrap().len(), 3 * TRUNCATE_BYTES);
     }
 

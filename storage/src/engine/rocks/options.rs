@@ -1,13 +1,13 @@
-//! How RocksDB is set up, derived from one budget of memory.
+//! RocksDB tuning, derived from one memory budget.
 //!
 //! ```text
 //!   memory_bytes ──▶ one cache: data blocks, index and filter blocks, and write buffers (at most half), all charged
 //! ```
 //!
-//! **Invariant.** Memory follows the budget, not the amount of data: index and filter blocks live in the cache, write
+//! **Invariant.** Memory use follows the budget, not the data size: index and filter blocks live in the cache, write
 //! buffers are charged to it, and nothing else grows.
 //!
-//! **Deliberately absent.** A setting per column: what a column needs is known here, not by an operator.
+//! Per-column-family settings are fixed here and not configurable.
 
 use super::ColumnFamily;
 use rocksdb::{
@@ -17,19 +17,19 @@ use rocksdb::{
 
 const MIB: usize = 1024 * 1024;
 
-/// Of a file that is being written, what may be on its way to the disk: the journal's next sync waits for it, and a
-/// third as long as behind 1 MiB that nobody waits for (`benches/syncs.py`).
+/// The most bytes of a file in flight to the disk. The journal's next fsync queues behind them, so this is kept small
+/// (see `benches/syncs.py`).
 pub(super) const SYNC_CHUNK_BYTES: u64 = 128 << 10;
 
-/// What an operator may choose.
+/// The configurable RocksDB settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RocksOptions {
-    /// Cache and write buffers together, bytes; at least 8 MiB. Pages are taken as they are used: a fresh node holds
-    /// few. With the default a node that has read a lot and rests stays below 60 MiB; `kvd` gives more.
+    /// Budget for the block cache and write buffers together; at least 8 MiB. Memory is allocated on use. With the
+    /// default, an idle node with a full cache stays below 60 MiB; `kvd` sets more.
     pub memory_bytes: usize,
     /// Threads that flush and compact; at least two.
     pub background_jobs: u16,
-    /// A file of a stage is completed when it has grown beyond this, bytes.
+    /// The size at which a stage starts a new file.
     pub stage_file_bytes: u64,
     /// File descriptors for table files; `None` keeps every file open.
     pub open_files_max: Option<u32>,
@@ -46,7 +46,7 @@ impl Default for RocksOptions {
     }
 }
 
-/// The set-up of one engine.
+/// Builds the RocksDB options of one engine.
 pub(super) struct Tuning {
     options: RocksOptions,
     cache: Cache,
@@ -56,9 +56,10 @@ pub(super) struct Tuning {
 impl Tuning {
     pub(super) fn new(options: &RocksOptions) -> Self {
         let options = RocksOptions { memory_bytes: options.memory_bytes.max(8 * MIB), ..options.clone() };
-        // The clock cache has fewer locks but, measured on rows of 250 bytes, a quarter more resident memory.
+        // The clock cache takes fewer locks but a quarter more resident memory with 250-byte rows.
         let cache = Cache::new_lru_cache(options.memory_bytes);
-        // Never stalls by itself: stalling is RocksDB's files-and-bytes rule, which is shown in the figures.
+        // The manager never stalls writes. Only RocksDB's file-count and byte limits do, and those stalls appear in the
+        // stats.
         let write_buffers =
             WriteBufferManager::new_write_buffer_manager_with_cache(options.memory_bytes / 2, false, cache.clone());
         Tuning { options, cache, write_buffers }
@@ -78,7 +79,7 @@ impl Tuning {
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_paranoid_checks(true);
-        // Without a write-ahead log this is what keeps the columns together.
+        // Without a write-ahead log, this keeps the column families consistent.
         options.set_atomic_flush(true);
         options.set_write_buffer_manager(&self.write_buffers);
         options.set_max_background_jobs(i32::from(self.options.background_jobs.max(2)));
@@ -94,7 +95,7 @@ impl Tuning {
         options.set_log_level(LogLevel::Warn);
         options.set_max_log_file_size(4 * MIB);
         options.set_keep_log_file_num(2);
-        // Two periodic chores that only write text nobody reads, and wake an idle node.
+        // Disable two periodic jobs whose output is unused and that would wake an idle node.
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);
         options
@@ -107,17 +108,17 @@ impl Tuning {
         ours.into_iter().chain([unused]).collect()
     }
 
-    /// Options of one column, for its files in the database and in stages alike.
+    /// Options of one column family, for both database files and stage files.
     pub(super) fn column(&self, column: ColumnFamily) -> Options {
         let mut options = Options::default();
         options.set_write_buffer_size(self.options.memory_bytes / 4);
         options.set_max_write_buffer_number(4);
-        // A memtable takes its memory in blocks of this size: five columns must not cost an idle node a block each of a
-        // megabyte.
+        // A memtable allocates in blocks of this size. The default of 1 MiB per column family is too much for an idle
+        // node.
         options.set_arena_block_size(256 * 1024);
         options.set_target_file_size_base(32 * MIB as u64);
         options.set_max_bytes_for_level_base(128 * MIB as u64);
-        // A file with a few rows of every shard would else be merged with the whole level below, at full speed.
+        // Otherwise a file with a few rows of every shard would be merged with the whole next level in one burst.
         options.set_max_compaction_bytes(128 * MIB as u64);
         options.set_level_compaction_dynamic_level_bytes(true);
         options.set_level_zero_file_num_compaction_trigger(4);
@@ -125,14 +126,14 @@ impl Tuning {
         options.set_level_zero_stop_writes_trigger(36);
         options.set_compression_type(DBCompressionType::Lz4);
         if column != ColumnFamily::Changes {
-            // The diary is trimmed before denser files would pay.
+            // The changelog is trimmed too soon for stronger compression to help.
             options.set_bottommost_compression_type(DBCompressionType::Zstd);
         }
         options.set_paranoid_checks(true);
         let is_read_by_key = is_read_by_key(column);
         if is_read_by_key {
-            // A filter over the memtable spares most point reads of absent keys the walk through it: ten bits for a row
-            // of a hundred bytes. It is made whole and in advance, so an idle node pays for it.
+            // A memtable bloom filter (ten bits per 100-byte row) saves most lookups of absent keys. It is allocated up
+            // front, even on an idle node.
             options.set_memtable_prefix_bloom_ratio(0.0125);
             options.set_memtable_whole_key_filtering(true);
         }
@@ -148,8 +149,8 @@ impl Tuning {
         table.set_cache_index_and_filter_blocks(true);
         table.set_cache_index_and_filter_blocks_with_high_priority(true);
         table.set_pin_l0_filter_and_index_blocks_in_cache(true);
-        // In pieces: one for a whole file of a million small rows is larger than a shard of a small cache, is never
-        // kept there, and would be read for every single row.
+        // Partition the index. For a file with a million small rows, a single index block exceeds a shard of a small
+        // cache, so it would be re-read on every lookup.
         table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         table.set_metadata_block_size(4 * 1024);
         if is_read_by_key {
@@ -163,7 +164,7 @@ impl Tuning {
     }
 }
 
-/// Whether a column is asked for single keys; the others are walked.
+/// Whether a column family serves point lookups. The others are only scanned.
 fn is_read_by_key(column: ColumnFamily) -> bool {
     match column {
         ColumnFamily::Data | ColumnFamily::Meta | ColumnFamily::Locks => true,

@@ -1,14 +1,14 @@
-//! Stages on a real disk: sorted files that RocksDB takes in as they are.
+//! SST files staged for ingestion into RocksDB.
 //!
 //! ```text
 //!   <dir>/stage/7/000.sst      written, synced
-//!                 001.sst      written, synced, then the directory: now there is a manifest
+//!                 001.sst      written, synced, then the directory: only then is the manifest returned
 //! ```
 //!
-//! **Invariant.** A manifest names files that are synced, in a directory that is synced. The database takes in further
-//! names of the files, never the ones here, so that taking in can be repeated and nothing is written twice.
+//! **Invariant.** A manifest lists only synced files in a synced directory. RocksDB ingests hard links, never the
+//! originals, so an ingest can be repeated and no data is written twice.
 //!
-//! **Deliberately absent.** The manifest itself: the caller keeps it, synced, in the journal.
+//! The caller persists the manifest in the journal.
 
 use super::{failure::engine_error, foreign::write_back, options::Tuning};
 use crate::{
@@ -26,14 +26,14 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-/// Written before the disk gets it, a portion at a time: a sync of a whole file holds up everybody else's. What the
-/// writer keeps to itself is as much again.
+/// Write-back starts after this many new bytes, because an fsync of a whole file would stall other fsyncs. The SST
+/// writer may buffer as much again.
 const WRITE_BACK_BYTES: u64 = 2 << 20;
 
-/// Where the names lie that the database takes, within a stage.
+/// The subdirectory of a stage with the hard links that RocksDB consumes.
 const LINKS_DIRECTORY: &str = "taken";
 
-/// Read at a time when a checksum is computed.
+/// Read buffer size for computing checksums.
 const READ_BYTES: usize = 256 * 1024;
 
 self_cell!(
@@ -51,7 +51,7 @@ pub(super) struct StageDirectory {
 }
 
 impl StageDirectory {
-    /// Makes the engine's directory and the one of its stages, durably.
+    /// Durably creates the engine's directory and its `stage` subdirectory.
     pub(super) fn open(directory: &Path) -> Result<Self, StorageError> {
         let path = directory.join("stage");
         fs::create_dir_all(&path).map_err(|why| io_error("create", &path, &why))?;
@@ -66,7 +66,7 @@ impl StageDirectory {
         let mut ids = Vec::new();
         for entry in fs::read_dir(&self.path).map_err(|why| io_error("list", &self.path, &why))? {
             let entry = entry.map_err(|why| io_error("list", &self.path, &why))?;
-            // Whatever else lies here is not ours.
+            // Ignore unrelated files.
             ids.extend(entry.file_name().to_str().and_then(|name| name.parse::<u64>().ok()));
         }
         ids.sort_unstable();
@@ -75,7 +75,7 @@ impl StageDirectory {
 
     pub(super) fn discard(&self, id: u64) -> Result<(), StorageError> {
         let path = self.stage_path(id);
-        // The last chunk of a snapshot that was given up may begin a file just now.
+        // Try twice: the last chunk of an aborted snapshot may be creating a file concurrently.
         match fs::remove_dir_all(&path).or_else(|_| fs::remove_dir_all(&path)) {
             Ok(()) => sync_directory(&self.path),
             Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -91,13 +91,13 @@ impl StageDirectory {
                 return Err(corrupt(&path, format!("{bytes} bytes instead of {}", file.bytes)));
             }
             if crc != file.crc {
-                return Err(corrupt(&path, "its checksum differs".to_owned()));
+                return Err(corrupt(&path, "checksum mismatch".to_owned()));
             }
         }
         Ok(())
     }
 
-    /// Where the files of a manifest lie; all of them are there.
+    /// The paths of a manifest's files. Fails if one is missing.
     pub(super) fn paths(&self, manifest: &StageManifest) -> Result<Vec<(ColumnFamily, PathBuf)>, StorageError> {
         let directory = self.stage_path(manifest.id);
         let locate = |file: &StageFile| {
@@ -105,29 +105,29 @@ impl StageDirectory {
             let mut parts = Path::new(&file.name).components();
             let is_plain = matches!((parts.next(), parts.next()), (Some(Component::Normal(_)), None));
             if !is_plain {
-                return Err(corrupt(&path, "its name leads out of the stage".to_owned()));
+                return Err(corrupt(&path, "file name points outside the stage".to_owned()));
             }
             match fs::metadata(&path) {
                 Ok(_) => Ok((file.column, path)),
-                Err(why) if why.kind() == io::ErrorKind::NotFound => Err(corrupt(&path, "it is missing".to_owned())),
-                Err(why) => Err(io_error("look", &path, &why)),
+                Err(why) if why.kind() == io::ErrorKind::NotFound => Err(corrupt(&path, "file is missing".to_owned())),
+                Err(why) => Err(io_error("stat", &path, &why)),
             }
         };
         manifest.files.iter().map(locate).collect()
     }
 
-    /// A further name for every file of a manifest, for the database to take.
+    /// Hard-links every file of a manifest for RocksDB to consume.
     pub(super) fn links(&self, manifest: &StageManifest) -> Result<Vec<(ColumnFamily, PathBuf)>, StorageError> {
         let files = self.paths(manifest)?;
         let directory = self.stage_path(manifest.id).join(LINKS_DIRECTORY);
-        // An attempt that was interrupted left some.
+        // Remove links left by an interrupted attempt.
         match fs::remove_dir_all(&directory) {
             Err(why) if why.kind() != io::ErrorKind::NotFound => return Err(io_error("remove", &directory, &why)),
             _ => fs::create_dir(&directory).map_err(|why| io_error("create", &directory, &why))?,
         }
         let link = |(column, path): (ColumnFamily, PathBuf)| {
             let link = directory.join(path.file_name().unwrap_or_default());
-            // Not every file system has second names.
+            // Not every file system supports hard links.
             let linked = fs::hard_link(&path, &link).or_else(|_| fs::copy(&path, &link).map(drop));
             linked.map_err(|why| io_error("copy", &path, &why))?;
             Ok((column, link))
@@ -155,7 +155,7 @@ struct OpenFile {
     column: ColumnFamily,
     name: String,
     writer: Writer,
-    /// The same file, to have it written back.
+    /// A second handle to the file, for write-back.
     file: File,
     written_back: u64,
 }

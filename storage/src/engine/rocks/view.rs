@@ -1,13 +1,13 @@
-//! Unmoving views of RocksDB that own what they borrow.
+//! RocksDB snapshots and iterators that own the database they borrow from.
 //!
 //! ```text
 //!   cursor ──owns──▶ pinned snapshot ──owns──▶ database and its column handles
 //! ```
 //!
-//! **Invariant.** A snapshot is released before its database closes, and an iterator before its snapshot: each is owned
-//! by the next.
+//! **Invariant.** An iterator is released before its snapshot, and a snapshot before its database closes, because each
+//! owns the next.
 //!
-//! **Deliberately absent.** Deadlines: whoever holds a view bounds how long.
+//! There is no deadline: the holder of a view bounds its lifetime.
 
 use super::{Database, failure::engine_error};
 use crate::{
@@ -58,11 +58,11 @@ impl View for RocksView {
 
     fn cursor(&self, column: ColumnFamily, range: KeyRange, direction: Direction) -> Box<dyn Cursor> {
         if range.is_empty() {
-            // RocksDB does not accept bounds that cross.
+            // RocksDB does not accept inverted bounds.
             return Box::new(RocksCursor { iter: None, direction });
         }
         let mut options = ReadOptions::default();
-        // A walk comes once: its blocks must not push out what is read by key.
+        // A scan reads each block once; do not let it evict the blocks of point reads.
         options.fill_cache(false);
         options.set_iterate_lower_bound(range.start);
         if let Some(end) = range.end {
@@ -79,7 +79,7 @@ impl View for RocksView {
     }
 }
 
-/// Walks one range of a snapshot.
+/// Iterates over one range of a snapshot.
 struct RocksCursor {
     /// `None` after the end, so that a finished cursor holds nothing.
     iter: Option<OwnedIterator>,

@@ -1,7 +1,7 @@
-//! Long random histories: bytes become steps, the lab and plain ordered maps take the same steps, and every answer is
-//! compared after each.
+//! Model-based engine test: decodes bytes into operations, applies them to the engine and to ordered maps, and compares
+//! after each.
 //!
-//! **Invariant.** Every byte string is a script, so a property test may shrink it freely.
+//! Every byte string is a valid script, so a property test can shrink it freely.
 
 use super::Fixture;
 use crate::engine::{Batch, Cached, ColumnFamily, Direction, Engine, KeyRange, View};
@@ -51,10 +51,10 @@ impl Script<'_> {
     }
 }
 
-/// Runs a script on a fresh lab.
+/// Runs a script on a fresh fixture.
 ///
 /// # Panics
-/// At the first answer that differs from the model's.
+/// At the first result that differs from the model's.
 pub fn run_script(bytes: &[u8], fixture: &mut dyn Fixture) {
     let mut script = Script { rest: bytes, written: 0 };
     let mut model = Model::default();
@@ -149,7 +149,7 @@ fn look_up(script: &mut Script<'_>, engine: &dyn Engine, model: &Model) {
                 assert_eq!(
                     value.as_deref(),
                     model.live.get(&(ColumnFamily::Data, key.to_vec())).map(Vec::as_slice),
-                    "together"
+                    "multi-get"
                 );
             }
         }

@@ -1,4 +1,4 @@
-//! Promises about stages: sorted files that are taken in as a whole.
+//! Engine suite cases for staging and ingesting sorted files.
 
 use super::{Damage, Fixture, get, keys, puts, stage};
 use crate::{
@@ -17,12 +17,12 @@ pub(super) fn ingest_is_durable(fixture: &mut dyn Fixture) {
     let manifest = stage(fixture.engine(), 7, ROWS).unwrap();
     assert_eq!(manifest.id, 7);
     let columns: Vec<ColumnFamily> = manifest.files.iter().map(|file| file.column).collect();
-    assert_eq!(columns, [ColumnFamily::Data, ColumnFamily::Meta], "one file a column");
+    assert_eq!(columns, [ColumnFamily::Data, ColumnFamily::Meta], "one file per column family");
     assert_eq!(data(fixture), "", "nothing is visible before");
     fixture.engine().verify_stage(&manifest).unwrap();
     fixture.engine().ingest(&manifest).unwrap();
     for boot in 0..3 {
-        assert_eq!(data(fixture), "a c", "life {boot}");
+        assert_eq!(data(fixture), "a c", "boot {boot}");
         assert_eq!(get(fixture.engine(), ColumnFamily::Meta, "m").as_deref(), Some("staged"));
         fixture.engine().verify_stage(&manifest).unwrap();
         if boot == 0 { fixture.lose_power() } else { fixture.reopen() }
@@ -114,7 +114,7 @@ pub(super) fn views_ignore_later_ingests(fixture: &mut dyn Fixture) {
     assert_eq!(keys(&view, KeyRange::all(), Direction::Forward), "a");
     assert_eq!(view.get(ColumnFamily::Data, b"a").unwrap().as_deref(), Some(b"before".as_slice()));
     assert_eq!(data(fixture), "a c");
-    // A column where nothing lies in the way, so that the engine has no other reason to date the rows.
+    // Use an empty column family, where no overlap forces the engine to give the rows a new sequence number.
     let manifest = stage(fixture.engine(), 2, &[(ColumnFamily::Changes, "a", "staged")]).unwrap();
     let view = fixture.engine().view();
     fixture.engine().ingest(&manifest).unwrap();
@@ -170,14 +170,14 @@ pub(super) fn a_damaged_stage_does_not_verify(fixture: &mut dyn Fixture) {
         fixture.engine().verify_stage(&manifest).unwrap();
         fixture.damage_stage_file(1, &manifest.files[1].name, damage);
         let error = fixture.engine().verify_stage(&manifest).unwrap_err();
-        let StorageError::Corrupt { file, .. } = &error else { panic!("not called corrupt: {error}") };
+        let StorageError::Corrupt { file, .. } = &error else { panic!("expected Corrupt: {error}") };
         assert!(file.contains(&manifest.files[1].name), "{error}");
     }
     let manifest = stage(fixture.engine(), 1, ROWS).unwrap();
     fixture.remove_stage_file(1, &manifest.files[0].name);
     assert!(matches!(fixture.engine().verify_stage(&manifest), Err(StorageError::Corrupt { .. })));
     fixture.engine().ingest(&manifest).unwrap_err();
-    assert_eq!(fixture.engine().background_error(), None, "a stage that is missing is not a broken disk");
+    assert_eq!(fixture.engine().background_error(), None, "a missing stage file must not fail the engine");
     fixture.engine().discard_stage(1).unwrap();
     assert!(matches!(fixture.engine().verify_stage(&manifest), Err(StorageError::Corrupt { .. })));
     assert_eq!(data(fixture), "");
@@ -211,7 +211,7 @@ pub(super) fn stages_are_listed_and_discarded(fixture: &mut dyn Fixture) {
     assert_eq!(fixture.engine().stages().unwrap(), Vec::<u64>::new());
     stage(fixture.engine(), 5, ROWS).unwrap();
     stage(fixture.engine(), u64::MAX, ROWS).unwrap();
-    // Begun and left: it lies on the disk like any other.
+    // An abandoned stage is listed too.
     drop(fixture.engine().stage(2).unwrap());
     for _ in 0..2 {
         assert_eq!(fixture.engine().stages().unwrap(), [2, 5, u64::MAX]);

@@ -1,4 +1,4 @@
-//! Debts: what is owed, paid, walked, and holds the log back.
+//! AP suite cases for hinted handoff, full repair and log retention.
 
 use super::{SHARD, merge, open, put, record, version};
 use crate::{
@@ -11,13 +11,13 @@ use kvorum_api::{ReplicaId, Version};
 use std::sync::Arc;
 
 pub(super) const CASES: &[Case] = &[
-    ("a key is owed until its newest write is answered", hint_stays_until_its_newest_write_is_acked),
-    ("more than can be noted is a walk's", too_many_hints_require_a_full_repair),
-    ("a walk does not pay what was lost after it began", full_repair_does_not_cover_later_misses),
-    ("the log is kept until everybody has confirmed", log_is_kept_until_all_peers_have_acked),
-    ("a crash settles nothing that the log has lost", crash_resets_acked_index_to_the_merged_index),
-    ("to whom is gone for good nothing is owed", dropped_peer_has_no_hints),
-    ("a debt that the engine refuses is not believed", failed_write_leaves_hint_state_unchanged),
+    ("hint stays until its newest write is acked", hint_stays_until_its_newest_write_is_acked),
+    ("too many hints require a full repair", too_many_hints_require_a_full_repair),
+    ("full repair does not cover later misses", full_repair_does_not_cover_later_misses),
+    ("log is kept until all peers have acked", log_is_kept_until_all_peers_have_acked),
+    ("crash resets acked index to the merged index", crash_resets_acked_index_to_the_merged_index),
+    ("dropped peer has no hints", dropped_peer_has_no_hints),
+    ("failed write leaves hint state unchanged", failed_write_leaves_hint_state_unchanged),
 ];
 
 const TWO: ReplicaId = ReplicaId(2);
@@ -35,7 +35,7 @@ fn add_both_peers(shard: &ApShard) {
     shard.add_peers(&[(TWO, PeerHints::default()), (THREE, PeerHints::default())]);
 }
 
-/// Notes at most two keys for each replica, and has merged some records.
+/// A shard with a limit of two hints per peer and `records` merged records.
 fn with_two_hints_max(engine: &Arc<dyn Engine>, records: u64) -> Arc<ApShard> {
     let shard = ApShard::open_with(engine.clone(), SHARD.clone(), 2).unwrap();
     add_both_peers(&shard);
@@ -74,7 +74,11 @@ fn too_many_hints_require_a_full_repair(fixture: &mut dyn Fixture) {
     let overflowed = PeerHints { acked_index: 2, keys: 0, needs_full_repair: true };
     assert_eq!((shard.state().hints[&TWO], all_hints(&shard, TWO)), (overflowed, vec![]));
     shard.add_hints(TWO, &[hint("d", 3)], 3).unwrap();
-    assert_eq!((shard.state().hints[&TWO].acked_index, all_hints(&shard, TWO)), (3, vec![]), "the walk to come has it");
+    assert_eq!(
+        (shard.state().hints[&TWO].acked_index, all_hints(&shard, TWO)),
+        (3, vec![]),
+        "the pending full repair covers it"
+    );
     assert_eq!(all_hints(&shard, THREE), [hint("a", 1)], "another replica's");
     shard.persist_hints().unwrap();
     engine.flush().unwrap();
@@ -94,13 +98,13 @@ fn full_repair_does_not_cover_later_misses(fixture: &mut dyn Fixture) {
     shard.add_hints(TWO, &[hint("b", 2)], 2).unwrap();
     shard.finish_full_repair(repair).unwrap();
     assert_eq!(shard.state().hints[&TWO], PeerHints { acked_index: 2, keys: 1, needs_full_repair: false });
-    assert_eq!(all_hints(&shard, TWO), [hint("b", 2)], "the walk may have passed it");
+    assert_eq!(all_hints(&shard, TWO), [hint("b", 2)], "the repair may have passed this key");
     let repair = shard.begin_full_repair(TWO);
     merge(&shard, [record(3, vec![put("c", 3, "")])]);
     shard.add_hints(TWO, &[hint("c", 3), hint("d", 3)], 3).unwrap();
     shard.finish_full_repair(repair).unwrap();
-    assert!(shard.state().hints[&TWO].needs_full_repair, "too many came while it was under way");
-    // Lost at the very record at which the walk began, which it still covers; but not what nobody notes from then on.
+    assert!(shard.state().hints[&TWO].needs_full_repair, "the hints overflowed during the repair");
+    // The repair covers an overflow at the index where it began, but not the unhinted misses after that.
     let repair = shard.begin_full_repair(TWO);
     shard.add_hints(TWO, &[hint("a", 1), hint("b", 1), hint("c", 1)], 3).unwrap();
     merge(&shard, [record(4, vec![put("d", 4, "")])]);
@@ -118,9 +122,9 @@ fn log_is_kept_until_all_peers_have_acked(fixture: &mut dyn Fixture) {
     shard.ack_up_to(TWO, 2);
     shard.ack_up_to(THREE, 3);
     assert_eq!(shard.state().hints[&TWO].acked_index, 4, "it only grows");
-    assert_eq!(shard.flushed().unwrap(), 0, "a crash would forget the numbers");
+    assert_eq!(shard.flushed().unwrap(), 0, "the acked indexes are not durable");
     shard.persist_hints().unwrap();
-    assert_eq!(shard.flushed().unwrap(), 0, "it still would");
+    assert_eq!(shard.flushed().unwrap(), 0, "they are written but not flushed");
     engine.flush().unwrap();
     assert_eq!(shard.flushed().unwrap(), 3);
     shard.add_peers(&[
@@ -130,17 +134,17 @@ fn log_is_kept_until_all_peers_have_acked(fixture: &mut dyn Fixture) {
     assert_eq!(
         (shard.flushed().unwrap(), shard.state().hints[&TWO].acked_index),
         (1, 4),
-        "a newcomer needs the log, too"
+        "a new peer needs the log too"
     );
     [THREE, ReplicaId(4)].into_iter().for_each(|replica| shard.ack_up_to(replica, 5));
     merge(&shard, [record(6, vec![])]);
     engine.flush().unwrap();
-    assert_eq!(shard.flushed().unwrap(), 4, "the numbers rode along");
+    assert_eq!(shard.flushed().unwrap(), 4, "the acked indexes were written with the batch");
     drop((shard, engine));
     assert_eq!(open(&fixture.restart()).state().hints[&THREE].acked_index, 5);
 }
 
-/// Others may confirm a record before it is durable here. If it never is, another one gets its number.
+/// Peers may acknowledge a record before it is durable here. If a crash drops it, its index is reused.
 fn crash_resets_acked_index_to_the_merged_index(fixture: &mut dyn Fixture) {
     let engine = fixture.restart();
     let shard = with_two_hints_max(&engine, 2);
@@ -161,10 +165,10 @@ fn dropped_peer_has_no_hints(fixture: &mut dyn Fixture) {
     engine.flush().unwrap();
     assert_eq!(shard.flushed().unwrap(), 1);
     shard.drop_peer(TWO).unwrap();
-    assert_eq!(shard.flushed().unwrap(), 1, "a crash would bring the debt back");
+    assert_eq!(shard.flushed().unwrap(), 1, "a crash would restore the peer");
     engine.flush().unwrap();
     assert_eq!(shard.flushed().unwrap(), 3);
-    // What was under way for it comes too late.
+    // Late calls for the dropped peer are ignored.
     shard.add_hints(TWO, &[hint("b", 1)], 3).unwrap();
     shard.ack_hints(TWO, &[hint("a", 1)]).unwrap();
     shard.ack_up_to(TWO, 3);

@@ -1,4 +1,4 @@
-//! Floor: what may be forgotten goes, and nothing brings it back.
+//! AP suite cases for tombstone garbage collection.
 
 use super::{SHARD, delete, merge, open, put, record, version};
 use crate::{
@@ -10,11 +10,11 @@ use kvorum_api::{KeyspaceId, PlacementRange, ShardId, Stamp};
 use std::sync::Arc;
 
 pub(super) const CASES: &[Case] = &[
-    ("what the floor has passed is forgotten, and stays so", collected_keys_are_not_resurrected),
-    ("a shard knows when something may be forgotten", shard_tracks_when_gc_is_due),
-    ("a row that was written again is not swept away", sweep_keeps_a_row_that_was_overwritten),
-    ("replicas of one floor are alike, swept or not", digests_match_at_the_same_watermark),
-    ("a crash keeps the floor with its rows", watermark_and_rows_are_consistent_after_a_crash),
+    ("collected keys are not resurrected", collected_keys_are_not_resurrected),
+    ("shard tracks when GC is due", shard_tracks_when_gc_is_due),
+    ("sweep keeps a row that was overwritten", sweep_keeps_a_row_that_was_overwritten),
+    ("digests match at the same watermark, swept or not", digests_match_at_the_same_watermark),
+    ("watermark and rows are consistent after a crash", watermark_and_rows_are_consistent_after_a_crash),
 ];
 
 fn entry_digest(stamp: u64) -> EntryDigest {
@@ -31,7 +31,7 @@ fn raise_watermark(shard: &ApShard, gc_watermark: u64) {
     );
 }
 
-/// Sweeps all of it, some rows at a time.
+/// Runs a complete sweep in small steps.
 fn sweep(shard: &ApShard) -> u64 {
     shard.begin_sweep();
     let (mut start, mut removed, mut gc_due) = (SHARD.range.start.clone(), 0, NEVER);
@@ -49,7 +49,7 @@ fn keys(shard: &ApShard) -> Vec<&'static str> {
     ["a", "b", "c", "d", "e"].into_iter().filter(|key| shard.entry(key.as_bytes()).unwrap().is_some()).collect()
 }
 
-/// Deleted at 3, living, expired at 2 ms, deleted late, expiring late.
+/// Writes an early tombstone, a live value, an early expiry, a late tombstone and a late expiry.
 fn some_rows(shard: &ApShard) {
     let (mut expired, mut expiring) = (put("c", 4, ""), put("e", 5, ""));
     (expired.entry.expires_ms, expiring.entry.expires_ms) = (Some(2), Some(9));
@@ -60,7 +60,7 @@ fn some_rows(shard: &ApShard) {
 fn collected_keys_are_not_resurrected(fixture: &mut dyn Fixture) {
     let shard = open(&fixture.restart());
     some_rows(&shard);
-    assert_eq!((sweep(&shard), keys(&shard).len()), (0, 5), "there is no floor");
+    assert_eq!((sweep(&shard), keys(&shard).len()), (0, 5), "there is no watermark yet");
     raise_watermark(&shard, Stamp::from_ms(2).0);
     assert_eq!((sweep(&shard), keys(&shard)), (2, vec!["b", "d", "e"]));
     let late = |key, stamp| ApRecord { first: None, ..record(1, vec![put(key, stamp, "back")]) };
@@ -83,7 +83,7 @@ fn shard_tracks_when_gc_is_due(fixture: &mut dyn Fixture) {
     raise_watermark(&shard, Stamp::from_ms(2).0);
     sweep(&shard);
     assert_eq!(shard.gc_due(), Stamp::from_ms(7));
-    // What comes while it sweeps is not forgotten by the end of it.
+    // A tombstone merged during a sweep still lowers `gc_due` when the sweep ends.
     shard.begin_sweep();
     let progress = shard.sweep(&SHARD.range.start, 100).unwrap();
     assert_eq!(progress, GcProgress { next: None, removed: 0, gc_due: Stamp::from_ms(7) });
@@ -97,7 +97,7 @@ fn shard_tracks_when_gc_is_due(fixture: &mut dyn Fixture) {
     assert_eq!(open(&fixture.restart()).gc_due(), Stamp(early));
 }
 
-/// Sweeping looks first, and removes afterwards.
+/// A sweep finds garbage first and deletes it in a second step.
 fn sweep_keeps_a_row_that_was_overwritten(fixture: &mut dyn Fixture) {
     let shard = open(&fixture.restart());
     some_rows(&shard);

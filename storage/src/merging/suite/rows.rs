@@ -1,4 +1,4 @@
-//! Rows: who wins, what readers see, what a crash leaves, and what goes with the shard.
+//! AP suite cases for conflict resolution, reads, crash recovery and shard removal.
 
 use super::{SHARD, actor, delete, merge, open, put, record, version};
 use crate::{
@@ -16,16 +16,16 @@ use kvorum_api::{Dot, KeyspaceId, PlacementRange, ReplicaId, ShardId, Stamp, Sta
 use std::sync::Arc;
 
 pub(super) const CASES: &[Case] = &[
-    ("the newest entry of a key stays, whatever comes when", newest_entry_wins_in_any_order),
-    ("a scan shows what lives, and the vector of its view", scan_returns_live_rows_and_the_vector_of_its_view),
+    ("newest entry wins in any order", newest_entry_wins_in_any_order),
+    ("scan returns live rows and the vector of its view", scan_returns_live_rows_and_the_vector_of_its_view),
     ("a crash goes back to the last flush, and the log is merged again", a_crash_goes_back_to_the_last_flush),
-    ("what was read is covered by what was seen", seen_vector_covers_what_was_read),
-    ("a batch that the engine refuses merges nothing", failed_engine_write_merges_nothing),
+    ("seen vector covers what was read", seen_vector_covers_what_was_read),
+    ("failed engine write merges nothing", failed_engine_write_merges_nothing),
     ("a vector with too many gaps covers less, never more", a_vector_with_too_many_gaps_covers_less),
-    ("former lives are left out of both vectors", retired_actors_are_compacted_in_both_vectors),
+    ("retired actors are compacted in both vectors", retired_actors_are_compacted_in_both_vectors),
     ("two replicas find where they differ", two_replicas_find_where_they_differ),
-    ("a shard goes as a whole and alone, whenever power is lost", shard_removal_is_atomic_and_spares_other_shards),
-    ("a leftover says what it was, and goes with the orphans", leftover_shard_is_identified_and_erased),
+    ("shard removal is atomic and spares other shards", shard_removal_is_atomic_and_spares_other_shards),
+    ("leftover shard is identified and erased as an orphan", leftover_shard_is_identified_and_erased),
 ];
 
 fn value(shard: &ApShard, key: &str) -> Option<Bytes> {
@@ -50,11 +50,11 @@ fn newest_entry_wins_in_any_order(fixture: &mut dyn Fixture) {
     assert_eq!(shard.entry_cached(b"a").unwrap(), ApLookup::Known(Some(delete("a", 6).entry)));
     let both = shard.entries_cached(&[Bytes::from_static(b"b"), Bytes::from_static(b"a"), Bytes::from_static(b"c")]);
     let stored = [b"b", b"a", b"c"].map(|key| ApLookup::Known(shard.entry(key).unwrap()));
-    assert_eq!(both.unwrap(), stored, "in the order in which they are asked for");
+    assert_eq!(both.unwrap(), stored, "in request order");
     assert_eq!(*shard.vector(), covered(5), "a copy has no dot");
     merge(&shard, [ApRecord { covered: covered(8), ..ApRecord::default() }]);
     assert_eq!(*shard.vector(), covered(8));
-    assert_eq!(*shard.state().logged, covered(5), "of what others say it has coordinated, it owes nobody anything");
+    assert_eq!(*shard.state().logged, covered(5), "dots learned from peers are not in the local log");
     assert!(matches!(shard.entry(b"n"), Err(StorageError::Refused(_))), "another shard's key");
     let foreign = shard.entries_cached(&[Bytes::from_static(b"a"), Bytes::from_static(b"n")]);
     assert!(matches!(foreign, Err(StorageError::Refused(_))), "another shard's key");
@@ -95,13 +95,13 @@ fn a_crash_goes_back_to_the_last_flush(fixture: &mut dyn Fixture) {
     assert_eq!(shard.entry(b"a").unwrap().unwrap().version, version(9));
 }
 
-/// A batch is visible in the engine a moment before the state says so. Whoever reads in between must get a vector that
-/// covers what was read, and must not be told that the rows cover what they may not show yet.
+/// A batch is visible in the engine shortly before the state is published. In between, `seen` must cover what was read,
+/// and `vector` must not cover the batch yet.
 fn seen_vector_covers_what_was_read(fixture: &mut dyn Fixture) {
     let faulty = FaultyEngine::new(fixture.restart(), u64::MAX);
     let shard = ApShard::open(faulty.clone(), SHARD.clone()).unwrap();
     let dot = Dot { actor: actor(1), number: 1 };
-    // A writer looks at what is held before it writes: nothing of the batch is visible then.
+    // The writer reads the stored entry before it writes; the batch is not visible then.
     let reader = shard.clone();
     faulty.after_read(move || assert!(!reader.vector().has(dot)));
     let reader = shard.clone();
@@ -109,7 +109,7 @@ fn seen_vector_covers_what_was_read(fixture: &mut dyn Fixture) {
         assert_eq!(value(&reader, "a").unwrap(), "1");
         assert!(reader.seen().has(dot), "read, and not covered");
         assert_eq!(reader.highest(), Stamp(5), "a write after this read would lose to it");
-        assert!(!reader.vector().has(dot), "published before it was certain");
+        assert!(!reader.vector().has(dot), "published before the write completed");
     });
     merge(&shard, [record(1, vec![put("a", 5, "1")])]);
     assert!(shard.vector().has(dot));
@@ -171,7 +171,7 @@ fn two_replicas_find_where_they_differ(fixture: &mut dyn Fixture) {
         start = end;
     }
     assert_eq!((ranges, differing), (3, vec![Bytes::from("f"), Bytes::from("i")]));
-    assert_eq!(one.next_range_digest(b"j", 1).unwrap().end, None, "the last row ends the last portion");
+    assert_eq!(one.next_range_digest(b"j", 1).unwrap().end, None, "the last row ends the last range");
     assert_eq!(one.versions(&PlacementRange::all(), 2).unwrap().len(), 2);
     merge(&one, [ApRecord { first: None, ..record(1, vec![delete("i", 2)]) }]);
     merge(&two, [ApRecord { first: None, ..record(1, vec![put("f", 1, "")]) }]);
@@ -181,7 +181,7 @@ fn two_replicas_find_where_they_differ(fixture: &mut dyn Fixture) {
     );
 }
 
-/// Beside [`SHARD`] in its keyspace, and in the keyspaces beside it.
+/// Another shard of [`SHARD`]'s keyspace, and shards of the adjacent keyspaces.
 fn neighbours() -> [ApShardSpec; 3] {
     let above = PlacementRange { start: "n".into(), end: None };
     [
@@ -191,7 +191,7 @@ fn neighbours() -> [ApShardSpec; 3] {
     ]
 }
 
-/// A shard with something of every kind.
+/// Gives a shard a row, a state and a hint.
 fn fill(engine: &Arc<dyn Engine>, spec: &ApShardSpec) {
     let shard = ApShard::open(engine.clone(), spec.clone()).unwrap();
     shard.add_peers(&[(ReplicaId(1), PeerHints::default())]);
@@ -216,7 +216,7 @@ fn shard_removal_is_atomic_and_spares_other_shards(fixture: &mut dyn Fixture) {
         let others = count(&*engine);
         fill(&engine, &SHARD);
         engine.flush().unwrap();
-        assert_eq!(count(&*engine), others + 3, "a row, the state, a dirty key");
+        assert_eq!(count(&*engine), others + 3, "a row, the state, a hint");
         let faulty = FaultyEngine::new(engine.clone(), steps);
         let shard = ApShard::open(faulty, SHARD.clone()).unwrap();
         assert_eq!(shard.remove().is_ok(), steps == 1);

@@ -1,4 +1,4 @@
-//! Crashes: what a flush keeps, and what a replay gives (invariants 1 and 3); and what readers see who are overtaken.
+//! CP suite cases for crash recovery and for reads that race with a writer.
 
 use super::{
     Case, Fixture,
@@ -11,16 +11,16 @@ use crate::{
 };
 
 pub(super) const CASES: &[Case] = &[
-    ("a crash goes back to the last flush, in everything", crash_restores_all_state_to_the_last_flush),
-    ("a replay comes out where it was", replay_reaches_the_same_state),
-    ("a write that the engine refuses applies nothing", failed_engine_write_applies_nothing),
-    ("nothing flushed is nothing applied", crash_before_the_first_flush_loses_applied_state),
-    ("a reader who is overtaken sees a state that was", read_racing_with_apply_sees_a_committed_state),
-    ("an answer names the position it is of", read_result_matches_its_position),
-    ("a reader under whom a snapshot is installed is refused", read_racing_with_an_install_is_rejected),
+    ("crash restores all state to the last flush", crash_restores_all_state_to_the_last_flush),
+    ("replay reaches the same state", replay_reaches_the_same_state),
+    ("failed engine write applies nothing", failed_engine_write_applies_nothing),
+    ("crash before the first flush loses all applied state", crash_before_the_first_flush_loses_applied_state),
+    ("read racing with apply sees a committed state", read_racing_with_apply_sees_a_committed_state),
+    ("read result matches its position", read_result_matches_its_position),
+    ("read racing with an install is rejected", read_racing_with_an_install_is_rejected),
 ];
 
-/// A bit of everything, as one entry.
+/// Applies one entry with a mix of commands.
 fn apply_mixed_entry(replica: &mut TestReplica<'_>, number: u64) {
     replica.time_ms += 7;
     let id = replica.id(u128::from(number % 3), number, number.saturating_sub(2));
@@ -57,7 +57,7 @@ fn replay_reaches_the_same_state(fixture: &mut dyn Fixture) {
         replica.lose_power();
         assert_ne!(replica.contents(), reached.0);
         replica.replay(batch_size);
-        assert_eq!((replica.contents(), replica.state(), replica.changes(1)), reached, "in runs of {batch_size}");
+        assert_eq!((replica.contents(), replica.state(), replica.changes(1)), reached, "in batches of {batch_size}");
     }
 }
 
@@ -89,7 +89,7 @@ fn crash_before_the_first_flush_loses_applied_state(fixture: &mut dyn Fixture) {
     assert_eq!(replica.value("a").as_deref(), Some("1"));
 }
 
-/// A key that is due, and rewritten in the very entry that raises the time, is at no moment absent.
+/// An expiring key that is rewritten by the same entry that advances the time is never absent.
 fn read_racing_with_apply_sees_a_committed_state(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     replica.write_ok(vec![put_ttl("a", "1", 10)]);
@@ -105,13 +105,13 @@ fn read_racing_with_apply_sees_a_committed_state(fixture: &mut dyn Fixture) {
             1 => !matches!(replica.shard.get_cached(b"a").unwrap(), Lookup::Known(GetResult { entry: None, .. })),
             _ => replica.shard.scan(ScanRange::default()).unwrap().next(1, 1).unwrap().len() == 1,
         };
-        assert!(is_there, "gone, and not yet rewritten: no such state");
-        assert_eq!(replica.state().logged_time_ms, replica.time_ms, "it was overtaken");
+        assert!(is_there, "read a state between expiry and rewrite");
+        assert_eq!(replica.state().logged_time_ms, replica.time_ms, "the write ran during the read");
     }
 }
 
-/// A batch is visible in the engine a moment before its position is published. Who reads in between must not be told
-/// the position before: a session would go on with a token below what it saw.
+/// A batch is visible in the engine shortly before its position is published. A read in between must not report the old
+/// position, or a session's token would be below what it saw.
 fn read_result_matches_its_position(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     replica.write_ok(vec![put("a", "0")]);
@@ -123,24 +123,24 @@ fn read_result_matches_its_position(fixture: &mut dyn Fixture) {
     };
     let value_of = |result: &GetResult| result.entry.clone().unwrap().value.unwrap();
 
-    // The reader comes while the writer is between engine and publishing: the row is new, and so is the position.
+    // A read between the engine write and publishing gets the new row with the new position.
     let entry = rewrite(&mut replica, "1");
     let (shard, position) = (replica.shard.clone(), entry.position);
     faulty.after_write(move || {
         let result = shard.get(b"a").unwrap();
         assert_eq!((value_of(&result).as_ref(), result.position), (&b"1"[..], Some(position)));
-        assert_eq!(shard.get_cached(b"a").unwrap(), Lookup::WouldBlock, "it cannot tell of which position it is");
+        assert_eq!(shard.get_cached(b"a").unwrap(), Lookup::WouldBlock, "the row's position is not known yet");
     });
     replica.shard.apply(&[entry]).unwrap();
 
-    // The writer comes while the reader is between engine and answering: the answer is of before, or of after.
+    // A write in the middle of a read: row and position are both old or both new.
     let entry = rewrite(&mut replica, "2");
     let (writer, after) = (replica.shard.clone(), entry.position);
     faulty.after_read(move || drop(writer.apply(&[entry]).unwrap()));
     let result = replica.shard.get(b"a").unwrap();
     let expected = if value_of(&result) == "2" { after } else { position };
     assert_eq!(result.position, Some(expected));
-    assert_eq!(replica.state().applied.position, Some(after), "it was overtaken");
+    assert_eq!(replica.state().applied.position, Some(after), "the write ran during the read");
 }
 
 fn read_racing_with_an_install_is_rejected(fixture: &mut dyn Fixture) {
@@ -155,7 +155,7 @@ fn read_racing_with_an_install_is_rejected(fixture: &mut dyn Fixture) {
     let faulty = FaultyEngine::new(replica.engine.clone(), u64::MAX);
     replica.shard = CpShard::open(faulty.clone(), SPEC).unwrap();
     for reading in 0..5 {
-        // An installed shard begins with an empty diary: one change, so that there is something to trim.
+        // An install empties the changelog: add a change so that there is something to trim.
         replica.write_ok(vec![put("a", "1")]);
         let (installer, staged) = (replica.shard.clone(), staged.clone());
         faulty.after_read(move || installer.install(&staged).unwrap());
@@ -167,6 +167,6 @@ fn read_racing_with_an_install_is_rejected(fixture: &mut dyn Fixture) {
             _ => replica.shard.trim_changelog(0, 0).err(),
         };
         assert_eq!(refused, Some(StorageError::Installing), "reading {reading}");
-        assert_eq!(replica.value("a").as_deref(), Some("1"), "afterwards it is answered");
+        assert_eq!(replica.value("a").as_deref(), Some("1"), "reads work after the install");
     }
 }

@@ -1,4 +1,4 @@
-//! Diary: what is told, to whom, and for how long.
+//! CP suite cases for the changelog: contents, readers and retention.
 
 use super::{
     Case, Fixture,
@@ -18,16 +18,16 @@ use std::{
 };
 
 pub(super) const CASES: &[Case] = &[
-    ("every change is told once and in order", every_change_is_recorded_once_and_in_order),
+    ("every change is recorded once and in order", every_change_is_recorded_once_and_in_order),
     ("images are kept as configured", images_are_kept_as_configured),
     ("a reader catches up and follows", a_reader_catches_up_and_follows),
     ("a reader ahead of the tail waits", a_reader_ahead_of_the_tail_waits),
-    ("a reader that fell off is told and starts over", truncated_reader_gets_an_error_and_resyncs),
-    ("a whole map says where the diary goes on", scan_returns_the_changelog_seq_to_resume_from),
-    ("the diary is trimmed by age and bytes", changelog_is_trimmed_by_age_and_bytes),
-    ("pages are read and trimmed as if there were none", pages_are_transparent_to_readers_and_trimming),
+    ("truncated reader gets an error and resyncs", truncated_reader_gets_an_error_and_resyncs),
+    ("scan returns the changelog seq to resume from", scan_returns_the_changelog_seq_to_resume_from),
+    ("changelog is trimmed by age and bytes", changelog_is_trimmed_by_age_and_bytes),
+    ("pages are transparent to readers and trimming", pages_are_transparent_to_readers_and_trimming),
     ("trimming does a bounded amount", trimming_does_a_bounded_amount),
-    ("trimming changes nothing that replicas agree on", trimming_leaves_replicated_state_unchanged),
+    ("trimming leaves replicated state unchanged", trimming_leaves_replicated_state_unchanged),
 ];
 
 /// Whether a future is ready at once.
@@ -107,7 +107,7 @@ fn a_reader_catches_up_and_follows(fixture: &mut dyn Fixture) {
     assert!(!is_ready(reader.wait()), "nothing more");
     replica.write_ok(vec![put("later", ""), put("latest", "")]);
     assert!(is_ready(reader.wait()));
-    assert_eq!(reader.read(0, usize::MAX).unwrap().len(), 1, "one that is too large for the portion travels alone");
+    assert_eq!(reader.read(0, usize::MAX).unwrap().len(), 1, "an oversized change is returned alone");
     assert!(is_ready(reader.wait()));
     assert_eq!(reader.read(usize::MAX, usize::MAX).unwrap()[0].key, "latest");
     assert_eq!(reader.next_seq(), 13);
@@ -143,7 +143,7 @@ fn truncated_reader_gets_an_error_and_resyncs(fixture: &mut dyn Fixture) {
     assert_eq!(keys, ["k3", "after"], "and everything after it");
 }
 
-/// How a follower of the cluster's map begins: everything at one position, then each change once.
+/// This is how a node starts following the cluster map: a scan at one position, then each later change once.
 fn scan_returns_the_changelog_seq_to_resume_from(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::with_settings(fixture, Settings { images: ChangeImages::New, ..settings() });
     replica.write_ok(vec![put("a", "1"), put("b", "1")]);
@@ -165,7 +165,7 @@ fn scan_returns_the_changelog_seq_to_resume_from(fixture: &mut dyn Fixture) {
     }
     let now = replica.shard.scan(ScanRange::default()).unwrap().next(usize::MAX, usize::MAX).unwrap();
     assert_eq!(rows, now.into_iter().map(|row| (row.key, row.entry)).collect());
-    // Without a single change the next seq is known as well.
+    // The next seq is also known after a restart.
     replica.engine.flush().unwrap();
     replica.lose_power();
     assert_eq!(replica.shard.scan(ScanRange::default()).unwrap().change_next_seq(), 6);
@@ -194,8 +194,8 @@ fn changelog_is_trimmed_by_age_and_bytes(fixture: &mut dyn Fixture) {
     assert_eq!(replica.changes(6).len(), 5);
 }
 
-/// What one entry changes lies in one page: a reader may begin and stop anywhere in it, and it goes when its youngest
-/// may.
+/// One entry's changes share a page. A reader may start and stop anywhere in it, and it is trimmed by its newest
+/// change.
 fn pages_are_transparent_to_readers_and_trimming(fixture: &mut dyn Fixture) {
     for feature_version in [2, crate::shard::FEATURE_VERSION] {
         let mut replica = TestReplica::with_settings(fixture, Settings { feature_version, ..settings() });
@@ -213,7 +213,7 @@ fn pages_are_transparent_to_readers_and_trimming(fixture: &mut dyn Fixture) {
         }
         let mut cursor = replica.engine.view().cursor(ColumnFamily::Changes, KeyRange::all(), Direction::Forward);
         let rows = std::iter::from_fn(|| cursor.next().unwrap()).count();
-        assert_eq!(rows, if feature_version < 3 { 21 } else { 3 }, "behaviour {feature_version}");
+        assert_eq!(rows, if feature_version < 3 { 21 } else { 3 }, "feature version {feature_version}");
         let bytes = replica.state().change_bytes;
         let trimmed = replica.shard.trim_changelog(150, u64::MAX).unwrap();
         assert_eq!((trimmed.changes, bytes - trimmed.bytes), (7, replica.state().change_bytes));

@@ -1,4 +1,4 @@
-//! Expiry: the logged time alone decides (rules T2, T3).
+//! CP suite cases for TTL expiry, which depends only on the logged time.
 
 use super::{
     Case, Fixture,
@@ -11,12 +11,12 @@ use crate::{
 };
 
 pub(super) const CASES: &[Case] = &[
-    ("an entry is gone when the log says so", entry_expires_by_logged_time),
-    ("a write over a gone entry tells both", overwriting_an_expired_entry_records_both_changes),
+    ("entry expires by logged time", entry_expires_by_logged_time),
+    ("overwriting an expired entry records both changes", overwriting_an_expired_entry_records_both_changes),
     ("expire removes what is due and nothing else", expire_removes_what_is_due_and_nothing_else),
     ("expire does a bounded amount and says whether to repeat", expire_is_bounded),
     ("the next expiry is known exactly", the_next_expiry_is_known_exactly),
-    ("what is due within the same run is removed", expire_sees_writes_of_the_same_batch),
+    ("expire sees writes of the same batch", expire_sees_writes_of_the_same_batch),
 ];
 
 fn expire(replica: &mut TestReplica<'_>, up_to_ms: u64) -> (u32, bool) {
@@ -26,7 +26,7 @@ fn expire(replica: &mut TestReplica<'_>, up_to_ms: u64) -> (u32, bool) {
     }
 }
 
-/// Rule T2: reads, conditions and apply judge by the shard's logged time, which every entry of the log raises.
+/// Reads, conditions and apply use the shard's logged time, which every log entry advances.
 fn entry_expires_by_logged_time(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     let due_ms = replica.time_ms + 100;
@@ -35,9 +35,9 @@ fn entry_expires_by_logged_time(fixture: &mut dyn Fixture) {
     replica.write_ok(vec![put("other", "")]);
     assert_eq!(replica.value("a").as_deref(), Some("1"), "a time to live is a minimum");
     replica.time_ms = due_ms;
-    assert_eq!(replica.value("a").as_deref(), Some("1"), "no clock is asked");
+    assert_eq!(replica.value("a").as_deref(), Some("1"), "the wall clock is not used");
     replica.write_ok(vec![put("other", "")]);
-    assert_eq!(replica.value("a"), None, "still stored, and gone");
+    assert_eq!(replica.value("a"), None, "expired, though still stored");
     let rows = replica.shard.scan(ScanRange::default()).unwrap().next(usize::MAX, usize::MAX).unwrap();
     assert_eq!(rows.len(), 1);
     let refused = replica.write(vec![put_if("a", "2", Condition::Present)]);
@@ -60,7 +60,7 @@ fn overwriting_an_expired_entry_records_both_changes(fixture: &mut dyn Fixture) 
     assert_eq!(changes[0].old.as_ref().unwrap().version, expired);
     assert_eq!((&changes[1].old, changes[1].new.as_ref().unwrap().version), (&None, written));
     assert_eq!(replica.state().next_expiry_ms, None);
-    assert_eq!(expire(&mut replica, u64::MAX / 2), (0, false), "it is not told twice");
+    assert_eq!(expire(&mut replica, u64::MAX / 2), (0, false), "the expiry is recorded only once");
 }
 
 fn expire_removes_what_is_due_and_nothing_else(fixture: &mut dyn Fixture) {
@@ -88,12 +88,16 @@ fn expire_is_bounded(fixture: &mut dyn Fixture) {
     let due_ms = replica.time_ms + 10;
     assert_eq!(expire(&mut replica, due_ms), (EXPIRED_PER_COMMAND_MAX, true));
     assert_eq!(replica.state().next_expiry_ms, Some(due_ms), "something is still due");
-    assert_eq!(replica.value(&format!("k{:05}", count - 1)), None, "removed or not, it is gone");
+    assert_eq!(
+        replica.value(&format!("k{:05}", count - 1)),
+        None,
+        "expired entries are invisible before they are removed"
+    );
     assert_eq!(expire(&mut replica, due_ms), (1, false));
     assert_eq!(replica.state().next_expiry_ms, None);
 }
 
-/// Rule T3, the storage side: when something is due is known from memory, exactly, also after a restart.
+/// The next expiry is known exactly and without I/O, also after a restart.
 fn the_next_expiry_is_known_exactly(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     let begin_ms = replica.time_ms;
@@ -130,7 +134,7 @@ fn expire_sees_writes_of_the_same_batch(fixture: &mut dyn Fixture) {
     ];
     let outcomes = replica.shard.apply(&entries).unwrap();
     assert_eq!(outcomes[1][0], Outcome::Expired { removed: 2, more: false });
-    assert_eq!(outcomes[2][0], Outcome::Expired { removed: 0, more: false }, "a new life from the logged time on");
+    assert_eq!(outcomes[2][0], Outcome::Expired { removed: 0, more: false }, "the new TTL counts from the logged time");
     assert_eq!(replica.shard.get(b"fresh").unwrap().entry.unwrap().expires_ms, Some(begin_ms + 90));
     assert_eq!(replica.state().next_expiry_ms, Some(begin_ms + 90));
     assert_eq!((replica.value("stored"), replica.value("kept").as_deref()), (None, Some("")));

@@ -1,5 +1,5 @@
-//! Fuse: an engine that dies after a number of steps, as if power were lost there, and lets others in between a read
-//! and its answer.
+//! A fault-injecting engine wrapper: it fails after a number of mutations, as if power were lost, and runs hooks to
+//! force races.
 
 use crate::{
     engine::{Cached, ColumnFamily, Edit, Engine, EngineStats, IngestWriter, KeyRange, StageManifest, View},
@@ -12,10 +12,9 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-/// What somebody else does meanwhile.
 type Hook = Box<dyn FnOnce() + Send>;
 
-/// An engine that refuses every change after a number of them.
+/// An engine that fails every mutation after a given number.
 pub struct FaultyEngine {
     engine: Arc<dyn Engine>,
     steps: AtomicU64,
@@ -25,7 +24,7 @@ pub struct FaultyEngine {
 }
 
 impl FaultyEngine {
-    /// One that takes `steps` changes.
+    /// Wraps `engine` and allows `steps` mutations.
     #[must_use]
     pub fn new(engine: Arc<dyn Engine>, steps: u64) -> Arc<Self> {
         Arc::new(FaultyEngine {
@@ -37,22 +36,22 @@ impl FaultyEngine {
         })
     }
 
-    /// From now on it takes `steps` changes.
+    /// Allows `steps` more mutations from now on.
     pub fn fail_after(&self, steps: u64) {
         self.steps.store(steps, Ordering::SeqCst);
     }
 
-    /// Happens once: after the next read has found its row and before it answers.
+    /// Runs `hook` once, after the next read has found its row and before it returns.
     pub(crate) fn after_read(&self, hook: impl FnOnce() + Send + 'static) {
         *self.after_read.lock() = Some(Box::new(hook));
     }
 
-    /// Happens once: after the next batch is visible and before whoever wrote it goes on.
+    /// Runs `hook` once, after the next batch is visible and before the write returns.
     pub(crate) fn after_write(&self, hook: impl FnOnce() + Send + 'static) {
         *self.after_write.lock() = Some(Box::new(hook));
     }
 
-    /// Happens once: while the rows of a stage are taken in.
+    /// Runs `hook` once, during the next ingest.
     pub fn while_ingesting(&self, hook: impl FnOnce() + Send + 'static) {
         *self.while_ingesting.lock() = Some(Box::new(hook));
     }

@@ -1,4 +1,4 @@
-//! Orphans: what dropped shards have left is found without knowing what they were.
+//! CP suite cases for erasing the leftovers of dropped shards, known only by id.
 
 use super::{
     Case, Fixture,
@@ -16,16 +16,16 @@ use kvorum_api::{KeyspaceId, PlacementRange, ShardId, Stamp};
 use std::sync::Arc;
 
 pub(super) const CASES: &[Case] = &[
-    ("orphans go and the living stay", orphans_are_erased_and_live_shards_stay),
+    ("orphans are erased and live shards stay", orphans_are_erased_and_live_shards_stay),
     ("erasing orphans is finished after power was lost at any step", erasing_orphans_is_finished_after_any_crash),
-    ("an orphan in a living keyspace takes no rows along", orphan_in_a_live_keyspace_erases_no_rows),
-    ("of an engine without orphans nothing is erased", nothing_is_erased_without_orphans),
+    ("orphan in a live keyspace erases no rows", orphan_in_a_live_keyspace_erases_no_rows),
+    ("nothing is erased without orphans", nothing_is_erased_without_orphans),
 ];
 
-/// Beside [`SPEC`] in the keyspace that was dropped.
+/// Another shard of [`SPEC`]'s dropped keyspace.
 const TWIN: ShardSpec = ShardSpec { shard: ShardId(9), keyspace: SPEC.keyspace };
 
-/// Those that live: in keyspaces and with numbers on both sides of the dropped ones, and in between.
+/// Live shards, with shard and keyspace ids around and between the dropped ones.
 const LIVE: [ShardSpec; 3] = [
     ShardSpec { shard: ShardId(6), keyspace: KeyspaceId(SPEC.keyspace.0 + 1) },
     ShardSpec { shard: ShardId(8), keyspace: KeyspaceId(SPEC.keyspace.0 - 1) },
@@ -40,7 +40,7 @@ fn orphans() -> Orphans {
     Orphans { shards: vec![SPEC.shard, TWIN.shard], stages: vec![7, 9] }
 }
 
-/// A shard with something of every kind: rows at both ends, an expiry, a client and its outcome, a diary.
+/// A shard with every kind of data: rows at both ends, an expiry, a client with an outcome, and a changelog.
 fn fill(replica: &TestReplica<'_>, spec: ShardSpec, range: PlacementRange) -> Arc<CpShard> {
     let shard = CpShard::open(replica.engine.clone(), spec).unwrap();
     let (first, last) = if range.start.is_empty() { ("\0", "lzz") } else { ("m", "\u{7f}") };
@@ -67,7 +67,7 @@ fn create_live_shards(replica: &TestReplica<'_>) -> Vec<Arc<CpShard>> {
     LIVE.into_iter().map(|spec| fill(replica, spec, PlacementRange::all())).collect()
 }
 
-/// Both dropped shards, and something staged for each.
+/// Creates both dropped shards, each with a stage.
 fn create_orphans(replica: &TestReplica<'_>) {
     for (spec, range) in [(SPEC, low()), (TWIN, high())] {
         fill(replica, spec, range);
@@ -116,7 +116,7 @@ fn erasing_orphans_is_finished_after_any_crash(fixture: &mut dyn Fixture) {
             break;
         }
     }
-    // An attempt that has written and no more: the next one finds nothing, and the flush is for both.
+    // An attempt that stops after its write: the retry finds nothing, and one flush covers both.
     create_orphans(&replica);
     replica.engine.flush().unwrap();
     orphans().erase(&*FaultyEngine::new(replica.engine.clone(), 1), is_dropped).unwrap_err();

@@ -1,4 +1,4 @@
-//! Ranges: neighbours in one keyspace and one engine never see or touch each other's rows (rule C3).
+//! CP suite cases for key ranges: shards that share a keyspace and an engine never see or touch each other's rows.
 
 use super::{
     Case, Fixture,
@@ -25,16 +25,16 @@ use std::{
 pub(super) const CASES: &[Case] = &[
     ("a write outside the range is refused as a whole", a_write_outside_the_range_is_refused_as_a_whole),
     ("reads keep to the range", reads_keep_to_the_range),
-    ("what is known of a request comes before the range", deduplication_precedes_the_range_check),
+    ("deduplication precedes the range check", deduplication_precedes_the_range_check),
     ("an epoch names one range and never goes back", an_epoch_names_one_range_and_never_goes_back),
-    ("neighbours expire, crash and tell on their own", neighbours_expire_crash_and_log_independently),
-    ("what has left the range is not expired here", key_that_left_the_range_is_not_expired_here),
+    ("neighbours have independent expiry, changelog and recovery", neighbours_expire_crash_and_log_independently),
+    ("key that left the range is not expired here", key_that_left_the_range_is_not_expired_here),
     ("a snapshot is installed beside a neighbour", a_snapshot_is_installed_beside_a_neighbour),
     ("a pristine snapshot takes no neighbour's rows", a_pristine_snapshot_takes_no_neighbours_rows),
     ("rows outside the range of a snapshot are refused", rows_outside_the_range_of_a_snapshot_are_refused),
     ("a removed shard leaves nothing but its neighbours", a_removed_shard_leaves_nothing_but_its_neighbours),
     ("removing is finished after power was lost at any step", removing_is_finished_after_any_crash),
-    ("removing takes what an installation left behind", removal_deletes_rows_of_an_interrupted_install),
+    ("removal deletes the rows of an interrupted install", removal_deletes_rows_of_an_interrupted_install),
 ];
 
 /// The neighbour of [`SPEC`], above it.
@@ -50,7 +50,7 @@ fn high() -> Settings {
     Settings { range: PlacementRange { start: bytes("m"), end: None }, epoch: 5, ..settings() }
 }
 
-/// The neighbour, with a row at each end of its range.
+/// Creates the neighbour, with a row at each end of its range.
 fn create_high(replica: &TestReplica<'_>) -> Arc<CpShard> {
     let shard = CpShard::open(replica.engine.clone(), HIGH).unwrap();
     let write = WriteCommand { request: None, operations: vec![put("m", "first"), put("zz", "last")] };
@@ -63,7 +63,7 @@ fn keys_of(shard: &CpShard, range: ScanRange) -> Vec<Bytes> {
     rows.into_iter().map(|row| row.key).collect()
 }
 
-/// Everything in the engine, of whomever.
+/// All rows of the engine.
 pub(super) fn everything(replica: &TestReplica<'_>) -> Vec<(ColumnFamily, Bytes, Bytes)> {
     let view = replica.engine.view();
     let mut rows = Vec::new();
@@ -109,8 +109,8 @@ fn a_write_outside_the_range_is_refused_as_a_whole(fixture: &mut dyn Fixture) {
     let write = |operations| Command::Write(WriteCommand { request: None, operations });
     let outcomes = replica.apply(vec![write(vec![put("m", "")]), write(vec![put("lzz", "")]), write(vec![])]);
     assert_eq!(outcomes[0], out);
-    assert!(matches!(outcomes[1], Outcome::Written { applied: true, .. }), "its neighbours in the entry happen");
-    assert!(matches!(outcomes[2], Outcome::Written { applied: true, .. }), "a write that names nothing");
+    assert!(matches!(outcomes[1], Outcome::Written { applied: true, .. }), "other commands of the entry are applied");
+    assert!(matches!(outcomes[2], Outcome::Written { applied: true, .. }), "a write without operations");
 }
 
 fn reads_keep_to_the_range(fixture: &mut dyn Fixture) {
@@ -118,7 +118,7 @@ fn reads_keep_to_the_range(fixture: &mut dyn Fixture) {
     replica.write_ok(vec![put("a", ""), put("lz", "")]);
     let high = create_high(&replica);
     let refused = |epoch| StorageError::OutOfRange { epoch };
-    assert_eq!(replica.shard.get(b"m"), Err(refused(3)), "though a row lies there");
+    assert_eq!(replica.shard.get(b"m"), Err(refused(3)), "although a row exists there");
     assert_eq!(replica.shard.get_cached(b"zz"), Err(refused(3)));
     assert_eq!(high.get(b"lz"), Err(refused(5)));
     assert_eq!(replica.shard.get(b"lzz").map(|result| result.entry), Ok(None));
@@ -138,13 +138,13 @@ fn reads_keep_to_the_range(fixture: &mut dyn Fixture) {
         let beyond = ScanRange { start: bytes("n"), end: Some(bytes("o")), reverse, ..ScanRange::default() };
         assert_eq!(keys_of(&replica.shard, beyond), Vec::<Bytes>::new());
     }
-    // A shard that was not founded yet has no rows, whatever lies in its keyspace.
+    // An unconfigured shard has no rows, whatever its keyspace holds.
     let pristine = CpShard::open(replica.engine.clone(), ShardSpec { shard: ShardId(9), ..SPEC }).unwrap();
     assert_eq!(keys_of(&pristine, ScanRange::default()), Vec::<Bytes>::new());
     assert_eq!(pristine.get(b"a"), Ok(GetResult::default()));
 }
 
-/// Rule I1: lookup and floor checks come before the range check and are logged with the command.
+/// The duplicate lookup and the watermark check come before the range check.
 fn deduplication_precedes_the_range_check(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     let (done, below, late) = (replica.id(1, 5, 5), replica.id(1, 4, 4), replica.id(1, 6, 5));
@@ -157,8 +157,8 @@ fn deduplication_precedes_the_range_check(fixture: &mut dyn Fixture) {
     assert_eq!(replica.request(below, vec![put("z", "1")]), below_watermark);
     let out = Outcome::OutOfRange { epoch: 3 };
     assert_eq!(replica.request(late, vec![put("z", "2")]), out);
-    assert_eq!(replica.request(late, vec![put("z", "2")]), out, "a refusal is no outcome to remember");
-    // The refused command has raised the floor all the same: that is what its client no longer waits for.
+    assert_eq!(replica.request(late, vec![put("z", "2")]), out, "an out-of-range rejection is not stored");
+    // The rejected command still raises the client's ack watermark.
     let higher = replica.id(1, 8, 6);
     assert_eq!(replica.request(higher, vec![put("z", "3")]), out);
     assert_eq!(replica.request(done, vec![put("z", "1")]), below_watermark);
@@ -168,7 +168,7 @@ fn deduplication_precedes_the_range_check(fixture: &mut dyn Fixture) {
     assert!(matches!(written, Outcome::Written { applied: true, repeated: false, .. }), "{written:?}");
 }
 
-/// Rule C3: range and epoch are replicated state, changed by `configure`.
+/// Range and epoch are replicated state, changed by `Configure`.
 fn an_epoch_names_one_range_and_never_goes_back(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::with_settings(fixture, low());
     let refused = [Outcome::ConfigureRefused { epoch: 3 }];
@@ -210,7 +210,7 @@ fn neighbours_expire_crash_and_log_independently(fixture: &mut dyn Fixture) {
     assert_eq!((replica.contents(), contents_of(&high)), kept);
 }
 
-/// What was noted while the key was here is forgotten when its time comes; the row is its new shard's.
+/// The stale index entry is dropped when it is due; the row belongs to its new shard.
 fn key_that_left_the_range_is_not_expired_here(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     replica.write_ok(vec![put_ttl("a", "", 10), put_ttl("z", "", 10)]);
@@ -219,11 +219,11 @@ fn key_that_left_the_range_is_not_expired_here(fixture: &mut dyn Fixture) {
     let up_to_ms = replica.time_ms + 10;
     assert_eq!(replica.apply(vec![Command::Expire { up_to_ms }]), [Outcome::Expired { removed: 1, more: false }]);
     assert!(replica.engine.get(ColumnFamily::Data, &row).unwrap().is_some());
-    assert_eq!(replica.state().next_expiry_ms, None, "it is not looked at for ever");
+    assert_eq!(replica.state().next_expiry_ms, None, "the stale index entry is gone");
     assert_eq!(replica.apply(vec![Command::Expire { up_to_ms }]), [Outcome::Expired { removed: 0, more: false }]);
 }
 
-/// Rules S3, S4: at whatever step power is lost, the neighbour has its rows and the shard has those of the snapshot.
+/// After a power loss at any step, the neighbour keeps its rows and the shard ends with the snapshot's.
 fn a_snapshot_is_installed_beside_a_neighbour(fixture: &mut dyn Fixture) {
     let source = replica_elsewhere(low());
     let chunks = chunks_of(source.snapshot().unwrap());
@@ -253,7 +253,7 @@ fn a_snapshot_is_installed_beside_a_neighbour(fixture: &mut dyn Fixture) {
         assert!(replica.state().applied.position.unwrap().index > index);
         replica.engine.flush().unwrap();
     }
-    // A replica without settings takes it in beside its neighbour too.
+    // An unconfigured replica also installs it without touching its neighbour.
     replica.shard.remove(None, &[]).unwrap();
     replica.lose_power();
     let staged = receive(&replica.shard, &chunks, 1).unwrap();
@@ -289,7 +289,7 @@ fn rows_outside_the_range_of_a_snapshot_are_refused(fixture: &mut dyn Fixture) {
     }
 }
 
-/// A reader that waits.
+/// Whether a future is ready at once.
 fn is_ready(future: impl Future) -> bool {
     matches!(pin!(future).poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(_))
 }
@@ -309,7 +309,7 @@ fn a_removed_shard_leaves_nothing_but_its_neighbours(fixture: &mut dyn Fixture) 
     let mut reader = replica.shard.changes(3);
     assert!(!is_ready(reader.wait()));
     replica.shard.remove(None, &[4, 5]).unwrap();
-    assert!(is_ready(reader.wait()), "a follower looks up");
+    assert!(is_ready(reader.wait()), "a waiting reader is woken");
     assert_eq!(reader.read(1, 1), Err(ChangesError::Storage(StorageError::Installing)));
     assert_eq!(replica.shard.get(b"a"), Err(StorageError::Installing));
     replica.shard.remove(None, &[4, 5]).unwrap();
@@ -321,7 +321,7 @@ fn a_removed_shard_leaves_nothing_but_its_neighbours(fixture: &mut dyn Fixture) 
     assert_eq!(replica.state(), ShardState::default(), "pristine");
     assert_eq!(contents_of(&CpShard::open(replica.engine.clone(), HIGH).unwrap()), neighbour);
     replica.log.clear();
-    assert_eq!(replica.apply(vec![Command::Configure(low())]), [Outcome::Configured], "founded again");
+    assert_eq!(replica.apply(vec![Command::Configure(low())]), [Outcome::Configured], "configured again");
     replica.write_ok(vec![put("a", "")]);
 }
 
@@ -348,7 +348,7 @@ fn removing_is_finished_after_any_crash(fixture: &mut dyn Fixture) {
     }
 }
 
-/// An installation that was interrupted between its rows and its state, as engines may that take files in one by one.
+/// An install interrupted between its rows and its state, as can happen when an engine ingests files one by one.
 fn removal_deletes_rows_of_an_interrupted_install(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::empty(fixture);
     let high = create_high(&replica);

@@ -1,4 +1,4 @@
-//! Requests: under one id a write happens once, and never twice (rules I1, I2).
+//! CP suite cases for request deduplication: a request id is executed at most once.
 
 use super::{
     Case, Fixture,
@@ -13,14 +13,14 @@ use kvorum_api::Stamp;
 
 pub(super) const CASES: &[Case] = &[
     ("a repeated request gets its first outcome", a_repeated_request_gets_its_first_outcome),
-    ("a large previous value is forgotten", large_previous_value_is_not_stored),
-    ("what a client no longer waits for is refused", sequence_below_the_ack_watermark_is_rejected),
+    ("large previous value is not stored", large_previous_value_is_not_stored),
+    ("sequence below the ack watermark is rejected", sequence_below_the_ack_watermark_is_rejected),
     ("an old id is refused, executed or not", an_old_id_is_refused_executed_or_not),
-    ("a full memory raises the floor", outcome_limit_raises_the_watermark),
-    ("a longer window makes no id young again", longer_window_does_not_revive_old_ids),
-    ("idle clients are forgotten in bounded steps", idle_clients_are_evicted_in_bounded_steps),
-    ("a client that is heard is kept", active_client_is_not_evicted),
-    ("repetitions within one run are seen", duplicates_within_one_batch_are_detected),
+    ("outcome limit raises the watermark", outcome_limit_raises_the_watermark),
+    ("longer window does not revive old ids", longer_window_does_not_revive_old_ids),
+    ("idle clients are evicted in bounded steps", idle_clients_are_evicted_in_bounded_steps),
+    ("active client is not evicted", active_client_is_not_evicted),
+    ("duplicates within one batch are detected", duplicates_within_one_batch_are_detected),
 ];
 
 const TOO_OLD: Outcome = Outcome::RequestIdExpired { why: RequestExpiry::TooOld };
@@ -52,11 +52,7 @@ fn a_repeated_request_gets_its_first_outcome(fixture: &mut dyn Fixture) {
     for _ in 0..2 {
         let state = replica.state();
         assert_eq!(replica.request(applied, vec![operation.clone()]), repeated(first.clone()));
-        assert_eq!(
-            replica.request(failed, vec![absent.clone()]),
-            repeated(refused.clone()),
-            "a failure is remembered too"
-        );
+        assert_eq!(replica.request(failed, vec![absent.clone()]), repeated(refused.clone()), "a failure is stored too");
         assert_eq!(replica.value("n"), None);
         assert_eq!(replica.state().last_version, state.last_version);
         replica.engine.flush().unwrap();
@@ -88,7 +84,7 @@ fn large_previous_value_is_not_stored(fixture: &mut dyn Fixture) {
     }
 }
 
-/// Rule I2: the next frame raises the floor above what was dropped, so that a late copy is refused.
+/// The next request raises the watermark above an abandoned one, so that a late copy is rejected.
 fn sequence_below_the_ack_watermark_is_rejected(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     let (first, second, dropped) = (replica.id(1, 1, 1), replica.id(1, 2, 1), replica.id(1, 3, 1));
@@ -97,7 +93,7 @@ fn sequence_below_the_ack_watermark_is_rejected(fixture: &mut dyn Fixture) {
     assert_eq!(rows_of(&replica, MetaKind::Outcome), 2);
     let next = replica.id(1, 4, 2);
     replica.request(next, vec![increment("n", 1)]);
-    assert_eq!(rows_of(&replica, MetaKind::Outcome), 2, "below the floor nothing is remembered");
+    assert_eq!(rows_of(&replica, MetaKind::Outcome), 2, "outcomes below the watermark are dropped");
     assert_eq!(replica.request(first, vec![increment("n", 1)]), BELOW_WATERMARK);
     assert!(matches!(replica.request(second, vec![increment("n", 1)]), Outcome::Written { repeated: true, .. }));
     let after = replica.id(1, 5, 4);
@@ -131,7 +127,7 @@ fn outcome_limit_raises_the_watermark(fixture: &mut dyn Fixture) {
     }
     assert_eq!(replica.value("n").as_deref(), Some("4"));
     assert_eq!(rows_of(&replica, MetaKind::Outcome), 3);
-    assert_eq!(replica.request(ids[1], vec![increment("n", 1)]), BELOW_WATERMARK, "the lowest went");
+    assert_eq!(replica.request(ids[1], vec![increment("n", 1)]), BELOW_WATERMARK, "the lowest was evicted");
     let late = replica.id(1, 0, 0);
     assert_eq!(replica.request(late, vec![increment("n", 1)]), BELOW_WATERMARK, "and whatever is below it");
     for id in [ids[0], ids[2], ids[3]] {
@@ -147,13 +143,13 @@ fn longer_window_does_not_revive_old_ids(fixture: &mut dyn Fixture) {
     replica.request(id, vec![increment("n", 1)]);
     replica.time_ms += 2 * window_ms;
     replica.write_ok(vec![put("other", "")]);
-    assert_eq!(rows_of(&replica, MetaKind::Client), 0, "the client is forgotten");
+    assert_eq!(rows_of(&replica, MetaKind::Client), 0, "the client is evicted");
     replica.apply(vec![Command::Configure(Settings { request_window_ms: 10 * window_ms, ..settings() })]);
     assert_eq!(replica.request(id, vec![increment("n", 1)]), TOO_OLD);
     assert_eq!(replica.value("n").as_deref(), Some("1"));
 }
 
-/// Rule I1: a client's floor is kept until no id of it can be young.
+/// A client's watermark is kept until all its ids are too old.
 fn idle_clients_are_evicted_in_bounded_steps(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::with_settings(fixture, Settings { request_outcomes_max: 1_000, ..settings() });
     for sequence in 0..600 {
@@ -167,12 +163,16 @@ fn idle_clients_are_evicted_in_bounded_steps(fixture: &mut dyn Fixture) {
     let old = replica.id(1, 599, 0);
     replica.time_ms += settings().request_window_ms + 60_000;
     replica.write_ok(vec![put("a", "")]);
-    assert_eq!(rows_of(&replica, MetaKind::Client), 49, "an id on its way may still arrive");
+    assert_eq!(rows_of(&replica, MetaKind::Client), 49, "an in-flight request may still arrive");
     replica.time_ms += 1;
     let mut rows_before = rows_of(&replica, MetaKind::Outcome);
     let mut entries = 0;
     while rows_of(&replica, MetaKind::Client) > 0 {
-        assert_eq!(replica.request(old, vec![increment("n", 1)]), TOO_OLD, "half forgotten, and never executed");
+        assert_eq!(
+            replica.request(old, vec![increment("n", 1)]),
+            TOO_OLD,
+            "not executed while the client is partly evicted"
+        );
         let rows = rows_of(&replica, MetaKind::Outcome);
         assert!(rows_before - rows <= 256, "{rows_before} to {rows} rows in one entry");
         rows_before = rows;
@@ -191,12 +191,12 @@ fn active_client_is_not_evicted(fixture: &mut dyn Fixture) {
         let id = replica.id(1, sequence, 0);
         assert!(matches!(replica.request(id, vec![increment("n", 1)]), Outcome::Written { repeated: false, .. }));
         assert_eq!(rows_of(&replica, MetaKind::Client), 1);
-        assert_eq!(rows_of(&replica, MetaKind::ClientAge), 1, "noted once");
+        assert_eq!(rows_of(&replica, MetaKind::ClientAge), 1, "indexed once");
         assert!(matches!(replica.request(id, vec![increment("n", 1)]), Outcome::Written { repeated: true, .. }));
         replica.time_ms += settings().request_window_ms / 3;
     }
     assert_eq!(replica.value("n").as_deref(), Some("40"));
-    // A stamp ahead of the logged time keeps the client as long as that id may be young.
+    // A stamp ahead of the logged time keeps the client for as long as that id is valid.
     let ahead_ms = replica.time_ms + 500_000;
     let ahead = RequestId { first_sent: Stamp::from_ms(ahead_ms), ..replica.id(9, 1, 0) };
     replica.request(ahead, vec![increment("n", 1)]);

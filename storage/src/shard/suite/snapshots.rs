@@ -1,4 +1,4 @@
-//! Snapshots: from one replica to another, whole or not at all (rules S1, S3, S4).
+//! CP suite cases for snapshot transfer and atomic install.
 
 use super::{
     Case, Fixture,
@@ -19,19 +19,19 @@ use kvorum_api::{KeyspaceId, PlacementRange, ShardId};
 use std::sync::Arc;
 
 pub(super) const CASES: &[Case] = &[
-    ("a snapshot carries everything that replicas agree on", snapshot_carries_all_replicated_state),
-    ("a snapshot is of one moment", snapshot_is_a_point_in_time_view),
+    ("snapshot carries all replicated state", snapshot_carries_all_replicated_state),
+    ("snapshot is a point-in-time view", snapshot_is_a_point_in_time_view),
     ("chunks are bounded and end with totals", chunks_are_bounded_and_end_with_totals),
     ("damaged, missing and foreign chunks are refused", damaged_missing_and_foreign_chunks_are_refused),
     ("installing is finished after power was lost at any step", installing_is_finished_after_any_crash),
-    ("while installing nothing is answered", all_calls_fail_during_an_install),
+    ("all calls fail during an install", all_calls_fail_during_an_install),
     ("a damaged stage is not installed", a_damaged_stage_is_not_installed),
     ("other shards are untouched", other_shards_are_untouched),
-    ("an empty shard travels too", empty_shard_snapshot_installs),
-    ("the diary of a newcomer begins behind its snapshot", changelog_of_a_new_replica_starts_after_its_snapshot),
+    ("empty shard snapshot installs", empty_shard_snapshot_installs),
+    ("changelog of a new replica starts after its snapshot", changelog_of_a_new_replica_starts_after_its_snapshot),
 ];
 
-/// A shard with something of everything, and a request it has executed.
+/// Gives a shard every kind of data and returns a request that it executed.
 fn fill(replica: &mut TestReplica<'_>) -> RequestId {
     let members = replica.log_payload(LogPayload::Membership("members".into()));
     replica.shard.apply(&[members]).unwrap();
@@ -56,13 +56,13 @@ fn receive(shard: &CpShard, chunks: &[Bytes]) -> Result<StagedSnapshot, StorageE
     receiver.finish()
 }
 
-/// Rows and state of a shard, apart from what is its own.
+/// A shard's rows and replicated state.
 fn contents(shard: &CpShard) -> (Vec<crate::shard::Row>, crate::shard::ShardState) {
     let rows = shard.scan(ScanRange::default()).unwrap().next(usize::MAX, usize::MAX).unwrap();
     (rows, replicated_part(shard.state()))
 }
 
-/// Everything the engine holds for a snapshot to carry.
+/// The engine rows that a snapshot carries.
 fn replicated_rows(engine: &dyn Engine) -> Vec<(ColumnFamily, Bytes, Bytes)> {
     let view = engine.view();
     let mut rows = Vec::new();
@@ -75,14 +75,14 @@ fn replicated_rows(engine: &dyn Engine) -> Vec<(ColumnFamily, Bytes, Bytes)> {
     rows
 }
 
-/// Another replica's disk, in memory: what travels does not depend on the engine.
+/// Another replica, on an in-memory disk: the snapshot format does not depend on the engine.
 fn other_replica() -> (crate::engine::mem::MemDisk, Arc<CpShard>) {
     let disk = crate::engine::mem::MemDisk::new();
     let shard = CpShard::open(disk.open(), SPEC).unwrap();
     (disk, shard)
 }
 
-/// Rule S3: data, and everything replicated in `meta`; not the diary.
+/// A snapshot carries the data and the replicated `meta` rows, but not the changelog.
 fn snapshot_carries_all_replicated_state(fixture: &mut dyn Fixture) {
     let (_disk, source) = other_replica();
     let mut replica = TestReplica::new(fixture);
@@ -93,12 +93,12 @@ fn snapshot_carries_all_replicated_state(fixture: &mut dyn Fixture) {
     assert_eq!(contents(&source), contents(&replica.shard));
     let state = source.state();
     assert_eq!(state.applied.membership, "members");
-    assert_eq!(state.applied.batch, BatchNumber(0), "nothing of it lies in this node's journal");
+    assert_eq!(state.applied.batch, BatchNumber(0), "none of it is in this node's journal");
     assert_eq!(source.flushed().unwrap(), state.applied, "durable");
-    assert_eq!(state.change_oldest_seq, state.change_next_seq, "the diary begins here");
+    assert_eq!(state.change_oldest_seq, state.change_next_seq, "the changelog starts here");
     let error = source.changes(1).read(1, 1).unwrap_err();
     assert_eq!(error, ChangesError::Truncated { oldest: state.change_next_seq });
-    // Both go on alike: the repetition is recognised, the expiry index works, the hashes stay equal.
+    // Both continue identically: the duplicate is detected, expiry works and the hashes stay equal.
     let up_to_ms = replica.time_ms + 500;
     let write = crate::WriteCommand { request: Some(request), operations: vec![increment("n", 1)] };
     let entry = replica.log(vec![Command::Write(write), Command::Expire { up_to_ms }]);
@@ -116,7 +116,7 @@ fn snapshot_carries_all_replicated_state(fixture: &mut dyn Fixture) {
     assert_eq!(contents(&replica.shard), contents(&source), "durable");
 }
 
-/// Rule S1: a pinned view, its metadata taken from inside.
+/// A snapshot's metadata is read from the same view as its rows.
 fn snapshot_is_a_point_in_time_view(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     fill(&mut replica);
@@ -139,7 +139,7 @@ fn chunks_are_bounded_and_end_with_totals(fixture: &mut dyn Fixture) {
     assert_eq!(large, 1, "only the large row travels in a larger chunk, alone");
     let mut snapshot = replica.shard.snapshot().unwrap();
     while snapshot.next_chunk(usize::MAX / 2).unwrap().is_some() {}
-    assert_eq!(snapshot.next_chunk(1).unwrap(), None, "the end stays the end");
+    assert_eq!(snapshot.next_chunk(1).unwrap(), None, "a finished snapshot stays finished");
 }
 
 fn damaged_missing_and_foreign_chunks_are_refused(fixture: &mut dyn Fixture) {
@@ -177,7 +177,7 @@ fn damaged_missing_and_foreign_chunks_are_refused(fixture: &mut dyn Fixture) {
     assert!(receive(&other, &chunks).is_ok());
 }
 
-/// Rule S4 and invariant 1: installing is a redo. The fuse burns through at every change of the engine in turn.
+/// The install is idempotent. The engine fails at each of its mutations in turn.
 fn installing_is_finished_after_any_crash(fixture: &mut dyn Fixture) {
     let (_disk, source) = other_replica();
     let expected = {
@@ -201,7 +201,7 @@ fn installing_is_finished_after_any_crash(fixture: &mut dyn Fixture) {
             assert_eq!(faulty.get(b"n"), Err(StorageError::Installing));
         }
         replica.lose_power();
-        // What a start does that finds an open `InstallBegin`.
+        // What startup does when it finds an open `InstallBegin`.
         replica.shard.begin_installing();
         assert_eq!(replica.shard.get(b"n"), Err(StorageError::Installing));
         replica.shard.install(&StagedSnapshot::decode(&encoded).unwrap()).unwrap();
@@ -218,7 +218,7 @@ fn installing_is_finished_after_any_crash(fixture: &mut dyn Fixture) {
     assert!(steps >= 5, "verify, remove, flush, ingest, position, flush: {steps}");
 }
 
-/// Other bytes for the next attempt to replace.
+/// Writes junk for the next attempt to replace.
 fn scribble(replica: &mut TestReplica<'_>) {
     let mut batch = crate::engine::Batch::new();
     for (column, range) in keys::shard_ranges(SPEC, Some(&PlacementRange::all())) {
@@ -299,7 +299,7 @@ fn empty_shard_snapshot_installs(fixture: &mut dyn Fixture) {
     assert_eq!(replica.changes(1), []);
 }
 
-/// Rule S3: a replica that had nothing follows the others' changes from the end of its snapshot on.
+/// A new replica's changelog matches the others' from the end of its snapshot on.
 fn changelog_of_a_new_replica_starts_after_its_snapshot(fixture: &mut dyn Fixture) {
     let (_disk, source) = other_replica();
     let write = |number: u64| {

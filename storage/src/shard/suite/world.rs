@@ -1,4 +1,4 @@
-//! A shard with its log, driven by a test that plays leader and clock.
+//! Test fixture: a shard and its log, with the test acting as leader and clock.
 
 use super::Fixture;
 use crate::{
@@ -15,13 +15,13 @@ use bytes::Bytes;
 use kvorum_api::{Actor, KeyspaceId, LogPosition, NodeId, ShardId, Stamp, StartCount};
 use std::sync::Arc;
 
-/// The shard of every world.
+/// The test shard.
 pub const SPEC: ShardSpec = ShardSpec { shard: ShardId(7), keyspace: KeyspaceId(3) };
 
-/// When every world begins.
+/// The initial time of every test.
 pub const BEGIN_MS: u64 = 1_000_000_000;
 
-/// The founding settings of a world: both images, and a window of ten minutes.
+/// The default test settings: both images, and a deduplication window of ten minutes.
 #[must_use]
 pub fn settings() -> Settings {
     Settings {
@@ -35,44 +35,41 @@ pub fn settings() -> Settings {
     }
 }
 
-/// Sets a value.
 #[must_use]
 pub fn put(key: &str, value: &str) -> Operation {
     put_if(key, value, Condition::Always)
 }
 
-/// Sets a value if something holds.
+/// A conditional put.
 #[must_use]
 pub fn put_if(key: &str, value: &str, condition: Condition) -> Operation {
     Operation::Put { key: bytes(key), value: bytes(value), ttl_ms: None, condition, return_previous: false }
 }
 
-/// Sets a value for a while.
+/// A put with a TTL.
 #[must_use]
 pub fn put_ttl(key: &str, value: &str, ttl_ms: u64) -> Operation {
     let (key, value) = (bytes(key), bytes(value));
     Operation::Put { key, value, ttl_ms: Some(ttl_ms), condition: Condition::Always, return_previous: false }
 }
 
-/// Removes a key, and asks for what was there.
+/// A delete that returns the previous entry.
 #[must_use]
 pub fn delete(key: &str) -> Operation {
     Operation::Delete { key: bytes(key), condition: Condition::Always, return_previous: true }
 }
 
-/// Adds to a number.
 #[must_use]
 pub fn increment(key: &str, delta: i64) -> Operation {
     Operation::Increment { key: bytes(key), delta, return_previous: false }
 }
 
-/// Bytes of their own.
 #[must_use]
 pub fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// Applies commands as the entry that comes next in the log of a shard.
+/// Applies commands as the shard's next log entry.
 pub fn apply_next(shard: &CpShard, time_ms: u64, commands: Vec<Command>) -> Vec<Outcome> {
     let index = shard.state().applied.position.map_or(0, |position| position.index) + 1;
     let (stamp, actor) = (Stamp::from_ms(time_ms), Actor { node: NodeId(1), start: StartCount(1) });
@@ -81,7 +78,7 @@ pub fn apply_next(shard: &CpShard, time_ms: u64, commands: Vec<Command>) -> Vec<
     shard.apply(&[entry]).unwrap().remove(0)
 }
 
-/// Rows and state of a shard, without what is this replica's own.
+/// A shard's rows and replicated state.
 #[must_use]
 pub fn contents_of(shard: &CpShard) -> Contents {
     let mut scan = shard.scan(ScanRange::default()).unwrap();
@@ -95,9 +92,9 @@ pub fn contents_of(shard: &CpShard) -> Contents {
 /// A shard with its log.
 pub struct TestReplica<'a> {
     fixture: &'a mut dyn Fixture,
-    /// The engine of the present life.
+    /// The running engine.
     pub engine: Arc<dyn Engine>,
-    /// The shard of the present life.
+    /// The open shard.
     pub shard: Arc<CpShard>,
     /// Everything that was ever logged.
     pub log: Vec<LoggedEntry>,
@@ -111,7 +108,7 @@ impl<'a> TestReplica<'a> {
         TestReplica::with_settings(fixture, settings())
     }
 
-    /// A shard whose founding `Configure` says `settings`.
+    /// A shard whose first `Configure` has `settings`.
     pub fn with_settings(fixture: &'a mut dyn Fixture, settings: Settings) -> Self {
         let mut replica = TestReplica::empty(fixture);
         assert_eq!(replica.apply(vec![Command::Configure(settings)]), [Outcome::Configured]);
@@ -151,11 +148,11 @@ impl<'a> TestReplica<'a> {
         self.apply(vec![Command::Write(WriteCommand { request: None, operations })]).remove(0)
     }
 
-    /// Applies one write that must happen.
+    /// Applies one write that must succeed.
     pub fn write_ok(&mut self, operations: Vec<Operation>) -> Vec<OperationResult> {
         match self.write(operations) {
             Outcome::Written { applied: true, repeated: false, results } => results,
-            other => panic!("must happen: {other:?}"),
+            other => panic!("the write must succeed: {other:?}"),
         }
     }
 
@@ -177,7 +174,6 @@ impl<'a> TestReplica<'a> {
         Some(String::from_utf8(entry.value.unwrap().to_vec()).unwrap())
     }
 
-    /// The state.
     #[must_use]
     pub fn state(&self) -> ShardState {
         self.shard.state()
@@ -195,7 +191,7 @@ impl<'a> TestReplica<'a> {
         self.shard = CpShard::open(self.engine.clone(), SPEC).unwrap();
     }
 
-    /// Applies what is logged and not applied, in runs of `batch_size` entries.
+    /// Applies the unapplied rest of the log, `batch_size` entries at a time.
     pub fn replay(&mut self, batch_size: usize) {
         let applied = self.state().applied.position.map_or(0, |position| position.index as usize);
         for entries in self.log[applied..].chunks(batch_size) {
@@ -203,7 +199,7 @@ impl<'a> TestReplica<'a> {
         }
     }
 
-    /// All rows, as one string per row, and what a replica agrees on with every other at the same position.
+    /// The shard's rows, one string each, and its replicated state.
     #[must_use]
     pub fn contents(&self) -> Contents {
         contents_of(&self.shard)
@@ -217,7 +213,7 @@ pub struct Contents {
     state: ShardState,
 }
 
-/// Leaves out what is a replica's own.
+/// Clears the replica-local fields.
 #[must_use]
 pub fn replicated_part(state: ShardState) -> ShardState {
     let applied = Applied { batch: BatchNumber(0), ..state.applied };

@@ -1,4 +1,4 @@
-//! Writes: conditions, atomicity, versions, settings.
+//! CP suite cases for writes: conditions, atomicity, versions and settings.
 
 use super::{
     Case, Fixture,
@@ -13,18 +13,18 @@ use crate::{
 use kvorum_api::{Actor, LogPosition, MergeRule, NodeId, Stamp, StartCount, Version};
 
 pub(super) const CASES: &[Case] = &[
-    ("what is put is read and what is deleted is gone", put_get_and_delete),
+    ("put, get and delete", put_get_and_delete),
     ("a condition decides whether a put happens", a_condition_decides_whether_a_put_happens),
-    ("a failed condition says what is there", failed_condition_returns_the_current_entry),
-    ("a command happens wholly or not at all", command_is_atomic),
+    ("failed condition returns the current entry", failed_condition_returns_the_current_entry),
+    ("command is atomic", command_is_atomic),
     ("later operations see earlier ones", later_operations_see_earlier_ones),
     ("an increment counts in decimal", an_increment_counts_in_decimal),
     ("an increment keeps the expiry", an_increment_keeps_the_expiry),
     ("versions grow though clocks go back", versions_grow_though_clocks_go_back),
-    ("what was there is told on request", previous_entry_is_returned_on_request),
-    ("an unknown behaviour stops apply", unknown_feature_version_stops_apply),
+    ("previous entry is returned on request", previous_entry_is_returned_on_request),
+    ("unknown feature version stops apply", unknown_feature_version_stops_apply),
     ("blank and membership entries move the position", blank_and_membership_entries_move_the_position),
-    ("a scan is ordered, bounded, both ways and unmoved", scan_is_ordered_bounded_reversible_and_isolated),
+    ("scan is ordered, bounded, reversible and isolated", scan_is_ordered_bounded_reversible_and_isolated),
     ("the position is watched", the_position_is_watched),
 ];
 
@@ -102,7 +102,7 @@ fn command_is_atomic(fixture: &mut dyn Fixture) {
     assert_eq!((replica.value("a").as_deref(), replica.value("b")), (Some("1"), None));
     let after = replica.state();
     assert_eq!(after.last_version, before.last_version, "no version was used");
-    assert_eq!(after.change_next_seq, before.change_next_seq, "nothing to tell");
+    assert_eq!(after.change_next_seq, before.change_next_seq, "no change was recorded");
     let results = replica.write_ok(vec![put("a", "2"), delete("a"), put("b", "3")]);
     assert!(results.iter().all(|result| result.status == OperationStatus::Applied));
     assert_eq!((replica.value("a"), replica.value("b").as_deref()), (None, Some("3")));
@@ -145,7 +145,7 @@ fn an_increment_counts_in_decimal(fixture: &mut dyn Fixture) {
 fn assert_refused(outcome: Outcome, why: OperationStatus) {
     let Outcome::Written { applied: false, results, .. } = outcome else { panic!("{outcome:?}") };
     assert_eq!(results[0].status, why);
-    assert!(matches!(results[0].previous, Previous::Found(_)), "what was met is told");
+    assert!(matches!(results[0].previous, Previous::Found(_)), "the current entry is returned");
 }
 
 fn an_increment_keeps_the_expiry(fixture: &mut dyn Fixture) {
@@ -206,7 +206,6 @@ fn previous_entry_is_returned_on_request(fixture: &mut dyn Fixture) {
     assert_eq!(entry.value, Some(bytes("2")));
 }
 
-/// Invariant 3: a replica that meets a behaviour version it does not know stops applying and says so.
 fn unknown_feature_version_stops_apply(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     let before = replica.contents();
@@ -214,7 +213,9 @@ fn unknown_feature_version_stops_apply(fixture: &mut dyn Fixture) {
     let entry = replica.log(vec![Command::Configure(unknown)]);
     for _ in 0..2 {
         let refused = replica.shard.apply(std::slice::from_ref(&entry)).unwrap_err();
-        let StorageError::UnknownFormat { what: "behaviour of apply", found } = refused else { panic!("{refused}") };
+        let StorageError::UnknownFormat { what: "state machine feature version", found } = refused else {
+            panic!("{refused}")
+        };
         assert!(found.contains("99"), "{found}");
         assert_eq!(replica.contents(), before);
     }
@@ -253,7 +254,7 @@ fn scan_is_ordered_bounded_reversible_and_isolated(fixture: &mut dyn Fixture) {
         let mut seen = Vec::new();
         loop {
             let rows = scan.next(20, 7).unwrap();
-            // A row weighs its key and value: 9 bytes with them, 4 without; 2 and 5 of them fit into 20 bytes.
+            // A row is 9 bytes with its value and 4 without, so 2 or 5 fit into 20 bytes.
             assert!(rows.len() <= if reverse { 5 } else { 2 });
             if rows.is_empty() {
                 break;
@@ -269,7 +270,7 @@ fn scan_is_ordered_bounded_reversible_and_isolated(fixture: &mut dyn Fixture) {
         replica.write_ok(vec![put("k050", "value"), delete("k0505")]);
     }
     let mut scan = replica.shard.scan(ScanRange::default()).unwrap();
-    assert_eq!(scan.next(0, 0).unwrap().len(), 1, "a row too large for the portion travels alone");
+    assert_eq!(scan.next(0, 0).unwrap().len(), 1, "an oversized row is returned alone");
     assert_eq!(scan.next(usize::MAX, 3).unwrap().len(), 3);
 }
 
