@@ -1,20 +1,20 @@
-//! What closed groups cost: many groups on three nodes in one process, over engines and journals in memory.
+//! Measures the cost of hibernated groups: many groups on three in-memory nodes in one process.
 //!
 //! ```text
 //!   cargo run -p kvorum-consensus --example idle_groups -- 1000
 //! ```
 //!
-//! Founds the groups in batches, waits until all are closed, and prints resident memory per replica and CPU over ten
-//! idle seconds, journals in memory not counted, for they stand for disks; then writes to every group, waits until all
-//! are closed again, and prints the same; then times first writes.
+//! Creates the groups in batches and waits until all hibernate. Prints resident memory per replica, excluding the
+//! in-memory journals that stand in for disks, and CPU use over ten idle seconds. Then times a first write to every
+//! group and measures again.
 
-#![expect(clippy::print_stdout, reason = "it is asked for figures")]
+#![expect(clippy::print_stdout, reason = "the example prints its measurements")]
 
 #[path = "../tests/support/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "the tests use the rest of it")]
 mod support;
 #[path = "../tests/groups/town.rs"]
-#[allow(dead_code, reason = "the tests of groups use the rest of the town")]
+#[allow(dead_code, reason = "the tests use the rest of the fixture")]
 mod town;
 
 use kvorum_api::ShardId;
@@ -23,7 +23,7 @@ use std::{fs, time::Duration};
 use tokio::time::{Instant, sleep};
 use town::{TestCluster, map_of};
 
-/// The allocator of the real process.
+/// The same allocator as the server.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -53,7 +53,7 @@ async fn wait_all_hibernated(cluster: &TestCluster) {
     }
 }
 
-/// Resident without what stands for disks.
+/// Resident memory without the simulated disks.
 fn used_kib(cluster: &TestCluster) -> u64 {
     let disks: u64 = cluster.machines.values().map(|machine| machine.journal.used_bytes()).sum();
     resident_kib().saturating_sub(disks / 1_024)
@@ -94,18 +94,18 @@ async fn main() {
         cluster.distribute_map().await;
         wait_all_hibernated(&cluster).await;
     }
-    println!("founded and closed {groups} groups in {:?}", start.elapsed());
-    report(&cluster, "founded", empty_kib, groups).await;
+    println!("created and hibernated {groups} groups in {:?}", start.elapsed());
+    report(&cluster, "created", empty_kib, groups).await;
     let mut times = Vec::new();
     for shard in (1..=groups).map(ShardId) {
         let start = Instant::now();
         let leader = cluster.last_leader(shard);
-        cluster.put(leader, shard, "k", "v").await.expect("a closed group opens");
+        cluster.put(leader, shard, "k", "v").await.expect("a hibernated group wakes");
         times.push(start.elapsed());
     }
     times.sort();
     println!(
-        "first write to a closed group: p50 {:?}, p99 {:?}",
+        "first write to a hibernated group: p50 {:?}, p99 {:?}",
         times[times.len() / 2],
         times[times.len() * 99 / 100]
     );

@@ -1,12 +1,7 @@
-//! What a node answers to its peers.
+//! Dispatches inbound peer messages to the handshake, metadata, recovery, Raft and AP handlers.
 //!
-//! ```text
-//!   envelope ──▶ peers: who is it? ──▶ hello      what this node holds
-//!                                  └─▶ replica    may it take part? ──▶ its group, opened if need be
-//! ```
-//!
-//! **Invariant.** A hello is answered once the asker's life is known durably. A replica that may have been emptied
-//! answers nothing.
+//! **Invariant.** A handshake is answered only after the sender's boot id is durable. A replica whose data may have
+//! been wiped does not respond.
 
 use crate::{
     envelope::Refusal,
@@ -66,7 +61,7 @@ impl Node {
         }
     }
 
-    /// A hello is answered once the asker's life is known durably: from then on its directory cannot be emptied unseen.
+    /// Responds only once the sender's boot id is durable, so that a later wipe of its data directory is detected.
     async fn handle_handshake(&self, request: &VerifiedRequest) -> Bytes {
         if !self.is_open.load(Ordering::Acquire) {
             return self.peers.refuse(request, Refusal::NotNow, "this node is starting".to_owned());
@@ -75,13 +70,13 @@ impl Node {
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, self.hard_state.wait_persisted(revision)).await {
             Ok(()) => self.peers.reply(request, self.handshake().encode()),
             Err(_) => {
-                let why = "this node cannot note durably whom it met".to_owned();
+                let why = "this node cannot persist the identities of its peers".to_owned();
                 self.peers.refuse(request, Refusal::NotNow, why)
             }
         }
     }
 
-    /// Every heartbeat of a merged envelope is asked as if it had come alone.
+    /// Handles each heartbeat of a coalesced envelope as a separate request.
     async fn handle_heartbeats(&self, request: &VerifiedRequest) -> Bytes {
         let dispatch = |heartbeat| async move {
             match self.dispatch_to_cp_replica(&request.for_heartbeat(heartbeat)).await {
@@ -96,8 +91,8 @@ impl Node {
         }
     }
 
-    /// Asks the replica of an ap shard. Its ids are never reused, and an emptied directory is no replica's: whoever is
-    /// addressed rightly may answer.
+    /// Needs no wipe check: AP replica ids are never reused and a wiped directory holds no replica, so any correctly
+    /// addressed replica may respond.
     async fn dispatch_to_ap_replica(&self, request: &VerifiedRequest) -> Result<Bytes, (Refusal, String)> {
         let envelope = &request.envelope;
         let found = self.replicas.ap_replica(envelope.group.into()).filter(|replica| {
@@ -105,7 +100,7 @@ impl Node {
         });
         let Some(replica) = found else {
             let why = format!(
-                "unknown replica: node {} holds none of ap shard {} that is replica {} and knows replica {} on node {}",
+                "unknown replica: node {} has no replica of ap shard {} with id {} that knows replica {} on node {}",
                 self.config.node, envelope.group, envelope.to_replica, envelope.from_replica, envelope.from,
             );
             return Err((Refusal::UnknownReplica, why));
@@ -119,7 +114,7 @@ impl Node {
     async fn dispatch_to_cp_replica(&self, request: &VerifiedRequest) -> Result<Bytes, (Refusal, String)> {
         let envelope = &request.envelope;
         let Some(replica) = self.replicas.get(envelope.group) else {
-            let why = format!("unknown replica: node {} holds none of group {}", self.config.node, envelope.group);
+            let why = format!("unknown replica: node {} has no replica of group {}", self.config.node, envelope.group);
             return Err((Refusal::UnknownReplica, why));
         };
         let sender = (envelope.from_replica, envelope.from);
@@ -148,10 +143,10 @@ impl Node {
             return Err("this node is poisoned".to_owned());
         }
         if request.kind == MessageKind::TransferLeader && !self.eligibility.lock().is_eligible {
-            return Err("this node does not stand for election now".to_owned());
+            return Err("this node is currently not eligible for leadership".to_owned());
         }
         let assignment = replica.assignment();
-        // Once the cluster is founded, the identity of its nodes protects a group: no directory comes back emptied.
+        // After bootstrap, node fencing guarantees that no replica rejoins with a wiped directory.
         if replica.is_admitted() || assignment.stage == ShardStage::Ready || !assignment.is_pinned {
             return Ok(());
         }

@@ -1,23 +1,23 @@
-//! # Chores: what a node does without being asked (invariant 11)
+//! A node's periodic background tasks. The names are those shown by `kvctl workers`.
 //!
 //! ```text
-//!   note         250 ms   the clock's bound, and the lives of the peers, are kept durable
-//!   hello        250 ms   meets peers until all are met, then each every 500 ms: liveness and clocks
-//!   liveness     100 ms   who was lost, who came back
-//!   founding     250 ms   the first founder makes the founding membership (rule G8)
-//!   watch        100 ms   poison, a suspect clock, an overdue sync: is this node fit to lead?
-//!   fitness      100 ms   replicas stand for election, or hand leadership on, as the watch found
-//!   expiry       250 ms   leaders log what is due (rule T3)
-//!   retention    1 s      flushes, purges, trims the diary
-//!   closing      500 ms   closes what nobody needs
-//!   records      1 s      opens what has something due; logs wishes; tells which new shards are founded
-//!   moving       2 s      a leader goes where the map wants it
-//!   together     250 ms   replicas of ap shards get what they have missed
-//!   map, reconcile, metadata: see `metadata/chores`
+//!   note         250 ms   persists the HLC bound and the peers' boot ids
+//!   hello        250 ms   handshakes with new peers, then with each every 500 ms (liveness, clocks)
+//!   liveness     100 ms   reacts to peers going down or coming back
+//!   founding     250 ms   the first initial member bootstraps a new group
+//!   watch        100 ms   checks leader eligibility: poison, clock skew, overdue sync
+//!   fitness      100 ms   enables elections or transfers leadership accordingly
+//!   expiry       250 ms   leaders propose the expiry of due keys
+//!   retention    1 s      flushes, purges logs, trims the changelog
+//!   closing      500 ms   hibernates idle groups
+//!   records      1 s      wakes groups with work due, proposes settings, reports bootstrapped shards
+//!   moving       2 s      transfers leadership to the preferred leader
+//!   together     250 ms   anti-entropy and tombstone GC of AP shards
+//!   map, reconcile, metadata: see `metadata/service/tasks`
 //! ```
 //!
-//! **Invariant.** A chore decides nothing by itself: decisions are pure functions (`hello`, `suspect`), chores carry
-//! them out. Groups are served beside each other, so that one without a majority holds up nobody.
+//! Decisions are pure functions (`handshake`, `skew`); the tasks only carry them out. Groups are handled concurrently,
+//! so that one without a majority does not delay the others.
 
 use crate::{
     hello::{BootstrapStep, bootstrap_step, should_initialize_shard},
@@ -37,20 +37,20 @@ use std::{
 };
 use tokio::{sync::Notify, time::Instant};
 
-/// Clocks heard longer ago than this do not count (rule T4).
+/// Clock samples older than this are ignored by skew detection.
 const CLOCK_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// Between two hellos to one peer, once a majority is met.
+/// Interval between handshakes with one peer, once bootstrap is over.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Hellos under way, and how the last one to each peer ended.
+/// Per peer: whether a handshake is in flight, and the last error.
 #[derive(Default)]
 pub(crate) struct HandshakeTracker {
     state: Mutex<BTreeMap<NodeId, (bool, Option<String>)>>,
 }
 
 impl HandshakeTracker {
-    /// Whether none is under way to `node`; from now on one is.
+    /// Marks a handshake with `node` as in flight. Returns false if one already is.
     fn begin(&self, node: NodeId) -> bool {
         let mut state = self.state.lock();
         let (is_in_flight, _) = state.entry(node).or_default();
@@ -61,7 +61,6 @@ impl HandshakeTracker {
         self.state.lock().insert(node, (false, failure));
     }
 
-    /// What went wrong last.
     fn last_errors(&self) -> StepResult {
         let failures: Vec<String> = self.state.lock().values().filter_map(|(_, failure)| failure.clone()).collect();
         if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
@@ -69,7 +68,7 @@ impl HandshakeTracker {
 }
 
 impl Node {
-    /// Starts every chore. They end with the node, or when `workers` stop.
+    /// Starts all periodic tasks. They end when the node is dropped or `workers` stop.
     pub(crate) fn start_tasks(self: &Arc<Self>, workers: &Workers) {
         let quarter = Duration::from_millis(250);
         let start = |name, interval, wake: Arc<Notify>, step: fn(Arc<Node>) -> BoxFuture<'static, StepResult>| {
@@ -95,7 +94,7 @@ impl Node {
         self.hard_state.persist_if_due(&self.hlc, &self.peers).await.map_err(|error| error.to_string())
     }
 
-    /// Says hello to every peer whose answer is missing or has aged.
+    /// Starts a handshake with every peer whose last one is missing or old.
     async fn run_handshakes(self: Arc<Self>) -> StepResult {
         if self.peers.rejection().is_some() {
             return Ok(());
@@ -107,7 +106,7 @@ impl Node {
             let is_due = is_bootstrapping
                 || seen.hello.is_none()
                 || seen.clock.is_none_or(|(_, at)| now.duration_since(at) >= HANDSHAKE_INTERVAL);
-            // At once and beside each other: a peer that does not answer must not hold up those who do.
+            // Concurrently, so that an unresponsive peer does not delay the others.
             if is_due && self.handshakes.begin(node) {
                 let (this, mine) = (self.clone(), mine.clone());
                 self.replicas.context.tasks.spawn(async move {
@@ -120,7 +119,7 @@ impl Node {
         self.handshakes.last_errors()
     }
 
-    /// Initializes the new groups for which that is this node's task (rule G8).
+    /// Initializes the new groups that this node is responsible for bootstrapping.
     async fn bootstrap_groups(self: Arc<Self>) -> StepResult {
         let handshakes = self.peers.handshakes();
         let mut failures = Vec::new();
@@ -143,9 +142,9 @@ impl Node {
                 BootstrapStep::Initialize if !replica.is_pristine() => replica.initialize_after_vote(),
                 BootstrapStep::Wait(why) => failures.push(format!("group {group}: {why}")),
                 BootstrapStep::Initialize => {
-                    tracing::info!(%group, "founds the group");
+                    tracing::info!(%group, "bootstrapping the group");
                     let initialized = replica.run_if_active(async |group| group.initialize().await).await;
-                    // One that fails holds up none behind it.
+                    // A failure must not block the remaining groups.
                     failures.extend(initialized.and_then(Result::err).map(|error| error.to_string()));
                 }
             }
@@ -153,7 +152,7 @@ impl Node {
         if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
     }
 
-    /// Whether this node is fit to lead, and what keeps it from it.
+    /// Determines whether this node is eligible to lead, and if not, why.
     async fn check_eligibility(self: Arc<Self>) -> StepResult {
         let journal = self.env.journal.status();
         if let Some(why) = journal.poisoned {
@@ -167,7 +166,7 @@ impl Node {
         let check_skew =
             |after| suspect::check_skew(self.node_count(), &self.clock_offsets_ms(CLOCK_AGE_MAX, after), offset_max_ms);
         let clock = check_skew(None);
-        // Rule T5: whoever was heard before the leap says nothing about it.
+        // Adopt a clock jump only if peer samples taken after it confirm the new time.
         if let Some(jumped_at) = self.guarded_clock.jumped_at()
             && matches!(check_skew(Some(jumped_at)), SkewCheck::Trusted(_))
         {
@@ -177,7 +176,7 @@ impl Node {
             SkewCheck::Suspect(ahead_ms) => Some(suspect::skew_message(ahead_ms, offset_max_ms)),
             SkewCheck::TooFewSamples | SkewCheck::Trusted(_) => None,
         });
-        // Rule J6: whoever cannot sync for a whole lease cannot lead.
+        // A node whose sync takes longer than a lease must not lead.
         let pending = Duration::from_micros(journal.sync_pending_us);
         let sync_overdue =
             (pending > timing.election_max).then(|| format!("the journal has been syncing for {pending:?}"));
@@ -210,8 +209,8 @@ impl Node {
         Ok(())
     }
 
-    /// Has the groups act on what the watch found. A chore of its own: handing leadership over takes its time, and the
-    /// watch must not.
+    /// Applies the result of the eligibility check to the groups. A separate task, because leader transfers are slow
+    /// and must not delay the check.
     async fn apply_eligibility(self: Arc<Self>) -> StepResult {
         let (is_eligible, was_electable) = {
             let mut eligibility = self.eligibility.lock();
@@ -222,16 +221,16 @@ impl Node {
             return Ok(());
         }
         if is_eligible != was_electable {
-            tracing::warn!(is_eligible, causes = ?self.health.causes(), "fitness to lead changed");
+            tracing::warn!(is_eligible, causes = ?self.health.causes(), "leader eligibility changed");
         }
-        // Repeated for as long as it lasts: a follower that lags now may be able to lead later.
+        // Repeated while ineligible: a follower that lags now may be able to take over later.
         self.replicas.set_electable(is_eligible).await;
         Ok(())
     }
 
-    /// Whether leadership can go where writes are possible. When every disk is full, somebody must still lead, or
-    /// nobody could delete anything (rule S5); disks that fill up together must not pass leadership around, so a peer
-    /// counts only if it has said that it has room well after this node ran out of it.
+    /// Whether leadership can move to a node with free space. If all disks are full, some node must still lead so that
+    /// deletes work. A peer counts only if it reported free space well after this node filled up, so that disks filling
+    /// together do not bounce leadership.
     fn has_peer_with_space(&self, full_since: Instant) -> bool {
         let seen = self.peers.peer_states();
         seen.values()
@@ -256,7 +255,7 @@ impl Node {
         if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
     }
 
-    /// Has the replicas of ap shards meet those from whom they differ.
+    /// Runs anti-entropy and tombstone GC for all AP replicas.
     async fn run_ap_repair(self: Arc<Self>) -> StepResult {
         if self.health.is_poisoned() {
             return Ok(());

@@ -1,27 +1,27 @@
-//! What a node is told before it starts.
+//! Node configuration: identity, initial shards, timings and size limits.
 //!
-//! **Deliberately absent.** Addresses of peers: finding them is the transport's part.
+//! Peer addresses are not part of it; the transport resolves them.
 
 use crate::metadata::{BootstrapConfig, ClusterMap, ReplicaRow, balance::BalanceConfig};
 use kvorum_api::{ClusterId, KeyspaceId, MergeRule, NodeId, ReplicaId, ShardId, StartCount};
 use kvorum_storage::command::{ChangeImages, Settings};
 use std::{collections::BTreeMap, time::Duration};
 
-/// What a node is told before it starts.
+/// A node's startup configuration.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
     /// The cluster it belongs to.
     pub cluster: ClusterId,
     /// Its id.
     pub node: NodeId,
-    /// Which of its lives this is; synced by the caller before `start`.
+    /// The start count of this boot. The caller persists it before `start`.
     pub start: StartCount,
-    /// Random per process: tells two processes with the same directory image apart.
+    /// Random per process; distinguishes two processes started from the same directory image.
     pub boot_nonce: u64,
-    /// What the first start of the first nodes makes. Its row of this node says where this node is, also later; of the
-    /// rest nothing counts once there is a map.
+    /// What the initial members create at their first start. This node's row always gives its location; the rest is
+    /// ignored once a map exists.
     pub bootstrap: BootstrapConfig,
-    /// The durable copy of the newest map that an earlier life of this node, or its joining, has kept.
+    /// The newest map persisted by an earlier boot or by joining.
     pub map: Option<ClusterMap>,
     /// Client addresses of all nodes, itself included (`host:port`), for leader hints.
     pub nodes: BTreeMap<NodeId, String>,
@@ -29,39 +29,39 @@ pub struct NodeConfig {
     pub shards: Vec<ShardConfig>,
     /// Raft timings.
     pub timing: Timing,
-    /// Sizes.
+    /// Queue and log size limits.
     pub limits: SizeLimits,
 }
 
-/// One shard, as the configuration places it.
+/// The configuration and placement of one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardConfig {
     /// Its id; its group has the same number.
     pub shard: ShardId,
     /// Its keyspace.
     pub keyspace: KeyspaceId,
-    /// Which incarnation of the shard: grows when a lost majority is recovered by a new group (rule G9).
+    /// Incremented when unsafe recovery replaces a group that lost its majority.
     pub incarnation: u32,
-    /// The founding replicas, immutable: replica id and node. The first that lives initializes the group (rule G8).
+    /// The initial replicas and their nodes; immutable. The first live one initializes the group.
     pub initial_members: Vec<(ReplicaId, NodeId)>,
-    /// Its replicas now, as the map says: who comes and who goes among them.
+    /// The current replicas according to the map, including joining and leaving ones.
     pub replicas: Vec<ReplicaRow>,
-    /// What the founding `Configure` says (rule C1).
+    /// The settings of the initial `Configure` command.
     pub settings: Settings,
-    /// What becomes of writes that did not know of each other (AP).
+    /// Settings that apply only to AP shards.
     pub ap: ApConfig,
 }
 
-/// What becomes of writes that did not know of each other, in an AP shard.
+/// Conflict resolution, durability and changelog settings of an AP shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ApConfig {
-    /// How they are merged; a keyspace has one rule for ever.
+    /// How concurrent writes are merged. Fixed for the lifetime of a keyspace.
     pub rule: MergeRule,
-    /// Bytes that a merged value may be made to have.
+    /// Size up to which a write may grow a CRDT value.
     pub value_bytes_max: usize,
-    /// For how long an acknowledged write may be in memory alone; zero = it is durable first.
+    /// How long an acknowledged write may be in memory only; zero means fsync before acknowledging.
     pub interval: Duration,
-    /// In which zone each of its replicas stands.
+    /// The zone of each replica.
     pub zones: BTreeMap<ReplicaId, String>,
     /// The images that each replica's changelog stores; `None` = there is no changelog.
     pub changes: Option<ChangeImages>,
@@ -74,20 +74,20 @@ impl ShardConfig {
         self.replicas.iter().find(|row| row.node == node).map(|row| row.replica)
     }
 
-    /// The node that holds a replica now; `None` = nobody does any more, or not yet.
+    /// The node that currently holds `replica`, if any.
     #[must_use]
     pub fn holder_of(&self, replica: ReplicaId) -> Option<NodeId> {
         self.replicas.iter().find(|row| row.replica == replica).map(|row| row.node)
     }
 
-    /// The node that holds a replica, if it is one of this shard, or was when the shard was founded.
+    /// The node of a current or initial replica.
     #[must_use]
     pub fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
         let addresses = self.replicas.iter().map(ReplicaRow::address).chain(self.initial_members.iter().copied());
         addresses.into_iter().find(|(known, _)| *known == replica).map(|(_, node)| node)
     }
 
-    /// The nodes whose replicas are in: those that are still to come are not asked for anything.
+    /// The nodes of the current replicas, excluding joining ones.
     pub fn holders(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.replicas.iter().filter(|row| row.is_member()).map(|row| row.node)
     }
@@ -96,21 +96,21 @@ impl ShardConfig {
 /// Raft timings.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    /// Between heartbeats of a leader.
+    /// Interval between a leader's heartbeats.
     pub heartbeat: Duration,
-    /// Election timeout, smallest.
+    /// Minimum election timeout.
     pub election_min: Duration,
-    /// Election timeout, largest; also the leader's lease.
+    /// Maximum election timeout; also the leader lease.
     pub election_max: Duration,
-    /// A clock further off than this neither leads nor coordinates.
+    /// A node whose clock is further off than this neither leads nor coordinates.
     pub clock_offset_max: Duration,
-    /// A group nobody has needed for that long is closed; 0 = never.
+    /// A group that is idle for this long hibernates; 0 = never.
     pub hibernate_after: Duration,
-    /// How long entries of a busy group gather for a follower that its majority does not need; 0 = not at all.
+    /// How long a busy group may delay appends to a follower outside its quorum; 0 = no delay.
     pub lazy_follower_delay_max: Duration,
-    /// How long an entry may wait for those of other shards where the processor is scarce; 0 = not at all.
+    /// How long an entry may wait for a cross-shard batch on a CPU-bound node; 0 = no wait.
     pub cross_shard_batch_delay_max: Duration,
-    /// How long deletes and expired entries of AP shards are remembered at least.
+    /// Minimum time that AP shards keep tombstones and expired entries.
     pub gc_grace: Duration,
 }
 
@@ -129,40 +129,40 @@ impl Default for Timing {
     }
 }
 
-/// Sizes of a node's queues and logs.
+/// Size limits of a node's queues and logs.
 #[derive(Clone, Copy, Debug)]
 pub struct SizeLimits {
     /// Bytes of journal beyond which the engine is flushed and logs are purged.
     pub journal_bytes_max: u64,
-    /// Bytes of log kept for a follower that is behind; beyond that it gets a snapshot.
+    /// Bytes of log kept for a lagging follower; beyond that it gets a snapshot.
     pub follower_log_bytes_max: u64,
-    /// Bytes of log from which a newcomer may learn all that ever happened to a shard; beyond that it gets a snapshot.
+    /// Log size up to which a joining replica is sent the whole log; beyond that it gets a snapshot.
     pub joining_log_bytes_max: u64,
-    /// Bytes of one proposal (one larger command travels alone).
+    /// Bytes of one proposal; a larger command is proposed alone.
     pub proposal_bytes_max: usize,
     /// Commands of one proposal.
     pub proposal_commands_max: usize,
-    /// Proposals in flight per group. Each costs every replica messages, a record and an apply, so few large ones beat
-    /// many small ones; two keep the log moving while one is on its way.
+    /// Proposals in flight per group. Each costs every replica messages, a log record and an apply, so few large ones
+    /// are cheaper. Two are enough to keep the pipeline busy.
     pub proposals_in_flight_max: usize,
     /// Bytes of commands queued per group.
     pub queue_bytes_max: usize,
     /// Bytes of one snapshot chunk.
     pub snapshot_chunk_bytes: usize,
-    /// Bytes and age of the diary that are kept.
+    /// Bytes of changelog retained.
     pub change_bytes_max: u64,
-    /// Age of the diary that is kept.
+    /// How long changelog records are retained.
     pub change_age_max: Duration,
     /// Bytes of recent changes that all shards together keep in memory for subscribers.
     pub change_ring_bytes_max: usize,
-    /// Bytes of snapshots that a node sends in a second, all of its shards together; 0 = as fast as it can.
+    /// Snapshot bytes that a node sends per second, over all shards; 0 = unlimited.
     pub move_bytes_per_second: u64,
-    /// How long replicas that were erased may wait for others to share a flush of the engine with: each leaves a file,
-    /// and every few files have the engine merge a part of all its rows.
+    /// How long destroyed replicas may wait to share one engine flush. Each flush creates a file, and every few files
+    /// trigger a compaction.
     pub erased_wait_max: Duration,
-    /// A node must have been silent for that long before a recovery may call it lost.
+    /// How long a node must be unreachable before unsafe recovery may declare it lost.
     pub recover_after: Duration,
-    /// What the balancer keeps to, on whichever node leads the metadata.
+    /// Balancer settings, used while this node leads the metadata group.
     pub balance: BalanceConfig,
 }
 

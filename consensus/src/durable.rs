@@ -1,14 +1,14 @@
-//! What every kind of replica asks of its node's disk: is it durable, and what does a failure mean?
+//! Waiting for durability, and fail-stop on storage errors. Shared by CP and AP replicas.
 
 use crate::health::Health;
 use kvorum_api::GroupId;
 use kvorum_storage::{Journal, StorageError, journal::BatchNumber};
 use tokio::sync::oneshot;
 
-/// Waits until everything of a group up to `index` is durable on this node (rule J2).
+/// Waits until the group's log up to `index` is durable on this node.
 ///
 /// # Errors
-/// The journal's.
+/// A journal error.
 pub(crate) async fn wait_durable(
     journal: &dyn Journal,
     group: GroupId,
@@ -22,8 +22,8 @@ pub(crate) async fn wait_durable(
     receiver.await.unwrap_or(Err(StorageError::Stopped))
 }
 
-/// A failure after which this node must promise nothing more poisons it; a full disk, a stop, an installation under way
-/// and what a peer sent wrongly do not.
+/// Poisons the node after an error that makes further acknowledgements unsafe. A full disk, a shutdown, a snapshot
+/// install and bad input from a peer do not.
 pub(crate) fn poison_if_fatal(health: &Health, error: &StorageError) {
     match error {
         StorageError::Io { .. }

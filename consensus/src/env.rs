@@ -1,27 +1,27 @@
-//! Everything a node cannot compute for itself. `server` fills it from the real world, `jepsen/sim` from a seed;
-//! nothing else differs.
+//! A node's environment: storage, network, clock and randomness. `server` provides real ones and the simulator seeded
+//! ones; the rest of the code is the same.
 
 use crate::transport::Transport;
 use futures::future::BoxFuture;
 use kvorum_storage::{Blocking, Engine, Journal};
 use std::{fmt, sync::Arc, time::Duration};
 
-/// The world as an argument.
+/// The external dependencies of a node.
 #[derive(Clone)]
 pub struct Env {
-    /// Ordered bytes.
+    /// The storage engine.
     pub engine: Arc<dyn Engine>,
-    /// The log.
+    /// The write-ahead log.
     pub journal: Arc<dyn Journal>,
-    /// Other nodes.
+    /// The connection to other nodes.
     pub transport: Arc<dyn Transport>,
     /// The wall clock. Monotonic time is `tokio::time`, which simulation pauses.
     pub clock: Clock,
     /// Where disk-bound work runs.
     pub blocking: Blocking,
-    /// Whether there is time to spare.
+    /// Detects when the CPU is idle.
     pub idle_probe: IdleProbe,
-    /// Chance.
+    /// Seed of all random decisions.
     pub seed: u64,
 }
 
@@ -30,12 +30,12 @@ pub struct Env {
 pub struct Clock(Arc<dyn Fn() -> u64 + Send + Sync>);
 
 impl Clock {
-    /// A clock that asks `now_ms`.
+    /// A clock that calls `now_ms`.
     pub fn new(now_ms: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         Clock(Arc::new(now_ms))
     }
 
-    /// Unix milliseconds, as this machine believes.
+    /// Unix milliseconds according to this machine.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
         (self.0)()
@@ -48,23 +48,23 @@ impl fmt::Debug for Clock {
     }
 }
 
-/// The processors that this node runs on, and perhaps shares.
+/// Detects when the node's CPUs, which it may share with other processes, are idle.
 #[derive(Clone)]
 pub struct IdleProbe(Arc<dyn Fn(Duration) -> BoxFuture<'static, ()> + Send + Sync>);
 
 impl IdleProbe {
-    /// One whose [`IdleProbe::wait_idle`] is `wait_idle`.
+    /// A probe whose [`IdleProbe::wait_idle`] calls `wait_idle`.
     pub fn new(wait_idle: impl Fn(Duration) -> BoxFuture<'static, ()> + Send + Sync + 'static) -> Self {
         IdleProbe(Arc::new(wait_idle))
     }
 
-    /// One that always has time to spare.
+    /// A probe that always reports idle.
     #[must_use]
     pub fn idle() -> Self {
         IdleProbe::new(|_| Box::pin(std::future::ready(())))
     }
 
-    /// Waits until it has nothing else to do. After `timeout` nobody wants to know any more.
+    /// Waits until the CPU is idle. The caller loses interest after `timeout`.
     pub async fn wait_idle(&self, timeout: Duration) {
         (self.0)(timeout).await;
     }

@@ -1,4 +1,4 @@
-//! # Envelope: what every message between two nodes is wrapped in
+//! The envelope: the header of every message between two nodes.
 //!
 //! Version 1, integers big-endian:
 //!
@@ -8,20 +8,19 @@
 //!    1     1    form: 1 request, 2 reply, 3 refusal
 //!    2    16    cluster
 //!   18     8    from node          26   8   to node
-//!   34     8    start count        42   8   boot nonce         50   8   last synced batch (rule J7)
-//!   58     8    stamp (rule T1)    66   8   physical clock, Unix ms (rule T4)
+//!   34     8    start count        42   8   boot nonce         50   8   last synced journal batch
+//!   58     8    HLC stamp    66   8   physical clock, Unix ms
 //!   74     8    group              82   8   from replica       90   8   to replica
-//!   98     1    kind (of a refusal: why)
+//!   98     1    kind (in a refusal: the reason)
 //!   99     2    bytes of trace context, then the trace context
-//!         4    bytes of payload, then the payload (of a refusal: a sentence)
+//!         4    bytes of payload, then the payload (in a refusal: the error text)
 //! ```
 //!
-//! **Invariant.** Decoding never panics and takes exactly what encoding gives. Numbers are append-only; a format this
-//! build does not know is refused by number.
+//! Until a handshake has verified the sender's boot id, all its other messages are refused with 6 (`NotNow`). Payloads
+//! have their own codecs (`cp`, `handshake`).
 //!
-//! A life is known only once a hello has proven it; until then everything else is refused with 6, "not now".
-//!
-//! **Deliberately absent.** What a payload means: `cp` and `hello` have codecs of their own.
+//! **Invariant.** Decoding never panics and accepts exactly what encoding produces. Numbers are append-only; an unknown
+//! format is rejected with its number.
 
 use crate::identity::BootId;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -32,50 +31,50 @@ use thiserror::Error;
 /// The format this build writes.
 pub const FORMAT: u8 = 1;
 
-/// Bytes of trace context that travel; a longer one is left behind.
+/// A trace context longer than this is dropped.
 pub const TRACE_BYTES_MAX: usize = 512;
 
 /// Bytes before the trace context.
 const HEAD_BYTES: usize = 101;
 
-/// What an envelope is. Numbers are on the wire: append only.
+/// Request, reply or refusal. The numbers are on the wire: append only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum EnvelopeForm {
-    /// Asks for an answer.
+    /// Expects a reply or a refusal.
     Request = 1,
-    /// The answer.
+    /// A successful response.
     Reply = 2,
-    /// No answer: the payload is a sentence, `kind` is a [`Refusal`].
+    /// An error: the payload is its text, and `kind` is a [`Refusal`].
     Refusal = 3,
 }
 
-/// Why a message was not answered. Numbers are on the wire: append only.
+/// Why a message was rejected. The numbers are on the wire: append only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Refusal {
-    /// No envelope, or a kind this build does not know.
+    /// Not a valid envelope, or a kind this build does not know.
     Malformed = 1,
-    /// Another cluster.
+    /// Sent from another cluster.
     WrongCluster = 2,
     /// The cluster does not know the sender.
     UnknownNode = 3,
     /// Sent to another node.
     WrongAddressee = 4,
-    /// The sender is not who it says it is: an emptied, restored, cloned or older directory, or a second process.
+    /// The sender failed the identity check: a wiped, restored, cloned or outdated directory, or a second process.
     Identity = 5,
-    /// The node cannot answer now: it is starting, stopping, poisoned, or has not met enough peers.
+    /// Temporarily unavailable: the node is starting, stopping, poisoned, or has not reached enough peers.
     NotNow = 6,
-    /// The node does not hold the replica addressed, or the sender not the one it speaks for.
+    /// The addressed replica is not on this node, or the sending replica is not on the sender.
     UnknownReplica = 7,
-    /// The replica refused the message itself.
+    /// The replica rejected the message.
     Replica = 8,
-    /// The sender's id was given once, and the cluster has forgotten its node since: it is never let in again.
+    /// The sender was removed from the cluster and is never admitted again.
     Forgotten = 9,
 }
 
 impl Refusal {
-    /// The refusal of a number on the wire; one that a newer build invented is a refusal all the same.
+    /// Decodes a wire number. Unknown numbers, such as those of a newer build, become `Malformed`.
     #[must_use]
     pub fn from_number(number: u8) -> Self {
         match number {
@@ -95,15 +94,15 @@ impl Refusal {
 /// One message between two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
-    /// What it is.
+    /// Request, reply or refusal.
     pub form: EnvelopeForm,
     /// The sender's cluster.
     pub cluster: ClusterId,
-    /// Who sends it.
+    /// The sending node.
     pub from: NodeId,
-    /// Who is to read it.
+    /// The receiving node.
     pub to: NodeId,
-    /// Which life of the sender.
+    /// The sender's boot id.
     pub boot: BootId,
     /// The highest stamp of the sender's hybrid logical clock.
     pub stamp: Stamp,
@@ -115,23 +114,23 @@ pub struct Envelope {
     pub from_replica: ReplicaId,
     /// The replica addressed.
     pub to_replica: ReplicaId,
-    /// A `MessageKind`, or of a refusal a [`Refusal`], by number.
+    /// The number of a `MessageKind` or, in a refusal, of a [`Refusal`].
     pub kind: u8,
     /// W3C trace context, empty = none.
     pub trace: Bytes,
-    /// The content.
+    /// The message body.
     pub payload: Bytes,
 }
 
-/// Bytes that are no envelope.
+/// Why bytes could not be decoded as an envelope.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DecodeError {
     /// Too short, or too long.
     #[error("not an envelope: {found} bytes where {expected} were expected")]
     Length {
-        /// How many there are.
+        /// The actual length.
         found: usize,
-        /// How many there should be, at least.
+        /// The minimum expected length.
         expected: usize,
     },
     /// Written by a build that this one does not understand.
@@ -143,7 +142,7 @@ pub enum DecodeError {
 }
 
 impl Envelope {
-    /// Its bytes.
+    /// Encodes the envelope.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let trace = if self.trace.len() <= TRACE_BYTES_MAX { &self.trace[..] } else { &[] };
@@ -170,7 +169,7 @@ impl Envelope {
         bytes.freeze()
     }
 
-    /// The reverse; payload and trace share the buffer.
+    /// Decodes an envelope. Payload and trace share the input buffer.
     ///
     /// # Errors
     /// See [`DecodeError`].
@@ -239,7 +238,6 @@ mod tests {
         }
     }
 
-    /// The bytes of version 1, for ever.
     #[test]
     fn version_1_golden_bytes() {
         let mut expected = vec![1, 1];
@@ -307,7 +305,7 @@ mod tests {
             prop_assert!(Envelope::decode(&bytes.slice(..cut)).is_err());
         }
     }
-    /// Also a sound head with anything behind.
+    /// Includes a valid header followed by arbitrary bytes.
     #[test]
     fn fuzz_decode_rejects_or_round_trips() {
         let valid = sample().encode();
@@ -315,7 +313,7 @@ mod tests {
             let headed = Bytes::from([&valid[..HEAD_BYTES - 2], input].concat());
             for bytes in raw_and_mutated(&valid, input).into_iter().chain([headed]) {
                 let Ok(envelope) = Envelope::decode(&bytes) else { continue };
-                // A trace that is too long stays behind.
+                // Encoding drops an oversized trace context.
                 if envelope.trace.len() <= TRACE_BYTES_MAX {
                     assert_eq!(envelope.encode(), bytes);
                 }

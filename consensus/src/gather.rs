@@ -1,36 +1,31 @@
-//! Gather: how long something that could go waits for company. Counted in turns of the scheduler, not in time.
+//! Batching delay measured in scheduler yields instead of time.
 //!
-//! ```text
-//!   1 waits ─▶ a turn for everybody else ─▶ 3 wait ─▶ a turn ─▶ 3 wait ─▶ … ─▶ they go together
-//! ```
+//! A sender yields while its batch keeps growing. A yield takes about a microsecond on an idle node, and as long as
+//! other tasks have work on a busy one, so the delay grows with load, which is when batching pays.
 //!
-//! A turn lets everything that is ready to run do so. On an idle node it costs about a microsecond, on a busy one as
-//! long as the others have work: whatever shares a message, a log entry or a system call is worth more the busier a
-//! node is, and the wait grows by itself.
-//!
-//! **Invariant.** Who has been alone for a while waits one turn. Nobody waits for more than [`YIELDS_MAX`].
+//! **Invariant.** After a run of single-item batches the delay is one yield. It never exceeds [`YIELDS_MAX`].
 
-/// Turns without company after which those who may expect some go.
+/// Yields without growth after which a batch is sent, when batching is expected.
 const QUIET_YIELDS: usize = 8;
 
-/// How many go alone before nobody is expected any more.
+/// Consecutive single-item batches after which batching is no longer expected.
 const SINGLE_BATCHES_MAX: usize = 8;
 
-/// Turns after which it goes in any case.
+/// Yields after which a batch is always sent.
 pub const YIELDS_MAX: usize = 16;
 
-/// One place where things gather.
+/// The delay state of one batching point.
 #[derive(Debug, Default)]
 pub struct BatchDelay {
     seen: usize,
     yields: usize,
     quiet_yields: usize,
-    /// How many may still go alone before nobody is expected.
+    /// Single-item batches left until batching is no longer expected.
     expecting: usize,
 }
 
 impl BatchDelay {
-    /// Whether to give everybody else a turn, with `ready` things that could go.
+    /// Whether to yield once more, with `ready` items waiting.
     pub fn should_yield(&mut self, ready: usize) -> bool {
         if ready == 0 {
             return false;
@@ -43,7 +38,7 @@ impl BatchDelay {
         self.yields <= YIELDS_MAX && (has_grown || self.quiet_yields <= quiet_max)
     }
 
-    /// They went, `batch_len` at once.
+    /// Records that a batch of `batch_len` items was sent.
     pub fn record_batch(&mut self, batch_len: usize) {
         let expecting = if batch_len > 1 { SINGLE_BATCHES_MAX } else { self.expecting.saturating_sub(1) };
         *self = BatchDelay { expecting, ..BatchDelay::default() };
@@ -54,7 +49,7 @@ impl BatchDelay {
 mod tests {
     use super::*;
 
-    /// Turns given until it goes, if so many are ready at the first, second, … look, and then no more.
+    /// Counts the yields before a batch is sent, given the number of ready items at each check.
     fn yields(delay: &mut BatchDelay, ready: &[usize]) -> usize {
         let last = *ready.last().unwrap();
         let yields =
@@ -76,9 +71,9 @@ mod tests {
         let mut delay = BatchDelay::default();
         assert_eq!(yields(&mut delay, &[1, 2, 3]), 3 + QUIET_YIELDS);
         for _ in 0..SINGLE_BATCHES_MAX {
-            assert_eq!(yields(&mut delay, &[1]), 1 + QUIET_YIELDS, "there were several a while ago");
+            assert_eq!(yields(&mut delay, &[1]), 1 + QUIET_YIELDS, "a recent batch had several items");
         }
-        assert_eq!(yields(&mut delay, &[1]), 1, "there is only one");
+        assert_eq!(yields(&mut delay, &[1]), 1, "batching is no longer expected");
     }
 
     #[test]

@@ -1,13 +1,13 @@
-//! What keeps a node from part of its duties, shared by its replicas and its doors.
+//! A node's degraded states, shared by its replicas and frontends.
 //!
-//! **Invariant.** Poison is for ever: the first failure is kept, and only a restart clears it.
+//! **Invariant.** Poison is permanent: the first failure is kept, and only a restart clears it.
 
 use kvorum_api::NodeId;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 
-/// Shared, cheap to ask before every proposal.
+/// Shared health state, cheap to check before every proposal.
 #[derive(Debug)]
 pub struct Health {
     causes: watch::Sender<HealthState>,
@@ -20,84 +20,84 @@ impl Default for Health {
     }
 }
 
-/// Why a node refuses part of its duties; `None` = it does not.
+/// The conditions that degrade a node; `None` where one does not apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HealthState {
-    /// A write or sync failed, or the peers refused this node for good: no leading, no voting, no acknowledging;
-    /// `local` reads stay.
+    /// A write or sync failed, or peers permanently rejected this node. It does not lead, vote or acknowledge, but
+    /// still serves `local` reads.
     pub poisoned: Option<String>,
-    /// The clock is off: no leading.
+    /// The clock is skewed; the node does not lead.
     pub clock_suspect: Option<String>,
-    /// Too little space: no new data; deletes, reads and votes stay.
+    /// The disk is full. New data is rejected; deletes, reads and votes continue.
     pub disk_full: Option<String>,
     /// Other nodes whose disks are full.
     pub full_peers: BTreeSet<NodeId>,
-    /// Other nodes that do not answer; noted only while some disk is full.
+    /// Unreachable nodes; tracked only while some disk is full.
     pub lost_peers: BTreeSet<NodeId>,
     /// The process is stopping: no new requests.
     pub draining: bool,
 }
 
 impl Health {
-    /// What is wrong now.
+    /// The current conditions.
     #[must_use]
     pub fn causes(&self) -> HealthState {
         self.causes.borrow().clone()
     }
 
-    /// Follows what is wrong.
+    /// Subscribes to changes.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<HealthState> {
         self.causes.subscribe()
     }
 
-    /// Whether nothing is wrong: the one question of the hot path.
+    /// Whether no condition applies. The only check on the hot path.
     #[must_use]
     pub fn is_clear(&self) -> bool {
         self.is_clear.load(Ordering::Acquire)
     }
 
-    /// Whether this node may acknowledge, vote or lead at all.
+    /// Whether this node must not acknowledge, vote or lead.
     #[must_use]
     pub fn is_poisoned(&self) -> bool {
         !self.is_clear() && self.causes.borrow().poisoned.is_some()
     }
 
-    /// How much changelog a shard keeps now. A full disk keeps little, or deleted values would go on taking room.
+    /// The current changelog size limit per shard. It is small on a full disk, so that deleted values free their space.
     #[must_use]
     pub fn changelog_bytes_max(&self, configured: u64) -> u64 {
         const WHILE_FULL: u64 = 16 << 20;
         if self.causes.borrow().disk_full.is_some() { configured.min(WHILE_FULL) } else { configured }
     }
 
-    /// Keeps the first failure.
+    /// Poisons the node; only the first reason is kept.
     pub fn poison(&self, why: String) {
         self.change(|causes| {
             causes.poisoned.get_or_insert(why);
         });
     }
 
-    /// Says whether the clock is trusted.
+    /// Sets or clears the clock-skew condition.
     pub fn set_clock_suspect(&self, why: Option<String>) {
         self.change(|causes| causes.clock_suspect = why);
     }
 
-    /// Says whether there is space.
+    /// Sets or clears the disk-full condition.
     pub fn set_disk_full(&self, why: Option<String>) {
         self.change(|causes| causes.disk_full = why);
     }
 
-    /// Says which other nodes cannot take data.
+    /// Sets the peers that cannot accept data.
     pub fn set_unavailable_peers(&self, full: BTreeSet<NodeId>, lost: BTreeSet<NodeId>) {
         self.change(|causes| (causes.full_peers, causes.lost_peers) = (full, lost));
     }
 
-    /// No new requests from now on.
+    /// Rejects new requests from now on.
     pub fn set_draining(&self) {
         self.change(|causes| causes.draining = true);
     }
 
-    /// Whoever follows is woken only by a change that is one.
+    /// Wakes subscribers only if the state actually changed.
     fn change(&self, edit: impl FnOnce(&mut HealthState)) {
         self.causes.send_if_modified(|causes| {
             let before = causes.clone();

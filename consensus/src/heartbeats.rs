@@ -1,4 +1,4 @@
-//! # Heartbeats: appends without entries, of all groups to one node, in one envelope
+//! Coalesced heartbeats: the empty appends of all groups to one node travel in one envelope.
 //!
 //! ```text
 //!   group 7 ─┐                                             ┌─▶ replica 7 ─┐
@@ -10,15 +10,14 @@
 //!                per heartbeat: 1 answered, 2 refused, 3 unreachable, 4 late (1), bytes (4 + n)
 //! ```
 //!
-//! The receiving node asks every replica as if its heartbeat had come alone, all at once. The answer leaves when all
-//! are done, or [`SLOW_AFTER`] after the first was asked: what is still open then is called late, and its sender
-//! repeats it in an envelope of its own. So a replica that waits for its disk costs the others 20 ms at most, not its
-//! own wait, and is not cut short itself: giving a whole half heartbeat to everybody would have put that much into
-//! every linearizable read of every other group, whose probes ride along.
+//! The receiver handles all heartbeats concurrently, as if each had come alone. It responds when all are done or after
+//! [`SLOW_AFTER`]; unfinished ones are reported as late, and the sender repeats them individually. A replica that waits
+//! for its disk thus delays the others by at most 20 ms and is not cut short itself. A longer wait would add to the
+//! latency of linearizable reads, whose probes share the envelope.
 //!
-//! **Invariant.** Repeating a heartbeat, or giving up on one, changes nothing: it carries no entries.
+//! The sending side is `coalescer`; the payloads belong to `cp`.
 //!
-//! **Deliberately absent.** Who gathers them (`peers/merger`), and what they say (`cp`).
+//! **Invariant.** A heartbeat carries no entries, so it is safe to repeat or drop.
 
 use crate::cp::codec::{DecodeError, Reader, begin, put_bytes};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -27,14 +26,14 @@ use kvorum_api::{GroupId, ReplicaId};
 use std::{future::Future, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
-/// How long the answers of quick replicas wait for slow ones: longer than a usual sync, far below a heartbeat.
+/// How long the response waits for slow replicas: longer than a typical sync, far below the heartbeat interval.
 pub const SLOW_AFTER: Duration = Duration::from_millis(20);
 
-/// Bytes of a heartbeat with an empty payload, and of an outcome without words.
+/// Size of a heartbeat with an empty payload, and of an outcome without text.
 const HEARTBEAT_BYTES: usize = 28;
 const OUTCOME_BYTES: usize = 5;
 
-/// One group's part of a merged envelope.
+/// One group's heartbeat in a coalesced envelope.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
     /// The group.
@@ -47,20 +46,20 @@ pub struct Heartbeat {
     pub payload: Bytes,
 }
 
-/// What became of one heartbeat.
+/// The result of one heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HeartbeatOutcome {
     /// The reply, in the codec of `cp`.
     Answered(Bytes),
-    /// The replica, or its absence, refused it: a sentence.
+    /// The replica rejected it or does not exist; with the error text.
     Refused(String),
-    /// The node does not answer for it now: a sentence.
+    /// The node cannot respond for this replica now; with the error text.
     Unreachable(String),
-    /// Not answered within [`SLOW_AFTER`]: it may be repeated alone.
+    /// Not finished within [`SLOW_AFTER`]; the sender may repeat it alone.
     Late,
 }
 
-/// Heartbeats as they travel.
+/// Encodes a list of heartbeats.
 #[must_use]
 pub fn encode_heartbeats(heartbeats: &[Heartbeat]) -> Bytes {
     let bytes: usize = heartbeats.iter().map(|heartbeat| HEARTBEAT_BYTES + heartbeat.payload.len()).sum();
@@ -75,10 +74,10 @@ pub fn encode_heartbeats(heartbeats: &[Heartbeat]) -> Bytes {
     out.freeze()
 }
 
-/// The reverse of [`encode_heartbeats`].
+/// The inverse of [`encode_heartbeats`].
 ///
 /// # Errors
-/// Other bytes.
+/// Malformed input.
 pub fn decode_heartbeats(bytes: Bytes) -> Result<Vec<Heartbeat>, DecodeError> {
     let mut reader = Reader::open(bytes, "heartbeats")?;
     let count = reader.count(HEARTBEAT_BYTES)?;
@@ -95,7 +94,7 @@ pub fn decode_heartbeats(bytes: Bytes) -> Result<Vec<Heartbeat>, DecodeError> {
     Ok(heartbeats)
 }
 
-/// Outcomes as they travel, in the order of the heartbeats.
+/// Encodes the outcomes, in the order of the heartbeats.
 #[must_use]
 pub fn encode_outcomes(outcomes: &[HeartbeatOutcome]) -> Bytes {
     let mut out = begin(4 + outcomes.len() * 64);
@@ -115,10 +114,10 @@ pub fn encode_outcomes(outcomes: &[HeartbeatOutcome]) -> Bytes {
     out.freeze()
 }
 
-/// The reverse of [`encode_outcomes`].
+/// The inverse of [`encode_outcomes`].
 ///
 /// # Errors
-/// Other bytes.
+/// Malformed input.
 pub fn decode_outcomes(bytes: Bytes) -> Result<Vec<HeartbeatOutcome>, DecodeError> {
     let mut reader = Reader::open(bytes, "outcomes of heartbeats")?;
     let count = reader.count(OUTCOME_BYTES)?;
@@ -139,10 +138,10 @@ pub fn decode_outcomes(bytes: Bytes) -> Result<Vec<HeartbeatOutcome>, DecodeErro
     Ok(outcomes)
 }
 
-/// Asks every replica at once and gives what they answered, late ones excepted.
+/// Runs `handler` for all heartbeats concurrently and encodes the outcomes.
 ///
 /// # Errors
-/// Bytes that are no heartbeats.
+/// Malformed input.
 pub async fn handle_heartbeats<F>(payload: Bytes, handler: impl Fn(Heartbeat) -> F) -> Result<Bytes, DecodeError>
 where
     F: Future<Output = HeartbeatOutcome>,
@@ -185,7 +184,6 @@ mod tests {
         ]
     }
 
-    /// The bytes of version 1, for ever.
     #[test]
     fn version_1_golden_bytes() {
         let mut expected = vec![1, 0, 0, 0, 1];
@@ -268,7 +266,7 @@ mod tests {
         }
     }
 
-    /// Also two of anything.
+    /// Includes a count of two followed by arbitrary bytes.
     #[test]
     fn fuzz_decode_rejects_or_round_trips() {
         let valid = [

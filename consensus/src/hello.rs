@@ -1,19 +1,19 @@
-//! # Hello: what two nodes tell each other before they trust each other
+//! The peer handshake, and the bootstrap decisions that depend on it.
 //!
 //! ```text
 //!   node                      peer
-//!    │──── hello ─────────────▶│   judges who is asking; remembers a new life durably before it answers
-//!    │◀─── hello ──────────────│   or refuses: an emptied directory finds out before it votes
-//!    │   a majority answered (itself included): replicas may vote, append, stand for election
+//!    │──── handshake ─────────▶│   verifies the sender; persists a new boot id before responding
+//!    │◀─── handshake ──────────│   or rejects it, so a wiped directory is detected before it votes
+//!    │   once a majority responded (itself included), replicas may vote, append and campaign
 //! ```
 //!
 //! Payload, version 2, integers big-endian: `format = 2 (1) │ flags (1): 1 disk full, 2 poisoned │ groups (2) │ per
-//! group: group (8), replica (8), flags (1): 1 pristine │ per past life of the directory, oldest first, to the end:
-//! start count, boot nonce, batch found after it (8 each)`. Request and answer are the same. The lives prove who the
-//! sender is (rule J7).
+//! group: group (8), replica (8), flags (1): 1 pristine │ per past_boots boot of the directory, oldest first, to the
+//! end: start count, boot nonce, last batch recovered (8 each)`. Request and response have the same format. The boot
+//! history proves the sender's identity (see `fencing`).
 //!
-//! **Invariant.** A hello is always answered, also by a node that may not vote yet: otherwise nodes that start together
-//! would wait for each other.
+//! **Invariant.** A handshake is always answered, even by a node that may not vote yet. Otherwise nodes that start
+//! together would wait for each other.
 
 use crate::identity::PastBoot;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -27,19 +27,19 @@ const FORMAT: u8 = 2;
 /// Bytes of one group.
 const GROUP_BYTES: usize = 17;
 
-/// Bytes of one past life.
+/// Bytes of one past boot.
 const BOOT_BYTES: usize = 24;
 
-/// What a node says of itself.
+/// What a node reports about itself in a handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Handshake {
-    /// Whether it refuses writes for want of space.
+    /// Whether it rejects writes for lack of space.
     pub is_disk_full: bool,
-    /// Whether it promises nothing more: it answers, and is lost to its groups all the same.
+    /// Whether it is poisoned: it still responds, but its groups must treat it as down.
     pub is_poisoned: bool,
     /// The replicas it holds, by group.
     pub groups: BTreeMap<GroupId, HeldReplica>,
-    /// The lives that its directory has lived before this one, oldest first.
+    /// The earlier boots of its data directory, oldest first.
     pub past_boots: Vec<PastBoot>,
 }
 
@@ -53,7 +53,7 @@ pub struct HeldReplica {
 }
 
 impl Handshake {
-    /// Its bytes.
+    /// Encodes the handshake.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let count = u16::try_from(self.groups.len()).expect("a node holds fewer than 65,536 replicas");
@@ -75,22 +75,22 @@ impl Handshake {
         bytes.freeze()
     }
 
-    /// The reverse.
+    /// Decodes a handshake.
     ///
     /// # Errors
-    /// What is wrong with the bytes.
+    /// A description of what is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         let [format, flags, high, low, rows @ ..] = bytes else {
-            return Err(format!("a hello of {} bytes is too short", bytes.len()));
+            return Err(format!("a handshake of {} bytes is too short", bytes.len()));
         };
         if *format != FORMAT {
-            return Err(format!("hello of format {format}: this build knows format {FORMAT}"));
+            return Err(format!("handshake of format {format}: this build knows format {FORMAT}"));
         }
         let count = usize::from(u16::from_be_bytes([*high, *low]));
         let split =
             rows.split_at_checked(count * GROUP_BYTES).filter(|(_, boots)| boots.len().is_multiple_of(BOOT_BYTES));
         let Some((rows, boots)) = split else {
-            return Err(format!("a hello of {count} groups with {} bytes of groups and lives", rows.len()));
+            return Err(format!("a handshake of {count} groups has {} bytes of groups and boots", rows.len()));
         };
         let word = |row: &[u8], at: usize| u64::from_be_bytes(row[at..at + 8].try_into().expect("eight bytes"));
         let groups = rows.chunks_exact(GROUP_BYTES).map(|row| {
@@ -106,25 +106,26 @@ impl Handshake {
     }
 }
 
-/// How many of `nodes` are more than half.
+/// The smallest majority of `nodes`.
 #[must_use]
 pub const fn majority(nodes: usize) -> usize {
     nodes / 2 + 1
 }
 
-/// Whether the replicas of a node may speak: it and those who answered its hello in this life are a majority.
+/// Whether a node's replicas may take part: it and the peers that answered its handshake during this boot form a
+/// majority.
 #[must_use]
 pub fn has_met_majority(nodes: usize, responded: usize) -> bool {
     responded + 1 >= majority(nodes)
 }
 
-/// Whether a replica may answer votes and appends, beyond what holds for its whole node.
+/// Checks whether a replica may answer votes and appends, in addition to the node-wide checks.
 ///
-/// An empty replica of a group that others have founded may be one that was emptied. Any other founder may be the one
-/// who knows its earlier life, so *all* of them must have answered before it takes part.
+/// An empty replica of an already bootstrapped group may have been wiped. Any other initial member could be the one
+/// that knows its previous boot, so *all* of them must have completed a handshake first.
 ///
 /// # Errors
-/// Whom it waits for.
+/// Names the node it is waiting for.
 pub fn check_may_participate(
     group: GroupId,
     is_pristine: bool,
@@ -141,24 +142,24 @@ pub fn check_may_participate(
     match missing {
         None => Ok(()),
         Some((_, node)) => Err(format!(
-            "replica is empty while its group is founded, and node {node} has not said that it never knew it"
+            "replica is empty but its group is bootstrapped; waiting for node {node} to confirm that it was not wiped"
         )),
     }
 }
 
-/// What the founding chore does next (rule G8).
+/// The next action of the bootstrap task for one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapStep {
-    /// This replica makes the founding membership, now.
+    /// This replica writes the initial membership now.
     Initialize,
-    /// Somebody has not answered yet.
+    /// An initial member is not ready yet.
     Wait(String),
-    /// Nothing to do here: founded already, or another replica's office.
+    /// The group is already bootstrapped, or another replica is responsible.
     Done,
 }
 
-/// For the groups that found a cluster. Only the first founder initializes one, only while every founder is pristine.
-/// One that comes back with an empty directory never does: the others are not pristine any more.
+/// Decides the bootstrap step for the groups that a cluster starts with. Only the first initial member initializes, and
+/// only while all are pristine, so one that returns with a wiped directory never does it again.
 #[must_use]
 pub fn bootstrap_step(
     group: GroupId,
@@ -186,9 +187,9 @@ pub fn bootstrap_step(
     BootstrapStep::Initialize
 }
 
-/// Whether this node initializes a shard of a cluster that is founded, now: it is the first founder that is not lost,
-/// and all those hold the group and are a majority. Every founder writes the same first entry, so it is safe if several
-/// do; the conditions only avoid needless elections.
+/// Whether this node should initialize a new shard of a running cluster now: it is the first live initial member, and
+/// the live ones all hold the group and form a majority. All write the same first entry, so it is safe if several do;
+/// the conditions only avoid needless elections.
 #[must_use]
 pub fn should_initialize_shard(
     group: GroupId,
@@ -236,7 +237,6 @@ mod tests {
         assert_eq!(poisoned.encode(), bytes.as_slice());
     }
 
-    /// Rule G8.
     #[test]
     fn first_initial_member_initializes_when_all_are_pristine() {
         let mut handshakes = BTreeMap::from([(NodeId(2), handshake(12, true))]);
@@ -250,14 +250,12 @@ mod tests {
         assert_eq!(bootstrap_step(GROUP, true, &INITIAL_MEMBERS, NodeId(2), &handshakes), BootstrapStep::Done);
     }
 
-    /// Rule G8.
     #[test]
     fn wiped_first_member_never_initializes() {
         let handshakes = BTreeMap::from([(NodeId(2), handshake(12, false)), (NodeId(3), handshake(13, true))]);
         assert_eq!(bootstrap_step(GROUP, true, &INITIAL_MEMBERS, NodeId(1), &handshakes), BootstrapStep::Done);
     }
 
-    /// Rule G8.
     #[test]
     fn bootstrap_waits_for_member_with_wrong_replica_id() {
         let handshakes = BTreeMap::from([(NodeId(2), handshake(99, true)), (NodeId(3), handshake(13, true))]);
@@ -267,7 +265,6 @@ mod tests {
         ));
     }
 
-    /// Rule G8.
     #[test]
     fn first_live_member_initializes_shard_with_majority() {
         let handshakes = BTreeMap::from([(NodeId(3), handshake(13, false))]);
@@ -275,7 +272,7 @@ mod tests {
             should_initialize_shard(GROUP, &INITIAL_MEMBERS, NodeId(me), &handshakes, |node| lost.contains(&node.0))
         };
         assert!(initializes(1, &[2]) && initializes(2, &[1]));
-        assert!(!initializes(1, &[]), "node 2 lives and does not hold the group yet");
+        assert!(!initializes(1, &[]), "node 2 is up and does not hold the group yet");
         assert!(!initializes(2, &[]) && !initializes(1, &[2, 3]));
     }
 

@@ -1,4 +1,4 @@
-//! # Hlc: the hybrid logical clock (rule T1)
+//! The hybrid logical clock (HLC).
 //!
 //! ```text
 //!   now()      = max(physical clock, last + 1), never above the ceiling
@@ -8,23 +8,21 @@
 //!             physical        last          ceiling = the bound that is durable
 //! ```
 //!
-//! The **ceiling** is the bound the node has kept durably ahead of time; a later life starts above it, so that it never
-//! gives a stamp that an earlier life gave, whatever its physical clock says. A chore extends it long before it is
-//! reached. While it cannot be extended (a stalled disk), the clock goes on in counter steps below the ceiling, and at
-//! the ceiling it stands still: it never lies about what is durable. Nobody relies on a standing clock: a disk that
-//! stalls so long costs the node its leadership (rule J6), a failed one poisons it, and CP versions grow by themselves.
+//! The **ceiling** is an upper bound persisted ahead of time. The next boot starts above it, so it never repeats a
+//! stamp, whatever its physical clock says. A background task persists a new bound and calls [`Hlc::extend`] long
+//! before the old one is reached. If that stalls, the clock advances in counter steps and stops at the ceiling. A
+//! stopped clock is harmless: such a stall costs the node its leadership, a failed disk poisons it, and CP versions
+//! increase on their own.
 //!
-//! **Invariant.** Below the ceiling every stamp given is above every stamp given or adopted before; no stamp is above
+//! **Invariant.** Below the ceiling, every stamp is greater than all stamps issued or adopted before. No stamp exceeds
 //! the ceiling.
-//!
-//! **Deliberately absent.** Waiting, and the journal: the node keeps the bound and says so with [`Hlc::extend`].
 
 use crate::env::Clock;
 use kvorum_api::Stamp;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// How far ahead of the clock the bound is kept, milliseconds. After a crash a node waits until its clock has nearly
-/// reached the bound, so this is also the longest such pause.
+/// How far ahead of the clock the bound is persisted, in milliseconds. After a crash a node waits until its clock has
+/// nearly reached the bound, so this also limits that pause.
 pub const BOUND_AHEAD_MS: u64 = 2_000;
 
 /// The bound is extended as soon as less than this is left below it, milliseconds.
@@ -40,13 +38,12 @@ pub struct Hlc {
 }
 
 impl Hlc {
-    /// Starts above `bound`, the stamp persisted ahead by an earlier life, and has no ceiling: for whoever keeps no
-    /// bound.
+    /// Starts above `bound` and has no ceiling. For callers that persist no bound.
     pub fn new(clock: Clock, bound: Stamp, offset_max_ms: u64) -> Self {
         Hlc { clock, offset_max_ms, last: AtomicU64::new(bound.0), ceiling: AtomicU64::new(u64::MAX) }
     }
 
-    /// Starts above `bound` and stands still there until [`Hlc::extend`] says what is durable.
+    /// Starts at `bound` and does not advance until [`Hlc::extend`] raises the ceiling.
     pub fn bounded(clock: Clock, bound: Stamp, offset_max_ms: u64) -> Self {
         Hlc { clock, offset_max_ms, last: AtomicU64::new(bound.0), ceiling: AtomicU64::new(bound.0) }
     }
@@ -57,35 +54,35 @@ impl Hlc {
         let ceiling = self.ceiling.load(Ordering::Acquire);
         let step = |last: u64| {
             let next = last.saturating_add(1).max(physical);
-            // A physical clock that leapt over the ceiling is followed once the bound has been extended.
+            // A physical clock that jumped past the ceiling is followed once the bound has been extended.
             if next <= ceiling { next } else { last.saturating_add(1).min(ceiling).max(last) }
         };
         let issued = self.last.fetch_update(Ordering::AcqRel, Ordering::Acquire, |last| Some(step(last)));
         Stamp(step(issued.unwrap_or_else(|last| last)))
     }
 
-    /// The highest stamp given or adopted.
+    /// The highest stamp issued or adopted.
     pub fn highest(&self) -> Stamp {
         Stamp(self.last.load(Ordering::Acquire))
     }
 
-    /// The highest stamp given or adopted, as far as others adopt it: what messages carry, so that whoever gets them
-    /// orders itself after them. A node whose earlier life had a wrong clock starts far ahead: it keeps that to itself.
+    /// The stamp that messages carry, so that receivers order later events after them. Capped at the allowed skew,
+    /// because a node whose previous boot had a wrong clock starts far ahead and peers would reject its stamps.
     pub fn advertised(&self) -> Stamp {
         self.highest().min(Stamp::from_ms(self.physical_ms() + self.offset_max_ms))
     }
 
-    /// The next stamp, as far as others adopt it: what clients are told.
+    /// Advances the clock and returns the capped stamp, for responses to clients.
     pub fn now_advertised(&self) -> Stamp {
         self.now();
         self.advertised()
     }
 
-    /// Advances past a received stamp; one too far ahead of the physical clock is not adopted, unless it lies behind
-    /// what was given or adopted already.
+    /// Advances past a received stamp. One too far ahead of the physical clock is rejected, unless the clock has
+    /// already passed it.
     ///
     /// # Errors
-    /// How far it is ahead, milliseconds.
+    /// How far it is ahead, in milliseconds.
     pub fn observe(&self, stamp: Stamp) -> Result<(), u64> {
         if stamp <= self.highest() {
             return Ok(());
@@ -104,26 +101,26 @@ impl Hlc {
         self.clock.now_ms()
     }
 
-    /// The bound to make durable next, if it is time; then call [`Hlc::extend`] with it.
+    /// The next bound to persist, if one is due. Call [`Hlc::extend`] once it is durable.
     pub fn wanted_bound(&self) -> Option<Stamp> {
         let now_ms = self.physical_ms().max(self.highest().ms());
         let left_ms = Stamp(self.ceiling.load(Ordering::Acquire)).ms().saturating_sub(now_ms);
         (left_ms < BOUND_LEFT_MS_MIN).then(|| Stamp::from_ms(now_ms + BOUND_AHEAD_MS))
     }
 
-    /// `bound` is durable: stamps up to it may be given. The first call sets the ceiling, later ones only raise it.
+    /// Raises the ceiling to `bound`, which must be durable.
     pub fn extend(&self, bound: Stamp) {
         self.ceiling.fetch_max(bound.0, Ordering::AcqRel);
     }
 
-    /// The bound in force.
+    /// The current ceiling.
     pub fn ceiling(&self) -> Stamp {
         Stamp(self.ceiling.load(Ordering::Acquire))
     }
 
-    /// No stamp is given from now on; the stamp above which a later life starts.
+    /// Stops the clock and returns the bound above which the next boot starts.
     pub fn close(&self) -> Stamp {
-        // Whoever read the old ceiling may still step below it once: the later life starts above that step as well.
+        // A thread that read the old ceiling may still advance once, so the bound includes that step.
         let last = self.last.load(Ordering::Acquire);
         self.ceiling.store(last, Ordering::Release);
         self.highest().next()
@@ -153,7 +150,6 @@ mod tests {
         assert_eq!(hlc.now(), Stamp::from_ms(2_000));
     }
 
-    /// Rule T1.
     #[test]
     fn a_stamp_too_far_ahead_is_not_adopted() {
         let (_, clock) = clock(1_000);
@@ -164,7 +160,7 @@ mod tests {
         assert!(hlc.now() > Stamp::from_ms(1_500), "what follows a received stamp is ordered after it");
     }
 
-    /// Rule T5: what is told is taken, by whoever has a good clock and by itself.
+    /// The advertised stamp must be accepted by a peer with a correct clock, and by the node itself.
     #[test]
     fn clock_far_ahead_advertises_capped_stamp() {
         let (ms, clock) = clock(1_000);
@@ -175,7 +171,7 @@ mod tests {
             assert_eq!(advertised, Stamp::from_ms(1_500));
             assert_eq!((other.observe(advertised), ahead.observe(advertised)), (Ok(()), Ok(())));
         }
-        assert_eq!(ahead.observe(Stamp::from_ms(200_000)), Ok(()), "it was there already");
+        assert_eq!(ahead.observe(Stamp::from_ms(200_000)), Ok(()), "the clock has already passed it");
         assert!(ahead.observe(Stamp::from_ms(300_000)).is_err());
         ms.store(300_000, Ordering::SeqCst);
         assert_eq!(ahead.now_advertised(), Stamp::from_ms(300_000), "time has caught up");

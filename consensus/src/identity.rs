@@ -1,84 +1,79 @@
-//! # Identity: is a node who it says it is?
+//! Node fencing: detects wiped, restored or cloned data directories and duplicate processes.
 //!
-//! ```text
-//!                      start count    boot nonce    last synced batch
-//!   lower start        emptied, restored or cloned directory       ─▶ refused
-//!   same start         same nonce: the same process                ─▶ known
-//!                      other nonce: two processes with one id      ─▶ refused
-//!   higher start       no history shown: judged once it says hello ─▶ unproven
-//!                      the life last seen is in the history,
-//!                        with a batch at least the highest seen   ─▶ remembered, durably
-//!                        with a batch below it: an older copy      ─▶ refused
-//!                      it is not: emptied, restored or cloned      ─▶ refused
-//! ```
+//! Every message carries the sender's start count, boot nonce and last synced journal batch. Compared with what was
+//! seen before:
+//! - A lower start count is rejected.
+//! - The same start count is accepted with the same nonce. Another nonce means two processes with one id.
+//! - A higher start count needs a handshake whose boot history contains the last boot seen, with at least the highest
+//!   batch seen. It is then persisted. A lower batch means an older copy; a missing boot means a wiped, restored or
+//!   cloned directory.
 //!
-//! A node that forgot what it promised (a vote, an acknowledged entry) can cost the cluster an acknowledged write. Its
-//! peers remember for it. Start count and batch alone would not do: both grow without any peer's consent, so an emptied
-//! directory that starts often enough would pass. The history does: no directory gets the boot nonce of a life that it
-//! did not live, and what a start recovered of a life is fixed from that start on (rule J7).
+//! A node that forgot a vote or an acknowledged entry can cost the cluster an acknowledged write, so its peers track
+//! its identity. Start count and batch alone are not enough, because a wiped directory that restarts often enough would
+//! catch up. The history is: a directory cannot know the nonce of a boot it did not run, and the batch recovered from a
+//! boot is fixed at the next start.
 //!
-//! **Invariant.** Pure: values in, a verdict out. What was seen only grows.
+//! **Limits.** A node that booted more than [`PAST_BOOTS_MAX`] times without meeting a peer is rejected by that peer.
+//! Restoring a copy goes undetected if the node reached no peer after the copy was made; writes that it alone
+//! acknowledged in that time are lost.
 //!
-//! **Deliberately absent.** More than [`PAST_BOOTS_MAX`] lives: a node that lived that many while a peer met none of
-//! them is refused by this peer, for nobody can tell any more. A copy put back of a node that has reached no peer since
-//! it was made: no peer was promised anything that the copy lacks, so nobody can tell. What the node alone had
-//! acknowledged to clients meanwhile is lost with its disk.
+//! **Invariant.** The check is a pure function, and the recorded values only grow.
 
 use kvorum_api::{ClusterId, NodeId, StartCount};
 use kvorum_storage::journal::BatchNumber;
 
-/// Who this process is, for as long as it runs.
+/// The identity of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster it belongs to.
     pub cluster: ClusterId,
     /// Its id.
     pub node: NodeId,
-    /// Which life of its data directory this is.
+    /// The start count of its data directory.
     pub start: StartCount,
     /// Random per process.
     pub boot_nonce: u64,
 }
 
-/// What a message says about the life of its sender.
+/// Identifies one boot of a node. Every message carries the sender's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BootId {
-    /// Which life of the data directory.
+    /// The start count of the data directory.
     pub start: StartCount,
     /// Random per process.
     pub boot_nonce: u64,
-    /// The last batch of its journal known durable when it spoke.
+    /// The last journal batch known to be durable when the message was sent.
     pub last_synced: BatchNumber,
 }
 
-/// How many past lives a directory remembers.
+/// How many past boots a data directory records.
 pub const PAST_BOOTS_MAX: usize = 128;
 
-/// The boot nonce of the past lives of a directory whose last build did not note them: only the batch speaks for them.
+/// The nonce of boots under a build that kept no boot history. Only their batch can be checked.
 pub const UNKNOWN_NONCE: u64 = 0;
 
-/// A life that this directory has lived.
+/// An earlier boot of this data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PastBoot {
-    /// Which one.
+    /// Its start count.
     pub start: StartCount,
     /// Random per process.
     pub boot_nonce: u64,
-    /// The last batch of it that the next start found.
+    /// Its last journal batch that the next start recovered.
     pub recovered_batch: BatchNumber,
 }
 
-/// The lives of a directory: they are part of it, so a copy has those of its original, and an emptied one has none.
+/// The boots of a data directory. Stored in the directory, so a copy inherits them and a wiped one has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BootHistory {
-    /// Start count and boot nonce of the newest one; `None` in an empty directory.
+    /// Start count and nonce of the latest boot; `None` in an empty directory.
     pub current: Option<(StartCount, u64)>,
-    /// Those before it, oldest first, the newest [`PAST_BOOTS_MAX`].
+    /// The last [`PAST_BOOTS_MAX`] boots before it, oldest first.
     pub past: Vec<PastBoot>,
 }
 
 impl BootHistory {
-    /// A new life begins, in a directory where the journal found `recovered_batch`.
+    /// Records a new boot, whose journal recovery ended at `recovered_batch`.
     #[must_use]
     pub fn begin(mut self, start: StartCount, boot_nonce: u64, recovered_batch: BatchNumber) -> Self {
         if let Some((last, nonce)) = self.current {
@@ -91,34 +86,33 @@ impl BootHistory {
     }
 }
 
-/// The verdict on one message.
+/// The result of checking a message's sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IdentityCheck {
-    /// The life that is known, or the first one ever heard of: remember `boot`, when convenient.
+    /// The known boot. The updated id may be persisted lazily.
     Known(BootId),
-    /// A life not seen before: remember `boot` durably.
+    /// A new boot, or the first one seen. It must be persisted.
     NewBoot(BootId),
-    /// A life not seen before that has shown no history: neither answer it nor remember it; the sentence asks for it.
+    /// A new boot that has not shown its history. It is neither served nor recorded; the text asks for a handshake.
     Unproven(String),
-    /// Not who it says it is; the sentence names the node.
+    /// The check failed; the text names the node.
     Refused(String),
 }
 
-/// What an operator does about a node whose data directory is not the one that it left.
+/// Advice for a node that started with the wrong data directory.
 fn restore_hint(node: NodeId) -> String {
-    format!("bring back the one that it left, or {}", removal_hint(node))
+    format!("restore its latest data directory, or {}", removal_hint(node))
 }
 
-/// What an operator does about a node that is refused for good.
+/// Advice for a node that is permanently rejected.
 fn removal_hint(node: NodeId) -> String {
     format!(
-        "have its replicas made again elsewhere with `kvctl node forget {node}`: it may return as a new node, with an empty \
+        "re-replicate its shards with `kvctl node forget {node}`: it may return as a new node, with an empty \
          directory, `--join` and `--cluster-key`"
     )
 }
 
-/// Judges what `node` says of itself against the highest that was seen of it. A hello shows `past` lives, another
-/// message none.
+/// Checks the boot id that `node` claims against the highest one seen. Only a handshake provides `past`.
 #[must_use]
 pub fn check_identity(node: NodeId, seen: Option<BootId>, claimed: BootId, past: Option<&[PastBoot]>) -> IdentityCheck {
     let Some(seen) = seen else {
@@ -151,7 +145,7 @@ pub fn check_identity(node: NodeId, seen: Option<BootId>, claimed: BootId, past:
 fn check_new_boot(node: NodeId, seen: BootId, claimed: BootId, past: Option<&[PastBoot]>) -> IdentityCheck {
     let Some(past) = past else {
         return IdentityCheck::Unproven(format!(
-            "node {node} has begun a new life, {}: say hello first",
+            "node {node} has restarted with start count {}: a handshake is required first",
             claimed.start.count()
         ));
     };
@@ -162,14 +156,15 @@ fn check_new_boot(node: NodeId, seen: BootId, claimed: BootId, past: Option<&[Pa
     let Some(boot) = past.iter().find(is_seen) else {
         if past.len() >= PAST_BOOTS_MAX && past.iter().all(|boot| boot.start > seen.start) {
             return IdentityCheck::Refused(format!(
-                "node {node} has lived more than {PAST_BOOTS_MAX} lives since its life {} was seen, and remembers no \
-                 more: nobody can tell its data directory from one that was emptied, restored or cloned; {}",
+                "node {node} has started more than {PAST_BOOTS_MAX} times since its boot {} was seen, which is beyond \
+                 its boot history: its data directory cannot be distinguished from one that was emptied, restored or \
+                 cloned; {}",
                 seen.start.count(),
                 removal_hint(node)
             ));
         }
         return IdentityCheck::Refused(format!(
-            "node {node} does not remember its life {} that was seen before: its data directory was emptied, restored \
+            "node {node} has no record of its boot {} that was seen before: its data directory was emptied, restored \
              or cloned; {}",
             seen.start.count(),
             restore_hint(node)
@@ -178,8 +173,8 @@ fn check_new_boot(node: NodeId, seen: BootId, claimed: BootId, past: Option<&[Pa
     let recovered_batch = boot.recovered_batch.min(claimed.last_synced);
     if recovered_batch < seen.last_synced {
         return IdentityCheck::Refused(format!(
-            "node {node} shows journal batch {} of its life {}, but {} of it was seen durable: its data directory is an \
-             older copy; {}",
+            "node {node} shows journal batch {} of its boot {}, but batch {} was seen durable: its data directory is \
+             an older copy; {}",
             recovered_batch.0,
             seen.start.count(),
             seen.last_synced.0,
@@ -225,7 +220,7 @@ mod tests {
         assert!(refusal(boot(5, 7, 10), boot(5, 8, 10), &[]).contains("two processes"));
     }
 
-    /// Rule J7: however far its batches have grown since.
+    /// Even if its batch numbers have since overtaken the original's.
     #[test]
     fn older_copy_taken_while_running_is_rejected() {
         assert!(refusal(boot(5, 7, 500), boot(6, 8, 100), &[past(5, 7, 99)]).contains("older copy"));
@@ -234,7 +229,7 @@ mod tests {
         );
     }
 
-    /// Rule J7: neither starts nor batches make up for a life that was not lived.
+    /// A high start count or batch does not make up for the missing boot.
     #[test]
     fn directory_without_last_seen_boot_is_rejected() {
         let claimed = boot(90, 8, 9_000);
@@ -272,7 +267,7 @@ mod tests {
         );
         let history = history.begin(StartCount(200), 300, BatchNumber(9_000));
         assert_eq!(history.past.len(), PAST_BOOTS_MAX);
-        assert!(refusal(boot(1, 101, 20), claimed, &history.past).contains("more than 128 lives"));
+        assert!(refusal(boot(1, 101, 20), claimed, &history.past).contains("more than 128 times"));
     }
 
     #[test]

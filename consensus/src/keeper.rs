@@ -1,7 +1,7 @@
-//! # NoteKeeper: keeps the node's note durable
+//! Persists the node's hard state in the journal.
 //!
-//! **Invariant.** One writer at a time, so that a newer note is never overwritten by an older one; the clock is
-//! extended, and a life counts as noted, only after the sync.
+//! **Invariant.** Writes are serialized, so an older state never overwrites a newer one. The HLC ceiling is raised, and
+//! a peer's boot counts as persisted, only after the sync.
 
 use crate::{hlc::Hlc, identity::BootHistory, note::NodeHardState, peers::Peers, recovery::FencedNodes};
 use kvorum_api::{Stamp, StartCount};
@@ -15,30 +15,30 @@ use std::sync::{
 };
 use tokio::sync::{Mutex, Notify, oneshot, watch};
 
-/// Keeps one node's note.
+/// Writes one node's hard state.
 pub struct HardStateWriter {
     journal: Arc<dyn Journal>,
     at_start: NodeHardState,
-    /// Of this directory, up to the one under way.
+    /// The boots of this directory, including the current one.
     boot_history: BootHistory,
     writer: Mutex<()>,
-    /// The serial of the newest map by which something was, or is about to be, erased here.
+    /// Serial of the newest map that caused, or is about to cause, a replica to be destroyed here.
     erased_serial: AtomicU64,
-    /// The one that is noted durably.
+    /// The same, as far as it is durable.
     durable_erased_serial: AtomicU64,
-    /// What the node has promised, or is about to.
+    /// The nodes that this node has fenced off, or is about to.
     fenced_nodes: parking_lot::Mutex<FencedNodes>,
-    /// Up to which revision of [`Peers::lives`] the note is durable.
+    /// The revision of [`Peers::lives`] up to which the state is durable.
     revision: watch::Sender<u64>,
     wake: Arc<Notify>,
 }
 
 impl HardStateWriter {
-    /// Reads the note of earlier lives, and adds one. The journal was just opened: what it shows as synced is what it
-    /// found, and the one bare header of this start.
+    /// Reads the hard state of earlier boots and adds the current boot. The journal must have just been opened: its
+    /// last synced batch is then the last recovered one plus this start's empty header.
     ///
     /// # Errors
-    /// A note that this build cannot read.
+    /// The stored state is in a format this build cannot read.
     pub fn read(journal: Arc<dyn Journal>, start: StartCount, boot_nonce: u64) -> Result<Self, StorageError> {
         let at_start = journal
             .group(NODE_GROUP)
@@ -63,58 +63,58 @@ impl HardStateWriter {
         })
     }
 
-    /// What earlier lives noted.
+    /// The hard state as read at startup.
     pub fn at_start(&self) -> &NodeHardState {
         &self.at_start
     }
 
-    /// The lives of this directory, up to the one under way.
+    /// The boots of this directory, including the current one.
     pub fn boot_history(&self) -> &BootHistory {
         &self.boot_history
     }
 
-    /// Makes the life under way durable: before that no peer may remember it.
+    /// Persists the current boot. No peer may learn of it before that.
     ///
     /// # Errors
-    /// The journal's.
+    /// A journal error.
     pub async fn persist_boot(&self, peers: &Peers) -> Result<(), StorageError> {
         let _one_at_a_time = self.writer.lock().await;
         self.write(self.at_start.bound, peers).await
     }
 
-    /// Notified when there is something that should not wait.
+    /// Notified when a write should not wait for the next tick.
     pub fn wake(&self) -> Arc<Notify> {
         Arc::clone(&self.wake)
     }
 
-    /// Writes a note if the clock wants a further bound or a life is new, and waits until it is durable. What peers
-    /// have synced rides along: the clock wants a bound every second, far more often than rule J7 asks for.
+    /// Writes and syncs the state if the HLC needs a new bound or a peer has a new boot. The peers' last synced batches
+    /// are included; the HLC needs a write every second, which is often enough for fencing.
     ///
     /// # Errors
-    /// The journal's.
+    /// A journal error.
     pub async fn persist_if_due(&self, hlc: &Hlc, peers: &Peers) -> Result<(), StorageError> {
         let _one_at_a_time = self.writer.lock().await;
         let bound = hlc.wanted_bound();
         if bound.is_none() && peers.boots().1 <= *self.revision.borrow() {
             return Ok(());
         }
-        // A note always carries a bound: the one in force, if it needs no further one.
+        // The state always includes a bound; reuse the current one if no new one is due.
         let bound = bound.unwrap_or_else(|| hlc.ceiling());
         self.write(bound, peers).await?;
         hlc.extend(bound);
         Ok(())
     }
 
-    /// The serial of the newest map by which something was erased here.
+    /// Serial of the newest map that caused a replica to be destroyed here.
     pub fn erased_serial(&self) -> u64 {
         self.erased_serial.load(Ordering::Acquire)
     }
 
-    /// Notes durably that something is about to be erased by the map of that serial: no older copy of it places
-    /// anything here any more, whatever becomes of the newer one.
+    /// Persists that the map with this serial is about to destroy a replica. From then on no older map can assign
+    /// replicas here, even if the newer one is lost.
     ///
     /// # Errors
-    /// The journal's.
+    /// A journal error.
     pub async fn persist_erased_serial(&self, serial: u64, hlc: &Hlc, peers: &Peers) -> Result<(), StorageError> {
         let _one_at_a_time = self.writer.lock().await;
         if self.durable_erased_serial.load(Ordering::Acquire) >= serial {
@@ -126,16 +126,16 @@ impl HardStateWriter {
         Ok(())
     }
 
-    /// What the node has promised.
+    /// The nodes that this node has fenced off.
     pub fn fenced_nodes(&self) -> FencedNodes {
         self.fenced_nodes.lock().clone()
     }
 
-    /// Notes durably what the node promises from now on. One that is not known durable is in force all the same: it
-    /// keeps the node from more, not from less.
+    /// Persists a new set of fenced nodes. It takes effect even if the write fails, which is safe because it only
+    /// restricts the node.
     ///
     /// # Errors
-    /// The journal's.
+    /// A journal error.
     pub async fn persist_fenced_nodes(
         &self,
         fenced_nodes: FencedNodes,
@@ -147,16 +147,16 @@ impl HardStateWriter {
         self.write(hlc.ceiling(), peers).await
     }
 
-    /// The last note of this life: the clock ends here, and what was seen of the peers is kept.
+    /// The final write of this boot. Stops the HLC and saves the peers' boot ids.
     ///
     /// # Errors
-    /// The journal's.
+    /// A journal error.
     pub async fn persist_final(&self, hlc: &Hlc, peers: &Peers) -> Result<(), StorageError> {
         let _one_at_a_time = self.writer.lock().await;
         self.write(hlc.close(), peers).await
     }
 
-    /// Waits until every life up to `revision` is noted durably.
+    /// Waits until the peer boot ids up to `revision` are durable.
     pub async fn wait_persisted(&self, revision: u64) {
         let mut durable = self.revision.subscribe();
         if *durable.borrow() >= revision {
@@ -164,7 +164,7 @@ impl HardStateWriter {
         }
         self.wake.notify_one();
         if durable.wait_for(|durable| *durable >= revision).await.is_err() {
-            // The keeper is gone, and with it the node: nobody is to be told that anything is durable.
+            // The writer was dropped with the node; never report the state as durable.
             std::future::pending::<()>().await;
         }
     }
@@ -177,7 +177,7 @@ impl HardStateWriter {
             NodeHardState { bound, peers: peer_boots, boots: own_boots, erased_serial, fenced: fenced_nodes };
         let (done, receiver) = oneshot::channel();
         let done = Completion::Signal(Box::new(move |outcome| {
-            // Nobody listens any more when the chore was stopped meanwhile.
+            // The receiver is gone if the task was stopped.
             let _ = done.send(outcome);
         }));
         self.journal.append_meta(NODE_GROUP, MetaRecord::NodeState(hard_state.encode()), done)?;

@@ -1,17 +1,16 @@
-//! # consensus: many nodes, one answer
+//! Replication and cluster membership of a Kvorum node.
 //!
-//! ```text
-//!   Node        what a process is, without its doors: replicas, peers, clock, identity
-//!    ├─ groups  the replicas held here, most of them closed
-//!    ├─ cp      agree first, then act: one Raft group per shard
-//!    ├─ ap      act first, then reconcile: whoever holds a shard takes its writes
-//!    ├─ recovery  what survives the loss of a majority
-//!    ├─ peers   who talks to us, and whether it is who it says
-//!    └─ hlc     the hybrid logical clock, and whether our clock is to be trusted
-//! ```
+//! - `node`: a node without its network listeners.
+//! - `replicas`: the registry of local replicas, most of them hibernated.
+//! - `cp`: one Raft group per shard.
+//! - `ap`: leaderless replication with quorums and anti-entropy.
+//! - `metadata`: the cluster map and the service that changes it.
+//! - `recovery`: unsafe recovery after the loss of a majority.
+//! - `net`: peer RPCs, handshakes and fencing.
+//! - `clock`: the hybrid logical clock and skew detection.
 //!
-//! **Invariant.** Nothing here opens a file or a socket, reads a wall clock or rolls a die: the world enters through
-//! [`Env`].
+//! **Invariant.** This crate opens no files or sockets and uses no ambient wall clock or randomness. All of that comes
+//! from [`Env`].
 
 mod answers;
 pub mod ap;

@@ -1,6 +1,4 @@
-//! # Message: what replicas say to each other, before it is wrapped and after it is let in
-//!
-//! **Deliberately absent.** Who may say it: that is `peers`.
+//! The kinds of peer messages, and the outgoing and incoming message types.
 
 use crate::transport::Lane;
 use bytes::Bytes;
@@ -8,66 +6,66 @@ use kvorum_api::{GroupId, NodeId, ReplicaId};
 use std::time::Duration;
 use thiserror::Error;
 
-/// What a message between two replicas of one group is about. Numbers are on the wire: append only.
+/// The type of a peer message. The numbers are on the wire: append only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum MessageKind {
-    /// Node to node: who are you, and what do you hold?
+    /// Node to node: exchanges identities and the replicas held.
     Handshake = 1,
     /// Raft AppendEntries, heartbeats included.
     Append = 2,
     /// Raft RequestVote.
     Vote = 3,
-    /// Would you vote for me?
+    /// Raft PreVote.
     PreVote = 4,
-    /// Stand for election now.
+    /// Tells the receiver to campaign now.
     TransferLeader = 5,
-    /// A snapshot begins: vote, metadata.
+    /// Starts a snapshot transfer; carries the vote and the snapshot's metadata.
     SnapshotBegin = 6,
-    /// A chunk of it.
+    /// One snapshot chunk.
     SnapshotChunk = 7,
-    /// It is complete: install it.
+    /// Ends the transfer and installs the snapshot.
     SnapshotFinish = 8,
-    /// Node to a metadata replica: what changed in the map since this revision?
+    /// Node to a metadata replica: requests the map changes since a revision.
     MetadataSync = 9,
-    /// Node to a metadata replica: please change the map.
+    /// Node to a metadata replica: requests a change of the map.
     MetadataCommand = 10,
-    /// Leader to follower: let us close the group (rule G2).
+    /// Leader to follower: proposes to hibernate the group.
     Hibernate = 11,
-    /// To the leader a group's record names: please open it (rule G3).
+    /// To the last leader of a hibernated group: wakes it.
     Wake = 12,
-    /// Follower to leader: up to which index must I have applied to be as fresh as you are now (rule R1)?
+    /// Follower to leader: requests a read index for a linearizable read.
     ReadIndex = 13,
     /// Node to node: heartbeats of many groups in one envelope.
     Heartbeats = 14,
-    /// Node to node: what has survived with you, and will you have no more to do with those that are lost (rule G9)?
+    /// Node to node, in unsafe recovery: reports surviving replicas and fences the lost nodes.
     Recover = 15,
-    /// Leader to follower: have you become the same by the same log (rule S6)?
+    /// Leader to follower: compares state hashes at the same log index.
     HashCheck = 16,
-    /// To a replica of a leaderless shard: keep these writes, and cover these dots.
+    /// AP: stores writes and adds dots to the version vector.
     Replicate = 20,
-    /// To a replica of a leaderless shard: what have you got under this key?
+    /// AP: reads one key.
     Read = 21,
-    /// To a replica of a leaderless shard: which dots do you cover?
+    /// AP: requests the version vector.
     GetVector = 22,
-    /// To a replica of a leaderless shard: which of these portions of the key space look different to you?
+    /// AP: asks which of these range digests differ.
     Digest = 23,
-    /// To a replica of a leaderless shard: which of these entries do you lack?
+    /// AP: asks which of these entries the replica lacks.
     Versions = 24,
-    /// To a replica of a leaderless shard, from one that comes: I am ready, so ask me as well.
+    /// AP, from a joining replica: asks to enter the joint quorum.
     EnterJoint = 25,
-    /// To a replica of a leaderless shard: take nothing at or below this stamp any more from who coordinates.
+    /// AP: rejects newly coordinated writes at or below a stamp from now on.
     GcFence = 26,
-    /// To a replica of a leaderless shard: have you got the same rows in this part of the key space?
+    /// AP: compares one page of a quorum scan.
     ScanDigest = 27,
-    /// To a replica of a leaderless shard: I have begun anew, and may lack what I have confirmed.
+    /// AP: the sender restarted uncleanly and may lack acknowledged writes.
     UncleanRestart = 28,
-    /// To a replica of a leaderless shard: have you got the same under these keys?
+    /// AP: compares the digests of several keys.
     DigestRead = 29,
 }
 
 impl MessageKind {
-    /// The kind of a number on the wire.
+    /// Decodes a wire number.
     #[must_use]
     pub fn from_number(number: u8) -> Option<Self> {
         Some(match number {
@@ -107,7 +105,7 @@ impl MessageKind {
 pub struct Outgoing {
     /// The node that holds the replica.
     pub to: NodeId,
-    /// How urgent.
+    /// The connection class.
     pub lane: Lane,
     /// The group.
     pub group: GroupId,
@@ -115,37 +113,37 @@ pub struct Outgoing {
     pub from_replica: ReplicaId,
     /// The replica addressed: a mismatch is answered `unknown replica`.
     pub to_replica: ReplicaId,
-    /// What it is.
+    /// The message type.
     pub kind: MessageKind,
-    /// Its content, in the codec of `cp`.
+    /// The encoded body.
     pub payload: Bytes,
-    /// How long to wait.
+    /// How long to wait for the response.
     pub timeout: Duration,
 }
 
-/// Why there is no answer.
+/// Why a peer RPC failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CallError {
-    /// No connection, or we or they were refused, or this node must not speak: as if the other were not there.
+    /// There is no connection, one side rejected the other, or this node may not send yet.
     #[error("unreachable: {0}")]
     Unreachable(String),
-    /// No answer in time.
+    /// No response in time.
     #[error("no answer within {0:?}")]
     Timeout(Duration),
-    /// The other node answered, and refused the message itself.
+    /// The peer received the message and rejected it.
     #[error("refused: {0}")]
     Refused(String),
 }
 
-/// A message that arrived and was let in.
+/// An inbound message whose sender has been verified.
 #[derive(Clone, Debug)]
 pub struct Incoming {
     /// The sending node.
     pub from: NodeId,
     /// The sending replica.
     pub from_replica: ReplicaId,
-    /// What it is.
+    /// The message type.
     pub kind: MessageKind,
-    /// Its content.
+    /// The encoded body.
     pub payload: Bytes,
 }

@@ -1,25 +1,22 @@
-//! # Node: what a process is, without its doors
+//! A node without its network listeners: replicas, peers, clock and identity.
 //!
 //! The same `Node` runs under `kvd` and in simulation; only [`Env`] differs.
 //!
 //! ```text
-//!   new ──▶ knows who it is; refuses peers: "starting"
-//!    │ open: life and clock bound durable, shards and groups open, chores run
+//!   new ──▶ has its identity; rejects peers as "starting"
+//!    │ open: persists boot id and clock bound, opens replicas, starts tasks
 //!    ▼
-//!   answers hello ──▶ a majority answered its own ──▶ replicas vote, append, lead
-//!    │ drain: no new requests, leadership handed on
+//!   answers handshakes ──▶ a majority answered its own ──▶ replicas vote, append, lead
+//!    │ drain: rejects new requests, transfers leadership
 //!    ▼
-//!   stop: chores, groups, clock bound, engine, journal, in this order
+//!   stop: tasks, replicas, clock bound, engine, journal, in this order
 //! ```
 //!
-//! A server that must hand out the node before it is open (its peers may call while it opens) uses [`Node::new`] and
-//! [`Node::open`]; [`Node::start`] is both.
+//! A server whose peers may call while the node is still opening uses [`Node::new`] and [`Node::open`]; [`Node::start`]
+//! does both. Inbound messages are handled in `dispatch`, and periodic work in `tasks`.
 //!
 //! **Invariant.** A replica votes and appends only after a majority of the cluster (this node included) has confirmed
-//! in this life who the node is. Nothing here is fenced by an epoch.
-//!
-//! **Deliberately absent.** What is answered to peers (`handshakes`), which replicas there are (`groups`), what a
-//! message between them means (`cp`), and when the chores run (`chores`).
+//! the node's identity during this boot. Nothing here is fenced by an epoch.
 
 use crate::{
     chores::HandshakeTracker,
@@ -63,29 +60,29 @@ pub use crate::{
     status::{NodeStatus, PeerStatus, WorkerFailure, WorkerStatus},
 };
 
-/// A hello to a node that does not answer is given up after this.
+/// Timeout of a handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the last note and the last flush of a node that stops may take.
+/// Timeout of each final write at shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a node does not start.
+/// Why a node failed to start.
 #[derive(Debug, Error)]
 pub enum StartError {
     /// Its storage could not be opened.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The consensus library refused.
+    /// A shard's group could not be started.
     #[error("group of shard {shard}: {why}")]
     Group {
         /// The shard.
         shard: ShardId,
-        /// What was said.
+        /// The underlying error.
         why: String,
     },
 }
 
-/// A node without its doors.
+/// A node without its network listeners.
 pub struct Node {
     pub(crate) env: Env,
     pub(crate) config: NodeConfig,
@@ -97,45 +94,45 @@ pub struct Node {
     pub(crate) eligibility: Mutex<Eligibility>,
     pub(crate) replicas: ReplicaRegistry,
     pub(crate) metadata: Arc<MetadataService>,
-    /// Held while the replica of the metadata here is held or handed down, and while a promise is made.
+    /// Held while the local metadata replica is created or taken over, and while nodes are being fenced.
     pub(crate) takeover_lock: tokio::sync::Mutex<()>,
-    /// Set once the node answers hellos.
+    /// Set once the node answers handshakes.
     pub(crate) is_open: AtomicBool,
     pub(crate) handshakes: HandshakeTracker,
     workers: Workers,
 }
 
-/// What the watch found last.
+/// The result of the last leader-eligibility check.
 pub(crate) struct Eligibility {
-    /// Whether this node is fit to lead.
+    /// Whether this node may lead.
     pub(crate) is_eligible: bool,
-    /// What its replicas were told last about standing for election.
+    /// The value last applied to the replicas.
     pub(crate) is_electable: bool,
     pub(crate) clock: SkewCheck,
     pub(crate) sync_overdue: Option<String>,
-    /// Since when its disk is full.
+    /// When the disk became full.
     pub(crate) full_since: Option<Instant>,
 }
 
 impl Node {
-    /// Both [`Node::new`] and [`Node::open`].
+    /// Calls [`Node::new`] and [`Node::open`].
     ///
     /// # Errors
-    /// Storage that cannot be opened, or a group the library refuses.
+    /// Storage cannot be opened, or a group cannot be started.
     pub async fn start(env: Env, config: NodeConfig) -> Result<Arc<Node>, StartError> {
         let node = Node::new(env, config)?;
         node.open().await?;
         Ok(node)
     }
 
-    /// A node that knows who it is and what it noted in earlier lives, and refuses every peer until it is open.
+    /// Creates the node and reads its hard state. It rejects all peers until it is opened.
     ///
     /// # Errors
-    /// A note that this build cannot read.
+    /// The hard state is in a format this build cannot read.
     pub fn new(env: Env, config: NodeConfig) -> Result<Arc<Node>, StartError> {
         let hard_state = HardStateWriter::read(Arc::clone(&env.journal), config.start, config.boot_nonce)?;
         let offset_max_ms = config.timing.clock_offset_max.as_millis() as u64;
-        // Peers are shown the clock on the wall; everything else goes by the steady one.
+        // Peers are sent the raw wall clock; everything else uses the jump-guarded one.
         let wall_env = env.clone();
         let guarded_clock = GuardedClock::new(env.clock.clone(), offset_max_ms);
         let env = Env { clock: guarded_clock.as_clock(), ..env };
@@ -153,7 +150,7 @@ impl Node {
             sync_overdue: None,
             full_since: None,
         };
-        // What was promised is kept also where the map has not heard of it (rule G9).
+        // Nodes fenced in a recovery stay fenced, even if the map does not record it yet.
         peers.fence(&hard_state.fenced_nodes().lost);
         let liveness = Arc::new(Liveness::new(config.node));
         let erased_serial = hard_state.erased_serial();
@@ -201,13 +198,14 @@ impl Node {
         }))
     }
 
-    /// Finishes interrupted installations, opens every shard and its group, starts the chores. Returns before any peer
-    /// was met: the caller can let peers in as soon as it has the node.
+    /// Finishes interrupted snapshot installs, opens all replicas and starts the periodic tasks. Returns before any
+    /// handshake, so the caller can accept peers as soon as it has the node.
     ///
     /// # Errors
-    /// Storage that cannot be opened, or a group the library refuses.
+    /// Storage cannot be opened, or a group cannot be started.
     pub async fn open(self: &Arc<Self>) -> Result<(), StartError> {
-        // First of all: what an aborted start adds to the journal before this would count for the life before it.
+        // Must come first: journal batches that an aborted start wrote before this would be attributed to the previous
+        // boot.
         self.hard_state.persist_boot(&self.peers).await?;
         self.wait_for_clock().await;
         self.hard_state.persist_if_due(&self.hlc, &self.peers).await?;
@@ -216,7 +214,7 @@ impl Node {
         }
         let map = self.map();
         self.update_addresses(&map);
-        // What cannot be held yet, because a former replica is not erased, the chore will.
+        // If a former replica is not destroyed yet, the reconcile task creates this one later.
         if let Some(assignment) = self
             .metadata_assignment(&map)
             .filter(|assignment| self.replicas.check_can_open(assignment, map.counters.serial).is_ok())
@@ -231,8 +229,8 @@ impl Node {
         Ok(())
     }
 
-    /// Answers one envelope of a peer. Never fails: a refusal is an envelope too, and what is no envelope at all gets
-    /// an answer that says so.
+    /// Handles one envelope from a peer. Never fails: errors, including malformed input, are returned as refusal
+    /// envelopes.
     pub async fn handle(&self, envelope: Bytes) -> Bytes {
         let request = match self.peers.receive(&envelope) {
             Ok(request) => request,
@@ -244,8 +242,8 @@ impl Node {
 
     /// The replica of a shard on this node.
     pub fn replicator(&self, shard: ShardId) -> Option<Arc<dyn Replicator>> {
-        // A map that names another replica here may be news of a moment ago: whoever keeps what this gives would keep
-        // one that is about to end.
+        // If the map already lists a different replica here, the old one is about to stop, and callers must not cache
+        // it.
         let named = self.map().replica_on(shard, self.config.node);
         let is_named = |id| named.is_none_or(|named| named == id);
         let ap_replica = || self.replicas.ap_replica(shard).filter(|replica| is_named(replica.id()));
@@ -255,22 +253,21 @@ impl Node {
         }
     }
 
-    /// The replica of a cp shard, with what only this house needs to know.
+    /// The CP replica of a shard, as its concrete type.
     pub fn replica(&self, shard: ShardId) -> Option<Arc<CpReplica>> {
         self.replicas.get(GroupId::from(shard))
     }
 
-    /// What the change of a shard waits for, as far as its replica here knows.
+    /// What the shard's operator is waiting for, according to the local replica.
     pub fn operator_blocked_reason(&self, shard: ShardId) -> Option<String> {
         let ap_replica = || self.replicas.ap_replica(shard).and_then(|replica| replica.blocked_reason());
         self.replica(shard).and_then(|replica| replica.wait_reason()).or_else(ap_replica)
     }
 
-    /// Has the replicas of these ap shards that are here compare everything with the others', whatever they believe.
-    /// Gives those that are here.
+    /// Forces a full repair from the local replicas of these AP shards. Returns the shards that have a local replica.
     ///
     /// # Errors
-    /// The engine's: some may have begun all the same.
+    /// An engine error; some repairs may have been requested anyway.
     pub async fn repair(&self, shards: &BTreeSet<ShardId>) -> Result<Vec<ShardId>, StorageError> {
         let held = self.replicas.ap_replicas();
         let wanted: Vec<_> = held.iter().filter(|replica| shards.contains(&replica.shard_id())).collect();
@@ -280,11 +277,11 @@ impl Node {
         Ok(wanted.iter().map(|replica| replica.shard_id()).collect())
     }
 
-    /// Brings what this node holds in line with the newest map: replicas, and the addresses that hints name. An older
-    /// map than the last changes nothing.
+    /// Reconciles the local replicas, and the addresses used in leader hints, with `map`. A map older than the last one
+    /// has no effect.
     ///
     /// # Errors
-    /// The first replica that could not be held, erased or forgotten; the others are in line.
+    /// The first replica that could not be created or destroyed; the others are reconciled.
     pub async fn reconcile(&self, map: &ClusterMap) -> Result<(), StartError> {
         self.update_addresses(map);
         if self.replicas.would_erase(map) {
@@ -304,46 +301,45 @@ impl Node {
         }
     }
 
-    /// Whom to tell that shards led here are founded.
+    /// Sets the callback that reports bootstrapped shards led by this node.
     pub fn set_ready_report(&self, report: ReadyReport) {
         self.replicas.set_ready_report(report);
     }
 
-    /// Which nodes are there, as far as this one has heard.
+    /// The failure detector.
     pub fn liveness(&self) -> &Arc<Liveness> {
         &self.replicas.context.liveness
     }
 
-    /// Bytes of snapshots that this node has sent: replicas that come, and those that were too far behind.
+    /// Snapshot bytes that this node has sent to joining and lagging replicas.
     pub fn move_bytes(&self) -> u64 {
         self.replicas.context.rate_limiter.sent_bytes()
     }
 
-    /// The replicas held here.
+    /// The registry of local replicas.
     pub fn replicas(&self) -> &ReplicaRegistry {
         &self.replicas
     }
 
-    /// The node's hybrid logical clock, now, as others take it.
+    /// The current HLC stamp, capped so that other nodes accept it.
     pub fn stamp(&self) -> Stamp {
         self.hlc.now_advertised()
     }
 
-    /// Adopts a stamp received from a client; `Err(ahead_ms)` if it is too far ahead (rule T1).
+    /// Adopts a stamp received from a client, unless it is too far ahead.
     ///
     /// # Errors
-    /// How far it is ahead of this node's physical clock, milliseconds.
+    /// How far it is ahead of this node's physical clock, in milliseconds.
     pub fn observe(&self, stamp: Stamp) -> Result<(), u64> {
         self.hlc.observe(stamp)
     }
 
-    /// Tells the node whether the disk is below its low-water mark (rule S5): writes are refused, deletes and reads
-    /// served, leadership handed on while another node has room.
+    /// Sets whether free space is below the low-water mark. Then writes are rejected, deletes and reads are served, and
+    /// leadership moves to a node with space if there is one.
     pub fn set_disk_full(&self, why: Option<String>) {
         self.health.set_disk_full(why);
     }
 
-    /// How it is doing.
     pub fn status(&self) -> NodeStatus {
         let eligibility = self.eligibility.lock();
         let causes = self.health.causes();
@@ -380,7 +376,7 @@ impl Node {
         }
     }
 
-    /// Whether too few nodes live, as seen from here, to agree on anything.
+    /// The `check_cut_off` degraded state, if this node cannot reach a majority of nodes.
     fn check_cut_off(&self) -> Option<String> {
         let others = self.peers.quorum_nodes();
         let lost = others.iter().filter(|node| self.liveness().is_lost(**node)).count();
@@ -388,11 +384,11 @@ impl Node {
         (live < majority(all)).then(|| format!("cut_off: {live} of {all} nodes live, as seen from here"))
     }
 
-    /// Refuses new requests, hands leadership on and waits until others lead, at most `time_limit`.
+    /// Rejects new requests, transfers leadership, and waits up to `time_limit` for other nodes to take over.
     pub async fn drain(&self, time_limit: Duration) {
         self.health.set_draining();
         {
-            // Handing over is done here, so the chore need not do it as well.
+            // Leadership is transferred here, so the eligibility task need not do it too.
             let mut eligibility = self.eligibility.lock();
             (eligibility.is_eligible, eligibility.is_electable) = (false, false);
         }
@@ -402,31 +398,31 @@ impl Node {
         self.replicas.set_electable(false).await;
     }
 
-    /// Stops every group and chore, flushes the engine, stops the journal.
+    /// Stops all tasks and replicas, flushes the engine and stops the journal.
     pub async fn stop(&self) {
         self.health.set_draining();
         self.workers.stop().await;
         self.replicas.stop().await;
-        // A later life need not wait for a bound that this one never used up.
+        // Persist the exact HLC value, so that the next boot need not wait out the unused part of the bound.
         let final_write = tokio::time::timeout(STOP_TIMEOUT, self.hard_state.persist_final(&self.hlc, &self.peers));
         if !matches!(final_write.await, Ok(Ok(()))) {
-            tracing::warn!("the last note of this life is not known durable");
+            tracing::warn!("could not persist the node's hard state at shutdown");
         }
         let engine = Arc::clone(&self.env.engine);
         match self.env.blocking.run(move || engine.flush()).await {
             Ok(()) => {
                 if !matches!(tokio::time::timeout(STOP_TIMEOUT, self.replicas.remove_flushed()).await, Ok(Ok(()))) {
-                    tracing::warn!("what was erased is found again with the next start");
+                    tracing::warn!("could not finish removing destroyed replicas; the next start will");
                 }
             }
-            Err(error) => tracing::warn!(%error, "the engine was not flushed at the end"),
+            Err(error) => tracing::warn!(%error, "could not flush the engine at shutdown"),
         }
         self.env.journal.stop();
     }
 
-    /// What this node says of itself.
+    /// This node's handshake message.
     pub(crate) fn handshake(&self) -> Handshake {
-        // A group that was founded needs no newcomers sorted out: a hello stays small however many groups there are.
+        // Only groups that are being bootstrapped are listed, so the message stays small with many groups.
         let creating = self.replicas.creating();
         let groups = creating.iter().map(|replica| {
             (replica.group_id(), HeldReplica { replica: replica.id(), is_pristine: replica.is_pristine() })
@@ -439,12 +435,12 @@ impl Node {
         }
     }
 
-    /// How many nodes count where a majority is asked, this one included.
+    /// The number of nodes that count towards a majority, including this one.
     pub(crate) fn node_count(&self) -> usize {
         self.peers.quorum_nodes().len() + 1
     }
 
-    /// Lets replicas speak once a majority has confirmed who this node is.
+    /// Lets the replicas take part once a majority has confirmed this node's identity.
     pub(crate) fn admit_if_known(&self) {
         let voting_peers = self.peers.quorum_nodes();
         let responded = self.peers.handshakes().keys().filter(|node| voting_peers.contains(node)).count();
@@ -453,15 +449,15 @@ impl Node {
         }
     }
 
-    /// A crash left the bound of the clock a little ahead of the clock: a node whose stamps are too far ahead would be
-    /// refused by others (rule T1). A clock that was set back far is not waited for; it will be suspect.
+    /// After a crash the HLC starts slightly ahead of the physical clock. Waits for that to catch up, or other nodes
+    /// would reject the stamps. A clock that was set far back is not waited for; skew detection flags it.
     async fn wait_for_clock(&self) {
         let ahead_ms = self.hlc.highest().ms().saturating_sub(self.hlc.physical_ms());
         let wait_ms = ahead_ms.saturating_sub(self.config.timing.clock_offset_max.as_millis() as u64 / 2);
         sleep(Duration::from_millis(wait_ms.min(BOUND_AHEAD_MS))).await;
     }
 
-    /// Clock offsets measured within `age_max`, and after a moment if there is one.
+    /// Peer clock offsets measured within `age_max`, and later than `after` if given.
     pub(crate) fn clock_offsets_ms(&self, age_max: Duration, after: Option<Instant>) -> Vec<i64> {
         let now = Instant::now();
         let fresh =

@@ -1,21 +1,21 @@
-//! # Note: what a node must remember about its clock and its peers
+//! The node's hard state: HLC bound, boot history, peer boot ids and fenced nodes.
 //!
 //! Kept as the newest [`Mark::Note`](kvorum_storage::journal::Mark) of
 //! [`NODE_GROUP`](kvorum_storage::journal::NODE_GROUP). Version 4, integers big-endian:
 //!
 //! ```text
 //!   version 4 (1) │ bound of the clock (8) │ peers (2) │ per peer: node, start count, boot nonce, last synced (8 each)
-//!   │ lives (2) │ per life of this directory, oldest first: start count, boot nonce, batch found after it (8 each)
-//!   │ serial of the newest map by which something was erased here (8)
-//!   │ promise: recovery (8, 8) │ lost nodes (4) │ per node: id (8) │ flag (1): 1 metadata │ its rescue?
+//!   │ boots (2) │ per boot of this directory, oldest first: start count, boot nonce, last batch recovered (8 each)
+//!   │ serial of the newest map that caused a replica to be destroyed here (8)
+//!   │ fenced: recovery (8, 8) │ lost nodes (4) │ per node: id (8) │ flag (1): 1 metadata │ its recovered shard?
 //! ```
 //!
-//! The newest life is the one under way, and its batch is 0. Version 3 ends before the promise, and is written as long
-//! as there is none: an older build can go on from it. Version 2 ends before the serial. Version 1 ends
-//! before the lives; a directory that has one has lived, but nobody knows which lives.
+//! The last boot is the current one, with batch 0. Version 3 ends before the fenced nodes and is written while there
+//! are none, so that an older build can read it. Version 2 ends before the serial. Version 1 ends before the boots, so
+//! such a directory's earlier boots are unknown.
 //!
-//! **Invariant.** Decoding never panics; a note this build cannot read stops the start, for forgetting it would let an
-//! amnesiac peer in.
+//! **Invariant.** Decoding never panics. An unreadable state aborts the start, because ignoring it could admit a peer
+//! that lost its data.
 
 use crate::{
     identity::{BootHistory, BootId, PastBoot, UNKNOWN_NONCE},
@@ -29,38 +29,38 @@ use std::collections::BTreeMap;
 /// The format this build writes.
 const FORMAT: u8 = 4;
 
-/// The format without a promise, which is written as long as there is none.
+/// The format without fenced nodes; written while there are none.
 const FORMAT_WITHOUT_FENCED: u8 = 3;
 
-/// The format without what was erased, which is still read.
+/// The format without `erased_serial`; still read.
 const FORMAT_WITHOUT_ERASED: u8 = 2;
 
-/// The format without lives, which is still read.
+/// The format without boot history; still read.
 const FORMAT_WITHOUT_BOOTS: u8 = 1;
 
 /// Bytes of one peer.
 const PEER_BYTES: usize = 32;
 
-/// Bytes of one life.
+/// Bytes of one boot.
 const BOOT_BYTES: usize = 24;
 
-/// What a node remembers.
+/// The state that a node keeps across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeHardState {
-    /// A later life starts its clock above this.
+    /// The next boot starts its HLC above this.
     pub bound: Stamp,
-    /// The highest life seen of every peer.
+    /// The highest boot id seen of each peer.
     pub peers: BTreeMap<NodeId, BootId>,
-    /// The lives of this directory.
+    /// This directory's boot history.
     pub boots: BootHistory,
-    /// The serial of the newest map by which something was erased here: an older copy may name what is gone.
+    /// Serial of the newest map that caused a replica to be destroyed here. An older map may still list that replica.
     pub erased_serial: u64,
-    /// Which nodes it has promised to have nothing to do with any more.
+    /// The nodes fenced off by an unsafe recovery.
     pub fenced: FencedNodes,
 }
 
 impl NodeHardState {
-    /// Its bytes.
+    /// Encodes the state.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let count = u16::try_from(self.peers.len()).expect("a cluster has fewer than 65,536 nodes");
@@ -90,13 +90,13 @@ impl NodeHardState {
         bytes.freeze()
     }
 
-    /// The reverse.
+    /// Decodes the state.
     ///
     /// # Errors
-    /// A format this build does not know, or bytes that are no note.
+    /// An unknown format or malformed bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, StorageError> {
         let unknown =
-            |recovered_batch: String| StorageError::UnknownFormat { what: "note of the node", found: recovered_batch };
+            |recovered_batch: String| StorageError::UnknownFormat { what: "node hard state", found: recovered_batch };
         if bytes.len() < 11 || !(FORMAT_WITHOUT_BOOTS..=FORMAT).contains(&bytes[0]) {
             return Err(unknown(format!("{} bytes, format {:?}", bytes.len(), bytes.first())));
         }
@@ -133,7 +133,7 @@ impl NodeHardState {
     }
 }
 
-/// The lives, and what follows them.
+/// Returns the boot history and the remaining bytes.
 fn decode_boots(bytes: &[u8]) -> Option<(BootHistory, &[u8])> {
     let [high, low, rest @ ..] = bytes else { return None };
     let (rows, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes([*high, *low])) * BOOT_BYTES)?;

@@ -1,7 +1,6 @@
-//! # Replicator: agreement on one shard
+//! The `Replicator` trait: reads and writes of one shard, implemented by `cp` and `ap`.
 //!
-//! A seam with two sides: `cp` agrees first, `ap` acts first. The router asks for a level or an acknowledgement,
-//! never for a mechanism.
+//! Callers request a read level or a write acknowledgement, never a mechanism.
 
 use crate::feed::Subscription;
 use bytes::Bytes;
@@ -15,59 +14,59 @@ use kvorum_storage::{
 };
 use std::time::Duration;
 
-/// What travels with every request besides its content.
+/// Per-request options.
 #[derive(Clone, Debug, Default)]
 pub struct RequestContext {
-    /// How long the caller waits from now on.
+    /// The remaining time until the caller's deadline.
     pub timeout: Duration,
-    /// The caller's stamp, already checked against `max_clock_offset` at the door (rule T1).
+    /// The client's stamp, which the frontend has checked against `max_clock_offset`.
     pub stamp: Stamp,
     /// W3C trace context, empty = none.
     pub trace: String,
-    /// What the session has seen, already decoded and checked against the keyspace at the door. Only session reads look
-    /// at it; `None` = it has seen nothing.
+    /// The session token, decoded and checked against the keyspace by the frontend. Only session reads use it; `None`
+    /// means a new session.
     pub session: Option<SessionToken>,
-    /// The epoch of the shard that the asker believes in; `None` = it believes nothing (rule C3).
+    /// The shard epoch that the client knows, if any. An older one is rejected.
     pub epoch: Option<u64>,
-    /// AP writes: on how many replicas before the answer, already resolved at the door. CP knows only a majority.
+    /// How many replicas must acknowledge an AP write, as resolved by the frontend. CP always uses a majority.
     pub ack: WriteAck,
 }
 
-/// A write that was decided.
+/// The result of a write.
 #[derive(Clone, Debug)]
 pub struct WriteResult {
-    /// What came of it (a failed condition is an outcome, not an error).
+    /// Its outcome. A failed condition is an outcome, not an error.
     pub outcome: Outcome,
-    /// What is guaranteed.
+    /// Its guarantees.
     pub receipt: Receipt,
 }
 
-/// A read that was answered.
+/// The result of a read.
 #[derive(Clone, Debug)]
 pub struct ReadResult {
     /// The entry, if there is one.
     pub entry: Option<Entry>,
-    /// What is guaranteed.
+    /// Its guarantees.
     pub receipt: Receipt,
 }
 
-/// Reads that were answered together, in the order of their keys.
+/// The results of a multi-get, in the order of the keys.
 #[derive(Clone, Debug)]
 #[allow(clippy::large_enum_variant, reason = "the large one is the usual one")]
 pub enum MultiGetResult {
-    /// The same is guaranteed for all of them.
+    /// All keys share one receipt.
     SharedReceipt {
         /// The entry of each key, if there is one.
         entries: Vec<Option<Entry>>,
-        /// The receipt of each, but for the version: that is its entry's.
+        /// The shared receipt, except for the version, which is in each entry.
         receipt: Receipt,
     },
-    /// Each has an answer of its own.
+    /// Each key has its own result.
     PerKey(Vec<Result<ReadResult, ReadError>>),
 }
 
 impl MultiGetResult {
-    /// One answer for each key.
+    /// One result per key.
     #[must_use]
     pub fn into_per_key(self) -> Vec<Result<ReadResult, ReadError>> {
         match self {
@@ -83,50 +82,50 @@ impl MultiGetResult {
     }
 }
 
-/// Rows of one shard at one position, in bounded portions.
+/// A stream of one shard's rows, in bounded pages.
 pub trait Rows: Send {
-    /// What is guaranteed for all of them.
+    /// The guarantees for all rows.
     fn receipt(&self) -> &Receipt;
 
     /// The next rows: at least one unless at the end, then until `bytes_max` or `rows_max`. Empty = end.
     fn next(&mut self, bytes_max: usize, rows_max: usize) -> BoxFuture<'_, Result<Vec<Row>, ReadError>>;
 }
 
-/// The part a replica plays.
+/// The role of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Decides.
+    /// Raft leader.
     Leader,
-    /// Follows and votes.
+    /// Raft follower with a vote.
     Follower,
-    /// Stands for election.
+    /// Campaigning for leadership.
     Candidate,
-    /// Follows without a vote.
+    /// Raft follower without a vote.
     Learner,
-    /// Holds the data and takes no part until somebody needs it.
+    /// Hibernated: holds the data, but runs no Raft until it is woken.
     Closed,
-    /// Takes writes and answers reads like every other one of its shard (AP).
+    /// An AP replica, which serves reads and writes like its peers.
     Replica,
-    /// Does not take part any more.
+    /// Stopped permanently.
     Stopped,
 }
 
-/// How a replica is doing.
+/// The status of a replica.
 #[derive(Clone, Debug)]
 pub struct ReplicaStatus {
     /// The shard.
     pub shard: ShardId,
-    /// This copy of it.
+    /// The replica's id.
     pub replica: ReplicaId,
-    /// Its part.
+    /// Its role.
     pub role: Role,
     /// Raft term.
     pub term: u64,
-    /// Who leads, as far as this replica knows.
+    /// The leader, as far as this replica knows.
     pub leader: Option<NodeId>,
-    /// Why nobody can lead now, if that does not lie with this node.
+    /// Why no leader can be elected, if the cause is not on this node.
     pub blocked_reason: Option<String>,
-    /// How it differs from another replica that has applied the same log, or that one from it.
+    /// A divergence found between this replica and another at the same log index.
     pub differs: Option<String>,
     /// Last index in the log.
     pub last_log_index: u64,
@@ -134,57 +133,57 @@ pub struct ReplicaStatus {
     pub committed_index: u64,
     /// Last index flushed by the engine.
     pub flushed_index: u64,
-    /// Last index forgotten.
+    /// Last index purged from the log.
     pub purged_index: u64,
-    /// How stale a `local` read may be; `None` = unknown (rule R2).
+    /// How stale a `local` read may be; `None` = unknown.
     pub staleness: Option<Duration>,
     /// The shard's own state.
     pub state: ShardState,
-    /// AP: how it stands with the others.
+    /// The repair status of an AP replica.
     pub repair: Option<RepairStatus>,
 }
 
-/// What a replica of a leaderless shard knows of what the others have.
+/// The anti-entropy status of an AP replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RepairStatus {
-    /// Writes that were coordinated here and lost to one that had not seen them: at least so many.
+    /// A lower bound on the writes coordinated here that a concurrent write overwrote.
     pub lost_updates: u64,
-    /// How it stands with each other replica.
+    /// The status towards each peer.
     pub peers: Vec<PeerRepairStatus>,
 }
 
-/// How a replica of a leaderless shard stands with another one.
+/// The anti-entropy status of an AP replica towards one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerRepairStatus {
-    /// The other one.
+    /// The peer replica.
     pub replica: ReplicaId,
     /// The node that holds it.
     pub node: NodeId,
-    /// Whether it was found to cover everything that is here.
+    /// Whether the peer is known to have everything this replica has.
     pub is_in_sync: bool,
-    /// Keys that are owed to it.
+    /// Keys with a pending hint for the peer.
     pub hinted_keys: u64,
-    /// Whether everything is to be compared with it, or is being compared.
+    /// Whether a full repair is pending or running.
     pub needs_full_repair: bool,
-    /// Bytes of rows compared in the walk under way; `None` = none is.
+    /// Bytes of rows compared by the running full repair, if there is one.
     pub compared_bytes: Option<u64>,
-    /// Bytes of messages that were to bring it up to date, in this life of the node.
+    /// Bytes of repair messages during this boot.
     pub sent_bytes: u64,
-    /// Why they could not meet the last time they tried.
+    /// The error of the last repair round, if it failed.
     pub failure: Option<String>,
 }
 
-/// Agreement on one shard.
+/// Replicated reads and writes of one shard.
 pub trait Replicator: Send + Sync {
-    /// Decides writes. They are handed over in their order, behind one reply handle; the answers come when all are
-    /// known, in the same order. Each is decided on its own: some may succeed and others fail.
+    /// Submits writes in order, and returns their results in the same order once all are known. Each succeeds or fails
+    /// on its own.
     fn write_many(
         &self,
         commands: Vec<WriteCommand>,
         context: RequestContext,
     ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>>;
 
-    /// Decides one write.
+    /// Submits one write.
     fn write(&self, command: WriteCommand, context: RequestContext) -> BoxFuture<'_, Result<WriteResult, WriteError>> {
         let results = self.write_many(vec![command], context);
         Box::pin(async move { results.await.pop().expect("there is one answer per command") })
@@ -198,7 +197,7 @@ pub trait Replicator: Send + Sync {
         context: RequestContext,
     ) -> BoxFuture<'_, Result<ReadResult, ReadError>>;
 
-    /// Reads several keys at a level, each as if by itself. The answers come when all are known, in the same order.
+    /// Reads several keys, each as an independent read. Returns the results in the same order.
     fn get_many(&self, keys: Vec<Bytes>, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, MultiGetResult> {
         let each = join_all(keys.into_iter().map(move |key| self.get(key, level, context.clone())));
         Box::pin(async { MultiGetResult::PerKey(each.await) })
@@ -232,7 +231,6 @@ pub trait Replicator: Send + Sync {
         Ok(())
     }
 
-    /// How this replica is doing.
     fn status(&self) -> ReplicaStatus;
 }
 

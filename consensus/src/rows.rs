@@ -1,4 +1,4 @@
-//! A scan over one unmoving view of a shard, portion by portion, read where reading may wait for the disk.
+//! The row stream of a scan over one shard snapshot. Pages are read on the blocking pool.
 
 use crate::replicator::Rows;
 use futures::future::BoxFuture;
@@ -8,10 +8,9 @@ use kvorum_storage::{
     shard::{Row, Scan},
 };
 
-/// Gives the next rows, at most so many bytes and rows of them; none = the end.
+/// Returns the next page, given limits on bytes and rows. An empty page is the end.
 pub(crate) type RowPages = Box<dyn FnMut(usize, usize) -> Result<Vec<Row>, StorageError> + Send>;
 
-/// The portions of a scan.
 pub(crate) fn row_pages(mut scan: Scan) -> RowPages {
     Box::new(move |bytes_max, rows_max| scan.next(bytes_max, rows_max))
 }
@@ -21,7 +20,7 @@ pub(crate) struct ShardRows {
     shard: ShardId,
     blocking: Blocking,
     receipt: Receipt,
-    /// Away while a portion is read; gone after a failure.
+    /// Taken while a page is read; stays `None` after a failure.
     pages: Option<RowPages>,
 }
 
@@ -39,7 +38,7 @@ impl Rows for ShardRows {
     fn next(&mut self, bytes_max: usize, rows_max: usize) -> BoxFuture<'_, Result<Vec<Row>, ReadError>> {
         Box::pin(async move {
             let Some(mut pages) = self.pages.take() else {
-                let why = "an earlier portion of this scan failed".to_owned();
+                let why = "an earlier page of this scan failed".to_owned();
                 return Err(ReadError::Storage { shard: self.shard, why });
             };
             let (pages, rows) = self
@@ -56,7 +55,7 @@ impl Rows for ShardRows {
     }
 }
 
-/// A failure to read, in the words of the caller.
+/// Converts a storage error into the read error for the client.
 pub(crate) fn to_read_error(shard: ShardId, error: StorageError) -> ReadError {
     match error {
         StorageError::Installing => ReadError::Installing { shard },

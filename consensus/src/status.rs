@@ -1,44 +1,44 @@
-//! How a node is doing, for people and for whoever watches it.
+//! Status types of a node, for administrators and monitoring.
 
 use crate::replicator::ReplicaStatus;
 use kvorum_api::{NodeId, StartCount};
 use std::time::Duration;
 
-/// How a node is doing.
+/// The status of a node.
 #[derive(Clone, Debug, Default)]
 pub struct NodeStatus {
     /// Every replica it holds.
     pub replicas: Vec<ReplicaStatus>,
     /// Every other node.
     pub peers: Vec<PeerStatus>,
-    /// Every background chore.
+    /// Every background task.
     pub workers: Vec<WorkerStatus>,
-    /// Why it refuses part of its duties, for people: `poisoned: …`, `clock_suspect: …`, `disk_full: …`,
-    /// `sync_overdue: …`, `draining`, `cut_off: …`, `held_up: shard …`, `differs: shard …`.
+    /// Its degraded states, as text: `poisoned: …`, `clock_suspect: …`, `disk_full: …`, `sync_overdue: …`, `draining`,
+    /// `cut_off: …`, `held_up: shard …`, `differs: shard …`.
     pub degraded: Vec<String>,
-    /// Its clock against the lower median of all, milliseconds; `None` = too few heard.
+    /// Its clock's offset from the lower median of all clocks, in milliseconds; `None` with too few samples.
     pub clock_offset_ms: Option<i64>,
-    /// Set when its peers refused it for good (emptied, restored, cloned or foreign directory): the process must end
-    /// with this sentence.
+    /// Set when its peers permanently rejected it (a wiped, restored, cloned or foreign directory). The process must
+    /// exit with this message.
     pub refused: Option<String>,
 }
 
-/// How another node looks from here.
+/// A peer, as seen from this node.
 #[derive(Clone, Debug)]
 pub struct PeerStatus {
-    /// Which.
+    /// Its id.
     pub node: NodeId,
-    /// The highest life seen of it; `None` = it was never heard, in no life of this node.
+    /// Its highest start count seen; `None` if this node has never heard from it.
     pub start: Option<StartCount>,
-    /// How long ago it was last heard.
+    /// Time since its last message.
     pub heard_ago: Option<Duration>,
-    /// Its clock against ours.
+    /// Its clock's offset from ours.
     pub clock_offset_ms: Option<i64>,
-    /// Why we do not talk to it.
+    /// Why this node rejects it.
     pub refused: Option<String>,
 }
 
-/// One background chore.
+/// The status of a background task.
 #[derive(Clone, Debug)]
 pub struct WorkerStatus {
     /// Its name.
@@ -47,14 +47,14 @@ pub struct WorkerStatus {
     pub state: &'static str,
     /// How often it ran.
     pub runs: u64,
-    /// Its last failure, also when it has succeeded since: what comes and goes is seen only so.
+    /// Its last failure, even if it has succeeded since, so that intermittent failures are visible.
     pub last_failure: Option<WorkerFailure>,
 }
 
-/// A step of a chore failed.
+/// A failed run of a background task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkerFailure {
-    /// Why.
+    /// The error.
     pub why: String,
     /// How long ago.
     pub ago: Duration,

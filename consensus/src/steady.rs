@@ -1,25 +1,18 @@
-//! # Steady: the clock on the wall, unless it leaps and nobody follows (rule T5)
+//! A wall clock that ignores jumps until a majority of nodes confirms them.
 //!
-//! ```text
-//!   wall     ───────╱▔▔▔╲────────      a leap: further from where it should be than clocks may be apart
-//!   steady   ────────────────────      goes on by the monotonic clock, until the wall is back, or a majority agrees
-//! ```
+//! A jump is a deviation from the monotonic clock by more than the allowed skew. Stamps and logged time come from this
+//! clock, so that a briefly wrong wall clock neither expires live keys nor produces stamps that other nodes reject.
+//! Peers are sent the raw wall clock, so that `skew` can detect its error, or confirm a jump that all nodes made.
 //!
-//! Stamps and the logged time are taken from here: a wall clock that is set wrong for a moment must neither expire what
-//! is to live on nor give stamps that others refuse for as long as it was ahead. Peers are shown the wall itself, so
-//! that its error is found (rule T4), and so that a leap which all clocks make together is followed.
-//!
-//! **Invariant.** Away from the wall it runs as fast as the monotonic clock. It comes back to the wall when the wall is
-//! where it should be, or when [`GuardedClock::accept_jump`] says that others are there, too.
-//!
-//! **Deliberately absent.** Who is right: that is judged in `suspect`, from what is heard after the leap.
+//! **Invariant.** During a jump this clock runs at the rate of the monotonic clock. It returns to the wall clock when
+//! that is back in range, or when [`GuardedClock::accept_jump`] is called.
 
 use crate::env::Clock;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// A clock that does not leap alone.
+/// A wall clock guarded against jumps.
 #[derive(Debug)]
 pub struct GuardedClock {
     wall: Clock,
@@ -29,23 +22,22 @@ pub struct GuardedClock {
 
 #[derive(Debug)]
 struct State {
-    /// What it showed last with the wall.
+    /// The last accepted wall-clock reading.
     ms: u64,
-    /// When that was.
+    /// When it was taken.
     at: Instant,
-    /// Since when the wall has been elsewhere.
+    /// When the current jump was first seen.
     jumped_at: Option<Instant>,
 }
 
 impl GuardedClock {
-    /// Begins where the wall is; `jump_ms_max`: further it does not follow by itself, milliseconds.
+    /// Starts at the wall clock. Deviations above `jump_ms_max` milliseconds count as jumps.
     #[must_use]
     pub fn new(wall: Clock, jump_ms_max: u64) -> Arc<Self> {
         let state = State { ms: wall.now_ms(), at: Instant::now(), jumped_at: None };
         Arc::new(GuardedClock { wall, jump_ms_max, state: Mutex::new(state) })
     }
 
-    /// It as a clock.
     #[must_use]
     pub fn as_clock(self: &Arc<Self>) -> Clock {
         let guarded = Arc::clone(self);
@@ -59,7 +51,7 @@ impl GuardedClock {
         let expected_ms = state.ms.saturating_add(now.duration_since(state.at).as_millis() as u64);
         if wall_ms.abs_diff(expected_ms) > self.jump_ms_max {
             if state.jumped_at.is_none() {
-                tracing::warn!(wall_ms, expected_ms, "the clock leapt: it is not followed until a majority agrees");
+                tracing::warn!(wall_ms, expected_ms, "wall clock jumped; ignoring it until a majority of nodes agrees");
             }
             state.jumped_at.get_or_insert(now);
             return expected_ms;
@@ -68,17 +60,17 @@ impl GuardedClock {
         wall_ms
     }
 
-    /// Since when the wall has been elsewhere, if it is.
+    /// When the current jump was first seen, if there is one.
     pub fn jumped_at(&self) -> Option<Instant> {
         self.now_ms();
         self.state.lock().jumped_at
     }
 
-    /// The wall is right: others, heard after the leap, are there, too.
+    /// Adopts the wall clock, after peer samples taken since the jump have confirmed it.
     pub fn accept_jump(&self) {
         let mut state = self.state.lock();
         *state = State { ms: self.wall.now_ms(), at: Instant::now(), jumped_at: None };
-        tracing::warn!(now_ms = state.ms, "the clock leapt, and a majority agrees: it is followed");
+        tracing::warn!(now_ms = state.ms, "wall clock jump confirmed by a majority; following it");
     }
 }
 
@@ -91,7 +83,7 @@ mod tests {
     };
     use tokio::time::advance;
 
-    /// A wall that is off by what the first of the two says, and what follows it.
+    /// Returns an adjustable wall-clock offset and a guarded clock that reads it.
     fn wall() -> (Arc<AtomicI64>, Arc<GuardedClock>) {
         let (ahead_ms, began) = (Arc::new(AtomicI64::new(0)), Instant::now());
         let reader = Arc::clone(&ahead_ms);
@@ -100,7 +92,6 @@ mod tests {
         (ahead_ms, GuardedClock::new(clock, 500))
     }
 
-    /// Rule T5.
     #[tokio::test(start_paused = true)]
     async fn jump_is_ignored_and_cleared_when_wall_clock_returns() {
         let (ahead_ms, guarded) = wall();

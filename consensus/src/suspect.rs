@@ -1,30 +1,25 @@
-//! # Suspect: is this node's clock to be trusted? (rule T4)
+//! Clock-skew detection: compares this node's clock with the lower median of all clocks.
 //!
-//! ```text
-//!   offsets heard in the last 10 s, against this clock, and 0 for this clock itself
-//!   sorted:   -10,000   -9,998   0        lower median = -9,998  ─▶  this clock is 9,998 ms ahead: suspect
-//! ```
+//! The inputs are the peers' offsets from the last 10 s, plus 0 for this node. With -10,000, -9,998 and 0 the lower
+//! median is -9,998, so this clock is 9,998 ms ahead. Offsets are only a guard; they never prove how old anything is.
 //!
-//! Offsets are a guard and nothing else: they are never used to prove how old something is (rule R3).
-//!
-//! **Invariant.** Pure: values in, a judgement out. Fewer than a majority heard is no judgement: a node that is alone
-//! stays free.
+//! **Invariant.** Without samples from a majority there is no result, so an isolated node is never suspect.
 
 use crate::hello::majority;
 
-/// What the clocks of the others say about this one.
+/// The result of comparing this clock with the peers'.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SkewCheck {
-    /// Too few nodes were heard to tell.
+    /// Too few nodes have been sampled.
     TooFewSamples,
-    /// Off by this much (positive: ahead), milliseconds, which is within the limit.
+    /// The offset in milliseconds (positive: ahead), within the limit.
     Trusted(i64),
-    /// Off by this much, which is too much.
+    /// The offset, beyond the limit.
     Suspect(i64),
 }
 
 impl SkewCheck {
-    /// How far this clock is ahead, if that could be told.
+    /// How far this clock is ahead, if known.
     #[must_use]
     pub fn ahead_ms(self) -> Option<i64> {
         match self {
@@ -34,7 +29,7 @@ impl SkewCheck {
     }
 }
 
-/// Judges a clock in a cluster of `nodes`, itself included, by the offsets of the others against it.
+/// Checks this clock against the peers' offsets from it, in a cluster of `nodes` including this one.
 #[must_use]
 pub fn check_skew(nodes: usize, offsets_ms: &[i64], offset_max_ms: u64) -> SkewCheck {
     let mut clocks: Vec<i64> = offsets_ms.iter().copied().chain([0]).collect();
@@ -46,7 +41,7 @@ pub fn check_skew(nodes: usize, offsets_ms: &[i64], offset_max_ms: u64) -> SkewC
     if ahead_ms.unsigned_abs() > offset_max_ms { SkewCheck::Suspect(ahead_ms) } else { SkewCheck::Trusted(ahead_ms) }
 }
 
-/// The sentence for people.
+/// The message shown for a suspect clock.
 #[must_use]
 pub fn skew_message(ahead_ms: i64, offset_max_ms: u64) -> String {
     let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
@@ -62,27 +57,23 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Rule T4.
     #[test]
     fn ten_seconds_ahead_of_two_others_is_suspect() {
         assert_eq!(check_skew(3, &[-10_000, -9_998], 500), SkewCheck::Suspect(9_998));
     }
 
-    /// Rule T4.
     #[test]
     fn one_bad_clock_does_not_make_the_good_ones_suspect() {
         assert_eq!(check_skew(3, &[2, 10_000], 500), SkewCheck::Trusted(-2));
         assert_eq!(check_skew(3, &[2, -10_000], 500), SkewCheck::Trusted(0));
     }
 
-    /// Rule T4.
     #[test]
     fn a_clock_ahead_is_found_by_one_other_when_the_third_is_down() {
         assert_eq!(check_skew(3, &[-10_000], 500), SkewCheck::Suspect(10_000));
         assert_eq!(check_skew(3, &[10_000], 500), SkewCheck::Trusted(0));
     }
 
-    /// Rule T4.
     #[test]
     fn fewer_than_a_majority_of_samples_gives_no_result() {
         assert_eq!(check_skew(3, &[], 500), SkewCheck::TooFewSamples);

@@ -1,8 +1,8 @@
-//! # Transport: bytes between nodes
+//! The `Transport` trait: request-response exchange of envelopes between nodes.
 //!
-//! A seam: `server/transport` is TCP, `jepsen/sim` is a seeded network. One envelope there, one envelope back.
+//! The server implements it over TCP, and the simulator with a seeded network.
 //!
-//! **Invariant.** A call that returns an error may still have been received: the layers above are built for that.
+//! **Invariant.** A call that returns an error may still have been received; the layers above tolerate that.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -21,30 +21,30 @@ pub enum Lane {
     Bulk,
 }
 
-/// Why there is no answer.
+/// Why a call got no response.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TransportError {
     /// No connection could be made, or it broke.
     #[error("node {node} is unreachable: {why}")]
     Unreachable {
-        /// Whom we tried to reach.
+        /// The target node.
         node: NodeId,
-        /// What the network said.
+        /// The network error.
         why: String,
     },
-    /// No answer in time.
+    /// No response in time.
     #[error("node {node} did not answer within {after:?}")]
     Timeout {
-        /// Whom we asked.
+        /// The target node.
         node: NodeId,
         /// How long we waited.
         after: Duration,
     },
 }
 
-/// Bytes between nodes.
+/// Sends envelopes to other nodes.
 pub trait Transport: Send + Sync + 'static {
-    /// Sends one envelope and waits for the envelope that answers it.
+    /// Sends one envelope and waits for the response.
     fn call(
         &self,
         to: NodeId,
@@ -53,8 +53,8 @@ pub trait Transport: Send + Sync + 'static {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>>;
 
-    /// From now on the other nodes are at these addresses (host:port; this node may be among them). Who is not named is
-    /// unreachable; a call under way to a node that moved or went fails like one over a broken connection. A network
-    /// that finds nodes by their ids has nothing to do.
+    /// Sets the peers' addresses (`host:port`; may include this node). Unlisted nodes become unreachable, and calls in
+    /// flight to a moved or removed node fail as on a broken connection. A transport that routes by node id can ignore
+    /// this.
     fn set_peers(&self, peers: &BTreeMap<NodeId, String>);
 }

@@ -1,11 +1,7 @@
-//! # Worker: background chores with a name, a pace and a face (invariant 11)
+//! Runs named periodic background tasks and tracks their status.
 //!
-//! ```text
-//!   idle ──pace──▶ running ──▶ idle      one step at a time
-//!                     └──────▶ failed    until a step succeeds; said once, and tried again
-//! ```
-//!
-//! The state says whether a worker fails now. Its last failure stays in the status, with its age.
+//! A worker runs one step at a time. It shows as failed until a step succeeds, and its last failure stays in the status
+//! with its age.
 //!
 //! **Invariant.** Every background task of a node is listed here, and none outlives [`Workers::stop`].
 
@@ -19,27 +15,27 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Between two log lines of one worker: the text of an error about a dead peer changes from attempt to attempt.
+/// Minimum time between log lines of one worker, since the error text for a dead peer varies between attempts.
 const LOG_INTERVAL_MIN: Duration = Duration::from_secs(30);
 
-/// What came of one step.
+/// The result of one step.
 pub type StepResult = Result<(), String>;
 
-/// The chores of one node.
+/// The background tasks of one node.
 pub struct Workers {
     tasks: Mutex<JoinSet<()>>,
     states: Mutex<Vec<Arc<Mutex<WorkerState>>>>,
     is_stopping: watch::Sender<bool>,
 }
 
-/// How one chore is doing.
+/// The status of one worker.
 struct WorkerState {
     name: &'static str,
     is_running: bool,
     runs: u64,
     /// Whether the last step failed.
     is_failing: bool,
-    /// The last failure of all, and when that was.
+    /// The most recent failure and its time.
     failure: Option<(String, Instant)>,
     /// The failure that was logged last, and when.
     logged: Option<(String, Instant)>,
@@ -56,7 +52,7 @@ impl Default for Workers {
 }
 
 impl Workers {
-    /// Runs `step` every `interval`, and at once when `wake` is notified, until it gives `None` or the workers stop.
+    /// Runs `step` every `interval`, or at once when `wake` is notified, until it returns `None` or the workers stop.
     pub fn start(
         &self,
         name: &'static str,
@@ -72,7 +68,7 @@ impl Workers {
                 worker.lock().is_running = true;
                 let outcome = running.await;
                 if let Some(why) = worker.lock().record(outcome) {
-                    tracing::warn!(worker = name, why, "background chore failed");
+                    tracing::warn!(worker = name, why, "background task failed");
                 }
                 tokio::select! {
                     biased;
@@ -84,19 +80,18 @@ impl Workers {
         self.tasks.lock().spawn(async move {
             tokio::select! {
                 biased;
-                // Stopping wins over a step that waits for nodes or disks: nothing here promises to finish.
+                // Stopping cancels a running step, so steps must be cancel-safe.
                 _ = is_stopping.wait_for(|is_stopping| *is_stopping) => {}
                 () = work => {}
             }
         });
     }
 
-    /// How they are doing.
     pub fn status(&self) -> Vec<WorkerStatus> {
         self.states.lock().iter().map(|worker| worker.lock().status()).collect()
     }
 
-    /// Ends every chore and waits for it.
+    /// Stops all tasks and waits for them.
     pub async fn stop(&self) {
         self.is_stopping.send_replace(true);
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
@@ -109,7 +104,7 @@ impl WorkerState {
         WorkerState { name, is_running: false, runs: 0, is_failing: false, failure: None, logged: None }
     }
 
-    /// Notes how a step ended. Returns the failure if it is to be logged: when it begins or its text changes, and at
+    /// Records a step's result. Returns the failure if it should be logged: when it begins or its text changes, and at
     /// most once in [`LOG_INTERVAL_MIN`].
     fn record(&mut self, outcome: StepResult) -> Option<String> {
         self.runs += 1;
@@ -129,8 +124,7 @@ impl WorkerState {
     }
 
     fn status(&self) -> WorkerStatus {
-        // One that has failed is shown as failed until a step succeeds: a chore that tries again at once would never be
-        // seen.
+        // Failed takes precedence over running, or a worker that retries at once would never show as failed.
         let state = match (self.is_failing, self.is_running) {
             (true, _) => "failed",
             (false, true) => "running",

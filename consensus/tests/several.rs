@@ -1,13 +1,13 @@
-//! What replicas and nodes promise when there are several of them: all in one process and one thread, over a network in
-//! memory, on disks that lose power, in paused time, so that every test is exact and quick.
+//! Integration tests of several replicas and nodes. They run in one thread, in paused time, on an in-memory network and
+//! simulated disks, so they are deterministic and fast.
 //!
 //! ```text
-//!   cp_group   one shard on three nodes, without the nodes
+//!   cp_group   one Raft group of three replicas, without whole nodes
 //!   node       three whole nodes with one shard
-//!   groups     nodes that hold many shards, most of them closed
+//!   groups     nodes that hold many shards, most of them hibernated
 //!   ap         three nodes with one leaderless shard
-//!   metadata   nodes whose map is the metadata's own
-//!   support    machines, and the wire between them
+//!   metadata   nodes with a real metadata group
+//!   support    simulated machines and network
 //! ```
 
 mod ap;

@@ -1,15 +1,14 @@
-//! Abroad: which writes of this life another replica has, too.
+//! Tracks which dots (write ids) of this boot have reached a second replica.
 //!
 //! ```text
-//!   coordinated here   1 2 3 4 5 6 7 8 9          another replica has 1 to 5, and 8
-//!   what readers are told that they have seen: 1 to 5, and the write that they were shown
+//!   coordinated here   1 2 3 4 5 6 7 8 9          replicated: 1 to 5, and 8
+//!   reported to a reader as seen: 1 to 5, and the write it read
 //! ```
 //!
-//! A session is held to what it has seen. If that were all that this replica has at a moment, a session would be bound
-//! to writes that nobody else has yet and that it knows nothing of, and after the loss of the node nobody could serve
-//! it.
+//! Later reads of a session must cover what it has seen. Reporting the whole local version vector would tie the session
+//! to unreplicated writes it never read, and no replica could serve it if this node were lost.
 //!
-//! **Invariant.** What is left out is on this replica alone and was not shown.
+//! **Invariant.** A dot is omitted only if it exists solely on this replica and was not returned to the reader.
 
 use super::replica::ApReplica;
 use kvorum_api::{Actor, VersionVector};
@@ -17,26 +16,27 @@ use kvorum_storage::Entry;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// More than so many are not left out: then this copy is alone for long, and whoever asks it depends on it.
+/// With more unreplicated dots than this, none are omitted: the replica has been isolated for long, and its sessions
+/// depend on it.
 const UNREPLICATED_DOTS_MAX: u64 = 256;
 
-/// Writes of this life that are elsewhere.
+/// Dots of this boot that another replica also has.
 #[derive(Debug, Default)]
 pub(super) struct ReplicatedDots {
     dots: Mutex<VersionVector>,
-    /// All up to this number.
+    /// All dots up to this counter are replicated.
     contiguous_max: AtomicU64,
 }
 
 impl ReplicatedDots {
-    /// Another replica has all of these.
+    /// Records that another replica has every dot in `theirs`.
     pub(super) fn merge_peer_vector(&self, actor: Actor, theirs: &VersionVector) {
         let mut dots = self.dots.lock();
         dots.join(theirs);
         self.contiguous_max.fetch_max(dots.contiguous_max(actor), Ordering::AcqRel);
     }
 
-    /// Another replica has these: the first, and so many behind it.
+    /// Records that another replica has the `count` dots starting at `first`.
     pub(super) fn add(&self, actor: Actor, first: u64, count: usize) {
         let mut dots = self.dots.lock();
         dots.add_run(actor, first, first + (count as u64) - 1);
@@ -45,7 +45,7 @@ impl ReplicatedDots {
 }
 
 impl ApReplica {
-    /// What whoever is shown these entries has seen, when so much was there.
+    /// The version vector to report to a session that read `entries` when this replica had `local`.
     pub(super) fn session_vector<'a>(
         &self,
         local: &VersionVector,

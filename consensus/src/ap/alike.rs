@@ -1,13 +1,13 @@
-//! Alike: whether replicas have the same under several keys, asked and said at once.
+//! Multi-key digest read: asks a replica in one message which of several keys differ.
 //!
 //! ```text
-//!   alike      │ 1 │ epoch 8 │ keys and imprints, as in `versions`; the imprint of nothing is 0 │
-//!   answer     │ 1 │ word │ the places of those that differ, as in `versions` │
+//!   request    │ 1 │ epoch 8 │ keys and digests, as in `versions`; an absent key has digest 0 │
+//!   response   │ 1 │ reply header │ indexes of the keys that differ, as in `versions` │
 //! ```
 //!
-//! **Invariant.** Decoding never panics and never allocates more than the input announces with bytes of its own.
+//! The response carries no values; keys that differ are read individually.
 //!
-//! **Deliberately absent.** What another replica has instead: that is asked key by key.
+//! **Invariant.** Decoding never panics, and its allocations are bounded by the input length.
 
 use super::{
     message::{ReplyHeader, decode_indexes, decode_versions, encode_indexes, encode_versions},
@@ -18,24 +18,23 @@ use bytes::{BufMut, Bytes};
 use kvorum_api::Version;
 use kvorum_storage::{Entry, EntryDigest};
 
-/// Have you got the same under these keys?
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DigestReadRequest {
-    /// The asker's epoch: who is behind it waits for its map before it answers.
+    /// The sender's epoch. A receiver with an older map waits for it before responding.
     pub(super) epoch: u64,
-    /// Placement keys, and what the asker has there.
+    /// Placement keys and the sender's digest for each.
     pub(super) digests: Vec<(Bytes, EntryDigest)>,
 }
 
-/// Where a replica has something else.
+/// The keys for which the replica has a different entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DigestReadResponse {
     pub(super) header: ReplyHeader,
-    /// Places in the list of the question.
+    /// Indexes into the request's key list.
     pub(super) indexes: Vec<usize>,
 }
 
-/// What tells an entry from every other one, and from none.
+/// The digest of an entry, or the zero digest for an absent key.
 pub(super) fn digest_of(entry: Option<&Entry>) -> EntryDigest {
     entry.map_or(EntryDigest { version: Version::default(), context_hash: 0 }, Entry::digest)
 }
@@ -50,7 +49,7 @@ impl DigestReadRequest {
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "a question for several keys")?;
+        let mut reader = Reader::open(bytes, "a digest read request")?;
         Ok(DigestReadRequest { epoch: reader.u64()?, digests: decode_versions(reader.rest())? })
     }
 }
@@ -64,21 +63,20 @@ impl DigestReadResponse {
         out.freeze()
     }
 
-    /// Of an answer to a question for so many keys.
+    /// Decodes the response to a request with `key_count` keys.
     pub(super) fn decode(bytes: Bytes, key_count: usize) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "where a replica differs")?;
+        let mut reader = Reader::open(bytes, "a digest read response")?;
         let header = ReplyHeader::read(&mut reader)?;
         Ok(DigestReadResponse { header, indexes: decode_indexes(reader.rest(), key_count)? })
     }
 }
 
 impl ApReplica {
-    /// Says under which keys this copy has something else.
     pub(super) async fn handle_digest_read(&self, payload: Bytes) -> Result<Bytes, String> {
         let DigestReadRequest { epoch, digests } =
             DigestReadRequest::decode(payload).map_err(|error| error.to_string())?;
         if !self.is_ready() {
-            return Err(format!("replica {} is still being made", self.id()));
+            return Err(format!("replica {} is still bootstrapping", self.id()));
         }
         let (keys, theirs): (Vec<Bytes>, Vec<EntryDigest>) = digests.into_iter().unzip();
         let entries = self.look_up_all(keys).await.map_err(|error| error.to_string())?;
@@ -109,7 +107,7 @@ mod tests {
         let fixture: &[u8] = &[1, 0, 0, 0, 0, 0, 0, 0, 5, 1, 1, 0, 0, 0, 1, 0, 0, 0, 2];
         assert_eq!(response.encode(), fixture);
         assert_eq!(DigestReadResponse::decode(response.encode(), 3), Ok(response.clone()));
-        assert!(DigestReadResponse::decode(response.encode(), 2).is_err(), "a place beyond the list");
+        assert!(DigestReadResponse::decode(response.encode(), 2).is_err(), "index out of range");
     }
 
     #[test]

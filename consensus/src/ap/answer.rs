@@ -1,7 +1,7 @@
-//! What a leaderless replica answers to the others.
+//! Handles inbound RPCs from the other replicas of an AP shard.
 //!
-//! **Invariant.** What it says that it has is durable and merged here. A message it cannot read is refused, and nothing
-//! of it is kept.
+//! **Invariant.** Whatever the replica acknowledges is durable and applied. A malformed message is rejected without any
+//! effect.
 
 use super::{
     log::ApplyResult,
@@ -20,17 +20,18 @@ use kvorum_api::{ReplicaId, Stamp};
 use kvorum_storage::{Entry, StorageError, merging::ApRecord};
 use std::{sync::Arc, time::Duration};
 
-/// The epoch of who may lack what it has confirmed (rule W1).
+/// The epoch reported by a replica that may have lost acknowledged writes. It matches no real epoch, so the response
+/// counts towards no quorum.
 const INELIGIBLE_EPOCH: u64 = 0;
 
-/// How long who asks waits for the map that it speaks of to come here.
+/// How long a request waits for the local map to reach the request's epoch.
 const MAP_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl ApReplica {
-    /// Answers one message of another replica of this shard.
+    /// Handles one message from another replica of this shard.
     ///
     /// # Errors
-    /// Why it is refused, for people.
+    /// A human-readable reason for the rejection.
     pub(crate) async fn handle(&self, message: Incoming) -> Result<Bytes, String> {
         if let Some(why) = self.stop_reason() {
             return Err(why.to_owned());
@@ -74,8 +75,8 @@ impl ApReplica {
         }
     }
 
-    /// What an answer from here counts for, given after what it speaks of was done. Whoever is behind the asker's map
-    /// waits for it a moment.
+    /// Builds the header that decides which quorum a response counts towards. Call it after the operation completed.
+    /// Waits briefly if the local map is older than `epoch`.
     pub(super) async fn reply_header(&self, epoch: u64) -> ReplyHeader {
         if epoch > 0 {
             self.wait_for_epoch(epoch, MAP_WAIT_TIMEOUT).await;
@@ -87,24 +88,26 @@ impl ApReplica {
     async fn handle_replicate(&self, from: ReplicaId, payload: Bytes) -> Result<Bytes, String> {
         let record = ApRecord::decode(payload.clone()).map_err(|error| error.to_string())?;
         if !record.is_within(&self.shard.spec().range) {
-            return Err("a key of the writes is not this shard's".to_owned());
+            return Err("a written key is outside this shard's range".to_owned());
         }
-        // Rule F3: what is coordinated below the floor to be is not taken. Copies of what somebody has are.
+        // Reject newly coordinated writes at or below the GC fence (the next GC watermark). Repair copies of existing
+        // entries are accepted.
         let gc_fence = self.shard.marks().gc_fence;
         if record.first.is_some() && record.writes.iter().any(|write| write.entry.version.stamp <= gc_fence) {
-            return Err(format!("a write is not above {gc_fence}, below which nothing new is taken"));
+            return Err(format!("write rejected: its stamp is not above the GC fence {gc_fence}"));
         }
         if record.first.is_some_and(|first| self.shard.vector().is_retired(first.actor)) {
-            return Err("it comes from a life that has ended, and was held up for very long".to_owned());
+            return Err("write rejected: it was delayed in transit and comes from a retired boot".to_owned());
         }
         if self.is_shut_down() {
             return Err("the node is stopping".to_owned());
         }
-        // Below a floor an entry of a key that is not there is not taken any more: who may lack something has none.
+        // Below the GC watermark, entries for absent keys are dropped, so a replica that may be missing writes must not
+        // adopt a watermark.
         if !record.covered.is_empty() || record.marks.gc_watermark > Stamp(0) {
             self.check_vector_handover(from, record.boot)?;
         }
-        // Of a shard that was never written to it hands over nothing, and has told everything all the same.
+        // The handover for a never-written shard is empty, but still completes the repair.
         let (epoch, boot) = (record.epoch, record.boot);
         let is_vector_handover = record.first.is_none() && record.writes.is_empty();
         let superseded = self.persist_record(record, payload).await.map_err(|error| error.to_string())?;
@@ -115,11 +118,8 @@ impl ApReplica {
         Ok(ReplicateResponse { header: self.reply_header(epoch).await, superseded }.encode())
     }
 
-    /// Keeps what another replica coordinated, or copied: told once it is durable and merged. It is owed to nobody, the
-    /// others hear of it from whoever coordinated it. On a full disk only what frees room is taken (rule S5).
-    ///
-    /// # Errors
-    /// `DiskFull`, or the log's.
+    /// Logs a record from a coordinator or from repair, and returns once it is durable and applied. Records no hints:
+    /// the coordinator is responsible for the other replicas. On a full disk only deletes are accepted.
     pub(super) async fn persist_record(&self, record: ApRecord, bytes: Bytes) -> ApplyResult {
         let has_values = record.writes.iter().any(|write| !write.entry.is_deleted());
         if has_values && let Some(why) = self.shared.health.causes().disk_full {
@@ -137,7 +137,7 @@ impl ApReplica {
         let ReadRequest { epoch, known_digest: has, key } =
             ReadRequest::decode(payload).map_err(|error| error.to_string())?;
         if !self.is_ready() {
-            return Err(format!("replica {} is still being made", self.id));
+            return Err(format!("replica {} is still bootstrapping", self.id));
         }
         let covers = self.shard.vector();
         let entry = self.get_entry(key).await.map_err(|error| error.to_string())?;
@@ -155,7 +155,7 @@ impl ApReplica {
         let differing = self.shared.env.blocking.run(move || {
             let mut differing = Vec::new();
             for (index, remote) in ranges.iter().enumerate() {
-                // One row more is enough to differ.
+                // One extra row is enough to detect a difference.
                 if shard.digest(&remote.range, remote.rows.saturating_add(1))? != (remote.rows, remote.digest) {
                     differing.push(index);
                 }

@@ -1,18 +1,20 @@
-//! Coming and going: the replicas of a leaderless shard change, and no write is lost.
+//! Membership changes of an AP shard: bootstraps a joining replica and drains a leaving one without losing writes.
 //!
-//! ```text
-//!   the map names a newcomer ─▶ everybody sends it what is written from now on, and one after the other what there is
-//!      newcomer: would you turn? ─▶ who must would ─▶ turn! ─▶ it covers what they covered then ─▶ done, says the map
+//! Adding a replica:
+//! - Once the map lists it, members send it all new writes and, one member at a time, their existing data.
+//! - It checks that enough members are ready, then asks them to enter the joint quorum.
+//! - It waits until it covers the version vectors they had at that point, and reports the operator done.
 //!
-//!   one goes, and nobody comes ─▶ it coordinates no more ─▶ all others cover what it covers ─▶ done, says the map
-//! ```
+//! Removing without a replacement: the replica stops coordinating, waits until all others cover its version vector, and
+//! reports the operator done.
 //!
-//! Whoever has turned asks those to be as well (see [`JointQuorum`]), and who goes coordinates nothing from then on.
+//! A replica in the joint state also requires a quorum of the new set (see [`JointQuorum`]); a leaving one stops
+//! coordinating.
 //!
-//! **Invariant.** Before a replica goes, another one covers everything that it ever acknowledged (rule M1); unless its
-//! node was given up, and then what a quorum had acknowledged is there all the same.
+//! **Invariant.** Before a replica is removed, another one covers everything it ever acknowledged. If its node is
+//! permanently lost, writes acknowledged by a quorum still survive.
 //!
-//! **Deliberately absent.** Who should come and go: the metadata. What is sent: `together`.
+//! The metadata service decides which replicas move; `anti_entropy` transfers the data.
 
 use super::{
     message::{EnterJoint, decode_vector, encode_vector},
@@ -42,38 +44,40 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// How long a question may take, and how long a replica waits for the map that it is about.
+/// Timeout of one RPC, and of waiting for the map it refers to.
 const RPC_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long the last writes may take to come before a step is given up, to be tried again.
+/// How long a joining replica waits for the remaining writes before the step fails and is retried.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Keys that a newcomer may still be owed when it is called ready: they come while the others turn.
+/// Hints that may still be pending for a joining replica that is considered caught up. They are replayed while the
+/// members enter the joint quorum.
 const PENDING_HINTS_MAX: u64 = 1_000;
 
-/// How long a newcomer listens to one who has fallen silent before it hears another.
+/// How long a joining replica waits for an idle bootstrap source before it accepts another.
 const SOURCE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How far the change in which a replica takes part has come.
+/// Progress of the membership change that this replica takes part in.
 #[derive(Default)]
 pub(super) struct ReconfigState {
-    /// Whether a newcomer has everything that it is asked for.
+    /// Whether a joining replica has caught up and may serve reads.
     is_ready: AtomicBool,
-    /// Held while a step is taken.
+    /// Held while a step runs.
     step_lock: tokio::sync::Mutex<()>,
     blocked_reason: Mutex<Option<String>>,
-    /// Who tells a newcomer what there is, and when it was heard last: what three told at once would come three times.
+    /// The replica streaming its data to this joining one, and its last activity. Only one streams at a time, to avoid
+    /// duplicate transfers.
     source: Mutex<Option<(ReplicaId, Instant)>>,
 }
 
 impl ReconfigState {
-    /// Whether a newcomer hears that one now.
+    /// Accepts `replica` as the bootstrap source unless another one is active.
     pub(super) fn accept_source(&self, replica: ReplicaId) -> Result<(), String> {
         let (mut source, now) = (self.source.lock(), Instant::now());
         match *source {
             Some((other, last_seen)) if other != replica && now.duration_since(last_seen) < SOURCE_IDLE_TIMEOUT => {
-                Err(format!("replica {other} is telling it what there is: later"))
+                Err(format!("replica {other} is already streaming to this replica: retry later"))
             }
             _ => {
                 *source = Some((replica, now));
@@ -82,7 +86,7 @@ impl ReconfigState {
         }
     }
 
-    /// Something came from that one. If it is the one that is listened to, it may go on, or has told everything.
+    /// Records a message from `replica`. If it is the current source, extends its turn or, if `is_done`, ends it.
     pub(super) fn record_source_activity(&self, replica: ReplicaId, is_done: bool) {
         let mut source = self.source.lock();
         if source.is_some_and(|(current, _)| current == replica) {
@@ -91,25 +95,25 @@ impl ReconfigState {
     }
 }
 
-/// What a replica does in a change.
+/// This replica's role in a membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ReconfigRole {
-    /// Others do it.
+    /// Another replica drives the change.
     None,
-    /// It comes.
+    /// This replica is being added.
     Join,
-    /// It goes, and nobody comes.
+    /// This replica is being removed without a replacement.
     Leave,
-    /// It says that the change is over.
+    /// This replica reports the operator's result.
     Finish(OperatorResult),
 }
 
-/// What is known of a change.
+/// The inputs that decide a replica's role.
 struct Change<'a> {
     operator: &'a OperatorRow,
-    /// The first replica that is in, stays, and lives: it speaks for the others.
+    /// The first live member that stays. It reports results on behalf of the others.
     reporter: Option<ReplicaId>,
-    /// Whether whoever goes is waited for no more.
+    /// Whether the leaving replica's node is permanently lost, so that it is not waited for.
     is_abandoned: bool,
 }
 
@@ -142,23 +146,23 @@ impl Change<'_> {
 }
 
 impl ApReplica {
-    /// What the change in which this copy has a part waits for.
+    /// What this replica's membership change is waiting for, if anything.
     #[must_use]
     pub fn blocked_reason(&self) -> Option<String> {
         self.reconfig.blocked_reason.lock().clone()
     }
 
-    /// Whether this copy may answer for the shard: a newcomer once it has everything.
+    /// Whether this replica may serve reads. A joining replica may once it has caught up.
     pub fn is_ready(&self) -> bool {
         self.replica_state() != ReplicaState::Joining || self.reconfig.is_ready.load(Ordering::Acquire)
     }
 
-    /// Whether this copy coordinates no more, because it goes.
+    /// Whether this replica is leaving and has stopped coordinating.
     pub(super) fn has_left(&self) -> bool {
         self.replica_state() == ReplicaState::Leaving && self.is_joint()
     }
 
-    /// Takes the next step of the change of this shard, if it is this copy's.
+    /// Runs the next step of this shard's operator, if this replica drives it.
     pub(crate) async fn drive_reconfig(&self, metadata: &MetadataService, map: &ClusterMap) {
         self.set_abandoned(map.operator_of(self.shard_id()).and_then(|operator| self.abandoned_replica(map, operator)));
         let Ok(_one_at_a_time) = self.reconfig.step_lock.try_lock() else { return };
@@ -193,7 +197,7 @@ impl ApReplica {
             }
             ReconfigRole::Finish(result) => result,
         };
-        // An old copy of the map must not carry out what was cancelled.
+        // Check a fresh map, so that a stale one cannot complete a cancelled operator.
         let fresh = metadata.fresh_map(RPC_TIMEOUT).await?;
         match fresh.operator_of(self.shard_id()) {
             Some(newest) if newest == operator => report_operator_result(metadata, operator, result).await,
@@ -201,7 +205,7 @@ impl ApReplica {
         }
     }
 
-    /// The replica that goes without having told what it has, because its node is lost for good.
+    /// The replica being removed without handing over its data, because its node is permanently lost.
     fn abandoned_replica(&self, map: &ClusterMap, operator: &OperatorRow) -> Option<ReplicaId> {
         let (replica, node) = operator.task.removed()?;
         let is_being_removed = map.nodes.get(&node).is_none_or(|row| row.state == NodeState::Forgetting);
@@ -210,7 +214,8 @@ impl ApReplica {
         is_abandoned.then_some(replica)
     }
 
-    /// Has those who must turn, and waits until this copy covers what they covered then.
+    /// Moves enough members into the joint quorum, then waits until this replica covers their version vectors as of
+    /// that point.
     async fn join_shard(&self, leaving: Option<ReplicaId>) -> Result<(), String> {
         let quorum = JointQuorum::of(&self.config(), self.id);
         let prepared = self.request_enter_joint(&quorum, false).await;
@@ -220,28 +225,26 @@ impl ApReplica {
         let mut wanted = VersionVector::new();
         committed.values().flatten().for_each(|covered| wanted.join(covered));
         let (shard, replica) = (self.shard_id(), self.id);
-        tracing::info!(%shard, %replica, committed = ready.len(), "is ready: the others ask it");
+        tracing::info!(%shard, %replica, committed = ready.len(), "joint quorum entered; the joining replica now receives quorum requests");
         self.wait_until_covered(&wanted).await?;
         self.reconfig.is_ready.store(true, Ordering::Release);
         Ok(())
     }
 
-    /// Waits until this copy covers that: the others send it.
+    /// Waits until repair has brought the local version vector up to `wanted`.
     async fn wait_until_covered(&self, wanted: &VersionVector) -> Result<(), String> {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while !self.shard.vector().covers(wanted) && !planted!("bug-newcomer-too-early") {
             if Instant::now() >= deadline {
-                return Err(format!(
-                    "it covers {}, and the others covered {wanted}: it is sent the rest",
-                    self.shard.vector()
-                ));
+                return Err(format!("catching up: the replica has {} and needs {wanted}", self.shard.vector()));
             }
             sleep(CATCH_UP_POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Asks everybody who is in whether they would turn, or to do so. Gives what each covers, or why not.
+    /// Asks every current replica to enter the joint quorum, or (without `commit`) whether it could. Returns each one's
+    /// version vector or error.
     async fn request_enter_joint(
         &self,
         quorum: &JointQuorum,
@@ -261,33 +264,33 @@ impl ApReplica {
         join_all(responses).await.into_iter().collect()
     }
 
-    /// Coordinates nothing any more, and waits until all others cover what this copy covers.
+    /// Stops coordinating and checks that all other replicas cover the local version vector.
     async fn leave_shard(&self) -> Result<(), String> {
         self.enter_joint(self.config().settings.epoch).await?;
         let (own, others) = (self.shard.vector(), self.others());
         for (replica, node) in others {
             let theirs = self.fetch_vector((replica, node), &own).await;
-            if !theirs.map_err(|why| format!("node {node} must have everything first: {why}"))?.covers(&own) {
-                return Err(format!("replica {replica} on node {node} is sent what it lacks"));
+            if !theirs.map_err(|why| format!("node {node} must catch up first: {why}"))?.covers(&own) {
+                return Err(format!("replica {replica} on node {node} is still catching up"));
             }
         }
         Ok(())
     }
 
-    /// Answers a newcomer.
+    /// Handles a joining replica's request to enter the joint quorum.
     pub(super) async fn handle_enter_joint(&self, from: ReplicaId, payload: Bytes) -> Result<Bytes, String> {
         let EnterJoint { epoch, commit } = EnterJoint::decode(payload).map_err(|error| error.to_string())?;
         self.wait_for_epoch(epoch, RPC_TIMEOUT / 2).await;
         let known = self.config().settings.epoch;
         if known != epoch {
-            return Err(format!("replica {} is in epoch {known}, and this is about {epoch}", self.id));
+            return Err(format!("replica {} is in epoch {known}, but the request is for epoch {epoch}", self.id));
         }
         let hints = self.shard.state().hints.get(&from).copied().unwrap_or_default();
         if hints.needs_full_repair || hints.keys > PENDING_HINTS_MAX {
-            return Err(format!("replica {} on node {} still sends what it has", self.id, self.shared.me()));
+            return Err(format!("replica {} on node {} is still streaming its data", self.id, self.shared.me()));
         }
         if !self.is_quorum_eligible() {
-            return Err(format!("replica {} is told what it lost", self.id));
+            return Err(format!("replica {} is being repaired after an unclean restart", self.id));
         }
         if commit {
             self.enter_joint(epoch).await?;
@@ -295,18 +298,18 @@ impl ApReplica {
         Ok(encode_vector(&self.shard.vector()))
     }
 
-    /// From now on this copy says in each answer that those to be are asked, too. Durable, and merged.
+    /// Durably enters the joint state. From now on every response states that a quorum of the new set is required too.
     async fn enter_joint(&self, epoch: u64) -> Result<(), String> {
         self.persist_marks(DurableMarks { joint_epoch: epoch, ..DurableMarks::default() }).await
     }
 
-    /// Binds this copy to something. No write is on its way to the own log meanwhile: those that come afterwards know
-    /// of it, and those that were before are covered once this returns.
+    /// Persists `marks` while no write round is in flight to the local log. Later rounds see the marks, and earlier
+    /// ones are in the version vector when this returns.
     pub(super) async fn persist_marks(&self, marks: DurableMarks) -> Result<(), String> {
         let mut merged = self.shard.marks();
         merged.join(marks);
         if merged == self.shard.marks() {
-            // It may have been merged before it is durable.
+            // The marks may have been applied before they were synced.
             return self.log.sync().await.map_err(|error| error.to_string());
         }
         let _no_writes = self
@@ -321,7 +324,7 @@ impl ApReplica {
     }
 }
 
-/// Whether enough are ready for a newcomer: a majority of those that are in, and who goes, unless it was given up.
+/// Checks that a majority of the old set is ready, including the leaving replica unless it was abandoned.
 fn check_ready_quorum(
     quorum: &JointQuorum,
     leaving: Option<ReplicaId>,
@@ -332,12 +335,12 @@ fn check_ready_quorum(
     let why_not = |replica: &ReplicaId| responses.get(replica).and_then(|response| response.as_ref().err());
     if let Some(leaving) = leaving.filter(|leaving| !ready.contains(leaving)) {
         let why = why_not(&leaving).map_or("no answer", String::as_str);
-        return Err(format!("replica {leaving}, which goes, has not told everything: {why}"));
+        return Err(format!("leaving replica {leaving} has not handed over all its data: {why}"));
     }
     if !quorum.is_old_majority(&ready) {
         let why: Vec<&str> =
             responses.values().filter_map(|response| response.as_ref().err()).map(String::as_str).collect();
-        return Err(format!("a majority has not told it everything yet: {}", why.join("; ")));
+        return Err(format!("a majority has not finished streaming to the new replica: {}", why.join("; ")));
     }
     Ok(ready)
 }
@@ -401,7 +404,7 @@ mod tests {
             check_ready_quorum(&moving, leaving.map(ReplicaId), &responses(ready)).is_ok()
         };
         assert!(can(Some(1), &[1, 2]) && can(None, &[2, 3]));
-        assert!(!can(Some(1), &[2, 3]), "what only it has would be lost");
+        assert!(!can(Some(1), &[2, 3]), "writes held only by the leaving replica would be lost");
         assert!(!can(Some(1), &[1]) && !can(None, &[2]));
     }
 
@@ -419,6 +422,6 @@ mod tests {
         tokio::time::advance(SOURCE_IDLE_TIMEOUT / 2).await;
         assert!(arrival.accept_source(ReplicaId(1)).is_err());
         tokio::time::advance(SOURCE_IDLE_TIMEOUT).await;
-        assert!(arrival.accept_source(ReplicaId(1)).is_ok(), "whoever falls silent holds up nobody");
+        assert!(arrival.accept_source(ReplicaId(1)).is_ok(), "an idle source must not block others");
     }
 }

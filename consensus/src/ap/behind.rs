@@ -1,18 +1,17 @@
-//! Behind: writes that are answered from memory, and what a life that did not end in order may have lost of them.
+//! Interval durability: writes are acknowledged before fsync, and a replica is repaired after an unclean shutdown.
 //!
-//! ```text
-//!   a life      "begun", durable ─▶ writes: in memory ─▶ answered ─▶ durable within the interval ─▶ "rested", durable
-//!   the next    finds no "rested" ─▶ tells every other replica that it began anew ─▶ each compares all it has
-//!                                 ─▶ until then: coordinates nothing, and counts for nobody
-//! ```
+//! Each boot persists a start marker, and a clean-shutdown marker when it stops. A boot that finds no shutdown marker
+//! may have lost acknowledged writes. It asks every other replica for a full repair, and until these finish it neither
+//! coordinates nor counts towards a quorum.
 //!
-//! Whoever has confirmed a write and lost it would be believed to have it, and be handed over the dots of what it
-//! lacks. So a hand-over is for the life that was compared with, and another one takes none until it was (rule W1).
+//! Peers assume that it still has what it acknowledged, and would hand it the dots of writes it lost. So a version
+//! vector handover names the boot it was repaired against, and an unrepaired replica rejects handovers for any other
+//! boot.
 //!
-//! **Invariant.** What a quorum has in memory is known to every later quorum, unless as many of its nodes as make one
-//! miss lose their power within the interval.
+//! **Invariant.** A write that a quorum holds in memory is visible to every later quorum, unless enough of its nodes to
+//! break the quorum overlap lose power within the interval.
 //!
-//! **Deliberately absent.** All of this where writes are durable before they are answered.
+//! None of this applies to keyspaces that fsync before acknowledging.
 
 use super::replica::ApReplica;
 use crate::{message::MessageKind, transport::Lane};
@@ -30,29 +29,28 @@ use std::{
 };
 use tokio::time::{Instant, timeout};
 
-/// How long an answer is waited for.
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whoever was told and has not compared everything after so long is told again: it may have begun anew itself.
+/// A peer that has not completed the full repair by then is notified again, since it may have restarted too.
 const RENOTIFY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long the last records of a life that ends in order may take.
+/// Time allowed for persisting the clean-shutdown marker.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a copy knows of its own losses.
+/// State of the repair that follows an unclean shutdown.
 #[derive(Debug, Default)]
 pub(super) struct UncleanRestart {
-    /// Whether it may lack what its former life has confirmed.
+    /// Whether the replica may still lack writes that the previous boot acknowledged.
     needs_repair: AtomicBool,
-    /// Whether it answers for nothing any more, because its life ends.
+    /// Whether the replica is shutting down and acknowledges nothing more.
     is_shut_down: AtomicBool,
-    /// Who was told, and when.
+    /// When each peer was last notified of the restart.
     notified: Mutex<BTreeMap<ReplicaId, Instant>>,
-    /// Who has compared everything since this life began.
+    /// Peers that have completed a full repair of this replica during this boot.
     repaired_by: Mutex<BTreeSet<ReplicaId>>,
-    /// Whether the former life may have lost something.
+    /// Whether the previous boot may have lost writes.
     was_unclean: AtomicBool,
-    /// Whose node is lost for good, and who is being replaced.
+    /// A replica whose node is permanently lost and that is being replaced.
     abandoned: Mutex<Option<ReplicaId>>,
 }
 
@@ -67,17 +65,17 @@ impl UncleanRestart {
 }
 
 impl ApReplica {
-    /// Whether writes are answered before they are durable.
+    /// Whether writes are acknowledged before they are durable.
     pub(super) fn is_async_durable(&self) -> bool {
         !self.config().ap.interval.is_zero()
     }
 
-    /// Whether this copy has all that it was ever believed to have.
+    /// Whether this replica still has every write it acknowledged.
     pub(super) fn is_quorum_eligible(&self) -> bool {
         !self.unclean_restart.needs_repair.load(Ordering::Acquire)
     }
 
-    /// Whether it takes nothing any more.
+    /// Whether the replica has stopped accepting writes.
     pub(super) fn is_shut_down(&self) -> bool {
         self.unclean_restart.is_shut_down.load(Ordering::Acquire)
     }
@@ -86,7 +84,7 @@ impl ApReplica {
         self.shared.actor.start.0
     }
 
-    /// Notes that this life answers from memory, and whether the last one that did may have lost something.
+    /// Persists the start marker, and detects whether the previous boot shut down uncleanly.
     pub(super) async fn mark_started(&self) -> Result<(), StorageError> {
         if !self.is_async_durable() {
             return Ok(());
@@ -99,8 +97,7 @@ impl ApReplica {
         self.log_durably(DurableMarks { last_start: self.boot(), ..DurableMarks::default() }).await
     }
 
-    /// The life ends in order: takes nothing any more, and notes that everything is durable, unless something may be
-    /// missing.
+    /// Stops accepting writes and persists the clean-shutdown marker, unless the replica still needs repair.
     pub(crate) async fn mark_clean_shutdown(&self) {
         if !self.is_async_durable() || self.stop_reason().is_some() {
             return;
@@ -111,12 +108,12 @@ impl ApReplica {
             return;
         }
         let persist_marker = async {
-            // No write is on its way to the own log after this.
+            // Wait until no write round is in flight to the local log.
             let _no_writes = self.rounds.acquire_many(super::replica::INFLIGHT_ROUNDS_MAX as u32).await;
             self.log_durably(DurableMarks { last_clean_shutdown: self.boot(), ..DurableMarks::default() }).await
         };
         if !matches!(timeout(SHUTDOWN_TIMEOUT, persist_marker).await, Ok(Ok(()))) {
-            tracing::warn!(shard = %self.shard_id(), "this life's end is not known durable: the next one asks for all");
+            tracing::warn!(shard = %self.shard_id(), "could not persist the clean-shutdown marker; the next start will run a full repair");
         }
     }
 
@@ -127,7 +124,7 @@ impl ApReplica {
         self.log.sync().await
     }
 
-    /// Tells every other replica that lives that this copy has begun anew, until each has compared everything with it.
+    /// Asks each live peer for a full repair, repeatedly until it has completed one.
     pub(super) fn announce_unclean_restart(&self) {
         let abandoned = self.unclean_restart.abandoned();
         let mut others = self.others().into_iter();
@@ -154,39 +151,39 @@ impl ApReplica {
         if let Err(error) =
             self.send(MessageKind::UncleanRestart, Lane::Control, peer, request.freeze(), RPC_TIMEOUT).await
         {
-            tracing::debug!(shard = %self.shard_id(), node = %peer.1, %error, "does not know yet what was lost here");
+            tracing::debug!(shard = %self.shard_id(), node = %peer.1, %error, "could not notify peer of the unclean restart");
             self.unclean_restart.notified.lock().remove(&peer.0);
         }
     }
 
-    /// Another copy may lack what it has confirmed: everything is compared with it.
+    /// Schedules a full repair of a peer that may have lost acknowledged writes.
     pub(super) async fn handle_unclean_restart(&self, from: ReplicaId, payload: Bytes) -> Result<Bytes, String> {
         let mut reader =
-            crate::cp::codec::Reader::open(payload, "a life that begins").map_err(|error| error.to_string())?;
+            crate::cp::codec::Reader::open(payload, "an unclean restart notice").map_err(|error| error.to_string())?;
         let boot = reader.u64().map_err(|error| error.to_string())?;
         reader.end().map_err(|error| error.to_string())?;
         if self.unclean_boot_of(from) != boot {
             let shard = self.shard.clone();
             let requested = self.shared.env.blocking.run(move || shard.request_full_repair(from)).await;
             requested.map_err(|error| error.to_string())?;
-            // Afterwards: whoever speaks to this life knows that it is doubted. What was taken until now and is not
-            // merged yet may have been sent to the former one: the comparing waits for it.
+            // Record the boot only now, so that any round addressed to it sees the repair request. Records logged but
+            // not yet applied may have gone to the previous boot, so the repair waits for them.
             self.record_unclean_boot(from, boot, self.log.last());
         }
         Ok(Bytes::new())
     }
 
-    /// Whether dots may be taken that another one hands over, by the life that it has compared with.
+    /// Checks that `from` may hand over its dots, given the boot of this replica that it repaired.
     pub(super) fn check_vector_handover(&self, from: ReplicaId, boot: u64) -> Result<(), String> {
         let is_trusted = self.is_quorum_eligible()
             && !(self.unclean_restart.was_unclean() && self.unclean_restart.abandoned() == Some(from));
         if is_trusted || boot == self.boot() {
             return Ok(());
         }
-        Err(format!("replica {} has begun anew, and may lack what life {boot} of it had: compare everything", self.id))
+        Err(format!("replica {} restarted uncleanly and may lack what its boot {boot} had: run a full repair", self.id))
     }
 
-    /// Another one has compared everything with this life.
+    /// Records that `from` completed a full repair, if it was against this boot.
     pub(super) fn record_full_repair(&self, from: ReplicaId, boot: u64) {
         if boot != self.boot() {
             return;
@@ -195,10 +192,10 @@ impl ApReplica {
         self.update_eligibility();
     }
 
-    /// A replica is given up, or is not any more: then it is waited for again.
+    /// Sets the replica that is not waited for, or clears it so that it is waited for again.
     pub(super) fn set_abandoned(&self, replica: Option<ReplicaId>) {
         if replica.is_none() {
-            // First: it may hand over nothing before it has compared.
+            // Update eligibility first: that replica must not hand over dots before it has run a full repair.
             self.update_eligibility_ignoring(None);
         }
         *self.unclean_restart.abandoned.lock() = replica;
@@ -209,8 +206,8 @@ impl ApReplica {
         self.update_eligibility_ignoring(self.unclean_restart.abandoned());
     }
 
-    /// Whoever may have lost something counts once all have compared with it. Who is still to come has nothing of its
-    /// own, and who is gone, or given up, is asked no more.
+    /// After an unclean restart, the replica is eligible once every current peer has repaired it. Joining replicas hold
+    /// no writes of their own; removed and abandoned ones are not waited for.
     fn update_eligibility_ignoring(&self, abandoned: Option<ReplicaId>) {
         if !self.unclean_restart.was_unclean() {
             return;
@@ -221,7 +218,7 @@ impl ApReplica {
         let needs_repair = missing.next().is_some();
         if self.unclean_restart.needs_repair.swap(needs_repair, Ordering::AcqRel) != needs_repair {
             let (shard, replica) = (self.shard_id(), self.id);
-            tracing::info!(%shard, %replica, needs_repair, "lost something, or has all again");
+            tracing::info!(%shard, %replica, needs_repair, "quorum eligibility changed after an unclean restart");
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Callers: who waits for writes of a round, and what they are told.
+//! Requests that wait for a write round, and their responses.
 //!
-//! **Invariant.** A caller is answered once, with one answer for each command, in their order.
+//! The coordinator decides when to respond.
 //!
-//! **Deliberately absent.** When: that is for who counts (`coordinate`).
+//! **Invariant.** Each waiter gets exactly one response, with one result per command, in order.
 
 use super::{
     queue::WriteResults,
@@ -18,29 +18,30 @@ use kvorum_storage::{
 use std::collections::BTreeSet;
 use tokio::sync::oneshot;
 
-/// What a round made of a command.
+/// The version and dot that a round assigned to a command.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PlannedWrite {
-    /// Of its write in the record.
+    /// Index of the write in the record.
     pub(super) index: u32,
     pub(super) version: Version,
-    /// The number of its dot.
+    /// The counter of its dot.
     pub(super) dot: u64,
-    /// What a counter says after it.
+    /// A CRDT counter's value after the write.
     pub(super) number: Option<i64>,
 }
 
-/// One caller of a round that has begun.
+/// A request that waits for a round in flight.
 pub(super) struct Waiter {
     pub(super) ack: WriteAck,
     pub(super) is_rewrite: bool,
-    /// Per command: what became of it, or why it is none of the round's.
+    /// Per command: the planned write, or why it was rejected.
     pub(super) writes: Vec<Result<PlannedWrite, WriteError>>,
     pub(super) responder: oneshot::Sender<WriteResults>,
 }
 
 impl Waiter {
-    /// Whether it is to be told that a write is there which was beaten, and was promised more than one replica.
+    /// Whether one of its writes was superseded and must be rewritten before it is acknowledged. Never for
+    /// `WriteAck::One`.
     pub(super) fn needs_rewrite(&self, superseded: &BTreeSet<u32>) -> bool {
         let is_superseded = || self.writes.iter().flatten().any(|planned| superseded.contains(&planned.index));
         self.ack != WriteAck::One
@@ -50,7 +51,7 @@ impl Waiter {
             && is_superseded()
     }
 
-    /// Tells why what has a version is not acknowledged, and why the rest was refused.
+    /// Fails every planned write with `why`; rejected commands keep their own error.
     pub(super) fn fail(self, why: impl Fn(Version) -> WriteError) {
         let writes = self.writes.into_iter();
         let results = writes.map(|write| Err(write.map_or_else(|refused| refused, |planned| why(planned.version))));
@@ -59,7 +60,7 @@ impl Waiter {
 }
 
 impl ApReplica {
-    /// Tells a caller what was counted.
+    /// Responds according to the acknowledgements counted.
     pub(super) fn respond(&self, waiter: Waiter, acks: &AckTracker) {
         let (ack, shard) = (waiter.ack, self.shard_id());
         if acks.status(ack) == AckStatus::Failed {
@@ -80,7 +81,7 @@ impl ApReplica {
         let _ = waiter.responder.send(results.collect());
     }
 
-    /// What a caller of these writes has seen, once they were merged here.
+    /// The writer's session vector, once these writes have been applied locally.
     pub(super) fn seen_by_writer(&self, writes: &[Result<PlannedWrite, WriteError>]) -> VersionVector {
         let mut seen = self.session_vector(&self.shard.vector(), None);
         let own = writes.iter().flatten().map(|planned| Dot { actor: planned.version.actor, number: planned.dot });

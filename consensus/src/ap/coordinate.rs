@@ -1,21 +1,17 @@
-//! Writes: stamped here, sent to all, answered when enough have them.
+//! Write coordinator: assigns versions, replicates to all replicas and responds once enough have acknowledged.
 //!
-//! ```text
-//!   callers ──▶ queue ──together──▶ round { versions, dots } ─┬─▶ own log ──────────▶ ┐
-//!        ▲                                                    └─▶ every other replica ┼─▶ tally ─▶ callers, one by one
-//!        └── beaten by something newer? once more, above it    silent or lost? ─▶ its keys are owed
-//! ```
+//! Queued requests are batched into a round, which gets versions and dots and goes to the local log and to every other
+//! replica in parallel. A replica that does not acknowledge gets a hint (hinted handoff).
 //!
-//! **Beaten.** The clocks of two nodes may differ by what is allowed, and so a write may get a lower stamp than one
-//! that its caller has seen acknowledged. A quorum of the one and a quorum of the other share a replica, which says
-//! so; the write is then made again above it, before anybody is told. Once is enough: what is newer than that came at
-//! the same time.
+//! **Superseded writes.** Clock skew can give a write a lower stamp than one its client has already seen acknowledged.
+//! The two quorums share a replica, which reports this, and the write is repeated with a higher stamp before the client
+//! gets a response. Once is enough: anything newer still is concurrent.
 //!
-//! **Changes.** Who has a write counts only if it knows the same replicas (its epoch). Whoever knows newer ones says
-//! so; the round is then counted once more, with the newer map.
+//! **Membership changes.** An acknowledgement counts only if it carries the coordinator's epoch. If a replica reports a
+//! newer one, the round is counted again with the newer map.
 //!
-//! **Invariant.** A write that was refused before its round began has no effect and never will. One that was sent is
-//! never taken back: whoever has missed it is owed it, whatever the caller was told.
+//! **Invariant.** A write rejected before its round started never takes effect. A write that was sent is never rolled
+//! back: replicas that missed it get a hint, whatever the client was told.
 
 use super::{
     caller::{PlannedWrite, Waiter},
@@ -44,43 +40,43 @@ use kvorum_storage::{
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 
-/// A replica that has not answered within this is owed the write.
+/// A replica that has not responded within this time gets a hint.
 const REPLICATE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What is heard of a round.
+/// The result of writing a round to one replica.
 enum RoundEvent {
     Local(ApplyResult),
     Remote(ReplicaId, Result<ReplicateResponse, String>),
 }
 
-/// How often a round is counted while the replicas change.
+/// How often a round is counted at most while the membership changes.
 const COUNT_ATTEMPTS_MAX: usize = 3;
 
-/// A round on its way.
+/// A batch of writes in flight.
 struct Round {
-    /// Its place in the own log.
+    /// Its index in the local log.
     index: u64,
-    /// The number of its first dot.
+    /// The counter of its first dot.
     first: u64,
-    /// The record.
+    /// The encoded record.
     bytes: Bytes,
     writes: Arc<Vec<(Bytes, Version)>>,
     waiters: Vec<Waiter>,
 }
 
 impl ApReplica {
-    /// Decides writes for one caller.
+    /// Coordinates the writes of one request.
     pub(super) async fn coordinate(&self, commands: Vec<WriteCommand>, context: RequestContext) -> WriteResults {
         if let Err(error) = self.check_may_coordinate(&context) {
             return vec![Err(error); commands.len()];
         }
-        // What is stamped from now on is above it (rule T1); if it cannot be, the write would lose to what its caller
-        // has seen.
+        // New stamps must exceed the client's. If the clock cannot advance that far, reject: the write would lose to
+        // data the client has already seen.
         if let Err(ahead_ms) = self.shared.hlc.observe(context.stamp) {
             let max_ms = self.shared.timing.clock_offset_max.as_millis() as u64;
             return vec![Err(Refused::StampAhead { ahead_ms, max_ms }.into()); commands.len()];
         }
-        // Also while the clock may not go on, because how far it is has not been noted yet.
+        // Covers the case where the HLC cannot advance because its upper bound is not yet persisted.
         self.allocator.observe(context.stamp);
         let request = WriteRequest { commands, ack: context.ack, trace: context.trace.into(), is_rewrite: false };
         self.enqueue_and_wait(request, context.timeout).await
@@ -116,13 +112,13 @@ impl ApReplica {
         }
     }
 
-    /// This copy comes or goes, and others coordinate.
+    /// The error for a joining or leaving replica, which does not coordinate.
     fn moving_error(&self) -> WriteError {
         let why = "its replica on this node is being moved: ask another node".to_owned();
         WriteError::Stopped { shard: self.shard_id(), why, effect: Effect::None }
     }
 
-    /// What can be known before anything is written.
+    /// Checks that can reject a request before anything is written.
     fn check_may_coordinate(&self, context: &RequestContext) -> Result<(), WriteError> {
         if self.stop_reason().is_some() {
             return Err(self.stopped_error(Effect::None));
@@ -132,25 +128,26 @@ impl ApReplica {
             if let Some(why) = causes.poisoned {
                 return Err(WriteError::Poisoned { why, effect: Effect::None });
             }
-            // Rule T4: what it stamps would win over, or lose to, what others write after it.
+            // With a skewed clock, its writes could wrongly win or lose against later writes from other nodes.
             if let Some(why) = causes.clock_suspect {
                 return Err(WriteError::ClockSuspect { why });
             }
         }
         let (shard, config) = (self.shard_id(), self.config());
         if let Some(why) = self.shared.peers.identity_doubt() {
-            let why = format!("a peer doubts who this node is, ask another node: {why}");
+            let why = format!("a peer disputes this node's identity, ask another node: {why}");
             return Err(WriteError::Stopped { shard, why, effect: Effect::None });
         }
         if let Some(known) = context.epoch.filter(|known| *known < config.settings.epoch) {
-            let why = format!("the asker knows epoch {known}");
+            let why = format!("the request has epoch {known}");
             return Err(WriteError::StaleEpoch { shard, epoch: config.settings.epoch, why });
         }
         if self.has_left() || self.replica_state() == crate::metadata::ReplicaState::Joining {
             return Err(self.moving_error());
         }
         if !self.is_quorum_eligible() {
-            let why = "its replica on this node has begun anew and is told what it lost: ask another node".to_owned();
+            let why =
+                "its replica on this node is being repaired after an unclean restart: ask another node".to_owned();
             return Err(WriteError::Stopped { shard, why, effect: Effect::None });
         }
         let others = self.others();
@@ -165,7 +162,7 @@ impl ApReplica {
         Ok(())
     }
 
-    /// Begins one round after the other until nobody waits. One task at a time does.
+    /// Starts rounds until the queue is empty. Only one task runs this at a time.
     async fn run_rounds(self: Arc<Self>) {
         let mut batch_delay = BatchDelay::default();
         loop {
@@ -183,7 +180,7 @@ impl ApReplica {
         }
     }
 
-    /// Gives versions and dots, and has the own log take them: from here on the writes have happened.
+    /// Assigns versions and dots and appends the record to the local log. From then on the writes cannot be undone.
     async fn begin_round(self: &Arc<Self>, queued: Vec<QueuedWrite>, permit: OwnedSemaphorePermit) {
         if self.has_left() {
             let refused = |queued: QueuedWrite| {
@@ -215,7 +212,7 @@ impl ApReplica {
                 let round = Round { index: appended.index, first, bytes, writes: Arc::new(writes), waiters };
                 self.shared.tasks.spawn(TRACE.scope(trace, self.clone().replicate_round(round, (appended, permit))));
             }
-            // Neither the versions nor the dots were seen by anybody: the next round has them.
+            // The versions and dots never left this node, so the next round reuses them.
             Err(error) => {
                 let error = self.append_error(error);
                 waiters.into_iter().for_each(|waiter| waiter.fail(|_| error.clone()));
@@ -231,14 +228,14 @@ impl ApReplica {
         }
     }
 
-    /// The name of the next write that is coordinated here.
+    /// The dot of the next write coordinated here.
     pub(super) fn next_dot(&self) -> Dot {
         let own = self.shared.actor;
         let start = if planted!("bug-dot-issued-twice") { StartCount(1) } else { own.start };
         Dot { actor: Actor { start, ..own }, number: self.allocator.next_dot() }
     }
 
-    /// The record of a round, and who waits for which write of it.
+    /// Builds the record of an LWW round, and a waiter for each request.
     fn plan(&self, queued: Vec<QueuedWrite>) -> (ApRecord, Vec<Waiter>) {
         let (first, now_ms) = (self.next_dot(), self.shared.hlc.physical_ms());
         let (actor, is_full) = (first.actor, self.shared.health.causes().disk_full);
@@ -258,8 +255,8 @@ impl ApReplica {
         (ApRecord { first: Some(first), writes, ..ApRecord::default() }, waiters)
     }
 
-    /// The entry that a command asks for, without its version. What a leaderless shard cannot do, the door refuses; it
-    /// is refused here as well.
+    /// Converts a command into an entry without a version. Rejects operations that AP shards do not support, as the
+    /// frontend also does.
     fn write_of(&self, command: WriteCommand, now_ms: u64, full: Option<&String>) -> Result<ApWrite, WriteError> {
         let refuse = |problem: &str| Refused::Malformed { field: "operations", problem: problem.to_owned() };
         let [operation] = <[Operation; 1]>::try_from(command.operations)
@@ -288,10 +285,11 @@ impl ApReplica {
             return Ok(());
         }
         let (shard, epoch) = (self.shard_id(), self.config().settings.epoch);
-        Err(WriteError::StaleEpoch { shard, epoch, why: "a key of the write is not this shard's".into() })
+        Err(WriteError::StaleEpoch { shard, epoch, why: "a written key is outside this shard's range".into() })
     }
 
-    /// Sends a round to everybody, tells callers as soon as enough have it, and owes it to whoever does not answer.
+    /// Sends a round to all replicas, responds to each waiter once enough have acknowledged, and records hints for
+    /// those that do not.
     async fn replicate_round(self: Arc<Self>, mut round: Round, own: (AppendedRecord, OwnedSemaphorePermit)) {
         let (mut own, mut resolved) = (Some(own), BTreeSet::new());
         for attempt in 1.. {
@@ -301,12 +299,12 @@ impl ApReplica {
                 round.waiters.drain(..).for_each(|waiter| self.respond(waiter, &acks));
                 break;
             }
-            // With the newer epoch in it, so that whoever is behind it waits.
+            // Resend with the newer epoch, so that replicas with an older map wait for it.
             if let Ok(ap_record) = ApRecord::decode(round.bytes.clone()) {
                 round.bytes = ApRecord { epoch: self.config().settings.epoch, ..ap_record }.encode();
             }
         }
-        // Whoever came meanwhile was not sent it, and a walk may have passed it.
+        // A replica added in the meantime was not sent the round, and its full repair may already be past these keys.
         for (replica, _) in self.others() {
             if !resolved.contains(&replica) {
                 self.add_hints(replica, round.index, round.writes.clone()).await;
@@ -314,8 +312,9 @@ impl ApReplica {
         }
     }
 
-    /// Counts once who has a round. Callers that cannot be told yet, because somebody knows a newer map, stay; who has
-    /// it, or is owed it, is resolved. Gives what was counted, and the newest epoch that was heard of.
+    /// Sends the round and counts acknowledgements once. Waiters that cannot be answered because a replica has a newer
+    /// map stay in the round. Replicas that acknowledged or got a hint are added to `resolved`. Returns the counts and
+    /// the newest epoch seen.
     async fn count_acks(
         self: &Arc<Self>,
         round: &mut Round,
@@ -326,7 +325,7 @@ impl ApReplica {
         let mut acks = AckTracker::new(JointQuorum::of(&config, self.id), self.id);
         let (index, epoch) = (round.index, acks.epoch());
         let mut newest = epoch;
-        // What is owed must be in the rows: a walk covers nothing else.
+        // Hints are recorded only after the local apply, because a full repair covers only applied rows.
         let (mut missed, mut superseded, mut unseen) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
         let mut events: FuturesUnordered<BoxFuture<'_, RoundEvent>> = FuturesUnordered::new();
         let (appended, mut permit) = own.unzip();
@@ -345,7 +344,7 @@ impl ApReplica {
                     acks.ack_local(self.is_joint());
                 }
                 RoundEvent::Local(Err(error)) => {
-                    // What was sent may live on elsewhere; this node promises nothing any more.
+                    // The write may survive on other replicas, so its effect is unknown.
                     let why = error.to_string();
                     let lost = |_| WriteError::Poisoned { why: why.clone(), effect: Effect::Unknown };
                     round.waiters.drain(..).for_each(|waiter| waiter.fail(lost));
@@ -373,7 +372,7 @@ impl ApReplica {
             });
             for waiter in decided.collect::<Vec<_>>() {
                 if acks.status(waiter.ack) == AckStatus::Reached && waiter.needs_rewrite(&superseded) {
-                    // Made once more, it wins.
+                    // The rewrite wins, so these are not lost updates.
                     let own: BTreeSet<u32> = waiter.writes.iter().flatten().map(|planned| planned.index).collect();
                     unseen.retain(|write_index| !own.contains(write_index));
                     let again =
@@ -383,7 +382,7 @@ impl ApReplica {
                     self.respond(waiter, &acks);
                 }
             }
-            // Nobody waits for the noting of a debt: until then the log has it.
+            // Waiters are not delayed by recording hints: until then the log retains the round.
             if acks.has_local_ack() && round.waiters.is_empty() {
                 self.add_hints_for_missed(&mut missed, round, resolved).await;
             }
@@ -397,7 +396,7 @@ impl ApReplica {
         (acks, newest)
     }
 
-    /// Owes a round to those who have missed it.
+    /// Records hints for the replicas that missed the round.
     async fn add_hints_for_missed(
         &self,
         missed: &mut Vec<ReplicaId>,
@@ -421,18 +420,18 @@ impl ApReplica {
         )
     }
 
-    /// Whoever has a write counts in its own epoch alone.
+    /// Counts an acknowledgement only if it is from the round's epoch.
     fn count_ack(&self, acks: &mut AckTracker, replica: ReplicaId, header: ReplyHeader) {
         if header.epoch == acks.epoch() || planted!("bug-epochs-mixed") {
             acks.ack_from(replica, header.is_joint);
         } else {
-            let why = format!("replica {replica} has it, and knows the replicas of epoch {}", header.epoch);
+            let why = format!("replica {replica} stored the write but is in epoch {}", header.epoch);
             acks.fail(replica, why);
         }
     }
 
-    /// Makes the writes of a caller that were beaten once more, above what beat them, and then answers. Boxed,
-    /// because it begins a round as the one that called it.
+    /// Repeats a waiter's superseded writes with higher stamps, then responds. Boxed because it recursively starts a
+    /// round.
     fn rewrite_superseded(
         self: Arc<Self>,
         waiter: Waiter,
@@ -453,7 +452,7 @@ impl ApReplica {
             let seen = self.seen_by_writer(&waiter.writes);
             let results = waiter.writes.into_iter().map(|write| match write {
                 Ok(planned) if superseded.contains(&planned.index) => {
-                    again.next().expect("each that was beaten is answered again")
+                    again.next().expect("every rewritten command has a result")
                 }
                 Ok(planned) => Ok(self.write_result(waiter.ack, planned, &seen, &acks)),
                 Err(refused) => Err(refused),
@@ -462,7 +461,7 @@ impl ApReplica {
         })
     }
 
-    /// One message to another replica; whoever is lost is not waited for.
+    /// Sends one RPC to another replica. Fails at once if its node is considered down.
     pub(super) async fn send(
         &self,
         kind: MessageKind,
@@ -480,7 +479,7 @@ impl ApReplica {
     }
 }
 
-/// A write, as a client asks for it.
+/// Converts a write back into the command that would produce it.
 fn command_of(write: &ApWrite, now_ms: u64) -> WriteCommand {
     let (key, condition, return_previous) = (write.key.clone(), Condition::Always, false);
     let operation = match write.entry.value.clone() {

@@ -1,22 +1,22 @@
-//! Floor: what every replica has is settled, and what was deleted below it is forgotten.
+//! Tombstone garbage collection: replicas agree on a GC watermark and drop deleted and expired entries below it.
 //!
-//! ```text
-//!   first replica: take nothing at or below F any more; what do you cover? ─▶ all of them: this, together N
-//!                  does everybody cover N?  no: the next round  ─ yes ─▶ the floor is F ─▶ each sweeps its rows
-//! ```
+//! The replica with the lowest id runs a round:
+//! - Every replica sets a GC fence at stamp F, so that it accepts no new writes at or below F, and returns its version
+//!   vector.
+//! - Once every replica covers the union of those vectors, F becomes the watermark. Otherwise a later round checks
+//!   again.
+//! - Each replica then sweeps its rows.
 //!
-//! Only a shard in which something waits to be forgotten has rounds, and only while all of its replicas answer and none
-//! comes or goes: one that is away may hold what was deleted since.
+//! Rounds run only if there is something to collect, all replicas respond, and none is joining or leaving: an absent
+//! replica may still hold entries that were deleted since.
 //!
-//! **Former lives.** A node is another actor after each start, and vectors have a number for each. What all the lives
-//! before its present one have written is below the floor in the end, and covered by everybody: then vectors need no
-//! numbers of them any more.
+//! **Retiring actors.** Each boot of a node is a new actor with its own counter in the version vectors. Once all writes
+//! of a node's earlier boots are below the watermark and covered everywhere, those counters are dropped.
 //!
-//! **Invariant.** The floor passes a stamp only after every replica covers everything at or below it, and none takes
-//! anything new there (rules F1 and F3). A life has ended for a vector only if its replica has all that the life wrote
-//! (rule D3).
+//! **Invariant.** The watermark passes a stamp only after every replica covers all writes at or below it and accepts no
+//! new ones there. A version vector retires an actor only if its replica has all of that actor's writes.
 //!
-//! **Deliberately absent.** What goes, and what keeps it from coming back: `storage/src/merging/floor.rs`.
+//! The sweep itself is in `storage/src/ap_shard/tombstone_gc.rs`.
 
 use super::{
     message::{GcFenceRequest, GcFenceResponse, ReplyHeader},
@@ -33,46 +33,45 @@ use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long one answer is waited for.
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Between two rounds that came to nothing: somebody was away, or had not everything yet.
+/// Delay after a failed round, for example because a replica was down or lagging.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// So many former lives of nodes are kept in vectors before somebody does something about them. Where writes are
-/// answered from memory, none: a session may have seen what a life then lost.
+/// Actors of earlier boots that vectors may hold before a round is started to retire them. With interval durability the
+/// limit is 0, because a session may have seen writes that a boot then lost.
 const STALE_ACTORS_MAX: usize = 8;
 
-/// Rows looked at in one step of a sweep, and between two steps: a sweep is never in a hurry.
+/// Rows per sweep step and the delay between steps: sweeping is low-priority work.
 const SWEEP_ROWS: usize = 2_048;
 const SWEEP_STEP_DELAY: Duration = Duration::from_millis(20);
 
-/// A round that has begun.
+/// A round in progress.
 #[derive(Clone, Debug)]
 struct GcRound {
     epoch: u64,
     stamp: Stamp,
-    /// What all of them covered when they promised, together.
+    /// Union of the replicas' version vectors when they set the fence.
     required: VersionVector,
-    /// Whose former lives have written nothing above the stamp.
+    /// Earlier boots that wrote nothing above `stamp`.
     retired: VersionVector,
 }
 
-/// What this copy is doing about the floor.
+/// This replica's garbage collection state.
 #[derive(Default)]
 pub(super) struct GcState {
-    /// Held while a round or a sweep is under way.
+    /// Held during a round or a sweep.
     run_lock: tokio::sync::Mutex<()>,
     round: Mutex<Option<GcRound>>,
-    /// When the next round may be.
+    /// Earliest time of the next round.
     next: Mutex<Option<Instant>>,
-    /// When the next round for the sake of former lives may be: young ones are not over yet.
+    /// Earliest time of the next round that only retires actors: recent boots cannot be retired yet.
     next_retirement: Mutex<Option<Instant>>,
 }
 
 impl ApReplica {
-    /// One round of the chore, in the background: sweeps if the floor has passed something, or tries to raise it if
-    /// something waits for that and this copy is the first.
+    /// Spawns one GC step: sweeps if the watermark has passed a collectable entry, and otherwise tries to raise it if
+    /// this replica has the lowest id.
     pub(crate) fn advance_gc_watermark(&self) {
         let Some(me) = self.me.upgrade().filter(|me| me.is_gc_due()) else { return };
         self.shared.tasks.spawn(async move {
@@ -85,7 +84,7 @@ impl ApReplica {
             let pause = match outcome {
                 Ok(()) => Duration::ZERO,
                 Err(why) => {
-                    tracing::debug!(shard = %me.shard_id(), why, "the floor stays where it is");
+                    tracing::debug!(shard = %me.shard_id(), why, "GC watermark not advanced");
                     RETRY_DELAY
                 }
             };
@@ -93,7 +92,7 @@ impl ApReplica {
         });
     }
 
-    /// What holds the floor back, if something does and this copy would raise it.
+    /// Whether a sweep or a round is due on this replica.
     fn is_gc_due(&self) -> bool {
         let (due, watermark, now) = (self.shard.gc_due(), self.shard.marks().gc_watermark, Instant::now());
         let is_time = |next: &Mutex<Option<Instant>>| next.lock().is_none_or(|next| next <= now);
@@ -106,7 +105,7 @@ impl ApReplica {
         is_time(&self.gc.next) && (due <= watermark || may_rise())
     }
 
-    /// How high the floor may be now: everybody's clock has passed it long ago.
+    /// The highest watermark allowed now: far enough back that every node's clock has passed it.
     fn next_watermark(&self) -> Stamp {
         let trail_ms = self.shared.timing.gc_grace.as_millis() as u64;
         Stamp::from_ms(self.shared.hlc.physical_ms().saturating_sub(trail_ms))
@@ -115,7 +114,7 @@ impl ApReplica {
     async fn raise_watermark(&self) -> Result<(), String> {
         let config = self.config();
         if let Some(row) = config.replicas.iter().find(|row| row.state != ReplicaState::Member) {
-            return Err(format!("replica {} comes or goes", row.replica));
+            return Err(format!("replica {} is joining or leaving", row.replica));
         }
         let epoch = config.settings.epoch;
         let current = self.gc.round.lock().clone().filter(|round| round.epoch == epoch);
@@ -123,27 +122,28 @@ impl ApReplica {
             Some(round) => round,
             None => self.begin_gc_round(epoch, self.next_watermark()).await?,
         };
-        // Asked again, of everybody and in the same epoch: who comes later is given what is there, and nothing older.
+        // Ask every replica again, in the same epoch. A replica that joins later receives only the current rows,
+        // nothing older.
         let peers = self.others();
         for peer in peers.iter().copied() {
             let GcFenceResponse { covers, .. } = self.request_gc_fence(peer, epoch, round.stamp).await?;
             if !covers.covers(&round.required) && !planted!("bug-floor-not-agreed") {
-                return Err(format!("replica {} on node {} has not everything yet", peer.0, peer.1));
+                return Err(format!("replica {} on node {} has not caught up yet", peer.0, peer.1));
             }
         }
         if !self.shard.vector().covers(&round.required) {
-            return Err("this replica has not everything yet".to_owned());
+            return Err("this replica has not caught up yet".to_owned());
         }
         *self.gc.round.lock() = None;
         *self.gc.next_retirement.lock() = Some(Instant::now() + self.shared.timing.gc_grace);
-        // Whoever comes now has nothing yet, and would take nothing below a floor.
+        // A replica that joins now is empty, and would drop entries below the watermark.
         if self.config().settings.epoch != epoch {
-            return Err("the replicas change".to_owned());
+            return Err("the replica set changed".to_owned());
         }
         self.announce_watermark(round, peers).await
     }
 
-    /// Has everybody promise, and takes in what they cover afterwards.
+    /// Sets the GC fence on every replica and collects their version vectors.
     async fn begin_gc_round(&self, epoch: u64, stamp: Stamp) -> Result<GcRound, String> {
         let mut round = GcRound { epoch, stamp, required: VersionVector::new(), retired: VersionVector::new() };
         let mut add_response = |node: NodeId, GcFenceResponse { covers, boot }: GcFenceResponse| {
@@ -158,7 +158,7 @@ impl ApReplica {
         Ok(round)
     }
 
-    /// Has one promise, once more if need be. Gives what it covers.
+    /// Sets the GC fence on one peer (idempotent) and returns its version vector.
     async fn request_gc_fence(
         &self,
         peer: (ReplicaId, NodeId),
@@ -167,11 +167,11 @@ impl ApReplica {
     ) -> Result<GcFenceResponse, String> {
         let request = GcFenceRequest { epoch, stamp }.encode();
         let response = self.send(MessageKind::GcFence, Lane::Control, peer, request, RPC_TIMEOUT).await;
-        let response = response.map_err(|error| format!("node {} must answer first: {error}", peer.1))?;
+        let response = response.map_err(|error| format!("no response from node {}: {error}", peer.1))?;
         GcFenceResponse::decode(response).map_err(|error| error.to_string())
     }
 
-    /// The floor is raised, here and everywhere. Whoever does not hear it now hears of the next one.
+    /// Raises the watermark on all replicas. One that misses this gets the next watermark.
     async fn announce_watermark(
         &self,
         GcRound { stamp: watermark, retired, .. }: GcRound,
@@ -184,7 +184,7 @@ impl ApReplica {
         for peer in peers {
             if let Err(error) = self.send(MessageKind::Replicate, Lane::Control, peer, bytes.clone(), RPC_TIMEOUT).await
             {
-                tracing::debug!(shard = %self.shard_id(), node = %peer.1, %error, "has not heard of the floor");
+                tracing::debug!(shard = %self.shard_id(), node = %peer.1, %error, "could not send the GC watermark");
             }
         }
         Ok(())
@@ -194,12 +194,12 @@ impl ApReplica {
         let GcFenceRequest { epoch, stamp } = GcFenceRequest::decode(payload).map_err(|error| error.to_string())?;
         let ReplyHeader { epoch: known, .. } = self.reply_header(epoch).await;
         if known != epoch || self.replica_state() != ReplicaState::Member || !self.is_quorum_eligible() {
-            return Err(format!("replica {} is in epoch {known}, and this is about {epoch}", self.id));
+            return Err(format!("replica {} is in epoch {known}, but the request is for epoch {epoch}", self.id));
         }
         Ok(self.set_gc_fence(stamp).await?.encode())
     }
 
-    /// Takes nothing at or below the stamp any more from who coordinates.
+    /// Stops accepting newly coordinated writes at or below `stamp`.
     async fn set_gc_fence(&self, stamp: Stamp) -> Result<GcFenceResponse, String> {
         self.persist_marks(DurableMarks { gc_fence: stamp, ..DurableMarks::default() }).await?;
         let covers = self.shard.vector();
@@ -210,7 +210,7 @@ impl ApReplica {
         Ok(GcFenceResponse { covers, boot: if is_below { self.shared.actor.start } else { StartCount(0) } })
     }
 
-    /// Looks at every row once, and forgets what the floor has passed.
+    /// Scans all rows once and removes the deleted and expired entries below the watermark.
     async fn sweep(&self) -> Result<(), String> {
         let (mut next, mut removed, mut due) = (Some(self.shard.spec().range.start.clone()), 0, NEVER);
         let watermark = self.shard.marks().gc_watermark;
@@ -230,7 +230,7 @@ impl ApReplica {
         }
         let shard = self.shard.clone();
         self.shared.env.blocking.run(move || shard.end_sweep(due)).await;
-        tracing::debug!(shard = %self.shard_id(), %watermark, removed, "forgot what was deleted or expired below the floor");
+        tracing::debug!(shard = %self.shard_id(), %watermark, removed, "removed deleted and expired entries below the GC watermark");
         Ok(())
     }
 }

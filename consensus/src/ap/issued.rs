@@ -1,7 +1,7 @@
-//! Issued: what this node has given out in this life, shard by shard.
+//! Per-shard allocator of dots and stamps for this boot.
 //!
-//! **Invariant.** A dot and a version are given once in a life, and a life is an actor: a shard that leaves the node
-//! and comes back goes on where it was.
+//! **Invariant.** An actor (one boot of a node) issues each dot and version once. A shard that leaves the node and
+//! returns continues its counters.
 
 use kvorum_api::{ShardId, Stamp};
 use parking_lot::Mutex;
@@ -13,22 +13,22 @@ use std::{
     },
 };
 
-/// What was given out in one shard.
+/// The counters of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct DotAllocator {
-    /// By whoever serves the queue, and there is one at a time.
+    /// Advanced only by the single task that starts rounds.
     dots: AtomicU64,
-    /// The highest stamp given out or seen.
+    /// The highest stamp issued or observed.
     highest: AtomicU64,
 }
 
 impl DotAllocator {
-    /// The number of the next dot.
+    /// The counter of the next dot.
     pub(super) fn next_dot(&self) -> u64 {
         self.dots.load(Ordering::Acquire) + 1
     }
 
-    /// So many more were given.
+    /// Marks the next `dots` dots as used.
     pub(super) fn advance(&self, dots: usize) {
         self.dots.fetch_add(dots as u64, Ordering::AcqRel);
     }
@@ -42,7 +42,7 @@ impl DotAllocator {
     }
 }
 
-/// Of every shard that this node has held in this life.
+/// The allocators of every shard this node has held during this boot.
 #[derive(Debug, Default)]
 pub(crate) struct DotAllocators(Mutex<BTreeMap<ShardId, Arc<DotAllocator>>>);
 

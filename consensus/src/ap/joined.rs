@@ -1,15 +1,10 @@
-//! Writes where the last writer does not simply win: each is planned on what its key says by now.
+//! Plans CRDT writes (counters, sets, siblings) as a read-modify-write of the key's state.
 //!
-//! ```text
-//!   commands ─▶ what lies under the key: rows ∪ ahead ─▶ changed ─▶ one write a key and round, the whole state
-//!                                             ▲                              │ the log has taken it
-//!                                             └────── until it is in the rows ◀──────┘
-//! ```
+//! The current state is the stored row merged with entries that are logged but not yet applied. A round writes each key
+//! once, with its whole state. CRDT writes merge, so they are never superseded.
 //!
-//! **Invariant.** A write builds on everything that was coordinated here for its key before: the state that it ships is
-//! never less than an earlier one (`kvorum_storage::crdt`).
-//!
-//! **Deliberately absent.** Being beaten: what is joined cannot lose.
+//! **Invariant.** A write builds on all earlier writes coordinated here for its key, so the state it replicates never
+//! regresses (`kvorum_storage::crdt`).
 
 use super::{
     caller::{PlannedWrite, Waiter},
@@ -26,20 +21,20 @@ use kvorum_storage::{
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
-/// Bytes of one record beyond which a write waits for the next one, whoever asks for it.
+/// Record size above which a write to a further key is rejected as overloaded.
 const RECORD_BYTES_MAX: usize = 16 << 20;
 
-/// Entries that the log has taken and the rows may not have yet: those of the rounds under way.
+/// Entries of the rounds in flight: logged, but possibly not yet applied.
 #[derive(Default)]
 pub(super) struct PendingEntries(Mutex<BTreeMap<Bytes, (u64, Entry)>>);
 
 impl PendingEntries {
-    /// The log has taken these as that record.
+    /// Adds the writes of the record logged at `index`.
     pub(super) fn add(&self, index: u64, writes: Vec<ApWrite>) {
         self.0.lock().extend(writes.into_iter().map(|write| (write.key, (index, write.entry))));
     }
 
-    /// The rows have everything up to that record.
+    /// Drops the entries of records up to `index`, which have been applied.
     pub(super) fn remove_applied(&self, index: u64) {
         self.0.lock().retain(|_, (at, _)| *at > index);
     }
@@ -49,14 +44,14 @@ impl PendingEntries {
     }
 }
 
-/// What a round makes of one key.
+/// The new state of one key in a round.
 struct KeyDraft {
     key: Bytes,
     version: Version,
     state: CrdtState,
 }
 
-/// A record under way.
+/// A record being built.
 struct RecordDraft {
     rule: MergeRule,
     first: Dot,
@@ -66,8 +61,8 @@ struct RecordDraft {
 }
 
 impl ApReplica {
-    /// The record of a round, and who waits for which write of it. Callers for whom it has no room go back to the head
-    /// of the queue.
+    /// Builds the record of a CRDT round, and a waiter for each request. Requests that do not fit return to the head of
+    /// the queue.
     pub(super) async fn plan_crdt(&self, rule: MergeRule, queued: Vec<QueuedWrite>) -> (ApRecord, Vec<Waiter>) {
         let first = self.next_dot();
         let mut drafts = RecordDraft { rule, first, drafts: Vec::new(), positions: BTreeMap::new(), bytes: 0 };
@@ -111,7 +106,7 @@ impl ApReplica {
         let version = match known {
             Some(position) => drafts.drafts[position].version,
             None => {
-                // Those of one record follow each other.
+                // The stamps within a record are consecutive.
                 let after = drafts.drafts.last().map(|draft| draft.version.stamp.next());
                 let version = Version { stamp: after.unwrap_or_else(|| self.next_stamp()), actor: dot.actor };
                 drafts.positions.insert(key.clone(), position);
@@ -125,9 +120,9 @@ impl ApReplica {
         Ok(PlannedWrite { index: position as u32, version, dot: dot.number, number })
     }
 
-    /// What is there now, with everything that was coordinated here before.
+    /// The key's state, including all writes coordinated here so far.
     async fn current_crdt_state(&self, key: &Bytes) -> Result<CrdtState, WriteError> {
-        // Looked at first: what is not ahead any more is in the rows.
+        // Check pending entries first: one that is no longer pending is in the rows.
         let pending = self.pending_entries.get(key);
         let row = self.get_entry(key.clone()).await.map_err(|error| self.append_error(error))?;
         let entry = match (pending, row) {
@@ -137,7 +132,8 @@ impl ApReplica {
         Ok(entry.and_then(|entry| entry.crdt()).unwrap_or_default())
     }
 
-    /// Limits hold for whoever adds: what came together without knowing of each other is kept, and may only shrink.
+    /// Size limits apply only to writes that grow the value. A value that exceeds them through concurrent merges is
+    /// kept and may only shrink.
     fn check_size(&self, rule: MergeRule, before: &CrdtState, after: &CrdtState) -> Result<(), Refused> {
         let bytes_max = self.config().ap.value_bytes_max;
         if rule == MergeRule::Siblings && after.items() > SIBLINGS_MAX && after.items() > before.items() {
@@ -149,7 +145,7 @@ impl ApReplica {
                 fix: "read the key, and write one value with the context of that answer",
             });
         }
-        // A counter grows with the lives of its nodes, not with what it counts.
+        // A counter's size depends on the number of actors, not on its value.
         if rule != MergeRule::Counter && after.bytes() > bytes_max && after.bytes() > before.bytes() {
             return Err(Refused::OverLimit {
                 field: "value",
@@ -174,8 +170,7 @@ impl RecordDraft {
     }
 }
 
-/// What a command does to what lies under its key. The door has refused what is not for the keyspace; it is refused
-/// here as well.
+/// Converts a command into a CRDT change. Rejects operations that do not fit the merge rule, as the frontend also does.
 fn change_of(rule: MergeRule, command: WriteCommand) -> Result<(Bytes, CrdtOp), Refused> {
     let refuse = |problem: String| Err(Refused::Malformed { field: "operations", problem });
     let Ok([operation]) = <[Operation; 1]>::try_from(command.operations) else {
@@ -205,6 +200,6 @@ fn change_of(rule: MergeRule, command: WriteCommand) -> Result<(Bytes, CrdtOp), 
         (MergeRule::Siblings, Operation::Delete { key, condition: Condition::Seen(seen), return_previous: false }) => {
             Ok((key, CrdtOp::Replace { seen, value: None }))
         }
-        (rule, _) => refuse(format!("this is no write of a keyspace that merges by {rule}")),
+        (rule, _) => refuse(format!("this operation is not supported by a keyspace that merges by {rule}")),
     }
 }

@@ -1,17 +1,13 @@
-//! The log of one leaderless replica, and its way into the rows.
+//! The write-ahead log of one AP replica, and the task that applies it.
 //!
-//! ```text
-//!   append ──▶ journal ──durable──▶ merged into the rows, many records at once ──▶ told
-//! ```
+//! Records are appended to the journal and, once durable, applied in batches. The apply task exists only while records
+//! are waiting, so an idle shard has none.
 //!
-//! Whoever appends while nothing is under way begins a task that merges until nothing is left: a shard that nobody
-//! writes costs none.
+//! With interval durability, records are applied at once and synced every half interval. Applying stalls while a record
+//! older than the interval is not durable.
 //!
-//! Where a keyspace is answered from memory, records are merged at once and synced behind, all that came within half of
-//! the interval together; whoever comes while older ones are still not durable waits for them.
-//!
-//! **Invariant.** Records are merged in the order of the log, and never before they are durable here (rule J2), or,
-//! from memory, never while one is not durable that is older than the interval.
+//! **Invariant.** Records are applied in log order, and only once durable locally. With interval durability: only while
+//! no record older than the interval is unsynced.
 
 use crate::{
     durable::{poison_if_fatal, wait_durable},
@@ -37,28 +33,28 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Records merged as one batch.
+/// Records applied per batch.
 const BATCH_RECORDS_MAX: usize = 256;
 
-/// Bytes merged as one batch (one larger record is merged alone).
+/// Bytes applied per batch; a larger record is applied alone.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
-/// Fewer records than this are not worth looking whether the engine has flushed them, unless the journal is full.
+/// With fewer purgeable records than this, the flush check is skipped unless the journal is full.
 const PURGE_RECORDS_MIN: u64 = 256;
 
-/// What became of a record: those of its writes that changed nothing, because a newer entry was there.
+/// The result of applying a record: the writes that were superseded by a newer entry.
 pub(super) type ApplyResult = Result<Vec<Superseded>, StorageError>;
 
-/// A record that was accepted.
+/// A record that the log has accepted.
 pub(super) struct AppendedRecord {
-    /// Its place in the log.
+    /// Its log index.
     pub(super) index: u64,
-    /// Told once it is durable and merged.
+    /// Resolves once the record is durable and applied.
     pub(super) applied: oneshot::Receiver<ApplyResult>,
 }
 
 impl AppendedRecord {
-    /// Waits until it is durable and merged.
+    /// Waits until the record is durable and applied.
     pub(super) async fn applied(self) -> ApplyResult {
         self.applied.await.unwrap_or(Err(StorageError::Stopped))
     }
@@ -68,14 +64,14 @@ impl AppendedRecord {
 pub(super) struct ApLog {
     shared: Arc<NodeContext>,
     shard: Arc<ApShard>,
-    /// Held while the journal takes a record, which may wait for room: whoever comes meanwhile blocks no thread.
+    /// Held across a journal append, which may wait for space. An async mutex, so that other appenders block no thread.
     state: Mutex<State>,
     last: AtomicU64,
-    /// For how long a record may be merged and not durable; zero = never.
+    /// How long a record may be applied without being durable; zero means never.
     interval: Duration,
-    /// Those that may not be durable, and when they came.
+    /// Index and append time of the records that may not be durable.
     unsynced: parking_lot::Mutex<VecDeque<(u64, Instant)>>,
-    /// Why nothing is taken any more.
+    /// Why the log accepts no more records.
     ended: OnceLock<StorageError>,
 }
 
@@ -93,7 +89,7 @@ struct PendingRecord {
 }
 
 impl ApLog {
-    /// A log that goes on behind record `last`; everything up to it is merged.
+    /// Continues the log after record `last`, up to which everything is applied.
     pub(super) fn new(shared: Arc<NodeContext>, shard: Arc<ApShard>, last: u64, interval: Duration) -> Arc<Self> {
         Arc::new(ApLog {
             shared,
@@ -110,10 +106,10 @@ impl ApLog {
         GroupId::from(self.shard.spec().shard)
     }
 
-    /// Takes a record; `bytes` are those of `merge`.
+    /// Appends a record; `bytes` is its encoding.
     ///
     /// # Errors
-    /// The journal's: then nothing was taken and never will be.
+    /// A journal error, in which case the record was not appended and never will be.
     pub(super) async fn append(
         self: &Arc<Self>,
         ap_record: ApRecord,
@@ -138,7 +134,7 @@ impl ApLog {
         Ok(AppendedRecord { index, applied })
     }
 
-    /// A record that is answered from memory is synced soon, with those that come meanwhile.
+    /// With interval durability, schedules one sync for this record and those that follow it.
     fn schedule_sync(self: &Arc<Self>, index: u64) {
         if self.interval.is_zero() {
             return;
@@ -158,10 +154,7 @@ impl ApLog {
         }
     }
 
-    /// Waits until everything that was taken is durable.
-    ///
-    /// # Errors
-    /// The journal's.
+    /// Waits until all appended records are durable.
     pub(super) async fn sync(&self) -> Result<(), StorageError> {
         self.wait_for(self.last()).await
     }
@@ -175,7 +168,7 @@ impl ApLog {
         Ok(())
     }
 
-    /// Waits until records up to `last` may be merged.
+    /// Waits until records up to `last` may be applied.
     async fn wait_until_applicable(&self, last: u64) -> Result<(), StorageError> {
         if self.interval.is_zero() {
             return self.wait_for(last).await;
@@ -189,12 +182,12 @@ impl ApLog {
         }
     }
 
-    /// The last record taken.
+    /// Index of the last appended record.
     pub(super) fn last(&self) -> u64 {
         self.last.load(Ordering::Acquire)
     }
 
-    /// Takes nothing any more.
+    /// Rejects further appends.
     pub(super) fn end(&self) {
         let _ = self.ended.set(StorageError::Stopped);
     }
@@ -202,7 +195,7 @@ impl ApLog {
     async fn apply_loop(self: Arc<Self>) {
         while let Some(batch) = self.take_batch().await {
             if let Err(error) = self.apply_batch(batch).await {
-                // Whatever comes behind could not be merged in order.
+                // Later records could not be applied in order.
                 poison_if_fatal(&self.shared.health, &error);
                 let _ = self.ended.set(error.clone());
                 let mut state = self.state.lock().await;
@@ -211,7 +204,7 @@ impl ApLog {
         }
     }
 
-    /// What is merged next; `None` = nothing waits, and the task ends.
+    /// The next batch to apply. `None` ends the task.
     async fn take_batch(&self) -> Option<Vec<PendingRecord>> {
         let mut state = self.state.lock().await;
         let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -249,11 +242,8 @@ impl ApLog {
         }
     }
 
-    /// Lets the journal forget what a crash would not need (rule S2), and asks for a flush if the journal `is_over` its
-    /// limit and this log is part of the reason.
-    ///
-    /// # Errors
-    /// The engine's or the journal's.
+    /// Purges records that crash recovery no longer needs, because the engine has flushed them. Requests a flush if the
+    /// journal `is_over` its limit and this log holds unflushed records.
     pub(super) async fn purge_flushed(&self, is_over: bool) -> Result<(), StorageError> {
         let journal = &self.shared.env.journal;
         let known = journal.group(self.group()).purged.map_or(0, |(index, _)| index);
@@ -265,7 +255,7 @@ impl ApLog {
         let flushed = self.shared.env.blocking.run(move || {
             let flushed = shard.flushed()?;
             if is_over && flushed < shard.merged() {
-                // What others have confirmed since the last write is said nowhere yet.
+                // Persist the acknowledgements that peers sent since the last write.
                 shard.persist_hints()?;
             }
             Ok::<_, StorageError>(flushed)
@@ -279,7 +269,7 @@ impl ApLog {
         }
         let mark = MetaRecord::Purged { index: flushed, log_id: Bytes::copy_from_slice(&flushed.to_be_bytes()) };
         match journal.append_meta(self.group(), mark, Completion::None) {
-            // The next round says it again (rule S5).
+            // On a full disk, the next round retries.
             Ok(()) | Err(StorageError::DiskFull(_)) => Ok(()),
             Err(error) => Err(error),
         }

@@ -1,28 +1,27 @@
-//! Lost updates: writes that one who had not seen them has replaced.
+//! Counts lost updates: LWW writes overwritten by a concurrent write.
 //!
-//! Where the last writer wins, one of two writes that did not know of each other is gone without a word. Whoever
-//! coordinated the loser counts it, when one of two things proves that the winner had not seen it:
+//! The coordinator of the losing write counts it when there is proof that the winner had not seen it:
 //!
-//! - the loser reaches the winner's coordinator for the first time, which says so in its answer;
-//! - the winner comes, and the vector of its coordinator lacks the loser.
+//! - the loser reaches the winner's coordinator for the first time, which reports this in its response;
+//! - the winner arrives, and its coordinator's version vector does not cover the loser.
 //!
-//! **Invariant.** The count is a lower bound: a write is counted once, and only with that proof. What one coordinator
-//! was told to write over, or what a crash took out of the count, is not in it.
+//! **Invariant.** The count is a lower bound. A write is counted once, and only with such proof. Overwrites through the
+//! same coordinator and counts lost in a crash are not included.
 
 use super::replica::ApReplica;
 use kvorum_api::Version;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 
-/// So many of the last losses are remembered: several may tell of one.
+/// How many recent losses are kept for deduplication, since several replicas may report the same one.
 const REMEMBERED_MAX: usize = 10_000;
 
-/// The last writes that were counted.
+/// The most recently counted writes.
 #[derive(Debug, Default)]
 pub(super) struct LostUpdates(Mutex<BTreeSet<Version>>);
 
 impl LostUpdates {
-    /// How many of these were not counted yet.
+    /// Returns how many of these had not been counted yet.
     fn count(&self, lost: impl IntoIterator<Item = Version>) -> u64 {
         let mut known = self.0.lock();
         let mut count = 0;
@@ -37,7 +36,7 @@ impl LostUpdates {
 }
 
 impl ApReplica {
-    /// Those of these writes that were coordinated on this node are lost.
+    /// Counts those of `versions` that this node coordinated as lost updates.
     pub(super) fn count_lost_updates(&self, versions: impl Iterator<Item = Version>) {
         let own = versions.filter(|version| version.actor.node == self.shared.me());
         let lost = self.lost_updates.count(own);

@@ -1,15 +1,10 @@
-//! Many: reads of several keys at once.
+//! Multi-get on an AP shard.
 //!
-//! ```text
-//!   one, session            the own entries
-//!   quorum, all, bounded    the own entries ─▶ have the others the same? ─▶ yes: answered
-//!                                                                         ─▶ no, or too few said so: key by key
-//! ```
+//! Levels `one` and `session` read locally. `quorum`, `all` and `bounded` send the local digests to each peer in one
+//! message, which nearly always confirms all keys. Keys that differ or lack enough confirmations are read individually.
 //!
-//! Replicas are nearly always alike, and then one message to each says so for all keys.
-//!
-//! **Invariant.** As for one key (`read`): what is answered here is held by as many replicas as the level asks for, and
-//! every one of them said so after the read began.
+//! **Invariant.** As for a single key (`read`): as many replicas as the level requires confirmed the returned entry
+//! after the read began.
 
 use super::{
     alike::{DigestReadRequest, DigestReadResponse, digest_of},
@@ -30,11 +25,11 @@ use kvorum_storage::{Entry, StorageError, merging::ApLookup, planted};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::{Instant, timeout_at};
 
-/// Keys that are read one by one at the same time.
+/// Limit on concurrent single-key reads.
 const CONCURRENT_READS_MAX: usize = 32;
 
 impl ApReplica {
-    /// Reads several keys; one answer for each, in their order.
+    /// Reads several keys and returns one result for each, in order.
     pub(super) async fn read_many(
         &self,
         keys: Vec<Bytes>,
@@ -62,7 +57,7 @@ impl ApReplica {
         read.await.unwrap_or_else(|error| MultiGetResult::PerKey(vec![Err(error); count]))
     }
 
-    /// Each by itself.
+    /// Reads each key individually.
     async fn read_each(
         &self,
         keys: Vec<Bytes>,
@@ -78,9 +73,9 @@ impl ApReplica {
         Ok(self.multi_get_result(entries, level))
     }
 
-    /// What is answered when these are the entries: looked at just now.
+    /// Builds the result from entries that were just read.
     fn multi_get_result(&self, mut entries: Vec<Option<Entry>>, level: ReadLevel) -> MultiGetResult {
-        // Looked at afterwards: it covers the entries, and perhaps more.
+        // Read after the entries, so it covers them and possibly more.
         let (seen, now_ms) = (self.session_vector(&self.shard.seen(), None), self.shared.hlc.physical_ms());
         let receipt = self.read_receipt(level, None, seen);
         let is_live = |entry: &Entry| entry.value.is_some() && !entry.is_expired_at(now_ms);
@@ -100,8 +95,7 @@ impl ApReplica {
         MultiGetResult::PerKey(each.collect())
     }
 
-    /// The entries as stored here, tombstones and expired ones included. Those that the disk must be asked for are
-    /// asked for together.
+    /// Reads the local entries, including tombstones and expired ones. Cache misses go to disk in one blocking call.
     pub(super) async fn look_up_all(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Entry>>, StorageError> {
         let (mut entries, mut absent) = (Vec::with_capacity(keys.len()), Vec::new());
         let found = self.shard.entries_cached(&keys)?;
@@ -125,8 +119,7 @@ impl ApReplica {
         Ok(entries)
     }
 
-    /// Answers those keys under which as many replicas as are needed have what is here, and reads the others one by
-    /// one.
+    /// Returns the local entry for keys that enough replicas confirm, and reads the rest individually.
     async fn read_by_digest(
         &self,
         keys: Vec<Bytes>,
@@ -149,12 +142,12 @@ impl ApReplica {
         let mut rest = self.read_each(rest, level, &context).await.into_iter();
         let results = found.into_iter().zip(matches_quorum).map(|(found, is_match)| match is_match {
             true => found.map(|found| ReadResult { receipt: Receipt { staleness, ..found.receipt }, ..found }),
-            false => rest.next().expect("each that differs was read again"),
+            false => rest.next().expect("every differing key was read again"),
         });
         Ok(results.collect())
     }
 
-    /// For each key, whether enough replicas have the same as this one: asked until they do, or differ.
+    /// Returns, for each key, whether enough replicas have the same entry. Stops waiting once a quorum has responded.
     async fn compare_digests(
         &self,
         request: &DigestReadRequest,
@@ -170,7 +163,7 @@ impl ApReplica {
             responses.push(response.map(move |response| (peer.0, response)).boxed());
         }
         let (mut is_joint, mut responders) = (self.is_joint(), BTreeSet::from([self.id]));
-        // Who has something else under which key: nearly always nobody.
+        // Per key index, the replicas that differ. Usually empty.
         let mut differing: BTreeMap<usize, BTreeSet<ReplicaId>> = BTreeMap::new();
         while !quorum.is_quorum(&responders, needed, is_joint)
             && let Ok(Some((replica, response))) = timeout_at(deadline, responses.next()).await
@@ -179,7 +172,7 @@ impl ApReplica {
             else {
                 continue;
             };
-            // Who knows other replicas counts for nothing here: reading one by one finds out.
+            // Ignore a replica in another epoch; the single-key reads handle that.
             if decoded.header.epoch != quorum.epoch {
                 continue;
             }

@@ -1,22 +1,20 @@
-//! What leaderless replicas say to each other, as bytes.
+//! Wire format of the messages between AP replicas.
 //!
-//! ```text
-//!   store      a merge, as the log has it               answer: │ 2 │ word │ count │ (place 4, stamp 8, unseen?) … │
-//!   ask        │ 2 │ epoch 8 │ imprint it has? │ key │      answer: │ 2 │ word │ same? │ entry? │ shows? │ covers │
-//!   compare    │ 1 │ vector │                                                      answer: the same
-//!   turn       │ 1 │ epoch 8 │ do it? │                                              answer: as to compare
-//!   promise    │ 1 │ epoch 8 │ stamp 8 │                               answer: │ 1 │ life 8 │ vector │
-//!   digest     │ 1 │ count │ (start, end?, rows 4, digest 8) … │                    answer: │ 1 │ count │ place 4 … │
-//!   versions   │ 1 │ count │ (key, version 24) … │ marks (8 each)? │                answer: │ 1 │ count │ place 4 … │
+//! - replicate: a record as in the log; response `2, header, count, (index 4, stamp 8, unseen?)…`
+//! - read: `2, epoch 8, digest?, key`; response `2, header, same?, entry?, shows?, covers`
+//! - get vector: `1, vector`; response: the same
+//! - enter joint: `1, epoch 8, commit?`; response: as for get vector
+//! - GC fence: `1, epoch 8, stamp 8`; response `1, boot 8, vector`
+//! - digest: `1, count, (start, end?, rows 4, digest 8)…`; response `1, count, index 4…`
+//! - versions: `1, count, (key, version 24)…, marks (8 each)?`; response `1, count, index 4…`
 //!
-//!   imprint?   0: none │ 1: version (24) │ 2: version (24), mark (8)         marks travel where writes are joined
-//! ```
+//! `digest?` is `0` (none), `1, version 24` or `2, version 24, mark 8`. Marks are sent only for CRDT entries.
 //!
-//! A word is what an answer counts for: the epoch of who gives it (8), and whether it has turned there (1). An answer
-//! to `store` names the writes that were beaten by newer entries. An answer to `request` has an entry unless the asker can
-//! do without it. Places are those of the request's list.
+//! The header holds the responder's epoch (8) and whether it is in the joint state (1). A replicate response lists the
+//! writes superseded by newer entries. A read response carries an entry only if the sender needs it. Indexes refer to
+//! the request's list.
 //!
-//! **Invariant.** Decoding never panics and never allocates more than the input announces with bytes of its own.
+//! **Invariant.** Decoding never panics, and its allocations are bounded by the input length.
 
 use crate::cp::codec::{DecodeError, Reader, begin, begin_as, put_bytes, put_option};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -24,49 +22,49 @@ use kvorum_api::{Actor, NodeId, PlacementRange, Stamp, StartCount, Version, Vers
 use kvorum_storage::{Entry, EntryDigest, merging::Superseded};
 use std::sync::Arc;
 
-/// What an answer counts for.
+/// Decides which quorum a response counts towards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ReplyHeader {
-    /// The epoch of who answers: it counts in no other.
+    /// The responder's epoch; the response counts in no other.
     pub(super) epoch: u64,
-    /// Whether it knows that a newcomer is ready: then those to be are asked, too.
+    /// Whether the responder is in the joint state, which also requires a quorum of the new replica set.
     pub(super) is_joint: bool,
 }
 
-/// What became of writes that were sent.
+/// The result of replicating a record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ReplicateResponse {
     pub(super) header: ReplyHeader,
-    /// Those that changed nothing, because a newer entry was there.
+    /// Writes that had no effect because a newer entry exists.
     pub(super) superseded: Vec<Superseded>,
 }
 
-/// What have you got under this key?
+/// Requests a replica's entry for one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ReadRequest {
-    /// The asker's epoch: who is behind it waits for its map before it answers.
+    /// The sender's epoch. A receiver with an older map waits for it before responding.
     pub(super) epoch: u64,
-    /// Which entry the asker has.
+    /// Digest of the sender's own entry.
     pub(super) known_digest: Option<EntryDigest>,
     /// The placement key.
     pub(super) key: Bytes,
 }
 
-/// What a replica has under a key.
+/// A replica's state for one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ReadResponse {
     pub(super) header: ReplyHeader,
-    /// Its entry, if that says anything that the asker's does not.
+    /// Its entry, if that adds anything to the sender's.
     pub(super) newer: Option<Entry>,
-    /// Whether it has exactly what the asker has.
+    /// Whether its entry equals the sender's.
     pub(super) is_same: bool,
-    /// What it covered before it looked: the entry is at least as new.
+    /// Its version vector before the read; the entry is at least as new.
     pub(super) covers: Arc<VersionVector>,
-    /// What covers the entry: what it covered afterwards.
+    /// Its version vector after the read, which covers the entry.
     pub(super) shows: Arc<VersionVector>,
 }
 
-/// A portion of the key space, as one replica sees it.
+/// Row count and digest of a key range on one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RangeDigest {
     pub(super) range: PlacementRange,
@@ -74,7 +72,7 @@ pub(super) struct RangeDigest {
     pub(super) digest: u64,
 }
 
-/// The format of what is said since replicas of leaderless shards can change.
+/// Format version of the messages that carry an epoch or a reply header.
 const FORMAT_V2: u8 = 2;
 
 impl ReplyHeader {
@@ -111,7 +109,7 @@ fn entry_digest(reader: &mut Reader) -> Result<Option<EntryDigest>, DecodeError>
         0 => Ok(None),
         1 => Ok(Some(EntryDigest { version: version(reader)?, context_hash: 0 })),
         2 => Ok(Some(EntryDigest { version: version(reader)?, context_hash: reader.u64()? })),
-        other => Err(reader.invalid(format!("an imprint of kind {other}"))),
+        other => Err(reader.invalid(format!("an entry digest of kind {other}"))),
     }
 }
 
@@ -133,13 +131,13 @@ impl ReadRequest {
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open_as(FORMAT_V2, bytes, "a question for an entry")?;
+        let mut reader = Reader::open_as(FORMAT_V2, bytes, "a read request")?;
         Ok(ReadRequest { epoch: reader.u64()?, known_digest: entry_digest(&mut reader)?, key: reader.rest() })
     }
 }
 
 impl ReadResponse {
-    const WHAT: &'static str = "an answer with an entry";
+    const WHAT: &'static str = "a read response";
 
     pub(super) fn encode(&self) -> Bytes {
         let entry = self.newer.as_ref().map(Entry::encode);
@@ -173,7 +171,7 @@ pub(super) fn encode_vector(vector: &VersionVector) -> Bytes {
 }
 
 pub(super) fn decode_vector(bytes: Bytes) -> Result<VersionVector, DecodeError> {
-    const WHAT: &str = "what a replica covers";
+    const WHAT: &str = "a version vector";
     vector(Reader::open(bytes, WHAT)?, WHAT)
 }
 
@@ -190,7 +188,7 @@ pub(super) fn encode_range_digests(ranges: &[RangeDigest]) -> Bytes {
 }
 
 pub(super) fn decode_range_digests(bytes: Bytes) -> Result<Vec<RangeDigest>, DecodeError> {
-    let mut reader = Reader::open(bytes, "portions of the key space")?;
+    let mut reader = Reader::open(bytes, "range digests")?;
     let ranges = (0..reader.count(4 + 1 + 4 + 8)?).map(|_| {
         let range = PlacementRange { start: reader.bytes()?, end: reader.option(Reader::bytes)? };
         Ok(RangeDigest { range, rows: reader.u32()?, digest: reader.u64()? })
@@ -243,7 +241,7 @@ impl ReplicateResponse {
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open_as(FORMAT_V2, bytes, "what became of writes")?;
+        let mut reader = Reader::open_as(FORMAT_V2, bytes, "a replicate response")?;
         let header = ReplyHeader::read(&mut reader)?;
         let superseded = (0..reader.count(13)?).map(|_| {
             Ok(Superseded { position: reader.u32()?, by: Stamp(reader.u64()?), is_concurrent: reader.bool()? })
@@ -254,7 +252,7 @@ impl ReplicateResponse {
     }
 }
 
-/// Will you ask those to be as well from now on, in this epoch? With `commit` it does, else it says whether it would.
+/// Asks a replica to enter the joint quorum in `epoch`. Without `commit` it only reports whether it could.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EnterJoint {
     pub(super) epoch: u64,
@@ -270,14 +268,14 @@ impl EnterJoint {
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "a newcomer's word")?;
+        let mut reader = Reader::open(bytes, "a request to enter the joint quorum")?;
         let enter_joint = EnterJoint { epoch: reader.u64()?, commit: reader.bool()? };
         reader.end()?;
         Ok(enter_joint)
     }
 }
 
-/// Will you take nothing at or below this stamp any more from who coordinates, in this epoch?
+/// Asks a replica to reject newly coordinated writes at or below `stamp`. Valid only in `epoch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct GcFenceRequest {
     pub(super) epoch: u64,
@@ -293,19 +291,19 @@ impl GcFenceRequest {
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "a floor")?;
+        let mut reader = Reader::open(bytes, "a GC fence request")?;
         let fence = GcFenceRequest { epoch: reader.u64()?, stamp: Stamp(reader.u64()?) };
         reader.end()?;
         Ok(fence)
     }
 }
 
-/// What was promised, and what there is below.
+/// Confirms a GC fence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct GcFenceResponse {
-    /// What is covered since the promise.
+    /// The replica's version vector after it set the fence.
     pub(super) covers: Arc<VersionVector>,
-    /// All that the node has written in lives before this one is at or below the stamp; 0 = perhaps not.
+    /// All writes of the node's boots before this one are at or below the stamp; 0 if that is not certain.
     pub(super) boot: StartCount,
 }
 
@@ -318,9 +316,9 @@ impl GcFenceResponse {
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "a promise")?;
+        let mut reader = Reader::open(bytes, "a GC fence response")?;
         let boot = StartCount(reader.u64()?);
-        Ok(GcFenceResponse { covers: Arc::new(vector(reader, "what is covered")?), boot })
+        Ok(GcFenceResponse { covers: Arc::new(vector(reader, "a version vector")?), boot })
     }
 }
 
@@ -331,12 +329,12 @@ pub(super) fn encode_indexes(indexes: &[usize]) -> Bytes {
     out.freeze()
 }
 
-/// Places in a list of `length` things.
+/// Decodes indexes into a list of `length` items.
 pub(super) fn decode_indexes(bytes: Bytes, length: usize) -> Result<Vec<usize>, DecodeError> {
-    let mut reader = Reader::open(bytes, "places in a list")?;
+    let mut reader = Reader::open(bytes, "list indexes")?;
     let indexes = (0..reader.count(4)?).map(|_| match reader.u32()? as usize {
         index if index < length => Ok(index),
-        index => Err(reader.invalid(format!("place {index} in a list of {length}"))),
+        index => Err(reader.invalid(format!("index {index} in a list of {length}"))),
     });
     let indexes = indexes.collect::<Result<_, _>>()?;
     reader.end()?;
@@ -344,7 +342,7 @@ pub(super) fn decode_indexes(bytes: Bytes, length: usize) -> Result<Vec<usize>, 
 }
 
 fn count(count: usize) -> u32 {
-    u32::try_from(count).expect("lists are cut long before four billion")
+    u32::try_from(count).expect("list lengths are limited far below u32::MAX")
 }
 
 #[cfg(test)]

@@ -1,24 +1,18 @@
-//! # The kitchen table: act first, then reconcile. Whoever holds a shard takes its writes.
+//! Leaderless (AP) replication: any replica of a shard coordinates writes, and replicas reconcile afterwards.
 //!
-//! ```text
-//!   write ─▶ coordinate ─▶ log ─▶ rows            answer ◀── the other replicas, through the node's peers
-//!                │  ▲
-//!        store ◀─┘  └── tally: have enough of them got it?
-//!   read  ─▶ read ─▶ the own rows, or the newest of several
+//! - `write`: logs a write locally, sends it to all replicas and counts acknowledgements.
+//! - `read`: local reads, and quorum reads with read repair.
+//! - `repair`: hinted handoff, anti-entropy and tombstone garbage collection.
+//! - `membership`: bootstrap of new replicas, and joint quorums.
+//! - `async_durability`: acknowledging before fsync, for keyspaces that ask for it.
+//! - `handler`, `codec`: inbound RPCs and their wire format.
 //!
-//!   together, a round at a time: replay what was missed, hand dots over, walk what is left
-//!   arrive   replicas come and go            floor   what everybody has is settled, and its tombstones go
-//!   behind   answers from memory, where a keyspace asks for that
-//! ```
+//! [`ApReplica`] ties the parts together, and `startup` replays the log. The design is in `docs/adr/004-leaderless.md`
+//! (protocol and model checker) and `docs/adr/006-leaderless-replica.md` (layout of log and rows). The replica registry
+//! decides which replicas a node holds.
 //!
-//! [`replica`](ApReplica) puts the parts together; `start` is what a new life takes up. Why it is so:
-//! `docs/adr/004-leaderless.md` (the protocol, and the model that explores it) and `docs/adr/006-leaderless-replica.md`
-//! (how it lies in the log and the rows).
-//!
-//! **Invariant.** What was acknowledged is durable on as many replicas as the receipt says. A vector claims nothing
-//! that its replica has not got. Nothing here needs the metadata (invariant 8), but for a change of the replicas.
-//!
-//! **Deliberately absent.** Which replicas there are: that is `groups`.
+//! **Invariant.** An acknowledged write is durable on as many replicas as its receipt states. A version vector never
+//! covers a write that its replica lacks. Only membership changes need the metadata service.
 
 mod abroad;
 mod alike;

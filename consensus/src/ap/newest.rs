@@ -1,34 +1,34 @@
-//! Newest: what several replicas have under one key, taken together.
+//! Reconciles the responses of several replicas to a quorum read of one key.
 //!
-//! **Invariant.** What is answered is the newest entry heard of, or all of them together where writes are joined, and
-//! it is known who holds exactly that and who is behind.
+//! **Invariant.** The result is the newest entry received (for CRDTs, the merge of all), and every responder is
+//! classified as holding exactly that entry or as stale.
 
 use super::message::ReadResponse;
 use kvorum_api::{ReplicaId, VersionVector};
 use kvorum_storage::Entry;
 use std::collections::BTreeSet;
 
-/// What has been heard of one key.
+/// The responses received so far for one key.
 #[derive(Clone, Debug)]
 pub(super) struct ReadResolver {
-    /// The newest entry; `None` = nobody who answered has one.
+    /// The newest entry; `None` if no responder has one.
     pub(super) entry: Option<Entry>,
-    /// Whether the asker has it.
+    /// Whether the coordinator has that entry.
     pub(super) is_held_locally: bool,
-    /// The others that have it.
+    /// Peers that have it.
     pub(super) holders: Vec<ReplicaId>,
-    /// The others that have an older one, or none.
+    /// Peers that have an older entry or none.
     pub(super) stale: Vec<ReplicaId>,
-    /// What all who answered cover together, the asker included: the entry is at least as new.
+    /// Union of the version vectors of all responders and the coordinator; the entry is at least as new.
     pub(super) covers: VersionVector,
-    /// What covers the entry.
+    /// A version vector that covers the entry.
     pub(super) shows: VersionVector,
-    /// What the asker had when it asked: all answers compare themselves with it.
+    /// The coordinator's entry when it sent the request. Responses are relative to it.
     own: Option<Entry>,
 }
 
 impl ReadResolver {
-    /// What the asker has, what it covered before it looked and afterwards.
+    /// Starts from the local entry and the local version vectors before and after reading it.
     pub(super) fn from_local(entry: Option<Entry>, covers: VersionVector, shows: VersionVector) -> Self {
         ReadResolver {
             own: entry.clone(),
@@ -41,12 +41,11 @@ impl ReadResolver {
         }
     }
 
-    /// Takes another replica's answer in.
     pub(super) fn add_response(&mut self, from: ReplicaId, response: ReadResponse) {
         let theirs = match (response.newer, response.is_same) {
             (Some(newer), _) => Some(newer),
             (None, true) => self.own.clone(),
-            // Older than what the asker has: which, does not matter.
+            // Older than the coordinator's entry; the exact version does not matter.
             (None, false) => None,
         };
         self.covers.join(&response.covers);
@@ -63,24 +62,24 @@ impl ReadResolver {
         let digest = merged.digest();
         self.entry = Some(merged);
         if ours != Some(digest) {
-            // Nobody who was heard of before has it.
+            // No earlier responder has the merged entry.
             self.stale.append(&mut self.holders);
             self.is_held_locally = false;
         }
         if own == digest { self.holders.push(from) } else { self.stale.push(from) }
     }
 
-    /// How many have answered, the asker included.
+    /// Number of responders, including the coordinator.
     pub(super) fn responder_count(&self) -> usize {
         1 + self.holders.len() + self.stale.len()
     }
 
-    /// Who has answered, the asker `me` included.
+    /// The responders, including the coordinator `me`.
     pub(super) fn responders(&self, me: ReplicaId) -> BTreeSet<ReplicaId> {
         self.holders.iter().chain(&self.stale).copied().chain([me]).collect()
     }
 
-    /// Who has the newest entry, be it the asker `me`.
+    /// The replicas that have the newest entry, possibly including the coordinator `me`.
     pub(super) fn held_by(&self, me: ReplicaId) -> BTreeSet<ReplicaId> {
         self.holders.iter().copied().chain(self.is_held_locally.then_some(me)).collect()
     }
@@ -104,7 +103,7 @@ mod tests {
         }
     }
 
-    /// What a replica that has `theirs` answers to one that has `own`.
+    /// The response of a replica that has `theirs` to a coordinator that has `own`.
     fn response(own: Option<u64>, theirs: Option<u64>) -> ReadResponse {
         let newer = theirs.filter(|stamp| Some(*stamp) > own).map(entry);
         let header = ReplyHeader { epoch: 1, is_joint: false };

@@ -1,7 +1,7 @@
-//! Callers whose writes have no version yet: bounded in bytes, forgotten with whoever stops waiting.
+//! Byte-bounded queue of write requests that have no version yet.
 //!
-//! **Invariant.** A caller that has gone is never served: its write would get a version of a later moment, and win over
-//! what the same caller has written elsewhere since.
+//! **Invariant.** A request whose caller stopped waiting is dropped. Otherwise it would get a late version and
+//! overwrite what the same client has since written elsewhere.
 
 use bytes::Bytes;
 use kvorum_api::{Refused, WriteAck, WriteError};
@@ -12,23 +12,23 @@ use tokio::sync::oneshot;
 
 use crate::replicator::WriteResult;
 
-/// Bytes a write costs in memory besides its key and value.
+/// Memory cost of a write beyond its key and value.
 const WRITE_OVERHEAD_BYTES: usize = 96;
 
-/// One answer per command, in order.
+/// One result per command, in order.
 pub(super) type WriteResults = Vec<Result<WriteResult, WriteError>>;
 
-/// What is asked.
+/// The commands of one request.
 pub(super) struct WriteRequest {
     pub(super) commands: Vec<WriteCommand>,
     pub(super) ack: WriteAck,
-    /// On whose behalf; empty = nobody's.
+    /// Trace context; empty if the request is not traced.
     pub(super) trace: Bytes,
-    /// Whether these are writes that were beaten, and come once more.
+    /// Whether these are superseded writes being repeated.
     pub(super) is_rewrite: bool,
 }
 
-/// What one caller asks, and waits for.
+/// A queued request and its response channel.
 pub(super) struct QueuedWrite {
     ticket: u64,
     weight: usize,
@@ -36,15 +36,15 @@ pub(super) struct QueuedWrite {
     pub(super) responder: oneshot::Sender<WriteResults>,
 }
 
-/// A caller's place in the queue.
+/// The caller's handle to a queued request.
 pub(super) struct QueueHandle {
     pub(super) ticket: u64,
     pub(super) response_rx: oneshot::Receiver<WriteResults>,
-    /// Whether nobody serves the queue: the caller has somebody begin.
+    /// Whether the queue had no consumer, so that the caller must spawn one.
     pub(super) is_first: bool,
 }
 
-/// Callers whose writes have no version yet.
+/// Write requests waiting for a round.
 pub(super) struct WriteQueue {
     bytes_max: usize,
     waiting: Mutex<QueueState>,
@@ -55,7 +55,7 @@ struct QueueState {
     queued: VecDeque<QueuedWrite>,
     bytes: usize,
     last_ticket: u64,
-    /// Whether a task takes from it.
+    /// Whether a task is draining the queue.
     has_consumer: bool,
     is_closed: bool,
 }
@@ -65,10 +65,10 @@ impl WriteQueue {
         WriteQueue { bytes_max, waiting: Mutex::default() }
     }
 
-    /// Queues a caller.
+    /// Queues a request.
     ///
     /// # Errors
-    /// There is no room, or the replica has ended.
+    /// The queue is full or closed.
     pub(super) fn push(&self, request: WriteRequest) -> Result<QueueHandle, Refused> {
         let weight = request.commands.iter().flat_map(|command| &command.operations).map(weight_of).sum();
         let (responder, response_rx) = oneshot::channel();
@@ -86,7 +86,7 @@ impl WriteQueue {
         Ok(QueueHandle { ticket, response_rx, is_first: !std::mem::replace(&mut waiting.has_consumer, true) })
     }
 
-    /// Takes a caller out again; false = its round has begun.
+    /// Removes a request. Returns false if its round has already started.
     pub(super) fn withdraw(&self, ticket: u64) -> bool {
         let mut waiting = self.waiting.lock();
         let Some(position) = waiting.queued.iter().position(|queued| queued.ticket == ticket) else { return false };
@@ -95,12 +95,11 @@ impl WriteQueue {
         true
     }
 
-    /// How many wait.
     pub(super) fn length(&self) -> usize {
         self.waiting.lock().queued.len()
     }
 
-    /// Callers for one round; none = nobody waits, and whoever asks serves no more.
+    /// Takes the requests for one round. If the result is empty, the consumer must exit.
     pub(super) fn take(&self, commands_max: usize, bytes_max: usize) -> Vec<QueuedWrite> {
         let mut waiting = self.waiting.lock();
         let (mut taken, mut commands, mut bytes) = (Vec::new(), 0, 0);
@@ -122,7 +121,7 @@ impl WriteQueue {
         taken
     }
 
-    /// Callers that were taken and have no place in their round: they are the first of the next one.
+    /// Returns requests that did not fit into their round to the head of the queue.
     pub(super) fn put_back(&self, queued: impl DoubleEndedIterator<Item = QueuedWrite>) {
         let mut waiting = self.waiting.lock();
         for queued in queued.rev() {
@@ -131,7 +130,7 @@ impl WriteQueue {
         }
     }
 
-    /// Takes nobody any more; who waits is told by the end of its answer.
+    /// Rejects new requests and drops the queued ones, which closes their response channels.
     pub(super) fn close(&self) {
         let mut waiting = self.waiting.lock();
         waiting.is_closed = true;
@@ -175,7 +174,7 @@ mod tests {
         assert_eq!(taken.iter().map(|queued| queued.ticket).collect::<Vec<_>>(), [stays.ticket]);
         assert!(!queue.withdraw(stays.ticket), "its round has begun");
         assert!(queue.take(100, usize::MAX).is_empty());
-        assert!(queue.push(request(&[900])).unwrap().is_first, "there is room, and nobody serves");
+        assert!(queue.push(request(&[900])).unwrap().is_first, "the queue has space and no consumer");
     }
 
     #[test]

@@ -1,19 +1,18 @@
-//! Reads: what one replica has, or what enough of them have together.
+//! Single-key reads on an AP shard: local reads, and quorum reads with read repair.
 //!
-//! ```text
-//!   one                     the own entry
-//!   session                 the own entry, if what is covered here is all that the session saw; else ask the others
-//!   quorum, all, bounded    ask the others ─▶ the newest ─▶ whoever of them is behind gets it first ─▶ answer
-//! ```
+//! - `one`: the local entry.
+//! - `session`: the local entry if the local version vector covers the session; otherwise peers are asked until
+//!   together they do.
+//! - `quorum`, `all`, `bounded`: asks the peers, picks the newest entry and repairs stale responders before returning.
 //!
-//! The others are told which version is here: who has the same says so in some hundred bytes, whatever the value's
-//! size.
+//! The request carries the local digest, so a peer with the same entry does not send the value.
 //!
-//! While the replicas change, an answer counts in its own epoch alone, and those to be are asked once one of those who
-//! answer has turned ([`JointQuorum`]). Who hears of a newer map asks once more with it.
+//! During a membership change a response counts only in its own epoch, and the new set is required too once any
+//! responder is in the joint state ([`JointQuorum`]). If a peer reports a newer epoch, the read is retried with that
+//! map.
 //!
-//! **Invariant.** An answer at `quorum` or `all` is held by so many replicas when it is given: a later read at that
-//! level finds it or a newer one. A level that cannot be had is refused, never weakened.
+//! **Invariant.** A `quorum` or `all` result is held by that many replicas when it is returned, so a later read at that
+//! level sees it or a newer entry. A level that cannot be met fails; it is never weakened.
 
 use super::{
     message::{ReadRequest, ReadResponse},
@@ -39,31 +38,31 @@ use kvorum_storage::{
 use std::collections::BTreeSet;
 use tokio::time::{Instant, timeout_at};
 
-/// How many must answer, and hold what is answered.
+/// How many replicas must respond and hold the result.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ReadRequirement {
-    /// So many of that many replicas, the asker included.
+    /// Maps the replica count to the number required, including the coordinator.
     Replicas(fn(usize) -> usize),
-    /// As many as it takes to cover what the session saw.
+    /// As many as it takes to cover the session's writes.
     Coverage,
 }
 
-/// Why a key was not read.
+/// Why a read attempt failed.
 enum AttemptError {
-    /// Enough may answer once the map of that epoch is here.
+    /// A retry may succeed once the map of this epoch has arrived.
     EpochChanged(u64, ReadError),
-    /// It stays so.
+    /// A retry would not help.
     Failed(ReadError),
 }
 
-/// Who has answered in one epoch.
+/// The responses of one attempt.
 struct ResponseState {
     quorum: JointQuorum,
-    /// Whether one of them has turned.
+    /// Whether any responder is in the joint state.
     is_joint: bool,
-    /// The newest epoch that anybody knows.
+    /// The newest epoch that any responder reported.
     newest_epoch: u64,
-    /// Why others have not answered.
+    /// Why other replicas did not respond or did not count.
     failures: Vec<String>,
 }
 
@@ -86,7 +85,7 @@ impl ApReplica {
                 return self.read_from_replicas(key, level, ReadRequirement::Coverage, &seen, deadline).await;
             }
             ReadLevel::Quorum => ReadRequirement::Replicas(majority),
-            // Everybody's newest is no older than this moment.
+            // The newest entry among all replicas is no older than the start of the read.
             ReadLevel::All | ReadLevel::Bounded(_) => ReadRequirement::Replicas(|replicas| replicas),
             ReadLevel::Linearizable | ReadLevel::Local => return Err(unsupported_level(level)),
         };
@@ -99,21 +98,22 @@ impl ApReplica {
             return Err(ReadError::Stopped { shard, why: why.to_owned() });
         }
         if !self.is_ready() {
-            let why = "its replica on this node is still being made: ask another node".to_owned();
+            let why = "its replica on this node is still bootstrapping: ask another node".to_owned();
             return Err(ReadError::Stopped { shard, why });
         }
         if !self.is_quorum_eligible() && !matches!(level, ReadLevel::One | ReadLevel::Session) {
-            let why = "its replica on this node has begun anew and is told what it lost: ask another node".to_owned();
+            let why =
+                "its replica on this node is being repaired after an unclean restart: ask another node".to_owned();
             return Err(ReadError::Stopped { shard, why });
         }
         let epoch = self.config().settings.epoch;
         match context.epoch.filter(|known| *known < epoch) {
-            Some(known) => Err(ReadError::StaleEpoch { shard, epoch, why: format!("the asker knows epoch {known}") }),
+            Some(known) => Err(ReadError::StaleEpoch { shard, epoch, why: format!("the request has epoch {known}") }),
             None => Ok(()),
         }
     }
 
-    /// What a session has seen of this shard.
+    /// The writes of this shard that the session has seen.
     pub(super) fn session_writes(&self, session: Option<&SessionToken>) -> Result<VersionVector, ReadError> {
         let (shard, incarnation) = (self.shard_id(), self.config().incarnation);
         match session.and_then(|token| token.vectors.get(&shard)) {
@@ -131,7 +131,7 @@ impl ApReplica {
 
     pub(super) async fn read_local(&self, key: Bytes, level: ReadLevel) -> Result<ReadResult, ReadError> {
         let entry = self.get_entry(key).await.map_err(|error| self.read_error(error))?;
-        // Looked at afterwards: it covers the entry, and perhaps more.
+        // Read after the entry, so it covers the entry and possibly more.
         let seen = self.session_vector(&self.shard.seen(), entry.as_ref());
         Ok(self.result(entry, level, seen))
     }
@@ -143,7 +143,7 @@ impl ApReplica {
         ReadResult { receipt: self.read_receipt(level, version.filter(|_| entry.is_some()), seen), entry }
     }
 
-    /// The entry as stored here, tombstones and expired ones included.
+    /// The local entry, including a tombstone or an expired one.
     pub(super) async fn get_entry(&self, key: Bytes) -> Result<Option<Entry>, StorageError> {
         match self.shard.entry_cached(&key)? {
             ApLookup::Known(entry) => Ok(entry),
@@ -233,13 +233,13 @@ impl ApReplica {
             repairs.map_err(|why| AttemptError::Failed(self.quorum_error(level, &resolver, &why)))?;
         }
         let result = self.result(resolver.entry, level, resolver.shows);
-        // Everybody has said what it has since this read began.
+        // Every replica responded after this read began.
         let asks_all = matches!(level, ReadLevel::All | ReadLevel::Bounded(_));
         let staleness = asks_all.then(|| began.elapsed());
         Ok(ReadResult { receipt: Receipt { staleness, ..result.receipt }, ..result })
     }
 
-    /// Takes an answer in, if it counts: whoever is asked for what it covers counts always.
+    /// Adds a response if it is from this epoch. For a session read, any epoch counts.
     fn count_response(
         &self,
         state: &mut ResponseState,
@@ -257,7 +257,7 @@ impl ApReplica {
             state.is_joint |= header.is_joint;
             resolver.add_response(from, response);
         } else {
-            state.failures.push(format!("replica {from} knows the replicas of epoch {}", header.epoch));
+            state.failures.push(format!("replica {from} is in epoch {}", header.epoch));
         }
     }
 
@@ -268,13 +268,13 @@ impl ApReplica {
         self.level_error(level, why)
     }
 
-    /// Why a level cannot be had, in its words.
+    /// The error for a read level that cannot be met.
     pub(super) fn level_error(&self, level: ReadLevel, why: String) -> ReadError {
         let shard = self.shard_id();
         match level {
             ReadLevel::Bounded(bound) => ReadError::TooStale { shard, bound, why, leader: None },
             ReadLevel::Session => {
-                let why = format!("{why}; together they have not all that the session saw");
+                let why = format!("{why}; together they do not cover the session's writes");
                 ReadError::SessionNotCovered { shard, why }
             }
             ReadLevel::Quorum | ReadLevel::All | ReadLevel::One | ReadLevel::Linearizable | ReadLevel::Local => {
@@ -283,7 +283,7 @@ impl ApReplica {
         }
     }
 
-    /// Gives the newest entry to those who answered and are behind, until enough hold it.
+    /// Read repair: sends the newest entry to stale responders until enough replicas hold it.
     async fn read_repair(
         &self,
         key: &Bytes,
@@ -314,7 +314,7 @@ impl ApReplica {
                 Ok(Some(Ok(Some(replica)))) => resolver.holders.push(replica),
                 Ok(Some(Ok(None))) => resolver.is_held_locally = true,
                 Ok(Some(Err(failed))) => why = failed,
-                Ok(None) | Err(_) => return Err(format!("who is behind could not be brought up to date: {why}")),
+                Ok(None) | Err(_) => return Err(format!("read repair of stale replicas failed: {why}")),
             }
         }
         Ok(())

@@ -1,7 +1,7 @@
-//! One copy of one leaderless shard on this node.
+//! One replica of an AP shard on this node.
 //!
-//! **Invariant.** Every dot and every version of this node in this life is issued here, in order, and only for what the
-//! log has taken; also if the shard has left the node and come back.
+//! **Invariant.** All dots and versions of this boot are issued here, in order, and only for records the log accepted,
+//! even if the shard left the node and returned.
 
 use super::{
     abroad::ReplicatedDots, arrive::ReconfigState, behind::UncleanRestart, floor::GcState, issued::DotAllocator,
@@ -38,10 +38,10 @@ use tokio::{
     time::timeout,
 };
 
-/// Rounds of writes that are on their way to the own disk: few large ones beat many small ones.
+/// Write rounds in flight to the local disk. A few large rounds are faster than many small ones.
 pub(super) const INFLIGHT_ROUNDS_MAX: usize = 2;
 
-/// One copy of one leaderless shard on this node.
+/// One replica of an AP (leaderless) shard on this node.
 pub struct ApReplica {
     pub(super) shared: Arc<NodeContext>,
     pub(super) id: ReplicaId,
@@ -59,18 +59,18 @@ pub struct ApReplica {
     pub(super) unclean_restart: UncleanRestart,
     pub(super) gc: GcState,
     pub(super) replicated_dots: ReplicatedDots,
-    /// Above all that this node has written here in its former lives.
+    /// A stamp above everything this node wrote to the shard in earlier boots.
     pub(super) boot_stamp: Stamp,
     /// The images that the changelog was last set to store.
     pub(super) changelog_images: tokio::sync::Mutex<Option<ChangeImages>>,
     config: ArcSwap<ShardConfig>,
-    /// Of the newest map that was taken in.
+    /// Epoch of the newest applied map.
     epoch: watch::Sender<u64>,
     stop_reason: OnceLock<String>,
 }
 
 impl ApReplica {
-    /// Opens the copy that the map places here, as the log and the engine hold it.
+    /// Opens the replica that the map assigns to this node, and recovers it from the log and the engine.
     pub(crate) async fn open(shared: Arc<NodeContext>, config: ShardConfig) -> Result<Arc<Self>, StartError> {
         let (shard_id, me) = (config.shard, shared.me());
         let Some(id) = config.replica_on(me) else {
@@ -118,17 +118,17 @@ impl ApReplica {
         Ok(replica)
     }
 
-    /// The shard's number.
+    /// The shard's id.
     pub fn shard_id(&self) -> ShardId {
         self.shard.spec().shard
     }
 
-    /// This copy's number.
+    /// This replica's id.
     pub fn id(&self) -> ReplicaId {
         self.id
     }
 
-    /// The rows behind it.
+    /// The replica's storage.
     pub fn shard(&self) -> &Arc<ApShard> {
         &self.shard
     }
@@ -137,12 +137,12 @@ impl ApReplica {
         GroupId::from(self.shard_id())
     }
 
-    /// What the map says of the shard.
+    /// The shard's configuration from the cluster map.
     pub fn config(&self) -> Arc<ShardConfig> {
         self.config.load_full()
     }
 
-    /// Takes in what the map says now.
+    /// Applies a new configuration from the cluster map.
     pub(crate) fn set_config(&self, config: ShardConfig) {
         if **self.config.load() == config {
             return;
@@ -156,9 +156,9 @@ impl ApReplica {
             // A failure is retried and reported by the retention task.
             self.shared.tasks.spawn(async move { drop(super::changelog::configure(&me).await) });
         }
-        // Whoever hears of it finds it.
+        // Published after the configuration is stored, so that waiters find it.
         self.epoch.send_replace(epoch);
-        // Nobody else may know of some writes that it had told of and that are here: they are looked for.
+        // An abandoned replica may have sent some writes only here, so all remaining peers get a full repair.
         let was_abandoned = self.unclean_restart.abandoned().is_some_and(|replica| removed.contains(&replica));
         if let (Some(me), false) = (self.me.upgrade(), removed.is_empty()) {
             self.shared.tasks.spawn(async move {
@@ -168,16 +168,16 @@ impl ApReplica {
                     to_repair.into_iter().try_for_each(|one| shard.request_full_repair(one))?;
                     removed.into_iter().try_for_each(|one| shard.drop_peer(one))
                 });
-                // A debt that stays is forgiven by the next start.
+                // If this fails, the next start drops the hints.
                 dropped.await.unwrap_or_else(|error| poison_if_fatal(&me.shared.health, &error));
             });
         }
     }
 
-    /// From now on those are the others. Whoever is new among them is owed everything, by a walk that begins once all
-    /// that the log has taken until now is in the rows. Gives those who are none any more.
+    /// Sets the peers. Each new one gets a full repair, which starts once everything logged so far is applied. Returns
+    /// the peers that were removed.
     fn update_peers(&self, others: &BTreeSet<ReplicaId>) -> Vec<ReplicaId> {
-        // Held while the log is asked: what it takes from now on is settled with the newcomer by name.
+        // Locked while reading the log's end, so that every later record is tracked for the new peer.
         let mut ack_watermarks = self.watermark.lock();
         let mut peer_repairs = self.peer_repairs.lock();
         let last = self.log.last();
@@ -196,58 +196,58 @@ impl ApReplica {
         removed
     }
 
-    /// Waits until the map that was taken in is of that epoch, or a newer one.
+    /// Waits until the applied map has at least this epoch. Returns false on timeout.
     pub(super) async fn wait_for_epoch(&self, epoch: u64, wait_timeout: Duration) -> bool {
         let mut epochs = self.epoch.subscribe();
         matches!(timeout(wait_timeout, epochs.wait_for(|known| *known >= epoch)).await, Ok(Ok(_)))
     }
 
-    /// How this copy stands, as the map says.
+    /// Whether this replica is a member, joining or leaving, according to the map.
     pub(super) fn replica_state(&self) -> ReplicaState {
         let config = self.config.load();
         config.replicas.iter().find(|row| row.replica == self.id).map_or(ReplicaState::Member, |row| row.state)
     }
 
-    /// Whether a newcomer has told this copy that it is ready.
+    /// Whether this replica has entered the joint quorum of the current epoch.
     pub(super) fn is_joint(&self) -> bool {
         self.shard.marks().joint_epoch >= self.config.load().settings.epoch
     }
 
-    /// Whether that replica, on that node, is one of the shard's.
+    /// Whether that replica, on that node, belongs to the shard.
     pub(crate) fn has_member(&self, sender: (ReplicaId, NodeId)) -> bool {
         self.config.load().replicas.iter().any(|row| row.address() == sender)
     }
 
-    /// The shard's other replicas, be it one that comes or one that goes.
+    /// The shard's other replicas, including joining and leaving ones.
     pub(super) fn others(&self) -> Vec<(ReplicaId, NodeId)> {
         others(&self.config.load(), self.shared.me()).collect()
     }
 
-    /// Why it is gone, if it is.
+    /// Why the replica was stopped, if it was.
     pub(super) fn stop_reason(&self) -> Option<&str> {
         self.stop_reason.get().map(String::as_str)
     }
 
-    /// Takes part no more.
+    /// Stops the replica.
     pub(crate) fn stop(&self, why: &str) {
         let _ = self.stop_reason.set(why.to_owned());
         self.log.end();
         self.queue.close();
     }
 
-    /// Stamps given out from now on are above this one: a version must win over what it was written after.
+    /// Makes later stamps exceed `stamp`, so that a write wins over those it follows.
     pub(super) fn observe(&self, stamp: Stamp) {
         self.allocator.observe(stamp);
-        // So that whoever hears from here writes above it elsewhere, too. One too far ahead is no clock's (rule T1).
+        // Propagates the stamp to other shards and nodes too. The HLC ignores one that is beyond the allowed skew.
         let _ = self.shared.hlc.observe(stamp);
     }
 
-    /// A stamp above everything seen in this shard, and above what it has promised to leave alone.
+    /// A stamp above everything seen in this shard, and above the GC fence.
     pub(super) fn next_stamp(&self) -> Stamp {
         self.shared.hlc.now().max(self.allocator.highest().max(self.shard.marks().gc_fence).next())
     }
 
-    /// A record was taken that nobody is owed.
+    /// Marks a record that no peer needs from this replica as acknowledged by all.
     pub(super) fn ack_for_all_peers(&self, index: u64) {
         for (replica, watermark) in self.watermark.lock().iter_mut() {
             if watermark.ack(index) {
@@ -256,7 +256,7 @@ impl ApReplica {
         }
     }
 
-    /// That replica has what the record says.
+    /// Records that `replica` has the record at `index`.
     pub(super) fn ack_for_peer(&self, replica: ReplicaId, index: u64) {
         let mut watermark = self.watermark.lock();
         let Some(watermark) = watermark.get_mut(&replica) else { return };
@@ -265,22 +265,22 @@ impl ApReplica {
         }
     }
 
-    /// That replica has missed what the record says: it is owed the keys. The record counts as settled only once they
-    /// are noted.
+    /// Records hints for the keys of a record that `replica` missed. Its ack watermark passes the record only after
+    /// that.
     pub(super) async fn add_hints(&self, replica: ReplicaId, index: u64, writes: Arc<Vec<(Bytes, Version)>>) {
         let Some(up_to) = self.watermark.lock().get(&replica).map(AckWatermark::up_to) else { return };
         let shard = self.shard.clone();
         match self.shared.env.blocking.run(move || shard.add_hints(replica, &writes, up_to)).await {
             Ok(()) => self.ack_for_peer(replica, index),
-            // The log keeps the record, and the next life owes it.
+            // The log keeps the record, and the next boot records the hints.
             Err(error) => poison_if_fatal(&self.shared.health, &error),
         }
     }
 
-    /// One round of the retention chore: what a crash would not need is forgotten. Called every second.
+    /// Purges log records that crash recovery does not need, and trims the changelog. Called every second.
     ///
     /// # Errors
-    /// What went wrong, for people.
+    /// A human-readable description of the failure.
     pub(crate) async fn run_retention(&self) -> Result<(), String> {
         let is_over = self.shared.env.journal.status().bytes > self.shared.size_limits.journal_bytes_max;
         let retained = self.log.purge_flushed(is_over).await.and(match super::changelog::maintain(self).await {
@@ -293,7 +293,7 @@ impl ApReplica {
         })
     }
 
-    /// What an answer from here guarantees.
+    /// The receipt fields common to reads and writes.
     pub(super) fn receipt(&self, version: Option<Version>, seen: VersionVector) -> Receipt {
         let config = self.config.load();
         Receipt {
@@ -314,12 +314,11 @@ impl ApReplica {
         }
     }
 
-    /// The receipt of a read.
     pub(super) fn read_receipt(&self, level: ReadLevel, version: Option<Version>, seen: VersionVector) -> Receipt {
         Receipt { level: Some(level), ..self.receipt(version, seen) }
     }
 
-    /// The receipt of a write that so many replicas have.
+    /// The receipt of a write held by `durable` replicas.
     pub(super) fn write_receipt(
         &self,
         ack: WriteAck,
@@ -332,7 +331,7 @@ impl ApReplica {
         Receipt { ack: Some(ack), durable_replicas, at_risk, ..self.receipt(Some(version), seen) }
     }
 
-    /// How it is doing. A leaderless replica has no term and no leader; its log is its own.
+    /// The replica's status. An AP replica has no term or leader, and its log indexes are local.
     pub(super) fn describe(&self) -> ReplicaStatus {
         let (last, applied) = (self.log.last(), self.shard.merged());
         let position = Some(LogPosition { term: 0, index: applied }).filter(|position| position.index > 0);

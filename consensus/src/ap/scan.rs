@@ -1,17 +1,13 @@
-//! Scans: what one replica has, or what enough of them have together.
+//! Range scans on an AP shard, local or confirmed by a quorum.
 //!
-//! ```text
-//!   one, session            the own rows, from one unmoving view
-//!   quorum, all, bounded    a stretch of the own rows ─▶ have the others the same? ─▶ what differs is read key by key
-//! ```
+//! Levels `one` and `session` scan one local snapshot. `quorum`, `all` and `bounded` read a page of local rows and send
+//! its digest to the peers. Keys that differ are read individually, with read repair.
 //!
-//! Replicas that have the same say so in some bytes a stretch, whatever lies in it. Under a key that differs, enough of
-//! them hold the newest entry before it is shown, as for any read at that level.
+//! A quorum scan is not a point-in-time snapshot: each page is as fresh as the moment it was requested.
 //!
-//! **Invariant.** Every row that a scan at `quorum` or `all` shows is held by so many replicas; none that as many had
-//! when it began is missing, or older. A stretch that cannot be agreed on fails the scan, which is never cut short.
-//!
-//! **Deliberately absent.** One moment for all rows of such a scan: each stretch is as new as when it was asked for.
+//! **Invariant.** Every row that a `quorum` or `all` scan returns is held by that many replicas. No row that as many
+//! held when it began is missing or older. A page that cannot be confirmed fails the scan; it is never truncated
+//! silently.
 
 use super::{
     message::RangeDigest,
@@ -46,36 +42,36 @@ use std::{
 };
 use tokio::time::{Instant, timeout_at};
 
-/// Rows that are agreed on at once.
+/// Rows confirmed per round trip.
 const PAGE_ROWS: usize = 512;
 
-/// Keys that differ and are read at once.
+/// Limit on concurrent reads of keys that differ.
 const CONCURRENT_READS_MAX: usize = 32;
 
-/// What a scan of several replicas goes by.
+/// Parameters of a quorum scan.
 #[derive(Clone, Copy, Debug)]
 struct ScanOptions {
     level: ReadLevel,
-    /// How many of that many replicas must agree.
+    /// Maps the replica count to the number that must agree.
     needed: fn(usize) -> usize,
-    /// For each stretch.
+    /// Timeout for each page.
     page_timeout: Duration,
     reverse: bool,
     keys_only: bool,
 }
 
-/// Rows on which enough replicas agree.
+/// Rows that enough replicas have confirmed.
 struct ConfirmedPage {
-    /// All of them that are in here.
+    /// The range that `rows` covers completely.
     range: PlacementRange,
     rows: Vec<Row>,
-    /// What covers them.
+    /// A version vector that covers the rows.
     shows: VersionVector,
 }
 
-/// Why a stretch was not agreed on.
+/// Why a page was not confirmed.
 enum PageError {
-    /// It may be, once the map of that epoch is here.
+    /// A retry may succeed once the map of this epoch has arrived.
     EpochChanged(u64, ReadError),
     Failed(ReadError),
 }
@@ -102,7 +98,7 @@ impl ApReplica {
             ReadLevel::All | ReadLevel::Bounded(_) => |replicas| replicas,
             ReadLevel::Linearizable | ReadLevel::Local => return Err(unsupported_level(level)),
         };
-        // What is confirmed by everybody within the bound is no older than that.
+        // A page that all replicas confirm within the bound is no staler than the bound.
         let page_timeout =
             if let ReadLevel::Bounded(bound) = level { bound.min(context.timeout) } else { context.timeout };
         let ScanRange { start, end, reverse, keys_only } = range;
@@ -121,7 +117,7 @@ impl ApReplica {
         Ok(Box::new(ShardRows::new(pages, self.shard_id(), self.shared.env.blocking.clone(), receipt)))
     }
 
-    /// The next rows of a range, as enough replicas have them.
+    /// Reads the next page of `rest` and confirms it with enough replicas.
     async fn confirm_page(&self, options: &ScanOptions, rest: &PlacementRange) -> Result<ConfirmedPage, ReadError> {
         let deadline = Instant::now() + options.page_timeout;
         loop {
@@ -170,7 +166,7 @@ impl ApReplica {
         Ok(ConfirmedPage { range, rows, shows })
     }
 
-    /// Asks the others whether they have the same, until enough have said.
+    /// Sends the page's digest to the peers and waits until enough have responded.
     async fn compare_page(
         &self,
         options: &ScanOptions,
@@ -216,7 +212,7 @@ impl ApReplica {
             match decoded {
                 Ok(ScanDigestResponse { header, .. }) if header.epoch != quorum.epoch => {
                     newest = newest.max(header.epoch);
-                    failures.push(format!("replica {replica} knows the replicas of epoch {}", header.epoch));
+                    failures.push(format!("replica {replica} is in epoch {}", header.epoch));
                 }
                 Ok(ScanDigestResponse { header, differs }) => {
                     is_joint |= header.is_joint;
@@ -232,17 +228,17 @@ impl ApReplica {
     }
 }
 
-/// How the rows of others differ from the own.
+/// How the peers' rows differ from the local page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PageDiff {
-    /// As far as everybody who differs has said everything.
+    /// The range for which every differing peer has listed all its rows.
     range: PlacementRange,
-    /// Keys under which somebody has something else, or nothing.
+    /// Keys for which some peer has a different entry or none.
     differing: BTreeSet<Bytes>,
 }
 
 impl PageDiff {
-    /// Another replica has these rows in that range.
+    /// Adds a peer's complete list of rows in `range`.
     fn add(&mut self, own: &ScanPage, range: PlacementRange, versions: Vec<(Bytes, EntryDigest)>) {
         self.range = self.range.intersection(&range);
         let mut theirs: BTreeMap<Bytes, EntryDigest> = versions.into_iter().collect();
@@ -256,18 +252,18 @@ impl PageDiff {
     }
 }
 
-/// Rows on which enough replicas agree, a stretch at a time.
+/// The row stream of a quorum scan, confirmed one page at a time.
 struct QuorumRows {
     replica: Arc<ApReplica>,
     options: ScanOptions,
     receipt: Receipt,
-    /// What was not looked at yet; `None` = nothing is left.
+    /// The range not yet scanned; `None` at the end.
     rest: Option<PlacementRange>,
     buffered: VecDeque<Row>,
 }
 
 impl QuorumRows {
-    /// Agrees on the first stretch: who cannot have the level is told so before any row.
+    /// Confirms the first page, so that a level that cannot be met fails before any row is returned.
     async fn begin(replica: Arc<ApReplica>, options: ScanOptions, rest: PlacementRange) -> Result<Self, ReadError> {
         let page = replica.confirm_page(&options, &rest).await?;
         let staleness = if let ReadLevel::Bounded(bound) = options.level { Some(bound) } else { None };

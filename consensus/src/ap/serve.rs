@@ -1,4 +1,4 @@
-//! What the router sees of a leaderless replica.
+//! The `Replicator` implementation of an AP replica.
 
 use super::{barrier, changelog, replica::ApReplica};
 use crate::feed::{Subscription, check_majority};
@@ -10,7 +10,7 @@ use kvorum_storage::{WriteCommand, shard::ScanRange};
 use tracing::Instrument as _;
 
 impl ApReplica {
-    /// Ids and words, never keys or values.
+    /// The span carries ids and the operation name, never keys or values.
     fn span(&self, operation: &'static str, context: &RequestContext) -> tracing::Span {
         let (shard, replica) = (self.shard_id(), self.id());
         tracing::debug_span!("ap", %shard, %replica, operation, trace = %context.trace)

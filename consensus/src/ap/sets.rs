@@ -1,35 +1,35 @@
-//! Sets: of whom a quorum is needed, also while the replicas of a shard change.
+//! Joint quorums: which replicas form a quorum, including during a membership change.
 //!
 //! ```text
-//!   before     1  2  3            asked of a quorum of these
-//!   after         2  3  4         and, once 4 is ready, of a quorum of these, too
+//!   before     1  2  3            a quorum of these is always required
+//!   after         2  3  4         and, in the joint state, a quorum of these too
 //! ```
 //!
-//! Nobody needs a newcomer before it is ready. Then it has a majority of those before it *turn*: whoever has turned
-//! says so in every answer, and who hears it needs a quorum of both. So whatever was done before is in what the
-//! newcomer was given, and whatever is done afterwards is seen by both.
+//! A joining replica is not required until it is ready. It then moves a majority of the old set into the joint state.
+//! Those replicas flag every response, and a coordinator that sees the flag needs a quorum of both sets. So earlier
+//! writes are in the data the new replica received, and later ones reach both sets.
 //!
-//! An acknowledgement in one zone is about the replicas there alone: two such, in two zones, share none.
+//! A local quorum involves only the replicas of one zone; local quorums of different zones do not intersect.
 //!
-//! **Invariant.** Any two sets that are enough for a quorum, in one epoch or in two that follow each other, share a
-//! replica, or one of them knows that it must ask again.
+//! **Invariant.** Any two quorums of the same or consecutive epochs intersect, or one coordinator learns that it must
+//! retry.
 
 use crate::{config::ShardConfig, metadata::ReplicaState};
 use kvorum_api::{ReplicaId, WriteAck};
 use std::{borrow::Cow, collections::BTreeSet};
 
-/// The replicas of a shard, as one epoch has them.
+/// A shard's old and new replica sets in one epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct JointQuorum {
     pub(super) epoch: u64,
     before: BTreeSet<ReplicaId>,
     after: BTreeSet<ReplicaId>,
-    /// Those in the zone of who asks, itself among them.
+    /// The replicas in the coordinator's zone, including itself.
     same_zone: BTreeSet<ReplicaId>,
 }
 
 impl JointQuorum {
-    /// As the map has them, and as replica `me` sees them.
+    /// The sets according to the map, from the point of view of replica `me`.
     pub(super) fn of(config: &ShardConfig, me: ReplicaId) -> Self {
         let without = |excluded: ReplicaState| {
             let rows = config.replicas.iter().filter(move |row| row.state != excluded);
@@ -42,7 +42,7 @@ impl JointQuorum {
         JointQuorum { epoch: config.settings.epoch, before, after, same_zone }
     }
 
-    /// Those whom an acknowledgement is about.
+    /// Restricts the sets to the replicas that count for `ack`.
     pub(super) fn for_ack(&self, ack: WriteAck) -> Cow<'_, Self> {
         let same_zone = |set: &BTreeSet<ReplicaId>| set.intersection(&self.same_zone).copied().collect();
         match ack {
@@ -55,34 +55,34 @@ impl JointQuorum {
         }
     }
 
-    /// How many replicas the shard has, without who is still to come.
+    /// Size of the old set, which excludes a joining replica.
     pub(super) fn len(&self) -> usize {
         self.before.len()
     }
 
-    /// How many of these are replicas of the shard, without who is still to come.
+    /// How many of `replica_ids` are in the old set.
     pub(super) fn count(&self, replica_ids: &BTreeSet<ReplicaId>) -> usize {
         self.before.intersection(replica_ids).count()
     }
 
-    /// Everybody, be it one that comes or one that goes.
+    /// All replicas, including joining and leaving ones.
     pub(super) fn all(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         self.before.union(&self.after).copied()
     }
 
-    /// Whether a majority of those before are among these.
+    /// Whether `replica_ids` include a majority of the old set.
     pub(super) fn is_old_majority(&self, replica_ids: &BTreeSet<ReplicaId>) -> bool {
         self.count(replica_ids) > self.before.len() / 2
     }
 
-    /// Whether these are enough, when so many of that many replicas are needed.
+    /// Whether `replica_ids` form a quorum. `needs` maps the size of a set to the number required.
     pub(super) fn is_quorum(
         &self,
         replica_ids: &BTreeSet<ReplicaId>,
         needs: impl Fn(usize) -> usize,
         is_joint: bool,
     ) -> bool {
-        // A zone from which the last replica goes has none afterwards.
+        // The new set is empty when a zone's last replica leaves.
         let is_quorum =
             |set: &BTreeSet<ReplicaId>| set.is_empty() || set.intersection(replica_ids).count() >= needs(set.len());
         is_quorum(&self.before) && (!is_joint || is_quorum(&self.after))
@@ -95,14 +95,14 @@ pub(super) mod tests {
     use crate::hello::majority;
     use proptest::prelude::*;
 
-    /// The sets of an epoch: who is there before, and who afterwards.
+    /// Builds the old and new sets of an epoch.
     pub(in crate::ap) fn quorum_of(epoch: u64, before: &[u64], after: &[u64]) -> JointQuorum {
         let set = |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect::<BTreeSet<_>>();
         let (before, after) = (set(before), set(after));
         JointQuorum { epoch, same_zone: &before | &after, before, after }
     }
 
-    /// The same, seen from a zone in which only these are.
+    /// The same sets, seen from a zone that contains only `same_zone`.
     pub(in crate::ap) fn in_zone(quorum: JointQuorum, same_zone: &[u64]) -> JointQuorum {
         JointQuorum { same_zone: same_zone.iter().copied().map(ReplicaId).collect(), ..quorum }
     }
@@ -112,7 +112,7 @@ pub(super) mod tests {
     }
 
     proptest! {
-        /// A move, a replica more and one less: what was enough before the change, while it lasts and after it.
+        /// Checks quorums before, during and after a move, an addition and a removal.
         #[test]
         fn quorums_intersect_across_membership_changes(
             count in 1u64..6,
@@ -128,14 +128,14 @@ pub(super) mod tests {
             let (old, moving, new) = (quorum_of(1, before, before), quorum_of(2, before, after), quorum_of(3, after, after));
             let is_enough = |quorum: &JointQuorum, responders, is_joint| quorum.is_quorum(responders, majority, is_joint);
             let is_shared = !one.is_disjoint(&other);
-            // Nobody has turned: the newcomer is not needed, and the old ones are.
+            // Before the joint state, only the old set is required.
             prop_assert!(!(is_enough(&old, &one, false) && is_enough(&moving, &other, false)) || is_shared);
-            // Whoever has turned makes everybody ask both.
+            // In the joint state, both sets are required.
             prop_assert!(!(is_enough(&moving, &one, true) && is_enough(&new, &other, false)) || is_shared);
             prop_assert!(!(is_enough(&moving, &one, true) && is_enough(&old, &other, false)) || is_shared);
-            // Who only goes need not be turned away from.
+            // A pure removal needs no joint state.
             prop_assert!(kind < 2 || !(is_enough(&moving, &one, false) && is_enough(&new, &other, false)) || is_shared);
-            // A majority that has turned is met by whoever asks those before.
+            // Every quorum of the old set meets the majority that entered the joint state.
             if moving.is_old_majority(&one) && is_enough(&moving, &other, false) {
                 prop_assert!(is_shared);
             }

@@ -1,10 +1,11 @@
-//! Settled: up to where nothing is owed, while records settle out of order.
+//! Acknowledgement watermark: the contiguous prefix of log records that a peer has acknowledged or got hints for.
 //!
-//! **Invariant.** The number only grows, and every record at or below it was settled.
+//! **Invariant.** The watermark only grows, and every record at or below it was acknowledged. Acknowledgements may
+//! arrive out of order.
 
 use std::collections::BTreeSet;
 
-/// Which records of a log are settled with one other replica.
+/// The log records acknowledged for one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct AckWatermark {
     up_to: u64,
@@ -12,17 +13,17 @@ pub(super) struct AckWatermark {
 }
 
 impl AckWatermark {
-    /// Everything up to this record is settled.
+    /// Starts with all records up to `up_to` acknowledged.
     pub(super) fn from(up_to: u64) -> Self {
         AckWatermark { up_to, beyond: BTreeSet::new() }
     }
 
-    /// The last record before the first that is not settled.
+    /// The last record before the first unacknowledged one.
     pub(super) fn up_to(&self) -> u64 {
         self.up_to
     }
 
-    /// This one is, too. True if the number has grown.
+    /// Acknowledges one record. Returns whether the watermark advanced.
     pub(super) fn ack(&mut self, index: u64) -> bool {
         if index <= self.up_to {
             return false;

@@ -1,15 +1,10 @@
-//! What a start of a leaderless replica finds, and takes up again.
+//! Log replay at the start of an AP replica.
 //!
-//! ```text
-//!   log      … │ settled with 3 │ ……… │ merged │ ……… last
-//!                └── owed to replica 3 ────────────────┘      what was coordinated here and may not have arrived
-//!                                              └─ merged again
-//! ```
+//! Records after the applied index are applied again. Records coordinated here that lie beyond a peer's ack watermark
+//! become hints for that peer. Writes lost under interval durability are handled by `async_durability`.
 //!
-//! **Invariant.** Everything that was coordinated here and is not known to have arrived is owed before anything new is
-//! taken.
-//!
-//! **Deliberately absent.** What was answered from memory and is gone: `behind`.
+//! **Invariant.** Before new writes are accepted, every write coordinated here that a peer has not acknowledged has a
+//! hint.
 
 use crate::groups::NodeContext;
 use bytes::Bytes;
@@ -28,10 +23,10 @@ use std::{
 /// Bytes of the log read at once.
 const READ_BYTES: usize = 4 << 20;
 
-/// Merges what the log has beyond the rows, and notes what is owed to whom. Gives the last record of the log.
+/// Applies the unapplied log records and records hints. Returns the last log index.
 ///
 /// # Errors
-/// The journal's or the engine's, or a log that begins too late.
+/// A journal or engine error, or a log that starts after the applied index.
 pub(super) async fn recover(
     shared: &NodeContext,
     shard: Arc<ApShard>,
@@ -46,8 +41,8 @@ pub(super) async fn recover(
     shared.env.blocking.run(recover).await
 }
 
-/// Whoever is not known yet is owed everything that the log still has; and whoever has come since the shard was
-/// founded, all that the rows have. Who is none any more is owed nothing.
+/// Registers unknown peers and drops removed ones. A new peer gets hints for the whole remaining log, and also a full
+/// repair unless it is an initial member.
 fn sync_peers(
     shard: &ApShard,
     others: &[ReplicaId],
@@ -82,7 +77,7 @@ fn replay_log(journal: &dyn Journal, shard: &ApShard, others: &[ReplicaId], me: 
         let ap_records: Vec<(u64, ApRecord)> = ap_records.collect::<Result<_, StorageError>>()?;
         let first_unapplied = ap_records.partition_point(|(index, _)| *index <= state.merged);
         shard.merge(&ap_records[first_unapplied..])?;
-        // A crash in between finds the number as it was, and owes once more.
+        // The ack watermark moves together with the hints, so after a crash they are recorded again.
         for replica in others {
             let missed_writes = match planted!("bug-debt-forgotten") {
                 true => Vec::new(),
@@ -93,8 +88,8 @@ fn replay_log(journal: &dyn Journal, shard: &ApShard, others: &[ReplicaId], me: 
         next = end + 1;
     }
     if state.merged > last {
-        // Answered from memory, and the rows were flushed before the log was: it goes on behind them. What it lacks may
-        // be owed to anybody.
+        // With interval durability the rows can be flushed ahead of the log. Continue the log after them, and fully
+        // repair every peer that may have missed the lost records.
         let mark =
             MetaRecord::Purged { index: state.merged, log_id: Bytes::copy_from_slice(&state.merged.to_be_bytes()) };
         journal.append_meta(group, mark, Completion::None)?;
@@ -105,7 +100,7 @@ fn replay_log(journal: &dyn Journal, shard: &ApShard, others: &[ReplicaId], me: 
     Ok(last.max(state.merged))
 }
 
-/// The newest version of each key that was coordinated here beyond a record.
+/// The newest version of each key coordinated here after record `acked`.
 fn missed_writes(ap_records: &[(u64, ApRecord)], acked: u64, me: NodeId) -> Vec<(Bytes, Version)> {
     let own = ap_records
         .iter()

@@ -1,14 +1,14 @@
-//! Stretches: what replicas say to each other when a scan asks more than one of them.
+//! Digest messages of a quorum scan.
 //!
 //! ```text
-//!   stretch    │ 1 │ epoch 8 │ reverse? │ one portion, as in `digest` │
-//!   answer     │ 1 │ word │ differs? { start │ end? │ versions, as in `versions` } │
+//!   request    │ 1 │ epoch 8 │ reverse? │ one range digest, as in `digest` │
+//!   response   │ 1 │ reply header │ differs? { start │ end? │ versions, as in `versions` } │
 //! ```
 //!
-//! Whoever has the same rows says so in some bytes. Whoever has others names them all, or as many as one answer has
-//! room for, and then says where it stopped.
+//! A replica with the same rows only confirms that. One that differs lists its rows, up to a limit, and the range that
+//! the list covers.
 //!
-//! **Invariant.** Decoding never panics and never allocates more than the input announces with bytes of its own.
+//! **Invariant.** Decoding never panics, and its allocations are bounded by the input length.
 
 use super::{
     message::{RangeDigest, ReplyHeader, decode_range_digests, decode_versions, encode_range_digests, encode_versions},
@@ -19,30 +19,30 @@ use bytes::{BufMut, Bytes};
 use kvorum_api::PlacementRange;
 use kvorum_storage::{EntryDigest, StorageError};
 
-/// Rows that one answer names, at most.
+/// Limit on the rows listed in one response.
 const LISTED_ROWS_MAX: usize = 4_096;
 
-/// Have you got the same rows here?
+/// Asks whether a replica has the same rows in a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ScanDigestRequest {
-    /// The asker's epoch: who is behind it waits for its map before it answers.
+    /// The sender's epoch. A receiver with an older map waits for it before responding.
     pub(super) epoch: u64,
-    /// From which end rows are named if not all fit.
+    /// Whether rows are listed from the end of the range if not all fit.
     pub(super) reverse: bool,
-    /// What the asker has.
+    /// The sender's digest of the range.
     pub(super) range_digest: RangeDigest,
 }
 
-/// What a replica has there.
+/// A replica's rows in the requested range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ScanDigestResponse {
     pub(super) header: ReplyHeader,
-    /// `None` = the same. Else its keys and imprints, which are all there are in that range.
+    /// `None` if the rows match. Otherwise a range, and the keys and digests of all rows in it.
     pub(super) differs: Option<(PlacementRange, Vec<(Bytes, EntryDigest)>)>,
 }
 
 impl ScanDigestRequest {
-    const WHAT: &'static str = "a question for a stretch of rows";
+    const WHAT: &'static str = "a scan digest request";
 
     pub(super) fn encode(&self) -> Bytes {
         let mut out = begin(9 + 64);
@@ -57,7 +57,7 @@ impl ScanDigestRequest {
         let (epoch, reverse) = (reader.u64()?, reader.bool()?);
         match <[RangeDigest; 1]>::try_from(decode_range_digests(reader.rest())?) {
             Ok([range_digest]) => Ok(ScanDigestRequest { epoch, reverse, range_digest }),
-            Err(_) => Err(DecodeError::Invalid { what: Self::WHAT, why: "it is about one".to_owned() }),
+            Err(_) => Err(DecodeError::Invalid { what: Self::WHAT, why: "expected exactly one range".to_owned() }),
         }
     }
 }
@@ -75,7 +75,7 @@ impl ScanDigestResponse {
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "what a replica has in a stretch")?;
+        let mut reader = Reader::open(bytes, "a scan digest response")?;
         let header = ReplyHeader::read(&mut reader)?;
         let differs = reader.option(|reader| {
             let range = PlacementRange { start: reader.bytes()?, end: reader.option(Reader::bytes)? };
@@ -87,16 +87,15 @@ impl ScanDigestResponse {
 }
 
 impl ApReplica {
-    /// Says whether this copy has the same rows, or which it has.
     pub(super) async fn handle_scan_digest(&self, payload: Bytes) -> Result<Bytes, String> {
         let ScanDigestRequest { epoch, reverse, range_digest } =
             ScanDigestRequest::decode(payload).map_err(|error| error.to_string())?;
         if !self.is_ready() {
-            return Err(format!("replica {} is still being made", self.id));
+            return Err(format!("replica {} is still bootstrapping", self.id));
         }
         let shard = self.shard.clone();
         let differs = self.shared.env.blocking.run(move || {
-            // One row more is enough to differ.
+            // One extra row is enough to detect a difference.
             if shard.digest(&range_digest.range, range_digest.rows.saturating_add(1))?
                 == (range_digest.rows, range_digest.digest)
             {

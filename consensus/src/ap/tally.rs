@@ -1,46 +1,39 @@
-//! Tally: who has a write, and whether that is enough.
+//! Counts the acknowledgements of a write and decides whether its ack level is reached or has become unreachable.
 //!
-//! ```text
-//!   own copy durable and merged? ─┐
-//!   others that have said so ─────┼─▶ enough for one │ quorum │ all?  ─▶ answer
-//!   others that may still say so ─┘   can it still be enough?        ─▶ else give up
-//! ```
-//!
-//! **Invariant.** Nothing is acknowledged before the coordinator itself has it: who writes through a node reads its
-//! write there. Only replicas that are of the coordinator's epoch count.
+//! **Invariant.** No write is acknowledged before the coordinator has applied it, so a client reads its own write on
+//! the same node. Only replicas in the coordinator's epoch count.
 
 use super::sets::JointQuorum;
 use kvorum_api::{ReplicaId, WriteAck};
 use std::collections::BTreeSet;
 
-/// Who has one write.
+/// The acknowledgements of one round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct AckTracker {
     quorum: JointQuorum,
     /// The coordinator.
     me: ReplicaId,
-    /// Who has it, and counts.
+    /// Replicas whose acknowledgement counts.
     acked: BTreeSet<ReplicaId>,
     missed: BTreeSet<ReplicaId>,
-    /// Whether one of them has said that a newcomer is ready.
+    /// Whether any of them is in the joint state.
     is_joint: bool,
-    /// Why the last one that missed it did.
+    /// The most recent replica failure.
     last_error: String,
 }
 
-/// What a tally says of an acknowledgement.
+/// Whether an ack level has been reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AckStatus {
-    /// Enough have it.
+    /// Enough replicas have acknowledged.
     Reached,
-    /// Not yet enough.
+    /// Not enough yet.
     Pending,
-    /// Too few are left that could say so.
+    /// Too few replicas remain to reach it.
     Failed,
 }
 
 impl AckTracker {
-    /// Nobody has said anything yet.
     pub(super) fn new(quorum: JointQuorum, me: ReplicaId) -> Self {
         AckTracker {
             quorum,
@@ -52,56 +45,54 @@ impl AckTracker {
         }
     }
 
-    /// The epoch in which it counts.
+    /// The epoch in which acknowledgements count.
     pub(super) fn epoch(&self) -> u64 {
         self.quorum.epoch
     }
 
-    /// The coordinator has it, and has turned or not.
+    /// Records the coordinator's own write.
     pub(super) fn ack_local(&mut self, is_joint: bool) {
         self.ack_from(self.me, is_joint);
     }
 
-    /// Whether the coordinator has it.
+    /// Whether the coordinator has applied the write.
     pub(super) fn has_local_ack(&self) -> bool {
         self.acked.contains(&self.me)
     }
 
-    /// That one has it, and has turned or not.
+    /// Records a replica's acknowledgement.
     pub(super) fn ack_from(&mut self, replica: ReplicaId, is_joint: bool) {
         self.acked.insert(replica);
         self.is_joint |= is_joint;
     }
 
-    /// That one has not said that it has it, or does not count, and is not asked any more.
+    /// Records that a replica failed or does not count. It is not waited for.
     pub(super) fn fail(&mut self, replica: ReplicaId, last_error: String) {
         self.missed.insert(replica);
         self.last_error = last_error;
     }
 
-    /// How many are known to have it.
+    /// Number of replicas that acknowledged.
     pub(super) fn durable(&self) -> usize {
         self.acked.len()
     }
 
-    /// How many of those whom an acknowledgement is about are known to have it, and how many there are.
+    /// Of the replicas that count for `ack`: how many acknowledged, and how many there are.
     pub(super) fn acked_and_total(&self, ack: WriteAck) -> (usize, usize) {
         let quorum = self.quorum.for_ack(ack);
         (quorum.count(&self.acked), quorum.len())
     }
 
-    /// What those said who have missed it.
     pub(super) fn last_error(&self) -> &str {
         &self.last_error
     }
 
-    /// Whether an acknowledgement can be given.
     pub(super) fn status(&self, ack: WriteAck) -> AckStatus {
         let quorum = self.quorum.for_ack(ack);
         let possible = quorum.all().filter(|replica| !self.missed.contains(replica)).collect();
         let are_enough = |these| quorum.is_quorum(these, |replicas| ack.needs(replicas), self.is_joint);
         if !are_enough(&possible) {
-            // Nobody is told how many have it before the coordinator itself does.
+            // Wait for the local write, so that the count in the error includes it.
             if self.has_local_ack() { AckStatus::Failed } else { AckStatus::Pending }
         } else if self.has_local_ack() && are_enough(&self.acked) {
             AckStatus::Reached
@@ -150,7 +141,7 @@ mod tests {
         assert_eq!((statuses(&acks), acks.durable(), acks.last_error()), ([Reached, Failed, Failed], 1, "silent too"));
     }
 
-    /// A caller that is given up is told how many have its write: the coordinator's own copy is one of them.
+    /// The error reports how many replicas have the write, which must include the coordinator.
     #[test]
     fn failure_is_not_reported_before_local_write() {
         let mut acks = of_three();
@@ -161,7 +152,7 @@ mod tests {
         assert_eq!((statuses(&acks), acks.durable()), ([AckStatus::Reached, AckStatus::Failed, AckStatus::Failed], 1));
     }
 
-    /// Replicas 1 and 2 stand in one zone, 3 in another one.
+    /// Replicas 1 and 2 are in one zone, 3 is in another.
     #[test]
     fn local_quorum_counts_only_own_zone() {
         use AckStatus::{Failed, Pending, Reached};
@@ -172,7 +163,7 @@ mod tests {
         assert_eq!(
             (local(&acks), acks.acked_and_total(WriteAck::LocalQuorum)),
             (Pending, (1, 2)),
-            "what is far counts elsewhere"
+            "a replica in another zone does not count"
         );
         assert_eq!((acks.status(WriteAck::Quorum), acks.acked_and_total(WriteAck::Quorum)), (Reached, (2, 3)));
         let mut silent = acks.clone();
@@ -180,7 +171,7 @@ mod tests {
         assert_eq!((local(&silent), silent.status(WriteAck::Quorum)), (Failed, Reached));
         acks.ack_from(TWO, false);
         assert_eq!(local(&acks), Reached);
-        // The zone is given up: nobody there is asked afterwards.
+        // The zone's last replica leaves, so its new set is empty.
         let mut last = AckTracker::new(in_zone(quorum_of(2, &[1, 2, 3], &[2, 3]), &[1]), ME);
         last.ack_local(true);
         assert_eq!(local(&last), Reached);
@@ -194,14 +185,14 @@ mod tests {
         assert_eq!(statuses(&acks), [AckStatus::Reached; 3]);
     }
 
-    /// While replica 3 goes and replica 4 comes.
+    /// Replica 3 is leaving and replica 4 is joining.
     #[test]
     fn joint_state_requires_quorum_of_both_sets() {
         use AckStatus::{Failed, Pending, Reached};
         let mut acks = AckTracker::new(quorum_of(2, &[1, 2, 3], &[1, 2, 4]), ME);
         acks.ack_local(false);
         acks.ack_from(THREE, false);
-        assert_eq!(statuses(&acks), [Reached, Reached, Pending], "nobody needs the newcomer");
+        assert_eq!(statuses(&acks), [Reached, Reached, Pending], "the joining replica is not required yet");
         acks.ack_from(THREE, true);
         assert_eq!(statuses(&acks), [Reached, Pending, Pending]);
         acks.fail(TWO, "silent".into());

@@ -1,14 +1,14 @@
-//! Together: what brings replicas to the same, a round at a time.
+//! Anti-entropy and hinted handoff: brings each peer of an AP replica up to date, one round at a time.
 //!
-//! ```text
-//!   dirty keys for the other one? ──▶ replay what is held now
-//!   it lacks dots of this node, and is owed nothing? ──▶ hand them over
-//!   it lacks dots of others for long, or was owed more than was noted? ──▶ walk the whole shard
-//!   it covers all that was here a round ago ──▶ nothing more, until something is written
-//! ```
+//! A round with one peer:
+//! - replays the current entries of the keys that have hints;
+//! - if no hints are pending, hands over the dots coordinated here, to add to the peer's version vector;
+//! - runs a full repair (range digests over the whole shard) if hints overflowed or the peer has long been missing a
+//!   third node's writes;
+//! - once the peer covers the local version vector, does nothing more until the next write.
 //!
-//! **Invariant.** Dots are handed over only after everything they stand for has arrived: those of this node, because it
-//! owes nothing any more of what it had when it looked; all of them, because every row was compared.
+//! **Invariant.** Dots are handed over only after their writes have arrived: this node's dots when no hints up to that
+//! point are pending, and all dots after a full repair.
 
 use super::{
     message::{
@@ -32,74 +32,74 @@ use kvorum_storage::{
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long one message of a round is waited for.
 const RPC_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Keys replayed in one message, at most.
+/// Limit on the hinted keys replayed per batch.
 const REPLAY_KEYS_MAX: usize = 512;
 
-/// Bytes of entries in one message (one larger entry travels alone).
+/// Limit on entry bytes per message; a larger entry is sent alone.
 const REPLAY_BYTES_MAX: usize = 512 << 10;
 
-/// Whoever lacks dots of a third node for longer is walked to: that node would have paid by now, or it is lost.
+/// Start a full repair when a peer has been missing a third node's writes for this long: by then that node has replayed
+/// its hints or is down.
 const FULL_REPAIR_AFTER: Duration = Duration::from_secs(10);
 const FULL_REPAIR_DOUBLINGS_MAX: u32 = 6;
 
-/// Between two meetings after one that failed; each further failure doubles it.
+/// Backoff after a failed round; doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 
-/// Rows of one portion of a walk, and portions compared with one message.
+/// Rows per range digest in a full repair, and digests per message.
 const RANGE_ROWS: usize = 128;
 const RANGES_PER_MESSAGE: usize = 64;
 
-/// How this replica and another one stand.
+/// Repair state for one peer.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PeerRepair {
-    /// The last record merged here when the other one covered everything that was merged here.
+    /// The local applied index when the peer last covered the whole local version vector.
     in_sync_at: Option<u64>,
-    /// What the other one lacked when that was first seen, and when.
+    /// When the peer was first seen lagging, and the local version vector at that time.
     lagging_since: Option<(Instant, VersionVector)>,
-    /// Walks since they last agreed: each that changed nothing is waited for twice as long.
+    /// Full repairs since the peer was last in sync. Each one doubles the wait for the next.
     full_repairs: u32,
-    /// Whether they are meeting.
+    /// Whether a round with this peer is running.
     is_running: bool,
-    /// Meetings that failed since the last one that did not, why, and when the next one may be.
+    /// Consecutive failed rounds, the last error, and the earliest retry.
     failed: Option<(u32, String, Instant)>,
-    /// A walk begins once this record is merged: those before it were not sent to who came later.
+    /// A full repair starts only once this record is applied, because earlier records were not sent to the peer.
     start_after_index: u64,
-    /// Bytes of rows compared in the walk under way.
+    /// Bytes of rows compared by the running full repair.
     compared_bytes: Option<u64>,
-    /// Bytes of messages since this life began.
+    /// Bytes of repair messages during this boot.
     sent_bytes: u64,
-    /// The life of the other one in which it has said that it may lack what it had.
+    /// The boot in which the peer last announced an unclean restart.
     unclean_boot: u64,
 }
 
-/// What a round has found out about a pair.
+/// How a peer's version vector compares with the local one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SyncState {
-    /// The other one covers everything.
+    /// The peer covers everything.
     InSync,
-    /// It lacks what others owe it.
+    /// The peer lacks writes that other replicas should have hints for.
     Lagging,
-    /// It has lacked that for too long.
+    /// The peer has lacked them for too long and needs a full repair.
     Stuck,
 }
 
 impl PeerRepair {
-    /// With one that came when the log ended there.
+    /// The state for a peer that was added when the log ended at `last`.
     pub(super) fn starting_after(last: u64) -> Self {
         PeerRepair { start_after_index: last, ..PeerRepair::default() }
     }
 
-    /// Whether there is anything to do, and it may be done now.
+    /// Whether a round is needed and may start now.
     fn is_due(&self, hints: &PeerHints, applied: u64, now: Instant) -> bool {
         let is_out_of_sync = hints.needs_full_repair || hints.keys > 0 || self.in_sync_at != Some(applied);
         is_out_of_sync && !self.is_running && self.failed.as_ref().is_none_or(|(_, _, next)| *next <= now)
     }
 
-    /// What follows from what the other one covers.
+    /// Compares the peer's version vector with the local state, and tracks how long the peer has lagged.
     fn classify(&mut self, local: &ApShardState, theirs: &VersionVector, now: Instant) -> SyncState {
         if theirs.covers(&local.vector) {
             (self.in_sync_at, self.lagging_since, self.full_repairs) = (Some(local.merged), None, 0);
@@ -110,7 +110,7 @@ impl PeerRepair {
                 let grace_period = FULL_REPAIR_AFTER * 2_u32.pow(self.full_repairs.min(FULL_REPAIR_DOUBLINGS_MAX));
                 if now.duration_since(*since) >= grace_period { SyncState::Stuck } else { SyncState::Lagging }
             }
-            // What it lacked then has come: what it lacks now is newer.
+            // The peer caught up with the earlier vector, so restart the timer.
             Some(_) | None => {
                 self.lagging_since = Some((now, VersionVector::clone(&local.vector)));
                 SyncState::Lagging
@@ -129,14 +129,14 @@ impl PeerRepair {
 }
 
 impl ApReplica {
-    /// What went wrong when it last met others, and with whom.
+    /// The error of the last round, for each peer where it failed.
     pub(crate) fn repair_errors(&self) -> Vec<String> {
         let repairs = self.peer_repairs.lock();
         let failed = repairs.iter().filter_map(|(replica, repair)| Some((replica, repair.failed.as_ref()?)));
         failed.map(|(replica, (_, why, _))| format!("shard {}, replica {replica}: {why}", self.shard_id())).collect()
     }
 
-    /// How this copy stands with the others.
+    /// The repair status towards each peer.
     pub(super) fn repair_status(&self) -> RepairStatus {
         let (state, others) = (self.shard.state(), self.others());
         let repairs = self.peer_repairs.lock();
@@ -149,7 +149,7 @@ impl ApReplica {
                 node,
                 is_in_sync: has_no_hints && repair.in_sync_at == Some(state.merged),
                 hinted_keys: hints.keys,
-                // Whoever may lack what it has confirmed is compared with by all, whether or not they know it yet.
+                // After an unclean restart every peer must run a full repair, even if it has not been notified yet.
                 needs_full_repair: hints.needs_full_repair || !self.is_quorum_eligible(),
                 compared_bytes: repair.compared_bytes,
                 sent_bytes: repair.sent_bytes,
@@ -159,30 +159,30 @@ impl ApReplica {
         RepairStatus { lost_updates: state.lost_updates, peers: others.collect() }
     }
 
-    /// In which life another one has said that it begins anew; 0 = in none.
+    /// The boot in which `replica` last announced an unclean restart; 0 if it never did.
     pub(super) fn unclean_boot_of(&self, replica: ReplicaId) -> u64 {
         self.peer_repairs.lock().get(&replica).map_or(0, |repair| repair.unclean_boot)
     }
 
-    /// Another one has said it, when the log ended there.
+    /// Records that `replica` announced an unclean restart when the local log ended at `last`.
     pub(super) fn record_unclean_boot(&self, replica: ReplicaId, boot: u64, last: u64) {
         let mut repairs = self.peer_repairs.lock();
         let repair = repairs.entry(replica).or_default();
         (repair.unclean_boot, repair.start_after_index) = (boot, repair.start_after_index.max(last));
     }
 
-    /// Has this copy compare everything with every other one, whatever it believes.
+    /// Forces a full repair of every peer.
     ///
     /// # Errors
-    /// The engine's: then some may not be compared.
+    /// An engine error, in which case some peers may not be marked.
     pub(crate) async fn request_full_repair(&self) -> Result<(), StorageError> {
         let (shard, others) = (self.shard.clone(), self.others());
         let request = move || others.into_iter().try_for_each(|(replica, _)| shard.request_full_repair(replica));
         self.shared.env.blocking.run(request).await
     }
 
-    /// Begins to meet every other replica that lives and from which it may differ. Each meeting is a task of its own: a
-    /// walk takes its time, and holds up nobody else.
+    /// Starts a round with every live peer that may be out of sync. Each runs in its own task, so that a long full
+    /// repair does not delay the others.
     pub(crate) fn run_repair_round(&self) {
         self.announce_unclean_restart();
         let (Some(me), state, now) = (self.me.upgrade(), self.shard.state(), Instant::now()) else { return };
@@ -204,14 +204,14 @@ impl ApReplica {
 
     async fn repair_peer(&self, peer: (ReplicaId, NodeId)) -> Result<(), String> {
         let replica = peer.0;
-        // Looked at before the debt: what is handed over is for a life that is not doubted any more.
+        // Read before the hints, so that a handover never names a boot whose full repair is still to be requested.
         let boot = self.unclean_boot_of(replica);
-        // Looked at first: what is paid below stands for everything up to here.
+        // Read before the replay, so that the replayed hints cover everything in this state.
         let local = self.shard.state();
         let hints = local.hints.get(&replica).copied().unwrap_or_default();
         let replaced = self.shard.take_overwritten(peer.1);
         if !replaced.is_empty() {
-            // Before it is told of anything: what it lacks now it had not seen when it wrote.
+            // Before sending anything: a write that the peer lacks now was unseen when it overwrote it.
             let theirs = self.fetch_vector(peer, &local.vector).await?;
             self.count_lost_updates(replaced.iter().filter(|lost| !theirs.has(lost.dot)).map(|lost| lost.version));
         }
@@ -223,7 +223,7 @@ impl ApReplica {
             return if local.merged < since { Ok(()) } else { self.full_repair(peer, boot).await };
         }
         let mut theirs = self.fetch_vector(peer, &local.vector).await?;
-        // What its own log has, and nothing that came back by a walk: nobody noted to whom that is owed.
+        // Hand over only dots from the local log. Dots received through a full repair have no hints here.
         let own = if planted!("bug-all-handed-over") { &local.vector } else { &local.logged };
         if !theirs.covers(own) && self.has_delivered_up_to(replica, local.merged) {
             self.send_record(peer, ApRecord { covered: VersionVector::clone(own), boot, ..ApRecord::default() })
@@ -233,7 +233,7 @@ impl ApReplica {
         let sync_state = self.peer_repairs.lock().entry(replica).or_default().classify(&local, &theirs, Instant::now());
         if sync_state == SyncState::Stuck {
             let (shard, node) = (self.shard_id(), peer.1);
-            tracing::info!(%shard, %node, local = %local.vector, there = %theirs, "walks the shard");
+            tracing::info!(%shard, %node, local = %local.vector, there = %theirs, "starting a full repair");
             self.full_repair(peer, boot).await?;
             let mut repairs = self.peer_repairs.lock();
             let repair = repairs.entry(replica).or_default();
@@ -242,7 +242,7 @@ impl ApReplica {
         Ok(())
     }
 
-    /// Whether everything that was coordinated here up to a record has arrived there.
+    /// Whether `replica` has received everything coordinated here up to record `applied`.
     fn has_delivered_up_to(&self, replica: ReplicaId, applied: u64) -> bool {
         let acked = self.watermark.lock().get(&replica).map_or(0, |acked| acked.up_to());
         let hints = self.shard.state().hints.get(&replica).copied().unwrap_or_default();
@@ -273,7 +273,7 @@ impl ApReplica {
         Ok(())
     }
 
-    /// Says something that is to bring another replica up to date, and counts its bytes.
+    /// Sends a repair RPC on the bulk lane and counts its bytes.
     async fn send_counted(
         &self,
         kind: MessageKind,
@@ -287,7 +287,7 @@ impl ApReplica {
         Ok(response)
     }
 
-    /// Sends what is held now under every key that is owed.
+    /// Hinted handoff: sends the current entry of every key that has a hint for the peer.
     async fn replay_hints(&self, peer: (ReplicaId, NodeId)) -> Result<(), String> {
         let replica = peer.0;
         let mut after: Option<Bytes> = None;
@@ -306,7 +306,7 @@ impl ApReplica {
         }
     }
 
-    /// Sends the entries of these keys as they are now, in as many messages as it takes.
+    /// Sends the current entries of `keys`, split into messages.
     async fn send_entries(&self, peer: (ReplicaId, NodeId), keys: Vec<Bytes>) -> Result<(), String> {
         let mut keys = keys.into_iter().peekable();
         while keys.peek().is_some() {
@@ -323,10 +323,10 @@ impl ApReplica {
         Ok(())
     }
 
-    /// Compares every row, sends those that the other one lacks, and hands over everything that was covered here when
-    /// it began.
+    /// Compares all rows by range digests, sends those the peer lacks, and hands over the version vector as of the
+    /// start.
     async fn full_repair(&self, peer: (ReplicaId, NodeId), boot: u64) -> Result<(), String> {
-        // One at a time on a node: after an outage every shard would begin its own.
+        // One at a time per node, or every shard would start one after an outage.
         let Ok(_permit) = self.shared.full_repair_permits.acquire().await else { return Ok(()) };
         let (shard, replica) = (self.shard.clone(), peer.0);
         let full_repair = self.shared.env.blocking.run(move || shard.begin_full_repair(replica)).await;
@@ -344,7 +344,7 @@ impl ApReplica {
             }
             compared += bytes;
         }
-        // Whoever has all of this has what lies below the floor, too, and forgets with the others.
+        // The peer now has everything below the GC watermark, so it can adopt the watermark.
         let watermark = self.shard.marks().gc_watermark;
         let marks = DurableMarks { gc_fence: watermark, gc_watermark: watermark, ..DurableMarks::default() };
         self.send_record(
@@ -357,7 +357,7 @@ impl ApReplica {
         finished.map_err(|error| error.to_string())
     }
 
-    /// The next portions of the key space, how many bytes they have, and where those behind them begin.
+    /// The next range digests from `start`, the bytes they cover, and where the following range begins.
     async fn next_range_digests(
         &self,
         mut start: Bytes,
@@ -386,7 +386,7 @@ impl ApReplica {
 
     async fn repair_range(&self, peer: (ReplicaId, NodeId), range: &PlacementRange) -> Result<(), String> {
         let (shard, range) = (self.shard.clone(), range.clone());
-        // Rows that came since the digest are in it, too: a portion is never much larger than it was.
+        // No row limit: the range has grown only by the rows written since its digest.
         let versions = self.shared.env.blocking.run(move || shard.versions(&range, usize::MAX)).await;
         let versions: Vec<(Bytes, EntryDigest)> = versions.map_err(|error| error.to_string())?;
         let lacking = self.send_counted(MessageKind::Versions, peer, encode_versions(&versions)).await?;
@@ -422,7 +422,11 @@ mod tests {
         assert_eq!(repair.classify(&local(9), &vector(4), now), SyncState::Lagging);
         now += Duration::from_millis(1);
         assert_eq!(repair.classify(&local(9), &vector(4), now), SyncState::Stuck);
-        assert_eq!(repair.classify(&local(9), &vector(5), now), SyncState::Lagging, "what it lacked has come");
+        assert_eq!(
+            repair.classify(&local(9), &vector(5), now),
+            SyncState::Lagging,
+            "the peer caught up with the earlier vector"
+        );
         now += FULL_REPAIR_AFTER - Duration::from_millis(1);
         assert_eq!(repair.classify(&local(9), &vector(8), now), SyncState::Lagging);
         repair.full_repairs = 1;
@@ -430,7 +434,7 @@ mod tests {
         assert_eq!(
             repair.classify(&local(9), &vector(8), now),
             SyncState::Lagging,
-            "a walk has changed nothing: later"
+            "a full repair without effect doubles the wait"
         );
         now += FULL_REPAIR_AFTER;
         assert_eq!(repair.classify(&local(9), &vector(8), now), SyncState::Stuck);

@@ -1,33 +1,33 @@
-//! When what other replicas have answered was sent: what leases and staleness are counted from.
+//! Send times of acknowledged appends, from which the leader lease and staleness bounds are measured.
 //!
 //! ```text
-//!   sent t1 ───▶ follower hears it, answers ───▶ told here: followed at t1
-//!   made t2 (held back, or under way) … an answer to t1 says nothing of it
+//!   sent t1 ───▶ follower acknowledges ───▶ recorded here: t1
+//!   created t2 (delayed or in flight): not covered by the ack of t1
 //! ```
 //!
-//! Openraft keeps such moments, too, but takes the answer to an append for an answer to everything made since that ends
-//! at the same entry, sent or not: a commit is told without entries, so t2 would count as heard before it was sent.
+//! openraft tracks these times too, but it credits an acknowledgement to every later append that ends at the same
+//! entry, sent or not. A commit notification carries no entries, so t2 would count as acknowledged before it was sent.
 //!
-//! **Invariant.** A replica is never said to follow since a moment later than the sending of what it answered, nor in
-//! another term.
+//! **Invariant.** The time recorded for a replica is never later than the send time of an append it acknowledged, and
+//! counts only in that term.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
-/// By replica: the newest term in which it answered, and when the newest of what it answered there was sent.
+/// Per replica: the latest term it acknowledged, and the send time of the latest append it acknowledged in that term.
 #[derive(Debug, Default)]
 pub(crate) struct AckTimes(Mutex<BTreeMap<u64, (u64, Instant)>>);
 
 impl AckTimes {
-    /// `replica` follows the leader of `term`: it answered what was sent at that moment.
+    /// Records that `replica` acknowledged an append of `term` that was sent at `sent`.
     pub(crate) fn record(&self, replica: u64, term: u64, sent: Instant) {
         let mut times = self.0.lock();
         let newest = times.entry(replica).or_insert((term, sent));
         *newest = (*newest).max((term, sent));
     }
 
-    /// When the newest append of `term` that `replica` has answered was sent.
+    /// The send time of the latest append of `term` that `replica` acknowledged.
     pub(crate) fn in_term(&self, term: u64, replica: u64) -> Option<Instant> {
         self.0.lock().get(&replica).filter(|(of, _)| *of == term).map(|(_, sent)| *sent)
     }
@@ -38,7 +38,6 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    /// Rule G5.
     #[test]
     fn keeps_latest_acknowledged_send_time_per_term() {
         let (ack_times, first) = (AckTimes::default(), Instant::now());
@@ -46,12 +45,16 @@ mod tests {
         assert_eq!(ack_times.in_term(3, 2), None);
         ack_times.record(2, 3, later);
         ack_times.record(2, 3, first);
-        assert_eq!(ack_times.in_term(3, 2), Some(later), "an answer that was overtaken takes nothing back");
+        assert_eq!(ack_times.in_term(3, 2), Some(later), "a reordered ack must not move the time back");
         assert_eq!(ack_times.in_term(4, 2), None);
         assert_eq!(ack_times.in_term(3, 1), None);
         ack_times.record(2, 4, first);
-        assert_eq!((ack_times.in_term(3, 2), ack_times.in_term(4, 2)), (None, Some(first)), "a term of its own");
+        assert_eq!(
+            (ack_times.in_term(3, 2), ack_times.in_term(4, 2)),
+            (None, Some(first)),
+            "a new term replaces the old one"
+        );
         ack_times.record(2, 3, later);
-        assert_eq!(ack_times.in_term(4, 2), Some(first), "what is over does not come back");
+        assert_eq!(ack_times.in_term(4, 2), Some(first), "an ack from an older term is ignored");
     }
 }

@@ -1,7 +1,7 @@
-//! What other replicas of the group ask, and what they are answered.
+//! Handler for inbound Raft RPCs from other replicas of the group.
 //!
-//! **Invariant.** A poisoned replica neither votes nor acknowledges (invariant 5). A message speaks for the replica
-//! that sent it and for no other.
+//! **Invariant.** A poisoned replica neither votes nor acknowledges. The vote in a message must belong to the replica
+//! that sent it.
 
 use super::{
     codec::{
@@ -24,14 +24,14 @@ use openraft::raft::AppendEntriesResponse;
 use std::sync::atomic::Ordering;
 
 impl Group {
-    /// Answers one message of another replica of this group.
+    /// Handles one message from another replica of this group.
     ///
     /// # Errors
-    /// Why it is refused, for the other side's log.
+    /// The reason for rejecting it, for the sender's log.
     pub async fn handle(&self, message: Incoming) -> Result<Bytes, String> {
         self.refuse_if_poisoned()?;
         if let RaftRole::Stopped { why } = self.core.role() {
-            return Err(format!("this replica takes no part any more: {why}"));
+            return Err(format!("this replica has stopped: {why}"));
         }
         let from = message.from_replica.0;
         let response = match message.kind {
@@ -86,7 +86,7 @@ impl Group {
             | MessageKind::Heartbeats
             | MessageKind::Recover => return Err(format!("{:?} is not for a replica", message.kind)),
         };
-        // Poisoned while it was answered: what was promised in between may not be durable.
+        // If the node was poisoned meanwhile, the vote or acknowledgement may not be durable.
         self.refuse_if_poisoned()?;
         Ok(response)
     }
@@ -114,8 +114,8 @@ impl Group {
         Ok(encode_append_reply(&reply, &self.core.reply_extras()))
     }
 
-    /// Promises a leader not to vote for anybody else for a while: before openraft takes its message in, so that no
-    /// vote slips in between. One whose term is known to be over is promised nothing.
+    /// Starts the period in which this replica rejects votes, on which the leader's lease relies. Called before
+    /// openraft processes the append, so that no vote slips in between. Skipped for a leader with a stale term.
     fn withhold_votes(&self, term: u64) {
         let is_stale_term = self.core.with_metrics(|metrics| metrics.current_term > term) == Some(true);
         if !is_stale_term {
@@ -128,7 +128,7 @@ impl Group {
         check_sender(from, request.from_leader().leader_id.voted_for)?;
         let is_for_us = *request.to_node_id() == self.core.replica.0;
         if is_for_us && !self.core.is_electable.load(Ordering::Relaxed) {
-            return Err("this replica does not stand for election".to_owned());
+            return Err("this replica is not eligible for election".to_owned());
         }
         let reply =
             self.call_raft(|raft| async move { raft.handle_transfer_leader(request).await }).await.map_err(fatal)?;
@@ -140,13 +140,13 @@ impl Group {
         if health.is_poisoned() { Err("this node is poisoned".to_owned()) } else { Ok(()) }
     }
 
-    /// Whether a full follower takes entries, so that deletes and drops can commit (rule S5). A leader without a
-    /// majority that has room proposes no new data, so this adds no more than the log that it has kept.
+    /// Whether a follower with a full disk accepts entries anyway, so that deletes and drops can commit. A leader
+    /// proposes no new data unless a majority has free space, so this adds at most the log it has retained.
     fn must_accept_when_full(&self) -> bool {
         self.core.shard_id() == METADATA_SHARD || self.core.no_space_reason().is_some()
     }
 
-    /// A full follower refuses data and is not poisoned (rule S5).
+    /// A full disk rejects data but does not poison the node.
     fn refuse_if_full(&self) -> Result<(), String> {
         if self.core.context.health.is_clear() {
             return Ok(());
@@ -159,7 +159,7 @@ impl Group {
 }
 
 fn check_sender(from: u64, voted_for: u64) -> Result<(), String> {
-    if from == voted_for { Ok(()) } else { Err(format!("replica {from} speaks for replica {voted_for}")) }
+    if from == voted_for { Ok(()) } else { Err(format!("replica {from} sent a vote of replica {voted_for}")) }
 }
 
 fn fatal(error: impl std::fmt::Display) -> String {

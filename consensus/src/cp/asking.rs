@@ -1,12 +1,12 @@
-//! Asking openraft: an answer that its asker no longer waits for is waited for all the same.
+//! Cancel-safe calls into openraft: a call runs to completion even if its caller is dropped.
 //!
 //! ```text
-//!   ask ─▶ polled by the asker ─▶ answer
-//!               └─ dropped in the middle ─▶ goes on in a task of its own
+//!   call ─▶ polled by the caller ─▶ result
+//!               └─ dropped midway ─▶ continues in a spawned task
 //! ```
 //!
-//! The first of those who wait for the end of openraft's task must wait until it has ended, or openraft panics in all
-//! the others. A caller that gives up must not be that one. Nearly nobody gives up, so nearly nobody pays for a task.
+//! The first future that waits for openraft's task to end must be polled to completion, or openraft panics in all the
+//! other waiters. Cancellation is rare, so a task is spawned only when it happens.
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -16,11 +16,11 @@ use std::{
 };
 use tokio::{runtime::Handle, task::JoinSet};
 
-/// What openraft was asked on behalf of somebody who has gone away. It ends with this.
+/// Calls whose callers were dropped. Dropping this aborts them.
 #[derive(Default)]
 pub(super) struct DetachedTasks(Mutex<JoinSet<()>>);
 
-/// A question under way.
+/// A call in progress.
 pub(super) struct DetachedCall<'a, T: Send + 'static> {
     future: Option<BoxFuture<'static, T>>,
     was_polled: bool,
@@ -28,7 +28,7 @@ pub(super) struct DetachedCall<'a, T: Send + 'static> {
 }
 
 impl DetachedTasks {
-    /// Waits for an answer, and goes on waiting if whoever asked goes away.
+    /// Wraps a future so that it keeps running if the caller drops it.
     pub(super) fn call<T: Send>(&self, future: impl Future<Output = T> + Send + 'static) -> DetachedCall<'_, T> {
         DetachedCall { future: Some(Box::pin(future)), was_polled: false, detached: self }
     }
@@ -70,8 +70,8 @@ mod tests {
         let (detached, (sender, receiver), (end, ended)) =
             (DetachedTasks::default(), oneshot::channel(), oneshot::channel());
         let work = async move {
-            let value: u32 = receiver.await.expect("it is told below");
-            end.send(value).expect("it is waited for below");
+            let value: u32 = receiver.await.expect("sent below");
+            end.send(value).expect("awaited below");
         };
         let mut pending = detached.call(work);
         assert!(futures::poll!(&mut pending).is_pending());

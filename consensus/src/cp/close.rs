@@ -1,14 +1,14 @@
-//! Closing a group: what leader and followers say to each other, and what each looks at before it agrees (rule G2).
+//! Hibernation protocol: the messages that stop an idle Raft group, and the checks each replica makes before it agrees.
 //!
 //! ```text
-//!   leader   hush ──close {term, index}──▶ every voter that lives ──▶ all yes: ends its Raft instance, last of all
-//!                                                             └─ any no: speaks again, which opens who had closed
-//!   follower   same term and leader; last entry = applied = flushed = index ──▶ yes, then ends its own
+//!   leader   pause ──hibernate {term, index}──▶ every live voter ──▶ all yes: stops its Raft instance last
+//!                                                             └─ any no: resumes heartbeats, which wake the others
+//!   follower   same term and leader; last entry = applied = flushed = index ──▶ yes, then stops its own
 //! ```
 //!
-//! **Invariant.** Nothing here decides when a group is idle, and nothing here is needed for safety: a replica that ends
-//! its Raft instance keeps every promise it made, because they are in the journal. Agreement is what keeps the group
-//! from electing when it opens again.
+//! **Invariant.** Idleness is decided elsewhere, and safety does not depend on this protocol: votes and acknowledged
+//! entries are in the journal and outlive the Raft instance. The agreement only avoids an election when the group
+//! wakes.
 
 use super::{
     codec::{DecodeError, Reader, begin, put_bytes, raft::decode_vote},
@@ -30,7 +30,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
-/// What a leader proposes to close at: its own term and the last index of its log.
+/// A leader's request to hibernate: its term and last log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HibernateRequest {
     pub(crate) term: u64,
@@ -38,7 +38,6 @@ pub(crate) struct HibernateRequest {
 }
 
 impl HibernateRequest {
-    /// Its bytes.
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = begin(16);
         out.put_u64(self.term);
@@ -46,16 +45,15 @@ impl HibernateRequest {
         out.freeze()
     }
 
-    /// The reverse.
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "offer to close")?;
+        let mut reader = Reader::open(bytes, "hibernate request")?;
         let request = HibernateRequest { term: reader.u64()?, index: reader.u64()? };
         reader.end()?;
         Ok(request)
     }
 }
 
-/// What a follower answers: agreed, or why not.
+/// Encodes a follower's response: `Ok` if it agrees, otherwise the reason.
 pub(crate) fn encode_hibernate_response(response: &Result<(), String>) -> Bytes {
     let why = response.as_ref().err().map_or("", String::as_str);
     let mut out = begin(5 + why.len());
@@ -64,16 +62,15 @@ pub(crate) fn encode_hibernate_response(response: &Result<(), String>) -> Bytes 
     out.freeze()
 }
 
-/// The reverse of [`encode_hibernate_response`].
 pub(crate) fn decode_hibernate_response(bytes: Bytes) -> Result<Result<(), String>, DecodeError> {
-    let mut reader = Reader::open(bytes, "answer to an offer to close")?;
+    let mut reader = Reader::open(bytes, "hibernate response")?;
     let is_agreed = reader.bool()?;
     let why = reader.bytes()?;
     reader.end()?;
     Ok(if is_agreed { Ok(()) } else { Err(String::from_utf8_lossy(&why).into_owned()) })
 }
 
-/// Whom the journal names as the last leader a replica knew: its term, and the replica if a majority had voted for it.
+/// The term of the last vote in the journal, and the leader if that vote was committed by a majority.
 pub(crate) fn last_leader(journal: &dyn Journal, group: GroupId) -> (u64, Option<ReplicaId>) {
     let vote = journal.group(group).vote.and_then(|vote| decode_vote(vote).ok());
     vote.map_or((0, None), |vote| {
@@ -83,7 +80,7 @@ pub(crate) fn last_leader(journal: &dyn Journal, group: GroupId) -> (u64, Option
 }
 
 impl Group {
-    /// What a decision to close is made from. `is_lost` says which nodes do not count.
+    /// Collects the inputs of the hibernation policy. `is_lost` identifies dead nodes, which are ignored.
     pub(crate) fn hibernate_inputs(&self, is_lost: impl Fn(NodeId) -> bool) -> HibernateInputs {
         let state = self.shard().state();
         let own = self.core.replica.0;
@@ -125,16 +122,16 @@ impl Group {
         }
     }
 
-    /// Asks the engine again how far it is flushed.
+    /// Re-reads the engine's flushed position.
     pub(crate) async fn refresh_flushed(&self) {
         if let Err(error) = self.core.store.flushed().await {
             self.core.store.poison_if_fatal(&error);
         }
     }
 
-    /// Sends no heartbeats and stands for no election, until [`Group::resume_raft`].
+    /// Pauses heartbeats and elections until [`Group::resume_raft`].
     pub(crate) fn pause_raft(&self) {
-        // Followers that close forget what they promised.
+        // Followers that hibernate forget their lease promise.
         self.core.suspend_lease();
         self.core.heartbeats.pause();
         let runtime = self.raft.runtime_config();
@@ -142,7 +139,7 @@ impl Group {
         runtime.elect(false);
     }
 
-    /// Takes [`Group::hush`] back. A leader speaks at once: that opens again who had closed.
+    /// Undoes [`Group::hush`]. A leader sends a heartbeat at once, which wakes hibernated followers.
     pub(crate) async fn resume_raft(&self) {
         self.core.lease.resume();
         self.core.heartbeats.resume();
@@ -151,30 +148,30 @@ impl Group {
         let _ = self.call_raft(|raft| async move { raft.trigger().heartbeat().await }).await;
     }
 
-    /// Lets the replica stand for election if it is fit and may.
+    /// Enables elections if this replica is eligible and allowed to campaign.
     pub(crate) fn refresh_campaigning(&self) {
         self.core.refresh_campaigning(&self.raft);
     }
 
-    /// A leader has spoken: from now on this replica may stand when it falls silent (rule G3).
+    /// Called on a message from the leader: from now on this replica may campaign after an election timeout.
     pub(crate) fn on_leader_contact(&self) {
         if !self.core.may_campaign.swap(true, Ordering::Relaxed) {
             self.refresh_campaigning();
         }
     }
 
-    /// Offers every voter of `voters` to close, and gives the first refusal.
+    /// Asks each other replica in `voters` to hibernate. Returns the first rejection.
     pub(crate) async fn request_hibernate(
         &self,
         request: HibernateRequest,
         voters: &[ReplicaId],
         wait_timeout: Duration,
     ) -> Result<(), String> {
-        // Whoever still takes a heartbeat in is busy, and would refuse.
+        // A follower that is still processing a heartbeat is busy and would reject the request.
         sleep(self.core.heartbeats.processing_time_left(self.core.context.timing.heartbeat)).await;
         let others = voters.iter().filter(|voter| **voter != self.core.replica);
         let calls = others.map(|voter| async move {
-            let Some(to) = self.core.node_of(voter.0) else { return Err(format!("replica {voter} is nowhere")) };
+            let Some(to) = self.core.node_of(voter.0) else { return Err(format!("replica {voter} has no known node")) };
             let call = self.core.context.peers.call(Outgoing {
                 to,
                 lane: Lane::Control,
@@ -192,12 +189,12 @@ impl Group {
         join_all(calls).await.into_iter().collect()
     }
 
-    /// Whether this follower agrees to close as its leader `from` offers.
+    /// Checks whether this follower can hibernate as its leader `from` requests.
     pub(crate) fn check_hibernate_request(&self, from: ReplicaId, request: HibernateRequest) -> Result<(), String> {
         let known = self.core.with_metrics(|metrics| {
             (metrics.vote.committed, metrics.vote.leader_id.voted_for, metrics.current_term, metrics.last_log_index)
         });
-        let Some((is_committed, leader, term, last)) = known else { return Err("it is being made".to_owned()) };
+        let Some((is_committed, leader, term, last)) = known else { return Err("it is still starting".to_owned()) };
         if !is_committed || leader != from.0 || term != request.term {
             return Err(format!("it follows replica {leader} in term {term}"));
         }
@@ -219,23 +216,23 @@ impl Group {
         self.core.store.cached_flushed_index() < index
     }
 
-    /// Where its shard stands.
+    /// The shard's applied position.
     pub(crate) fn position(&self) -> Option<LogPosition> {
         self.shard().state().applied.position
     }
 
-    /// The term and the leader it knows.
+    /// The current term and leader, as known to this replica.
     pub(crate) fn known_leader(&self) -> (u64, Option<ReplicaId>) {
         let known = self.core.with_metrics(|metrics| (metrics.current_term, metrics.current_leader.map(ReplicaId)));
         known.unwrap_or_default()
     }
 
-    /// Whether it leads now.
     pub(crate) fn is_leading(&self) -> bool {
         matches!(self.core.role(), RaftRole::Leader { .. })
     }
 
-    /// Waits until somebody leads who did not when the group was closed, for at most `wait_timeout`.
+    /// Waits at most `wait_timeout` until this replica leads or stops, or follows a term and leader other than
+    /// `previous`.
     pub(crate) async fn wait_for_leader(&self, previous: (u64, Option<ReplicaId>), wait_timeout: Duration) {
         let Some(mut metrics) = self.core.metrics() else { return };
         let elected = async {
@@ -253,16 +250,17 @@ impl Group {
         let _ = timeout(wait_timeout, elected).await;
     }
 
-    /// Stands for election now, if a majority would have it: no term is wasted on asking.
+    /// Campaigns now, with a pre-vote so that a hopeless attempt does not raise the term.
     pub(crate) async fn campaign(&self) {
         let is_electable = self.core.is_electable.load(Ordering::Relaxed);
-        // openraft would stand although it is told not to (rule G5): its own vote is promised like any other.
+        // A triggered election ignores openraft's `elect` switch, and the lease promise also forbids voting for
+        // oneself.
         if is_electable && self.core.lease.check_vote_allowed(false).is_ok() {
             let _ = self.call_raft(|raft| async move { raft.trigger().elect(true).await }).await;
         }
     }
 
-    /// Hands leadership to one replica, if it leads and that one is up to date, alive and willing.
+    /// Transfers leadership to `transferee` if this replica leads and the target is caught up, alive and eligible.
     pub(crate) async fn transfer_leader_to(&self, transferee: ReplicaId) -> bool {
         let is_ready =
             self.core.with_metrics(|metrics| super::duties::is_transferee(&self.core, metrics, transferee.0))
@@ -270,7 +268,7 @@ impl Group {
         if !self.is_leading() || !is_ready {
             return false;
         }
-        tracing::info!(shard = %self.core.shard_id(), %transferee, "handing leadership to whom the map names");
+        tracing::info!(shard = %self.core.shard_id(), %transferee, "transferring leadership to the replica named in the cluster map");
         figures::leader_transferred();
         self.core.start_transfer();
         matches!(
@@ -279,20 +277,20 @@ impl Group {
         )
     }
 
-    /// Whether a transfer that it began came to nothing: it leads still, and openraft lets it neither propose nor send
-    /// heartbeats for as long as it does.
+    /// Whether a leader transfer failed: this replica is still leader, but openraft lets it neither propose nor send
+    /// heartbeats while it remains so.
     pub(crate) fn is_stuck_in_transfer(&self) -> bool {
         let wait_timeout = self.core.context.timing.election_max;
         self.core.transferring_since().is_some_and(|since| since.elapsed() > wait_timeout)
             && !self.snapshot_receiver.is_busy()
     }
 
-    /// Whether it has begun a transfer in a term: then it must not go on leading in that term (rule G5).
+    /// Whether this replica started a leader transfer in `term`. If so, it must not resume leading in that term.
     pub(crate) fn has_started_transfer(&self, term: u64) -> bool {
         self.core.transfer_started_in(term).is_some()
     }
 
-    /// When it last promised a leader to vote for nobody else.
+    /// When this replica last promised a leader not to vote for another candidate.
     pub(crate) fn promised_at(&self) -> Option<Instant> {
         self.core.lease.promised_at()
     }

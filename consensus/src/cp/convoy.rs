@@ -1,21 +1,21 @@
-//! Convoys: on a node whose processor is scarce, the entries of its shards leave together (rule G23).
+//! Group commit across shards: a CPU-bound node releases the proposals of all its shards in batches.
 //!
 //! ```text
 //!   shard 1   ─ a ─────── d ──┐                   ┌─ f ──┐
-//!   shard 2   ──── b ─────────┼─▶ convoy n ───────┼─ g ──┼─▶ convoy n + 1
-//!   shard 3   ─────── c ── e ─┘   one sync, one   └─ h ──┘   once n is answered, and the processor
-//!                                 frame a follower           has nothing else to do
+//!   shard 2   ──── b ─────────┼─▶ batch n ────────┼─ g ──┼─▶ batch n + 1
+//!   shard 3   ─────── c ── e ─┘   one sync, one   └─ h ──┘   once n has completed and the CPU
+//!                                 frame per follower         is idle
 //! ```
 //!
-//! Many shards with a few callers each send many small entries, each at its own moment. Every one wakes three nodes
-//! and finds their code and data out of the caches. Entries that leave together share syncs and frames, take each step
-//! right after each other, and carry more for having waited. That is group commit, over shards.
+//! Many shards with a few callers each produce many small entries at different times. Each entry wakes three nodes with
+//! cold CPU caches. Entries released together share syncs and frames, go through each step back to back, and hold more
+//! commands because they waited.
 //!
-//! Waiting pays only where the processor is what is waited for anyway. So it is asked how long it takes to come to a
-//! lull, and all waiting is measured by that: with time to spare nobody waits, however slow disks and networks are.
+//! Batching helps only when the node is CPU-bound, so every delay is scaled by how long the CPU takes to become idle.
+//! With spare CPU nothing waits, however slow the disk or network.
 //!
-//! **Invariant.** This decides when entries leave, never what counts. No entry waits for longer than
-//! [`Timing::cross_shard_batch_delay_max`], whatever has become of those before it.
+//! **Invariant.** Batching affects only when entries are proposed, never what commits. No entry waits longer than
+//! [`Timing::cross_shard_batch_delay_max`], whatever happens to earlier entries.
 
 use super::figures;
 use crate::{config::Timing, env::IdleProbe};
@@ -26,80 +26,80 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-/// Shards with entries at the same time, from which on convoys are worth a try.
+/// Batching starts when this many shards have entries in flight.
 const BUSY_SHARDS_MIN: usize = 3;
 
-/// How long an entry waits at most for each command of the last convoy, or each busy shard: few have little to gain.
+/// The longest wait per command in the last batch, or per busy shard. Small batches gain little from waiting.
 const WAIT_PER_COMMAND: Duration = Duration::from_millis(1);
 
-/// A processor that comes to a lull sooner than this, on average, has time to spare.
+/// The node counts as CPU-bound if its CPU takes at least this long, on average, to become idle.
 const CPU_BOUND_THRESHOLD: Duration = Duration::from_micros(300);
 
-/// How long a lull is waited for in any case, and the most that is believed of a single wait.
+/// The minimum timeout when waiting for an idle CPU, and the cap on the first sample of `idle_latency`.
 const IDLE_WAIT_MIN: Duration = CPU_BOUND_THRESHOLD.saturating_mul(2);
 
-/// A convoy waits for the answers to the last one so many times as long as a lull takes to come. A shard that is far
-/// away, or without a majority, leaves the processor idle: the wait for it shrinks by itself.
+/// A batch waits for the previous one to complete for at most this multiple of `idle_latency`. A shard that is remote
+/// or has no majority leaves the CPU idle, so the wait for it shrinks automatically.
 const COMPLETION_WAIT_FACTOR: u32 = 4;
 
-/// For how long a processor with time to spare is not asked again.
+/// How long batching stays off after the CPU was found to have spare time.
 const PROBE_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Convoys in a row without a crowd, after which entries leave alone again.
+/// Batching stops after this many consecutive batches with too few shards.
 const SPARSE_BATCHES_MAX: u32 = 4;
 
-/// The convoys of one node.
+/// Batches the proposals of all shards on one node.
 pub struct CrossShardBatcher {
     idle_probe: IdleProbe,
     wait_max: Duration,
-    /// The first convoy after so long begins another leg.
+    /// The first batch after this long starts a new generation.
     generation_length: Duration,
     state: Mutex<State>,
-    /// The number of the last one that has left.
+    /// The number of the last released batch.
     last_released: watch::Sender<u64>,
-    /// Held by the one waiting proposer that sees the next convoy off.
+    /// Held by the waiting proposer that releases the next batch.
     release_lock: tokio::sync::Mutex<()>,
-    /// The last convoy has all its answers.
+    /// Notified when every entry of the last batch has completed.
     completed: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    /// Shards that have entries under way, alone or not.
+    /// Shards with entries in flight, batched or not.
     busy_shards: usize,
-    /// Of the last convoy: its entries, how many of them are not answered, and their commands.
+    /// For the last batch: its entries, how many of them are pending, and their commands.
     entries: usize,
     pending: usize,
     commands: usize,
-    /// Convoys that may still leave without a crowd; 0 = entries leave alone.
+    /// How many more batches may be released with too few shards; 0 = no batching.
     credit: u32,
-    /// How long a lull takes to come, smoothed.
+    /// Moving average of the time until the CPU becomes idle.
     idle_latency: Duration,
     backoff_until: Option<Instant>,
-    /// When the last convoy left, and when it had all its answers.
+    /// When the last batch was released, and when it completed.
     released_at: Option<Instant>,
     completed_at: Option<Instant>,
-    /// The present leg, and when it began.
+    /// The current generation and its start time.
     generation: Option<(u64, Instant)>,
 }
 
-/// An entry's place in a convoy, until it is answered.
+/// An entry's slot in a batch. Dropped when the entry completes.
 pub(crate) struct BatchSlot {
     batcher: Arc<CrossShardBatcher>,
     number: u64,
 }
 
-/// A shard that has entries under way.
+/// Counts a shard as having entries in flight until dropped.
 pub(crate) struct BusyShardGuard(Arc<CrossShardBatcher>);
 
 impl CrossShardBatcher {
-    /// None has left yet.
+    /// Creates an inactive batcher.
     #[must_use]
     pub fn new(idle_probe: IdleProbe, timing: &Timing) -> Arc<Self> {
         Arc::new(CrossShardBatcher {
             idle_probe,
             wait_max: timing.cross_shard_batch_delay_max,
-            // Mostly before a rest is over.
+            // A generation usually ends before a lazy follower's delay expires.
             generation_length: timing.lazy_follower_delay_max * 2 / 3,
             state: Mutex::default(),
             last_released: watch::Sender::new(0),
@@ -108,25 +108,23 @@ impl CrossShardBatcher {
         })
     }
 
-    /// Counts a shard as busy for as long as this is kept.
     pub(crate) fn mark_busy(self: &Arc<Self>) -> BusyShardGuard {
         self.state.lock().busy_shards += 1;
         BusyShardGuard(Arc::clone(self))
     }
 
-    /// Whether entries leave in convoys now.
     pub(crate) fn should_batch(&self) -> bool {
         let state = self.state.lock();
         let has_enough_shards = state.busy_shards >= BUSY_SHARDS_MIN || state.credit > 0 && self.is_active(&state);
         has_enough_shards && !self.wait_max.is_zero() && state.backoff_until.is_none_or(|until| until <= Instant::now())
     }
 
-    /// Waits until the next convoy leaves. Whoever is dropped meanwhile holds nobody up.
+    /// Waits until the next batch is released. Cancel-safe: a dropped caller does not delay the others.
     pub(crate) async fn wait_for_batch(self: &Arc<Self>) -> BatchSlot {
         let (mut last_released, arrived_at) = (self.last_released.subscribe(), Instant::now());
         let number = *last_released.borrow_and_update() + 1;
         tokio::select! {
-            // Once it has left, nobody sees it off again.
+            // Do not release a batch twice.
             biased;
             _ = last_released.changed() => {}
             () = self.release_batch(number, arrived_at) => {}
@@ -137,8 +135,8 @@ impl CrossShardBatcher {
         BatchSlot { batcher: Arc::clone(self), number: *self.last_released.borrow() }
     }
 
-    /// While convoys run, their time is cut into legs: followers that can wait get their news with the first convoy of
-    /// each, those of all its shards at once. `None` = none run.
+    /// The current generation, or `None` if batching is inactive. A generation spans several batches. Lazy followers of
+    /// all shards receive their entries together, with the first batch of each generation.
     pub(crate) fn generation(&self) -> Option<u64> {
         let state = self.state.lock();
         let is_cpu_bound =
@@ -178,8 +176,8 @@ impl CrossShardBatcher {
         state.released_at.is_some_and(|at| at.elapsed() < 2 * self.wait_max)
     }
 
-    /// How long the last convoy was under way. No lull is waited for longer: beside a neighbour that never rests none
-    /// comes, and the node would leave its own share of the processor unused.
+    /// How long the last batch was in flight. This caps the wait for an idle CPU: next to a busy process the CPU never
+    /// idles, and the node would leave its own share unused.
     fn last_batch_duration(&self) -> Duration {
         let state = self.state.lock();
         let released_at = state.released_at.filter(|_| self.is_active(&state));
@@ -208,7 +206,7 @@ impl State {
 }
 
 impl BatchSlot {
-    /// Says how many commands the entry has.
+    /// Records the number of commands in the entry.
     pub(crate) fn add_commands(&self, commands: usize) {
         self.batcher.state.lock().commands += commands;
     }
@@ -217,7 +215,7 @@ impl BatchSlot {
 impl Drop for BatchSlot {
     fn drop(&mut self) {
         let mut state = self.batcher.state.lock();
-        // Nobody waits for an earlier convoy any more.
+        // Only the last batch is waited for.
         if *self.batcher.last_released.borrow() == self.number {
             state.pending -= 1;
             if state.pending == 0 {

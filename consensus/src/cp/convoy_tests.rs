@@ -1,4 +1,4 @@
-//! Convoys against a processor whose lulls come when they are told to.
+//! Tests of cross-shard batching with a fake CPU idle probe.
 
 use super::*;
 use futures::future::join_all;
@@ -6,10 +6,10 @@ use tokio::time::sleep;
 
 const MS: Duration = Duration::from_millis(1);
 
-/// A lull that never comes.
+/// An idle time for a CPU that never becomes idle.
 const NEVER: Duration = Duration::from_secs(60);
 
-/// Convoys of a node with a crowd of busy shards, whose processor takes `idle_after` to come to one.
+/// A batcher with enough busy shards, whose CPU becomes idle after `idle_after`.
 fn busy_batcher(idle_after: Duration, timing: Timing) -> (Arc<CrossShardBatcher>, Vec<BusyShardGuard>) {
     let slow_probe = IdleProbe::new(move |_| Box::pin(sleep(idle_after)));
     let batcher = CrossShardBatcher::new(if idle_after.is_zero() { IdleProbe::idle() } else { slow_probe }, &timing);
@@ -17,7 +17,7 @@ fn busy_batcher(idle_after: Duration, timing: Timing) -> (Arc<CrossShardBatcher>
     (batcher, busy)
 }
 
-/// The same after many convoys, each answered after 5 ms.
+/// Like `busy_batcher`, after 60 batches that each took 5 ms.
 async fn warmed_up_batcher(idle_after: Duration) -> (Arc<CrossShardBatcher>, Vec<BusyShardGuard>) {
     let (batcher, busy) = busy_batcher(idle_after, Timing::default());
     for _ in 0..60 {
@@ -26,7 +26,7 @@ async fn warmed_up_batcher(idle_after: Duration) -> (Arc<CrossShardBatcher>, Vec
     (batcher, busy)
 }
 
-/// One entry from boarding to its answer, `latency` after it has left; gives how long it waited.
+/// Runs one entry that completes `latency` after its release. Returns how long it waited for the release.
 async fn run_entry(batcher: &Arc<CrossShardBatcher>, commands: usize, latency: Duration) -> Duration {
     let (slot, waited) = join_batch(batcher, 0).await;
     slot.add_commands(commands);
@@ -34,7 +34,7 @@ async fn run_entry(batcher: &Arc<CrossShardBatcher>, commands: usize, latency: D
     waited
 }
 
-/// Boards after so many milliseconds; gives the place, and when it left, counted from now.
+/// Joins a batch after `after_ms`. Returns the slot and the release time, measured from now.
 async fn join_batch(batcher: &Arc<CrossShardBatcher>, after_ms: u32) -> (BatchSlot, Duration) {
     let start = Instant::now();
     sleep(after_ms * MS).await;
@@ -52,7 +52,7 @@ async fn entries_arriving_before_cpu_idle_share_a_batch() {
         drop(released);
     };
     let ((), (next, at)) = tokio::join!(completion, join_batch(&batcher, 0));
-    assert_eq!((next.number, at), (62, 8 * MS), "after the answers, and a lull");
+    assert_eq!((next.number, at), (62, 8 * MS), "released after the last batch completed and the CPU went idle");
 }
 
 #[tokio::test(start_paused = true)]
@@ -69,7 +69,7 @@ async fn no_wait_with_few_shards_or_idle_cpu() {
     let (_pending, at) = join_batch(&batcher, 0).await;
     assert_eq!((at, batcher.should_batch(), batcher.generation()), (Duration::ZERO, false, None));
     sleep(PROBE_BACKOFF).await;
-    assert!(batcher.should_batch(), "it is asked again");
+    assert!(batcher.should_batch(), "the CPU is probed again");
     assert_eq!(join_batch(&batcher, 0).await.1, Duration::ZERO);
 }
 
@@ -84,17 +84,16 @@ async fn batching_stops_when_shards_go_idle() {
     assert!(!batcher.should_batch());
 }
 
-/// Rule G23.
 #[tokio::test(start_paused = true)]
 async fn wait_is_bounded_with_stuck_entry_or_saturated_cpu() {
     let (batcher, _busy) = warmed_up_batcher(2 * MS).await;
     let (stuck, _) = join_batch(&batcher, 0).await;
     stuck.add_commands(100);
     assert_eq!(run_entry(&batcher, 100, 5 * MS).await, (COMPLETION_WAIT_FACTOR + 1) * 2 * MS);
-    assert_eq!(run_entry(&batcher, 100, 5 * MS).await, 2 * MS, "it is waited for once");
+    assert_eq!(run_entry(&batcher, 100, 5 * MS).await, 2 * MS, "a stuck entry delays only one batch");
 
     let (batcher, _busy) = busy_batcher(NEVER, Timing::default());
-    assert_eq!(run_entry(&batcher, 100, 5 * MS).await, MS, "one look, as short as a timer can be");
+    assert_eq!(run_entry(&batcher, 100, 5 * MS).await, MS, "one probe, at timer resolution");
     assert_eq!(run_entry(&batcher, 100, 40 * MS).await, 5 * MS, "as long as the last one took");
     assert_eq!(run_entry(&batcher, 7, 40 * MS).await, Timing::default().cross_shard_batch_delay_max);
     assert_eq!(run_entry(&batcher, 7, 40 * MS).await, 7 * WAIT_PER_COMMAND, "few commands wait little");
@@ -115,7 +114,11 @@ async fn generations_span_several_batches_and_end_with_batching() {
     for _ in 0..12 {
         run_entry(&batcher, 100, 5 * MS).await;
     }
-    assert_eq!(batcher.generation(), Some(first + 3), "four convoys of 7 ms are two thirds of a rest");
+    assert_eq!(
+        batcher.generation(),
+        Some(first + 3),
+        "four batches of 7 ms cover two thirds of the lazy follower delay"
+    );
     sleep(2 * Timing::default().cross_shard_batch_delay_max).await;
     assert_eq!(batcher.generation(), None);
 }

@@ -1,6 +1,7 @@
-//! What the parts of one replica share: who it is, what it stands on, and how it is doing.
+//! State shared by the tasks of one Raft replica: identity, storage, role and lease.
 //!
-//! **Invariant.** Nothing here keeps the Raft instance alive: its tasks hold this, so it must not hold them.
+//! **Invariant.** Nothing here keeps the Raft instance alive. Its tasks hold this state, so the state must not hold
+//! them.
 
 use super::{
     answered::AckTimes,
@@ -26,57 +27,57 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// openraft's figures, as they change.
+/// Watch channel of openraft's metrics.
 pub(crate) type MetricsReceiver = openraft::alias::WatchReceiverOf<Types, Metrics>;
 
-/// One replica, as its parts see it.
+/// The shared state of one Raft replica.
 pub(crate) struct GroupState {
     pub(crate) context: GroupContext,
     pub(crate) replica: ReplicaId,
     pub(crate) group: GroupId,
     pub(crate) store: Arc<ReplicaStore>,
     pub(crate) staleness: Staleness,
-    /// What this replica promised its leader, and what it may conclude from such promises when it leads.
+    /// The leader lease: the promise not to vote as a follower, and the lease derived from such promises as a leader.
     pub(crate) lease: Lease,
-    /// Whether this replica is fit to stand for election.
+    /// Whether the node is healthy enough for this replica to campaign.
     pub(crate) is_electable: AtomicBool,
-    /// Whether it may: a follower that was just opened waits until its leader has spoken (rule G3).
+    /// False for a follower that has just woken, until it receives a message from its leader.
     pub(crate) may_campaign: AtomicBool,
     pub(crate) heartbeats: HeartbeatSwitch,
-    /// Entries from here on are still wanted by a follower: the leader says so with every append.
+    /// First log index that a follower still needs. The leader sends it with every append.
     pub(crate) keep_from: AtomicU64,
-    /// Set when the replica was stopped on purpose.
+    /// The reason, if the replica was stopped deliberately.
     pub(crate) stopped: OnceLock<String>,
-    /// The newest term in which a transfer of leadership was begun here, and when that was first.
+    /// The latest term in which this replica started a leader transfer, and the time of the first attempt.
     transfer: Mutex<Option<(u64, Instant)>>,
     metrics: OnceLock<MetricsReceiver>,
-    /// By replica: the last index of the snapshot that is on its way there, or that it has installed.
+    /// Per replica: the last index of the snapshot it is receiving or has installed.
     snapshots: Mutex<BTreeMap<u64, u64>>,
     followers: Mutex<BTreeMap<u64, ReplyExtras>>,
     pub(crate) ack_times: AckTimes,
     pub(crate) lazy_followers: Arc<LazyFollowers>,
 }
 
-/// The part this replica plays now.
+/// This replica's current Raft role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RaftRole {
-    /// It leads in this term.
+    /// Leader in this term.
     Leader { term: u64 },
-    /// Somebody else does, or nobody.
+    /// Follower, learner or candidate, with the leader if one is known.
     Follower { leader: Option<u64> },
-    /// It takes no part any more.
+    /// The Raft instance has stopped.
     Stopped { why: String },
 }
 
 impl GroupState {
-    /// `promised_before`: what earlier openings of the replica have promised, they promised before then.
+    /// `promised_before` bounds the time of any lease promise made by an earlier Raft instance of this replica.
     pub(crate) fn new(
         context: GroupContext,
         replica: ReplicaId,
         store: Arc<ReplicaStore>,
         promised_before: Instant,
     ) -> Arc<Self> {
-        // A stamp is given once over all lives of the node, so it names this life of the replica.
+        // HLC timestamps are unique across restarts of the node, so one identifies this run of the replica.
         let run_id = context.hlc.now().0;
         let may_have_promised = Lease::may_have_promised(&store, &context.config.settings);
         let lease = Lease::new(&context.timing, may_have_promised.then_some(promised_before));
@@ -101,7 +102,7 @@ impl GroupState {
         })
     }
 
-    /// Why the group cannot take new data, if no majority of its voters is without a full disk.
+    /// The reason to reject new data, if full disks leave no majority of live voters with free space.
     pub(crate) fn no_space_reason(&self) -> Option<String> {
         let (causes, me) = (self.context.health.causes(), self.context.actor.node);
         let voters: Vec<NodeId> = self.with_metrics(|metrics| {
@@ -119,17 +120,17 @@ impl GroupState {
         self.context.config.shard
     }
 
-    /// Told once, when the Raft instance is made.
+    /// Called once, when the Raft instance is created.
     pub(crate) fn set_metrics(&self, metrics: MetricsReceiver) {
         assert!(self.metrics.set(metrics).is_ok(), "a replica has one Raft instance");
     }
 
-    /// Looks at openraft's figures. The lock behind them must never be held across an await: it blocks openraft.
+    /// Reads openraft's metrics. The underlying lock blocks openraft, so it must never be held across an await.
     pub(crate) fn with_metrics<T>(&self, read: impl FnOnce(&Metrics) -> T) -> Option<T> {
         self.metrics.get().map(|metrics| read(&metrics.borrow_watched()))
     }
 
-    /// Follows openraft's figures.
+    /// Subscribes to openraft's metrics.
     pub(crate) fn metrics(&self) -> Option<MetricsReceiver> {
         self.metrics.get().cloned()
     }
@@ -151,8 +152,8 @@ impl GroupState {
         role.unwrap_or(RaftRole::Follower { leader: None })
     }
 
-    /// Notes that this leader is about to ask another replica to lead. For the rest of its term it answers nothing from
-    /// its lease, and does not close: the heir may be elected past all promises, however late the request arrives.
+    /// Records that this leader is about to transfer leadership. For the rest of the term it serves no lease reads and
+    /// does not hibernate: the transferee's election overrides lease promises, however late the request arrives.
     pub(crate) fn start_transfer(&self) {
         let RaftRole::Leader { term } = self.role() else { return };
         let mut transfer = self.transfer.lock();
@@ -161,18 +162,18 @@ impl GroupState {
         }
     }
 
-    /// Since when a transfer is under way in the term in which this replica leads, if one is.
+    /// The start time of the leader transfer in progress, if any.
     pub(crate) fn transferring_since(&self) -> Option<Instant> {
         let RaftRole::Leader { term } = self.role() else { return None };
         self.transfer_started_in(term)
     }
 
-    /// When a transfer was first begun in a term, if one was.
+    /// When the first leader transfer of `term` started, if any.
     pub(crate) fn transfer_started_in(&self, term: u64) -> Option<Instant> {
         self.transfer.lock().filter(|(started_in, _)| *started_in == term).map(|(_, since)| since)
     }
 
-    /// The node that holds a replica, by the newest membership or the founding list.
+    /// The node that holds a replica, from the latest membership or the initial members.
     pub(crate) fn node_of(&self, replica: u64) -> Option<NodeId> {
         let known = self.with_metrics(|metrics| {
             metrics.membership_config.membership().get_node(&replica).map(|member| member.node)
@@ -180,14 +181,14 @@ impl GroupState {
         known.flatten().or_else(|| self.context.config.node_of(ReplicaId(replica)))
     }
 
-    /// Where a client finds a leader.
+    /// The leader's node and client address.
     pub(crate) fn leader_hint(&self, leader: Option<u64>) -> Option<LeaderHint> {
         let node = self.node_of(leader?)?;
         let address = self.context.nodes.load().get(&node)?.clone();
         Some(LeaderHint { node, address })
     }
 
-    /// How many replicas a committed entry is durable on, at least.
+    /// The minimum number of replicas on which a committed entry is durable.
     pub(crate) fn majority(&self) -> u32 {
         let voters = self.with_metrics(|metrics| {
             let configs = metrics.membership_config.membership().get_joint_config();
@@ -196,7 +197,8 @@ impl GroupState {
         (voters.unwrap_or(1) / 2 + 1) as u32
     }
 
-    /// On a leader that has committed an entry of its own term: when a majority last acknowledged it, on its own clock.
+    /// The latest time, on the leader's clock, for which a majority has acknowledged it. `None` unless this replica
+    /// leads and has committed an entry of its term.
     pub(crate) fn quorum_ack_time(&self) -> Option<Instant> {
         self.with_metrics(|metrics| {
             let has_committed_in_term = metrics.state == ServerState::Leader
@@ -205,7 +207,7 @@ impl GroupState {
                 return None;
             }
             let is_sole_voter = metrics.membership_config.voter_ids().all(|voter| voter == self.replica.0);
-            // Nobody else could have acknowledged anything.
+            // A sole voter is its own majority.
             if is_sole_voter {
                 return Some(Instant::now());
             }
@@ -219,13 +221,13 @@ impl GroupState {
         .flatten()
     }
 
-    /// The last index openraft knows decided.
+    /// The last index that openraft knows to be committed.
     pub(crate) fn committed_index(&self) -> u64 {
         self.with_metrics(|metrics| metrics.cluster_committed.map_or(0, |log_id| log_id.index)).unwrap_or(0)
     }
 
-    /// The moment before which everything acknowledged is applied here, as far as this replica can prove without asking
-    /// anybody; `None` = unknown (rule R2). Taken before a lookup, it holds for what is found.
+    /// A time such that every write acknowledged before it is applied here, provable without contacting another
+    /// replica; `None` = unknown. Call it before the lookup it is meant to describe.
     pub(crate) fn fresh_as_of(&self) -> Option<Instant> {
         let applied = self.store.shard.watch_applied().borrow().as_ref().copied();
         let as_follower = self.staleness.fresh_as_of(applied.map(|position| position.index));
@@ -233,33 +235,32 @@ impl GroupState {
             RaftRole::Leader { term } => Some(term),
             RaftRole::Follower { .. } | RaftRole::Stopped { .. } => None,
         };
-        // What a leader acknowledges it has applied, and what earlier ones did lies before its own first entry.
+        // A leader applies a write before acknowledging it, and the writes of earlier leaders precede its first entry.
         let is_current = leader_term.is_some() && applied.map(|position| position.term) == leader_term;
         let as_leader = if is_current { self.quorum_ack_time() } else { None };
         as_leader.max(as_follower)
     }
 
-    /// How stale a `local` read may be (rule R2).
+    /// An upper bound on the staleness of a `local` read.
     pub(crate) fn local_staleness(&self) -> Option<Duration> {
         self.fresh_as_of().map(|instant| instant.elapsed())
     }
 
-    /// A snapshot up to `last` is on its way to `target`: it will go on from there, if it can.
+    /// Records that a snapshot up to index `last` is being sent to `target`, which will need the log after it.
     pub(crate) fn snapshot_started(&self, target: u64, last: u64) {
         self.snapshots.lock().insert(target, last);
     }
 
-    /// The snapshot has not arrived.
     pub(crate) fn snapshot_failed(&self, target: u64) {
         self.snapshots.lock().remove(&target);
     }
 
-    /// Up to where the snapshot reaches that `target` gets or has got.
+    /// The last index of the snapshot that `target` is receiving or has received.
     pub(crate) fn snapshot_index_for(&self, target: u64) -> Option<u64> {
         self.snapshots.lock().get(&target).copied()
     }
 
-    /// What goes along with an append to `target`.
+    /// The extra fields of an append to `target`.
     pub(crate) fn append_extras(&self, target: u64) -> AppendExtras {
         AppendExtras {
             quorum_age: self.quorum_ack_time().map(|instant| instant.elapsed()),
@@ -273,12 +274,12 @@ impl GroupState {
         }
     }
 
-    /// What came back from `target`.
+    /// Records the extra fields of a reply from `target`.
     pub(crate) fn record_reply(&self, target: u64, extras: ReplyExtras) {
         self.followers.lock().insert(target, extras);
     }
 
-    /// `target` has taken entries up to `index`.
+    /// Records that `target` acknowledged entries up to `index`.
     pub(crate) fn record_ack(&self, target: u64, index: u64) {
         self.with_metrics(|metrics| {
             let configs = metrics.membership_config.membership().get_joint_config();
@@ -286,18 +287,18 @@ impl GroupState {
         });
     }
 
-    /// Whether `target` last said that it would stand for election.
+    /// Whether `target` reported itself eligible for election in its last reply.
     pub(crate) fn is_follower_electable(&self, target: u64) -> bool {
         self.followers.lock().get(&target).is_some_and(|extras| extras.is_electable)
     }
 
-    /// What goes along with a reply of this replica.
+    /// The extra fields of this replica's append reply.
     pub(crate) fn reply_extras(&self) -> ReplyExtras {
         ReplyExtras { now: self.staleness.local_time(), is_electable: self.is_electable.load(Ordering::Relaxed) }
     }
 }
 
-/// A moment openraft names, as tokio names it; rather earlier than later.
+/// Converts an openraft instant to a tokio instant, erring on the early side.
 pub(crate) fn to_tokio_instant(raft_instant: impl openraft::async_runtime::Instant) -> Option<Instant> {
     let now = Instant::now();
     now.checked_sub(raft_instant.elapsed())

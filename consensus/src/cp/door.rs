@@ -1,21 +1,21 @@
-//! The shard's door: only the newest opening of a replica may change the shard.
+//! Apply fence: only the newest Raft instance of a replica may modify the shard.
 //!
-//! openraft's shutdown does not wait for its state machine's worker, so a group that was closed and opened again may
-//! have two of them for a moment. Each opening has a number; a former one is refused (rule G3).
+//! openraft's shutdown does not wait for its state machine worker, so a group that hibernates and wakes may briefly
+//! have two workers. Each instance holds a numbered fencing token, and older tokens are rejected.
 //!
-//! **Invariant.** Once [`ApplyFence::new_token`] has returned, nothing of a former opening is applied any more.
+//! **Invariant.** Once [`ApplyFence::new_token`] has returned, no older instance applies anything.
 
 use kvorum_storage::planted;
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 
-/// The door of one shard on this node.
+/// The apply fence of one shard on this node.
 #[derive(Debug, Default)]
 pub struct ApplyFence {
     newest: Mutex<u64>,
 }
 
-/// The right of one opening to change the shard, until the next one.
+/// One Raft instance's permission to modify the shard, valid until the next token is issued.
 #[derive(Clone, Debug)]
 pub struct FenceToken {
     fence: Arc<ApplyFence>,
@@ -23,7 +23,7 @@ pub struct FenceToken {
 }
 
 impl ApplyFence {
-    /// A new opening: waits for whoever is inside, and refuses all former ones from now on.
+    /// Issues a new token and invalidates all older ones. Waits for a modification in progress.
     #[must_use]
     pub fn new_token(self: &Arc<Self>) -> FenceToken {
         let mut newest = self.newest.lock();
@@ -33,13 +33,13 @@ impl ApplyFence {
 }
 
 impl FenceToken {
-    /// Held while the shard is changed; `None` = there is a newer opening.
+    /// Returns the guard to hold while modifying the shard, or `None` if a newer token exists.
     #[must_use]
     pub fn enter(&self) -> Option<MutexGuard<'_, u64>> {
         Some(self.fence.newest.lock()).filter(|newest| **newest == self.number || planted!("bug-former-instance"))
     }
 
-    /// Which opening of this process it is, from 1.
+    /// The instance's sequence number within this process, from 1.
     #[must_use]
     pub fn number(&self) -> u64 {
         self.number
@@ -50,14 +50,13 @@ impl FenceToken {
 mod tests {
     use super::*;
 
-    /// Rule G3.
     #[test]
     fn stale_token_is_rejected() {
         let fence = Arc::new(ApplyFence::default());
         let first = fence.new_token();
         assert!(first.enter().is_some());
         let second = fence.new_token();
-        assert!(first.enter().is_none(), "its worker may have outlived it");
+        assert!(first.enter().is_none(), "a worker that outlives its instance is fenced out");
         assert!(second.enter().is_some());
         assert_eq!((first.number(), second.number()), (1, 2));
     }

@@ -1,6 +1,6 @@
-//! What a replica does unasked: expire, flush, purge, hand over.
+//! Background maintenance of a Raft replica: TTL expiry, flushing, log compaction and leader transfer.
 //!
-//! Called by the node's chores. Decisions are pure functions over figures; the code around them only carries them out.
+//! Called by the node's periodic tasks. Decisions are pure functions of openraft's metrics.
 
 use super::{
     core::{GroupState, RaftRole},
@@ -17,33 +17,34 @@ use openraft::async_runtime::{Instant as _, watch::WatchReceiver};
 use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// `expire` commands of one round of the chore; what is left comes with the next.
+/// Maximum `expire` commands per round. The rest wait for the next round.
 const EXPIRES_MAX: u32 = 16;
 
-/// How long one of them may take.
+/// Timeout of one `expire` or `configure` command.
 const EXPIRE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// After so long a round trims the diary no further: the log waits to be purged.
+/// Time limit on changelog trimming per round, so that log compaction is not delayed.
 const TRIM_TIME_LIMIT: Duration = Duration::from_secs(1);
 
-/// A follower that was not heard for longer is not waited for: it gets a snapshot when it comes back.
+/// The log is not retained for a follower silent for longer than this. It gets a snapshot when it returns.
 const FOLLOWER_SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Flushed log beyond this is purged although the journal is within its limit.
+/// Purge once this much flushed log has accumulated, even if the journal is within its limit.
 const PURGE_BYTES: u64 = 32 << 20;
 
-/// A journal over its limit is flushed once this share of the limit is log of this group that is not flushed yet: less
-/// would not bring it back under the limit.
+/// When the journal is over its limit, flush only if this group's unflushed log is at least `1 / FLUSH_SHARE` of the
+/// limit. Less would not bring the journal back under it.
 const FLUSH_SHARE: u64 = 16;
 
-/// How long a snapshot promise is waited for before the purge is left to the next round.
+/// How long to wait for openraft to register a snapshot before leaving the purge to the next round.
 const SNAPSHOT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Entries a follower may be behind and still be asked to lead: it catches up while nothing new is accepted.
+/// Maximum lag, in entries, of a leader transfer target. It catches up while new writes are blocked.
 const TRANSFER_LAG_MAX: u64 = 1_024;
 
 impl Group {
-    /// Turns standing for election on or off (a suspect clock, a full disk), and hands leadership on when off.
+    /// Sets whether this replica may campaign (not with a suspect clock or a full disk). An ineligible leader transfers
+    /// leadership.
     pub async fn set_electable(&self, is_electable: bool) {
         let was_electable = self.core.is_electable.swap(is_electable, Ordering::Relaxed);
         if was_electable != is_electable {
@@ -54,8 +55,9 @@ impl Group {
         }
     }
 
-    /// Hands leadership to the best follower, if this replica leads and one is up to date and alive. openraft's leader
-    /// stops serving at once and does not take it back, so nobody is asked who may not answer.
+    /// Transfers leadership to the best follower that is caught up and alive. Returns whether this replica no longer
+    /// leads. openraft stops serving as soon as a transfer starts and never resumes, so unresponsive followers are not
+    /// chosen.
     pub async fn transfer_leadership(&self, time_limit: Duration) -> bool {
         let deadline = Instant::now() + time_limit;
         loop {
@@ -70,14 +72,14 @@ impl Group {
                 tokio::time::sleep(self.core.context.timing.heartbeat.min(time_limit)).await;
                 continue;
             };
-            tracing::info!(shard = %self.core.shard_id(), transferee, "handing leadership over");
+            tracing::info!(shard = %self.core.shard_id(), transferee, "transferring leadership");
             self.core.start_transfer();
             let result =
                 self.call_raft(move |raft| async move { raft.trigger().transfer_leader(transferee).await }).await;
             if !matches!(result, Ok(())) {
                 return true;
             }
-            // The heir's own election ends the attempt; if it fails, another one comes after the lease.
+            // The transferee's election ends the attempt. If it fails, another election follows once the lease expires.
             let attempt = deadline.min(Instant::now() + self.core.context.timing.election_max);
             let _ = timeout_at(attempt, self.wait_for_step_down()).await;
             if Instant::now() >= deadline {
@@ -86,7 +88,7 @@ impl Group {
         }
     }
 
-    /// One round of the expiry chore: a leader logs `expire` when something is due (rule T3). Called every 250 ms.
+    /// One round of TTL expiry: the leader proposes `expire` if a key is due. Called every 250 ms.
     pub async fn expire_due(&self) {
         self.check_health().await;
         if !self.is_leader() || !self.core.is_electable.load(Ordering::Relaxed) {
@@ -106,17 +108,17 @@ impl Group {
                 Ok(decided) if matches!(decided.outcome, Outcome::Expired { more: true, .. }) => {}
                 Ok(_) => return,
                 Err(error) => {
-                    tracing::debug!(shard = %self.core.shard_id(), %error, "could not log what is due");
+                    tracing::debug!(shard = %self.core.shard_id(), %error, "could not propose expiry of due keys");
                     return;
                 }
             }
         }
     }
 
-    /// Logs other settings, once the founding ones are in force (rule C1).
+    /// Proposes new settings. Does nothing until the initial settings are applied.
     ///
     /// # Errors
-    /// As a write.
+    /// The same as for a write.
     pub(crate) async fn configure(&self, settings: Settings) -> Result<(), WriteError> {
         if self.shard().state().settings.is_none() {
             return Ok(());
@@ -124,8 +126,8 @@ impl Group {
         self.propose(Command::Configure(settings), EXPIRE_TIMEOUT, Bytes::new()).await.map(|_| ())
     }
 
-    /// One round of the retention chore: flushes, snapshots and purges when the journal is over its limit, trims the
-    /// diary. Then the followers are compared with this replica. Called every second.
+    /// One round of retention: trims the changelog, flushes, snapshots and purges the log if the journal is over its
+    /// limit, then runs the replica consistency check. Called every second.
     pub async fn run_retention(&self) {
         self.snapshot_receiver.sweep().await;
         let retained = match self.trim_changelog().await {
@@ -139,7 +141,7 @@ impl Group {
         self.check_consistency().await;
     }
 
-    /// In bounded steps, between which other shards take theirs; what is left comes with the next round.
+    /// Trims in bounded steps, so that other shards get a turn. The rest is left to the next round.
     async fn trim_changelog(&self) -> Result<(), StorageError> {
         let budget = self.core.context.size_limits;
         let age_ms_max = budget.change_age_max.as_millis() as u64;
@@ -165,7 +167,7 @@ impl Group {
         let index = flushed.map(|position| position.index);
         let unflushed = store.with_bounds(|bounds| bounds.bytes.after(index));
         if is_over_limit && flushed < applied && unflushed >= budget.journal_bytes_max / FLUSH_SHARE {
-            // One flush serves every shard: whoever comes next finds its own position flushed.
+            // One flush covers all shards, so the next shard finds its position already flushed.
             let (engine, shard) = (store.engine.clone(), self.shard().clone());
             let flush = move || if shard.flushed()?.position > flushed { Ok(()) } else { engine.flush() };
             store.blocking.maintenance().run(flush).await?;
@@ -176,7 +178,7 @@ impl Group {
         let Some(flushed) = flushed else { return Ok(()) };
         let upto = match keep_from.checked_sub(1) {
             Some(last) => flushed.index.min(last),
-            // No leader has said who still needs what: only want of room is a reason.
+            // No leader has reported what followers need, so purge only if the journal is over its limit.
             None if is_over_limit => flushed.index,
             None => return Ok(()),
         };
@@ -191,12 +193,12 @@ impl Group {
         Ok(())
     }
 
-    /// Has a newcomer get a snapshot where the log would tell it the whole life of the shard: taking in rows costs a
-    /// fraction of applying every entry anew, and keeps to the pace of moves. Where the log cannot be shortened now, it
-    /// gets the log: also while somebody who lives has not told this leader yet what it needs.
+    /// Purges the start of the log so that a new replica gets a snapshot instead of the shard's whole history.
+    /// Ingesting rows is much cheaper than applying every entry, and respects the rate limit for moves. Does nothing if
+    /// the log cannot be purged now, or while a live member has not yet responded to this leader.
     ///
     /// # Errors
-    /// The engine's or the journal's.
+    /// Engine or journal errors.
     pub(crate) async fn purge_log_for_new_replica(&self, is_lost: impl Fn(NodeId) -> bool) -> Result<(), StorageError> {
         let store = &self.core.store;
         let (purged, bytes) = store.with_bounds(|bounds| (bounds.purged, bounds.bytes.after(None)));
@@ -220,7 +222,7 @@ impl Group {
             store.blocking.maintenance().run(move || engine.flush()).await?;
             flushed = store.flushed().await?;
         }
-        // Its youth is enough: who lacks the first entry gets a snapshot.
+        // Any purged prefix is enough: a replica that lacks the first entry gets a snapshot.
         let upto = flushed.map_or(0, |flushed| flushed.index).min(self.keep_from().saturating_sub(1));
         if upto > 0 {
             self.purge(upto).await;
@@ -228,12 +230,12 @@ impl Group {
         Ok(())
     }
 
-    /// Has openraft forget the log up to an index that is flushed.
+    /// Purges the log up to `upto`, which must be flushed.
     async fn purge(&self, upto: u64) {
         if !matches!(self.call_raft(|raft| async move { raft.trigger().snapshot().await }).await, Ok(())) {
             return;
         }
-        // openraft purges only what it knows to be in a snapshot, and hears of that a moment later.
+        // openraft purges only entries covered by a snapshot, and registers the snapshot asynchronously.
         if let Some(mut metrics) = self.core.metrics() {
             let snapshot_built = async {
                 while self.core.with_metrics(|metrics| metrics.snapshot.is_none_or(|log_id| log_id.index < upto))
@@ -250,8 +252,8 @@ impl Group {
         let _ = self.call_raft(move |raft| async move { raft.trigger().purge_log(upto).await }).await;
     }
 
-    /// Entries from here on are wanted by a follower: decided by the leader, said with its appends, followed by all.
-    /// 0 = nobody has said so yet.
+    /// First log index that a follower still needs; 0 = unknown. The leader computes it and sends it with its appends,
+    /// and every replica honours it.
     fn keep_from(&self) -> u64 {
         let followers = self.core.with_metrics(|metrics| {
             let is_leading = metrics.state == openraft::ServerState::Leader;
@@ -263,7 +265,7 @@ impl Group {
         self.core.keep_from.load(Ordering::Relaxed)
     }
 
-    /// Ends the replica of a poisoned node, and hands over when this node's own sync is overdue (rule J6).
+    /// Stops the replica if the node is poisoned, and transfers leadership if the local journal sync is overdue.
     async fn check_health(&self) {
         if let Some(why) = self.core.context.health.causes().poisoned {
             if self.core.stopped.get().is_none() {
@@ -276,7 +278,7 @@ impl Group {
         }
         let overdue = Duration::from_micros(self.core.store.journal.status().sync_pending_us);
         if overdue > self.core.context.timing.election_max && self.is_leader() {
-            tracing::warn!(shard = %self.core.shard_id(), ?overdue, "own sync is overdue");
+            tracing::warn!(shard = %self.core.shard_id(), ?overdue, "local journal sync is overdue; transferring leadership");
             self.transfer_leadership(self.core.context.timing.heartbeat).await;
         }
     }
@@ -295,7 +297,7 @@ impl Group {
     }
 }
 
-/// The follower that would lose least by leading: alive, willing, and almost there.
+/// The valid transfer target with the longest log.
 fn best_transferee(core: &GroupState, metrics: &Metrics) -> Option<u64> {
     let matched = metrics.replication.as_ref()?;
     let candidates = metrics.membership_config.voter_ids().filter(|voter| is_transferee(core, metrics, *voter));
@@ -305,7 +307,7 @@ fn best_transferee(core: &GroupState, metrics: &Metrics) -> Option<u64> {
         .map(|(_, voter)| voter)
 }
 
-/// Whether a voter may be asked to lead: another one, alive, willing, and almost there.
+/// Whether `voter` is a valid leader transfer target: another voter that is alive, eligible and nearly caught up.
 pub(super) fn is_transferee(core: &GroupState, metrics: &Metrics, voter: u64) -> bool {
     let is_voter = voter != core.replica.0 && metrics.membership_config.voter_ids().any(|known| known == voter);
     let last_ack = metrics.heartbeat.as_ref().and_then(|last_ack| last_ack.get(&voter).copied().flatten());
@@ -316,7 +318,7 @@ pub(super) fn is_transferee(core: &GroupState, metrics: &Metrics, voter: u64) ->
     is_voter && is_alive && is_caught_up && core.is_follower_electable(voter)
 }
 
-/// The first entry a follower worth waiting for still needs.
+/// The first log index needed by any follower that responded recently and whose lag is within the limit.
 fn first_needed_index(core: &GroupState, metrics: &Metrics) -> u64 {
     let end = metrics.last_log_index.map_or(0, |last| last + 1);
     let Some(matched) = &metrics.replication else { return end };
@@ -325,12 +327,12 @@ fn first_needed_index(core: &GroupState, metrics: &Metrics) -> u64 {
         let last_ack = metrics.heartbeat.as_ref().and_then(|last_ack| last_ack.get(&replica).copied().flatten());
         let is_recent = last_ack.is_some_and(|moment| moment.elapsed() < FOLLOWER_SILENCE_MAX);
         let matched_index = matched.get(&replica).copied().flatten().map(|log_id| log_id.index);
-        // Whoever gets a snapshot goes on behind it: were that gone from the log by then, another one would be sent.
+        // Keep the log after a snapshot in flight, or the follower would need another snapshot.
         let matched_index = matched_index.max(core.snapshot_index_for(replica));
         let lag_bytes = core.store.with_bounds(|bounds| bounds.bytes.after(matched_index));
         let is_affordable = lag_bytes <= core.context.size_limits.follower_log_bytes_max;
         (is_recent && is_affordable).then(|| matched_index.map_or(0, |matched_index| matched_index + 1))
     });
-    // 0 would say "unknown"; entry 0 is the founding membership, which a snapshot carries as well.
+    // 0 means "unknown". Entry 0 is the initial membership, which a snapshot carries too.
     needs.min().unwrap_or(end).min(end).max(1)
 }

@@ -1,21 +1,19 @@
-//! Figures of the council room: names and units in one place.
-//!
-//! Labels are closed sets: none here.
+//! Metrics of the Raft groups. None has labels.
 
 use metrics::counter;
 
-/// An entry of the log was proposed with that many commands.
+/// A log entry with `commands` commands was proposed.
 pub(super) fn proposed(commands: usize) {
     counter!("kv_consensus_proposals_total").increment(1);
     counter!("kv_consensus_commands_total").increment(commands as u64);
 }
 
-/// Entries of several shards have left together.
+/// A cross-shard batch was released.
 pub(super) fn batch_released() {
     counter!("kv_consensus_convoys_total").increment(1);
 }
 
-/// A read-index round began for that many readers.
+/// A ReadIndex round started for `readers` reads.
 pub(super) fn read_round(readers: usize) {
     counter!("kv_consensus_read_rounds_total").increment(1);
     counter!("kv_consensus_round_reads_total").increment(readers as u64);
@@ -37,17 +35,17 @@ pub(super) fn snapshot_installed() {
     counter!("kv_consensus_snapshots_installed_total").increment(1);
 }
 
-/// A replica differs from another one.
+/// The consistency check found a diverged replica.
 pub(super) fn difference_found() {
     counter!("kv_consensus_differences_total").increment(1);
 }
 
-/// Leadership was handed to whom the map names.
+/// Leadership was transferred to the replica named in the cluster map.
 pub(super) fn leader_transferred() {
     counter!("kv_consensus_leaders_moved_total").increment(1);
 }
 
-/// Leadership was taken up here.
+/// This replica became leader.
 pub(super) fn election_won() {
     counter!("kv_consensus_elections_won_total").increment(1);
 }

@@ -1,12 +1,12 @@
-//! # Group: one replica of one Raft group
+//! One replica of a Raft group: starts and stops the openraft instance and its tasks.
 //!
 //! ```text
-//!   shard, once per process:  open the shard ─▶ finish an interrupted installation
-//!   open, as often as needed: read the log ─▶ make the Raft instance ─▶ run
+//!   once per process:  open the shard ─▶ finish an interrupted snapshot install
+//!   on every wake:     read the log ─▶ create the Raft instance ─▶ run
 //! ```
 //!
-//! **Invariant.** A replica resumes leading without an election only if this process closed it (rule G1): a leader that
-//! crashed before its own flush could give one log id to two entries.
+//! **Invariant.** A replica resumes leading without an election only if this process hibernated it. A leader that
+//! crashed before its own flush could otherwise give one log id to two entries.
 
 use super::{
     asking::{DetachedCall, DetachedTasks},
@@ -51,58 +51,58 @@ use std::{
 };
 use tokio::{task::JoinSet, time::Instant};
 
-/// How long a snapshot that is sent may make no progress; its installation at the end is one step.
+/// How long a snapshot transfer may go without progress. The final install counts as one step.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// Largest election timeouts that a replica opened as a follower waits for a leader before it stands itself.
+/// How many maximum election timeouts a replica woken as a follower waits for a leader before it may campaign.
 const CAMPAIGN_DELAY_TIMEOUTS: u32 = 2;
 
-/// Entries of one append; bytes are bounded besides.
+/// Maximum entries per append. Bytes are limited separately.
 const APPEND_ENTRIES_MAX: u64 = 1_024;
 
-/// What part openraft plays, as it changes.
+/// Watch channel of openraft's role.
 type RoleReceiver = openraft::alias::WatchReceiverOf<Types, RaftServerMetrics<Types>>;
 
-/// Client addresses of all nodes, for leader hints: they follow the map.
+/// Client addresses of all nodes, for leader hints. Updated from the cluster map.
 pub type Addresses = Arc<ArcSwap<BTreeMap<NodeId, String>>>;
 
-/// One opening of a replica.
+/// Options for starting one Raft instance of a replica.
 #[derive(Clone, Debug)]
 pub struct OpenOptions {
-    /// The right to change the shard.
+    /// The fencing token for modifying the shard.
     pub token: FenceToken,
-    /// Whether a leader goes on leading in its term without an election: only if this process closed it (rule G1).
+    /// Whether a leader resumes its term without an election. Safe only if this process hibernated it.
     pub may_restore: bool,
-    /// Whether it may stand for election before a leader has spoken (rule G3).
+    /// Whether the replica may campaign before it has received a message from a leader.
     pub may_campaign: bool,
-    /// What earlier openings and lives of the replica have promised a leader, they promised before then (rule G5).
+    /// An upper bound on the time of any lease promise made by an earlier instance or process run.
     pub promised_before: Instant,
 }
 
 /// What a group needs from its node.
 #[derive(Clone)]
 pub struct GroupContext {
-    /// The world.
+    /// Storage, network, clock and randomness.
     pub env: Env,
-    /// The shard and its founders.
+    /// The shard and its initial members.
     pub config: ShardConfig,
-    /// This node and its life.
+    /// This node and its start count.
     pub actor: Actor,
     /// Client addresses, for leader hints.
     pub nodes: Addresses,
     /// Timings.
     pub timing: Timing,
-    /// Sizes.
+    /// Queue and log size limits.
     pub size_limits: SizeLimits,
     /// The node's clock.
     pub hlc: Arc<Hlc>,
-    /// What keeps the node from its duties.
+    /// The node's degraded states.
     pub health: Arc<Health>,
-    /// Other nodes.
+    /// RPC to other nodes.
     pub peers: Arc<Peers>,
-    /// How fast the node sends snapshots.
+    /// The node's rate limit for sending snapshots.
     pub rate_limiter: Arc<RateLimiter>,
-    /// When the entries of all its shards leave.
+    /// The node's cross-shard batcher.
     pub batcher: Arc<CrossShardBatcher>,
 }
 
@@ -115,16 +115,16 @@ pub struct Group {
     pub(super) snapshot_receiver: SnapshotInbox,
     /// One `expire` at a time.
     pub(super) expiring: tokio::sync::Mutex<()>,
-    /// Proposer, read rounds and the watch over the office: they end with the group.
+    /// The proposer, ReadIndex rounds, timers and role watcher. They stop with the group.
     tasks: Mutex<JoinSet<()>>,
     detached: DetachedTasks,
 }
 
 impl Group {
-    /// Opens a replica whose shard is not open yet, for the first time in this process.
+    /// Opens the shard and starts its first Raft instance in this process.
     ///
     /// # Errors
-    /// Storage that cannot be opened, or what openraft refuses.
+    /// Storage cannot be opened, or openraft fails to start.
     pub async fn open(context: GroupContext) -> Result<Arc<Group>, StartError> {
         let shard = open_shard(&context.env, &context.config).await?;
         let token = Arc::new(ApplyFence::default()).new_token();
@@ -133,10 +133,10 @@ impl Group {
         Group::open_on(context, shard, options).await
     }
 
-    /// Makes the Raft instance over a shard that is open. Does not initialize the group.
+    /// Starts a Raft instance on an open shard. Does not initialize the group.
     ///
     /// # Errors
-    /// Storage that cannot be read, or what openraft refuses.
+    /// Storage cannot be read, or openraft fails to start.
     pub async fn open_on(
         context: GroupContext,
         shard: Arc<CpShard>,
@@ -195,12 +195,12 @@ impl Group {
         self.core.replica
     }
 
-    /// The shard behind it.
+    /// The replica's state machine.
     pub fn shard(&self) -> &Arc<CpShard> {
         &self.core.store.shard
     }
 
-    /// Whether this replica has ever voted, logged or applied anything.
+    /// Whether this replica has never voted, logged or applied anything.
     pub fn is_pristine(&self) -> bool {
         let state = self.core.store.journal.group(self.core.group);
         let is_unlogged =
@@ -208,11 +208,11 @@ impl Group {
         is_unlogged && self.shard().state().applied.position.is_none()
     }
 
-    /// Makes the founding membership (rule G8). Whoever then leads proposes the founding `Configure` before anything
-    /// else (rule C1). Every founder that calls it writes the same entry.
+    /// Bootstraps the group with its initial membership. Every initial member that calls this writes the same entry.
+    /// The first leader then proposes the initial `Configure` before anything else.
     ///
     /// # Errors
-    /// What openraft refuses.
+    /// openraft rejects the initialization.
     pub async fn initialize(&self) -> Result<(), StartError> {
         let initial_members = &self.core.context.config.initial_members;
         let members: BTreeMap<u64, Member> =
@@ -223,17 +223,17 @@ impl Group {
         initialized.map_err(|why| StartError::Group { shard: self.core.shard_id(), why })
     }
 
-    /// Read-index rounds run so far: many reads share one.
+    /// The number of ReadIndex rounds so far. Many reads share one round.
     pub fn read_rounds(&self) -> u64 {
         self.read_index.rounds()
     }
 
-    /// Marks asked of the leader so far: many reads share one.
+    /// The number of ReadIndex requests sent to the leader so far. Many reads share one request.
     pub fn follower_read_rounds(&self) -> u64 {
         self.read_index.follower_rounds()
     }
 
-    /// The term whose lease this replica trusts now, if it leads and does.
+    /// The current term, if this replica leads and holds a valid lease.
     pub(crate) fn lease_term(&self) -> Option<u64> {
         self.core.lease_term()
     }
@@ -243,32 +243,32 @@ impl Group {
         self.shut_down("stopped in order").await;
     }
 
-    /// Stops the Raft instance and waits for it; whoever still waits for it learns why.
+    /// Stops the Raft instance and waits for it. Pending requests fail with `why`.
     pub(crate) async fn stop_with_reason(&self, why: &str) {
         self.shut_down(why).await;
     }
 
-    /// Whether it takes no part any more.
     pub(crate) fn is_stopped(&self) -> bool {
         self.core.stopped.get().is_some()
     }
 
-    /// Its node is not fit to lead: it does not stand for election until told otherwise.
+    /// Stops this replica from campaigning until it is made eligible again.
     pub(crate) fn mark_ineligible(&self) {
         self.core.is_electable.store(false, Ordering::Relaxed);
         self.refresh_campaigning();
     }
 
-    /// Ends the replica for the reason given; the first reason is kept.
+    /// Stops the replica. If called more than once, the first reason is kept.
     pub(super) async fn shut_down(&self, why: &str) {
         let _ = self.core.stopped.set(why.to_owned());
         self.queue.close();
         self.core.store.begin_shutdown();
-        // First of all openraft: whoever asks it something while it ends waits for that, and must not be dropped there.
+        // Stop openraft first: a task that calls it during shutdown waits for the shutdown and must not be aborted
+        // there.
         match self.call_raft(|raft| async move { raft.shutdown().await.map_err(|error| error.to_string()) }).await {
             Ok(()) => {}
             Err(why) => {
-                tracing::error!(shard = %self.core.shard_id(), why, "the raft task ended badly");
+                tracing::error!(shard = %self.core.shard_id(), why, "the raft task failed during shutdown");
             }
         }
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
@@ -276,7 +276,7 @@ impl Group {
         self.snapshot_receiver.end().await;
     }
 
-    /// Asks openraft, and goes on asking if the caller goes away.
+    /// Calls openraft. The call runs to completion even if the caller is dropped.
     pub(super) fn call_raft<T, A>(&self, call: impl FnOnce(Raft<Types, StateMachine>) -> A) -> DetachedCall<'_, T>
     where
         T: Send + 'static,
@@ -286,10 +286,11 @@ impl Group {
     }
 }
 
-/// Opens a shard, and finishes what an earlier life began to install there. Once per process and replica.
+/// Opens a shard and finishes a snapshot install that a previous run left incomplete. Call once per process and
+/// replica.
 ///
 /// # Errors
-/// Storage that cannot be opened.
+/// Storage cannot be opened.
 pub async fn open_shard(env: &Env, config: &ShardConfig) -> Result<Arc<CpShard>, StartError> {
     let Env { engine, journal, blocking, .. } = env;
     let spec = ShardSpec { shard: config.shard, keyspace: config.keyspace };
@@ -301,7 +302,6 @@ pub async fn open_shard(env: &Env, config: &ShardConfig) -> Result<Arc<CpShard>,
     Ok(shard)
 }
 
-/// Opens what the replica stands on.
 async fn open_store(context: &GroupContext, shard: Arc<CpShard>) -> Result<Arc<ReplicaStore>, StartError> {
     let Env { engine, journal, blocking, .. } = &context.env;
     let parts = (journal.clone(), engine.clone(), blocking.clone());
@@ -309,8 +309,8 @@ async fn open_store(context: &GroupContext, shard: Arc<CpShard>) -> Result<Arc<R
     Ok(blocking.run(move || ReplicaStore::open(parts, shard, health, read_bytes_max)).await?)
 }
 
-/// Which chance a replica has in this opening: different ones for its peers, its other lives and openings, so that they
-/// do not stand for election in step.
+/// The random seed of a Raft instance. It differs between replicas, process runs and instances, so that election
+/// timeouts do not coincide.
 fn seed(core: &GroupState, instance: u64) -> u64 {
     let mixed = [core.group.0, core.replica.0, core.context.actor.start.0, instance];
     mixed
@@ -322,7 +322,8 @@ fn raft_config(context: &GroupContext, options: &OpenOptions) -> Config {
     let timing = context.timing;
     Config {
         cluster_name: format!("shard {}", GroupId::from(context.config.shard)),
-        // openraft waits this long for the answer to a heartbeat, so it must exceed the round trip. `pulse` sends them.
+        // openraft uses this as the heartbeat RPC timeout, so it must exceed the round trip. The ticker sends the
+        // heartbeats.
         heartbeat_interval: timing.heartbeat.max(timing.election_min / 2).as_millis() as u64,
         election_timeout_min: timing.election_min.as_millis() as u64,
         election_timeout_max: timing.election_max.as_millis() as u64,
@@ -332,15 +333,15 @@ fn raft_config(context: &GroupContext, options: &OpenOptions) -> Config {
         allow_log_reversion: Some(false),
         max_payload_entries: APPEND_ENTRIES_MAX,
         install_snapshot_timeout: SNAPSHOT_TIMEOUT.as_millis() as u64,
-        // Snapshots are promises and purging is ours to decide (rule S2).
+        // Snapshots are built on demand, and `maintenance` decides when to purge the log.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         ..Config::default()
     }
 }
 
-/// A replica that was opened to follow stands for election only after a leader spoke, or after a silence that is longer
-/// than any leader keeps (rule G3).
+/// Lets a replica woken as a follower campaign after a delay longer than any live leader stays silent. A message from
+/// the leader lifts the restriction earlier.
 async fn campaign_after_delay(core: Arc<GroupState>, raft: Raft<Types, StateMachine>) {
     tokio::time::sleep(CAMPAIGN_DELAY_TIMEOUTS * core.context.timing.election_max).await;
     if !core.may_campaign.swap(true, Ordering::Relaxed) {
@@ -348,7 +349,7 @@ async fn campaign_after_delay(core: Arc<GroupState>, raft: Raft<Types, StateMach
     }
 }
 
-/// Tells the proposer of a new office, and the log of the end of the Raft instance.
+/// Logs role changes and wakes the proposer on each, until the Raft instance stops.
 async fn watch_role(core: Arc<GroupState>, mut roles: RoleReceiver, queue: Arc<ProposalQueue>) {
     let Some(mut metrics) = core.metrics() else { return };
     let (mut known, mut has_ended) = (RaftRole::Follower { leader: None }, false);
@@ -357,14 +358,14 @@ async fn watch_role(core: Arc<GroupState>, mut roles: RoleReceiver, queue: Arc<P
         if role != known {
             match &role {
                 RaftRole::Leader { term } => {
-                    tracing::info!(shard = %core.shard_id(), replica = %core.replica, term, "leads");
+                    tracing::info!(shard = %core.shard_id(), replica = %core.replica, term, "became leader");
                     figures::election_won();
-                    // It may have to found the group.
+                    // The proposer may have to propose the initial settings.
                     queue.wake();
                 }
                 RaftRole::Follower { leader } => {
-                    tracing::info!(shard = %core.shard_id(), replica = %core.replica, ?leader, "follows");
-                    // What waits is refused.
+                    tracing::info!(shard = %core.shard_id(), replica = %core.replica, ?leader, "became follower");
+                    // The proposer rejects queued writes.
                     queue.wake();
                 }
                 RaftRole::Stopped { why } if core.stopped.get().is_some() && !core.context.health.is_poisoned() => {
@@ -372,7 +373,7 @@ async fn watch_role(core: Arc<GroupState>, mut roles: RoleReceiver, queue: Arc<P
                     return;
                 }
                 RaftRole::Stopped { why } => {
-                    tracing::error!(shard = %core.shard_id(), replica = %core.replica, why, "replica ended");
+                    tracing::error!(shard = %core.shard_id(), replica = %core.replica, why, "replica stopped after a failure");
                     return;
                 }
             }
@@ -385,8 +386,8 @@ async fn watch_role(core: Arc<GroupState>, mut roles: RoleReceiver, queue: Arc<P
     }
 }
 
-/// Waits until openraft plays another part. Its figures change with every message, and who follows all of them is woken
-/// as often; what part it plays is told apart, a moment before them.
+/// Waits for a role change. The full metrics change with every message, so this watches the role channel instead. That
+/// channel is updated slightly earlier, so it then waits for the metrics to agree.
 async fn wait_for_role_change(roles: &mut RoleReceiver, metrics: &mut MetricsReceiver) -> Result<(), RecvError> {
     let metrics_are_current = |roles: &RoleReceiver, metrics: &MetricsReceiver| {
         let (role, metrics) = (roles.borrow_watched(), metrics.borrow_watched());

@@ -1,12 +1,12 @@
-//! Installing a snapshot: a redo.
+//! Crash-safe snapshot install, with redo records in the journal.
 //!
 //! ```text
-//!   InstallBegin durable ─▶ Shard::install ─▶ Purged + InstallDone durable ─▶ the stage may go
+//!   InstallBegin durable ─▶ Shard::install ─▶ Purged + InstallDone durable ─▶ staged files are deleted
 //! ```
 //!
-//! A start that finds a begin without its done repeats the middle from the verified files, before the group opens
-//! (rule S4). A worker of openraft may outlive its Raft instance: every step is taken inside the door, so that an
-//! installation ends where the replica is opened anew or removed, and nothing of it comes after that.
+//! If startup finds `InstallBegin` without `InstallDone`, it redoes the install from the verified files before the
+//! group opens. An openraft worker may outlive its Raft instance, so every step holds the apply fence: the install
+//! stops as soon as the replica is reopened or removed.
 
 use super::{
     codec::raft::encode_log_id,
@@ -25,11 +25,11 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 impl ReplicaStore {
-    /// Replaces the shard by a staged snapshot, on behalf of one opening of the replica.
+    /// Replaces the shard's data with a staged snapshot.
     ///
     /// # Errors
-    /// The journal's or the engine's; the shard then refuses reads and applies until a restart has repeated it.
-    /// `Stopped` if the opening is over.
+    /// Journal or engine errors, after which the shard rejects reads and applies until a restart redoes the install.
+    /// `Stopped` if `token` is stale.
     pub(crate) async fn install(&self, staged: StagedSnapshot, token: &FenceToken) -> Result<(), StorageError> {
         if !planted!("bug-install-not-atomic") {
             self.mark_durably(MetaRecord::InstallBegin(staged.encode()), Some(token)).await?;
@@ -55,7 +55,7 @@ impl ReplicaStore {
     }
 }
 
-/// The middle of an installation; gives the entry the log goes on behind.
+/// The repeatable part of an install. Returns the snapshot's last log id.
 async fn redo(
     blocking: &Blocking,
     shard: Arc<CpShard>,
@@ -71,11 +71,11 @@ async fn redo(
     Ok(upto)
 }
 
-/// Finishes what an earlier life began, and removes the stages it left behind. Called before anything else of the
-/// group is opened.
+/// Finishes an install that a previous run left incomplete, and deletes leftover staged files. Must be called before
+/// the rest of the group is opened.
 ///
 /// # Errors
-/// The journal's, the engine's, or a stage that does not verify.
+/// Journal or engine errors, or staged files that fail verification.
 pub async fn finish_interrupted(
     journal: &Arc<dyn Journal>,
     engine: &Arc<dyn Engine>,
@@ -125,8 +125,8 @@ mod tests {
 
     const SPEC: ShardSpec = ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(1) };
 
-    /// Rule G3: a worker that outlived its Raft instance installs nothing, be the shard gone meanwhile or opened anew;
-    /// that it is late is no failure of the disk.
+    /// A worker that outlived its Raft instance installs nothing, whether the shard was removed or reopened. Its
+    /// failure is not treated as a disk failure.
     #[tokio::test]
     async fn stale_instance_neither_installs_nor_poisons() {
         for has_started in [false, true] {
@@ -148,7 +148,7 @@ mod tests {
                 drop(fence.new_token());
                 journal.run();
             }
-            let result = installing.now_or_never().expect("nothing is waited for");
+            let result = installing.now_or_never().expect("must complete without waiting");
             assert!(matches!(result, Err(StorageError::Stopped)), "{result:?}");
             assert_eq!(shard.state().applied.position, None);
             assert_eq!(journal.group(GroupId(1)).installing.is_some(), has_started);
@@ -156,7 +156,7 @@ mod tests {
         }
     }
 
-    /// Another shard's state, verified in a stage of this one.
+    /// Stages and verifies a snapshot of another replica in `shard`.
     fn staged(shard: &Arc<CpShard>) -> StagedSnapshot {
         let other = CpShard::open(MemEngine::fresh(), SPEC).unwrap();
         let position = LogPosition { term: 1, index: 1 };

@@ -1,34 +1,34 @@
-//! Leases: a leader answers linearizable reads alone while nobody else can have become leader.
+//! Leader lease: the leader serves linearizable reads locally while no other replica can have been elected.
 //!
 //! ```text
-//!   leader     sent t ────────────────▶ trusts until t + election_min / 2
-//!   follower        heard, acknowledged ────────────────────────────▶ votes for nobody else until heard + election_max
+//!   leader     sent t ────────────────▶ lease valid until t + election_min / 2
+//!   follower        received at r, acknowledged ────────────────────▶ rejects votes until r + election_max
 //! ```
 //!
-//! A follower that acknowledged what was sent at `t` heard it after `t`. It keeps its promise at its own door for
-//! `election_max`; the leader trusts a majority's promises for `election_min / 2`, a third of that or less. Only the
-//! *rates* of two monotonic clocks are compared, never their values (rule R3): they would have to differ by a factor of
-//! two between leader and follower before a second leader could be elected while the first one still trusts.
+//! A follower that acknowledges an append sent at `t` received it after `t`. It then promises to reject votes for
+//! `election_max`. The leader relies on a majority's promises for `election_min / 2`, at most a third of that. Only the
+//! *rates* of two monotonic clocks matter, never their values: they would have to differ by a factor of two before a
+//! second leader could be elected during the lease.
 //!
-//! Five things would break the promise, and are kept from it:
-//! * A restart forgets it, and so does the end of a Raft instance. In a group whose settings have leases, or may have,
-//!   a replica that ever took part answers votes as if it were not there and does not stand, until `election_max`
-//!   after the last moment at which it may have promised something: the beginning of the process, for what earlier
-//!   lives promised, or when an earlier opening last heard a leader (rule G5). What may have leases: settings that are
-//!   applied, logged or wished here. A leader trusts only acknowledgements of followers whose log reaches to where it
-//!   saw the settings itself, so no follower that knows nothing of leases is counted.
-//! * A vote seen elsewhere makes openraft forget it. The promise is kept here, at the door, not there.
-//! * A leader that hands over asks another one to be elected at once, past all promises. It gives its lease up before,
-//!   for the rest of its term: the request may arrive late.
-//! * A leader that was voted out goes on leading until somebody else does, and openraft may have it hand over without
-//!   us. Without a vote it trusts nothing.
-//! * A group that is closed ends its Raft instances. The leader gives its lease up before, and trusts only what was
-//!   acknowledged after it took that back.
+//! Five cases could break the promise:
+//! - A restart or a new Raft instance forgets it. If the group may use leases (they are enabled in the applied, logged
+//!   or desired settings), a replica that has ever participated neither votes nor campaigns until `election_max` after
+//!   its last possible promise: the process start, or the previous instance's last contact with a leader. The leader
+//!   counts only followers whose log reaches the index at which it saw the setting, so every counted follower knows
+//!   about leases.
+//! - openraft forgets it on seeing another vote. The promise is therefore enforced here, before a request reaches
+//!   openraft.
+//! - A leader transfer starts an election that overrides promises. The leader first gives up its lease for the rest of
+//!   the term, because the request may arrive late.
+//! - A leader removed from the voters keeps leading until it is replaced, and openraft may start a transfer on its own.
+//!   A non-voter therefore holds no lease.
+//! - Hibernation stops the Raft instances. The leader suspends its lease first, and after resuming counts only appends
+//!   sent since.
 //!
-//! **Assumed, and why leases are off unless asked for.** The monotonic clock runs on while the process or machine is
-//! paused. A machine that is suspended with its clock must not have leases.
+//! **Assumption, and the reason leases are off by default.** The monotonic clock keeps running while the process or
+//! machine is paused. Do not enable leases on a machine whose clock stops when it is suspended.
 //!
-//! **Invariant.** While a leader trusts its lease, nobody has been elected in a later term.
+//! **Invariant.** While a leader's lease is valid, no leader has been elected in a later term.
 
 use super::{
     answered::AckTimes,
@@ -54,38 +54,38 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Bytes of log looked through at a time.
+/// Bytes of log scanned per read.
 const SCAN_BYTES: usize = 1 << 20;
 
-/// Both sides of the lease of one replica.
+/// The leader and follower sides of one replica's lease.
 pub(crate) struct Lease {
-    /// For how long a leader trusts an acknowledgement after it sent what was acknowledged.
+    /// How long the lease lasts, from the send time of an acknowledged append.
     lease_duration: Duration,
-    /// For how long a follower votes for nobody else after it heard its leader.
+    /// How long a follower rejects votes after a message from its leader.
     promise_duration: Duration,
-    /// In an earlier life or opening it may have promised something until then.
+    /// A promise made by an earlier process run or Raft instance may be in force until then.
     guarded_until: Option<Instant>,
-    /// When a leader was last heard.
+    /// The time of the last message from a leader.
     promised_at: Mutex<Option<Instant>>,
     leader_state: Mutex<LeaderState>,
-    /// Held while it is decided whether the replica stands for election.
+    /// Serializes updates of openraft's `elect` switch.
     campaign_lock: Mutex<()>,
 }
 
 #[derive(Default)]
 struct LeaderState {
-    /// The term whose lease was given up to close.
+    /// The term whose lease was suspended for hibernation.
     suspended_in: Option<u64>,
-    /// Only what was sent from then on is trusted.
+    /// Only appends sent at or after this time count.
     valid_from: Option<Instant>,
-    /// Where this replica stood when it first saw that the group has leases: whoever reaches that far has the settings
-    /// too.
+    /// The applied index at which this replica first saw leases enabled. A follower whose log reaches it has the
+    /// setting too.
     enabled_at: Option<u64>,
 }
 
 impl Lease {
-    /// `promised_before`: until when earlier lives and openings of the replica may have promised something a lease
-    /// relies on.
+    /// `promised_before` bounds the time of any promise made by an earlier process run or Raft instance; `None` = there
+    /// was none.
     pub(crate) fn new(timing: &Timing, promised_before: Option<Instant>) -> Self {
         Lease {
             lease_duration: if planted!("bug-lease-too-long") {
@@ -101,8 +101,8 @@ impl Lease {
         }
     }
 
-    /// Whether a replica with this store, of a group with these settings in its founding list, may have promised
-    /// something in an earlier life.
+    /// Whether an earlier run of this replica may have made a promise that a lease relies on. `desired` holds the
+    /// desired settings.
     pub(crate) fn may_have_promised(store: &ReplicaStore, desired: &Settings) -> bool {
         let state = store.journal.group(store.group);
         let has_participated =
@@ -110,46 +110,47 @@ impl Lease {
         has_participated && (desired.has_leases || store.leases_enabled_at_open)
     }
 
-    /// Until when it answers no votes and does not stand for election, if it is guarded still.
+    /// The end of the startup guard, during which the replica neither votes nor campaigns; `None` if it is over.
     pub(crate) fn guarded_until(&self) -> Option<Instant> {
         self.guarded_until.filter(|until| Instant::now() < *until)
     }
 
-    /// Notes that a leader was heard: what will be acknowledged is promised.
+    /// Records a message from a leader, which renews the promise not to vote.
     pub(crate) fn promise(&self) {
         *self.promised_at.lock() = Some(Instant::now());
     }
 
-    /// When it last promised something in this opening, if it did.
+    /// The time of this Raft instance's last promise.
     pub(crate) fn promised_at(&self) -> Option<Instant> {
         *self.promised_at.lock()
     }
 
-    /// Why a vote is not even looked at. `is_leader_transfer`: the leader itself asked for the election.
+    /// Rejects a vote request before it reaches openraft if a promise is in force. `is_leader_transfer`: the leader
+    /// itself requested the election.
     pub(crate) fn check_vote_allowed(&self, is_leader_transfer: bool) -> Result<(), String> {
         if self.guarded_until().is_some() {
-            return Err("this replica may have promised a leader earlier to vote for nobody else".to_owned());
+            return Err("this replica restarted and a leader lease may still be in force".to_owned());
         }
         let is_promised = self.promised_at().is_some_and(|at| at.elapsed() < self.promise_duration);
         if is_promised && !is_leader_transfer {
-            return Err("this replica has heard its leader lately".to_owned());
+            return Err("this replica received a message from its leader recently".to_owned());
         }
         Ok(())
     }
 
-    /// The leader trusts its lease no more in this term, until [`Lease::resume`]: said before closing.
+    /// Suspends the lease of `term` until [`Lease::resume`]. Called before hibernating.
     pub(crate) fn suspend(&self, term: u64) {
         self.leader_state.lock().suspended_in = Some(term);
     }
 
-    /// The leader goes on after all: what is sent from now on may be trusted.
+    /// Resumes the lease. Only appends sent from now on count.
     pub(crate) fn resume(&self) {
         let mut leader_state = self.leader_state.lock();
         leader_state.suspended_in = None;
         leader_state.valid_from = Some(Instant::now());
     }
 
-    /// Whether the leader of `term` may answer alone now.
+    /// Whether the leader of `term` may serve a read locally now.
     pub(crate) fn is_valid(&self, core: &GroupState, term: u64) -> bool {
         let state = core.store.shard.state();
         let Some(applied) = state.applied.position else { return false };
@@ -170,21 +171,21 @@ impl Lease {
 }
 
 impl GroupState {
-    /// Tells openraft whether to stand for election: if the replica is fit, may, and is not guarded. Several may tell
-    /// it at once; what is told last is true.
+    /// Lets openraft campaign if the replica is eligible, allowed to and past its startup guard. The lock ensures that
+    /// the last of several concurrent calls sets the current value.
     pub(super) fn refresh_campaigning(&self, raft: &Raft<Types, StateMachine>) {
         let _guard = self.lease.campaign_lock.lock();
         let may_run = self.is_electable.load(Ordering::Relaxed) && self.may_campaign.load(Ordering::Relaxed);
         raft.runtime_config().elect(may_run && self.lease.guarded_until().is_none());
     }
 
-    /// The term whose lease is trusted now, if this replica leads.
+    /// The current term, if this replica leads and holds a valid lease.
     pub(super) fn lease_term(&self) -> Option<u64> {
         let RaftRole::Leader { term } = self.role() else { return None };
         self.lease.is_valid(self, term).then_some(term)
     }
 
-    /// Gives up the lease of the term in which this replica leads, if it does.
+    /// Suspends the lease if this replica leads.
     pub(crate) fn suspend_lease(&self) {
         if let RaftRole::Leader { term } = self.role() {
             self.lease.suspend(term);
@@ -192,16 +193,16 @@ impl GroupState {
     }
 }
 
-/// Keeps a guarded replica from standing for election until the guard ends.
+/// Enables campaigning when the startup guard ends.
 pub(super) async fn campaign_after_guard(core: Arc<GroupState>, raft: Raft<Types, StateMachine>) {
     let Some(until) = core.lease.guarded_until() else { return };
     tokio::time::sleep_until(until).await;
     core.refresh_campaigning(&raft);
 }
 
-/// When what a majority acknowledged last was sent, counting only voters whose log reaches to `enabled_at`; `None` also
-/// if this replica does not lead in `term`, or has not committed an entry of it, or has no vote: openraft has one who
-/// was voted out hand over by itself, past all promises.
+/// The latest send time acknowledged by a majority, counting only voters whose log reaches `enabled_at`. `None` unless
+/// this replica leads in `term`, has committed an entry in it and is a voter. (openraft makes a removed leader transfer
+/// leadership on its own, which overrides promises.)
 fn quorum_send_time(
     (own, ack_times): (u64, &AckTimes),
     metrics: &Metrics,
@@ -220,7 +221,7 @@ fn quorum_send_time(
         let knows_lease_setting =
             matched.get(&voter).copied().flatten().is_some_and(|log_id| log_id.index >= enabled_at);
         let last_ack = last_ack.get(&voter).copied().flatten().and_then(|last_ack| to_tokio_instant(*last_ack));
-        // Openraft's moment may be later than what was answered: see `ack_times`.
+        // openraft's time may be later than the send time of the acknowledged append: see `ack_times`.
         last_ack.filter(|_| knows_lease_setting).min(ack_times.in_term(term, voter))
     };
     let membership = metrics.membership_config.membership();
@@ -228,7 +229,7 @@ fn quorum_send_time(
     joint_majority_time(membership.get_joint_config(), own, |voter| sent(voter).max(learner_time()))
 }
 
-/// The newest moment that a majority of each of these sets of voters has reached: a joint configuration has two.
+/// The latest time reached by a majority of every voter set. A joint configuration has two sets.
 pub(super) fn joint_majority_time(
     configs: &[BTreeSet<u64>],
     own: u64,
@@ -237,7 +238,7 @@ pub(super) fn joint_majority_time(
     configs.iter().map(|voters| majority_time(voters, own, Instant::now(), &reached)).min().flatten()
 }
 
-/// The newest moment that a majority of `voters` has reached; `own` is always at `now`.
+/// The latest time reached by a majority of `voters`. `own` counts as `now`.
 fn majority_time(
     voters: &BTreeSet<u64>,
     own: u64,
@@ -250,7 +251,7 @@ fn majority_time(
     times.get(voters.len() / 2).copied().flatten()
 }
 
-/// Whether the log behind `after` says somewhere that the group has leases. It may not be decided yet.
+/// Whether any log entry after `after`, committed or not, enables leases.
 pub(super) fn log_enables_leases(
     journal: &dyn Journal,
     group: GroupId,
@@ -292,7 +293,7 @@ mod tests {
         tokio::time::advance(timing().election_max).await;
         assert_eq!(lease.check_vote_allowed(false), Ok(()));
         let opened_later = Lease::new(&timing(), Some(start));
-        assert_eq!(opened_later.check_vote_allowed(false), Ok(()), "what was promised before is over");
+        assert_eq!(opened_later.check_vote_allowed(false), Ok(()), "the earlier promise has expired");
     }
 
     #[tokio::test(start_paused = true)]
@@ -307,7 +308,7 @@ mod tests {
         assert_eq!(lease.check_vote_allowed(false), Ok(()));
     }
 
-    /// Rule G15: whoever was voted out may be succeeded past all promises.
+    /// The successor of a removed leader may be elected despite promises.
     #[tokio::test(start_paused = true)]
     async fn non_voting_leader_holds_no_lease() {
         let sent = Instant::now();
@@ -328,7 +329,7 @@ mod tests {
             quorum_send_time((1, &ack_times), &metrics, 3, 7)
         };
         assert_eq!(lease_start(&[&[1, 2, 3]]), Some(sent));
-        assert_eq!(lease_start(&[&[1, 2, 3], &[2, 3, 4]]), Some(sent), "it votes until the new voters are alone");
+        assert_eq!(lease_start(&[&[1, 2, 3], &[2, 3, 4]]), Some(sent), "still a voter in the joint configuration");
         assert_eq!(lease_start(&[&[2, 3, 4]]), None);
     }
 
@@ -348,6 +349,6 @@ mod tests {
         assert_eq!(majority_time(&BTreeSet::from([1, 2, 3, 4, 5]), 1, now, reached), ago(300));
         assert_eq!(majority_time(&three, 1, now, |voter| ago(9).filter(|_| voter == 9)), None);
         assert_eq!(majority_time(&BTreeSet::from([1]), 1, now, |_| None), Some(now));
-        assert_eq!(majority_time(&BTreeSet::from([2, 3]), 1, now, reached), ago(300), "a leader that has no vote");
+        assert_eq!(majority_time(&BTreeSet::from([2, 3]), 1, now, reached), ago(300), "the leader is not a voter");
     }
 }

@@ -1,17 +1,18 @@
-//! What a read level takes here, and what the answer is worth when it is handed out.
+//! Read paths of a CP replica, one per consistency level.
 //!
 //! ```text
-//!   linearizable   leader: lease, else a round ─▶ applied ─▶ due keys gone (rule T3) ─▶ look up ─▶ lease still held?
-//!   session        applied up to where the session stood ─▶ look up
-//!   bounded        proof at hand, else mark or round (rule R1) ─▶ applied ─▶ look up ─▶ still within the bound?
+//!   linearizable   leader: lease, else ReadIndex ─▶ applied ─▶ expire due keys ─▶ look up ─▶ lease still valid?
+//!   session        applied up to the session's position ─▶ look up
+//!   bounded        recent proof, else ReadIndex ─▶ applied ─▶ look up ─▶ still within the bound?
 //!   local          look up
 //! ```
 //!
-//! A proof is a moment on this replica's own monotonic clock before which everything acknowledged is in the answer. It
-//! is taken before the lookup and becomes a staleness after it, so that whatever a paused replica slept away is in the
-//! staleness, and refuses a bound that is not kept any more.
+//! A proof is a time on this replica's monotonic clock such that the result includes every write acknowledged before
+//! it. The proof is taken before the lookup and converted to a staleness afterwards, so a process pause counts as
+//! staleness and fails a bound that it exceeds.
 //!
-//! **Invariant.** A level this replica cannot prove is refused, never weakened. A staleness is never below the truth.
+//! **Invariant.** A level that this replica cannot prove is rejected, never weakened. Staleness is never
+//! underestimated.
 
 use super::{
     codec::mark::{decode_read_index_request, encode_read_index_reply},
@@ -26,38 +27,38 @@ use kvorum_storage::{command::Command, planted};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// A leader whose logged time is older than this brings it up to date before a read, if something is due (rule T3).
+/// If the logged time is older than this and a key is due, the leader advances it before a read.
 const LOGGED_TIME_AGE_MS_MAX: u64 = 1_000;
 
-/// A replica that is further behind a session than this lets somebody else answer.
+/// How long a replica waits to catch up with a session before redirecting the read.
 const SESSION_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// How often a read is proven anew when its proof did not outlive the lookup.
+/// Attempts per read, in case the proof expires during the lookup.
 const ATTEMPTS_MAX: u32 = 2;
 
-/// What was proven before a lookup.
+/// The freshness proof taken before a lookup.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Proof {
-    /// Everything acknowledged before is in the answer; `None` = unknown.
+    /// The result includes every write acknowledged before this time; `None` = unknown.
     since: Option<Instant>,
     recheck: Recheck,
 }
 
-/// What must still hold after it.
+/// What to check again after the lookup.
 #[derive(Clone, Copy, Debug)]
 enum Recheck {
     NotNeeded,
-    /// The lease of a term.
+    /// The lease of this term is still valid.
     Lease {
         term: u64,
     },
-    /// That the moment is no longer ago.
+    /// The proof is no older than this.
     Within(Duration),
 }
 
 impl Group {
-    /// Proves the level, looks up, and makes sure that the proof held until then. Gives what was found and how stale it
-    /// may be; `None` = unknown.
+    /// Proves the level, runs the lookup and checks that the proof still holds. Returns the result and its staleness
+    /// bound (`None` = unknown).
     pub(super) async fn read<T, F: Future<Output = Result<T, ReadError>> + Send>(
         &self,
         level: ReadLevel,
@@ -78,11 +79,14 @@ impl Group {
         }
         match level {
             ReadLevel::Bounded(bound) => Err(self.too_stale(bound, "proof and lookup took longer".to_owned())),
-            _ => Err(ReadError::NoQuorum { shard: self.core.shard_id(), why: "the proof ran out".to_owned() }),
+            _ => Err(ReadError::NoQuorum {
+                shard: self.core.shard_id(),
+                why: "the lease expired during the read".to_owned(),
+            }),
         }
     }
 
-    /// As [`Group::read`] without a lookup, except that a follower proves `Linearizable` too, by read index.
+    /// Like [`Group::read`] without a lookup, except that a follower can also prove `Linearizable`, by ReadIndex.
     pub(super) async fn barrier(
         &self,
         level: ReadLevel,
@@ -136,7 +140,7 @@ impl Group {
         }
     }
 
-    /// A newcomer that has got nothing yet, not even the founding settings, finds nothing of what may well be there.
+    /// A new replica that has not applied the initial settings would report existing keys as missing.
     fn reject_if_uninitialized(&self) -> Result<(), ReadError> {
         match self.shard().state().settings {
             Some(_) => Ok(()),
@@ -156,23 +160,23 @@ impl Group {
         }
     }
 
-    /// Waits until this replica has what the session has seen of the shard. Within an incarnation an index names one
-    /// decided entry, so the term says nothing more.
+    /// Waits until this replica has applied the session's position. Within an incarnation an index identifies one
+    /// committed entry, so the term is not compared.
     async fn prove_session(&self, context: &RequestContext, deadline: Instant) -> Result<(), ReadError> {
         let Some(token) = &context.session else { return Ok(()) };
         let config = &self.core.context.config;
         let malformed = |problem: String| Err(Refused::Malformed { field: "session_token", problem }.into());
         if token.keyspace != config.keyspace {
             return malformed(format!(
-                "it is of keyspace {}, this one is {}: begin a new session",
+                "the token is for keyspace {}, but this is keyspace {}: begin a new session",
                 token.keyspace, config.keyspace
             ));
         }
         let Some(seen) = token.shards.get(&config.shard) else { return Ok(()) };
         if seen.incarnation != config.incarnation {
             return malformed(format!(
-                "it has seen incarnation {} of shard {}, this is incarnation {}, which was recovered from what a minority \
-                 had: begin a new session",
+                "the token is from incarnation {} of shard {}, but this is incarnation {}, which was recovered from a \
+                 minority of replicas: begin a new session",
                 seen.incarnation, config.shard, config.incarnation
             ));
         }
@@ -191,8 +195,8 @@ impl Group {
         }
     }
 
-    /// Waits until `index` is applied. A follower that is behind may be resting (rule G22): a question for a
-    /// mark tells its leader that somebody waits here.
+    /// Waits until `index` is applied. A lagging follower may be a lazy follower, so it sends a ReadIndex request to
+    /// make the leader send its entries at once.
     async fn wait_for_catch_up(&self, index: u64) -> Result<(), ReadError> {
         let request_catch_up = async {
             if matches!(self.core.role(), RaftRole::Follower { .. })
@@ -203,15 +207,15 @@ impl Group {
             std::future::pending().await
         };
         tokio::select! {
-            // Who need not wait has nothing to complain of.
+            // Send no request if the index is already applied.
             biased;
             applied = self.wait_for_applied(index) => applied,
             never = request_catch_up => never,
         }
     }
 
-    /// Rule R1: a moment at most `bound` ago, from what is known here already or from a round that began after the
-    /// request arrived. A second attempt trusts only a round.
+    /// Proves freshness within `bound`, from a recent proof or from a round that starts after the request arrived. A
+    /// retry always uses a new round.
     async fn prove_bounded(&self, bound: Duration, deadline: Instant, attempt: u32) -> Result<Instant, ReadError> {
         let recent_proof = self.core.fresh_as_of().filter(|instant| attempt == 0 && instant.elapsed() <= bound);
         if let Some(instant) = recent_proof {
@@ -228,7 +232,7 @@ impl Group {
         };
         match timeout_at(deadline, fresh).await {
             Ok(Ok(Some(since))) => Ok(since),
-            Ok(Ok(None)) => Err(self.too_stale(bound, "the leader could not say since when".to_owned())),
+            Ok(Ok(None)) => Err(self.too_stale(bound, "the leader could not bound its staleness".to_owned())),
             Ok(Err(error)) => Err(match error {
                 ReadError::NotLeader { .. }
                 | ReadError::NoQuorum { .. }
@@ -236,11 +240,13 @@ impl Group {
                 | ReadError::ClockSuspect { .. } => self.too_stale(bound, error.to_string()),
                 other => other,
             }),
-            Err(_) => Err(self.too_stale(bound, "no mark came within the deadline".to_owned())),
+            Err(_) => {
+                Err(self.too_stale(bound, "the ReadIndex request did not complete within the deadline".to_owned()))
+            }
         }
     }
 
-    /// Everything acknowledged before a moment after the call is applied here. A second attempt trusts no lease.
+    /// Ensures that every write acknowledged before the call is applied here. A retry does not use the lease.
     async fn prove_linearizable(&self, deadline: Instant, attempt: u32) -> Result<Proof, ReadError> {
         self.reject_if_degraded()?;
         let shard = self.core.shard_id();
@@ -255,7 +261,7 @@ impl Group {
         let proof = if planted!("bug-reads-unconfirmed") {
             Proof { since: Some(now), recheck: Recheck::NotNeeded }
         } else if attempt == 0 && self.core.lease.is_valid(&self.core, term) {
-            // A leader has applied whatever it acknowledged; what openraft knows decided besides is waited for.
+            // A leader has applied everything it acknowledged. Also wait for the rest of what is committed.
             self.wait_for_applied(self.core.committed_index()).await?;
             Proof { since: Some(now), recheck: Recheck::Lease { term } }
         } else {
@@ -291,7 +297,7 @@ impl Group {
         reached.map(|_| ()).map_err(closed)
     }
 
-    /// Rule T3: what is due by the leader's clock must be gone before the leader's first read, also after a silence.
+    /// Expires keys that are due by the leader's clock before a read, including after an idle period.
     async fn advance_logged_time(&self, deadline: Instant) -> Result<(), ReadError> {
         use kvorum_api::WriteError;
         if !self.is_time_overdue() {
@@ -307,7 +313,9 @@ impl Group {
         match self.propose(Command::Expire { up_to_ms }, wait_limit, Bytes::new()).await {
             Ok(_) => Ok(()),
             Err(WriteError::NotLeader { leader, .. }) => Err(ReadError::NotLeader { shard, leader }),
-            Err(error) => Err(ReadError::NoQuorum { shard, why: format!("logged time is old: {error}") }),
+            Err(error) => {
+                Err(ReadError::NoQuorum { shard, why: format!("could not advance the logged time: {error}") })
+            }
         }
     }
 
@@ -318,7 +326,7 @@ impl Group {
             && now_ms.saturating_sub(state.logged_time_ms) > LOGGED_TIME_AGE_MS_MAX
     }
 
-    /// Answers a follower's question for a mark: the leader proves itself current, then says how far it has applied.
+    /// Handles a follower's ReadIndex request: confirms leadership, then returns the applied index.
     pub(super) async fn handle_read_index(&self, from: u64, payload: Bytes) -> Result<Bytes, String> {
         decode_read_index_request(payload).map_err(|error| error.to_string())?;
         self.core.lazy_followers.on_catch_up_request(from);
@@ -327,8 +335,8 @@ impl Group {
         let proof =
             proven.map_err(|_| "no majority answered in time".to_owned())?.map_err(|error| error.to_string())?;
         let index = self.applied().index;
-        // A pause in between may have outlived the lease; the follower asks again.
-        if self.still_holds(&proof) { Ok(encode_read_index_reply(index)) } else { Err("the lease ran out".to_owned()) }
+        // The lease may have expired during a pause. The follower retries.
+        if self.still_holds(&proof) { Ok(encode_read_index_reply(index)) } else { Err("the lease expired".to_owned()) }
     }
 
     fn too_stale(&self, bound: Duration, why: String) -> ReadError {
@@ -343,15 +351,15 @@ impl Group {
         }
     }
 
-    /// Where this replica stands.
+    /// The applied position.
     pub(super) fn applied(&self) -> LogPosition {
         self.shard().watch_applied().borrow().as_ref().copied().unwrap_or_default()
     }
 
-    /// The shard's epoch and what does not fit, if the asker believes in an older one (rule C3). Whoever believes in a
-    /// newer one is answered by this replica's own range: what the log has not decided here yet, it cannot know.
+    /// The shard's epoch and the reason for rejection, if the request carries an older epoch. A request with a newer
+    /// epoch is checked against this replica's own range, since the change is not yet applied here.
     pub(super) fn reject_stale_epoch(&self, context: &RequestContext) -> Option<(u64, String)> {
         let (request_epoch, epoch) = (context.epoch?, self.epoch());
-        (request_epoch < epoch).then(|| (epoch, format!("the asker believes in epoch {request_epoch}")))
+        (request_epoch < epoch).then(|| (epoch, format!("the request was routed with epoch {request_epoch}")))
     }
 }

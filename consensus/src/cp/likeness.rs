@@ -1,17 +1,17 @@
-//! Likeness: whether replicas have become the same by the same log.
+//! Replica consistency check: compares the rolling apply hashes of a group's replicas.
 //!
 //! ```text
-//!   leader, while something is applied ── the hash behind each of my last entries ──▶ follower: behind those I know?
-//!                   both name the one that differs ◀── alike │ not │ I know none of them
+//!   leader, while entries are applied ── hashes after its recent entries ──▶ follower compares those it has
+//!                   both report a mismatch ◀── match │ differs │ unknown
 //! ```
 //!
-//! Every replica decides anew what an entry comes to. Should one ever decide otherwise, by a defect of this program or
-//! of the machine, nothing else would tell: until it leads, and what was acknowledged is gone.
+//! Each replica evaluates every entry independently. If a bug or a hardware fault made one diverge, nothing else would
+//! reveal it until it became leader and acknowledged writes were lost.
 //!
-//! **Invariant.** Hashes are compared only behind the same entry. Once they differ they differ behind all that follow,
-//! until a snapshot replaces everything.
+//! **Invariant.** Hashes are compared only at the same index. Once they differ, they differ at all later indexes until
+//! a snapshot replaces the data.
 //!
-//! **Deliberately absent.** A judgement: who of them is right, a person has to find out.
+//! The check does not decide which replica is right. An administrator has to.
 
 use super::{
     codec::likeness::{
@@ -33,13 +33,13 @@ use parking_lot::Mutex;
 use std::{collections::VecDeque, time::Duration};
 use tokio::time::Instant;
 
-/// How often a leader asks, as long as it applies something.
+/// The interval between checks, while the leader is applying entries.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Entries behind which the hash is remembered. Replicas apply several at a time, and not the same ones.
+/// How many recent hashes are kept. Replicas apply in batches with different boundaries, so one is not enough.
 const HASHES_MAX: usize = 16;
 
-/// What a replica remembers of its own hashes, and whether another one's differed.
+/// A replica's recent apply hashes, and any divergence found.
 pub(crate) struct HashHistory {
     state: Mutex<HistoryState>,
 }
@@ -47,15 +47,15 @@ pub(crate) struct HashHistory {
 struct HistoryState {
     /// Oldest first.
     recent: VecDeque<AppliedHash>,
-    /// Behind this entry everybody was alike.
+    /// The last index at which all replicas matched.
     matched_at: Option<u64>,
     last_check: Instant,
-    /// The other replica, and what differs.
+    /// The diverged replica and a description.
     difference: Option<(u64, String)>,
 }
 
 impl HashHistory {
-    /// Of a replica that stands here.
+    /// Starts from the replica's applied index and hash.
     pub(crate) fn new(applied: Option<AppliedHash>) -> Self {
         let recent = applied.into_iter().collect();
         HashHistory {
@@ -63,7 +63,7 @@ impl HashHistory {
         }
     }
 
-    /// Something was applied, up to here.
+    /// Records the index and hash after an apply batch.
     pub(crate) fn record(&self, applied: Option<AppliedHash>) {
         let mut state = self.state.lock();
         if state.recent.len() == HASHES_MAX {
@@ -72,17 +72,17 @@ impl HashHistory {
         state.recent.extend(applied);
     }
 
-    /// Everything was replaced, by what another replica has here.
+    /// Starts over after a snapshot install.
     pub(crate) fn reset(&self, applied: Option<AppliedHash>) {
         *self.state.lock() = HashHistory::new(applied).state.into_inner();
     }
 
-    /// What differs, for people.
+    /// A description of the divergence, for status output.
     pub(crate) fn difference(&self) -> Option<String> {
         self.state.lock().difference.as_ref().map(|(_, what)| what.clone())
     }
 
-    /// What to ask about, if it is time and there is something new.
+    /// The hashes to send, if a check is due and entries were applied since the last match.
     fn next_request(&self) -> Option<Vec<AppliedHash>> {
         let mut state = self.state.lock();
         let newest = state.recent.back()?.0;
@@ -93,7 +93,7 @@ impl HashHistory {
         Some(state.recent.iter().copied().collect())
     }
 
-    /// Compares what another replica has with what is here.
+    /// Compares another replica's hashes with the local ones.
     fn compare(&self, others: &[AppliedHash]) -> HashCheckResult {
         let state = self.state.lock();
         let own = |index: u64| state.recent.iter().find(|(state, _)| *state == index).map(|(_, hash)| *hash);
@@ -105,19 +105,19 @@ impl HashHistory {
         })
     }
 
-    /// Remembers a difference from another replica; says whether it is the first.
+    /// Records a divergence from `other`. Returns true if none was recorded before.
     fn record_difference(&self, other: u64, what: String) -> bool {
         self.state.lock().difference.replace((other, what)).is_none()
     }
 
-    /// Forgets a difference from a replica that is alike by now, or gone.
+    /// Clears the divergence if that replica matches again or was removed.
     fn clear_difference(&self, is_resolved: impl FnOnce(u64) -> bool) {
         self.state.lock().difference.take_if(|(other, _)| is_resolved(*other));
     }
 }
 
 impl Group {
-    /// Asks the followers whether they have become the same, if this replica leads and has applied something since.
+    /// Compares hashes with the followers, if this replica leads and a check is due.
     pub async fn check_consistency(&self) {
         if !matches!(self.core.role(), RaftRole::Leader { .. }) {
             return;
@@ -145,13 +145,13 @@ impl Group {
             if let HashCheckResult::Differs(index) = result {
                 self.report_difference(
                     other,
-                    format!("replica {other} differs from it, its leader, behind entry {index}"),
+                    format!("replica {other} differs from it, the leader, after entry {index}"),
                 );
             }
         }
     }
 
-    /// Nobody's answer says nothing.
+    /// A failed call counts as `Unknown`.
     async fn send_hash_check(&self, other: u64, payload: Bytes) -> HashCheckResult {
         let Some(to) = self.core.node_of(other) else { return HashCheckResult::Unknown };
         let call = self.core.context.peers.call(Outgoing {
@@ -167,7 +167,7 @@ impl Group {
         call.await.ok().and_then(|response| decode_hash_check_result(response).ok()).unwrap_or(HashCheckResult::Unknown)
     }
 
-    /// Answers a leader that asks.
+    /// Handles a leader's hash check.
     pub(super) fn handle_hash_check(&self, from: u64, payload: Bytes) -> Result<Bytes, String> {
         let request = decode_hash_check_request(payload).map_err(|error| error.to_string())?;
         let result = self.core.store.hash_history.compare(&request);
@@ -175,7 +175,7 @@ impl Group {
             HashCheckResult::Differs(index) => {
                 self.report_difference(
                     from,
-                    format!("it differs from its leader, replica {from}, behind entry {index}"),
+                    format!("it differs from its leader, replica {from}, after entry {index}"),
                 );
             }
             HashCheckResult::Match => self.core.store.hash_history.clear_difference(|_| true),
@@ -209,7 +209,11 @@ mod tests {
         assert_eq!(history.compare(&[(2, 0), (3, 30)]), HashCheckResult::Match);
         assert_eq!(history.compare(&[(1, 10), (3, 31), (4, 41)]), HashCheckResult::Differs(3));
         history.reset(Some((9, 90)));
-        assert_eq!(history.compare(&[(3, 31)]), HashCheckResult::Unknown, "what was before the snapshot is no more");
+        assert_eq!(
+            history.compare(&[(3, 31)]),
+            HashCheckResult::Unknown,
+            "hashes from before the snapshot are dropped"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -220,7 +224,7 @@ mod tests {
                 && !history.record_difference(5, "it differs".to_owned())
         );
         history.clear_difference(|other| other != 5);
-        assert!(history.difference().is_some(), "another one is well");
+        assert!(history.difference().is_some(), "a different replica matched");
         history.clear_difference(|other| other == 5);
         assert_eq!(history.difference(), None);
     }
@@ -234,7 +238,7 @@ mod tests {
         assert_eq!((request.len(), request[0].0, request[15].0), (HASHES_MAX, 25, 40));
         assert_eq!(history.next_request(), None);
         tokio::time::advance(CHECK_INTERVAL).await;
-        assert!(history.next_request().is_some(), "nobody has said that it is alike");
+        assert!(history.next_request().is_some(), "no match was recorded yet");
         history.state.lock().matched_at = Some(40);
         tokio::time::advance(CHECK_INTERVAL).await;
         assert_eq!(history.next_request(), None);

@@ -1,18 +1,18 @@
-//! How many bytes of log lie between an index and the end: what a follower that is behind costs.
+//! Log size accounting: estimates the bytes between an index and the end of the log, such as a follower's lag.
 //!
-//! One sample an append, not one an entry. Entries found at start are counted, not weighed: they get the average of
-//! what was appended since.
+//! Keeps one sample per append, not per entry. Entries found at startup are only counted, and are assumed to have the
+//! average size of later appends.
 
 use super::types::LogId;
 use std::collections::VecDeque;
 
-/// Bytes of an entry nobody has weighed, until an append was.
+/// The assumed entry size before the first append.
 const GUESS_BYTES: u64 = 512;
 
-/// Samples beyond this many are thinned out: every second one goes.
+/// Above this many samples, every second one is dropped.
 const SAMPLES_MAX: usize = 8_192;
 
-/// Weighs the log.
+/// Estimates the size of log suffixes.
 pub(crate) struct LogBytes {
     /// Last index of an append, and the bytes of all appends up to it.
     samples: VecDeque<(u64, u64)>,
@@ -24,7 +24,7 @@ pub(crate) struct LogBytes {
 }
 
 impl LogBytes {
-    /// `found` entries lie there already.
+    /// `found` is the number of entries already in the log.
     pub(crate) fn new(found: u64, last: Option<LogId>) -> Self {
         LogBytes {
             samples: VecDeque::new(),
@@ -35,7 +35,7 @@ impl LogBytes {
         }
     }
 
-    /// An append ended at `last`.
+    /// Records an append of `bytes` that ended at index `last`.
     pub(crate) fn append(&mut self, last: u64, bytes: u64) {
         let entries = self.samples.back().map_or(1, |(before, _)| last.saturating_sub(*before));
         self.total_bytes += bytes;
@@ -50,7 +50,7 @@ impl LogBytes {
         }
     }
 
-    /// Everything after `after` is void.
+    /// Drops everything after `after`.
     pub(crate) fn truncate(&mut self, after: Option<u64>) {
         let Some(after) = after else {
             self.samples.clear();
@@ -62,7 +62,7 @@ impl LogBytes {
         }
     }
 
-    /// Everything up to `upto` is forgotten.
+    /// Drops everything up to `upto`.
     pub(crate) fn purge(&mut self, upto: u64) {
         while self.samples.front().is_some_and(|(last, _)| *last <= upto) {
             self.samples.pop_front();
@@ -74,7 +74,7 @@ impl LogBytes {
         }
     }
 
-    /// About how many bytes of log lie behind `index`.
+    /// The approximate bytes of log after `index`.
     pub(crate) fn after(&self, index: Option<u64>) -> u64 {
         let average = self.total_bytes.checked_div(self.total_entries).unwrap_or(GUESS_BYTES);
         let found = match index {

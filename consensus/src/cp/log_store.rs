@@ -1,9 +1,10 @@
-//! openraft's log store over the node's journal.
+//! openraft's log store, backed by the node's shared journal (write-ahead log).
 //!
-//! Everything of one group goes through the journal in order: votes, entries, marks. `append` returns as soon as the
-//! entries are readable and reports later that they are durable; a vote is durable when `save_vote` returns.
+//! A group's votes, entries and metadata records are written in order. `append` returns once the entries are readable
+//! and reports durability later. A vote is durable when `save_vote` returns.
 //!
-//! **Invariant.** After a start `get_log_state` reports the durable purge mark; before, what openraft asked for.
+//! **Invariant.** After a restart `get_log_state` reports the durable purge position. Until then it reports the
+//! position that openraft requested.
 
 use super::{
     codec::raft::{decode_entry, encode_entry, encode_log_id, encode_vote},
@@ -28,10 +29,10 @@ use std::{
     sync::Arc,
 };
 
-/// Entries this close to the end are in the journal's memory: reading them waits for no disk.
+/// Entries this close to the end are cached by the journal, so reading them does not block on the disk.
 const HOT_ENTRIES: u64 = 16;
 
-/// Bytes read at once on the way to the shard.
+/// Bytes read at a time when streaming entries to the state machine.
 const APPLY_READ_BYTES: usize = 4 << 20;
 
 /// One group's log. Cheap to clone: readers are clones.
@@ -41,13 +42,12 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// The log of a replica.
     #[must_use]
     pub fn new(store: Arc<ReplicaStore>) -> Self {
         LogStore { store }
     }
 
-    /// An entry as the journal takes it.
+    /// Encodes an entry and records its trace context.
     fn encode(&self, entry: &Entry) -> LogRecord {
         if let EntryPayload::Normal(encoded) = &entry.payload {
             self.store.traces.record(entry.log_id.index, &encoded.trace);
@@ -55,7 +55,7 @@ impl LogStore {
         encode_entry(entry)
     }
 
-    /// What of `range` is there, as openraft sees it.
+    /// Clips `range` to the log's bounds as openraft sees them.
     fn clip(&self, range: &impl RangeBounds<u64>) -> Range<u64> {
         let start = match range.start_bound() {
             Bound::Included(start) => *start,
@@ -91,7 +91,7 @@ impl LogStore {
         records.into_iter().map(|record| decode_entry(record).map_err(io::Error::from)).collect()
     }
 
-    /// Queues records; a full disk is waited out, because openraft would take the error as the end of the replica.
+    /// Queues records. Waits out a full disk, because openraft treats any error as fatal.
     async fn append_records(&self, records: Vec<LogRecord>, flushed: IOFlushed<Types>) -> Result<(), StorageError> {
         let is_signal = matches!(flushed, IOFlushed::Signal(_));
         let flushed = Arc::new(Mutex::new(Some(flushed)));
@@ -139,7 +139,7 @@ impl RaftLogReader<Types> for LogStore {
         self.read(self.clip(&(start..end)), self.store.read_bytes_max).await
     }
 
-    /// Committed entries on their way to the shard, a few MiB at a time.
+    /// Streams committed entries to the state machine, a few MiB at a time.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -179,7 +179,7 @@ impl RaftLogStorage<Types> for LogStore {
         Ok(())
     }
 
-    /// Not waited for: it only spares a restarted replica from serving less than it served before.
+    /// Does not wait for a sync: the record only keeps a restarted replica from serving older data than before.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let Some(committed) = committed else { return Ok(()) };
         self.store.with_bounds(|bounds| bounds.committed = Some(committed));
@@ -276,8 +276,7 @@ mod tests {
         durable.await.unwrap().unwrap();
     }
 
-    /// Rule S2: openraft sees the purge at once, the journal forgets only what is flushed, the rest after the next
-    /// flush.
+    /// openraft sees a purge at once, but the journal drops only flushed entries. The rest follow after the next flush.
     #[tokio::test]
     async fn purge_never_passes_the_flushed_position() {
         let (engine, journal) = (EngineDisk::new(), MemDisk::new());
@@ -290,7 +289,7 @@ mod tests {
         assert!(fixture.log.try_get_log_entries(0..6).await.unwrap().is_empty());
         assert_eq!(fixture.journal.group(GroupId(1)).purged, None, "nothing is flushed");
 
-        // A crash now: the log is whole again, and what was applied is applied again.
+        // After a crash the whole log is back, and the entries are applied again.
         engine.lose_power();
         journal.lose_power(|_| false);
         let mut fixture = open(&engine, &journal);
@@ -309,7 +308,6 @@ mod tests {
         assert_eq!(fixture.journal.group(GroupId(1)).purged.unwrap().0, 5, "the rest after the next flush");
     }
 
-    /// Rule J2: what the disk has not synced is not applied.
     #[tokio::test(start_paused = true)]
     async fn unsynced_entries_are_not_applied() {
         let (engine, disk) = (EngineDisk::new(), MemDisk::new());
@@ -329,7 +327,7 @@ mod tests {
         assert_eq!(shard.state().applied.position.unwrap().index, 2);
     }
 
-    /// Rule J2: stall the sync, flush the engine, lose power, start. What the engine kept, the journal has.
+    /// Stalls the sync, flushes the engine, loses power and restarts. The journal must hold everything the engine kept.
     #[tokio::test(start_paused = true)]
     async fn engine_is_not_ahead_of_journal_after_power_loss() {
         let (engine, disk) = (EngineDisk::new(), MemDisk::new());
@@ -363,7 +361,7 @@ mod tests {
         assert_eq!(fixture.log.read_vote().await.unwrap(), Some(vote));
     }
 
-    /// Rule S5: openraft would take a refusal as the end of the replica.
+    /// openraft would treat an error as fatal.
     #[tokio::test(start_paused = true)]
     async fn vote_truncate_and_install_wait_for_disk_space() {
         let (engine, disk) = (EngineDisk::new(), MemDisk::new());
@@ -393,7 +391,7 @@ mod tests {
         assert!(state.installing.is_some());
     }
 
-    /// Rule S5: what is purged is said later; what cannot be said at all does not keep the replica from its end.
+    /// A purge is deferred, and a blocked append does not keep the replica from stopping.
     #[tokio::test(start_paused = true)]
     async fn full_disk_neither_stops_replica_nor_blocks_shutdown() {
         let (engine, disk) = (EngineDisk::new(), MemDisk::new());
@@ -403,20 +401,22 @@ mod tests {
         machine.apply(stream::iter((0..6).map(|index| Ok((blank(index), None))))).await.unwrap();
         fixture.engine.flush().unwrap();
         fill(&fixture, &disk);
-        fixture.log.purge(LogId::new_term_index(1, 3)).await.expect("it is only put off");
+        fixture.log.purge(LogId::new_term_index(1, 3)).await.expect("the purge is deferred");
         assert_eq!(fixture.journal.group(GroupId(1)).purged, None);
         let mut log = fixture.log.clone();
         let (done, _durable) = Types::oneshot();
         let mut appending = Box::pin(log.append([blank(6)], IOFlushed::signal(done)));
         assert!(tokio::time::timeout(Duration::from_secs(1), &mut appending).await.is_err(), "there is no room");
         fixture.store.begin_shutdown();
-        let ended = tokio::time::timeout(Duration::from_secs(1), &mut appending).await.expect("it is not waited for");
+        let ended = tokio::time::timeout(Duration::from_secs(1), &mut appending)
+            .await
+            .expect("the append ends with the replica");
         assert!(ended.is_err());
         drop(appending);
         assert!(!fixture.store.health.is_poisoned());
         disk.set_capacity_bytes(None);
         fixture.store.persist_purge(fixture.store.flushed().await.unwrap()).unwrap();
-        assert_eq!(fixture.journal.group(GroupId(1)).purged.unwrap().0, 3, "the next retention says it");
+        assert_eq!(fixture.journal.group(GroupId(1)).purged.unwrap().0, 3, "the next retention round writes the purge");
     }
 
     fn fill(fixture: &Fixture, disk: &MemDisk) {
@@ -427,13 +427,13 @@ mod tests {
         }
     }
 
-    /// Rule J6: a leader must notice that it cannot sync also when the writer has not come to its record yet.
+    /// A leader must notice a stalled sync even if the writer has not reached its record yet.
     #[tokio::test(start_paused = true)]
     async fn pending_sync_time_is_measured_from_enqueue() {
         let journal = MemJournal::open_stepped(MemDisk::new(), JournalOptions::small()).unwrap();
         let pending = || Duration::from_micros(journal.status().sync_pending_us);
         tokio::time::advance(Duration::from_secs(5)).await;
-        assert_eq!(pending(), Duration::ZERO, "nobody waits");
+        assert_eq!(pending(), Duration::ZERO, "no sync is pending");
         let signal = || Completion::Signal(Box::new(|_| {}));
         journal.append_meta(GroupId(1), MetaRecord::Vote(encode_vote(&Vote::new(1, 1))), signal()).unwrap();
         tokio::time::advance(Duration::from_secs(1)).await;

@@ -1,6 +1,4 @@
-//! Who takes part in a group, by what one replica has applied: for whoever compares that with the map.
-//!
-//! **Invariant.** Says what is, decides nothing.
+//! A group's applied membership, for comparison with the cluster map.
 
 use super::codec::raft::decode_stored_membership;
 use kvorum_api::ReplicaId;
@@ -10,14 +8,14 @@ use std::collections::BTreeSet;
 /// The members of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
-    /// The voters: one set, or two while they change; none before the group is founded.
+    /// One voter set, two in a joint configuration, or none before bootstrap.
     pub voters: Vec<BTreeSet<ReplicaId>>,
-    /// Who gets the log and has no vote.
+    /// Non-voting replicas.
     pub learners: BTreeSet<ReplicaId>,
 }
 
 impl Members {
-    /// Those that a replica has applied last; `None` = they cannot be read.
+    /// The last membership applied to a shard, or `None` if it cannot be decoded.
     #[must_use]
     pub fn applied(state: &ShardState) -> Option<Self> {
         let stored = decode_stored_membership(state.applied.membership.clone()).ok()?;

@@ -1,8 +1,8 @@
-//! Changing who takes part in a group, one step at a time; which step is decided elsewhere (`groups/steps`).
+//! Raft membership changes, one step at a time. `replicas/operator/steps.rs` chooses the step.
 //!
-//! **Invariant.** A change is proposed only by a leader, and only on the grounds on which it was decided: in the same
-//! term, of the same membership. It is over when it is committed; one that is given up in its middle is found in the
-//! membership, and finished by whoever leads then.
+//! **Invariant.** Only a leader proposes a change, and only under the term and membership on which it was decided. A
+//! change is complete when it is committed. An interrupted change is visible in the membership, and the next leader
+//! finishes it.
 
 use super::{
     codec::raft::decode_stored_membership,
@@ -19,12 +19,12 @@ use std::{
 };
 use tokio::time::timeout;
 
-/// On what a change of the membership is decided.
+/// The term and membership on which a membership change was decided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ChangePrecondition {
-    /// The term in which the leader leads who decides.
+    /// The deciding leader's term.
     pub(crate) term: u64,
-    /// The entry that says who takes part until then.
+    /// The log id of the membership to be replaced.
     membership: Option<LogId>,
 }
 
@@ -38,8 +38,8 @@ impl ChangePrecondition {
 }
 
 impl Group {
-    /// What this leader sees of the membership, and how far `learner` is behind; `None` = it does not lead. It may have
-    /// been deposed without having heard of it.
+    /// This leader's view of the membership and of `learner`'s lag, or `None` if it does not lead. It may have been
+    /// deposed without knowing.
     pub(crate) fn membership_view(&self, learner: Option<ReplicaId>) -> Option<(MembershipView, ChangePrecondition)> {
         let me = self.core.replica;
         let response_age_max = self.core.context.timing.election_min;
@@ -76,11 +76,11 @@ impl Group {
         view.flatten()
     }
 
-    /// The same, once a majority has said that it follows this leader, and an entry of its own term is committed: what
-    /// it sees then no former leader can change any more, and no later one had changed before.
+    /// Like `membership_view`, after a majority has confirmed this leader and an entry of its term is committed. No
+    /// earlier leader can then change the membership, and no later one had changed it.
     ///
     /// # Errors
-    /// Why it is not certain.
+    /// The reason why leadership could not be confirmed.
     pub(crate) async fn confirmed_membership_view(
         &self,
         learner: Option<ReplicaId>,
@@ -99,17 +99,17 @@ impl Group {
         self.membership_view(learner).ok_or_else(|| "its leader was deposed meanwhile".to_owned())
     }
 
-    /// Whether anybody comes or goes now, by Raft's own account; somebody does, as far as one knows who does not lead.
+    /// Whether Raft shows a membership change in progress. A replica that does not lead assumes so.
     pub(crate) fn is_changing(&self) -> bool {
         self.membership_view(None).is_none_or(|(facts, _)| facts.is_changing())
     }
 
-    /// Whether it leads while somebody comes or goes: whoever began that may be gone.
+    /// Whether this replica leads during a membership change, which an earlier leader may have started.
     pub(crate) fn is_leading_membership_change(&self) -> bool {
         self.membership_view(None).is_some_and(|(facts, _)| facts.is_changing())
     }
 
-    /// Whether Raft's newest membership names that replica on that node.
+    /// Whether the latest Raft membership has this replica on this node.
     pub(crate) fn has_member(&self, (replica, node): (ReplicaId, NodeId)) -> bool {
         let is_member = self.core.with_metrics(|metrics| {
             metrics.membership_config.membership().get_node(&replica.0).is_some_and(|member| member.node == node)
@@ -117,10 +117,10 @@ impl Group {
         is_member == Some(true)
     }
 
-    /// Has a replica get the log, without a vote.
+    /// Adds a non-voting replica.
     ///
     /// # Errors
-    /// Why not; it may have been done all the same.
+    /// The reason for the failure. The change may still take effect.
     pub(crate) async fn add_learner(
         &self,
         (replica, node): (ReplicaId, NodeId),
@@ -131,7 +131,7 @@ impl Group {
         self.change((add, true), precondition, time_limit).await
     }
 
-    /// Has these vote, and nobody else: a joint configuration first, then theirs alone.
+    /// Replaces the voters, through a joint configuration.
     ///
     /// # Errors
     /// As [`Group::add_learner`].
@@ -145,7 +145,7 @@ impl Group {
         self.change((ChangeMembers::ReplaceAllVoters(voters), false), precondition, time_limit).await
     }
 
-    /// Has a learner get the log no more.
+    /// Removes a learner.
     ///
     /// # Errors
     /// As [`Group::add_learner`].
@@ -169,12 +169,14 @@ impl Group {
             let changed = raft.change_membership_if(change, retain, precondition.preconditions()).await;
             changed.map(drop).map_err(|error| error.to_string())
         });
-        // What was asked may be done later all the same.
-        timeout(time_limit, changed).await.unwrap_or_else(|_| Err("it was not agreed on in time".to_owned()))
+        // The change may still commit after the timeout.
+        timeout(time_limit, changed)
+            .await
+            .unwrap_or_else(|_| Err("the membership change was not committed in time".to_owned()))
     }
 }
 
-/// Whether the newest membership that is applied names that replica on that node: what a closed group knows.
+/// Whether the applied membership has this replica on this node. Works while the group is hibernated.
 pub(crate) fn is_applied_member(shard: &CpShard, (replica, node): (ReplicaId, NodeId)) -> bool {
     let membership = shard.state().applied.membership.clone();
     let Ok(stored) = decode_stored_membership(membership) else { return false };

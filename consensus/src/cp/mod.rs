@@ -1,22 +1,21 @@
-//! # The council room: agree first, then act. One Raft group per shard.
+//! CP replication: one Raft group per shard, built on openraft.
 //!
 //! ```text
 //!   write ─▶ queue ─▶ proposer ─▶ openraft ─▶ log_store ─▶ journal
-//!                     (convoy)       │  ▲
-//!                         network ◀──┘  └── answers      (other replicas, through the node's peers)
+//!                     (batcher)      │  ▲
+//!                         network ◀──┘  └── handler     (other replicas, through the node's peers)
 //!                                    ▼
 //!                              state_machine ─▶ shard
-//!   read  ─▶ levels ─▶ lease, read_index, staleness ─▶ shard
+//!   read  ─▶ level ─▶ lease, read_index, staleness ─▶ shard
 //! ```
 //!
-//! [`group`] puts the parts together; [`serve`] is what the router sees; [`duties`] is what a replica does unasked.
-//! Only this folder names openraft.
+//! [`group`] assembles the parts, [`serve`] is the interface to the router, and [`duties`] is background maintenance.
+//! Only this module uses openraft.
 //!
-//! **Invariant.** An acknowledged write is durable on a majority and applied here; a linearizable read has heard from a
-//! majority after it arrived.
+//! **Invariant.** An acknowledged write is durable on a majority and applied here. A linearizable read is confirmed by
+//! a majority after it arrived, or covered by the leader lease.
 //!
-//! **Deliberately absent.** Which groups there are, which of them are open, and which step of a change of their members
-//! comes next: that is `groups`.
+//! The replica registry decides which groups exist, which are hibernated, and the next step of a membership change.
 
 mod answered;
 mod answers;

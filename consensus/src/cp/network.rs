@@ -1,11 +1,11 @@
-//! openraft's messages to the other replicas of the group, over the node's peers.
+//! Outbound Raft RPCs: openraft's network layer over the node's peer connections.
 //!
-//! Heartbeats, votes and transfers ride the control lane, entries the data lane, snapshots the bulk lane, so that none
-//! delays another. Several appends to one follower are under way at once (`pipeline`); heartbeats travel together with
-//! those of other groups (`peers/merger`).
+//! Heartbeats, votes and leader transfers use the control lane, entries the data lane and snapshots the bulk lane, so
+//! that none delays another. Appends to one follower are pipelined, and heartbeats are coalesced with those of other
+//! groups.
 //!
-//! **Invariant.** A peer that cannot be reached costs one request taken from openraft's stream (rule G7). What goes
-//! along with an append proves nothing that the append itself does not carry.
+//! **Invariant.** An attempt to reach an unreachable peer consumes one request from openraft's stream; otherwise
+//! openraft spins. An append's extra fields never claim more than the append itself carries.
 
 use super::{
     codec::{
@@ -40,25 +40,25 @@ use openraft::{
 use std::{future::Future, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// Makes links to the other replicas.
+/// Creates links to the other replicas.
 pub struct Network {
     core: Arc<GroupState>,
 }
 
-/// The way to one other replica.
+/// The RPC client for one other replica.
 pub struct Link {
     route: Route,
-    /// Whether the last append was answered.
+    /// Whether the last append got a response.
     is_responsive: bool,
 }
 
-/// Where a link leads. Cheap to clone, so that every call under way has one.
+/// The destination of a link. Cheap to clone, so that each call in flight owns one.
 #[derive(Clone)]
 pub(crate) struct Route {
     core: Arc<GroupState>,
     target: u64,
     node: NodeId,
-    /// Where appends travel; heartbeats have a link of their own, and travel merged with those of other groups.
+    /// The lane for appends. Heartbeats have their own link and are coalesced with those of other groups.
     append_lane: Lane,
 }
 
@@ -118,10 +118,10 @@ impl Route {
         }
     }
 
-    /// What goes along with an append.
+    /// The extra fields of an append.
     fn extras(&self, request: &AppendEntriesRequest<Types>) -> AppendExtras {
         let extras = self.core.append_extras(self.target);
-        // Looked up after the notes: whatever was acknowledged before them is applied by now.
+        // Read after the quorum time, so that every write acknowledged before that time is applied.
         let applied = self.core.store.shard.watch_applied().borrow().map(|position| position.index);
         let has_current_commit = carries_current_commit(request, applied);
         AppendExtras { quorum_age: extras.quorum_age.filter(|_| has_current_commit), ..extras }
@@ -129,7 +129,7 @@ impl Route {
 
     fn map_call_error(&self, response: Result<Bytes, CallError>, what: RPCTypes) -> Result<Bytes, RPCError<Types>> {
         response.map_err(|error| match error {
-            // The wait itself was the pause.
+            // The timeout already served as the backoff.
             CallError::Timeout(timeout) => {
                 RPCError::Timeout(Timeout { action: what, id: self.core.replica.0, target: self.target, timeout })
             }
@@ -137,7 +137,7 @@ impl Route {
         })
     }
 
-    /// Entries may wait for a slow sync; a heartbeat that late is worth nothing.
+    /// Entries may have to wait for a slow sync, but a heartbeat that late is useless.
     fn append_timeout(&self, request: &AppendEntriesRequest<Types>, option: &RPCOption) -> Duration {
         if request.entries.is_empty() {
             option.hard_ttl()
@@ -161,14 +161,14 @@ impl Route {
                 let trace = self.core.store.traces.first_of(first.log_id.index..=last.log_id.index);
                 TRACE.scope(trace, peers.call(message)).await
             }
-            // What tells a follower of a commit stays behind the entries it speaks of.
+            // A commit notification must stay behind the entries it refers to.
             _ if self.append_lane == Lane::Data => peers.call(message).await,
             _ => peers.heartbeat(message).await,
         };
         let response = self.map_call_error(response, RPCTypes::AppendEntries)?;
         let (reply, extras) = decode_append_reply(response).map_err(decode_error)?;
         self.core.record_reply(self.target, extras);
-        // Whoever finds a conflict follows, too; whoever knows of a later vote does not.
+        // A conflict still acknowledges the leader; a higher vote does not.
         if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
             self.core.ack_times.record(self.target, request.vote.leader_id.term, sent);
         }
@@ -179,16 +179,16 @@ impl Route {
     }
 }
 
-/// Whether an append tells its follower of everything that a leader which has applied up to `applied` may have
-/// acknowledged. Openraft looks up the commit index when it makes the request, and keeps a request for a while: one
-/// that lies behind proves nothing about staleness (rule R2).
+/// Whether the append's commit index covers every write that a leader applied up to `applied` may have acknowledged.
+/// openraft fixes the commit index when it builds a request, which may then be delayed. An outdated one proves nothing
+/// about staleness.
 fn carries_current_commit(request: &AppendEntriesRequest<Types>, applied: Option<u64>) -> bool {
     request
         .leader_commit
         .is_some_and(|commit| commit.leader_id.term == request.vote.leader_id.term && Some(commit.index) >= applied)
 }
 
-/// A peer that answers nonsense is as good as none.
+/// A peer whose response cannot be decoded counts as unreachable.
 fn decode_error(error: DecodeError) -> RPCError<Types> {
     RPCError::Unreachable(Unreachable::new(&error))
 }
@@ -252,7 +252,7 @@ impl RaftNetworkV2<Types> for Link {
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let sending = SnapshotSender::new(self, option.hard_ttl()).send(vote, snapshot);
         tokio::select! {
-            // A leader that lost its office stops sending, whatever has arrived meanwhile.
+            // A deposed leader stops sending, even if a response is ready.
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
             sent = sending => sent,
@@ -289,7 +289,7 @@ mod tests {
         }
     }
 
-    /// Rule R2: the leader has acknowledged what the follower is not told of.
+    /// The leader has acknowledged writes that the follower is not told about.
     #[test]
     fn outdated_commit_index_gives_no_staleness_bound() {
         assert!(carries_current_commit(&append(3, Some((3, 7))), Some(7)));
@@ -298,7 +298,7 @@ mod tests {
         assert!(!carries_current_commit(&append(3, None), None));
     }
 
-    /// Rule R2: until an entry of its own term is committed, a leader does not know what was acknowledged before it.
+    /// Until an entry of its term is committed, a leader does not know what earlier leaders acknowledged.
     #[test]
     fn commit_of_earlier_term_gives_no_staleness_bound() {
         assert!(!carries_current_commit(&append(3, Some((2, 9))), Some(7)));

@@ -1,11 +1,11 @@
-//! Pace: how fast a node sends snapshots, all of its groups together.
+//! Byte-rate limiter for bulk transfers, such as the snapshots of all groups of a node.
 //!
 //! ```text
-//!   chunk ──▶ when may it go? ──▶ wait ──▶ send        the next one may go when this one's share of a second is over
+//!   chunk ──▶ reserve a slot ──▶ wait ──▶ send        each chunk delays the next by its size / rate
 //! ```
 //!
-//! **Invariant.** Over any time that is long against one chunk, no more than the rate is sent, and no less if there is
-//! enough to send: who is given up while it waits gives its share back. A rate of 0 is none.
+//! **Invariant.** Over any period much longer than one chunk, throughput does not exceed the rate, and reaches it if
+//! there is enough to send: a cancelled waiter returns its share. A rate of 0 means unlimited.
 
 use parking_lot::Mutex;
 use std::{
@@ -14,23 +14,23 @@ use std::{
 };
 use tokio::time::{Instant, sleep_until};
 
-/// A rate that several senders share.
+/// A rate limit shared by several senders.
 #[derive(Debug)]
 pub struct RateLimiter {
     bytes_per_second: u64,
-    /// When the next chunk may go.
+    /// When the next chunk may be sent.
     next: Mutex<Instant>,
     sent_bytes: AtomicU64,
 }
 
 impl RateLimiter {
-    /// A rate in bytes per second; 0 = as fast as it goes.
+    /// A rate in bytes per second; 0 = unlimited.
     #[must_use]
     pub fn new(bytes_per_second: u64) -> Self {
         RateLimiter { bytes_per_second, next: Mutex::new(Instant::now()), sent_bytes: AtomicU64::new(0) }
     }
 
-    /// Bytes that were sent so far.
+    /// Total bytes sent.
     #[must_use]
     pub fn sent_bytes(&self) -> u64 {
         self.sent_bytes.load(Ordering::Relaxed)
@@ -54,14 +54,14 @@ impl RateLimiter {
     }
 }
 
-/// Somebody who waits for its turn, and the share of the rate that it has taken for it.
+/// A waiting sender's share of the rate, returned if the wait is cancelled.
 struct Reservation<'pace> {
     limiter: &'pace RateLimiter,
     share: Duration,
 }
 
 impl Drop for Reservation<'_> {
-    /// Those behind keep their turns; the next to come gets one that is earlier by the share.
+    /// Waiters already queued keep their slots. The next new one gets a slot that is earlier by the share.
     fn drop(&mut self) {
         if !self.share.is_zero() {
             *self.limiter.next.lock() -= self.share;
@@ -84,7 +84,7 @@ mod tests {
             }
         }))
         .await;
-        // Twenty quarters of a second; the last one's own is not waited for.
+        // Twenty shares of 250 ms, of which the last is not waited for.
         assert_eq!(start.elapsed(), Duration::from_millis(4_750));
         assert_eq!(limiter.sent_bytes(), 5_000);
     }
@@ -99,7 +99,7 @@ mod tests {
                 "its turn is after a second"
             );
         }
-        assert_eq!(limiter.sent_bytes(), 1_000, "what was given up was not sent");
+        assert_eq!(limiter.sent_bytes(), 1_000, "cancelled chunks are not counted");
         limiter.take(500).await;
         assert_eq!(start.elapsed(), Duration::from_secs(1), "not ten minutes later");
     }

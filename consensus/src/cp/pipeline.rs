@@ -1,25 +1,23 @@
-//! Several appends to one follower under way at once.
+//! Append pipelining: keeps several appends to one follower in flight.
 //!
 //! ```text
-//!   openraft's requests ──▶ at most APPENDS_MAX under way, started in order ──▶ results, in order ──▶ openraft
+//!   openraft's requests ──▶ at most APPENDS_MAX in flight, started in order ──▶ results, in order ──▶ openraft
 //! ```
 //!
-//! A follower syncs what arrives together, so entries need not wait for the round trip of those before them. The news
-//! that something was committed has no entries of its own. Where entries follow each other closely it waits for the
-//! next ones and rides along, which halves the messages of a busy shard; where they do not, it is sent at once. While a
-//! spare follower rests (`thrift`) nothing is taken from openraft, which then puts all new entries into one request.
-//! While the node's entries leave in convoys (`convoy`), every follower hears of commits once a leg, and so applies
-//! several entries at once.
+//! A follower syncs appends that arrive together, so entries need not wait for the round trip of earlier ones. A commit
+//! notification has no entries. When entries are frequent it waits to piggyback on the next ones, which halves the
+//! messages of a busy shard; otherwise it is sent at once. While a lazy follower is delayed, no requests are taken from
+//! openraft, which then puts all new entries into one. During cross-shard batching every follower learns of commits
+//! once per generation, and so applies several entries at a time.
 //!
-//! **Invariant.** A peer that cannot be reached costs one request taken from openraft's stream (rule G7): its pause
-//! between attempts happens before it hands over the next one. So a link takes one request at first and the next ones
-//! only once the peer has answered; after a failure it starts over. A failure ends the stream, and what was sent after
-//! it is forgotten: openraft sends it again from what is known to match.
+//! **Invariant.** An attempt to reach an unreachable peer consumes one request from openraft's stream, because openraft
+//! backs off before yielding the next. A link therefore takes one request at first, more only after the peer responds,
+//! and starts over after a failure. A failure ends the stream and discards later appends; openraft resends from the
+//! matched index.
 //!
-//! A lane keeps the order of what travels on it, but a lane that broke and came back may deliver the last of the old
-//! connection after the first of the new one. The follower then finds a gap that is none, and says *conflict* about a
-//! log id that it has confirmed meanwhile. Openraft would take that for a log that was lost: it is told of a failed
-//! call.
+//! A lane preserves order, but after a reconnect the last messages of the old connection may arrive after the first of
+//! the new one. The follower then sees a false gap and reports a *conflict* at a log id that it has since acknowledged.
+//! openraft would take that for a lost log, so it is reported as a failed call instead.
 
 use super::{
     thrift::LazyStream,
@@ -34,37 +32,36 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::time::{Instant, sleep_until};
 
-/// Appends under way to one follower.
+/// Maximum appends in flight to one follower.
 pub(crate) const APPENDS_MAX: usize = 8;
 
-/// How long the news of a commit may wait for entries to ride along with. Followers of a busy shard answer reads that
-/// name a position, or an age, later by at most this much.
+/// How long a commit notification may wait to piggyback on entries. It bounds the extra delay of `session` and
+/// `bounded` reads on the followers of a busy shard.
 const COMMIT_HELD_MAX: Duration = Duration::from_millis(20);
 
-/// Entries that a spare follower lets gather, about: more would save little more.
+/// Roughly how many entries accumulate for a lazy follower. More would save little.
 const LAZY_ENTRIES: u32 = 12;
 
-/// Bytes of an append from which on it is worth its message, and no rest follows.
+/// An append of at least this size is worth a message of its own, so no delay follows it.
 const LAZY_BYTES_MAX: usize = 64 << 10;
 
-/// What became of one append.
 type AppendResult = Result<AppendEntriesResponse<Types>, RPCError<Types>>;
 
-/// One append under way, and what it carries.
+/// The log range of one append and its result.
 struct CompletedAppend {
     prev: Option<LogId>,
     last: Option<LogId>,
     result: AppendResult,
 }
 
-/// The answer speaks of a moment before the answers to earlier requests.
+/// The response describes an older state than the responses to earlier requests.
 #[derive(Debug, Error)]
-#[error("an append was overtaken by the ones after it")]
+#[error("an append arrived out of order")]
 struct StaleResponse;
 
-/// The answer cannot be one to this request.
+/// The response is impossible for this request.
 #[derive(Debug, Error)]
-#[error("the peer finds a conflict before the first entry")]
+#[error("the peer reported a conflict before the first entry")]
 struct InvalidResponse;
 
 /// A stream of appends to one follower.
@@ -72,29 +69,28 @@ pub(crate) struct Pipeline<'s, S, F> {
     input: Option<S>,
     send: F,
     in_flight: FuturesOrdered<BoxFuture<'static, CompletedAppend>>,
-    /// Whether the peer answered last: kept by the link from one stream to the next.
+    /// Whether the last append got a response. The link keeps this across streams.
     is_responsive: &'s mut bool,
-    /// What this stream knows to match.
+    /// The last log id known to match.
     matching: Option<LogId>,
-    /// Up to where this stream has sent entries; `None` = nothing was sent yet.
+    /// The last log id sent; `None` = nothing sent yet.
     sent: Option<Option<LogId>>,
-    /// How closely entries follow each other.
     rate: EntryRate,
-    /// The newest commit that the follower was not told of, and until when it is held back.
+    /// The latest commit notification being held back, and its deadline.
     held: Option<(AppendEntriesRequest<Types>, Instant)>,
-    /// `None` = it never rests.
+    /// `None` = this stream is never delayed.
     lazy_stream: Option<LazyStream>,
     delayed_until: Option<Instant>,
-    /// `None` = the last entries left outside of convoys.
+    /// `None` = the last entries were sent outside cross-shard batching.
     announced: Option<AnnouncedCommit>,
 }
 
-/// What the first entries of a leg told the follower.
+/// The commit index announced with the first entries of a generation.
 #[derive(Clone, Copy)]
 struct AnnouncedCommit {
     generation: u64,
     commit: Option<LogId>,
-    /// From then on nothing is kept from it, whether or not the leg is over.
+    /// After this time commits are no longer held back, even within the generation.
     until: Instant,
 }
 
@@ -119,12 +115,12 @@ where
         }
     }
 
-    /// Lets it rest whenever `lazy_stream` says that its follower is spare.
+    /// Delays the stream whenever `lazy_stream` reports its follower as lazy.
     pub(crate) fn with_lazy_stream(self, lazy_stream: Option<LazyStream>) -> Self {
         Pipeline { lazy_stream, ..self }
     }
 
-    /// Its results, as openraft wants them.
+    /// The stream of results for openraft.
     pub(crate) fn results(
         self,
     ) -> impl futures::Stream<Item = Result<StreamAppendResult<Types>, RPCError<Types>>> + Send + 's {
@@ -142,7 +138,7 @@ where
                 (self.lazy_stream.as_ref(), self.announced.map(|announced| announced.generation));
             let batched_stream = lazy_stream.filter(|_| generation.is_some());
             tokio::select! {
-                // Answers first: looking for them is what starts the requests taken so far, in their order.
+                // Responses first: polling them is what starts the queued requests, in order.
                 biased;
                 Some(sent) = self.in_flight.next() => return Some(self.handle_response(sent)),
                 Some(()) = wait_for_delay(lazy_stream, self.delayed_until, generation) => self.delayed_until = None,
@@ -159,8 +155,8 @@ where
         }
     }
 
-    /// Holds back what brings nothing but a commit index to a follower that was sent everything before, if entries can
-    /// be expected soon. What takes its place tells the same, and its answer is all that openraft waits for.
+    /// Holds back a commit-only request to a follower that was sent all entries, if more entries are expected soon. The
+    /// append that replaces it carries the same commit index, and openraft only needs that append's response.
     fn start_or_hold(&mut self, request: AppendEntriesRequest<Types>) {
         let is_commit_only = request.entries.is_empty() && self.sent == Some(request.prev_log_id);
         let held_until = self.held.as_ref().map(|(_, until)| *until);
@@ -178,7 +174,7 @@ where
     }
 
     fn start(&mut self, mut request: AppendEntriesRequest<Types>) {
-        // A later request knows of every commit an earlier one knew of, or is followed by one that does.
+        // A later request carries at least the held commit index, or is followed by one that does.
         self.held = None;
         if !request.entries.is_empty() {
             self.rate.record_send(request.entries.len());
@@ -193,8 +189,8 @@ where
         self.in_flight.push_back(Box::pin(async move { CompletedAppend { prev, last, result: result.await } }));
     }
 
-    /// Within a leg, what its first entries told. Only entries that are not committed yet keep a commit back: the news
-    /// of their own follows in any case.
+    /// The commit index to send: within a generation, the one sent with its first entries. Only uncommitted entries
+    /// hold a commit back, because their own commit notification always follows.
     fn commit_to_announce(&mut self, request: &AppendEntriesRequest<Types>) -> Option<LogId> {
         let (now, commit) = (Instant::now(), request.leader_commit);
         let fresh = |lazy_stream: &LazyStream| {
@@ -212,8 +208,8 @@ where
         self.announced.map_or(commit, |announced| announced.commit)
     }
 
-    /// Until when nothing follows `request`. Only a spare follower that has caught up rests, and only if small entries
-    /// can be expected meanwhile.
+    /// Until when to delay appends after `request`. Only a lazy follower that has caught up is delayed, and only if
+    /// more small entries are expected meanwhile.
     fn delay_after(&self, request: &AppendEntriesRequest<Types>) -> Option<Instant> {
         let delay_max = self.lazy_stream.as_ref().filter(|lazy_stream| lazy_stream.is_lazy())?.delay_max;
         let gap = self.rate.gap.filter(|gap| *gap < delay_max.min(COMMIT_HELD_MAX));
@@ -244,7 +240,7 @@ where
             Ok(AppendEntriesResponse::PartialSuccess(log_id)) if log_id == sent.last => {
                 self.matching = self.matching.max(log_id);
             }
-            // What follows the part that was taken cannot be taken either.
+            // Later appends cannot follow a partially accepted one.
             Ok(AppendEntriesResponse::PartialSuccess(_)) => self.end(),
             Ok(AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_)) | Err(_) => self.end(),
         }
@@ -259,7 +255,7 @@ where
     }
 }
 
-/// The next request; never asked once the input is gone.
+/// The next request, or `None` once the input is closed.
 async fn next_of<S: futures::Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
     match input {
         Some(input) => input.next().await,
@@ -267,7 +263,7 @@ async fn next_of<S: futures::Stream + Unpin>(input: &mut Option<S>) -> Option<S:
     }
 }
 
-/// Until a rest is over; `None` if there is none.
+/// Waits until the delay ends. Returns `None` if there is no delay.
 async fn wait_for_delay(
     lazy_stream: Option<&LazyStream>,
     until: Option<Instant>,
@@ -277,7 +273,7 @@ async fn wait_for_delay(
     Some(())
 }
 
-/// How closely entries follow each other on one stream, smoothed.
+/// Moving average of the gap between entries on one stream.
 #[derive(Default)]
 struct EntryRate {
     last: Option<Instant>,
@@ -288,7 +284,7 @@ impl EntryRate {
     fn record_send(&mut self, count: usize) {
         let now = Instant::now();
         if let Some(last) = self.last.replace(now) {
-            // One long rest is forgotten after a few quick entries.
+            // Capped, so that a few quick entries outweigh one long pause.
             let gap = (now.duration_since(last) / count as u32).min(2 * COMMIT_HELD_MAX);
             self.gap = Some(self.gap.map_or(gap, |smoothed| (3 * smoothed + gap) / 4));
         }
@@ -300,7 +296,7 @@ impl EntryRate {
     }
 }
 
-/// Until a held request has waited long enough; for ever if there is none.
+/// Waits until the held request is due, or forever if there is none.
 async fn wait_for_hold(held: Option<&(AppendEntriesRequest<Types>, Instant)>, batched_stream: Option<&LazyStream>) {
     match (held, batched_stream) {
         (Some((_, until)), Some(lazy_stream)) => lazy_stream.hold(*until).await,

@@ -1,4 +1,4 @@
-//! A stream of appends against a follower that answers as it is told to.
+//! Tests of append pipelining against a scripted follower.
 
 use super::*;
 use crate::{
@@ -25,7 +25,7 @@ fn log_id(index: u64) -> LogId {
     LogId::new_term_index(1, index)
 }
 
-/// Asks whether the follower has everything up to `index`.
+/// An empty append that probes the follower's log at `index`.
 fn request(index: u64) -> AppendEntriesRequest<Types> {
     AppendEntriesRequest {
         vote: Vote::new_committed(1, 1),
@@ -50,7 +50,8 @@ fn input(count: u64) -> (impl futures::Stream<Item = AppendEntriesRequest<Types>
     (requests, taken)
 }
 
-/// Runs a stream to its end against a peer that answers each request after a round trip.
+/// Runs a stream to its end against a peer that responds after one round trip. Returns the results, the requests taken
+/// and the most in flight.
 async fn run(
     count: u64,
     is_responsive: &mut bool,
@@ -64,7 +65,7 @@ async fn run(
         async move {
             highest.fetch_max(1 + in_flight.fetch_add(1, Ordering::SeqCst), Ordering::SeqCst);
             let index = request.prev_log_id.map_or(0, |log_id| log_id.index);
-            // Later ones are answered first.
+            // Later requests complete first.
             sleep(ROUND_TRIP - Duration::from_millis(index % 8)).await;
             in_flight.fetch_sub(1, Ordering::SeqCst);
             respond(index)
@@ -85,7 +86,6 @@ async fn appends_are_pipelined_and_results_stay_ordered() {
     assert!(start.elapsed() <= ROUND_TRIP * 11, "80 took {:?}", start.elapsed());
 }
 
-/// Rule G7.
 #[tokio::test(start_paused = true)]
 async fn unreachable_peer_consumes_one_request() {
     let mut is_responsive = false;
@@ -95,7 +95,7 @@ async fn unreachable_peer_consumes_one_request() {
         assert_eq!(taken, 1);
     }
     let (_, _, max_in_flight) = run(80, &mut is_responsive, |_| Ok(AppendEntriesResponse::Success)).await;
-    assert_eq!(max_in_flight, APPENDS_MAX, "it is back");
+    assert_eq!(max_in_flight, APPENDS_MAX, "pipelining resumes");
 }
 
 #[tokio::test(start_paused = true)]
@@ -114,19 +114,19 @@ async fn failure_ends_stream_and_discards_later_appends() {
     assert!(received.lock().len() < 20, "the rest is not sent");
 }
 
-/// Openraft takes a conflict about what is confirmed for a log that was lost.
+/// openraft would take a conflict at an acknowledged log id for a lost log.
 #[tokio::test(start_paused = true)]
 async fn reordered_append_is_a_failed_call_not_a_conflict() {
     let overtaken = Arc::new(AtomicUsize::new(0));
     let (results, _, _) = run(8, &mut true, move |_| {
-        // Everything is asked about what the first one has confirmed.
+        // Only the first response is a conflict.
         match overtaken.fetch_add(1, Ordering::SeqCst) {
             0 => Ok(AppendEntriesResponse::Conflict),
             _ => Ok(AppendEntriesResponse::Success),
         }
     })
     .await;
-    // The answer to the seventh, which comes first, is a conflict about more than is confirmed: a real one.
+    // The seventh request completes first. Its conflict is beyond the matched index, so it is real.
     let last = results.last().unwrap();
     assert!(matches!(last, Ok(Err(StreamAppendError::Conflict(found))) if found.index == 7), "{results:?}");
 
@@ -166,12 +166,12 @@ fn entry(index: u64, commit: u64) -> AppendEntriesRequest<Types> {
     AppendEntriesRequest { entries, ..commit_only(index - 1, commit) }
 }
 
-/// Nothing but a commit index, after entries up to `index`.
+/// A commit notification after entries up to `index`.
 fn commit_only(index: u64, commit: u64) -> AppendEntriesRequest<Types> {
     AppendEntriesRequest { leader_commit: Some(log_id(commit)), ..request(index) }
 }
 
-/// What is sent, and when, if requests come after these pauses in milliseconds.
+/// Feeds each request after its pause in milliseconds. Returns (time, entries, commit index) of each append sent.
 async fn sent(requests: Vec<(u64, AppendEntriesRequest<Types>)>) -> Vec<(u64, usize, u64)> {
     sent_with(None, requests).await
 }
@@ -208,7 +208,11 @@ async fn commit_piggybacks_on_closely_following_entries() {
         (1, commit_only(3, 2)),
     ])
     .await;
-    assert_eq!(appends, [(0, 1, 0), (4, 1, 0), (8, 1, 1), (9, 0, 2)], "the last one goes when nothing can follow");
+    assert_eq!(
+        appends,
+        [(0, 1, 0), (4, 1, 0), (8, 1, 1), (9, 0, 2)],
+        "the last notification is sent when the input ends"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -223,20 +227,20 @@ async fn commit_of_quiet_shard_is_sent_at_once() {
     let mut requests = vec![(0, entry(1, 0)), (1, commit_only(1, 1)), (500, entry(2, 1)), (1, commit_only(2, 2))];
     let appends = sent(requests.clone()).await;
     assert_eq!(appends, [(0, 1, 0), (1, 0, 1), (501, 1, 1), (502, 0, 2)]);
-    // It is busy again after a few entries.
+    // A few entries make the shard busy again.
     requests.extend((3..=6).map(|index| (2, entry(index, 2))));
     requests.extend([(1, commit_only(6, 6)), (2, entry(7, 6))]);
     assert_eq!(sent(requests).await[8..], [(513, 1, 6)]);
 }
 
-/// A follower whose log is not known yet is asked at once.
+/// A follower whose log is unknown is probed at once.
 #[tokio::test(start_paused = true)]
 async fn probe_is_not_held_back() {
     let appends = sent(vec![(0, commit_only(5, 3)), (50, commit_only(4, 3))]).await;
     assert_eq!(appends, [(0, 0, 3), (50, 0, 3)]);
 }
 
-/// For a follower that the majority needs, while convoys run in a leg that does not end.
+/// A stream to a follower in the quorum, during a batching generation that never ends.
 async fn batched_stream() -> LazyStream {
     let timing = Timing { cross_shard_batch_delay_max: Duration::from_secs(1), ..Timing::default() };
     let batcher = CrossShardBatcher::new(IdleProbe::new(|wait| Box::pin(sleep(wait))), &timing);
@@ -247,7 +251,7 @@ async fn batched_stream() -> LazyStream {
     lazy_followers.stream(2, Duration::from_millis(40), batcher)
 }
 
-/// Rule G23: counted from the first entries of the leg, whatever follows them.
+/// The delay is measured from the first entries of the generation.
 #[tokio::test(start_paused = true)]
 async fn batching_holds_commit_for_at_most_one_delay() {
     let alone = vec![(0, entry(1, 0)), (30, entry(2, 1)), (1, commit_only(2, 2)), (100, entry(3, 2))];

@@ -1,18 +1,17 @@
-//! The proposer of one group: drains its queue into entries of the log.
+//! Proposal batching: drains a group's queue into Raft log entries.
 //!
 //! ```text
 //!   queue ──▶ one entry, encoded once ──▶ openraft ──▶ majority ──▶ apply ──▶ one outcome per command
-//!              while up to `proposals_in_flight_max` earlier ones are on their way; no timer
+//!              while up to `proposals_in_flight_max` earlier ones are in flight; no timer
 //! ```
 //!
-//! While an entry is on its way the next one leaves only if it carries at least as much (Nagle's rule): callers that
-//! wait for each other's answers would otherwise stay split into small groups for ever, each paying for an entry. An
-//! entry that does not end within an election timeout holds nobody up: what comes after it may have to be refused.
-//! On a node whose processor is scarce it also waits for the entries of other shards (`convoy`).
+//! While an entry is in flight, the next is proposed only if it has at least as many commands (Nagle's algorithm).
+//! Otherwise closed-loop callers would stay split into small groups forever, each paying for an entry. An entry stuck
+//! for an election timeout no longer blocks the queue, since later commands may need to be rejected. On a CPU-bound
+//! node the proposer also waits for the next cross-shard batch.
 //!
-//! **Invariant.** What is refused here before it is handed over, or by openraft before it appends, has
-//! `Effect::None` (rule G6); everything else that is not decided has `Effect::Unknown`. Nothing is proposed before the
-//! group's founding settings are in force (rule C1).
+//! **Invariant.** A command rejected here, or by openraft before the append, has `Effect::None`. Any other failure has
+//! `Effect::Unknown`. Nothing is proposed before the group's initial settings are applied.
 
 use super::{
     codec::raft::encode_proposal,
@@ -44,7 +43,7 @@ use openraft::{
 use std::sync::Arc;
 use tokio::time::{Instant, sleep_until};
 
-/// Proposes what a group's clients want.
+/// Turns queued commands into Raft proposals.
 #[derive(Clone)]
 pub(crate) struct Proposer {
     core: Arc<GroupState>,
@@ -52,10 +51,10 @@ pub(crate) struct Proposer {
     queue: Arc<ProposalQueue>,
 }
 
-/// How one attempt at an entry ended.
+/// The outcome of one attempt to propose an entry.
 enum Attempt {
     Applied(LogId, ApplyResult),
-    /// Openraft had no fresh word of a majority and appended nothing.
+    /// openraft had no recent acknowledgement from a majority and appended nothing.
     LeaseExpired,
     Failed(WriteError),
 }
@@ -65,7 +64,7 @@ impl Proposer {
         Proposer { core, raft, queue }
     }
 
-    /// Works until it is aborted; whoever waits then learns that the replica stopped.
+    /// Runs until aborted. Waiting callers then see that the replica stopped.
     pub(crate) async fn run(self) {
         let mut in_flight: FuturesUnordered<BoxFuture<'static, usize>> = FuturesUnordered::new();
         let (mut commands_in_flight, mut batch_delay) = (0, BatchDelay::default());
@@ -79,7 +78,7 @@ impl Proposer {
             let commands_min =
                 if is_stuck { 1 } else { commands_in_flight.clamp(1, limits.proposal_commands_max.max(1)) };
             let slot = tokio::select! {
-                // Answers first: they free the room that new proposals need, and a convoy waits for them.
+                // Completions first: they free capacity for new proposals, and the cross-shard batch waits for them.
                 biased;
                 Some(commands) = in_flight.next() => {
                     commands_in_flight -= commands;
@@ -92,7 +91,7 @@ impl Proposer {
                 () = sleep_until(last_progress + time_limit), if has_room && commands_min > 1 => continue,
                 () = self.queue.wait(commands_min), if has_room => None,
             };
-            // Waiting makes a whole proposal no larger.
+            // A full proposal gains nothing from waiting.
             let may_grow = || !self.queue.has_full_proposal(limits.proposal_bytes_max, limits.proposal_commands_max);
             if batch_wait.take().is_none() && is_initialized && batcher.should_batch() && may_grow() {
                 batch_wait = Some(Box::pin(batcher.wait_for_batch()));
@@ -118,15 +117,15 @@ impl Proposer {
         }
     }
 
-    /// Makes the founding settings the group's first command (rule C1). Called with nothing else in flight: nothing is
-    /// admitted before it has succeeded.
+    /// Proposes the initial settings as the group's first command. Nothing else is in flight, because nothing is
+    /// admitted until this succeeds.
     async fn propose_initial_settings(&self) -> Result<(), WriteError> {
         let shard = &self.core.store.shard;
         if shard.state().settings.is_some() {
             return Ok(());
         }
         let RaftRole::Leader { term } = self.core.role() else { return Err(self.not_leader(None)) };
-        // Once this term's first entry is applied, whatever an earlier leader decided is applied too.
+        // Once this term's first entry is applied, so is everything that earlier leaders committed.
         let mut applied = shard.watch_applied();
         let is_current = applied.wait_for(|applied| applied.is_some_and(|applied| applied.term >= term));
         let time_limit = self.core.context.timing.election_max;
@@ -136,18 +135,18 @@ impl Proposer {
         if shard.state().settings.is_some() {
             return Ok(());
         }
-        tracing::info!(shard = %self.core.shard_id(), "proposing the founding settings");
+        tracing::info!(shard = %self.core.shard_id(), "proposing the initial settings");
         let initial_settings = Command::Configure(self.core.context.config.settings.clone());
         self.propose_commands(vec![initial_settings], Bytes::new()).await.map(|_| ())
     }
 
-    /// Refuses what must not be proposed; gives back the rest.
+    /// Rejects commands that must not be proposed and returns the rest.
     fn admit(&self, batch: Vec<QueuedCommand>, is_initialized: bool) -> Vec<QueuedCommand> {
         let mut admitted = Vec::with_capacity(batch.len());
         for pending in batch {
-            let rejection = self
-                .rejection(&pending.command)
-                .or_else(|| (!is_initialized).then(|| self.no_quorum("the founding settings are not decided yet")));
+            let rejection = self.rejection(&pending.command).or_else(|| {
+                (!is_initialized).then(|| self.no_quorum("the shard's initial settings are not committed yet"))
+            });
             match rejection {
                 Some(error) => pending.responder.respond(Err(error)),
                 None => admitted.push(pending),
@@ -156,7 +155,7 @@ impl Proposer {
         admitted
     }
 
-    /// Why a command must not be proposed here and now.
+    /// The error for a command that must not be proposed now, if any.
     fn rejection(&self, command: &Command) -> Option<WriteError> {
         let shard = self.core.shard_id();
         if !self.core.context.health.is_clear() {
@@ -185,7 +184,7 @@ impl Proposer {
         }
     }
 
-    /// Proposes a batch and tells everybody how it ended. Gives the number of its commands.
+    /// Proposes a batch and delivers each command's result. Returns the number of commands.
     async fn propose_batch(self, batch: Vec<QueuedCommand>, slot: Option<BatchSlot>) -> usize {
         let count = batch.len();
         slot.iter().for_each(|slot| slot.add_commands(count));
@@ -196,14 +195,14 @@ impl Proposer {
             Ok(decided) => decided.into_iter().map(Ok).collect(),
             Err(error) => vec![Err(error); responders.len()],
         };
-        assert_eq!(results.len(), responders.len(), "a shard answers every command it applies");
+        assert_eq!(results.len(), responders.len(), "a shard returns one outcome per applied command");
         for (responder, result) in responders.into_iter().zip(results) {
             responder.respond(result);
         }
         count
     }
 
-    /// Proposes commands as one entry, a second time if openraft first wanted to hear from a majority (rule G6).
+    /// Proposes commands as one entry. Retries once if openraft first needs an acknowledgement from a majority.
     async fn propose_commands(&self, commands: Vec<Command>, trace: Bytes) -> Result<Vec<AppliedCommand>, WriteError> {
         figures::proposed(commands.len());
         let hlc = &self.core.context.hlc;
@@ -219,11 +218,11 @@ impl Proposer {
                 match self.attempt(encoded).await {
                     Attempt::Applied(log_id, applied_result) => (log_id, applied_result),
                     Attempt::Failed(error) => return Err(error),
-                    Attempt::LeaseExpired => return Err(self.no_quorum("no majority has answered lately")),
+                    Attempt::LeaseExpired => return Err(self.no_quorum("no majority has responded recently")),
                 }
             }
         };
-        // Applied, but a poisoned node acknowledges nothing (invariant 5).
+        // The entry is applied, but a poisoned node acknowledges nothing.
         if let Some(why) = self.poisoned() {
             return Err(WriteError::Poisoned { why, effect: Effect::Unknown });
         }
@@ -256,7 +255,7 @@ impl Proposer {
         }
     }
 
-    /// Hears from a majority. Nothing has been appended yet, so a failure has no effect.
+    /// Confirms leadership with a majority. Nothing is appended yet, so a failure has no effect.
     async fn confirm_leadership(&self) -> Result<(), WriteError> {
         match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
             Ok(_) => Ok(()),
@@ -289,7 +288,7 @@ impl Proposer {
         WriteError::LeadershipLost { shard: self.core.shard_id(), why }
     }
 
-    /// Handed over, and the replica ended.
+    /// The error for a replica that stopped after the entry was passed to openraft.
     fn stopped(&self, why: String) -> WriteError {
         match self.poisoned() {
             Some(why) => WriteError::Poisoned { why, effect: Effect::Unknown },
@@ -298,7 +297,7 @@ impl Proposer {
     }
 }
 
-/// Whether a command may need more space than it frees (rule S5).
+/// Whether a command may use more disk space than it frees.
 fn needs_disk_space(command: &Command) -> bool {
     match command {
         Command::Write(write) => {

@@ -1,16 +1,16 @@
-//! Pulse: what wakes a replica's Raft instance while nothing happens.
+//! Heartbeat and election ticks of a Raft replica.
 //!
 //! ```text
-//!   leads                        every heartbeat ─▶ it sends one, together with all other leaders of the node
-//!   follows, hears its leader    nothing
-//!   follows, silence             its own clock ticks some ten times a second, until it has a leader again
+//!   leader                       sends a heartbeat every interval, aligned with the node's other leaders
+//!   follower, leader active      no ticks
+//!   follower, leader silent      ticks about ten times a second until it has a leader again
 //! ```
 //!
-//! openraft looks at its timers at every tick, in every replica, and tells everybody who follows its figures: with a
-//! few dozen shards in use that alone would keep a node busy. Nobody needs it while a leader speaks.
+//! On every tick openraft checks its timers and wakes all metrics watchers. With a few dozen active shards that alone
+//! keeps a node busy, so ticks are disabled while there is an active leader.
 //!
-//! **Invariant.** A replica whose leader has fallen silent ticks before it may stand for election, so silence leads to
-//! one no later than with a clock that never rests.
+//! **Invariant.** A follower of a silent leader resumes ticking before its election timeout, so an election starts no
+//! later than with continuous ticks.
 
 use super::{
     core::{GroupState, RaftRole},
@@ -24,14 +24,14 @@ use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// Moments at which leaders of a node speak, within one heartbeat: together enough to share envelopes, and few enough
-/// at a time that callers do not wait for them.
+/// Send slots per heartbeat interval. Groups in one slot share envelopes, and several slots keep each burst too small
+/// to delay requests.
 const SLOTS: u64 = 5;
 
-/// A share of a heartbeat within which followers have taken in what their leader said.
+/// Followers are assumed to process a heartbeat within the interval divided by this.
 const PROCESSING_DIVISOR: u32 = 8;
 
-/// Whether a leader speaks unasked: not while it offers its followers to close.
+/// Pauses a leader's heartbeats while it asks its followers to hibernate.
 #[derive(Default)]
 pub(crate) struct HeartbeatSwitch(Mutex<SwitchState>);
 
@@ -42,17 +42,15 @@ struct SwitchState {
 }
 
 impl HeartbeatSwitch {
-    /// Says nothing from now on.
     pub(super) fn pause(&self) {
         self.0.lock().is_paused = true;
     }
 
-    /// Speaks again.
     pub(super) fn resume(&self) {
         self.0.lock().is_paused = false;
     }
 
-    /// Whether to speak now; if so, it is noted.
+    /// Returns whether to send a heartbeat now, and if so records the time.
     fn try_send(&self) -> bool {
         let mut state = self.0.lock();
         if !state.is_paused {
@@ -61,14 +59,14 @@ impl HeartbeatSwitch {
         !state.is_paused
     }
 
-    /// How much longer followers may have to do with what was said last.
+    /// How much longer followers may be processing the last heartbeat.
     pub(super) fn processing_time_left(&self, heartbeat: Duration) -> Duration {
         let last = self.0.lock().last;
         last.map_or(Duration::ZERO, |last| (heartbeat / PROCESSING_DIVISOR).saturating_sub(last.elapsed()))
     }
 }
 
-/// Beats until the replica ends.
+/// Sends heartbeats and switches ticks on and off until the replica stops.
 pub(super) async fn run_ticker(core: Arc<GroupState>, raft: Raft<Types, StateMachine>) {
     let timing = core.context.timing;
     loop {
@@ -94,11 +92,11 @@ pub(super) async fn run_ticker(core: Arc<GroupState>, raft: Raft<Types, StateMac
     }
 }
 
-/// Whether convoys run and everybody has just answered one: a heartbeat would tell them nothing.
+/// Whether cross-shard batching is active and every replica has just acknowledged an append.
 fn is_heartbeat_redundant(core: &GroupState, term: u64) -> bool {
     let Timing { heartbeat, election_min, .. } = core.context.timing;
     let recent = heartbeat / 2;
-    // A lease must outlast the longer silence.
+    // The lease must outlast the longer gap.
     let is_affordable = heartbeat + recent < election_min / 2;
     let has_acked = |replica| core.ack_times.in_term(term, replica).is_some_and(|sent| sent.elapsed() < recent);
     let all = |metrics: &Metrics| {
@@ -107,14 +105,14 @@ fn is_heartbeat_redundant(core: &GroupState, term: u64) -> bool {
     is_affordable && core.context.batcher.generation().is_some() && core.with_metrics(all) == Some(true)
 }
 
-/// How long a leader may be silent before the clock of its followers ticks: that is looked at once a heartbeat, and one
-/// more is left until the first of them may stand.
+/// How long a leader may be silent before its followers tick. This leaves one heartbeat interval to notice the silence
+/// and one more before the earliest election.
 fn silence_max(timing: &Timing) -> Duration {
     timing.election_min.saturating_sub(2 * timing.heartbeat)
 }
 
-/// Until the next moment of a group. By the wall clock, which all groups of a node share: if it is wrong or leaps, they
-/// beat at other moments, and never more than a heartbeat apart.
+/// The time until the group's next slot, by the wall clock that all groups of a node share. A wrong or jumping clock
+/// shifts the slots, but never spaces them more than one interval apart.
 fn until_next(now_ms: u64, group: GroupId, heartbeat: Duration) -> Duration {
     let heartbeat_ms = (heartbeat.as_millis() as u64).max(1);
     let own_ms = group.0 % SLOTS * heartbeat_ms / SLOTS;
@@ -148,6 +146,6 @@ mod tests {
         let timing = Timing::default();
         assert!(silence_max(&timing) + 2 * timing.heartbeat <= timing.election_min);
         let short_timeout = Timing { heartbeat: timing.election_min, ..timing };
-        assert_eq!(silence_max(&short_timeout), Duration::ZERO, "its clock never rests");
+        assert_eq!(silence_max(&short_timeout), Duration::ZERO, "ticks never pause");
     }
 }

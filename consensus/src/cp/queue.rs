@@ -1,7 +1,7 @@
-//! Commands waiting to be proposed: bounded in bytes, withdrawn by whoever stops waiting.
+//! The proposal queue: bounded in bytes. A caller that stops waiting withdraws its commands.
 //!
-//! **Invariant.** Commands are taken in the order in which they came. What a caller hands over in one call is queued as
-//! one run, and once one command of it is refused, so are those behind it.
+//! **Invariant.** Commands are taken in arrival order. The commands of one call are queued contiguously, and if one is
+//! rejected, so are all after it.
 
 use super::ticket::{ReplyHandle, Responder, reply_channel};
 use crate::gather::BatchDelay;
@@ -15,24 +15,23 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// Bytes a command costs in memory besides what it takes in the log.
+/// Memory overhead per command, on top of its encoded size.
 const COMMAND_BYTES: usize = 64;
 
-/// A command that was decided.
+/// A committed and applied command.
 #[derive(Clone, Debug)]
 pub(crate) struct AppliedCommand {
     pub(crate) outcome: Outcome,
     pub(crate) position: LogPosition,
 }
 
-/// How a command ends.
 pub(crate) type ProposalResult = Result<AppliedCommand, WriteError>;
 
 /// A command in the queue.
 pub(crate) struct QueuedCommand {
     pub(crate) command: Command,
     pub(crate) responder: Responder,
-    /// On whose behalf; empty = nobody's.
+    /// The trace context; empty = none.
     pub(crate) trace: Bytes,
     weight: usize,
 }
@@ -47,7 +46,7 @@ struct QueueState {
 impl QueueState {
     fn has_room(&mut self, weight: usize, bytes_max: usize) -> bool {
         if self.bytes + weight > bytes_max {
-            // Whoever gave up must not keep others out.
+            // Withdrawn commands must not take up space.
             self.commands.retain(|pending| pending.responder.is_queued());
             self.bytes = self.commands.iter().map(|pending| pending.weight).sum();
         }
@@ -62,7 +61,7 @@ pub(crate) struct ProposalQueue {
     arrived: Notify,
     is_woken: AtomicBool,
     bytes_max: usize,
-    /// Proposals that the owner works on.
+    /// Proposals that the proposer has in flight.
     in_flight: AtomicUsize,
 }
 
@@ -77,8 +76,8 @@ impl ProposalQueue {
         }
     }
 
-    /// Queues commands on behalf of `trace`, under one lock and behind one reply handle. Those that do not fit are
-    /// refused through the handle.
+    /// Queues commands under one lock and returns one reply handle for all. Commands that do not fit are rejected
+    /// through the handle.
     pub(crate) fn submit(&self, commands: Vec<Command>, trace: &Bytes) -> ReplyHandle {
         let (handle, responders) = reply_channel(commands.len());
         let weighed = commands.into_iter().map(|command| (COMMAND_BYTES + encoded_command_bytes(&command), command));
@@ -87,7 +86,7 @@ impl ProposalQueue {
         let mut state = self.state.lock();
         for ((weight, command), responder) in weighed.into_iter().zip(responders) {
             if state.is_closed {
-                // Nobody tells, so nothing is waited for.
+                // Dropping the responder releases the caller.
                 continue;
             }
             is_full = is_full || !state.has_room(weight, self.bytes_max);
@@ -104,45 +103,45 @@ impl ProposalQueue {
         handle
     }
 
-    /// The owner has ended: nobody waits for it any more, and what it has not taken never happens.
+    /// Called when the proposer stops. Releases all callers; commands not yet taken have no effect.
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
         (state.commands, state.bytes) = (VecDeque::new(), 0);
     }
 
-    /// Has the owner look at its duties although nothing is queued.
+    /// Wakes the proposer even if nothing is queued.
     pub(crate) fn wake(&self) {
         self.is_woken.store(true, Ordering::Release);
         self.arrived.notify_one();
     }
 
-    /// Says how many proposals the owner works on. Said before it takes commands, so that none is ever nowhere.
+    /// Sets the number of proposals in flight. Called before taking commands, so that the queue never looks idle in
+    /// between.
     pub(crate) fn set_in_flight(&self, proposals: usize) {
         self.in_flight.store(proposals, Ordering::SeqCst);
     }
 
-    /// Whether nothing waits and nothing is worked on.
+    /// Whether nothing is queued or in flight.
     pub(crate) fn is_idle(&self) -> bool {
         let state = self.state.lock();
         state.commands.is_empty() && self.in_flight.load(Ordering::SeqCst) == 0
     }
 
-    /// Whether a whole proposal waits.
+    /// Whether enough is queued to fill a proposal.
     pub(crate) fn has_full_proposal(&self, bytes_max: usize, commands_max: usize) -> bool {
         let state = self.state.lock();
         state.bytes >= bytes_max || state.commands.len() >= commands_max
     }
 
-    /// Waits until so many commands wait, or the owner is nudged.
+    /// Waits until `commands_min` commands are queued or the proposer is woken.
     pub(crate) async fn wait(&self, commands_min: usize) {
         while self.state.lock().commands.len() < commands_min && !self.is_woken.swap(false, Ordering::AcqRel) {
             self.arrived.notified().await;
         }
     }
 
-    /// Lets everything that is ready to run do so first: callers that were answered together come back together, and
-    /// share an entry.
+    /// Yields to runnable tasks first, so that callers whose writes completed together share the next entry too.
     pub(crate) async fn yield_for_batch(&self, batch_delay: &mut BatchDelay) {
         while batch_delay.should_yield(self.state.lock().commands.len()) {
             tokio::task::yield_now().await;
@@ -205,7 +204,7 @@ mod tests {
     fn proposal_is_bounded_but_accepts_one_oversized_command() {
         let queue = ProposalQueue::new(1 << 20);
         let _handle = queue.submit([5_000, 10, 10, 10].map(put).into(), &Bytes::new());
-        assert_eq!(queue.take(1_000, 10).len(), 1, "one larger command travels alone");
+        assert_eq!(queue.take(1_000, 10).len(), 1, "an oversized command is proposed alone");
         assert_eq!(queue.take(1_000, 2).len(), 2);
         assert_eq!(queue.take(1_000, 2).len(), 1);
     }
@@ -230,7 +229,7 @@ mod tests {
         else {
             panic!("{outcomes:?}")
         };
-        assert_eq!((second, third), (&refused(), &refused()), "none overtakes one that was refused");
+        assert_eq!((second, third), (&refused(), &refused()), "commands after a rejected one are rejected too");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,15 +1,15 @@
-//! Rounds that say what must be applied before a read: one at a time for everybody.
+//! ReadIndex batching: concurrent reads share one round, which yields the index to apply before reading.
 //!
 //! ```text
 //!   arrivals    a b    c d e      f
 //!   rounds          ├── a b ──┤├── c d e ──┤├── f ──┤
 //! ```
 //!
-//! Two kinds, each with its own desk: a leader hears from a majority (read-index), a follower asks its leader for a
-//! mark (rule R1), who hears from a majority or has a lease.
+//! There are two kinds of round, each with its own batcher. A leader confirms its leadership with a majority. A
+//! follower requests the read index from its leader, which confirms with a majority or uses its lease.
 //!
-//! **Invariant.** An arrival joins a round that starts after it arrived, never one already under way: only then is
-//! everything acknowledged before it covered.
+//! **Invariant.** A read joins a round that starts after it arrived, never one in progress. Only then does the round
+//! cover every write acknowledged before the read.
 
 use super::{
     codec::mark::{decode_read_index_reply, encode_read_index_request},
@@ -36,21 +36,21 @@ use tokio::{
     time::Instant,
 };
 
-/// Readers that wait for the next round of a kind.
+/// Maximum reads waiting for the next round of one kind.
 const WAITING_MAX: usize = 16_384;
 
-/// What a round found.
+/// The result of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReadIndexResult {
-    /// Once this is applied ...
+    /// The index to apply before reading.
     pub(crate) index: u64,
-    /// ... everything acknowledged before then is.
+    /// That index covers every write acknowledged before this time.
     pub(crate) since: Instant,
 }
 
 type Waiter = oneshot::Sender<Result<ReadIndexResult, ReadError>>;
 
-/// Where readers queue.
+/// The handle through which reads join rounds.
 pub(crate) struct ReadIndex {
     majority: ReadIndexBatcher,
     leader: ReadIndexBatcher,
@@ -78,7 +78,7 @@ struct RoundRunner {
     raft: Raft<Types, StateMachine>,
 }
 
-/// The two ends of it.
+/// Creates the handle and the worker that serves it.
 pub(crate) fn read_index(core: Arc<GroupState>, raft: Raft<Types, StateMachine>) -> (ReadIndex, ReadIndexWorker) {
     let ((majority, majority_queue), (leader, leader_queue)) = (new_batcher(), new_batcher());
     let rounds = ReadIndexWorker { majority: majority_queue, leader: leader_queue, runner: RoundRunner { core, raft } };
@@ -92,22 +92,22 @@ fn new_batcher() -> (ReadIndexBatcher, RoundQueue) {
 }
 
 impl ReadIndex {
-    /// What must be applied on this leader before a read that arrives now is linearizable.
+    /// On a leader: the index to apply before a read arriving now is linearizable.
     pub(crate) async fn confirm(&self, core: &GroupState) -> Result<ReadIndexResult, ReadError> {
         self.majority.join(core).await
     }
 
-    /// What must be applied on this follower to be as fresh as its leader is now.
+    /// On a follower: the index to apply to be as fresh as the leader is now.
     pub(crate) async fn request_from_leader(&self, core: &GroupState) -> Result<ReadIndexResult, ReadError> {
         self.leader.join(core).await
     }
 
-    /// Rounds of a leader run so far.
+    /// The number of leader rounds so far.
     pub(crate) fn rounds(&self) -> u64 {
         self.majority.rounds.load(Ordering::Relaxed)
     }
 
-    /// Marks asked for so far.
+    /// The number of requests to the leader so far.
     pub(crate) fn follower_rounds(&self) -> u64 {
         self.leader.rounds.load(Ordering::Relaxed)
     }
@@ -128,7 +128,7 @@ impl ReadIndexBatcher {
 }
 
 impl ReadIndexWorker {
-    /// Works until it is aborted.
+    /// Runs until aborted.
     pub(crate) async fn run(self) {
         let ReadIndexWorker { majority, leader, runner } = self;
         tokio::join!(majority.run(|| runner.majority()), leader.run(|| runner.leader()));
@@ -139,7 +139,7 @@ impl RoundQueue {
     async fn run<F: Future<Output = Result<u64, ReadError>>>(mut self, run_round: impl Fn() -> F) {
         let mut joined = Vec::new();
         while self.waiters.recv_many(&mut joined, WAITING_MAX).await > 0 {
-            // Nobody left to tell, nothing to ask.
+            // Skip the round if all its readers were cancelled.
             joined.retain(|waiter: &Waiter| !waiter.is_closed());
             if joined.is_empty() {
                 continue;
@@ -179,7 +179,7 @@ impl RoundRunner {
             RaftRole::Stopped { why } => return Err(ReadError::Stopped { shard, why }),
         };
         let Some((leader, to)) = leader.and_then(|leader| Some((leader, self.core.node_of(leader)?))) else {
-            return Err(no_quorum("this replica knows no leader to ask".to_owned()));
+            return Err(no_quorum("this replica knows no leader".to_owned()));
         };
         let call = self.core.context.peers.call(Outgoing {
             to,
@@ -189,10 +189,11 @@ impl RoundRunner {
             to_replica: ReplicaId(leader),
             kind: MessageKind::ReadIndex,
             payload: encode_read_index_request(),
-            // Nobody else's mark can be asked for meanwhile, so a silent leader is not waited for longer.
+            // Rounds are serial, so a silent leader must not block them for longer.
             timeout: self.core.context.timing.election_min,
         });
-        let response = call.await.map_err(|error| no_quorum(format!("its leader gave no mark: {error}")))?;
+        let response =
+            call.await.map_err(|error| no_quorum(format!("the ReadIndex request to the leader failed: {error}")))?;
         decode_read_index_reply(response).map_err(|error| no_quorum(error.to_string()))
     }
 }

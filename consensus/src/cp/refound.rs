@@ -1,14 +1,14 @@
-//! Refounding: a new group takes over the log and the rows of a former replica (rule G9).
+//! Unsafe recovery: forces a new single-voter Raft group on a surviving replica's log and data.
 //!
 //! ```text
-//!   former   … entry, entry, entry │                      vote of its own term
-//!   heir     … entry, entry, entry │ members: the heir    vote of a later term, for itself
-//!                     └ what was not known committed is kept: it may have been acknowledged
+//!   survivor    … entry, entry, entry │                           vote of its own term
+//!   successor   … entry, entry, entry │ members: the successor    vote for itself in a later term
+//!                     └ entries not known to be committed are kept: they may have been acknowledged
 //! ```
 //!
-//! **Invariant.** Nothing is copied and nothing is lost. The vote comes first, so that no former leader can truncate
-//! what follows; whose log it is comes last, so that whatever is interrupted is found as the former replica's and
-//! repeated. Repeating it adds one more entry that says the same.
+//! **Invariant.** Nothing is copied or lost. The vote is written first, so that no earlier leader can truncate what
+//! follows. The log's owner is written last, so that after an interruption the log still belongs to the survivor and
+//! the procedure is repeated. A repeat only adds a duplicate membership entry.
 
 use super::{
     codec::raft::{decode_entry, decode_log_id, decode_stored_membership},
@@ -32,18 +32,18 @@ use std::{
 /// Bytes of log read at a time.
 const READ_BYTES: usize = 1 << 20;
 
-/// Where a replica's log ends, and who takes part by its newest word.
+/// The end of a replica's log and its latest membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogEnd {
     /// Its last entry, applied or not; `None` = it has none.
     pub(crate) last: Option<LogPosition>,
-    /// Up to here it knows that entries are decided.
+    /// The last index known to be committed.
     pub(crate) committed: u64,
-    /// The voters by the newest membership in its log, committed or not: one set, or two while they change.
+    /// The voters of the latest membership in the log, committed or not: one set, or two in a joint configuration.
     pub(crate) voters: Vec<Vec<(ReplicaId, NodeId)>>,
 }
 
-/// Reads where the log of a replica ends. Asks the journal, not Raft: the group may be closed.
+/// Reads the end of a replica's log from the journal, so it also works while the group is hibernated.
 pub(crate) fn log_end(journal: &dyn Journal, shard: &CpShard) -> Result<LogEnd, StorageError> {
     let group = GroupId::from(shard.spec().shard);
     let (state, applied) = (journal.group(group), shard.state().applied);
@@ -81,18 +81,18 @@ fn voters(membership: &Membership) -> Vec<Vec<(ReplicaId, NodeId)>> {
     membership.get_joint_config().iter().map(|set| set.iter().map(with_node).collect()).collect()
 }
 
-/// Gives the log and the rows that a former replica of this node has left to its heir, who is alone in a new group. The
-/// former replica's Raft instance has ended.
+/// Gives a local survivor's log and data to its successor, the only voter of a new group. The survivor's Raft instance
+/// must have stopped.
 ///
 /// # Errors
-/// The journal's or the engine's: then the former replica's log is still its own, and this is to be repeated.
+/// Journal or engine errors. The log then still belongs to the survivor, and the call must be repeated.
 pub(crate) async fn force_new_group(
     env: &Env,
     health: &Arc<Health>,
     config: &ShardConfig,
     (successor, node): (ReplicaId, NodeId),
 ) -> Result<(), StartError> {
-    // An installation that was interrupted is finished first: the log goes on behind it.
+    // Opening the shard finishes an interrupted snapshot install, after which the log continues.
     let shard = open_shard(env, config).await?;
     let parts = (env.journal.clone(), env.engine.clone(), env.blocking.clone());
     let health = health.clone();
@@ -109,19 +109,20 @@ pub(crate) async fn force_new_group(
         let log_id = LogId::new_term_index(term, last.map_or(0, |last| last.index + 1));
         let entry = Entry { log_id, payload: EntryPayload::Membership(membership) };
         log.append([entry], IOFlushed::noop()).await?;
-        // Durable with it is everything before it.
+        // Syncing this record also syncs everything before it.
         store.mark_durably(MetaRecord::Replica(successor.0), None).await.map_err(to_io)
     };
     let written: Result<(), std::io::Error> = write.await;
     written.map_err(|error| StartError::Group { shard: config.shard, why: error.to_string() })?;
-    tracing::info!(shard = %config.shard, replica = %successor, "founded a new group on the log of a former one");
+    tracing::info!(shard = %config.shard, replica = %successor, "forced a new group on a surviving replica's log");
     Ok(())
 }
 
-/// Writes the entry that openraft's `initialize` would, into the empty log of a founder whose Raft instance has ended.
+/// Writes the entry that openraft's `initialize` would write into the empty log of an initial member. Its Raft instance
+/// must have stopped.
 ///
 /// # Errors
-/// The journal's.
+/// Journal errors.
 pub(crate) async fn write_first_entry(
     env: &Env,
     health: &Arc<Health>,

@@ -1,13 +1,12 @@
-//! Removing a replica for good: its rows, its diary, what lies staged for it.
+//! Replica destruction: erases a replica's rows, changelog and staged snapshots.
 //!
 //! ```text
-//!   nobody's ─▶ erase, any number of shards ─▶ one flush of the engine ─▶ ReplicaRemoved in the journal
+//!   disown ─▶ erase any number of shards ─▶ one flush of the engine ─▶ ReplicaRemoved in the journal
 //! ```
 //!
-//! **Invariant.** Before the first row goes, the journal says durably that what is there is nobody's: power may be
-//! lost, and an older copy of the map would let the replica begin again with its old log and none of its rows. The
-//! journal forgets a replica only once nothing of it can come back from the engine: else nobody would know of it any
-//! more. Every step may be repeated.
+//! **Invariant.** The journal durably marks the data as unowned before the first row is erased. Otherwise, after a
+//! power loss, an older cluster map could restart the replica with its old log and no rows. The journal drops a replica
+//! only after the erase is flushed, or data that reappeared would be leaked. Every step is idempotent.
 
 use super::store::ReplicaStore;
 use crate::env::Env;
@@ -22,22 +21,22 @@ use kvorum_storage::{
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// Of whom the journal says that a group's data are once they are being erased: no replica has that id.
+/// The owner recorded in the journal for data that is being erased. No replica has this id.
 pub(crate) const NO_OWNER: ReplicaId = ReplicaId(0);
 
-/// Says durably that what there is of a group is nobody's.
+/// Durably marks a group's data as unowned.
 pub(crate) async fn disown(env: &Env, group: GroupId) -> Result<(), StorageError> {
-    // Its log stays as long as its rows may come back: they would be ahead of it.
+    // The log stays while the rows may reappear, or they would be ahead of it.
     if env.journal.group(group).replica == Some(NO_OWNER.0) {
         return Ok(());
     }
     write_durably(env, group, MetaRecord::Replica(NO_OWNER.0)).await
 }
 
-/// Removes everything of a shard from the engine. Not durable before the engine is flushed.
+/// Erases a shard from the engine. Not durable until the engine is flushed.
 ///
 /// # Errors
-/// The engine's.
+/// Engine errors.
 pub(crate) async fn erase(env: &Env, shard: Arc<CpShard>) -> Result<(), StorageError> {
     let group = GroupId::from(shard.spec().shard);
     disown(env, group).await?;
@@ -52,14 +51,14 @@ pub(crate) async fn erase(env: &Env, shard: Arc<CpShard>) -> Result<(), StorageE
     erased.await
 }
 
-/// Removes what a replica that nobody holds has left of a shard that lives on elsewhere. Not durable before the engine
-/// is flushed.
+/// Erases the leftovers of a removed replica whose shard still exists elsewhere. Not durable until the engine is
+/// flushed.
 ///
 /// # Errors
-/// The engine's.
+/// Engine errors.
 pub(crate) async fn erase_former_replica(env: &Env, spec: ShardSpec) -> Result<(), StorageError> {
     let (engine, id) = (env.engine.clone(), spec.shard);
-    // What it was is said by its rows: the map may be of a time when it was founded anew.
+    // The stored rows determine the mode, since the map may describe a later incarnation of the shard.
     if let Some(ap_spec) = env.blocking.run(move || ApShardSpec::stored(&*engine, id)).await? {
         disown(env, id.into()).await?;
         let engine = env.engine.clone();
@@ -70,11 +69,11 @@ pub(crate) async fn erase_former_replica(env: &Env, spec: ShardSpec) -> Result<(
     erase(env, shard).await
 }
 
-/// Removes what is left in the engine of groups that nobody holds, and the rows of every keyspace of which `is_dropped`
-/// says so. Not durable before the engine is flushed.
+/// Erases the leftovers of unowned groups, and the rows of every keyspace for which `is_dropped` is true. Not durable
+/// until the engine is flushed.
 ///
 /// # Errors
-/// The engine's.
+/// Engine errors.
 pub(crate) async fn erase_orphans(
     env: &Env,
     groups: Vec<GroupId>,
@@ -93,15 +92,15 @@ pub(crate) async fn erase_orphans(
     erased.await
 }
 
-/// Tells the journal that a replica is gone, durably.
+/// Durably removes a replica from the journal.
 ///
 /// # Errors
-/// The journal's.
+/// Journal errors.
 pub(crate) async fn mark_removed(env: &Env, group: GroupId) -> Result<(), StorageError> {
     write_durably(env, group, MetaRecord::ReplicaRemoved).await
 }
 
-/// Writes a mark and waits until it is durable.
+/// Writes a metadata record and waits until it is durable.
 async fn write_durably(env: &Env, group: GroupId, record: MetaRecord) -> Result<(), StorageError> {
     let (done, result_rx) = oneshot::channel();
     let signal = Completion::Signal(Box::new(move |result| {

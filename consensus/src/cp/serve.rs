@@ -1,6 +1,7 @@
-//! What the router sees: writes, reads and scans of one CP shard.
+//! The `Replicator` implementation of an active Raft group: writes, reads and scans of one CP shard.
 //!
-//! **Invariant.** Every reply says what it delivered; a level this replica cannot prove is refused, never weakened.
+//! **Invariant.** Every reply carries a receipt of the guarantee it met. A level that this replica cannot prove is
+//! rejected, never weakened.
 
 use super::{
     core::{GroupState, RaftRole},
@@ -26,7 +27,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tracing::Instrument as _;
 
-/// Nothing is decided before the founding settings are.
+/// The epoch until the initial settings are applied.
 const EPOCH_UNINITIALIZED: u64 = 0;
 
 impl Group {
@@ -35,7 +36,7 @@ impl Group {
         commands: Vec<WriteCommand>,
         context: RequestContext,
     ) -> Vec<Result<WriteResult, WriteError>> {
-        // The door has checked it: what is stamped from now on is above it (rule T1).
+        // The frontend has validated the stamp. All later stamps will exceed it.
         let _ = self.core.context.hlc.observe(context.stamp);
         let commands: Vec<_> = commands.into_iter().map(Command::Write).collect();
         let results = match self.reject_stale_epoch(&context) {
@@ -53,9 +54,10 @@ impl Group {
         match &outcome {
             Outcome::RequestIdExpired { why } => {
                 let why = match why {
-                    RequestExpiry::TooOld => "it was first sent longer ago than outcomes are remembered",
+                    RequestExpiry::TooOld => "it was first sent before the deduplication window",
                     RequestExpiry::BelowWatermark => {
-                        "it is below what this client still waits for or the shard remembers"
+                        "it is below the client's acknowledged watermark or the oldest request that the shard \
+                         remembers"
                     }
                 };
                 Err(WriteError::RequestIdExpired { why: why.to_owned() })
@@ -71,16 +73,16 @@ impl Group {
                 Ok(WriteResult { outcome, receipt })
             }
             Outcome::OutOfRange { epoch } => {
-                let why = "a key of the write is not this shard's".to_owned();
+                let why = "a key of the write is outside this shard's range".to_owned();
                 Err(WriteError::StaleEpoch { shard: self.core.shard_id(), epoch: *epoch, why })
             }
             Outcome::Expired { .. } | Outcome::Configured | Outcome::ConfigureRefused { .. } => {
-                unreachable!("a shard answers a write with the outcome of a write")
+                unreachable!("a write command yields a write outcome")
             }
         }
     }
 
-    /// Has a command decided, for at most `time_limit`, on behalf of `trace`.
+    /// Proposes one command and waits at most `time_limit` for its result.
     pub(super) async fn propose(
         &self,
         command: Command,
@@ -88,7 +90,7 @@ impl Group {
         trace: Bytes,
     ) -> Result<AppliedCommand, WriteError> {
         let mut results = self.propose_many(vec![command], time_limit, &trace).await;
-        results.pop().expect("there is one verdict per command")
+        results.pop().expect("there is one result per command")
     }
 
     async fn propose_many(&self, commands: Vec<Command>, time_limit: Duration, trace: &Bytes) -> Vec<ProposalResult> {
@@ -100,7 +102,7 @@ impl Group {
         let timed_out = timeout(time_limit, handle.wait()).await.is_err();
         let no_result_error = |effect| match timed_out {
             true => WriteError::DeadlineExceeded { shard, deadline: time_limit, effect },
-            // The proposer ended: what it had not taken will never happen.
+            // The proposer stopped. Commands it had not taken have no effect.
             false => self.stopped_error("the replica stopped".to_owned(), effect),
         };
         let outcomes = handle.close().into_iter().map(|outcome| match outcome {
@@ -111,7 +113,7 @@ impl Group {
         outcomes.collect()
     }
 
-    /// The epoch that is in force here.
+    /// The applied epoch.
     pub(super) fn epoch(&self) -> u64 {
         self.shard().state().settings.map_or(EPOCH_UNINITIALIZED, |settings| settings.epoch)
     }
@@ -123,7 +125,7 @@ impl Group {
         }
     }
 
-    /// One key, from memory if it is there, else where reading may wait for the disk.
+    /// Reads a key from the cache, or else on the blocking pool.
     async fn look_up(&self, key: Bytes) -> Result<GetResult, StorageError> {
         match self.shard().get_cached(&key)? {
             Lookup::Known(result) => Ok(result),
@@ -134,7 +136,7 @@ impl Group {
         }
     }
 
-    /// Ids and words, never keys or values.
+    /// The tracing span of a request. Never includes keys or values.
     fn span(&self, operation: &'static str, context: &RequestContext) -> tracing::Span {
         let (shard, replica) = (self.core.shard_id(), self.core.replica);
         tracing::debug_span!("cp", %shard, %replica, operation, trace = %context.trace)

@@ -1,14 +1,14 @@
-//! Receiving a snapshot: chunk by chunk into a stage, verified there, and only then handed to openraft.
+//! Snapshot receiver: stages and verifies the chunks, then passes the snapshot to openraft.
 //!
 //! ```text
-//!   message ─▶ step ─▶ the same one is under way or done? wait for its answer
-//!                  └─▶ else a task of this replica takes it; the message only waits for its answer
+//!   message ─▶ step ─▶ already running or done? wait for its result
+//!                  └─▶ else run it in a task of this replica and wait for the result
 //! ```
 //!
-//! **Invariant.** openraft is given a snapshot only after everything it would panic about has been checked: that it is
-//! complete, that it is what was announced, and that it contradicts neither the sender's vote nor what is committed
-//! here. A call that is given up by its sender ends nothing: a step that was begun is carried out once, and a repeated
-//! message joins it. One step runs at a time, so a stage is removed only when nobody writes to it.
+//! **Invariant.** openraft gets a snapshot only after everything it would panic on has been checked: the snapshot is
+//! complete, matches what was announced, and contradicts neither the sender's vote nor the local commit index. A
+//! cancelled call aborts nothing: a started step runs once, and a retried message joins it. Steps run one at a time, so
+//! a stage is never deleted while it is being written.
 
 use super::{
     codec::raft::decode_stored_membership,
@@ -27,23 +27,23 @@ use parking_lot::Mutex;
 use std::{cmp::Ordering, sync::Arc, time::Duration};
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 
-/// How long an unfinished snapshot is kept without news of its sender.
+/// How long an unfinished snapshot is kept without a message from its sender.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(120);
 
 type StepResult = Result<SnapshotProgress, String>;
 
-/// One snapshot on its way in.
+/// A snapshot being received.
 struct IncomingSnapshot {
     begin: SnapshotBegin,
     from: u64,
     next: u64,
     last_contact: Instant,
     stage: u64,
-    /// Away while a chunk is being put.
+    /// `None` while a chunk is being written.
     receiver: Option<SnapshotReceiver>,
 }
 
-/// What a message asks for: the same message again asks for the same.
+/// Identifies a step. A retried message maps to the same step.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Step {
     from: u64,
@@ -58,7 +58,7 @@ enum StepKind {
     Finish,
 }
 
-/// The newest step a task has taken, and its answer once it is there.
+/// The latest step and a channel for its result.
 struct RunningStep {
     key: Step,
     result_rx: watch::Receiver<Option<StepResult>>,
@@ -70,7 +70,7 @@ impl RunningStep {
     }
 }
 
-/// What becomes of a message.
+/// How to handle a message.
 enum Plan {
     Reply(StepResult),
     Run(BoxFuture<'static, StepResult>),
@@ -80,21 +80,21 @@ enum Plan {
 struct State {
     incoming: Option<IncomingSnapshot>,
     work: Option<RunningStep>,
-    /// The sender and the session of the newest snapshot that was installed, or not needed any more: its sender asks
-    /// again if the reply got lost.
+    /// The sender and session of the last snapshot that was installed or no longer needed, in case the reply is lost
+    /// and the sender retries.
     finished: Option<(u64, u64)>,
 }
 
-/// What the steps work on.
+/// The state shared with the step tasks.
 struct Stager {
     core: Arc<GroupState>,
     state: Mutex<State>,
 }
 
-/// What this replica is receiving: at most one snapshot at a time, the newest attempt wins until it is being installed.
+/// Receives at most one snapshot at a time. A new attempt replaces the current one, unless that is being installed.
 pub(super) struct SnapshotInbox {
     stager: Arc<Stager>,
-    /// The step under way: it ends with the group, not with the call that began it.
+    /// The running step. It stops with the group, not with the call that started it.
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -104,7 +104,7 @@ impl SnapshotInbox {
         SnapshotInbox { stager, tasks: Mutex::new(JoinSet::new()) }
     }
 
-    /// Begins to receive. A sender with an older vote is told so at once.
+    /// Starts a transfer. A sender with an older vote immediately gets the newer vote back.
     pub(super) async fn begin(&self, from: u64, begin: SnapshotBegin) -> StepResult {
         let vote = self.stager.vote();
         if vote.partial_cmp(&begin.vote) == Some(Ordering::Greater) {
@@ -122,7 +122,7 @@ impl SnapshotInbox {
         self.step(key, plan).await
     }
 
-    /// Puts one chunk. A repeated one is acknowledged and not put again.
+    /// Writes one chunk. A duplicate is acknowledged but not written again.
     pub(super) async fn chunk(&self, from: u64, chunk: SnapshotChunk) -> StepResult {
         let key = Step { from, session: chunk.session, kind: StepKind::Chunk(chunk.number) };
         self.touch(from, chunk.session);
@@ -147,7 +147,7 @@ impl SnapshotInbox {
         self.step(key, plan).await
     }
 
-    /// Verifies the whole and has it installed, which may take far longer than a call does.
+    /// Verifies and installs the snapshot, which may take much longer than one call.
     pub(super) async fn finish(
         &self,
         from: u64,
@@ -170,7 +170,7 @@ impl SnapshotInbox {
         self.step(key, plan).await
     }
 
-    /// Its sender lives: one that waits for its turn says so by repeating what is here already.
+    /// Resets the idle timer. A rate-limited sender repeats its last message as a keepalive.
     fn touch(&self, from: u64, session: u64) {
         let mut state = self.stager.state.lock();
         if let Some(current) =
@@ -180,7 +180,7 @@ impl SnapshotInbox {
         }
     }
 
-    /// Joins the step if it is under way or done; else waits for its turn and takes it as planned.
+    /// Joins the step if it is running or done. Otherwise waits for the current step and then runs `plan`.
     async fn step(&self, key: Step, plan: impl FnOnce(&mut State) -> Plan) -> StepResult {
         let mut result_rx = loop {
             let mut other = {
@@ -188,7 +188,7 @@ impl SnapshotInbox {
                 match &state.work {
                     Some(work) if work.key == key => break work.result_rx.clone(),
                     Some(work) if work.is_running() && work.key.kind == StepKind::Finish => {
-                        return Err("a snapshot is being installed: ask later".to_owned());
+                        return Err("a snapshot is being installed: retry later".to_owned());
                     }
                     Some(work) if work.is_running() => work.result_rx.clone(),
                     Some(_) | None => match plan(&mut state) {
@@ -201,11 +201,11 @@ impl SnapshotInbox {
                     },
                 }
             };
-            // Whatever it came to: it is over.
+            // The other step's result does not matter.
             let _ = other.wait_for(Option::is_some).await;
         };
         let result = result_rx.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
-        result.unwrap_or_else(|| Err("receiving a snapshot was broken off: begin again".to_owned()))
+        result.unwrap_or_else(|| Err("receiving the snapshot was interrupted: begin again".to_owned()))
     }
 
     fn spawn(&self, work: BoxFuture<'static, StepResult>) -> watch::Receiver<Option<StepResult>> {
@@ -213,7 +213,7 @@ impl SnapshotInbox {
         let mut tasks = self.tasks.lock();
         while let Some(ended) = tasks.try_join_next() {
             if let Err(error) = ended {
-                tracing::error!(group = %self.stager.core.group, %error, "receiving a snapshot ended badly");
+                tracing::error!(group = %self.stager.core.group, %error, "the snapshot receive task failed");
             }
         }
         tasks.spawn(async move {
@@ -229,7 +229,7 @@ impl SnapshotInbox {
         state.incoming.is_some() || state.work.as_ref().is_some_and(RunningStep::is_running)
     }
 
-    /// Gives up a snapshot nobody has sent a chunk of for a while.
+    /// Discards a snapshot whose sender has been silent for `IDLE_MAX`.
     pub(super) async fn sweep(&self) {
         let idle = {
             let mut state = self.stager.state.lock();
@@ -243,7 +243,7 @@ impl SnapshotInbox {
         }
     }
 
-    /// Ends the step under way. What it leaves behind is removed, or finished, by the next start.
+    /// Aborts the running step. The next start removes or finishes what it left.
     pub(super) async fn end(&self) {
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.shutdown().await;
@@ -282,7 +282,7 @@ impl Stager {
             return Err(self.failed(&error));
         }
         let mut state = self.state.lock();
-        let current = state.incoming.as_mut().expect("nobody else changes it while a step is under way");
+        let current = state.incoming.as_mut().expect("only the running step changes the incoming snapshot");
         current.receiver = Some(receiver);
         current.next += 1;
         current.last_contact = Instant::now();
@@ -307,19 +307,18 @@ impl Stager {
         let last = begin.meta.last_log_id.map(|last| last.index);
         let snapshot = Snapshot { meta: begin.meta, snapshot: SnapshotBytes::Staged(staged) };
         let reply = raft.install_full_snapshot(begin.vote, snapshot).await.map_err(|fatal| fatal.to_string())?;
-        // One that has committed as much does without the snapshot, and openraft says so at once, be the log behind it
-        // durable here or not. The leader takes it for an acknowledgement.
+        // If this replica has already committed that far, openraft skips the snapshot and returns at once, even if the
+        // log is not durable yet. The leader takes the reply as an acknowledgement.
         if let Some(last) = last {
             self.core.store.wait_durable(last).await.map_err(|error| self.failed(&error))?;
         }
-        // Installed, or not needed any more: either way nobody asks for the stage again. After a failure it stays,
-        // because the next start repeats the installation from it.
+        // The stage is no longer needed. After a failure it is kept, because the next start redoes the install from it.
         self.discard(stage, None).await;
         self.state.lock().finished = Some((from, begin.session));
         Ok(SnapshotProgress { vote: reply.vote, next })
     }
 
-    /// Removes a stage, after whoever could still write to it.
+    /// Drops the writer and deletes a stage.
     async fn discard(&self, stage: u64, receiver: Option<SnapshotReceiver>) {
         let engine = self.core.store.engine.clone();
         let work = move || {
@@ -327,25 +326,25 @@ impl Stager {
             engine.discard_stage(stage)
         };
         if let Err(error) = self.core.store.blocking.run(work).await {
-            tracing::warn!(group = %self.core.group, stage, %error, "could not remove a stage, the next start will");
+            tracing::warn!(group = %self.core.group, stage, %error, "could not delete a staged snapshot; the next start will");
         }
     }
 
-    /// What the peer got wrong is the peer's; what the disk got wrong poisons.
+    /// Formats an error. Disk errors poison the node; bad input from the peer does not.
     fn failed(&self, error: &StorageError) -> String {
         self.core.store.poison_if_fatal(error);
-        format!("snapshot not taken: {error}")
+        format!("snapshot rejected: {error}")
     }
 }
 
-/// What openraft would panic about.
+/// Rejects a snapshot that would make openraft panic.
 fn check(begin: &SnapshotBegin, staged: &StagedSnapshot, committed: Option<LogId>) -> Result<(), String> {
     let membership = decode_stored_membership(staged.applied.membership.clone()).map_err(|error| error.to_string())?;
     let found = SnapshotMeta { last_log_id: staged.applied.position.map(log_id), last_membership: membership };
     if found != begin.meta {
         return Err(format!("snapshot of {found} was announced as {}", begin.meta));
     }
-    let Some(last) = begin.meta.last_log_id else { return Err("snapshot of nothing".to_owned()) };
+    let Some(last) = begin.meta.last_log_id else { return Err("the snapshot has no last log id".to_owned()) };
     if last.leader_id.term > begin.vote.leader_id.term || !begin.vote.committed {
         return Err(format!("snapshot up to {last} cannot come from {}", begin.vote));
     }

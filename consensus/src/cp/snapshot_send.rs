@@ -1,11 +1,12 @@
-//! Sending a pinned view to a follower that is behind the log.
+//! Snapshot sender: streams a pinned view to a follower that needs purged entries.
 //!
-//! Chunk by chunk on the bulk lane, each acknowledged with the number wanted next, so that a lost reply costs one chunk
-//! and not the whole. What makes no progress is given up: the pin keeps old bytes alive. Waiting for its turn at the
-//! pace of the node is no want of progress; the receiver is reminded meanwhile, or it would take its sender for dead.
+//! Chunks go over the bulk lane. Each acknowledgement names the next expected chunk, so a lost reply costs one chunk
+//! rather than the transfer. A transfer that makes no progress is aborted, because the pin keeps old data alive.
+//! Waiting for the rate limiter counts as progress, and keepalives are sent meanwhile so that the receiver does not
+//! time out.
 //!
-//! **Invariant.** From its beginning until another one fails, the log behind the snapshot is kept for whom it is sent
-//! to, as far as log is kept for anybody.
+//! **Invariant.** From the start of a transfer until a transfer fails, the log after the snapshot is retained for the
+//! target, within the usual retention limits.
 
 use super::{
     codec::transfer::{SnapshotBegin, SnapshotChunk, SnapshotFinish, SnapshotProgress},
@@ -30,24 +31,23 @@ use openraft::{
 use std::{pin::pin, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
-/// Attempts at one chunk before the whole is begun again.
+/// Attempts per chunk before the transfer restarts.
 const ATTEMPTS_MAX: u32 = 5;
 
 /// How long one chunk may take.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a receiver hears nothing from a sender that waits for its turn.
+/// The keepalive interval while waiting for the rate limiter.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(IDLE_MAX.as_secs() / 4);
 
-/// One snapshot on its way.
+/// One snapshot transfer.
 pub(super) struct SnapshotSender<'link> {
     link: &'link Link,
     session: u64,
-    /// How long a step may take.
     step_timeout: Duration,
 }
 
-/// A snapshot that has not arrived, when it is given up in whatever way.
+/// Records the transfer as failed when dropped, unless disarmed.
 struct FailureGuard(Option<(Arc<GroupState>, u64)>);
 
 impl Drop for FailureGuard {
@@ -58,11 +58,11 @@ impl Drop for FailureGuard {
     }
 }
 
-/// How a step of it ended.
+/// The receiver's response to one message.
 enum StepResult {
     /// The receiver wants this chunk next.
     Next(u64),
-    /// The receiver has voted for somebody else.
+    /// The receiver has a higher vote.
     Outvoted(Vote),
 }
 
@@ -72,7 +72,7 @@ impl<'link> SnapshotSender<'link> {
         SnapshotSender { link, session, step_timeout }
     }
 
-    /// Sends it all and waits until it is installed.
+    /// Sends the snapshot and waits until it is installed.
     pub(super) async fn send(
         self,
         vote: Vote,
@@ -125,7 +125,7 @@ impl<'link> SnapshotSender<'link> {
         }
     }
 
-    /// Waits until chunk `number` of so many bytes may be sent, and repeats meanwhile what the receiver has already.
+    /// Waits until the rate limiter admits chunk `number`. Meanwhile repeats the previous message as a keepalive.
     async fn wait_for_rate_limit(
         &self,
         bytes: usize,
@@ -150,7 +150,6 @@ impl<'link> SnapshotSender<'link> {
         Ok(StepResult::Next(number))
     }
 
-    /// One step, given up when it takes too long.
     async fn with_step_timeout<T>(
         &self,
         step: impl Future<Output = Result<T, StreamingError<Types>>>,
@@ -165,7 +164,7 @@ impl<'link> SnapshotSender<'link> {
         })
     }
 
-    /// The next chunk, read where reading may wait for the disk.
+    /// Reads the next chunk on the blocking pool.
     async fn next_chunk(&self, view: &mut Option<Box<ShardSnapshot>>) -> Result<Option<Bytes>, StreamingError<Types>> {
         let context = &self.link.core().context;
         let bytes_max = context.size_limits.snapshot_chunk_bytes;
@@ -186,7 +185,7 @@ impl<'link> SnapshotSender<'link> {
         })
     }
 
-    /// One message, again if its reply was lost: the receiver tells a repeated one by its number.
+    /// Sends one message, with retries. The receiver recognizes duplicates by chunk number.
     async fn step(
         &self,
         kind: MessageKind,
@@ -202,7 +201,8 @@ impl<'link> SnapshotSender<'link> {
                 Err(CallError::Refused(why)) => {
                     return Err(StreamingError::Unreachable(Unreachable::from_string(why)));
                 }
-                // An installation may take long, and its reply may get lost: it is asked for until it takes too long.
+                // An install may take long and its reply may be lost, so `SnapshotFinish` is retried until the step
+                // times out.
                 Err(error) if attempt >= ATTEMPTS_MAX && kind != MessageKind::SnapshotFinish => {
                     return Err(StreamingError::Unreachable(Unreachable::new(&error)));
                 }
@@ -220,6 +220,6 @@ impl<'link> SnapshotSender<'link> {
 }
 
 fn unexpected_chunk(next: u64, expected: u64) -> StreamingError<Types> {
-    let why = format!("the receiver wants chunk {next} where chunk {expected} comes next");
+    let why = format!("the receiver expects chunk {next}, but the next chunk is {expected}");
     StreamingError::Network(NetworkError::from_string(why))
 }

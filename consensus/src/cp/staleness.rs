@@ -1,4 +1,4 @@
-//! How stale a `local` read may be, measured without comparing anybody's clocks (rules R2, R3).
+//! Staleness bound of follower reads, computed without comparing clocks of different machines.
 //!
 //! ```text
 //!   follower   ──reply, stamped "my clock says m"──▶ leader
@@ -6,17 +6,17 @@
 //! ```
 //!
 //! The append was sent after `m`, so a majority acknowledged the leader after `m - a` on the follower's own clock. No
-//! newer leader can have acknowledged a write before that, and this leader's are at or below `c`: once the follower has
-//! applied `c`, it holds every write acknowledged before `m - a`. How long the append was on its way does not matter.
+//! newer leader can have acknowledged a write before then, and this leader's writes are at or below `c`. Once the
+//! follower has applied `c`, it has every write acknowledged before `m - a`, however long the append was in transit.
 //!
-//! **Invariant.** Nothing is known after a start, and nothing is ever assumed to be fresh.
+//! **Invariant.** Staleness is unknown after a restart. Freshness is never assumed.
 
 use super::codec::message::{AppendExtras, LocalTime};
 use parking_lot::Mutex;
 use std::{collections::VecDeque, time::Duration};
 use tokio::time::Instant;
 
-/// Proofs that wait for the shard to apply what they speak of.
+/// Maximum proofs waiting for their index to be applied.
 const PENDING_MAX: usize = 64;
 
 /// What a follower can prove about its own staleness.
@@ -28,14 +28,14 @@ pub(crate) struct Staleness {
 
 #[derive(Default)]
 struct Proofs {
-    /// Everything acknowledged before this is applied here.
+    /// Every write acknowledged before this time is applied here.
     fresh_as_of: Option<Instant>,
-    /// Will hold until the moment once the index is applied.
+    /// Pairs of (index, time): the time becomes valid once the index is applied.
     pending: VecDeque<(u64, Instant)>,
 }
 
 impl Staleness {
-    /// Knows nothing. `run_id` tells this replica's moments from those of its earlier lives.
+    /// Starts with unknown staleness. `run_id` distinguishes this run's timestamps from those of earlier runs.
     pub(crate) fn new(run_id: u64) -> Self {
         Staleness { run_id, started_at: Instant::now(), proofs: Mutex::default() }
     }
@@ -45,7 +45,7 @@ impl Staleness {
         LocalTime { run_id: self.run_id, at_us: self.started_at.elapsed().as_micros() as u64 }
     }
 
-    /// Takes in what an accepted append proves; `commit` is the index it says is committed.
+    /// Records the proof carried by an accepted append with commit index `commit`.
     pub(crate) fn record(&self, extras: &AppendExtras, commit: Option<u64>) {
         let (Some(age), Some(echo), Some(commit)) = (extras.quorum_age, extras.echo, commit) else { return };
         if echo.run_id != self.run_id {
@@ -58,14 +58,14 @@ impl Staleness {
         let Some(acknowledged_after) = sent_after.checked_sub(age) else { return };
         let mut proofs = self.proofs.lock();
         if proofs.pending.len() >= PENDING_MAX {
-            // The newest gives way: older ones come true sooner.
+            // Drop the newest: older proofs become valid sooner.
             proofs.pending.pop_back();
         }
         proofs.pending.push_back((commit, acknowledged_after));
     }
 
-    /// The moment before which everything acknowledged is in the shard, now that it has applied `applied`; `None` =
-    /// unknown. How stale an answer may be is what has passed since, whenever it is handed out.
+    /// The time before which every acknowledged write is in the shard, given its applied index; `None` = unknown. A
+    /// result's staleness is the time elapsed since then.
     pub(crate) fn fresh_as_of(&self, applied: Option<u64>) -> Option<Instant> {
         let mut proofs = self.proofs.lock();
         let Proofs { fresh_as_of, pending } = &mut *proofs;
@@ -94,13 +94,12 @@ mod tests {
         AppendExtras { quorum_age: Some(Duration::from_millis(age_ms)), echo: Some(echo), keep_from: 0 }
     }
 
-    /// Rule R2.
     #[tokio::test(start_paused = true)]
     async fn staleness_is_unknown_after_a_start() {
         assert_eq!(Staleness::new(1).bound(Some(100)), None);
     }
 
-    /// Rules R2, R3: time on the way counts, although nobody measured it.
+    /// Transit time counts as staleness although it is not measured.
     #[tokio::test(start_paused = true)]
     async fn transit_delay_counts_as_staleness() {
         let staleness = Staleness::new(1);
@@ -108,11 +107,11 @@ mod tests {
         let echo = staleness.local_time();
         tokio::time::advance(Duration::from_millis(3_000)).await;
         staleness.record(&extras(100, echo), Some(7));
-        assert_eq!(staleness.bound(Some(6)), None, "what it speaks of is not applied");
+        assert_eq!(staleness.bound(Some(6)), None, "the commit index is not applied yet");
         assert_eq!(staleness.bound(Some(7)), Some(Duration::from_millis(3_100)));
     }
 
-    /// Rule R2: under a stream of appends the older proofs come true.
+    /// Under a steady stream of appends, older proofs keep becoming valid.
     #[tokio::test(start_paused = true)]
     async fn constantly_lagging_follower_has_a_bound() {
         let staleness = Staleness::new(1);

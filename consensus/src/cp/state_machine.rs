@@ -1,11 +1,11 @@
-//! openraft's state machine over the shard.
+//! openraft's state machine, backed by the shard.
 //!
-//! Committed entries arrive as a stream. What is ready is applied in one go, after the journal has it durably here;
-//! answers go back entry by entry. Snapshots are promises (rules S1, S2): a pinned view that costs nothing until a
-//! follower needs its bytes.
+//! Committed entries arrive as a stream. Those that are ready are applied as one batch once they are durable in the
+//! local journal, and results are returned per entry. A snapshot is a pinned view that costs nothing until a follower
+//! needs its bytes.
 //!
-//! **Invariant.** The shard never applies what this node could lose (rule J2), nor anything of a former opening of the
-//! replica (rule G3).
+//! **Invariant.** The shard never applies an entry that this node could lose, nor one from an older Raft instance of
+//! the replica.
 
 use super::{
     codec::raft::{decode_proposal, decode_stored_membership, encode_stored_membership},
@@ -30,28 +30,28 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-/// Entries applied as one batch.
+/// Maximum entries per apply batch.
 const BATCH_ENTRIES_MAX: usize = 256;
 
-/// Bytes applied as one batch (one larger entry is applied alone).
+/// Maximum bytes per apply batch. A larger entry is applied alone.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
-/// Bytes of entries up to which it is worth asking whether they can be applied at once.
+/// Only batches up to this size are considered for applying inline.
 const INLINE_APPLY_BYTES_MAX: usize = 32 << 10;
 
-/// Chunks of a snapshot that is copied inside one process.
+/// Chunk size for copying a snapshot within one process.
 const LOCAL_CHUNK_BYTES: usize = 512 << 10;
 
 type LogId = super::types::LogId;
 type RaftSnapshot = openraft::alias::SnapshotOf<Types, SnapshotBytes>;
 
-/// The bytes of a snapshot, or the promise of them.
+/// The data of a snapshot.
 pub enum SnapshotBytes {
-    /// None: openraft only asks where the snapshot stands.
+    /// No data: openraft only needs the snapshot's position.
     MetaOnly,
     /// A pinned view of this replica.
     Pinned(Box<ShardSnapshot>),
-    /// Another replica's, verified and synced in this node's stage.
+    /// Another replica's snapshot, staged, verified and synced on this node.
     Staged(StagedSnapshot),
 }
 
@@ -61,12 +61,12 @@ pub struct StateMachine {
     token: FenceToken,
 }
 
-/// Tells openraft up to where the log may be purged. It keeps nothing else of what is built.
+/// Builds a metadata-only snapshot, which tells openraft how far the log may be purged.
 pub struct SnapshotBuilder {
     applied: Applied,
 }
 
-/// What is applied next: entries and whoever waits for their answers.
+/// The next entries to apply and their responders.
 #[derive(Default)]
 struct ApplyBatch {
     entries: Vec<Entry>,
@@ -89,13 +89,13 @@ impl ApplyBatch {
 }
 
 impl StateMachine {
-    /// The state machine of a replica that is opened once.
+    /// Creates a state machine with its own fence, for a replica that is opened only once.
     #[must_use]
     pub fn new(store: Arc<ReplicaStore>) -> Self {
         Self::with_token(store, Arc::new(ApplyFence::default()).new_token())
     }
 
-    /// The state machine of one opening of a replica.
+    /// Creates the state machine of the Raft instance that holds `token`.
     #[must_use]
     pub fn with_token(store: Arc<ReplicaStore>, token: FenceToken) -> Self {
         StateMachine { store, token }
@@ -103,7 +103,7 @@ impl StateMachine {
 
     async fn apply_batch(&mut self, ready: ApplyBatch) -> io::Result<()> {
         let Some(last) = ready.entries.last() else { return Ok(()) };
-        // What openraft hands over was read from the log, so it is never beyond its end.
+        // openraft read these entries from the log, so they are never beyond its end.
         let index = self.store.with_bounds(|bounds| bounds.last.map(|end| end.index.min(last.log_id.index)));
         let batch = match index {
             Some(_) if planted!("bug-engine-ahead") => self.store.journal.last_synced(),
@@ -115,7 +115,7 @@ impl StateMachine {
         let outcomes = outcomes.inspect_err(|error| self.store.poison_if_fatal(error)).map_err(to_io)?;
         figures::applied(outcomes.len());
         self.store.hash_history.record(self.store.shard.applied_hash());
-        assert_eq!(outcomes.len(), responders.len(), "a shard answers every entry it applies");
+        assert_eq!(outcomes.len(), responders.len(), "a shard returns one result per applied entry");
         for (responder, outcomes) in responders.into_iter().zip(outcomes) {
             if let Some(responder) = responder {
                 responder.send(ApplyResult { outcomes });
@@ -124,8 +124,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Applies entries, here and now if they are few and touch nothing but memory: two changes of threads would cost
-    /// more than they do.
+    /// Applies entries. A small batch that touches only memory is applied inline, since two thread switches would cost
+    /// more.
     async fn apply_entries(
         &self,
         entries: Vec<Entry>,
@@ -149,8 +149,8 @@ impl StateMachine {
         self.store.blocking.run(move || apply(&entries)).await
     }
 
-    /// A pinned view and what it is of; the metadata comes from inside the view (rule S1). A view takes the newest
-    /// rows of all shards to the engine first, which is no work for a thread that serves requests.
+    /// Pins a view and reads the snapshot metadata from inside it. Runs on the blocking pool, because pinning first
+    /// writes the buffered rows of all shards to the engine.
     async fn pin(&self) -> Result<Option<RaftSnapshot>, StorageError> {
         let shard = self.store.shard.clone();
         let view = self.store.blocking.run(move || shard.snapshot()).await?;
@@ -172,7 +172,7 @@ impl StateMachine {
     }
 }
 
-/// An entry as the shard applies it.
+/// Converts a Raft entry to the form that the shard applies.
 fn to_logged_entry(entry: Entry, batch: BatchNumber) -> Result<LoggedEntry, StorageError> {
     let step = match &entry.payload {
         EntryPayload::Blank => LogPayload::Blank,
@@ -188,7 +188,7 @@ fn stored(log_id: LogId, membership: &Membership) -> StoredMembership {
     StoredMembership::new(Some(log_id), membership.clone())
 }
 
-/// What a snapshot at `applied` is of; `None` when nothing was applied yet.
+/// The metadata of a snapshot at `applied`; `None` if nothing is applied yet.
 fn meta_of(applied: &Applied) -> Result<Option<SnapshotMeta>, StorageError> {
     let Some(position) = applied.position else { return Ok(None) };
     let last_membership = decode_stored_membership(applied.membership.clone()).map_err(super::store::unknown_format)?;
@@ -198,7 +198,7 @@ fn meta_of(applied: &Applied) -> Result<Option<SnapshotMeta>, StorageError> {
 impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     type SnapshotData = SnapshotBytes;
 
-    /// Answers at once with the applied position: purging is what waits for the flush (rule S2).
+    /// Returns the applied position at once. It is the purge that waits for the flush.
     async fn build_snapshot(&mut self) -> Result<RaftSnapshot, io::Error> {
         let meta = meta_of(&self.applied).map_err(to_io)?.unwrap_or_default();
         Ok(Snapshot { meta, snapshot: SnapshotBytes::MetaOnly })
@@ -221,7 +221,7 @@ impl RaftStateMachine<Types> for StateMachine {
         while let Some(first) = entries.next().await {
             let mut ready = ApplyBatch::default();
             ready.push(first?);
-            // What is ready rides along; nobody waits for more.
+            // Batch only entries that are ready; do not wait for more.
             while !ready.is_full() {
                 let Some(Some(item)) = entries.next().now_or_never() else { break };
                 ready.push(item?);
@@ -239,7 +239,9 @@ impl RaftStateMachine<Types> for StateMachine {
         let staged = match snapshot {
             SnapshotBytes::Staged(staged) => staged,
             SnapshotBytes::Pinned(view) => self.stage(view).await.map_err(to_io)?,
-            SnapshotBytes::MetaOnly => return Err(io::Error::other("a promised snapshot has no bytes to install")),
+            SnapshotBytes::MetaOnly => {
+                return Err(io::Error::other("a metadata-only snapshot has no bytes to install"));
+            }
         };
         if meta_of(&staged.applied).map_err(to_io)?.as_ref() != Some(meta) {
             return Err(io::Error::other("a staged snapshot is not the one that was announced"));

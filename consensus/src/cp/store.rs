@@ -1,12 +1,12 @@
-//! What one replica has on its node: its part of the journal and its shard, and what both agree on.
+//! A replica's storage: its Raft log in the journal and its shard, kept consistent with each other.
 //!
 //! ```text
 //!   journal   … │ purged │ entries …                 │ last
 //!   shard         … flushed … applied ≤ durable here ┘
 //! ```
 //!
-//! **Invariant.** The journal forgets an entry for good only once the engine has flushed it (rule S2). The shard
-//! applies an entry only once the journal has it durably (rule J2).
+//! **Invariant.** The journal drops an entry only after the engine has flushed it. The shard applies an entry only
+//! after it is durable in the journal.
 
 use super::{
     codec::raft::{decode_log_id, decode_vote, encode_log_id},
@@ -37,13 +37,13 @@ use std::{
 };
 use tokio::sync::{oneshot, watch};
 
-/// How often what found the disk full is tried again.
+/// The retry interval while the disk is full.
 const DISK_FULL_PAUSE: Duration = Duration::from_millis(100);
 
-/// Stage ids of one shard lie beside each other: the shard above, a counter below.
+/// A stage id has the shard id in its high bits and a counter in these low bits.
 const STAGE_COUNTER_BITS: u32 = 24;
 
-/// One replica's journal, shard and what both agree on. Shared by openraft's log store and state machine.
+/// One replica's log and shard, shared by openraft's log store and state machine.
 pub struct ReplicaStore {
     pub(crate) group: GroupId,
     pub(crate) journal: Arc<dyn Journal>,
@@ -51,21 +51,21 @@ pub struct ReplicaStore {
     pub(crate) blocking: Blocking,
     pub(crate) shard: Arc<CpShard>,
     pub(crate) health: Arc<Health>,
-    /// Bytes of one answer to a follower's catching up.
+    /// Maximum bytes per log read for a follower that is catching up.
     pub(crate) read_bytes_max: usize,
-    /// While the Raft instance is being made, snapshots are answered without bytes (rule S1).
+    /// While the Raft instance is being created, snapshots are returned without data.
     pub(crate) is_starting: AtomicBool,
     pub(crate) traces: TraceContexts,
     pub(crate) hash_history: HashHistory,
-    /// Whether what is applied or logged here at the start says that the group has leases (rule G5).
+    /// Whether the applied state or the log enabled leases when the store was opened.
     pub(crate) leases_enabled_at_open: bool,
-    /// Whether its Raft instance is being ended: nothing is waited for any more.
+    /// Set when the Raft instance is stopping; ends all waits.
     is_stopping: AtomicBool,
     bounds: Mutex<LogBounds>,
-    /// Grows whenever the journal's end moved for another reason than an append.
+    /// Incremented whenever the journal's end moves other than by an append.
     end_moves: watch::Sender<u64>,
     stage_counter: AtomicU64,
-    /// The flushed index when somebody last asked the engine.
+    /// The flushed index when the engine was last queried.
     cached_flushed_index: AtomicU64,
 }
 
@@ -73,19 +73,19 @@ pub struct ReplicaStore {
 pub(crate) struct LogBounds {
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
-    /// The last entry openraft has forgotten; the journal may still hold it.
+    /// The last entry that openraft purged. The journal may still hold it.
     pub(crate) purged: Option<LogId>,
     pub(crate) last: Option<LogId>,
-    /// The index the journal takes next; `None` = any.
+    /// The next index that the journal accepts; `None` = any.
     journal_next: Option<u64>,
     pub(crate) bytes: LogBytes,
 }
 
 impl ReplicaStore {
-    /// Reads where the log of a group begins and ends.
+    /// Opens the store and reads the bounds of the group's log.
     ///
     /// # Errors
-    /// The journal's, or marks of a format this build does not know.
+    /// Journal errors, or metadata records in a format this build does not know.
     pub fn open(
         (journal, engine, blocking): (Arc<dyn Journal>, Arc<dyn Engine>, Blocking),
         shard: Arc<CpShard>,
@@ -105,7 +105,7 @@ impl ReplicaStore {
         let last = last.max(purged);
         let bounds = LogBounds {
             vote: state.vote.map(decode_vote).transpose().map_err(unknown_format)?,
-            // The mark is not waited for, but it is ordered behind the entries it speaks of.
+            // The commit record is not synced, but it is written after the entries it covers.
             committed: state.committed.map(decode_log_id).transpose().map_err(unknown_format)?.min(last),
             purged,
             last,
@@ -138,7 +138,7 @@ impl ReplicaStore {
         }))
     }
 
-    /// The stages of this group among all of the node, by counter.
+    /// The counters of this group's stages among all the node's `stages`.
     pub(super) fn own_stages(group: GroupId, stages: &[u64]) -> impl Iterator<Item = u64> {
         let own: Vec<u64> = stages.iter().copied().filter(|id| id >> STAGE_COUNTER_BITS == group.0).collect();
         own.into_iter().map(|id| id & ((1 << STAGE_COUNTER_BITS) - 1))
@@ -159,7 +159,7 @@ impl ReplicaStore {
         read(&mut self.bounds.lock())
     }
 
-    /// Queues a mark and waits until it is durable. With a pass, only while that is the newest.
+    /// Writes a metadata record and waits until it is durable. Fails if `token` is given and stale.
     pub(crate) async fn mark_durably(&self, mark: MetaRecord, token: Option<&FenceToken>) -> Result<(), StorageError> {
         loop {
             let (done, result_rx) = oneshot::channel();
@@ -180,8 +180,8 @@ impl ReplicaStore {
         }
     }
 
-    /// Queues a mark inside the door: what is queued while nobody is refused there is queued before whatever follows
-    /// the next opening, or the end of the replica.
+    /// Queues a metadata record while holding the apply fence, so that it precedes everything written after the replica
+    /// is reopened or removed.
     pub(super) fn mark_fenced(
         &self,
         mark: MetaRecord,
@@ -192,18 +192,18 @@ impl ReplicaStore {
         self.journal.append_meta(self.group, mark, done)
     }
 
-    /// A full disk is waited out (rule S5): openraft would take the error as the end of the replica. Meanwhile the
-    /// group makes no progress here, and another replica may lead.
+    /// Pauses before a retry on a full disk, because openraft treats any error as fatal. The replica makes no progress
+    /// meanwhile, and another may become leader.
     ///
     /// # Errors
-    /// The Raft instance is being ended.
+    /// The Raft instance is stopping.
     pub(crate) async fn wait_for_disk_space(&self, why: &str) -> Result<(), StorageError> {
-        tracing::warn!(group = %self.group, why, "no room in the journal, trying again");
+        tracing::warn!(group = %self.group, why, "no disk space for the journal; retrying");
         tokio::time::sleep(DISK_FULL_PAUSE).await;
         self.check_not_stopping()
     }
 
-    /// Ends every wait for room: openraft's own end waits for them.
+    /// Ends all waits, which would otherwise block openraft's shutdown.
     pub(crate) fn begin_shutdown(&self) {
         self.is_stopping.store(true, Ordering::Release);
         self.end_moves.send_modify(|moves| *moves += 1);
@@ -213,13 +213,13 @@ impl ReplicaStore {
         if self.is_stopping.load(Ordering::Acquire) { Err(StorageError::Stopped) } else { Ok(()) }
     }
 
-    /// Waits until everything up to `index` is durable on this node (rule J2).
+    /// Waits until the log up to `index` is durable on this node.
     pub(crate) async fn wait_durable(&self, index: u64) -> Result<BatchNumber, StorageError> {
         wait_durable(&*self.journal, self.group, index).await
     }
 
-    /// Waits until the journal takes `first` as its next index. Only a snapshot that is still being installed moves its
-    /// end without an append.
+    /// Waits until the journal accepts `first` as its next index, which is delayed only by a snapshot install in
+    /// progress.
     pub(crate) async fn wait_for_end(&self, first: u64) -> Result<(), StorageError> {
         let mut end_moves = self.end_moves.subscribe();
         while self.with_bounds(|bounds| bounds.journal_next.is_some_and(|next| next < first)) {
@@ -229,7 +229,6 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// Notes what was appended.
     pub(crate) fn record_append(&self, last: LogId, bytes: u64) {
         self.with_bounds(|bounds| {
             bounds.last = Some(last);
@@ -238,10 +237,10 @@ impl ReplicaStore {
         });
     }
 
-    /// Voids everything after `after`.
+    /// Truncates the log after `after`.
     ///
     /// # Errors
-    /// The journal's.
+    /// Journal errors.
     pub(crate) fn truncate(&self, after: Option<LogId>) -> Result<(), StorageError> {
         let index = after.map(|log_id| log_id.index);
         self.journal.append_meta(self.group, MetaRecord::TruncatedAfter(index), Completion::None)?;
@@ -253,10 +252,10 @@ impl ReplicaStore {
         Ok(())
     }
 
-    /// Forgets everything up to `upto` as far as openraft can see, and durably as far as it is flushed (rule S2).
+    /// Purges the log up to `upto` in openraft's view, and durably as far as the engine has flushed.
     ///
     /// # Errors
-    /// The journal's or the engine's.
+    /// Journal or engine errors.
     pub(crate) async fn purge(&self, upto: LogId) -> Result<(), StorageError> {
         self.with_bounds(|bounds| {
             bounds.purged = bounds.purged.max(Some(upto));
@@ -267,11 +266,11 @@ impl ReplicaStore {
         self.persist_purge(flushed)
     }
 
-    /// Durably forgets what openraft has purged and the engine has flushed. A full disk leaves it to the next time
-    /// (rule S5): openraft would take the error as the end of the replica.
+    /// Durably purges the entries that openraft has purged and the engine has flushed. A full disk defers this to the
+    /// next call, because openraft treats any error as fatal.
     ///
     /// # Errors
-    /// The journal's.
+    /// Journal errors.
     pub(crate) fn persist_purge(&self, flushed: Option<LogPosition>) -> Result<(), StorageError> {
         let Some(wanted) = self.with_bounds(|bounds| bounds.purged) else { return Ok(()) };
         let Some(flushed) = flushed.map(log_id) else { return Ok(()) };
@@ -284,14 +283,14 @@ impl ReplicaStore {
         match self.journal.append_meta(self.group, mark, Completion::None) {
             Ok(()) => self.advance_past_purge(upto),
             Err(StorageError::DiskFull(why)) => {
-                tracing::warn!(group = %self.group, why, "no room in the journal to say what is purged");
+                tracing::warn!(group = %self.group, why, "no disk space to record the log purge; deferred");
             }
             Err(error) => return Err(error),
         }
         Ok(())
     }
 
-    /// After a purge mark at or beyond the last entry the log goes on behind it.
+    /// Updates the bounds after a purge record. If it is at or beyond the last entry, the log continues after it.
     pub(super) fn advance_past_purge(&self, purged: LogId) {
         self.with_bounds(|bounds| {
             bounds.purged = bounds.purged.max(Some(purged));
@@ -303,10 +302,10 @@ impl ReplicaStore {
         self.end_moves.send_modify(|moves| *moves += 1);
     }
 
-    /// What a crash now would leave of the shard.
+    /// The applied position that would survive a crash now.
     ///
     /// # Errors
-    /// The engine's.
+    /// Engine errors.
     pub(crate) async fn flushed(&self) -> Result<Option<LogPosition>, StorageError> {
         let shard = self.shard.clone();
         let flushed = self.blocking.run(move || match planted!("bug-purge-past-flushed") {
@@ -318,7 +317,7 @@ impl ReplicaStore {
         Ok(flushed)
     }
 
-    /// The flushed index when the engine was last asked: never waits.
+    /// The flushed index when the engine was last queried. Never blocks.
     pub(crate) fn cached_flushed_index(&self) -> u64 {
         self.cached_flushed_index.load(Ordering::Relaxed)
     }
@@ -329,12 +328,12 @@ impl ReplicaStore {
     }
 }
 
-/// A mark that cannot be read, in the words of the disk.
+/// Converts a decode error to a storage error.
 pub(crate) fn unknown_format(error: super::codec::DecodeError) -> StorageError {
-    StorageError::UnknownFormat { what: "a mark of a Raft group", found: error.to_string() }
+    StorageError::UnknownFormat { what: "a Raft metadata record", found: error.to_string() }
 }
 
-/// A failure of the disk, in openraft's words.
+/// Converts a storage error for openraft.
 pub(crate) fn to_io(error: StorageError) -> std::io::Error {
     std::io::Error::other(error)
 }

@@ -1,4 +1,4 @@
-//! openraft's own storage suite over a journal and an engine of ours.
+//! Runs openraft's storage test suite against a journal and an engine.
 
 use super::{
     log_store::LogStore,
@@ -15,7 +15,7 @@ use openraft::{
 };
 use std::sync::{Arc, atomic::Ordering};
 
-/// A journal and an engine that nobody has used, and what keeps their files alive.
+/// A new journal and engine, and a guard that keeps their files alive.
 pub type FreshStorage = (Arc<dyn Journal>, Arc<dyn Engine>, Box<dyn std::any::Any + Send + Sync>);
 
 struct Builder<F>(F);
@@ -40,10 +40,10 @@ where
     }
 }
 
-/// Runs the suite; panics at the first rule that is broken.
+/// Runs the suite.
 ///
 /// # Panics
-/// When a rule is broken.
+/// On the first failed check.
 pub async fn openraft_storage_suite(fresh: impl Fn() -> FreshStorage + Send + Sync) {
     Suite::test_all(Builder(fresh)).await.expect("openraft's storage suite");
 }
@@ -65,7 +65,7 @@ mod tests {
         .await;
     }
 
-    /// `server` runs the other half: files and RocksDB.
+    /// `server` runs the suite with RocksDB as well.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn file_journal_store_passes_openraft_suite() {
         let options = JournalOptions { segment_bytes: 1 << 20, ..JournalOptions::small() };

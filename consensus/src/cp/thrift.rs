@@ -1,17 +1,17 @@
-//! Thrift: a busy leader hurries only the followers that a majority needs (rule G22).
+//! Lazy followers: a busy leader delays and batches appends to followers that the quorum does not need.
 //!
 //! ```text
 //!   entries    1  2  3  4  5  6  7  8
-//!   needed     1  2  3  4  5  6  7  8       each at once: its answer commits it
-//!   spare      1 ─── rests ──▶ 2-6 ───      one message, one sync and one apply for several
+//!   needed     1  2  3  4  5  6  7  8       sent at once: its ack commits the entry
+//!   lazy       1 ─── delay ──▶ 2-6 ───      one message, one sync and one apply for several
 //! ```
 //!
-//! Whoever answers when a majority has answered already is spare; whoever answers first is needed. So the nearer
-//! follower is found without being measured, and one that stalls is replaced after one rest. The literature on Paxos
-//! calls a leader *thrifty* that sends to a bare majority.
+//! A follower that acknowledges after a majority already has becomes lazy; one that acknowledges first is needed. This
+//! finds the nearer follower without measuring latency, and replaces a stalled one after one delay. The Paxos
+//! literature calls such a leader *thrifty*.
 //!
-//! **Invariant.** This decides when entries are sent, never what counts: a wrong guess costs one rest. A follower is
-//! spare only for the sake of others that are not.
+//! **Invariant.** This affects only when entries are sent, never what commits: a wrong guess costs one delay. A
+//! follower is lazy only if the non-lazy replicas form a majority.
 
 use super::convoy::CrossShardBatcher;
 use parking_lot::Mutex;
@@ -28,27 +28,27 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// How long a follower is not spare after a reader has waited at it.
+/// How long a follower stays non-lazy after a read had to wait there.
 const CATCH_UP_DURATION: Duration = Duration::from_secs(2);
 
-/// How often a follower says so while readers wait: its word may get lost.
+/// How often a follower repeats its catch-up request while reads wait, in case one is lost.
 const CATCH_UP_REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Which followers of one replica may rest.
+/// Tracks which followers of one leader are lazy.
 #[derive(Debug, Default)]
 pub(crate) struct LazyFollowers {
     followers: Mutex<BTreeMap<u64, Follower>>,
-    /// Somebody who was spare may be so no more.
+    /// Notified when a lazy follower may need its entries now.
     changed: Notify,
-    /// The newest leg of the node's convoys in which entries have left.
+    /// The latest batching generation in which entries were sent.
     generation: AtomicU64,
-    /// When this replica, as a follower, last told its leader that a reader waits.
+    /// When this replica, as a follower, last requested a catch-up.
     last_catch_up_request: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug, Default)]
 struct Follower {
-    /// The last index that it has confirmed on its present stream.
+    /// The last index acknowledged on the current stream.
     matching: Option<u64>,
     is_lazy: bool,
     eager_until: Option<Instant>,
@@ -61,9 +61,9 @@ impl Follower {
 }
 
 impl LazyFollowers {
-    /// `follower` has confirmed everything up to `index` to `leader`; `configs` are the voters, two sets of them while
-    /// they change. A learner is never spare: somebody waits for it to catch up. The leader always counts: it answers
-    /// nothing before its own sync (rule J2).
+    /// Records that `follower` acknowledged entries up to `index`. `configs` holds the voter sets, two in a joint
+    /// configuration. A learner is never lazy, because an operator waits for it to catch up. The leader always counts,
+    /// because it acknowledges nothing before its own sync.
     pub(crate) fn record_ack(&self, follower: u64, index: u64, (leader, configs): (u64, &[BTreeSet<u64>])) {
         let mut followers = self.followers.lock();
         let was_first = |other: &Follower| !other.is_lazy && other.matching >= Some(index);
@@ -77,7 +77,7 @@ impl LazyFollowers {
         state.is_lazy = is_late && !state.has_waiting_reader();
     }
 
-    /// A reader waits at `follower`: it gets entries at once for a while.
+    /// A read is waiting at `follower`, so it gets entries without delay for a while.
     pub(crate) fn on_catch_up_request(&self, follower: u64) {
         let mut followers = self.followers.lock();
         let state = followers.entry(follower).or_default();
@@ -88,7 +88,7 @@ impl LazyFollowers {
         }
     }
 
-    /// On a follower at which a reader waits: whether it is time to tell the leader again.
+    /// On a follower with a waiting read: whether another catch-up request is due.
     pub(crate) fn should_request_catch_up(&self) -> bool {
         let mut last_catch_up_request = self.last_catch_up_request.lock();
         let is_due = last_catch_up_request.is_none_or(|at| at.elapsed() >= CATCH_UP_REQUEST_INTERVAL);
@@ -98,7 +98,7 @@ impl LazyFollowers {
         is_due
     }
 
-    /// For one stream of appends to `follower`, which rests for `delay_max` at most.
+    /// Creates the handle for one append stream to `follower`, delayed by at most `delay_max`.
     pub(crate) fn stream(
         self: &Arc<Self>,
         follower: u64,
@@ -109,7 +109,7 @@ impl LazyFollowers {
     }
 }
 
-/// One stream of appends to a follower. When it ends, nobody relies on that follower any more.
+/// One append stream to a follower. Once it is dropped, the quorum no longer relies on that follower.
 pub(crate) struct LazyStream {
     policy: Arc<LazyFollowers>,
     batcher: Arc<CrossShardBatcher>,
@@ -122,7 +122,7 @@ impl LazyStream {
         self.policy.followers.lock().get(&self.follower).is_some_and(|state| state.is_lazy)
     }
 
-    /// The present leg of the node's convoys, if they run and no reader waits at the follower.
+    /// The current batching generation, if batching is active and no read waits at the follower.
     pub(crate) fn generation(&self) -> Option<u64> {
         let generation = self.batcher.generation()?;
         self.policy
@@ -133,8 +133,9 @@ impl LazyStream {
             .then_some(generation)
     }
 
-    /// Entries leave for this follower. The first of a leg end the rests of the others, which get them in the same
-    /// convoy: all shards of the node then see the same follower answer first, and need only that one.
+    /// Called when entries are sent to this follower. The first entries of a generation end the other followers'
+    /// delays, so they get them in the same batch. All shards of the node then see the same follower acknowledge first,
+    /// and need only that one.
     pub(crate) fn on_send(&self) {
         if let Some(generation) = self.batcher.generation()
             && self.policy.generation.fetch_max(generation, Ordering::Relaxed) < generation
@@ -143,7 +144,7 @@ impl LazyStream {
         }
     }
 
-    /// Waits until then, or until a reader may wait at the follower.
+    /// Waits until `until`, or until batching stops or a read waits at the follower.
     pub(crate) async fn hold(&self, until: Instant) {
         loop {
             let changed = self.policy.changed.notified();
@@ -153,7 +154,8 @@ impl LazyStream {
         }
     }
 
-    /// Waits until then, until the follower may be needed, or until entries have left in a leg after `generation`.
+    /// Waits until `until`, until the follower may be needed, or until entries are sent in a generation after
+    /// `generation`.
     pub(crate) async fn delay(&self, until: Instant, generation: Option<u64>) {
         let changed = self.policy.changed.notified();
         if self.is_lazy()
@@ -185,7 +187,7 @@ mod tests {
     const LEADER: u64 = 1;
     const DELAY: Duration = Duration::from_millis(20);
 
-    /// Who is spare after these (follower, index) were confirmed.
+    /// The lazy followers after these (follower, index) acknowledgements.
     fn lazy_after(policy: &LazyFollowers, configs: &[&[u64]], acks: &[(u64, u64)]) -> Vec<u64> {
         let configs: Vec<BTreeSet<u64>> = configs.iter().map(|voters| voters.iter().copied().collect()).collect();
         for (follower, index) in acks {
@@ -221,7 +223,7 @@ mod tests {
         tokio::join!(lazy.delay(start + 2 * DELAY, None), async { drop(needed) });
         assert_eq!(lazy_after(&policy, three, &[(2, 6), (3, 6)]), [3]);
         tokio::join!(lazy.delay(start + 2 * DELAY, None), async { policy.on_catch_up_request(3) });
-        assert_eq!(start.elapsed(), DELAY, "only the first one was waited out");
+        assert_eq!(start.elapsed(), DELAY, "only the first delay ran to its end");
         assert!(lazy_after(&policy, three, &[(2, 7), (3, 7)]).is_empty());
         tokio::time::sleep(CATCH_UP_DURATION).await;
         assert_eq!(lazy_after(&policy, three, &[(2, 8), (3, 8)]), [3]);

@@ -1,14 +1,14 @@
-//! One reply handle for everything a caller handed over in one call.
+//! The reply handle for all commands that a caller submits in one call.
 //!
 //! ```text
-//!   caller ── Ticket ──┐                       per command
-//!                      ├── Frame ── states     queued ──taken──▶ proposed      from here on: Effect::Unknown
-//!   queue ─── Seat ────┤            answers       └────withdrawn               it never happened: Effect::None
-//!   queue ─── Seat ────┘
+//!   caller ── handle ──┐                       per command
+//!                      ├── batch ── states     queued ──taken──▶ proposed      from here on: Effect::Unknown
+//!   responder ─────────┤            results      └────withdrawn               it never happened: Effect::None
+//!   responder ─────────┘
 //! ```
 //!
-//! **Invariant.** A command is taken or withdrawn, never both. The caller is woken once, when nothing of its frame is
-//! open any more.
+//! **Invariant.** A command is taken or withdrawn, never both. The caller is woken once, when all its commands have
+//! completed.
 
 use super::queue::ProposalResult;
 use parking_lot::Mutex;
@@ -25,7 +25,7 @@ const QUEUED: u8 = 0;
 const PROPOSED: u8 = 1;
 const WITHDRAWN: u8 = 2;
 
-/// What the caller and the queue share.
+/// State shared by the caller and the queue.
 struct BatchState {
     states: Box<[AtomicU8]>,
     results: Mutex<Results>,
@@ -37,30 +37,30 @@ struct Results {
     pending: usize,
 }
 
-/// How one command of a frame ended, as far as its caller can know.
+/// The outcome of one command, as far as its caller can know.
 #[derive(Debug)]
 pub(crate) enum ProposalOutcome {
-    /// It was decided or refused.
+    /// It was applied or failed with an error.
     Completed(ProposalResult),
-    /// It was taken back before anybody took it: it never happens.
+    /// It was withdrawn before the proposer took it, and has no effect.
     Withdrawn,
-    /// It was taken, and nobody has told how it ended.
+    /// The proposer took it, but there is no result.
     Unknown,
 }
 
-/// The places of a frame's commands in the queue. Dropping it withdraws those that were not taken yet.
+/// The caller's end of a batch of commands. Dropping it withdraws those not yet taken.
 pub(crate) struct ReplyHandle {
     batch: Arc<BatchState>,
 }
 
-/// The queue's end of one command. Dropping it says that nobody will tell.
+/// The queue's end of one command. Dropping it completes the command without a result.
 pub(crate) struct Responder {
     batch: Arc<BatchState>,
     index: usize,
     is_completed: bool,
 }
 
-/// A handle for `count` commands, and the seat of each.
+/// Creates a handle for `count` commands and a responder for each.
 pub(crate) fn reply_channel(count: usize) -> (ReplyHandle, impl Iterator<Item = Responder>) {
     let batch = Arc::new(BatchState {
         states: (0..count).map(|_| AtomicU8::new(QUEUED)).collect(),
@@ -75,17 +75,17 @@ pub(crate) fn reply_channel(count: usize) -> (ReplyHandle, impl Iterator<Item = 
 }
 
 impl ReplyHandle {
-    /// Waits until nothing is open any more.
+    /// Waits until all commands have completed.
     pub(crate) async fn wait(&self) {
         while self.batch.results.lock().pending > 0 {
             self.batch.completed.notified().await;
         }
     }
 
-    /// Takes back what was not taken yet and says how every command ended, in their order.
+    /// Withdraws the commands not yet taken and returns every command's outcome, in order.
     pub(crate) fn close(self) -> Vec<ProposalOutcome> {
         self.withdraw();
-        // Looked at after the withdrawal: what was decided in between is told.
+        // Read after the withdrawal, so that a result that arrived in between is returned.
         let slots = mem::take(&mut self.batch.results.lock().slots);
         let outcomes = slots.into_iter().zip(&self.batch.states).map(|(slot, state)| match slot {
             Some(result) => ProposalOutcome::Completed(result),
@@ -115,12 +115,12 @@ impl Responder {
         state.compare_exchange(QUEUED, PROPOSED, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
-    /// Whether somebody still wants it decided.
+    /// Whether the command is neither taken nor withdrawn.
     pub(crate) fn is_queued(&self) -> bool {
         self.batch.states[self.index].load(Ordering::Acquire) == QUEUED
     }
 
-    /// Tells how the command ended.
+    /// Delivers the command's result.
     pub(crate) fn respond(mut self, result: ProposalResult) {
         self.complete(Some(result));
     }
@@ -128,7 +128,7 @@ impl Responder {
     fn complete(&mut self, result: Option<ProposalResult>) {
         self.is_completed = true;
         let mut results = self.batch.results.lock();
-        // Whoever stopped waiting has taken the slots away, and was told what could be known.
+        // The slots are gone if the caller has stopped waiting.
         if let Some(slot) = results.slots.get_mut(self.index) {
             *slot = result;
         }
@@ -168,7 +168,7 @@ mod tests {
             responder.respond(refused());
         }
         let early = tokio::time::timeout(std::time::Duration::from_millis(1), handle.wait()).await;
-        assert!(early.is_err(), "one is open");
+        assert!(early.is_err(), "one command is still pending");
         drop(last);
         handle.wait().await;
         let outcomes = handle.close();

@@ -1,15 +1,14 @@
-//! Traces: on whose behalf an entry travels.
+//! Trace context propagation for Raft log entries.
 //!
-//! A proposal carries the W3C trace context of the first of its commands that has one. It is no part of the log: the
-//! leader keeps it beside the newest entries and names it in the envelopes that carry them to the followers.
-//!
-//! **Deliberately absent.** Heartbeats and read rounds: they serve everybody at once.
+//! A proposal carries the W3C trace context of its first traced command. The context is not part of the log: the leader
+//! keeps it for recent entries and puts it in the envelopes that carry them to followers. Heartbeats and ReadIndex
+//! rounds serve many requests at once and carry none.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
-/// Entries remembered. Older ones travel again only to a follower that is behind, on nobody's behalf.
+/// Maximum entries remembered. Older ones are sent to lagging followers without a context.
 const ENTRIES_MAX: usize = 1_024;
 
 /// The trace contexts of the newest entries, by index.
@@ -19,7 +18,7 @@ pub(crate) struct TraceContexts {
 }
 
 impl TraceContexts {
-    /// Remembers on whose behalf an entry was proposed.
+    /// Records an entry's trace context, unless it is empty.
     pub(crate) fn record(&self, index: u64, trace: &Bytes) {
         if trace.is_empty() {
             return;

@@ -1,7 +1,7 @@
-//! The one place where openraft's type parameters are chosen.
+//! openraft's type configuration.
 //!
-//! **Invariant.** openraft's node id is our replica id, its log id is (term, index) as in the Raft paper, and all its
-//! chance comes from a seed: two runs with one seed behave alike.
+//! **Invariant.** openraft's node id is the replica id, and its log id is (term, index) as in the Raft paper. All its
+//! randomness comes from a seed, so runs with the same seed are identical.
 
 use bytes::Bytes;
 use kvorum_api::{LogPosition, NodeId};
@@ -10,23 +10,22 @@ use openraft_rt::deterministic_rng::DeterministicRng;
 use openraft_rt_tokio::TokioRuntime;
 use std::fmt;
 
-/// tokio with seeded chance. Everything that makes openraft spawn must run inside [`Runtime::scope`].
+/// tokio with a seeded RNG. Every call that makes openraft spawn a task must run inside [`Runtime::scope`].
 pub type Runtime = DeterministicRng<TokioRuntime>;
 
-/// A member of a group, as its membership entry names it.
+/// A group member, as stored in a membership entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Member {
     /// The node that holds the replica.
     pub node: NodeId,
 }
 
-/// A proposal as it stands in the log: encoded once, shared by journal, cache and socket.
-///
-/// The bytes are the whole payload of the log record, so that nothing is copied to put it there.
+/// An encoded proposal, shared by the journal, cache and network without copying. The bytes are the whole payload of
+/// the log record.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EncodedProposal {
     pub(crate) bytes: Bytes,
-    /// On whose behalf it is proposed (W3C trace context, empty = nobody's). No part of the log.
+    /// The W3C trace context; empty = none. Not stored in the log.
     pub(crate) trace: Bytes,
 }
 
@@ -42,7 +41,7 @@ impl fmt::Display for EncodedProposal {
     }
 }
 
-/// What applying one entry answered: one outcome per command.
+/// The result of applying one entry: one outcome per command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ApplyResult {
     /// In the order of the commands.
@@ -61,24 +60,24 @@ openraft::declare_raft_types!(
         AsyncRuntime = Runtime,
 );
 
-/// The name of a log entry.
+/// A log entry's term and index.
 pub type LogId = openraft::alias::LogIdOf<Types>;
-/// Who was voted for, in which term, and whether a majority did.
+/// A term, the candidate voted for, and whether a majority granted the vote.
 pub type Vote = openraft::alias::VoteOf<Types>;
 /// An entry of the log.
 pub type Entry = openraft::alias::EntryOf<Types>;
-/// What an entry does.
+/// An entry's payload.
 pub type Payload = openraft::alias::PayloadOf<Types>;
-/// Who takes part.
+/// The voters and learners.
 pub type Membership = openraft::Membership<u64, Member>;
-/// Who takes part, and which entry said so.
+/// A membership and the id of its log entry.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<Types>;
-/// What a snapshot is of.
+/// A snapshot's last log id and membership.
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<Types>;
-/// A group's figures.
+/// openraft's metrics of a group.
 pub type Metrics = openraft::RaftMetrics<Types>;
 
-/// The position under which a shard knows a log entry.
+/// Converts a Raft log id to a shard's log position.
 #[must_use]
 pub fn position(log_id: &LogId) -> LogPosition {
     LogPosition { term: log_id.leader_id.term, index: log_id.index }

@@ -1,12 +1,12 @@
-//! Closing a group in agreement (rule G2), and what a closed one does with messages of its other replicas (rule G3).
+//! Hibernation of idle Raft groups, and waking them on messages from other replicas.
 //!
 //! ```text
-//!   leader:    shut the gate ─▶ hush ─▶ offer ─▶ all yes, nobody waits ─▶ end ─▶ record ─▶ open the gate
-//!                                          └──── no, or somebody waits ─▶ speak ─────────▶ open the gate
+//!   leader:    shut the gate ─▶ pause ─▶ request ─▶ all agree, none queued ─▶ stop ─▶ save state ─▶ open the gate
+//!                                             └── rejected, or a request waits ─▶ resume ──────▶ open the gate
 //! ```
 //!
-//! **Invariant.** A request that finds the gate shut is served by whatever comes of it. A replica never ends its Raft
-//! instance while a snapshot is being installed.
+//! **Invariant.** A request that finds the gate shut is served afterwards, whatever the outcome. A replica never stops
+//! its Raft instance during a snapshot install.
 
 use super::{
     decide::{HibernateInputs, StayAwakeReason, VoteAction, Voter, WakeMode, Waker, may_hibernate, vote_action},
@@ -24,20 +24,20 @@ use kvorum_api::ReplicaId;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// Why a message is not answered.
+/// Why a peer message was not handled.
 #[derive(Debug)]
 pub(crate) enum HandleError {
-    /// Not now: as if the replica were not there.
+    /// Temporarily unavailable, as if the replica were absent.
     Unavailable(String),
-    /// The replica refuses it.
+    /// The replica rejected it.
     Refused(String),
 }
 
 impl CpReplica {
-    /// Closes the group if nobody needs it and every living replica agrees.
+    /// Hibernates the group if it is idle and every live replica agrees.
     ///
     /// # Errors
-    /// What is in the way.
+    /// The reason it stays active.
     pub(crate) async fn try_hibernate(&self) -> Result<(), String> {
         let Some(_guard) = self.gate.try_shut() else { return Err(StayAwakeReason::Busy.to_string()) };
         let Some(group) = self.group() else { return Ok(()) };
@@ -62,7 +62,7 @@ impl CpReplica {
         let agreed = tokio::select! {
             biased;
             agreed = group.request_hibernate(HibernateRequest { term, index }, &live, rpc_timeout) => agreed,
-            // Whoever arrives is not made to wait for those who do not answer.
+            // Do not make a new request wait for unresponsive followers.
             () = self.gate.wait_for_waiter() => Err(StayAwakeReason::RequestArrived.to_string()),
         };
         match agreed.and_then(|()| self.recheck(&group, &inputs)) {
@@ -89,7 +89,7 @@ impl CpReplica {
         collect()
     }
 
-    /// What was offered must still hold once everybody has agreed to it.
+    /// Checks that nothing changed while the followers were agreeing.
     fn recheck(&self, group: &Group, before: &HibernateInputs) -> Result<(), String> {
         if self.gate.has_waiters() {
             return Err(StayAwakeReason::RequestArrived.to_string());
@@ -101,7 +101,7 @@ impl CpReplica {
         if now.last != before.last || now.is_busy { Err(StayAwakeReason::Busy.to_string()) } else { Ok(()) }
     }
 
-    /// Answers one message of another replica of this group, opening it if the message calls for that.
+    /// Handles a message from another replica of this group, waking the group if necessary.
     pub(crate) async fn handle(self: &Arc<Self>, message: Incoming) -> Result<Bytes, HandleError> {
         if let Some(why) = self.stop_reason() {
             return Err(HandleError::Refused(why));
@@ -123,13 +123,13 @@ impl CpReplica {
     async fn wake_for_message(&self, message: &Incoming) -> Result<Arc<Group>, HandleError> {
         let mode = match message.kind {
             MessageKind::Vote | MessageKind::PreVote => self.wake_mode_for_vote(message.from_replica)?,
-            // They need a leader, and take this replica for it.
+            // The sender needs a leader and takes this replica for it.
             MessageKind::Wake | MessageKind::ReadIndex => match self.waker() {
                 Waker::Here(mode) => mode,
-                Waker::Elsewhere(node) => return Err(HandleError::Refused(format!("node {node} led it last"))),
+                Waker::Elsewhere(node) => return Err(HandleError::Refused(format!("node {node} was its last leader"))),
             },
-            MessageKind::HashCheck => return Err(HandleError::Refused("its group is closed".to_owned())),
-            // The leader has spoken. A heartbeat is an append too.
+            MessageKind::HashCheck => return Err(HandleError::Refused("its group is hibernated".to_owned())),
+            // Messages from a leader. A heartbeat is an append too.
             MessageKind::Append
             | MessageKind::TransferLeader
             | MessageKind::SnapshotBegin
@@ -160,28 +160,30 @@ impl CpReplica {
     fn wake_mode_for_vote(&self, candidate: ReplicaId) -> Result<WakeMode, HandleError> {
         match vote_action(&self.hibernated_state(), self.last_known_leader(), candidate, self.context.me()) {
             VoteAction::WakeAndVote => Ok(WakeMode::Follow),
-            // Whoever leads would have opened it by now: the node lives, and its replica does not.
+            // A live leader would have woken the group by now, so its node is up but its replica is not.
             VoteAction::Reject if self.record_redirect_and_check_overdue() => Ok(WakeMode::Follow),
-            VoteAction::Reject => Err(HandleError::Unavailable("the group is closed, and its leader lives".to_owned())),
+            VoteAction::Reject => {
+                Err(HandleError::Unavailable("the group is hibernated and its leader is alive".to_owned()))
+            }
             VoteAction::RejectAndWake => {
                 if let Waker::Here(mode) = self.waker() {
                     self.spawn_wake(mode);
                 }
-                Err(HandleError::Unavailable("this replica led last, and opens the group".to_owned()))
+                Err(HandleError::Unavailable("this replica was the last leader and is waking the group".to_owned()))
             }
         }
     }
 
-    /// Answers the leader's offer to close, and closes behind the answer if this replica agrees.
+    /// Responds to the leader's hibernate request, then hibernates if this replica agreed.
     async fn handle_hibernate(self: &Arc<Self>, message: Incoming) -> Result<Bytes, HandleError> {
         let request =
             HibernateRequest::decode(message.payload).map_err(|error| HandleError::Refused(error.to_string()))?;
         let (from, me) = (message.from_replica, self.clone());
         let (result_tx, result_rx) = oneshot::channel();
-        // Not the caller's to give up: what was agreed to is done.
+        // Spawned, so that a replica that agreed hibernates even if the call is cancelled.
         self.context.tasks.spawn(async move {
             let Some(_guard) = me.gate.try_shut() else {
-                let _ = result_tx.send(Err("requests are under way".to_owned()));
+                let _ = result_tx.send(Err("requests are in flight".to_owned()));
                 return;
             };
             let Some(group) = me.group() else {
@@ -203,13 +205,13 @@ impl CpReplica {
         Ok(encode_hibernate_response(&result))
     }
 
-    /// An answer may have been lost: the leader asks again, and this replica has closed already.
+    /// Handles a retried request when this replica is already hibernated, as after a lost response.
     fn check_hibernated_at(&self, from: ReplicaId, request: HibernateRequest) -> Result<(), String> {
         let state = self.hibernated_state();
         let is_same = state.is_clean
             && state.leader == Some(from)
             && state.term == request.term
             && state.position.map(|position| position.index) == Some(request.index);
-        if is_same { Ok(()) } else { Err(format!("it is closed, at {:?} in term {}", state.position, state.term)) }
+        if is_same { Ok(()) } else { Err(format!("it is hibernated at {:?} in term {}", state.position, state.term)) }
     }
 }

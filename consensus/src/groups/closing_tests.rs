@@ -1,4 +1,4 @@
-//! What a replica writes down of its group as it closes it.
+//! Tests of the state that a replica saves when it hibernates.
 
 use crate::{
     Clock, Env, IdleProbe, Lane, Node, NodeConfig, Transport, TransportError,
@@ -21,12 +21,12 @@ use tokio::time::sleep;
 
 const SHARD: ShardId = ShardId(1);
 
-/// Nobody else is there.
+/// A transport with no reachable peers.
 struct NoPeers;
 
 impl Transport for NoPeers {
     fn call(&self, to: NodeId, _: Lane, _: Bytes, _: Duration) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        Box::pin(async move { Err(TransportError::Unreachable { node: to, why: "nobody is there".to_owned() }) })
+        Box::pin(async move { Err(TransportError::Unreachable { node: to, why: "no peers".to_owned() }) })
     }
 
     fn set_peers(&self, _: &BTreeMap<NodeId, String>) {}
@@ -65,7 +65,7 @@ fn config() -> NodeConfig {
     }
 }
 
-/// A node with one shard, which it founds and leads alone.
+/// Starts a node that is the only member of one shard.
 async fn started() -> (Arc<Node>, Arc<MemJournal>) {
     let journal = MemJournal::open(MemDisk::new(), JournalOptions::small()).unwrap();
     let env = Env {
@@ -80,9 +80,9 @@ async fn started() -> (Arc<Node>, Arc<MemJournal>) {
     (Node::start(env, config()).await.unwrap(), journal)
 }
 
-/// Rules G1, G2: whoever agreed to close may vote or be elected before its Raft instance has ended, and before the
-/// figures it agreed by show that. Its record says so: one that named the former leader could send callers to somebody
-/// who has heard of this replica and sends them back.
+/// After agreeing to hibernate, a replica may still vote or be elected before its Raft instance stops, without the
+/// metrics showing it. The saved state must reflect that: naming the former leader could redirect callers to a replica
+/// that redirects them back.
 #[tokio::test(start_paused = true)]
 async fn hibernated_state_takes_leader_from_journal_vote() {
     for (leader, is_committed) in [(7, true), (8, true), (8, false)] {
@@ -101,12 +101,12 @@ async fn hibernated_state_takes_leader_from_journal_vote() {
         replica.hibernate(&group, Vec::new()).await;
         let state = replica.hibernated_state();
         assert_eq!((state.term, state.leader), (term + 1, is_committed.then_some(ReplicaId(leader))));
-        assert!(!state.is_clean, "nobody has agreed to that: {state:?}");
+        assert!(!state.is_clean, "the new vote was not agreed on: {state:?}");
         node.stop().await;
     }
 }
 
-/// Rule G1: with nothing in between, the leader goes on in its term.
+/// If nothing changed in between, the leader may resume its term.
 #[tokio::test(start_paused = true)]
 async fn agreed_hibernation_is_clean() {
     let (node, _) = started().await;

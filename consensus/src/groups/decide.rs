@@ -1,56 +1,56 @@
-//! What is decided about closed groups, as functions from values to values (rules G1-G3, T3).
+//! Hibernation policy: pure functions that decide when a group hibernates and which replica wakes it.
 //!
-//! **Invariant.** Nothing here reads a clock or waits. None of it is needed for safety, which is Raft's alone: a wrong
-//! guess costs an election, never a write.
+//! **Invariant.** Nothing here reads a clock or waits. Safety depends only on Raft: a wrong guess costs an election,
+//! never a write.
 
 use super::liveness::NodeLiveness;
 use crate::hello::majority;
 use kvorum_api::{LogPosition, NodeId, ReplicaId};
 use std::fmt;
 
-/// What a replica knows of its group while it is closed.
+/// What a replica remembers of its group while hibernated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HibernatedState {
     /// The newest term it has seen.
     pub term: u64,
-    /// Who led in it; `None` = nobody, or it was never heard.
+    /// The leader of that term; `None` = none or unknown.
     pub leader: Option<ReplicaId>,
-    /// Up to where it has applied.
+    /// The applied position.
     pub position: Option<LogPosition>,
-    /// When the next entry is due, by logged time (rule T3).
+    /// When the next key expires, in logged time.
     pub next_expiry_ms: Option<u64>,
-    /// Whether this process closed it in agreement: only then does its leader go on in its term (rule G1).
+    /// Whether this process hibernated the replica by agreement. Only then may a leader resume its term without an
+    /// election.
     pub is_clean: bool,
-    /// Voters that were lost when it was closed: they may lag.
+    /// Voters that were down when the group hibernated and may lag.
     pub skipped: Vec<ReplicaId>,
 }
 
-/// How a replica is opened.
+/// How a replica starts its Raft instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WakeMode {
-    /// It goes on leading in its term.
+    /// It resumes leading in its term.
     ResumeLeading,
-    /// It stands for election at once.
+    /// It campaigns at once.
     Campaign,
-    /// It waits for its leader to speak (rule G3).
+    /// It waits for a message from its leader.
     Follow,
-    /// As any replica that starts: nobody has led yet.
+    /// A normal start, for a group that has had no leader yet.
     Start,
-    /// It writes the group's first entry if its log is empty, and stands for election (rule G8).
+    /// It writes the group's first entry if its log is empty, then campaigns.
     Initialize,
 }
 
-/// Who should open a group that somebody needs.
+/// Which node should wake a hibernated group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Waker {
-    /// This replica, like this.
+    /// This replica, in this mode.
     Here(WakeMode),
-    /// The node of the leader that the record names.
+    /// The node of the last known leader.
     Elsewhere(NodeId),
 }
 
-/// Who opens a closed group that needs its leader: the leader the record names, if its node lives, else whoever is
-/// asked.
+/// Chooses who wakes a group that needs a leader: the last leader if its node is not down, otherwise this replica.
 #[must_use]
 pub fn choose_waker(state: &HibernatedState, leader: Option<(NodeId, NodeLiveness)>, me: NodeId) -> Waker {
     match leader {
@@ -61,19 +61,19 @@ pub fn choose_waker(state: &HibernatedState, leader: Option<(NodeId, NodeLivenes
     }
 }
 
-/// What a request for a vote does to a closed replica.
+/// How a hibernated replica handles a vote request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VoteAction {
-    /// It opens, and Raft decides.
+    /// Wake and let Raft decide.
     WakeAndVote,
-    /// It is refused: the leader lives.
+    /// Reject, because the leader is alive.
     Reject,
-    /// It is refused, and this replica, the leader, opens: somebody has missed it.
+    /// Reject and wake, because this replica is the leader and a follower has timed out on it.
     RejectAndWake,
 }
 
-/// Whether a closed replica opens for a candidate. One that has a leader that lives does not: its lease ended with the
-/// closing, so Raft itself would grant the vote, and every waking group would change its leader.
+/// Decides whether a hibernated replica wakes for a candidate. It does not if its leader is alive: the lease ended with
+/// hibernation, so Raft would grant the vote and every waking group would change leader.
 #[must_use]
 pub fn vote_action(
     state: &HibernatedState,
@@ -93,7 +93,7 @@ pub fn vote_action(
 /// One voter, as the leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Voter {
-    /// Which.
+    /// The voter's id.
     pub replica: ReplicaId,
     /// The last index known to be in its log.
     pub matched: Option<u64>,
@@ -101,14 +101,14 @@ pub struct Voter {
     pub is_lost: bool,
 }
 
-/// What a leader looks at before it closes its group.
+/// What a leader checks before hibernating its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HibernateInputs {
-    /// The term it leads in and has committed an entry in; `None` = it does not.
+    /// The current term, if this replica leads and has committed an entry in it.
     pub leader_term: Option<u64>,
-    /// Whether the founding settings are applied.
+    /// Whether the initial settings are applied.
     pub is_initialized: bool,
-    /// Whether anything waits, is proposed, or is being installed.
+    /// Whether anything is queued, in flight or being installed.
     pub is_busy: bool,
     /// The last index of its log.
     pub last: Option<u64>,
@@ -116,18 +116,18 @@ pub struct HibernateInputs {
     pub applied: Option<u64>,
     /// The last index flushed by the engine.
     pub flushed: u64,
-    /// Every voter, itself included.
+    /// All voters, including the leader.
     pub voters: Vec<Voter>,
 }
 
-/// Why a group is not closed now.
+/// Why a group cannot hibernate now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StayAwakeReason {
     /// This replica does not lead it.
     NotLeading,
-    /// Its founding settings are not in force.
+    /// Its initial settings are not applied.
     NotInitialized,
-    /// Something is under way.
+    /// Work is in progress.
     Busy,
     /// A request arrived.
     RequestArrived,
@@ -135,31 +135,31 @@ pub enum StayAwakeReason {
     NotApplied,
     /// Entries are applied and not flushed.
     NotFlushed,
-    /// This voter, on a living node, lacks entries.
+    /// This voter is alive but lacks entries.
     Lags(ReplicaId),
-    /// Too few voters live to agree on anything.
+    /// Fewer than a majority of voters are alive.
     NoMajority,
 }
 
 impl fmt::Display for StayAwakeReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            StayAwakeReason::NotLeading => write!(f, "it is not led here"),
-            StayAwakeReason::NotInitialized => write!(f, "it is not founded"),
-            StayAwakeReason::Busy => write!(f, "something is under way"),
+            StayAwakeReason::NotLeading => write!(f, "this replica is not the leader"),
+            StayAwakeReason::NotInitialized => write!(f, "it is not initialized"),
+            StayAwakeReason::Busy => write!(f, "work is in progress"),
             StayAwakeReason::RequestArrived => write!(f, "a request arrived"),
             StayAwakeReason::NotApplied => write!(f, "not everything is applied"),
             StayAwakeReason::NotFlushed => write!(f, "not everything is flushed"),
             StayAwakeReason::Lags(replica) => write!(f, "replica {replica} lags"),
-            StayAwakeReason::NoMajority => write!(f, "no majority lives"),
+            StayAwakeReason::NoMajority => write!(f, "no majority is alive"),
         }
     }
 }
 
-/// Whether a leader may offer its followers to close (rule G2).
+/// Checks whether a leader may ask its followers to hibernate.
 ///
 /// # Errors
-/// What is in the way.
+/// The reason it must stay active.
 pub fn may_hibernate(inputs: &HibernateInputs) -> Result<(), StayAwakeReason> {
     if inputs.leader_term.is_none() {
         return Err(StayAwakeReason::NotLeading);
@@ -186,8 +186,8 @@ pub fn may_hibernate(inputs: &HibernateInputs) -> Result<(), StayAwakeReason> {
     Ok(())
 }
 
-/// Whether this node opens a closed group in which something is due: the node of the leader that the record names; if
-/// it is lost, the first founder that lives (rule T3).
+/// Whether this node wakes a hibernated group that has a key due to expire. The last leader's node does, or the first
+/// live member if that is down.
 #[must_use]
 pub fn wakes_for_expiry(
     leader: Option<(NodeId, NodeLiveness)>,
@@ -205,7 +205,8 @@ pub fn wakes_for_expiry(
     }
 }
 
-/// Why nobody can lead a group now, if too few of its nodes live. A node of which nothing is known yet may live.
+/// Why no leader can be elected, if a majority of the group's nodes is not alive. A node of unknown liveness counts as
+/// alive.
 pub fn blocked_reason(members: &[(NodeId, NodeLiveness)]) -> Option<String> {
     let lost: Vec<String> = members
         .iter()
@@ -213,7 +214,7 @@ pub fn blocked_reason(members: &[(NodeId, NodeLiveness)]) -> Option<String> {
         .map(|(node, _)| node.to_string())
         .collect();
     let has_majority = members.len() - lost.len() >= majority(members.len());
-    (!has_majority).then(|| format!("no majority of its nodes lives: lost {}", lost.join(", ")))
+    (!has_majority).then(|| format!("no majority of its nodes is alive: lost {}", lost.join(", ")))
 }
 
 #[cfg(test)]
@@ -232,7 +233,6 @@ mod tests {
         HibernatedState { term: 3, leader: Some(ReplicaId(leader)), is_clean, ..HibernatedState::default() }
     }
 
-    /// Rule G1: only what this process closed in order is resumed; everything else is elected.
     #[tokio::test]
     async fn leader_resumes_without_election_only_after_clean_hibernation() {
         let open = |clean| choose_waker(&state(1, clean), Some((ME, alive())), ME);
@@ -240,7 +240,6 @@ mod tests {
         assert_eq!(open(false), Waker::Here(WakeMode::Campaign));
     }
 
-    /// Rule G3.
     #[tokio::test]
     async fn live_leader_wakes_its_own_group() {
         let of = |liveness| choose_waker(&state(2, true), Some((OTHER, liveness)), ME);
@@ -250,7 +249,6 @@ mod tests {
         assert_eq!(choose_waker(&HibernatedState::default(), None, ME), Waker::Here(WakeMode::Campaign));
     }
 
-    /// Rule G3.
     #[tokio::test]
     async fn hibernated_replica_votes_only_if_leader_is_lost_or_the_candidate() {
         let on = |leader, liveness| vote_action(&state(2, true), Some((leader, liveness)), ReplicaId(3), ME);
@@ -276,7 +274,6 @@ mod tests {
         }
     }
 
-    /// Rule G2.
     #[test]
     fn group_hibernates_only_when_no_work_is_left() {
         assert_eq!(may_hibernate(&inputs()), Ok(()));
@@ -303,24 +300,23 @@ mod tests {
         };
         let mut one_lost = inputs();
         lost(&mut one_lost, 1);
-        assert_eq!(may_hibernate(&one_lost), Ok(()), "the lost are skipped");
+        assert_eq!(may_hibernate(&one_lost), Ok(()), "lost voters are skipped");
         let mut two_lost = inputs();
         lost(&mut two_lost, 2);
         assert_eq!(may_hibernate(&two_lost), Err(StayAwakeReason::NoMajority));
     }
 
-    /// Whoever waits for a node to be ready must not wait for others that are dead.
+    /// A readiness check must not wait for groups whose other nodes are dead.
     #[tokio::test]
     async fn group_is_blocked_only_by_lost_nodes() {
         let nodes = |states: [NodeLiveness; 3]| [ME, OTHER, NodeId(3)].into_iter().zip(states).collect::<Vec<_>>();
         let (lost, unknown) = (NodeLiveness::Lost, NodeLiveness::Unknown);
         assert_eq!(blocked_reason(&nodes([alive(), alive(), lost])), None);
-        assert_eq!(blocked_reason(&nodes([alive(), unknown, lost])), None, "it may live");
+        assert_eq!(blocked_reason(&nodes([alive(), unknown, lost])), None, "an unknown node may be alive");
         let reason = blocked_reason(&nodes([alive(), lost, lost]));
-        assert_eq!(reason.as_deref(), Some("no majority of its nodes lives: lost 2, 3"));
+        assert_eq!(reason.as_deref(), Some("no majority of its nodes is alive: lost 2, 3"));
     }
 
-    /// Rule T3.
     #[tokio::test]
     async fn leader_or_first_live_member_wakes_for_expiry() {
         let members = [(OTHER, NodeLiveness::Lost), (ME, alive()), (NodeId(3), alive())];

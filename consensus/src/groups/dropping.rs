@@ -1,18 +1,19 @@
-//! Dropping: what the map no longer names leaves this node, and nothing of it stays.
+//! Garbage collection of replicas that the cluster map no longer assigns to this node.
 //!
 //! ```text
-//!   held ──the map drops it──▶ leaving ──erase──▶ erased ──flush──▶ forget ──▶ gone   a replica of this life
+//!   held ──the map drops it──▶ leaving ──erase──▶ erased ──flush──▶ remove from journal   a replica of this run
 //!                               ▲    └── failed ──┐  ▲ └── waits for others to share the flush with
 //!                               └─ the next round ┘  │
-//!   in the journal, in no map and held by nobody ──erase                              what an earlier life left
+//!   in the journal, but not in the map or held here ──erase                           left by an earlier run
 //! ```
 //!
-//! The journal is the last to forget, so whatever is interrupted anywhere is found again: in this life among those that
-//! leave, in a later one among the groups of the journal.
+//! The journal record is removed last, so interrupted work is always found again: among the leaving replicas in this
+//! run, and among the journal's groups after a restart.
 //!
-//! **Invariant.** A replica that leaves serves nobody, and no other one of its shard is held until the journal has
-//! forgotten it. Only what a map has counted and names no more is erased: an older map may not know it yet. A replica
-//! is judged by its own id, not by its shard's: the shard may live on elsewhere, or here in another replica.
+//! **Invariant.** A leaving replica serves no requests, and no other replica of its shard is opened here until the
+//! journal has removed it. A replica is erased only if the map has allocated its id and no longer lists it, since an
+//! older map may not know it yet. The decision goes by replica id, not shard id: the shard may continue elsewhere, or
+//! here as another replica.
 
 use super::{CpReplica, NodeContext, ReplicaRegistry};
 use crate::{
@@ -27,11 +28,11 @@ use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::Instant;
 
 impl ReplicaRegistry {
-    /// Ends what the map dropped, and erases what an earlier life of the node has left of shards dropped since. Begins
-    /// with whatever an earlier round has not finished.
+    /// Stops and erases the replicas that the map dropped, including leftovers of earlier runs and of unfinished
+    /// rounds.
     ///
     /// # Errors
-    /// The first that could not be erased or forgotten: it is tried again with the next round. The others are gone.
+    /// The first failure, which the next round retries. The other replicas are erased.
     pub(super) async fn collect_dropped(&self, map: &ClusterMap) -> Result<(), StartError> {
         self.mark_leaving(map);
         let leaving = self.erase_leaving(map).await;
@@ -39,13 +40,13 @@ impl ReplicaRegistry {
         leaving.and(orphans)
     }
 
-    /// Moves what the map dropped from those that are held to those that leave.
+    /// Moves the replicas that the map dropped from `held` to `leaving`.
     fn mark_leaving(&self, map: &ClusterMap) {
         let (mut held, mut leaving) = (self.held.write(), self.leaving.lock());
         let dropped = held.extract_if(.., |group, replica| map.has_dropped((*group).into(), replica.id()));
         for (group, replica) in dropped {
             self.creating.lock().remove(&group);
-            tracing::info!(shard = %replica.shard_id(), replica = %replica.id(), "the map names the replica no more");
+            tracing::info!(shard = %replica.shard_id(), replica = %replica.id(), "the replica was removed from the cluster map");
             leaving.insert(group, replica);
         }
     }
@@ -64,12 +65,12 @@ impl ReplicaRegistry {
         first_failure
     }
 
-    /// Whether a replica that is held is one that the map names no more.
+    /// Whether the map has dropped a CP replica that is still held here.
     pub(super) fn has_dropped_cp(&self, map: &ClusterMap) -> bool {
         self.held.read().iter().any(|(group, replica)| map.has_dropped((*group).into(), replica.id()))
     }
 
-    /// What lies in the journal under groups that nobody holds and that the map has seen come and go.
+    /// Groups that are in the journal but not held here, and that the map has allocated and since dropped.
     pub(super) fn orphans(&self, map: &ClusterMap) -> Vec<GroupId> {
         let is_unowned = |group: &GroupId| {
             let is_held = self.get(*group).is_some() || self.ap_replica((*group).into()).is_some();
@@ -79,10 +80,10 @@ impl ReplicaRegistry {
         let unowned: Vec<GroupId> = self.context.env.journal.groups().into_iter().filter(is_unowned).collect();
         let orphans =
             unowned.into_iter().filter(|group| match self.recorded_owner(*group, initial_members(map, *group)) {
-                // Somebody has begun to erase it: a map that knows the shard knows which rows are meant.
+                // An erase was started. Any map that has allocated the shard id can identify its rows.
                 Some(removal::NO_OWNER) => map.is_bootstrapped() && *group < GroupId::from(map.counters.next_shard),
                 Some(replica) => map.has_dropped((*group).into(), replica),
-                // Of an older directory: nothing is known but the shard, and ids only grow.
+                // An older data directory records no replica id. Shard ids only grow, so the shard id is enough.
                 None => *group < GroupId::from(map.counters.next_shard) && !is_in_map(map, *group),
             });
         orphans.collect()
@@ -94,7 +95,7 @@ impl ReplicaRegistry {
         self.erase_orphans_of_existing_shards(map, &of_existing).await?;
         let Some(first) = of_dropped.first().copied() else { return Ok(()) };
         for group in &of_dropped {
-            tracing::info!(shard = %ShardId::from(*group), "erases what is left of a shard that was dropped");
+            tracing::info!(shard = %ShardId::from(*group), "erasing the leftovers of a dropped shard");
         }
         let existing = self.existing_keyspaces(map);
         let next_keyspace = map.counters.next_keyspace;
@@ -105,11 +106,11 @@ impl ReplicaRegistry {
         Ok(())
     }
 
-    /// What former replicas have left here of shards that live on.
+    /// Erases the leftovers of removed replicas whose shards still exist.
     async fn erase_orphans_of_existing_shards(&self, map: &ClusterMap, orphans: &[GroupId]) -> Result<(), StartError> {
         for group in orphans {
             let shard = ShardId::from(*group);
-            tracing::info!(%shard, "erases what a former replica has left");
+            tracing::info!(%shard, "erasing the leftovers of a removed replica");
             let keyspace = map.shards.get(&shard).map_or(METADATA_KEYSPACE, |row| row.keyspace);
             let erased = removal::erase_former_replica(&self.context.env, ShardSpec { shard, keyspace }).await;
             erased.map_err(|error| erase_error(*group, &error))?;
@@ -118,7 +119,7 @@ impl ReplicaRegistry {
         Ok(())
     }
 
-    /// Keyspaces that may have rows of somebody who lives.
+    /// Keyspaces whose rows may still be in use.
     fn existing_keyspaces(&self, map: &ClusterMap) -> BTreeSet<KeyspaceId> {
         let named = map.keyspaces.keys().copied().chain(map.shards.values().map(|row| row.keyspace));
         let held = self.all().into_iter().map(|replica| replica.shard().spec().keyspace);
@@ -126,7 +127,7 @@ impl ReplicaRegistry {
         named.chain(held).chain(ap).chain([METADATA_KEYSPACE]).collect()
     }
 
-    /// Of these nothing is left in the engine, once that is flushed.
+    /// Queues erased groups for removal from the journal after the next engine flush.
     pub(super) fn queue_journal_removal(&self, erased: &[GroupId]) {
         let now = Instant::now();
         for group in erased {
@@ -135,11 +136,12 @@ impl ReplicaRegistry {
         }
     }
 
-    /// Has the journal forget what is erased, after one flush for all: nothing of it can come back from the engine. Not
-    /// before it has waited for others, or somebody waits for it.
+    /// Flushes the engine once for all erased groups, so that their data cannot reappear, then removes them from the
+    /// journal. Does nothing until one has waited `erased_wait_max`, a new replica needs its place, or the disk is
+    /// full.
     ///
     /// # Errors
-    /// The engine's or the journal's: to be repeated.
+    /// Engine or journal errors. The caller retries.
     pub(super) async fn remove_erased_if_due(&self, map: &ClusterMap) -> Result<(), StartError> {
         let NodeContext { env, size_limits: limits, health, .. } = &*self.context;
         let is_due = |(group, since): (&GroupId, &Instant)| {
@@ -158,17 +160,17 @@ impl ReplicaRegistry {
         self.remove_from_journal(erased).await
     }
 
-    /// Has the journal forget everything that is erased: the engine was flushed, and nothing was erased since.
+    /// Removes all erased groups from the journal. The engine must have been flushed since the last erase.
     ///
     /// # Errors
-    /// The journal's.
+    /// Journal errors.
     pub(crate) async fn remove_flushed(&self) -> Result<(), StartError> {
         let erased = self.erased.lock().keys().copied().collect();
         self.remove_from_journal(erased).await
     }
 
     async fn remove_from_journal(&self, erased: Vec<GroupId>) -> Result<(), StartError> {
-        // Together: they share a sync.
+        // Concurrently, so that they share a sync.
         let removed = join_all(erased.iter().map(|group| removal::mark_removed(&self.context.env, *group))).await;
         let mut first_failure = Ok(());
         for (group, outcome) in erased.into_iter().zip(removed) {
@@ -181,7 +183,7 @@ impl ReplicaRegistry {
     }
 }
 
-/// Whether a map wants a replica of a group on a node: it has to wait for the former one to be forgotten.
+/// Whether the map assigns a replica of `group` to `node`. It cannot open until the previous one is removed.
 fn is_placed_on(map: &ClusterMap, group: GroupId, node: NodeId) -> bool {
     map.replicas_of(group.into()).iter().any(|replica| replica.node == node)
 }
@@ -198,10 +200,10 @@ fn drop_reason(map: &ClusterMap, shard: ShardId) -> &'static str {
     if is_in_map(map, shard.into()) { "its replica was moved to another node" } else { "its keyspace was dropped" }
 }
 
-/// Why something that was dropped is still there, as the chore says it.
+/// The error that the background task reports for a replica that could not be erased.
 pub(super) fn erase_error(group: GroupId, error: &StorageError) -> StartError {
     StartError::Group {
         shard: group.into(),
-        why: format!("its replica went, and not all of it is erased yet: {error}"),
+        why: format!("its replica was removed, but not all of it is erased yet: {error}"),
     }
 }

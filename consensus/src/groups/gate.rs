@@ -1,41 +1,41 @@
-//! The gate of one replica: who is inside, and whether others wait.
+//! The in-flight request gate of a replica, which makes hibernation and requests mutually exclusive.
 //!
 //! ```text
-//!   open     enter ──▶ inside ──▶ leave          closing needs nobody inside
-//!   shut     enter ──▶ waits for the verdict ──▶ enters whatever the group has become
+//!   open     enter ──▶ inside ──▶ leave          hibernation needs an empty gate
+//!   shut     enter ──▶ waits until it reopens ──▶ finds the group active or hibernated
 //! ```
 //!
-//! **Invariant.** While the gate is shut nobody is inside: what is decided behind it, no request has seen half of.
+//! **Invariant.** No request is in flight while the gate is shut, so none sees a half-finished transition.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
-/// Set in the count of those inside while the gate is shut.
+/// The bit set in the in-flight count while the gate is shut.
 const SHUT: usize = 1 << (usize::BITS - 1);
 
-/// The gate of one replica.
+/// Counts a replica's in-flight requests and blocks new ones while shut.
 #[derive(Debug, Default)]
 pub(crate) struct RequestGate {
     in_flight: AtomicUsize,
     waiting: AtomicUsize,
     reopened: Notify,
-    /// Somebody has begun to wait for the verdict.
+    /// Notified when a request starts waiting for the gate to reopen.
     waiter_arrived: Notify,
 }
 
-/// One who is inside; leaves when it is dropped.
+/// Held by an in-flight request.
 #[derive(Debug)]
 pub(crate) struct GatePermit<'a>(&'a RequestGate);
 
-/// Whoever has shut the gate; it opens when this is dropped.
+/// Keeps the gate shut until dropped.
 #[derive(Debug)]
 pub(crate) struct ShutGuard<'a>(&'a RequestGate);
 
 impl RequestGate {
-    /// Goes in, after the verdict if the gate is shut.
+    /// Enters, waiting for the gate to reopen if it is shut.
     pub(crate) async fn enter(&self) -> GatePermit<'_> {
         loop {
-            // Registered before it looks: a verdict in between is not missed.
+            // Register before checking, so that a reopening in between is not missed.
             let reopened = self.reopened.notified();
             tokio::pin!(reopened);
             reopened.as_mut().enable();
@@ -48,7 +48,7 @@ impl RequestGate {
         }
     }
 
-    /// Goes in, unless the gate is shut.
+    /// Enters unless the gate is shut.
     pub(crate) fn try_enter(&self) -> Option<GatePermit<'_>> {
         let entered = self.in_flight.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |in_flight| {
             (in_flight & SHUT == 0).then(|| in_flight + 1)
@@ -56,13 +56,13 @@ impl RequestGate {
         entered.is_ok().then(|| GatePermit(self))
     }
 
-    /// Shuts the gate if nobody is inside.
+    /// Shuts the gate if no request is in flight.
     pub(crate) fn try_shut(&self) -> Option<ShutGuard<'_>> {
         let shut = self.in_flight.compare_exchange(0, SHUT, Ordering::SeqCst, Ordering::SeqCst);
         shut.is_ok().then(|| ShutGuard(self))
     }
 
-    /// Waits until somebody waits for the verdict.
+    /// Waits until a request is waiting for the gate to reopen.
     pub(crate) async fn wait_for_waiter(&self) {
         loop {
             let waiter_arrived = self.waiter_arrived.notified();
@@ -75,13 +75,12 @@ impl RequestGate {
         }
     }
 
-    /// Whether somebody waits for the verdict.
     pub(crate) fn has_waiters(&self) -> bool {
         self.waiting.load(Ordering::SeqCst) > 0
     }
 }
 
-/// Counts one who waits, also if it gives up.
+/// Counts a waiter until dropped, so that cancellation is handled.
 struct WaiterGuard<'a>(&'a AtomicUsize);
 
 impl<'a> WaiterGuard<'a> {
@@ -116,16 +115,15 @@ mod tests {
     use std::time::Duration;
     use tokio::time::timeout;
 
-    /// Rule G2.
     #[tokio::test(start_paused = true)]
     async fn request_waits_while_the_gate_is_shut() {
         let gate = RequestGate::default();
         let permit = gate.enter().await;
-        assert!(gate.try_shut().is_none(), "somebody is inside");
+        assert!(gate.try_shut().is_none(), "a request is in flight");
         drop(permit);
         let shut = gate.try_shut().unwrap();
         assert!(gate.try_enter().is_none());
-        assert!(gate.try_shut().is_none(), "one verdict at a time");
+        assert!(gate.try_shut().is_none(), "the gate is already shut");
         {
             assert!(timeout(Duration::from_secs(1), gate.wait_for_waiter()).await.is_err());
             let mut waits = Box::pin(gate.enter());
@@ -135,7 +133,7 @@ mod tests {
             assert!(gate.has_waiters());
             gate.wait_for_waiter().await;
         }
-        assert!(!gate.has_waiters(), "it gave up");
+        assert!(!gate.has_waiters(), "the waiter was cancelled");
         let (entered, ()) = tokio::join!(gate.enter(), async { drop(shut) });
         assert!(gate.try_shut().is_none());
         drop(entered);

@@ -1,22 +1,23 @@
-//! Heirs: a replica that survived the loss of its majority leaves what it has to a new one, alone in a new group (rule
-//! G9).
+//! Takeover after unsafe recovery: a replica that survived the loss of its majority passes its data to a successor, the
+//! only voter of a new group.
 //!
 //! ```text
-//!   map: source ─▶ heir ──▶ the source's Raft instance ends ──▶ its log is the heir's ──▶ the heir is held, and leads
-//!                                       └── a crash anywhere: the journal says whose it is; the next map repeats it
+//!   map: source ─▶ successor ──▶ stop the source ──▶ reassign its log ──▶ the successor opens and leads
+//!                                       └── after a crash the journal names the owner, and the next map retries
 //! ```
 //!
-//! **Invariant.** A source is never erased while the map names its heir. The heir is held only once the log is its own.
+//! **Invariant.** A source is never erased while the map names its successor. The successor opens only once it owns the
+//! log.
 
 use super::ReplicaRegistry;
 use crate::{config::ShardConfig, cp::refound::force_new_group, metadata::ClusterMap, node::StartError};
 use kvorum_api::{GroupId, ReplicaId};
 
 impl ReplicaRegistry {
-    /// Has the heirs that the map places here take over what their sources left here.
+    /// Runs the takeover for every successor that the map places on this node.
     ///
     /// # Errors
-    /// The first that could not: it is tried again with the next round. The others have.
+    /// The first failure, which the next round retries. The other takeovers complete.
     pub(super) async fn take_over(&self, map: &ClusterMap) -> Result<(), StartError> {
         let mut first_failure = Ok(());
         for (shard, source, successor) in map.successors_on(self.context.me()) {
@@ -29,10 +30,10 @@ impl ReplicaRegistry {
         first_failure
     }
 
-    /// Ends a replica, and gives its heir what it had.
+    /// Stops a replica and gives its log and data to its successor.
     ///
     /// # Errors
-    /// The journal's or the engine's: then all of it is still the source's.
+    /// Journal or engine errors. Everything then still belongs to the source.
     pub(crate) async fn transfer_to_successor(
         &self,
         config: &ShardConfig,
@@ -42,7 +43,7 @@ impl ReplicaRegistry {
         let group = GroupId::from(config.shard);
         let held = self.get(group).filter(|replica| replica.id() == source);
         if let Some(replica) = held {
-            replica.retire("its group lost its majority and goes on in a new one").await;
+            replica.retire("its group lost its majority and was replaced by a new group").await;
             self.held.write().remove(&group);
             self.creating.lock().remove(&group);
         }

@@ -1,7 +1,8 @@
-//! The replicas of ap shards that a node holds. They are never closed: an idle one is rows and a few hundred bytes.
+//! The AP replicas in the node's replica registry. They never hibernate: an idle one costs a few hundred bytes besides
+//! its rows.
 //!
-//! **Invariant.** As for the others: a replica is held from the first map that places it here until one names it no
-//! more. Then it is erased at once; what an interruption leaves is found in the journal, with all that is nobody's.
+//! **Invariant.** Like a CP replica, an AP replica is held from the first map that places it here until a map drops it.
+//! It is then erased at once. Leftovers of an interrupted erase are found in the journal with the other orphans.
 
 use super::{Assignment, ReplicaRegistry, assignment_of, dropping::erase_error};
 use crate::{ap::ApReplica, cp::removal, metadata::ClusterMap, node::StartError};
@@ -9,17 +10,17 @@ use kvorum_api::{GroupId, Mode, ShardId};
 use std::sync::Arc;
 
 impl ReplicaRegistry {
-    /// The replica of an ap shard here.
+    /// This node's replica of an AP shard.
     pub fn ap_replica(&self, shard: ShardId) -> Option<Arc<ApReplica>> {
         self.ap.read().get(&GroupId::from(shard)).cloned()
     }
 
-    /// Every replica of an ap shard here.
+    /// All AP replicas on this node.
     pub fn ap_replicas(&self) -> Vec<Arc<ApReplica>> {
         self.ap.read().values().cloned().collect()
     }
 
-    /// What a map places here of shards of one mode.
+    /// The map's assignments to this node for shards of `mode`.
     pub(super) fn assignments(&self, map: &ClusterMap, mode: Mode) -> Vec<Assignment> {
         let me = self.context.me();
         let is_wanted = |row: &&crate::metadata::ShardRow| {
@@ -29,7 +30,7 @@ impl ReplicaRegistry {
         map.shards.values().filter(is_wanted).filter_map(|row| assignment_of(map, row)).collect()
     }
 
-    /// Holds the replicas of ap shards that a map of that serial places here.
+    /// Opens or updates the AP replicas that the map places here.
     pub(super) async fn open_ap_replicas(&self, map: &ClusterMap) -> Result<(), StartError> {
         let mut first_failure = Ok(());
         for assignment in self.assignments(map, Mode::Ap) {
@@ -52,12 +53,12 @@ impl ReplicaRegistry {
         Ok(())
     }
 
-    /// Whether a replica of an ap shard that is held is one that the map names no more.
+    /// Whether the map has dropped an AP replica that is still held here.
     pub(super) fn has_dropped_ap(&self, map: &ClusterMap) -> bool {
         self.ap.read().iter().any(|(group, replica)| map.has_dropped((*group).into(), replica.id()))
     }
 
-    /// Ends and erases the replicas of ap shards that the map names no more.
+    /// Stops and erases the AP replicas that the map dropped.
     pub(super) async fn collect_dropped_ap(&self, map: &ClusterMap) -> Result<(), StartError> {
         let dropped: Vec<Arc<ApReplica>> = {
             let mut held = self.ap.write();
@@ -65,8 +66,8 @@ impl ReplicaRegistry {
             dropped.map(|(_, replica)| replica).collect()
         };
         for replica in &dropped {
-            tracing::info!(shard = %replica.shard_id(), replica = %replica.id(), "the map names the replica no more");
-            replica.stop("the map names it no more");
+            tracing::info!(shard = %replica.shard_id(), replica = %replica.id(), "the replica was removed from the cluster map");
+            replica.stop("it was removed from the cluster map");
         }
         let (mut erased, mut first_failure) = (Vec::new(), Ok(()));
         for replica in dropped {
@@ -77,7 +78,7 @@ impl ReplicaRegistry {
             };
             match erase.await {
                 Ok(()) => erased.push(replica.group_id()),
-                // What is left is nobody's, and found in the journal with the next round.
+                // The next round finds the leftovers in the journal as an orphan.
                 Err(error) => first_failure = first_failure.and(Err(erase_error(replica.group_id(), &error))),
             }
         }

@@ -1,16 +1,15 @@
-//! # Liveness: which nodes are there, as far as this one has heard
+//! Failure detector: tracks which nodes are alive, from their handshake responses.
 //!
 //! ```text
-//!   unknown ──hello answered──▶ alive ──silent for too long, poisoned, or a new life──▶ lost
+//!   unknown ──responds────────▶ alive ──silent for too long, poisoned, or restarted───▶ lost
 //!                                 ▲                                                      │
-//!                                 └────────────────────hello answered────────────────────┘
+//!                                 └───────────────────────responds───────────────────────┘
 //! ```
 //!
-//! A node that says it is poisoned answers hellos and nothing else: to its groups it is lost, until its next life.
+//! A poisoned node responds only to handshakes, so it counts as lost until it restarts. A periodic task sends the
+//! handshakes.
 //!
-//! **Invariant.** A hint, never a proof (invariant 7): whoever acts on it may be wrong, and Raft is right all the same.
-//!
-//! **Deliberately absent.** Sending the hellos: that is a chore.
+//! **Invariant.** Liveness is a hint, never a proof. Raft stays safe if it is wrong.
 
 use crate::peers::PeerState;
 use kvorum_api::{NodeId, StartCount};
@@ -18,33 +17,33 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-/// A node that has not answered a hello for longer is lost.
+/// A node that has not responded to a handshake for longer than this is lost.
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// How a node looks from here.
+/// A node's liveness, as seen from this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeLiveness {
-    /// It answers.
+    /// It responds.
     Alive {
-        /// Since when, without a break.
+        /// The start of its current uninterrupted uptime.
         since: Instant,
     },
-    /// It does not answer, it is poisoned, or it began a new life a moment ago.
+    /// It is silent, poisoned, or has just restarted.
     Lost,
-    /// This process has not lived long enough to say.
+    /// This process has not run long enough to tell.
     Unknown,
 }
 
-/// What changed since somebody looked last.
+/// Changes since the previous observation.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct LivenessChanges {
-    /// Nodes that were lost. One that began a new life was lost once.
+    /// Nodes that were lost. A restart counts as one loss.
     pub lost: Vec<NodeId>,
-    /// Nodes that answer, and did not when somebody looked last.
+    /// Nodes that started responding.
     pub returned: Vec<NodeId>,
 }
 
-/// Every other node.
+/// The liveness of all other nodes.
 pub struct Liveness {
     me: NodeId,
     started_at: Instant,
@@ -58,19 +57,19 @@ struct NodeEntry {
 }
 
 impl Liveness {
-    /// Knows nobody yet.
+    /// Starts with every other node unknown.
     #[must_use]
     pub fn new(me: NodeId) -> Self {
         Liveness { me, started_at: Instant::now(), known: Mutex::default() }
     }
 
-    /// How long this process has listened.
+    /// How long this detector has run.
     #[must_use]
     pub fn age(&self) -> Duration {
         self.started_at.elapsed()
     }
 
-    /// How a node looks. This one is always alive.
+    /// A node's liveness. The local node is always alive.
     #[must_use]
     pub fn of(&self, node: NodeId) -> NodeLiveness {
         if node == self.me {
@@ -80,7 +79,7 @@ impl Liveness {
         known.unwrap_or_else(|| self.silent_node_liveness())
     }
 
-    /// Whether a node answers.
+    /// Whether a node responds.
     #[must_use]
     pub fn is_alive(&self, node: NodeId) -> bool {
         matches!(self.of(node), NodeLiveness::Alive { .. })
@@ -92,7 +91,7 @@ impl Liveness {
         self.of(node) == NodeLiveness::Lost
     }
 
-    /// Takes in what has been heard.
+    /// Updates liveness from the peer table and returns what changed.
     pub fn observe(&self, seen: &BTreeMap<NodeId, PeerState>) -> LivenessChanges {
         let observations = seen.iter().map(|(node, seen)| {
             let responded_at =
@@ -158,12 +157,12 @@ mod tests {
         tokio::time::advance(Duration::from_millis(1)).await;
         let lost = LivenessChanges { lost: vec![NODE], ..LivenessChanges::default() };
         assert_eq!(liveness.observe(&seen(1, Some(responded_at))), lost);
-        assert_eq!(liveness.observe(&seen(1, Some(responded_at))), LivenessChanges::default(), "said once");
+        assert_eq!(liveness.observe(&seen(1, Some(responded_at))), LivenessChanges::default(), "reported once");
         assert!(liveness.is_lost(NODE));
         assert_eq!(liveness.observe(&seen(1, Some(Instant::now()))), returned);
     }
 
-    /// A node that was restarted between two looks was lost: its replicas lead nothing any more.
+    /// A node that restarted between two observations was lost: its replicas no longer lead.
     #[tokio::test(start_paused = true)]
     async fn restart_counts_as_one_loss() {
         let liveness = Liveness::new(NodeId(1));
@@ -175,7 +174,7 @@ mod tests {
         assert_eq!(liveness.observe(&seen(2, Some(Instant::now()))), LivenessChanges::default());
     }
 
-    /// It says so itself: nobody waits for it to fall silent, and nobody waits for it as long as it lives.
+    /// The node reports it itself, so it is lost at once and stays lost until it restarts.
     #[tokio::test(start_paused = true)]
     async fn poisoned_node_is_lost_although_it_responds() {
         let poisoned = || {
@@ -188,12 +187,12 @@ mod tests {
         liveness.observe(&seen(1, Some(Instant::now())));
         let lost = LivenessChanges { lost: vec![NODE], ..LivenessChanges::default() };
         assert_eq!(liveness.observe(&poisoned()), lost);
-        assert_eq!(liveness.observe(&poisoned()), LivenessChanges::default(), "said once");
+        assert_eq!(liveness.observe(&poisoned()), LivenessChanges::default(), "reported once");
         assert!(liveness.is_lost(NODE));
         let returned = liveness.observe(&seen(2, Some(Instant::now()))).returned;
-        assert_eq!(returned, [NODE], "its next life");
+        assert_eq!(returned, [NODE], "it restarted");
         let newcomer = Liveness::new(NodeId(1));
-        assert_eq!(newcomer.observe(&poisoned()), lost, "also if it was never heard before");
+        assert_eq!(newcomer.observe(&poisoned()), lost, "also on first contact");
     }
 
     #[tokio::test(start_paused = true)]
@@ -202,6 +201,6 @@ mod tests {
         assert_eq!(liveness.observe(&seen(1, None)), LivenessChanges::default());
         tokio::time::advance(SILENCE_MAX + Duration::from_millis(1)).await;
         assert_eq!(liveness.observe(&seen(1, None)).lost, [NODE]);
-        assert!(liveness.is_alive(NodeId(1)), "itself it never loses");
+        assert!(liveness.is_alive(NodeId(1)), "the local node is always alive");
     }
 }

@@ -1,22 +1,14 @@
-//! # Groups: the replicas a node holds, most of them closed
+//! The replica registry: the CP and AP replicas on this node, reconciled with the cluster map.
 //!
-//! ```text
-//!   map ──reconcile──▶ one Replica per shard held here          replica   open on need, close in agreement
-//!                       │  shard: always open, cheap            closing   the agreement, and messages to the closed
-//!                       │  record: who led, up to where         serve     what the router sees
-//!                       └─ group: only while somebody needs it  rest      reads that need no group
-//!                                                               rounds    what is done unasked
-//!                       └─ leaving: dropped, not erased yet     dropping  what a newer map no longer names
-//!                                                             moves     replicas that change, step by step (steps)
-//!                                                             heirs    what a lost majority has left
-//!   hellos ──▶ liveness ──▶ who opens, who stands, who is skipped (decide: pure)
-//! ```
+//! A CP replica keeps its shard open, which is cheap, and runs a Raft instance only while it is in use. Otherwise it
+//! hibernates and remembers only its last leader and applied position. The failure detector determines which node wakes
+//! a group, who campaigns and which voters hibernation skips. The submodules cover hibernation, request serving,
+//! periodic tasks, operators and garbage collection of dropped replicas.
 //!
-//! **Invariant.** Every shard that the newest map places here has exactly one `Replica`, from then on until a newer
-//! map drops it; then it leaves, and is kept until nothing of it is left on the disk. A closed one costs no task and no
-//! timer.
+//! **Invariant.** Every shard that the newest map places here has exactly one replica, until a newer map drops it. It
+//! is then kept as leaving until its data is erased. A hibernated replica needs no task or timer.
 //!
-//! **Deliberately absent.** What the map says and how it comes here (`metadata`); Raft (`cp`).
+//! The cluster map belongs to `metadata`, and Raft to `cp`.
 
 mod closing;
 #[cfg(test)]
@@ -72,28 +64,28 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// The replicas a node holds.
+/// The registry of this node's replicas.
 pub struct ReplicaRegistry {
     pub(crate) context: Arc<NodeContext>,
     held: RwLock<BTreeMap<GroupId, Arc<CpReplica>>>,
-    /// Those whose shard is being created: what a hello speaks of.
+    /// Replicas whose shard is being created. Handshakes report these.
     creating: Mutex<BTreeMap<GroupId, Arc<CpReplica>>>,
-    /// Those of ap shards.
+    /// AP replicas.
     ap: RwLock<BTreeMap<GroupId, Arc<ApReplica>>>,
-    /// Those that a map has dropped, until they are erased.
+    /// Replicas that a map dropped, until they are erased.
     leaving: Mutex<BTreeMap<GroupId, Arc<CpReplica>>>,
-    /// Those that are erased, and since when, until the engine is flushed and the journal has forgotten them.
+    /// Erased groups and when they were erased, until the engine is flushed and the journal removes them.
     erased: Mutex<BTreeMap<GroupId, Instant>>,
-    /// The revision of the newest map taken in; held while one is.
+    /// The revision of the newest reconciled map. Locked during reconciliation.
     revision: tokio::sync::Mutex<u64>,
-    /// The serial of the newest map by which something was erased here.
+    /// The serial of the newest map that caused an erase here.
     erased_serial: AtomicU64,
-    /// Whom the leaders of new shards tell that they are founded.
+    /// Reports newly initialized shards to the metadata service.
     report: Mutex<Option<ReadyReport>>,
 }
 
 impl ReplicaRegistry {
-    /// Holds nothing yet.
+    /// Creates an empty registry.
     pub(crate) fn new(context: Arc<NodeContext>, erased_serial: u64) -> Self {
         ReplicaRegistry {
             context,
@@ -108,44 +100,44 @@ impl ReplicaRegistry {
         }
     }
 
-    /// The replica of a group here.
+    /// This node's CP replica of a group.
     pub fn get(&self, group: GroupId) -> Option<Arc<CpReplica>> {
         self.held.read().get(&group).cloned()
     }
 
-    /// Every replica here.
+    /// All CP replicas on this node.
     pub fn all(&self) -> Vec<Arc<CpReplica>> {
         self.held.read().values().cloned().collect()
     }
 
-    /// Those whose shard is being created.
+    /// The replicas whose shard is being created.
     pub fn creating(&self) -> Vec<Arc<CpReplica>> {
         self.creating.lock().values().cloned().collect()
     }
 
-    /// Those that are open.
+    /// The replicas with a running Raft instance.
     pub fn active(&self) -> Vec<Arc<CpReplica>> {
         self.context.active.lock().values().cloned().collect()
     }
 
-    /// Holds a shard that is never closed: the metadata, or what a configuration places.
+    /// Opens a replica that never hibernates: the metadata shard, or a statically configured one.
     pub(crate) async fn open_pinned(&self, config: ShardConfig, stage: ShardStage) -> Result<(), StartError> {
         let assignment = Assignment { config, stage, preferred_leader: None, is_pinned: true, has_operator: false };
         self.open_replica(assignment).await
     }
 
-    /// Brings the replicas here in line with a map that is not older than the last. Shards that are gone are ended,
-    /// erased and forgotten; new ones are held; one that is being created is opened at once. To be repeated, with the
-    /// same map or a newer one, until it succeeds.
+    /// Reconciles the local replicas with `map`, unless it is older than the last one. Dropped replicas are stopped and
+    /// erased, and new ones are opened. A shard being created starts its Raft instance at once. Repeat with the same or
+    /// a newer map until it succeeds.
     ///
     /// # Errors
-    /// The first replica that could not be held, erased or forgotten; the others are in line.
+    /// The first replica that could not be opened or removed. The others are reconciled.
     pub async fn reconcile(&self, map: &ClusterMap) -> Result<(), StartError> {
         let mut revision = self.revision.lock().await;
         if map.revision < *revision {
             return Ok(());
         }
-        // First what is handed down, then what goes: a replica that comes may need the place of a former one.
+        // Takeovers first, then removals: a new replica may need the place of an old one.
         let took_over = self.take_over(map).await;
         let dropped = self.collect_dropped_ap(map).await.and(self.collect_dropped(map).await);
         let dropped = dropped.and(self.remove_erased_if_due(map).await);
@@ -154,16 +146,16 @@ impl ReplicaRegistry {
         took_over.and(placed).and(dropped)
     }
 
-    /// Has the journal forget what was erased a while ago.
+    /// Removes erased groups from the journal once that is due.
     ///
     /// # Errors
-    /// The engine's or the journal's: to be repeated.
+    /// Engine or journal errors. The caller retries.
     pub(crate) async fn remove_erased_in_time(&self, map: &ClusterMap) -> Result<(), StartError> {
         let _guard = self.revision.lock().await;
         self.remove_erased_if_due(map).await
     }
 
-    /// Whether taking that map in erases something here: then its serial is noted durably before.
+    /// Whether reconciling with `map` would erase anything. If so, the caller first records its serial durably.
     pub(crate) fn would_erase(&self, map: &ClusterMap) -> bool {
         self.has_dropped_cp(map)
             || self.has_dropped_ap(map)
@@ -171,26 +163,27 @@ impl ReplicaRegistry {
             || !self.orphans(map).is_empty()
     }
 
-    /// From now on only maps of at least that serial place replicas here that have nothing here yet.
+    /// From now on, a map with a lower serial cannot create replicas here.
     pub(crate) fn record_erased_serial(&self, serial: u64) {
         self.erased_serial.fetch_max(serial, Ordering::AcqRel);
     }
 
-    /// Holds what a map places here, and nothing more: what it has dropped since is a chore's to erase, and may fail
-    /// without keeping the node from its start.
+    /// Opens the replicas that `map` places here at startup. Erasing dropped replicas is left to a background task, so
+    /// that a failure there does not block startup.
     pub(crate) async fn open_initial(&self, map: &ClusterMap) -> Result<(), StartError> {
         let _guard = self.revision.lock().await;
         if let Err(error) = self.take_over(map).await {
-            tracing::warn!(%error, "an heir could not take over yet");
+            tracing::warn!(%error, "a successor replica could not take over yet");
         }
         let placed = self.assignments(map, Mode::Cp);
-        // Whose former replica is not erased yet, or who may have been erased since that map, is the chore's as well.
+        // The background task also handles replicas whose predecessor is not erased yet, or that a newer map may have
+        // erased.
         let ready =
             placed.into_iter().filter(|assignment| self.check_can_open(assignment, map.counters.serial).is_ok());
         self.open_all(ready.collect(), map).await?;
-        // What cannot be held yet, the chore will.
+        // The background task retries on failure.
         if let Err(error) = self.open_ap_replicas(map).await {
-            tracing::info!(%error, "a replica is not held yet");
+            tracing::info!(%error, "a replica could not be opened yet");
         }
         Ok(())
     }
@@ -203,7 +196,7 @@ impl ReplicaRegistry {
         first_failure
     }
 
-    /// Holds a replica that the map of that serial places here, or tells the one that is held what the map says now.
+    /// Opens a replica placed here by the map with this serial, or updates its assignment if it is open.
     pub(crate) async fn open_or_update(&self, assignment: Assignment, serial: u64) -> Result<(), StartError> {
         self.check_can_open(&assignment, serial)?;
         match self.get(GroupId::from(assignment.config.shard)) {
@@ -216,8 +209,8 @@ impl ReplicaRegistry {
         }
     }
 
-    /// Whether a replica may be held: nothing of a former one of the shard is here any more, and it was not itself
-    /// erased by a newer map than the one that places it.
+    /// Checks that no earlier replica of the shard remains here, and that this one was not erased under a newer map
+    /// than the one that places it.
     pub(crate) fn check_can_open(&self, assignment: &Assignment, serial: u64) -> Result<(), StartError> {
         let (shard, group) = (assignment.config.shard, GroupId::from(assignment.config.shard));
         let wanted = assignment.config.replica_on(self.context.me());
@@ -230,15 +223,16 @@ impl ReplicaRegistry {
             Some(_) if owner == wanted && !is_leaving => return Ok(()),
             None if serial >= erased && !is_leaving => return Ok(()),
             None if !is_leaving => format!(
-                "this copy of the map is of change {serial}, and something was erased here by change {erased}: waits for a \
-                 newer one"
+                "this copy of the map is at change {serial}, but data was erased here at change {erased}: waiting for \
+                 a newer map"
             ),
             Some(_) | None => "a former replica of it is not erased yet".to_owned(),
         };
         Err(StartError::Group { shard, why })
     }
 
-    /// Whose data the journal has of a group: as it says itself, or else the founder's; `None` = it has none.
+    /// The replica that owns a group's data in the journal: the recorded one, or else this node's initial member.
+    /// `None` = the journal has no data for the group.
     pub(crate) fn recorded_owner(&self, group: GroupId, initial_members: &[(ReplicaId, NodeId)]) -> Option<ReplicaId> {
         let state = self.context.env.journal.group(group);
         let initial_member =
@@ -260,8 +254,9 @@ impl ReplicaRegistry {
         Ok(())
     }
 
-    /// Says in the journal whose data the group's are, before there are any. It is not waited for: whatever follows in
-    /// the group is behind it. A full disk can wait for what a founder need not say.
+    /// Records the owner of a group's data in the journal before any data is written. No sync is needed, since all
+    /// later records of the group follow it. An initial member is the default owner, so it can skip the record on a
+    /// full disk.
     fn record_owner(
         &self,
         group: GroupId,
@@ -290,7 +285,7 @@ impl ReplicaRegistry {
         }
     }
 
-    /// Turns standing for election on or off for every replica, those opened later included.
+    /// Sets whether replicas may campaign, including those woken later.
     pub(crate) async fn set_electable(&self, is_electable: bool) {
         self.context.is_electable.store(is_electable, Ordering::Release);
         let active = self.active();
@@ -298,7 +293,7 @@ impl ReplicaRegistry {
         join_all(groups.map(|group| async move { group.set_electable(is_electable).await })).await;
     }
 
-    /// Ends every replica.
+    /// Stops every replica.
     pub(crate) async fn stop(&self) {
         join_all(self.ap_replicas().iter().map(|replica| replica.mark_clean_shutdown())).await;
         self.context.tasks.shut_down().await;
@@ -308,7 +303,7 @@ impl ReplicaRegistry {
     }
 }
 
-/// What becomes of writes that did not know of each other; nothing can in a shard that agrees first.
+/// The AP settings of a shard, such as its conflict resolution rule. Defaults for a CP shard.
 fn ap_config_of(map: &ClusterMap, keyspace: &KeyspaceRow, row: &ShardRow) -> ApConfig {
     if keyspace.mode == Mode::Cp {
         return ApConfig::default();
@@ -320,7 +315,7 @@ fn ap_config_of(map: &ClusterMap, keyspace: &KeyspaceRow, row: &ShardRow) -> ApC
     ApConfig { rule: keyspace.merge, value_bytes_max: keyspace.limits.value_bytes_max, interval, zones, changes }
 }
 
-/// What a map says of one shard; `None` = it names no keyspace of it.
+/// The map's assignment for one shard; `None` if its keyspace is missing.
 fn assignment_of(map: &ClusterMap, row: &ShardRow) -> Option<Assignment> {
     let keyspace = map.keyspaces.get(&row.keyspace)?;
     let config = ShardConfig {

@@ -1,19 +1,18 @@
-//! Carrying operators out: whoever leads a shard takes the next step, whoever began it.
+//! Operator execution: the shard's current leader takes the next step, whichever leader started the operator.
 //!
 //! ```text
-//!   map: operator ──▶ led here? ──▶ is there a step? ──▶ again, of what is certain: add a learner, hand over, …
-//!                        │       (steps: pure)                             └─ over ──▶ OperatorEnded ──▶ group 0
-//!                        └ closed: whoever would open it for an expiry opens it
+//!   map: operator ──▶ led here? ──▶ is there a step? ──▶ recheck on confirmed state: add a learner, transfer, …
+//!                        │       (steps: pure)                             └─ done ──▶ OperatorEnded ──▶ group 0
+//!                        └ hibernated: woken by the node that would wake it for an expiry
 //! ```
 //!
-//! A step is looked for in what this node knows, and decided on what is certain: the operator as the metadata has it
-//! now, and the membership as a leader sees it whom a majority has confirmed in the same term before and after. Else
-//! one with an old copy of the map could carry out what was cancelled, and one that was deposed could say that nobody
-//! has come when somebody has.
+//! A step is first computed from local state, then decided again on confirmed state: the operator as the metadata group
+//! has it now, and the membership as seen by a leader that a majority confirms in the same term. Otherwise a node with
+//! an old map could execute a cancelled operator, and a deposed leader could report that a replica was never added when
+//! it was.
 //!
-//! **Invariant.** One step of a group at a time; every step is found from what is, so that a crash anywhere loses
-//! nothing. A joint configuration that nobody asked for any more is finished too, and a learner whom nobody asked for
-//! is removed.
+//! **Invariant.** A group takes one step at a time. Each step is derived from the current state, so a crash loses
+//! nothing. A joint configuration without an operator is completed too, and a learner without one is removed.
 
 use super::{
     decide::{WakeMode, Waker, wakes_for_expiry},
@@ -29,20 +28,21 @@ use crate::{
 use kvorum_api::{GroupId, NodeId, ReplicaId};
 use std::{sync::Arc, time::Duration};
 
-/// How long one step may take to be agreed on. One that takes longer is found half done, and gone on with.
+/// How long one step may take to commit. A slower one is found half done and continued.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long it may take to be certain of what a step is decided on.
+/// The timeout for confirming the state on which a step is decided.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long telling the metadata may take before it is tried again.
+/// The timeout for reporting to the metadata service, after which the report is retried.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Node {
-    /// One round of the chore.
+    /// One round of the operator task.
     pub(crate) async fn run_operators(self: Arc<Self>) -> ChoreStep {
         let map = self.map();
-        // Steps need no trusted clock, and a full disk is a reason to move away: only who promises nothing more stops.
+        // Only a poisoned or stopping node takes no steps. They need no trusted clock, and a full disk is a reason to
+        // move replicas.
         let causes = self.health.causes();
         let stopped = causes.poisoned.or_else(|| causes.draining.then(|| "it is stopping".to_owned()));
         for row in map.operators.values().filter(|row| row.is_open()) {
@@ -70,7 +70,7 @@ impl Node {
         Ok(())
     }
 
-    /// Takes one step beside everything else, unless one is under way.
+    /// Runs one step in the background, unless one is in progress.
     fn spawn_step(&self, replica: Arc<CpReplica>, map: &Arc<ClusterMap>) {
         let (metadata, map) = (Arc::clone(&self.metadata), Arc::clone(map));
         self.replicas.context.tasks.spawn(async move {
@@ -82,7 +82,7 @@ impl Node {
 }
 
 impl CpReplica {
-    /// What the change of this shard waits for, if its leader is here.
+    /// What this shard's operator is waiting for, if this replica leads.
     #[must_use]
     pub fn wait_reason(&self) -> Option<String> {
         self.wait_reason.lock().clone()
@@ -109,7 +109,7 @@ impl CpReplica {
             Some(OperatorStep::Wait(why)) => return Err(why),
             Some(_) => {}
         }
-        // What was begun is finished whatever the map says, also while nobody can say what it says.
+        // A joint configuration is completed whatever the map says, even if the metadata group is unavailable.
         let fresh = if view.voters.len() == 1 { Some(metadata.fresh_map(CONFIRM_TIMEOUT).await?) } else { None };
         let map = fresh.as_deref().unwrap_or(map);
         let operator = map.operator_of(shard);
@@ -117,7 +117,7 @@ impl CpReplica {
             .confirmed_membership_view(added_replica(operator).map(|(replica, _)| replica), CONFIRM_TIMEOUT)
             .await?;
         if confirmed.term != precondition.term {
-            return Err("its leader was elected anew meanwhile".to_owned());
+            return Err("a new leader election took place meanwhile".to_owned());
         }
         if fresh.is_none() && view.voters.len() == 1 {
             return Err("the change of its voters was finished meanwhile".to_owned());
@@ -130,7 +130,7 @@ impl CpReplica {
                 None => Ok(()),
             },
             Some(step) => {
-                tracing::info!(%shard, ?step, "takes a step");
+                tracing::info!(%shard, ?step, "executing an operator step");
                 self.execute_step(&group, step, added_replica(operator), confirmed).await
             }
         }
@@ -166,7 +166,7 @@ impl CpReplica {
             (OperatorStep::ChangeVoters(voters), _) => group.change_voters(&voters, precondition, STEP_TIMEOUT).await,
             (OperatorStep::StepDown, _) => match group.transfer_leadership(self.context.timing.election_max).await {
                 true => Ok(()),
-                false => Err("its leader is to go, and no other voter is ready to lead".to_owned()),
+                false => Err("its leader is being removed, and no other voter is ready to lead".to_owned()),
             },
             (OperatorStep::TransferLeader(node), _) => {
                 let transferee = self.assignment().config.replica_on(node);
@@ -180,7 +180,7 @@ impl CpReplica {
         }
     }
 
-    /// A closed group is opened where it would be for an expiry: one node's task.
+    /// Wakes a hibernated group. Only the node that would wake it for an expiry does so.
     fn wake_for_operator(&self, map: &ClusterMap) -> Result<(), String> {
         let members: Vec<_> =
             self.assignment().config.holders().map(|node| (node, self.context.liveness.of(node))).collect();
@@ -189,25 +189,25 @@ impl CpReplica {
             self.spawn_wake(mode);
             return Ok(());
         }
-        // Whoever should open it may not be able to lead, or may believe the same of this one.
+        // That node may be unable to lead, or may expect this node to wake the group.
         let is_member = map.replicas_of(self.shard_id()).iter().any(|row| row.replica == self.id && row.is_member());
         if is_member && self.record_redirect_and_check_overdue() {
             self.spawn_wake(WakeMode::Campaign);
             return Ok(());
         }
-        Err("its group is closed, and the node that led it last has not opened it yet".to_owned())
+        Err("its group is hibernated, and its last leader's node has not woken it yet".to_owned())
     }
 }
 
-/// The replica that an operator lets in.
+/// The replica that an operator adds.
 fn added_replica(operator: Option<&OperatorRow>) -> Option<(ReplicaId, NodeId)> {
     operator.and_then(|operator| operator.task.added())
 }
 
-/// Tells the metadata that an operator is over.
+/// Reports an operator's result to the metadata service.
 ///
 /// # Errors
-/// Why it could not be told: to be repeated.
+/// The reason the report failed. The caller retries.
 pub(crate) async fn report_operator_result(
     metadata: &MetadataService,
     operator: &OperatorRow,
@@ -217,5 +217,5 @@ pub(crate) async fn report_operator_result(
     tracing::info!(%shard, operator = %id, %task, ?ending, "the operator has ended");
     let result =
         metadata.command(MetadataCommand::OperatorEnded { operator: *id, result: ending }, REPORT_TIMEOUT).await;
-    result.map(drop).map_err(|error| format!("the metadata has to be told that it is over: {error}"))
+    result.map(drop).map_err(|error| format!("could not report its result to the metadata service: {error}"))
 }

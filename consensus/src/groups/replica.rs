@@ -1,16 +1,16 @@
-//! # Replica: one copy of one shard on this node, whether its group is open or closed
+//! A CP replica on this node, active or hibernated.
 //!
 //! ```text
-//!             somebody needs it                        idle, and all agree
-//!   closed ───────────────────▶ opening ──▶ open ──────────────────────────▶ closing ──▶ closed
-//!   the shard and a record                  a Raft instance         gate shut: arrivals wait
+//!                 a request arrives                    idle, and all agree
+//!   hibernated ───────────────▶ waking ──▶ active ─────────────────────────▶ stopping ──▶ hibernated
+//!   the shard and saved state              a Raft instance                   gate shut: requests wait
 //! ```
 //!
-//! The shard stays open all the time: it is cheap, and answers reads that need no leader. What costs is the Raft
+//! The shard always stays open: it is cheap, and serves reads that need no leader. The expensive part is the Raft
 //! instance with its tasks and timers.
 //!
-//! **Invariant.** At most one Raft instance of a replica runs; it is made and ended in turn, never by a caller that
-//! might go away in between. A former one changes nothing (rule G3).
+//! **Invariant.** At most one Raft instance of a replica runs. Instances are started and stopped under a lock, never by
+//! a caller that could be cancelled midway. An older instance modifies nothing.
 
 use super::{
     decide::{HibernatedState, WakeMode, Waker, choose_waker},
@@ -45,31 +45,32 @@ use std::{
 };
 use tokio::{sync::oneshot, time::Instant};
 
-/// Between two offers to close, after one that somebody refused or did not answer: each opens again whoever has closed.
+/// The pause after a rejected or unanswered hibernate request. Each failed attempt wakes the followers that had
+/// hibernated.
 const HIBERNATE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Who comes after a longer break says nothing about who came before it.
+/// A longer gap between redirects starts a new series.
 const REDIRECT_WINDOW: Duration = Duration::from_secs(10);
 
-/// Between two attempts to be elected, of a replica whose leader is lost.
+/// The interval between election attempts after the leader is lost.
 const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What the map says of a replica.
+/// The cluster map's assignment of a replica to this node.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Assignment {
-    /// The shard, its replicas, and the settings that are wished for.
+    /// The shard, its replicas and its desired settings.
     pub(crate) config: ShardConfig,
-    /// How far the making of the shard has come.
+    /// Whether the shard is still being created.
     pub(crate) stage: ShardStage,
     /// The node that should lead.
     pub(crate) preferred_leader: Option<NodeId>,
-    /// Never closed: the metadata.
+    /// Never hibernates, like the metadata shard.
     pub(crate) is_pinned: bool,
-    /// Its replicas or its leader are being changed: it is not closed meanwhile.
+    /// An operator is changing its replicas or leader, which prevents hibernation.
     pub(crate) has_operator: bool,
 }
 
-/// One copy of one shard on this node.
+/// One replica of a CP shard on this node.
 pub struct CpReplica {
     pub(super) context: Arc<NodeContext>,
     pub(super) id: ReplicaId,
@@ -78,36 +79,35 @@ pub struct CpReplica {
     pub(super) hibernated_state: Mutex<HibernatedState>,
     me: Weak<CpReplica>,
     fence: Arc<ApplyFence>,
-    /// Held while the Raft instance is made or ended.
+    /// Held while the Raft instance is started or stopped.
     lifecycle_lock: tokio::sync::Mutex<()>,
     assignment: ArcSwap<Assignment>,
-    /// Whether the wish may not be in force: looked at again only after the place has changed.
+    /// Whether the applied settings may differ from the desired ones. Set when the assignment changes.
     may_differ: AtomicBool,
     active: ArcSwapOption<Group>,
     /// When a client last needed it.
     last_used: Mutex<Instant>,
-    /// Whether it was opened to be led from here, and nobody is known to lead yet.
+    /// Whether it was woken to lead, and no leader is known yet.
     pub(super) is_awaiting_leader: AtomicBool,
-    /// Since when it has sent those who need the leader elsewhere, or refused them a vote, without having been opened;
-    /// and when it did so last.
+    /// The first and the latest time that it redirected a request or rejected a vote while hibernated.
     redirects: Mutex<Option<(Instant, Instant)>>,
-    /// When an offer to close was last refused.
+    /// When a hibernate request was last rejected.
     hibernate_rejected_at: Mutex<Option<Instant>>,
-    /// What its ended Raft instances, or earlier lives of the node, have promised a leader, they promised before then.
+    /// An upper bound on the time of any lease promise made by an earlier Raft instance or process run.
     promised_before: Mutex<Instant>,
-    /// Whether somebody is opening it unasked.
+    /// Whether a background wake is in progress.
     is_waking: AtomicBool,
-    /// Whether it may take part for the rest of this life: it is not pristine any more.
+    /// Whether it may participate for the rest of this process run, because it is no longer pristine.
     is_admitted: AtomicBool,
-    /// Why it is gone.
+    /// Why it stopped permanently.
     stop_reason: OnceLock<String>,
-    /// One step of a change at a time; what the last one waits for.
+    /// Serializes operator steps. The next field holds what the last step was waiting for.
     pub(super) step_lock: tokio::sync::Mutex<()>,
     pub(super) wait_reason: Mutex<Option<String>>,
 }
 
 impl CpReplica {
-    /// A replica that is closed. Its record is what the journal and the shard say.
+    /// Opens a replica in the hibernated state, which is read from the journal and the shard.
     pub(crate) async fn new(context: Arc<NodeContext>, assignment: Assignment) -> Result<Arc<Self>, StartError> {
         let (shard_id, me) = (assignment.config.shard, context.me());
         let Some(id) = assignment.config.replica_on(me) else {
@@ -148,22 +148,22 @@ impl CpReplica {
         }))
     }
 
-    /// The shard's number.
+    /// The shard's id.
     pub fn shard_id(&self) -> ShardId {
         self.shard.spec().shard
     }
 
-    /// The shard behind it.
+    /// The replica's state machine.
     pub fn shard(&self) -> &Arc<CpShard> {
         &self.shard
     }
 
-    /// This copy's number.
+    /// The replica's id.
     pub fn id(&self) -> ReplicaId {
         self.id
     }
 
-    /// The group, while it is open.
+    /// The Raft group, unless hibernated.
     pub fn group(&self) -> Option<Arc<Group>> {
         self.active.load_full()
     }
@@ -176,7 +176,7 @@ impl CpReplica {
         self.assignment.load_full()
     }
 
-    /// Takes in what the map says now.
+    /// Updates the assignment from a new map.
     pub(crate) fn set_assignment(&self, assignment: Assignment) {
         if **self.assignment.load() != assignment {
             self.assignment.store(Arc::new(assignment));
@@ -184,12 +184,12 @@ impl CpReplica {
         }
     }
 
-    /// Whether the settings may differ from what the map wishes: the cheap question.
+    /// A cheap check of whether the applied settings may differ from the desired ones.
     pub(super) fn may_differ_from_spec(&self) -> bool {
         self.may_differ.load(Ordering::Acquire)
     }
 
-    /// Remembers what a comparison with the wish of `assignment` has found.
+    /// Caches the result of comparing the applied settings with those of `assignment`.
     pub(super) fn record_spec_check(&self, assignment: &Arc<Assignment>, differs: bool) {
         if !differs && self.shard.state().settings.is_some() {
             self.may_differ.store(false, Ordering::Release);
@@ -200,18 +200,17 @@ impl CpReplica {
         }
     }
 
-    /// The term whose lease this replica trusts now, if it leads and does: for observers.
+    /// The current term, if this replica leads and holds a valid lease. For invariant checks.
     #[must_use]
     pub fn lease_term(&self) -> Option<u64> {
         self.group()?.lease_term()
     }
 
-    /// What it knows of its group while it is closed.
     pub(crate) fn hibernated_state(&self) -> HibernatedState {
         self.hibernated_state.lock().clone()
     }
 
-    /// Whether this replica has ever voted, logged or applied anything.
+    /// Whether this replica has never voted, logged or applied anything.
     pub(crate) fn is_pristine(&self) -> bool {
         self.context.env.journal.group(self.group_id()).vote.is_none() && !self.has_log()
     }
@@ -233,7 +232,7 @@ impl CpReplica {
         self.context.tasks.spawn(async move {
             let _gate_guard = me.gate.try_shut();
             if let Some(group) = me.group() {
-                me.stop_instance(&group, "its first entry is written", Vec::new()).await;
+                me.stop_instance(&group, "restarting to write its first entry", Vec::new()).await;
             }
             if let Err(why) = me.clone().start_instance(WakeMode::Initialize).await {
                 tracing::warn!(shard = %me.shard_id(), why, "could not initialize the group");
@@ -242,7 +241,7 @@ impl CpReplica {
         });
     }
 
-    /// Whether it was found to be no newcomer: then it takes part for the rest of this life.
+    /// Whether the replica was found not to be new, so that it participates for the rest of this process run.
     pub(crate) fn is_admitted(&self) -> bool {
         self.is_admitted.load(Ordering::Acquire)
     }
@@ -251,8 +250,8 @@ impl CpReplica {
         self.is_admitted.store(true, Ordering::Release);
     }
 
-    /// The node of the leader that the record names, and how it looks; `None` also if that replica has gone since: its
-    /// node lives, perhaps, and can open nothing.
+    /// The last known leader's node and its liveness. `None` also if that replica has since been removed: its node may
+    /// be alive but cannot wake the group.
     pub(crate) fn last_known_leader(&self) -> Option<(NodeId, NodeLiveness)> {
         let leader = self.hibernated_state.lock().leader?;
         let node = self.assignment.load().config.holder_of(leader)?;
@@ -263,8 +262,7 @@ impl CpReplica {
         self.assignment.load().config.node_of(replica)
     }
 
-    /// Whether that replica, on that node, is one of the group's: by the map, or by Raft's own membership, of which
-    /// either may be behind.
+    /// Whether the sender belongs to the group according to the map or to Raft's membership. Either may be out of date.
     pub(crate) fn is_group_member(&self, sender: (ReplicaId, NodeId)) -> bool {
         let is_placed = self.assignment.load().config.replicas.iter().any(|row| row.address() == sender);
         is_placed
@@ -272,14 +270,14 @@ impl CpReplica {
             || is_applied_member(&self.shard, sender)
     }
 
-    /// Who should open it now.
+    /// Which node should wake the group now.
     pub(crate) fn waker(&self) -> Waker {
         choose_waker(&self.hibernated_state(), self.last_known_leader(), self.context.me())
     }
 
-    /// Whether those who need the leader have been sent elsewhere for longer than it takes to hear of a leader. A
-    /// leader that opens the group speaks to this replica, which opens it: so the node that the record names does not
-    /// lead, and may even name this one.
+    /// Records a redirect, and returns whether requests have been redirected for longer than an election timeout. A
+    /// leader that wakes its group also wakes this replica, so in that case the last known leader does not lead, and
+    /// may even be redirecting here.
     pub(super) fn record_redirect_and_check_overdue(&self) -> bool {
         let now = Instant::now();
         let mut redirects = self.redirects.lock();
@@ -292,37 +290,37 @@ impl CpReplica {
         *self.hibernate_rejected_at.lock() = Some(Instant::now());
     }
 
-    /// Whether the others have not refused to close a moment ago.
+    /// Whether enough time has passed since the last rejected hibernate request.
     pub(super) fn may_request_hibernate(&self) -> bool {
         self.hibernate_rejected_at.lock().is_none_or(|refused| refused.elapsed() >= HIBERNATE_RETRY_INTERVAL)
     }
 
-    /// A client needs it.
+    /// Records a client request.
     pub(crate) fn touch(&self) {
         *self.last_used.lock() = Instant::now();
     }
 
-    /// How long no client has needed it.
+    /// The time since the last client request.
     pub(crate) fn idle_for(&self) -> Duration {
         self.last_used.lock().elapsed()
     }
 
-    /// Why it is gone, if it is.
+    /// Why the replica stopped permanently, if it did.
     pub(crate) fn stop_reason(&self) -> Option<String> {
         self.stop_reason.get().cloned()
     }
 
-    /// Its group, opened like this if it is closed.
+    /// Returns the Raft group, waking it in mode `mode` if it is hibernated.
     ///
     /// # Errors
-    /// Why it cannot be opened.
+    /// The reason it cannot be woken.
     pub(crate) async fn wake(&self, mode: WakeMode) -> Result<Arc<Group>, String> {
         if let Some(group) = self.group() {
             return Ok(group);
         }
         let Some(me) = self.me.upgrade() else { return Err("the replica is gone".to_owned()) };
         let (result_tx, result_rx) = oneshot::channel();
-        // Not the caller's to give up: a Raft instance half made would be nobody's.
+        // Spawned, so that a cancelled caller does not leak a half-started Raft instance.
         self.context.tasks.spawn(async move {
             let result = me.clone().start_instance(mode).await;
             let _ = result_tx.send(result);
@@ -330,7 +328,8 @@ impl CpReplica {
         result_rx.await.unwrap_or_else(|_| Err("the node is stopping".to_owned()))
     }
 
-    /// Opens it unasked, unless somebody does already: on a disk that stalls, rounds must not pile up.
+    /// Wakes the group in the background, unless that is already in progress. Attempts must not pile up on a stalled
+    /// disk.
     pub(crate) fn spawn_wake(&self, mode: WakeMode) {
         let Some(me) = self.me.upgrade().filter(|me| me.group().is_none()) else { return };
         if me.is_waking.swap(true, Ordering::AcqRel) {
@@ -338,13 +337,13 @@ impl CpReplica {
         }
         self.context.tasks.spawn(async move {
             if let Err(why) = me.clone().start_instance(mode).await {
-                tracing::warn!(shard = %me.shard_id(), why, "could not open the group");
+                tracing::warn!(shard = %me.shard_id(), why, "could not wake the group");
             }
             me.is_waking.store(false, Ordering::Release);
         });
     }
 
-    /// Opens it again if a node without which it was closed is there: it came back while the group was closing.
+    /// Wakes the group again if a skipped voter came back while it was hibernating.
     pub(super) fn wake_if_skipped_returned(&self) {
         let skipped = self.hibernated_state().skipped;
         let has_returned = skipped
@@ -355,8 +354,8 @@ impl CpReplica {
         }
     }
 
-    /// Ends a Raft instance that is deaf after a transfer of leadership that came to nothing, and stands for election
-    /// with another one. Whoever waits for the old one learns that it ended; whoever arrives meanwhile waits.
+    /// Replaces a Raft instance that is stuck after a failed leader transfer, and campaigns. Pending requests fail; new
+    /// ones wait.
     pub(super) fn spawn_restart(&self) {
         let Some(me) = self.me.upgrade() else { return };
         if me.is_waking.swap(true, Ordering::AcqRel) {
@@ -365,11 +364,11 @@ impl CpReplica {
         self.context.tasks.spawn(async move {
             let _gate_guard = me.gate.try_shut();
             if let Some(group) = me.group().filter(|group| group.is_stuck_in_transfer()) {
-                let why = "a transfer of leadership came to nothing";
-                tracing::warn!(shard = %me.shard_id(), why, "stands for election");
+                let why = "a leader transfer failed";
+                tracing::warn!(shard = %me.shard_id(), why, "restarting the Raft instance to campaign");
                 me.stop_instance(&group, why, Vec::new()).await;
                 if let Err(why) = me.clone().start_instance(WakeMode::Campaign).await {
-                    tracing::warn!(shard = %me.shard_id(), why, "could not open the group");
+                    tracing::warn!(shard = %me.shard_id(), why, "could not wake the group");
                 }
             }
             me.is_waking.store(false, Ordering::Release);
@@ -405,7 +404,7 @@ impl CpReplica {
         let group_context = context.group_context(self.assignment().config.clone());
         let group =
             Group::open_on(group_context, self.shard.clone(), options).await.map_err(|error| error.to_string())?;
-        tracing::debug!(shard = %self.shard_id(), ?mode, "opened");
+        tracing::debug!(shard = %self.shard_id(), ?mode, "Raft instance started");
         self.touch();
         *self.redirects.lock() = None;
         self.is_awaiting_leader.store(matches!(mode, WakeMode::ResumeLeading | WakeMode::Campaign), Ordering::Release);
@@ -422,13 +421,13 @@ impl CpReplica {
         Ok(group)
     }
 
-    /// Closes it, as was agreed. The gate is shut.
+    /// Hibernates after the replicas have agreed. The gate must be shut.
     pub(super) async fn hibernate(&self, group: &Arc<Group>, skipped: Vec<ReplicaId>) {
         self.stop_instance(group, "closed", skipped).await;
         self.shard.release_caches();
     }
 
-    /// Ends the Raft instance and notes what is known.
+    /// Stops the Raft instance and saves the hibernated state.
     async fn stop_instance(&self, group: &Arc<Group>, why: &str, skipped: Vec<ReplicaId>) {
         let _guard = self.lifecycle_lock.lock().await;
         let agreed = group.known_leader();
@@ -436,8 +435,8 @@ impl CpReplica {
         if let Some(promised_at) = group.promised_at() {
             *self.promised_before.lock() = promised_at;
         }
-        // Until its very end it may have been elected or have heard of another leader. Named is whom the journal names:
-        // a record that is behind could name somebody whose own, newer record names this replica.
+        // The vote may have changed until the instance stopped, so read it from the journal. An outdated state could
+        // redirect to a replica whose newer state redirects back here.
         let (term, leader) = last_leader(&*self.context.env.journal, self.group_id());
         let state = self.shard.state();
         *self.hibernated_state.lock() = HibernatedState {
@@ -450,30 +449,30 @@ impl CpReplica {
         };
         self.active.store(None);
         self.context.active.lock().remove(&self.group_id());
-        tracing::debug!(shard = %self.shard_id(), term, ?leader, why, "closed");
+        tracing::debug!(shard = %self.shard_id(), term, ?leader, why, "Raft instance stopped");
     }
 
-    /// Ends it for good: the map names it no more. What waits for it is told; its data is gone from the engine, durably
-    /// with the next flush.
+    /// Permanently stops a replica that the map dropped, fails its pending requests and erases its data. The erase is
+    /// durable after the next flush.
     pub(crate) async fn remove(&self, why: &str) -> Result<(), StorageError> {
         self.retire(why).await;
         erase(&self.context.env, self.shard.clone()).await
     }
 
-    /// Ends it for good, and leaves what it has.
+    /// Permanently stops the replica and keeps its data.
     pub(super) async fn retire(&self, why: &str) {
         let _ = self.stop_reason.set(why.to_owned());
         let _guard = self.lifecycle_lock.lock().await;
         if let Some(group) = self.group() {
             group.stop_with_reason(why).await;
         }
-        // Nothing of a former opening is applied from here on.
+        // Fence out all earlier instances.
         drop(self.fence.new_token());
         self.active.store(None);
         self.context.active.lock().remove(&self.group_id());
     }
 
-    /// Ends the Raft instance because the node stops.
+    /// Stops the Raft instance at node shutdown.
     pub(crate) async fn stop(&self) {
         let _ = self.stop_reason.set("the node is stopping".to_owned());
         let _guard = self.lifecycle_lock.lock().await;
@@ -483,7 +482,7 @@ impl CpReplica {
     }
 }
 
-/// Stands for election until somebody leads: the others may find out a moment later that the leader is lost.
+/// Campaigns repeatedly until there is a leader, since the other replicas may notice the lost leader slightly later.
 pub(super) async fn campaign_until_elected(group: &Group, time_limit: Duration) {
     let deadline = Instant::now() + time_limit;
     let (term, previous) = group.known_leader();

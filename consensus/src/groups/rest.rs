@@ -1,6 +1,6 @@
-//! Reads of a replica whose group is closed: the shard answers alone (rule G4).
+//! Reads of a hibernated replica, served by the shard without waking the group.
 //!
-//! **Invariant.** Nothing is known about how stale the answer is, and nothing is claimed (rule R2).
+//! **Invariant.** Their staleness is unknown, and the receipt claims no bound.
 
 use super::replica::CpReplica;
 use crate::{
@@ -14,8 +14,8 @@ use kvorum_storage::{
     shard::{GetResult, Lookup, ScanRange},
 };
 
-/// Whether the shard alone can answer: any replica may answer `local`, and `session` if it holds what the session saw.
-/// One that holds nothing yet, not even the founding settings, cannot: what it does not find may well be there.
+/// Whether the shard alone can serve the read: always for `local`, and for `session` if it has reached the session's
+/// position. Never before the initial settings are applied, since existing keys would appear missing.
 pub(super) fn can_serve_hibernated(
     shard: &CpShard,
     incarnation: u32,
@@ -79,7 +79,7 @@ impl CpReplica {
         let epoch = self.epoch();
         match context.epoch {
             Some(request_epoch) if request_epoch < epoch => {
-                let why = format!("the asker believes in epoch {request_epoch}");
+                let why = format!("the request was routed with epoch {request_epoch}");
                 Err(ReadError::StaleEpoch { shard: self.shard_id(), epoch, why })
             }
             Some(_) | None => Ok(()),

@@ -1,14 +1,14 @@
-//! What is done for groups unasked, a round at a time, called by the node's chores.
+//! Periodic tasks of the replica registry, called by the node's background workers.
 //!
 //! ```text
-//!   100 ms   liveness   who was lost, who came back: elections, and followers that lag
-//!   500 ms   closing    what is idle is closed, what waits for a flush gets it
-//!   1 s      records    what is due in closed groups; settings that differ from the wish; shards that are ready
-//!   2 s      moving     one leader goes where the map wants it
+//!   100 ms   liveness   campaign for lost leaders; wake groups for returned followers
+//!   500 ms   closing    hibernate idle groups; flush the engine for those that need it
+//!   1 s      records    expiry in hibernated groups; settings changes; report ready shards
+//!   2 s      moving     transfer one leader to its preferred node
 //! ```
 //!
-//! **Invariant.** The work of a round that comes more often than once a second grows with the groups that are open, not
-//! with those that are held.
+//! **Invariant.** A round that runs more than once a second does work proportional to the active groups, not to all
+//! replicas.
 
 use super::{
     ReplicaRegistry,
@@ -22,28 +22,28 @@ use kvorum_api::{NodeId, ShardId};
 use kvorum_storage::command::Settings;
 use std::{sync::Arc, time::Duration};
 
-/// Tells the metadata which shards are founded.
+/// Reports initialized shards to the metadata service.
 pub type ReadyReport = Arc<dyn Fn(Vec<ShardId>) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
-/// Groups that one round begins to close: the rest comes with the next.
+/// Maximum hibernations started per round.
 const HIBERNATIONS_PER_ROUND_MAX: usize = 128;
 
-/// Closed groups that one round opens.
+/// Maximum groups woken per round.
 const WAKES_PER_ROUND_MAX: usize = 64;
 
-/// Between the elections of the followers of a lost leader, by their place among the replicas.
+/// The delay between the campaigns of a lost leader's followers, by replica order.
 const STAGGER: Duration = Duration::from_millis(50);
 
-/// A node must have answered for that long before leaders move to it.
+/// A node must have been alive this long before leaders move to it.
 const UPTIME_MIN: Duration = Duration::from_secs(5);
 
 impl ReplicaRegistry {
-    /// Whom to tell that shards led here are founded.
+    /// Sets the callback that reports newly initialized shards led by this node.
     pub fn set_ready_report(&self, report: ReadyReport) {
         *self.report.lock() = Some(report);
     }
 
-    /// Acts on who was lost and who came back.
+    /// Reacts to nodes that were lost or came back.
     pub(crate) fn liveness_round(&self) {
         let LivenessChanges { lost, returned } = self.context.liveness.observe(&self.context.peers.peer_states());
         for node in &lost {
@@ -51,7 +51,7 @@ impl ReplicaRegistry {
             self.campaign_for_lost_leader(*node);
         }
         for node in &returned {
-            tracing::info!(%node, "a node answers");
+            tracing::info!(%node, "a node is responding");
             self.wake_lagging(*node);
         }
         for replica in self.active() {
@@ -61,7 +61,7 @@ impl ReplicaRegistry {
         }
     }
 
-    /// Open groups that a lost node led: the followers stand as its lease ends, one after the other.
+    /// Makes the followers of active groups led by a lost node campaign, staggered, as its lease ends.
     fn campaign_for_lost_leader(&self, lost: NodeId) {
         for replica in self.active() {
             let Some(group) = replica.group() else { continue };
@@ -79,7 +79,7 @@ impl ReplicaRegistry {
         }
     }
 
-    /// Groups closed without a node that is back now: it may lag (rule G2). Their leader opens them.
+    /// Wakes groups that hibernated while `returned` was down, since it may lag. Their leader does this.
     fn wake_lagging(&self, returned: NodeId) {
         for replica in self.all() {
             let lags =
@@ -93,7 +93,7 @@ impl ReplicaRegistry {
         }
     }
 
-    /// Begins to close what nobody has needed for a while.
+    /// Starts hibernating idle groups.
     pub(crate) async fn hibernation_round(&self, idle_after: Duration) -> Result<(), String> {
         let flushed = self.context.flush_if_requested().await;
         if idle_after.is_zero() || self.context.health.is_poisoned() {
@@ -112,14 +112,14 @@ impl ReplicaRegistry {
             self.context.tasks.spawn(async move {
                 let Ok(_permit) = context.hibernate_permits.acquire().await else { return };
                 if let Err(why) = replica.try_hibernate().await {
-                    tracing::debug!(shard = %replica.shard_id(), why, "stays open");
+                    tracing::debug!(shard = %replica.shard_id(), why, "the group cannot hibernate yet");
                 }
             });
         }
         flushed
     }
 
-    /// Looks at every record: what is due, and what the map wishes otherwise.
+    /// Wakes hibernated groups that have keys due or outdated settings, updates settings, and reports ready shards.
     pub(crate) async fn maintenance_round(&self) -> Result<(), String> {
         let now_ms = self.context.hlc.physical_ms();
         let hibernated =
@@ -139,7 +139,7 @@ impl ReplicaRegistry {
         self.report_ready(&active).await
     }
 
-    /// How a closed group is opened that has something to do, if it is for this node to open it.
+    /// The wake mode for a hibernated group that has work to do, if this node should wake it.
     fn wake_mode_if_needed(&self, replica: &CpReplica, now_ms: u64) -> Option<WakeMode> {
         let is_due = replica.hibernated_state.lock().next_expiry_ms.is_some_and(|due_ms| due_ms <= now_ms);
         if is_due {
@@ -153,7 +153,7 @@ impl ReplicaRegistry {
                 Waker::Here(_) | Waker::Elsewhere(_) => None,
             };
         }
-        // A leader alone: others would only learn that they are not.
+        // Only the leader can change settings, so only it wakes.
         if !replica.may_differ_from_spec() || !replica.was_last_leader() || !replica.differs_from_spec() {
             return None;
         }
@@ -180,7 +180,7 @@ impl ReplicaRegistry {
         }
     }
 
-    /// Moves one leader to the node that the map names, if that node is well and up to date.
+    /// Transfers one leadership to its preferred node, if that node is stable and caught up.
     pub(crate) async fn leader_placement_round(&self) {
         for replica in self.active() {
             let assignment = replica.assignment();
@@ -210,7 +210,7 @@ impl CpReplica {
 
     fn differs_from_spec(&self) -> bool {
         let assignment = self.assignment();
-        // An older copy of the map knows of an older behaviour; behaviours are not taken back.
+        // An older map may have a lower feature version, which must never be rolled back.
         let is_not_newer = |settings: &Settings| settings.feature_version <= assignment.config.settings.feature_version;
         let settings = self.shard.state().settings.filter(is_not_newer);
         let differs = settings.is_some_and(|settings| settings != assignment.config.settings);
@@ -218,18 +218,18 @@ impl CpReplica {
         differs
     }
 
-    /// Has the leader log the settings that the map wishes (rule C1).
+    /// On the leader, proposes the map's settings if they differ from the applied ones.
     async fn apply_desired_settings(&self) {
         let Some((_permit, group)) = self.gate.try_enter().zip(self.group()) else { return };
         if group.is_leading() && self.differs_from_spec() {
             let desired = self.assignment().config.settings.clone();
             if let Err(error) = group.configure(desired).await {
-                tracing::debug!(shard = %self.shard_id(), %error, "could not log the settings that are wished for");
+                tracing::debug!(shard = %self.shard_id(), %error, "could not propose the desired settings");
             }
         }
     }
 
-    /// Does one round of a chore on the group, if it is open and is not being closed.
+    /// Runs `work` on the group if it is active and not about to hibernate.
     pub(crate) async fn run_if_active<T>(&self, work: impl AsyncFnOnce(Arc<Group>) -> T) -> Option<T> {
         let (_permit, group) = self.gate.try_enter().zip(self.group())?;
         Some(work(group).await)

@@ -1,7 +1,7 @@
-//! What the router sees of a replica, open or closed.
+//! The `Replicator` implementation of a CP replica, active or hibernated.
 //!
-//! **Invariant.** Whether the group is open changes how long an answer takes, never what it promises. A read that the
-//! shard alone can answer opens nothing (rule G4).
+//! **Invariant.** Hibernation affects a request's latency, never its guarantee. A read that the shard alone can serve
+//! does not wake the group.
 
 use super::{
     decide::{WakeMode, Waker, blocked_reason},
@@ -27,33 +27,33 @@ use std::{
 };
 use tokio::time::{Instant, timeout};
 
-/// What a request needs of the group.
+/// The role a request needs from the local replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequiredRole {
-    /// Its leader, here.
+    /// The leader.
     Leader,
-    /// Any replica that hears its leader.
+    /// Any replica in contact with its leader.
     Member,
 }
 
-/// Why a request does not reach the group.
+/// Why a request cannot reach the group.
 pub(super) enum AcquireError {
-    /// It is led elsewhere.
+    /// Another node leads it.
     NotLeader(Option<LeaderHint>),
-    /// It is not opened in time.
+    /// It did not wake in time.
     Timeout,
-    /// It is gone, or cannot be opened.
+    /// It was removed or cannot be woken.
     Stopped(String),
 }
 
-/// A request that has reached the group: closing waits for it.
+/// An active group, kept from hibernating while this is held.
 pub(super) struct ActiveGroup<'a> {
     pub(super) group: Arc<Group>,
     _permit: GatePermit<'a>,
 }
 
 impl CpReplica {
-    /// Brings a request to the group, opening it if need be, within `time_limit`.
+    /// Returns the active group within `time_limit`, waking it if necessary.
     pub(super) async fn acquire_group(
         &self,
         required: RequiredRole,
@@ -103,7 +103,7 @@ impl CpReplica {
         self.wake(mode).await.map_err(AcquireError::Stopped)
     }
 
-    /// Asks the leader's node to open the group first: a follower alone could only wait (rule G3).
+    /// Asks the leader's node to wake the group first, since a follower alone could only wait.
     async fn request_wake(&self, node: NodeId) {
         let Some(leader) = self.hibernated_state().leader else { return };
         let call = self.context.peers.call(Outgoing {
@@ -117,7 +117,7 @@ impl CpReplica {
             timeout: self.context.timing.election_min,
         });
         if let Err(error) = call.await {
-            tracing::debug!(shard = %self.shard_id(), %node, %error, "the leader's node did not open the group");
+            tracing::debug!(shard = %self.shard_id(), %node, %error, "the leader's node did not wake the group");
         }
     }
 
@@ -139,7 +139,7 @@ impl CpReplica {
         }
     }
 
-    /// The group that answers a read; `None` = the shard alone can (rule G4).
+    /// The group that serves a read, or `None` if the hibernated shard can serve it.
     async fn group_for_read(
         &self,
         level: ReadLevel,
@@ -148,7 +148,7 @@ impl CpReplica {
         let required = match level {
             ReadLevel::Linearizable => RequiredRole::Leader,
             ReadLevel::Local | ReadLevel::Session | ReadLevel::Bounded(_) => RequiredRole::Member,
-            // Refused by the group in its own words.
+            // The group rejects these levels with its own error.
             ReadLevel::One | ReadLevel::Quorum | ReadLevel::All => RequiredRole::Member,
         };
         let is_hibernated = self.group().is_none() && self.stop_reason().is_none();
@@ -174,7 +174,7 @@ impl CpReplica {
     }
 }
 
-/// What is left of the time a caller waits.
+/// Deducts the elapsed time from the request's timeout.
 fn with_remaining_timeout(context: RequestContext, start: Instant) -> RequestContext {
     RequestContext { timeout: context.timeout.saturating_sub(start.elapsed()), ..context }
 }
@@ -231,7 +231,7 @@ impl Replicator for CpReplica {
     fn read_barrier(&self, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, Result<Receipt, ReadError>> {
         Box::pin(async move {
             let start = Instant::now();
-            // Unlike a linearizable read, its barrier needs no leader here.
+            // Unlike a linearizable read, a linearizable barrier also works on a follower.
             let routed_as = if level == ReadLevel::Linearizable { ReadLevel::Bounded(Duration::ZERO) } else { level };
             match self.group_for_read(routed_as, &context).await? {
                 Some(active) => active.group.read_barrier(level, with_remaining_timeout(context, start)).await,

@@ -1,4 +1,4 @@
-//! What the replicas of one node share: the world, the other nodes, and the limits they keep together.
+//! The node-wide context shared by all replicas: environment, peers and common limits.
 
 use super::{liveness::Liveness, replica::CpReplica};
 use crate::{
@@ -23,23 +23,23 @@ use std::{
 };
 use tokio::{sync::Semaphore, task::JoinSet, time::Instant};
 
-/// Groups that are opened at the same time.
+/// Maximum concurrent wakes.
 const WAKES_MAX: usize = 16;
 
-/// Groups that are closed at the same time.
+/// Maximum concurrent hibernations.
 const HIBERNATIONS_MAX: usize = 16;
 
-/// Between two engine flushes that closing asks for: each serves all that wait.
+/// The minimum interval between engine flushes requested for hibernation. One flush serves all waiting groups.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What replicas share.
+/// State shared by all replicas of a node.
 pub(crate) struct NodeContext {
     pub(crate) env: Env,
     pub(crate) actor: Actor,
     pub(crate) addresses: Addresses,
     pub(crate) timing: Timing,
     pub(crate) size_limits: SizeLimits,
-    /// What the in-memory change rings of all shards share.
+    /// The memory budget shared by the in-memory change rings of all shards.
     pub(crate) ring_budget: Arc<kvorum_storage::changelog::RingBudget>,
     pub(crate) hlc: Arc<Hlc>,
     pub(crate) health: Arc<Health>,
@@ -49,14 +49,14 @@ pub(crate) struct NodeContext {
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) wake_permits: Semaphore,
     pub(crate) hibernate_permits: Semaphore,
-    /// Held by the one replica of an ap shard that compares itself with another one as a whole.
+    /// Held by the one AP replica that is running a full repair.
     pub(crate) full_repair_permits: Semaphore,
     pub(crate) issued: DotAllocators,
     pub(crate) tasks: NodeTasks,
     pub(crate) flush_requests: FlushRequests,
-    /// Whether the replicas of this node may stand for election.
+    /// Whether this node's replicas may campaign.
     pub(crate) is_electable: AtomicBool,
-    /// Those that are open: chores look at no others more often than once a second.
+    /// Replicas with a running Raft instance. Tasks that run more than once a second visit only these.
     pub(crate) active: Mutex<BTreeMap<GroupId, Arc<CpReplica>>>,
 }
 
@@ -86,13 +86,13 @@ impl NodeContext {
         }
     }
 
-    /// Where a client finds a node.
+    /// A node's client address, as a leader hint.
     pub(crate) fn leader_hint(&self, node: NodeId) -> Option<LeaderHint> {
         let address = self.addresses.load().get(&node)?.clone();
         Some(LeaderHint { node, address })
     }
 
-    /// Flushes the engine if a group that wants to close waits for it, and the last time is long enough ago.
+    /// Flushes the engine if a group needs it to hibernate and the flush interval has passed.
     pub(crate) async fn flush_if_requested(&self) -> Result<(), String> {
         if !self.flush_requests.is_due() {
             return Ok(());
@@ -107,7 +107,7 @@ impl NodeContext {
     }
 }
 
-/// Tasks that belong to the node: what was begun is finished although its caller has gone away.
+/// Tasks owned by the node, which run to completion even if their caller is cancelled.
 #[derive(Default)]
 pub(crate) struct NodeTasks {
     running: Mutex<JoinSet<()>>,
@@ -124,7 +124,7 @@ impl NodeTasks {
         }
     }
 
-    /// Ends everything that runs, and begins nothing any more.
+    /// Aborts all tasks and rejects new ones.
     pub(crate) async fn shut_down(&self) {
         let mut running = {
             let mut running = self.running.lock();
@@ -135,7 +135,7 @@ impl NodeTasks {
     }
 }
 
-/// When the engine is flushed for groups that want to close.
+/// Rate-limits the engine flushes that hibernating groups request.
 #[derive(Default)]
 pub(crate) struct FlushRequests {
     is_requested: AtomicBool,
@@ -162,7 +162,6 @@ impl FlushRequests {
 mod tests {
     use super::*;
 
-    /// Rule G2: one flush serves all that wait for it.
     #[tokio::test(start_paused = true)]
     async fn flushes_are_rate_limited() {
         let flush_requests = FlushRequests::default();

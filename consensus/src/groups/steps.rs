@@ -1,13 +1,13 @@
-//! The next step of an operator, as a function from what is to what should be.
+//! Chooses an operator's next step, as a pure function of the operator and the Raft membership.
 //!
 //! ```text
-//!   add a learner ─▶ wait until it has caught up ─▶ hand over, if the leader is the one that goes
+//!   add a learner ─▶ wait until it has caught up ─▶ transfer leadership if the leader is being removed
 //!        ─▶ change the voters: joint, then uniform ─▶ committed: done
 //! ```
 //!
-//! **Invariant.** Nothing is remembered: any leader, also after any crash, finds the same step from the operator and
-//! from Raft's membership. A joint configuration is finished before anything else, and begun only with voters who
-//! answer. Done is said only of a uniform configuration that is committed.
+//! **Invariant.** No progress is stored: any leader, after any crash, derives the same step. A joint configuration is
+//! completed before anything else, and entered only with responsive voters. An operator is done only when a uniform
+//! configuration is committed.
 
 use crate::{
     hello::majority,
@@ -17,28 +17,28 @@ use kvorum_api::{NodeId, ReplicaId};
 use kvorum_storage::planted;
 use std::collections::BTreeSet;
 
-/// Entries a learner may be behind and still become a voter: it catches up while the change is agreed on.
+/// Maximum lag, in entries, of a learner that is promoted. It catches up while the change commits.
 pub const LAG_MAX: u64 = 1_024;
 
-/// What the leader of a group sees of its membership.
+/// A leader's view of its group's membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MembershipView {
     /// The leader itself.
     pub me: ReplicaId,
-    /// The voters: one set, or two while they change.
+    /// One voter set, or two in a joint configuration.
     pub voters: Vec<BTreeSet<ReplicaId>>,
-    /// Who gets the log and has no vote.
+    /// Non-voting replicas.
     pub learners: BTreeSet<ReplicaId>,
     /// Whether the newest membership is committed.
     pub is_committed: bool,
-    /// Entries that a learner is behind; `None` = it has not answered yet.
+    /// The learner's lag in entries; `None` = it has not responded yet.
     pub lag: Option<u64>,
-    /// Who answered a moment ago, the leader among them.
+    /// Replicas that responded recently, including the leader.
     pub responsive: BTreeSet<ReplicaId>,
 }
 
 impl MembershipView {
-    /// Whether somebody comes or goes.
+    /// Whether there is a joint configuration or a learner.
     #[must_use]
     pub fn is_changing(&self) -> bool {
         self.voters.len() != 1 || !self.learners.is_empty()
@@ -48,19 +48,19 @@ impl MembershipView {
 /// What to do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperatorStep {
-    /// This replica gets the log from now on.
+    /// Add this replica as a learner.
     AddLearner(ReplicaId),
-    /// These vote from now on: joint first, then alone.
+    /// Change to these voters, through a joint configuration.
     ChangeVoters(BTreeSet<ReplicaId>),
-    /// A learner gets the log no more.
+    /// Remove this learner.
     RemoveLearner(ReplicaId),
-    /// This leader is to go: another voter leads first.
+    /// The leader is being removed, so it first transfers leadership to another voter.
     StepDown,
-    /// The replica on that node should lead.
+    /// Transfer leadership to the replica on this node.
     TransferLeader(NodeId),
-    /// Nothing can be done now; why.
+    /// Nothing can be done now, for this reason.
     Wait(String),
-    /// It is over: tell the metadata.
+    /// The operator has ended. Report the result to the metadata service.
     End(OperatorResult),
 }
 
@@ -71,7 +71,7 @@ pub fn next_step(operator: &OperatorRow, leader_node: NodeId, view: &MembershipV
         if planted!("bug-joint-left-open") {
             return OperatorStep::End(OperatorResult::Done);
         }
-        // Somebody began a change and did not finish it.
+        // Complete an unfinished joint configuration.
         let target = view.voters.last().cloned().unwrap_or_default();
         return OperatorStep::ChangeVoters(target);
     };
@@ -90,8 +90,8 @@ pub fn next_step(operator: &OperatorRow, leader_node: NodeId, view: &MembershipV
     }
 }
 
-/// The next step in a group to whose shard nothing is being done: a joint configuration is finished, and a learner that
-/// the map does not name is none any more. It would keep the group open for ever, and nobody else would ever remove it.
+/// The next step for a group without an operator: completes a joint configuration, or removes a learner that is not in
+/// the map. Such a learner would prevent hibernation forever.
 #[must_use]
 pub fn cleanup_step(view: &MembershipView, in_map: &BTreeSet<ReplicaId>) -> Option<OperatorStep> {
     match view.voters.as_slice() {
@@ -104,16 +104,19 @@ pub fn cleanup_step(view: &MembershipView, in_map: &BTreeSet<ReplicaId>) -> Opti
     }
 }
 
-/// Lets these vote, unless it could not be finished: in the middle of a change a majority of both sets must agree, so
-/// one that is begun with voters who do not answer leaves the group without anybody who can lead it.
+/// Changes the voters to `target`, unless too few of them respond. A joint configuration needs a majority of both sets,
+/// so entering it with unresponsive voters could leave the group without a leader.
 fn change_voters(target: BTreeSet<ReplicaId>, view: &MembershipView) -> OperatorStep {
     let is_voter = |replica: &ReplicaId| view.voters.iter().any(|voters| voters.contains(replica));
     if let Some(silent) = target.iter().find(|replica| !is_voter(replica) && !view.responsive.contains(replica)) {
-        return OperatorStep::Wait(format!("replica {silent} does not answer any more"));
+        return OperatorStep::Wait(format!("replica {silent} has stopped responding"));
     }
     let responsive = target.intersection(&view.responsive).count();
     if responsive < majority(target.len()) {
-        return OperatorStep::Wait(format!("of the {} voters there would be, {responsive} answer", target.len()));
+        return OperatorStep::Wait(format!(
+            "of the {} voters after the change, only {responsive} respond",
+            target.len()
+        ));
     }
     OperatorStep::ChangeVoters(target)
 }
@@ -130,7 +133,7 @@ fn advance(
             return OperatorStep::AddLearner(add);
         }
         match view.lag {
-            None => return OperatorStep::Wait(format!("replica {add} has not answered yet")),
+            None => return OperatorStep::Wait(format!("replica {add} has not responded yet")),
             Some(lag) if lag > LAG_MAX => return OperatorStep::Wait(format!("replica {add} is {lag} entries behind")),
             Some(_) => {}
         }
@@ -141,7 +144,7 @@ fn advance(
     }
     let with: BTreeSet<ReplicaId> = voters.iter().copied().chain(missing).collect();
     match surplus {
-        // The only voter cannot hand over before there is another one.
+        // A sole voter must add another voter before it can transfer leadership.
         Some(remove) if remove == view.me && voters.len() == 1 && missing.is_some() => change_voters(with, view),
         Some(remove) if remove == view.me && voters.len() == 1 => {
             OperatorStep::End(OperatorResult::Failed(format!("replica {remove} is the only one")))
@@ -151,7 +154,7 @@ fn advance(
     }
 }
 
-/// Undoes what can be undone: once the voters have changed, it is too late.
+/// Rolls back a cancelled change. Once the voters have fully changed, it is too late.
 fn roll_back(
     voters: &BTreeSet<ReplicaId>,
     add: Option<ReplicaId>,
@@ -161,7 +164,7 @@ fn roll_back(
     let has_added = add.filter(|add| voters.contains(add));
     let has_removed = remove.is_some_and(|remove| !voters.contains(&remove));
     match (has_added, add) {
-        // The one that goes has gone.
+        // The old replica is already removed.
         (_, _) if has_removed => OperatorStep::End(OperatorResult::Done),
         (Some(_), _) if remove.is_none() => OperatorStep::End(OperatorResult::Done),
         (Some(added), _) if added == view.me => OperatorStep::StepDown,

@@ -1,4 +1,4 @@
-//! Operators are carried out by whoever leads, whatever became of those who led before.
+//! Tests that operators complete under any sequence of leaders.
 
 use super::*;
 use crate::metadata::{
@@ -45,16 +45,19 @@ fn move_adds_learner_then_changes_voters() {
     let operator = change(Some(9), Some(1));
     let next = |view: MembershipView| next_step(&operator, HERE, &view);
     assert_eq!(next(view(2, &[&[1, 2, 3]], &[], None)), OperatorStep::AddLearner(NEW));
-    assert!(matches!(next(view(2, &[&[1, 2, 3]], &[9], None)), OperatorStep::Wait(_)), "it was not heard yet");
+    assert!(
+        matches!(next(view(2, &[&[1, 2, 3]], &[9], None)), OperatorStep::Wait(_)),
+        "the learner has not responded yet"
+    );
     assert!(matches!(next(view(2, &[&[1, 2, 3]], &[9], Some(LAG_MAX + 1))), OperatorStep::Wait(_)), "it is behind");
     assert_eq!(next(view(2, &[&[1, 2, 3]], &[9], Some(LAG_MAX))), OperatorStep::ChangeVoters(set(&[2, 3, 9])));
-    assert_eq!(next(view(1, &[&[1, 2, 3]], &[9], Some(0))), OperatorStep::StepDown, "the leader is the one that goes");
+    assert_eq!(next(view(1, &[&[1, 2, 3]], &[9], Some(0))), OperatorStep::StepDown, "the leader is being removed");
     assert_eq!(next(view(2, &[&[1, 2, 3], &[2, 3, 9]], &[], Some(0))), OperatorStep::ChangeVoters(set(&[2, 3, 9])));
     assert_eq!(next(view(2, &[&[2, 3, 9]], &[], Some(0))), OperatorStep::End(OperatorResult::Done));
     let uncommitted = MembershipView { is_committed: false, ..view(2, &[&[2, 3, 9]], &[], Some(0)) };
     assert!(
         matches!(next(uncommitted), OperatorStep::Wait(_)),
-        "nothing is erased before the new voters are for certain"
+        "nothing is erased before the new voters are committed"
     );
 }
 
@@ -85,7 +88,7 @@ fn cancelled_change_rolls_back_until_voters_have_changed() {
     assert_eq!(next(view(9, &[&[1, 9]], &[], None)), OperatorStep::StepDown);
 }
 
-/// Rule G13: in the middle of a change both majorities must agree, so it is not begun with those who do not answer.
+/// A joint configuration needs both majorities, so it is not entered with unresponsive voters.
 #[test]
 fn voters_change_only_if_new_replica_and_new_majority_respond() {
     let operator = change(Some(9), Some(1));
@@ -108,18 +111,18 @@ fn voters_change_only_if_new_replica_and_new_majority_respond() {
     };
     assert!(matches!(shrink(&[1, 2]), OperatorStep::Wait(_)), "the two that are left need each other");
     assert_eq!(shrink(&[2, 3]), OperatorStep::ChangeVoters(set(&[2, 3])));
-    // What was begun is finished, whoever answers.
+    // A joint configuration is completed regardless of who responds.
     let joint = MembershipView { responsive: set(&[2]), ..view(2, &[&[1, 2, 3], &[2, 3, 9]], &[], None) };
     assert_eq!(next_step(&operator, HERE, &joint), OperatorStep::ChangeVoters(set(&[2, 3, 9])));
 }
 
-/// Rule G14: a learner of an operator that is over is removed by whoever leads.
+/// The leader removes a learner left by an operator that has ended.
 #[test]
 fn learner_not_in_the_map_is_removed() {
     let in_map = set(&[1, 2, 3]);
     assert_eq!(cleanup_step(&view(1, &[&[1, 2, 3]], &[], None), &in_map), None);
     assert_eq!(cleanup_step(&view(1, &[&[1, 2, 3]], &[9], None), &in_map), Some(OperatorStep::RemoveLearner(NEW)));
-    assert_eq!(cleanup_step(&view(1, &[&[1, 2, 3]], &[9], None), &set(&[1, 2, 3, 9])), None, "it is named");
+    assert_eq!(cleanup_step(&view(1, &[&[1, 2, 3]], &[9], None), &set(&[1, 2, 3, 9])), None, "it is in the map");
     let uncommitted = MembershipView { is_committed: false, ..view(1, &[&[1, 2, 3]], &[9], None) };
     assert_eq!(cleanup_step(&uncommitted, &in_map), None);
     let joint = view(1, &[&[1, 2, 3], &[2, 3, 9]], &[], None);
@@ -136,7 +139,7 @@ fn leader_operator_transfers_or_ends() {
     assert_eq!(step, OperatorStep::End(OperatorResult::Cancelled));
 }
 
-/// A group as its members see it, without a log: what a step does to it, wholly or by half.
+/// A model of a group's membership, without a log. A step can be applied fully or halfway.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Model {
     voters: Vec<BTreeSet<ReplicaId>>,
@@ -161,8 +164,8 @@ impl Model {
 }
 
 proptest! {
-    /// Leaders come and go, steps are taken by half, and somebody may cancel: it ends, in one of two states, and no
-    /// step changes more than one voter.
+    /// With changing leaders, half-finished steps and cancellation, the operator ends in the old or the new membership,
+    /// and no step changes more than one voter.
     #[test]
     fn every_operator_ends_under_any_leaders(
         replicas in 1..6_u64, has_add in any::<bool>(), has_remove in any::<bool>(),
@@ -178,7 +181,7 @@ proptest! {
                 operator.state = OperatorState::Cancelling;
             }
             let voters: Vec<ReplicaId> = model.voters.iter().flatten().copied().collect();
-            // Whoever leads; after a hand-over somebody else does.
+            // Any voter may be the leader.
             let me = *leader.get(&voters);
             let lag = model.learners.contains(&NEW).then_some(0);
             let responsive = voters.iter().copied().chain(model.learners.iter().copied()).collect();
@@ -213,70 +216,69 @@ proptest! {
 const SHARD: ShardId = ShardId(1);
 const NODES: u64 = 6;
 
-/// What a step is decided on and carried out under. The rules ask for all of them; without any one of them something
-/// goes wrong, which is tested too.
+/// The safety checks on deciding and executing a step. A test shows that each one is necessary.
 #[derive(Clone, Copy, Debug)]
 struct Guards {
-    /// The operator is the one that the metadata has, not the one in some copy of the map.
+    /// The operator is read from the metadata group, not from a cached map.
     is_map_fresh: bool,
     /// A majority has confirmed the leader after the map was read.
     is_leader_confirmed: bool,
-    /// Nothing is carried out if the voters have changed since it was decided.
+    /// A step is not executed if the membership changed since it was decided.
     is_membership_compared: bool,
 }
 
 const GUARDED: Guards = Guards { is_map_fresh: true, is_leader_confirmed: true, is_membership_compared: true };
 
-/// Somebody who leads, or believes so.
+/// A replica that leads or believes it does.
 struct Leader {
     me: ReplicaId,
     term: u64,
-    /// The group as it was when another one was elected; `None` = nobody was.
+    /// The group as it was when this leader was deposed; `None` = it still leads.
     stale_view: Option<(Model, u64)>,
     /// One step at a time.
     step: Stage,
 }
 
-/// How far a leader has come with its step.
+/// A leader's progress on its current step.
 enum Stage {
     Idle,
-    /// It knows what the metadata wants.
+    /// It has read the operator and the map's replicas.
     Informed(Option<OperatorRow>, BTreeSet<ReplicaId>),
-    /// It knows what to do, and what the voters were.
+    /// It has decided on a step, under this membership version.
     Decided(OperatorStep, Option<OperatorId>, u64),
 }
 
-/// The map, by its own plans, and a group, by the steps: six nodes and a shard on three of them.
+/// Six nodes and one shard on three of them. The map uses the real planner, and the group the real steps.
 struct Simulation {
     guards: Guards,
     map: ClusterMap,
-    /// Every map there was.
+    /// All earlier maps.
     old_maps: Vec<ClusterMap>,
     group: Model,
     /// Grows with every change of the membership.
     version: u64,
-    /// Every replica that there ever was, and its node.
+    /// Every replica ever created, and its node.
     nodes_by_replica: BTreeMap<ReplicaId, NodeId>,
     leaders: Vec<Leader>,
-    /// What leaders have said of operators, and the metadata has not heard yet.
+    /// Operator results that have not reached the metadata group yet.
     late: Vec<MetadataCommand>,
-    /// Steps that were given up after a while, and that may be taken all the same: in that term, of that membership.
+    /// Steps that timed out but may still take effect, with their term and membership version.
     timed_out: Vec<(OperatorStep, u64, u64)>,
 }
 
-/// What happens next in a world.
+/// One simulation event.
 #[derive(Clone, Debug)]
 enum Event {
-    /// Somebody asks for something, wherever it leads.
+    /// An administrator requests a move or a leader transfer.
     Request { from: u64, to: u64, is_lead: bool },
-    /// Somebody gives up.
+    /// An administrator cancels the operator.
     Cancel,
-    /// Another voter leads from now on. Whoever led before may not hear of it.
+    /// Another voter becomes leader. The previous leader may not notice.
     Elect(Index),
-    /// Somebody who leads or led goes on with its step: it reads the map, or decides, hearing only some, or carries out
-    /// what it has decided; it may die before it, in its middle, or before its report arrives.
+    /// A current or deposed leader advances its step: it reads the map, decides with only some replicas responding, or
+    /// executes. It may crash before or during the step, or before its report arrives.
     Drive { leader: Index, map: Index, responsive: u64, fault: u8 },
-    /// A report arrives that was under way, and a step is taken that was given up.
+    /// A delayed report arrives, and a timed-out step takes effect.
     Deliver(Index),
 }
 
@@ -347,7 +349,7 @@ impl Simulation {
         self.leaders.push(Leader { me, term, stale_view: None, step: Stage::Idle });
     }
 
-    /// One more piece of a leader's step.
+    /// Advances a leader's step by one stage.
     fn drive(&mut self, leader: usize, map: Option<Index>, responsive: impl Fn(ReplicaId) -> bool, fault: u8) {
         let (current, guards) = (self.term(), self.guards);
         let Leader { me, term, stale_view, step } = &mut self.leaders[leader];
@@ -407,8 +409,7 @@ impl Simulation {
         }
     }
 
-    /// A step is taken, if it was decided in this term and of this membership: a deposed leader's entries are committed
-    /// by nobody.
+    /// Applies a step if it was decided under the current term and membership. A deposed leader's entries never commit.
     fn take(&mut self, step: &OperatorStep, (term, version): (u64, u64), is_half: bool) {
         if term == self.term() && (version == self.version || !self.guards.is_membership_compared) {
             let before = self.group.clone();
@@ -443,13 +444,13 @@ impl Simulation {
         }
     }
 
-    /// Whatever happens in between: nobody votes whom the map does not name, for its node would erase it.
+    /// Every voter must be in the map at all times, or its node would erase it.
     fn is_safe(&self) -> bool {
         let in_map = self.map.replicas_of(SHARD);
         self.group.voters.iter().flatten().all(|voter| in_map.iter().any(|row| row.replica == *voter))
     }
 
-    /// All is well from here on, and everybody leads now and then.
+    /// Runs without faults, with the leader changing between steps.
     fn run_to_completion(&mut self, elected: &[Index]) {
         for chosen in elected {
             self.elect(*chosen);
@@ -468,9 +469,8 @@ fn scenario() -> impl Strategy<Value = (Vec<Event>, Vec<Index>)> {
 }
 
 proptest! {
-    /// Rules G10 and G14: people ask and change their minds, leaders die in every step, are deposed without knowing
-    /// it and go on, hear only some, and report late. No voter is ever one that the map does not name, and in the end
-    /// the voters are those of the map.
+    /// Operators are requested and cancelled. Leaders crash in any step, continue after being deposed, reach only some
+    /// replicas and report late. Every voter is always in the map, and in the end the voters equal the map's replicas.
     #[test]
     fn voters_converge_to_the_map_under_any_faults((events, elected) in scenario()) {
         let mut sim = Simulation::new(GUARDED);
@@ -490,7 +490,7 @@ proptest! {
     }
 }
 
-/// Each of the guards is needed: without it the same worlds go wrong.
+/// Without any one guard, the same scenarios violate safety.
 #[test]
 fn each_guard_is_necessary_for_safety() {
     for guards in [
@@ -515,6 +515,6 @@ fn each_guard_is_necessary_for_safety() {
             }
             Ok(())
         });
-        assert!(result.is_err(), "{guards:?} did no harm in 65,536 lives");
+        assert!(result.is_err(), "{guards:?} caused no violation in 65,536 scenarios");
     }
 }

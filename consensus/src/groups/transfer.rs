@@ -1,8 +1,7 @@
-//! Moving a leader because an operator asks for it.
+//! Leader transfer on an administrator's request.
 //!
-//! **Invariant.** Leadership is handed only to a replica that is alive, almost up to date and willing, and the answer
-//! names who leads then. An attempt that comes to nothing leaves the leader in office or the shard to an ordinary
-//! election.
+//! **Invariant.** Leadership goes only to a replica that is alive, nearly caught up and eligible, and the response
+//! names the new leader. After a failed attempt the leader stays, or an ordinary election follows.
 
 use super::{replica::CpReplica, serve::RequiredRole};
 use crate::replicator::Replicator as _;
@@ -10,25 +9,25 @@ use kvorum_api::{NodeId, ReplicaId, WriteError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Between two looks at who leads.
+/// The interval for polling the current leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Why a leader was not moved.
+/// Why a leader transfer failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransferError {
-    /// It is not here, or the group cannot be reached.
+    /// This replica is not the leader, or the group is unavailable.
     NotLeader(WriteError),
-    /// The named node holds no replica; the sentence says which do.
+    /// The target node has no replica. The message lists those that do.
     NoReplica(String),
-    /// Nobody who may be asked is ready to lead.
+    /// No suitable replica is ready to lead.
     NotReady(String),
 }
 
 impl CpReplica {
-    /// Hands leadership to the replica on `to`, or to whichever is closest, and answers who leads then.
+    /// Transfers leadership to the replica on `to`, or else to the most up-to-date one. Returns the new leader's node.
     ///
     /// # Errors
-    /// It does not lead, or nobody is ready to.
+    /// This replica does not lead, or no target is ready.
     pub async fn transfer(&self, to: Option<NodeId>, time_limit: Duration) -> Result<NodeId, TransferError> {
         let deadline = Instant::now() + time_limit;
         let transferee = to.map(|node| self.replica_on(node)).transpose()?;
@@ -50,9 +49,9 @@ impl CpReplica {
             let target = to.map_or_else(|| "no other replica".to_owned(), |node| format!("the replica on node {node}"));
             return Err(TransferError::NotReady(format!("{target} is alive, up to date and willing to lead")));
         }
-        timeout(deadline.duration_since(Instant::now()), self.wait_for_new_leader(me)).await.map_err(|_| {
-            TransferError::NotReady("leadership was offered, and nobody is known to have taken it yet".to_owned())
-        })
+        timeout(deadline.duration_since(Instant::now()), self.wait_for_new_leader(me))
+            .await
+            .map_err(|_| TransferError::NotReady("the transfer was started, but no new leader is known yet".to_owned()))
     }
 
     fn replica_on(&self, node: NodeId) -> Result<ReplicaId, TransferError> {

@@ -1,10 +1,10 @@
-//! What the map wishes for a shard, as the settings its leader logs (rule C1).
+//! Derives a shard's desired settings, which its leader proposes, from the cluster map.
 
 use crate::metadata::{ClusterVersion, KeyspaceRow, ShardRow};
 use kvorum_api::limits;
 use kvorum_storage::command::Settings;
 
-/// The settings that the map wishes for a shard.
+/// The desired settings of a shard.
 #[must_use]
 pub fn settings_of(keyspace: &KeyspaceRow, shard: &ShardRow, feature_version: ClusterVersion) -> Settings {
     Settings {

@@ -1,18 +1,14 @@
-//! Balance: what should be done next so that every replica stands where it should. Pure.
+//! The balancer: a pure function from the cluster map to the next replica and leader moves.
 //!
-//! ```text
-//!   1  an operator whose new node is gone          is cancelled
-//!   2  replicas on nodes that are to go, or lost   go to whoever holds least, in a zone of its own
-//!   3  too few replicas, or too many               one more, or one less; the metadata's among them
-//!   4  nodes to be forgotten that hold nothing     are forgotten
-//!   5  two replicas in one zone                    one goes to a zone without      ┐ only when nothing
-//!   6  replicas, then bytes, then leaders,         one goes from most to least     ┘ of the above is left
-//!      unevenly spread
-//! ```
+//! In order:
+//! - Cancels operators whose target node is gone.
+//! - Moves replicas off draining, removed or long-dead nodes, to the least loaded node in an unused zone.
+//! - Adds or removes replicas to reach each shard's replica count, including the metadata group's.
+//! - Removes nodes that are marked for removal and hold nothing.
+//! - Only if none of that is pending: spreads replicas over zones, then evens out replica counts, bytes and leaders.
 //!
-//! **Invariant.** The same map and facts give the same answer. Carried out and asked again, it ends: what is done for
-//! the balance makes it strictly better, and nothing is moved for it while a node is lost or to go. Nothing is asked
-//! for that the plan would refuse.
+//! **Invariant.** The result is deterministic, and repeated application terminates: each balancing move is a strict
+//! improvement, and none is made while a node is down or leaving. It emits no command that `plan` would reject.
 
 mod weights;
 
@@ -28,29 +24,29 @@ use std::{
     time::Duration,
 };
 
-/// A new node that does not answer for longer is given up: another one may.
+/// An operator whose target node is down for longer is cancelled, so that another node can be chosen.
 const TARGET_DOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Leaders that are moved at a time, in the whole cluster.
+/// Concurrent leader transfers in the whole cluster.
 const LEADER_TRANSFERS_MAX: usize = 4;
 
-/// What the balancer knows beside the map.
+/// The balancer's inputs besides the map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterStats {
-    /// Who does not answer, and for how long.
+    /// Unreachable nodes, and for how long.
     pub lost: BTreeMap<NodeId, Duration>,
-    /// About how many bytes each shard has, of those whose nodes have told.
+    /// Approximate size of each shard that has been reported.
     pub bytes: BTreeMap<ShardId, u64>,
 }
 
-/// What it keeps to.
+/// Balancer settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BalanceConfig {
-    /// Whether it does anything by itself; nodes that are drained or forgotten are emptied in any case.
+    /// Whether it acts on its own. Nodes being drained or removed are always emptied.
     pub is_enabled: bool,
-    /// A node that has been lost for longer is replaced.
+    /// A node that is down for longer has its replicas replaced.
     pub replace_after: Duration,
-    /// Replicas that one node takes in at a time.
+    /// Concurrent incoming replicas per node.
     pub moves_max: usize,
 }
 
@@ -60,16 +56,16 @@ impl Default for BalanceConfig {
     }
 }
 
-/// What should be done now.
+/// The result of one balancer run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BalancePlan {
     /// Changes of the map, in order.
     pub commands: Vec<MetadataCommand>,
-    /// What should be done as well, and why it is not, or not yet.
+    /// Moves that are needed but blocked, with the reason.
     pub blocked: Vec<String>,
 }
 
-/// What should be done next.
+/// Plans the next changes.
 #[must_use]
 pub fn balance(map: &ClusterMap, stats: &ClusterStats, config: BalanceConfig) -> BalancePlan {
     let mut balancer = BalanceState::new(map, stats, config);
@@ -90,17 +86,17 @@ pub fn balance(map: &ClusterMap, stats: &ClusterStats, config: BalanceConfig) ->
     balancer.output
 }
 
-/// The map, while advice is given: what is advised counts as done for whatever follows.
+/// The working state of one run. Later steps see earlier proposals as done.
 struct BalanceState<'a> {
     map: &'a ClusterMap,
     stats: &'a ClusterStats,
     config: BalanceConfig,
     lost: BTreeSet<NodeId>,
-    /// Replicas that every node holds or is to hold, those of the metadata included.
+    /// Replicas per node once pending operators finish, including metadata replicas.
     loads: BTreeMap<NodeId, usize>,
-    /// Replicas that are on their way to a node.
+    /// Replicas being added to each node.
     incoming: BTreeMap<NodeId, usize>,
-    /// Shards that are being changed, or are advised to be.
+    /// Shards with an open or just proposed operator.
     busy: BTreeSet<ShardId>,
     output: BalancePlan,
 }
@@ -127,7 +123,7 @@ impl<'a> BalanceState<'a> {
         balancer
     }
 
-    /// Nothing is being changed, and nobody is lost or to go: the balance may be looked at.
+    /// Whether all nodes are up and active, and this run has nothing proposed or blocked.
     fn is_quiescent(&self) -> bool {
         let is_steady = self.map.nodes.values().all(|row| row.state == NodeState::Active);
         is_steady && self.lost.is_empty() && self.output.commands.is_empty() && self.output.blocked.is_empty()
@@ -151,8 +147,8 @@ impl<'a> BalanceState<'a> {
         }
     }
 
-    /// Whoever leaves a leaderless shard first tells the others what it has. If it is lost for good, that is a repair,
-    /// and nobody waits for it.
+    /// A replica leaving an AP shard first hands over its data. If its node is dead, the operator is replaced by a
+    /// repair, which does not wait for it.
     fn should_become_repair(&self, row: &OperatorRow) -> bool {
         row.origin != Origin::Repair
             && self.map.mode_of(row.shard) == Mode::Ap
@@ -162,10 +158,10 @@ impl<'a> BalanceState<'a> {
                 .is_some_and(|(_, node)| self.eviction_reason(node).is_some_and(|(origin, _)| origin == Origin::Repair))
     }
 
-    /// Whether a replica must leave its node, and why.
+    /// Why replicas must leave `node`, if they must.
     fn eviction_reason(&self, node: NodeId) -> Option<(Origin, String)> {
         let Some(row) = self.map.nodes.get(&node) else {
-            return Some((Origin::Repair, format!("node {node} is none of the cluster any more")));
+            return Some((Origin::Repair, format!("node {node} is no longer in the cluster")));
         };
         let lost_for = self.stats.lost.get(&node);
         match (row.state, lost_for) {
@@ -185,7 +181,7 @@ impl<'a> BalanceState<'a> {
             if self.busy.contains(&shard) || self.is_creating(shard) {
                 continue;
             }
-            // The metadata may simply become smaller.
+            // The metadata group may shrink instead.
             if shard == METADATA_SHARD && replicas.len() > self.desired_metadata_replicas() {
                 self.propose(shard, OperatorSpec::Remove(from), origin, cause);
                 continue;
@@ -241,7 +237,7 @@ impl<'a> BalanceState<'a> {
         self.output.commands.extend(commands);
     }
 
-    /// One of two replicas in one zone goes to a zone that has none.
+    /// Moves one of two replicas that share a zone to a zone that has none.
     fn spread_zones(&mut self) {
         for (shard, replicas) in shards(self.map) {
             if self.busy.contains(&shard) || self.is_creating(shard) {
@@ -258,7 +254,7 @@ impl<'a> BalanceState<'a> {
         }
     }
 
-    /// One replica after the other goes from who holds most to who holds at least two fewer.
+    /// Moves replicas from the most loaded nodes to nodes that hold at least two fewer.
     fn spread_replicas(&mut self) {
         for (shard, replicas) in shards(self.map) {
             if shard == METADATA_SHARD || self.busy.contains(&shard) || self.is_creating(shard) {
@@ -277,7 +273,7 @@ impl<'a> BalanceState<'a> {
         }
     }
 
-    /// Leaders go from who should lead most to who should lead at least two fewer.
+    /// Moves leadership to nodes that are the preferred leader of at least two fewer shards.
     fn spread_leaders(&mut self) {
         let mut leads: BTreeMap<NodeId, usize> = self.map.nodes.keys().map(|node| (*node, 0)).collect();
         self.map.shards.values().for_each(|row| *leads.entry(row.preferred_leader).or_default() += 1);
@@ -307,17 +303,17 @@ impl<'a> BalanceState<'a> {
         self.map.nodes.get(&node).map_or("", |row| row.zone.as_str())
     }
 
-    /// How many other replicas stand in the zone of this node.
+    /// How many other replicas are in the zone of `node`.
     fn same_zone_count(&self, replicas: &[ReplicaRow], node: NodeId) -> usize {
         replicas.iter().filter(|row| row.node != node && self.zone(row.node) == self.zone(node)).count()
     }
 
-    /// Whether a replica other than the one that goes stands in the zone of `to`.
+    /// Whether a replica other than the one on `from` is in the zone of `to`.
     fn is_zone_used(&self, replicas: &[ReplicaRow], from: NodeId, to: NodeId) -> bool {
         replicas.iter().any(|row| row.node != from && self.zone(row.node) == self.zone(to))
     }
 
-    /// Who should take the replica that goes from `from`.
+    /// The best node for the replica that leaves `from`.
     fn best_target(&self, replicas: &[ReplicaRow], from: NodeId) -> Result<NodeId, String> {
         let free = self.map.nodes.values().filter(|row| {
             let is_available = row.state == NodeState::Active && !self.lost.contains(&row.node);
@@ -336,7 +332,7 @@ impl<'a> BalanceState<'a> {
         })
     }
 
-    /// Advises what the plan would not refuse.
+    /// Adds an operator to the output, unless `plan` rejects it.
     fn propose(&mut self, shard: ShardId, spec: OperatorSpec, origin: Origin, cause: String) {
         let command = MetadataCommand::Operate { shard, spec, origin, cause };
         if let Err(why) = plan(self.map, &command, 0, &self.lost) {

@@ -1,4 +1,4 @@
-//! What is advised ends, and ends well, whatever the cluster looks like.
+//! Tests that the balancer terminates and reaches a valid placement.
 
 use super::*;
 use crate::metadata::{
@@ -8,7 +8,7 @@ use crate::metadata::{
 use kvorum_api::{ReplicaId, Sharding};
 use proptest::prelude::*;
 
-/// A balancer that acts by itself.
+/// A config with automatic balancing enabled.
 const ENABLED: BalanceConfig =
     BalanceConfig { is_enabled: true, replace_after: Duration::from_secs(600), moves_max: 2 };
 
@@ -53,7 +53,7 @@ pub(in crate::metadata) fn add_node(map: &mut ClusterMap, id: u64, zone: u64) {
     map.counters.next_node = map.counters.next_node.max(NodeId(id + 1));
 }
 
-/// Does what is advised until nothing is; how many replicas that moved.
+/// Applies the balancer's commands until it has none. Returns the number of replicas moved.
 pub(in crate::metadata) fn run_to_completion(
     map: &mut ClusterMap,
     stats: &ClusterStats,
@@ -75,7 +75,7 @@ pub(in crate::metadata) fn run_to_completion(
             apply_command(map, &MetadataCommand::OperatorEnded { operator, result: OperatorResult::Done }, &lost);
         }
     }
-    panic!("it does not end");
+    panic!("the balancer does not terminate");
 }
 
 pub(in crate::metadata) fn loads(map: &ClusterMap) -> BTreeMap<NodeId, usize> {
@@ -127,7 +127,7 @@ fn dead_node_is_replaced_after_timeout() {
     run_to_completion(&mut map, &lost(&[3], config.replace_after / 2), config);
     assert_eq!(map, before, "it may come back");
     run_to_completion(&mut map, &lost(&[3], config.replace_after), BalanceConfig { is_enabled: false, ..config });
-    assert_eq!(map, before, "not by itself");
+    assert_eq!(map, before, "automatic balancing is off");
     run_to_completion(&mut map, &lost(&[3], config.replace_after), config);
     assert_eq!(loads(&map)[&NodeId(3)], 0);
     assert!(map.shards.values().all(|row| row.replicas.len() == 3));
@@ -160,7 +160,7 @@ fn an_operator_whose_new_node_died_is_cancelled() {
     assert_eq!(output.commands, [MetadataCommand::CancelOperator { operator }]);
 }
 
-/// Only who is alive can tell what it has before it leaves a leaderless shard.
+/// A dead replica cannot hand over its data, so the move must become a repair.
 #[test]
 fn move_from_dead_node_of_ap_shard_becomes_repair() {
     let mut map = cluster(&[0, 0, 0, 0], &[]);
@@ -181,7 +181,7 @@ fn move_from_dead_node_of_ap_shard_becomes_repair() {
     assert_eq!(commands[0], MetadataCommand::CancelOperator { operator });
     let is_about =
         |command: &MetadataCommand| matches!(command, MetadataCommand::Operate { shard, .. } if *shard == row.shard);
-    assert!(!commands.iter().any(is_about), "once it has ended: {commands:?}");
+    assert!(!commands.iter().any(is_about), "the repair waits until the move is cancelled: {commands:?}");
     apply_command(&mut map, &MetadataCommand::CancelOperator { operator }, &BTreeSet::from([from]));
     apply_command(
         &mut map,
@@ -202,7 +202,7 @@ fn incoming_moves_per_node_are_limited() {
 
 const MIB: u64 = 1 << 20;
 
-/// Bytes on every node, if the shards have these.
+/// Bytes per node, given the shard sizes.
 fn bytes_on(map: &ClusterMap, bytes: &BTreeMap<ShardId, u64>) -> BTreeMap<NodeId, u64> {
     let mut all: BTreeMap<NodeId, u64> = map.nodes.keys().map(|node| (*node, 0)).collect();
     for row in map.shards.values() {
@@ -211,7 +211,7 @@ fn bytes_on(map: &ClusterMap, bytes: &BTreeMap<ShardId, u64>) -> BTreeMap<NodeId
     all
 }
 
-/// Equally many replicas, and one node holds all the large ones: large ones are exchanged for small ones.
+/// Counts are even but one node holds all large replicas, so large ones are swapped for small ones.
 #[test]
 fn bytes_are_evened_out_without_unevening_counts() {
     let mut map = cluster(&[0, 0, 0], &[(12, 1)]);
@@ -256,11 +256,11 @@ fn small_gaps_and_unknown_sizes_cause_no_moves() {
     assert_eq!(commands(weigh(1_000 * MIB, 900 * MIB)), 0, "nor is a tenth");
     let mut bytes = weigh(1_000 * MIB, 0);
     bytes.pop_first();
-    assert_eq!(commands(bytes), 0, "who is not weighed may be the heaviest of all");
+    assert_eq!(commands(bytes), 0, "a shard of unknown size may be the largest");
 }
 
 proptest! {
-    /// Bytes are one more reason to move something: it ends all the same, and counts stay even.
+    /// Balancing by size still terminates, and keeps the counts even.
     #[test]
     fn balancer_terminates_for_any_shard_sizes(
         zones in proptest::collection::vec(0..3_u64, 2..7),
@@ -284,7 +284,7 @@ proptest! {
         let squares = |map: &ClusterMap| -> u128 {
             bytes_on(map, &bytes).values().map(|bytes| u128::from(*bytes) * u128::from(*bytes)).sum()
         };
-        // From where counts alone would leave it, bytes make it better or leave it.
+        // Starting from balanced counts, balancing by size never makes things worse.
         let mut weighed = by_counts.clone();
         let stats = ClusterStats { bytes: bytes.clone(), ..ClusterStats::default() };
         run_to_completion(&mut weighed, &stats, ENABLED);

@@ -1,11 +1,11 @@
-//! What a node does for the metadata without being asked.
+//! A node's metadata API and periodic metadata tasks.
 //!
 //! ```text
-//!   map        as it comes   follows the newest map
-//!   reconcile  as it comes   brings the replicas here in line with the newest map
-//!   metadata   250 ms        founds what is not founded, says where this node is
-//!   operators  250 ms        the shards led here take the next step of what is being done to them
-//!   balancer   1 s           where the metadata is led: nodes are weighed, what should be done next is asked for
+//!   map        on change     keeps the local map current
+//!   reconcile  on change     creates and destroys local replicas to match the map
+//!   metadata   250 ms        bootstraps the map, publishes this node's row
+//!   operators  250 ms        runs the next operator step of the shards led here
+//!   balancer   1 s           on the metadata leader: collects shard sizes, runs the balancer
 //! ```
 
 use super::{
@@ -32,16 +32,16 @@ use tokio::{
 /// How long one step waits for a newer map.
 const MAP_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// After a failure.
+/// Delay after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// How long telling which shards are ready may take before it is tried again.
+/// Timeout for reporting ready shards; the report is then retried.
 const READY_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long one change that the balancer asks for may take.
+/// Timeout for one command from the balancer.
 const BALANCE_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Shards that are told of at once.
+/// Shards per ready report.
 const READY_SHARDS_MAX: usize = 1_024;
 
 impl Node {
@@ -55,18 +55,18 @@ impl Node {
         self.metadata.watch()
     }
 
-    /// Waits until the map here shows everything that was agreed before this call. Many at once cost no more than one.
+    /// Waits until the local map includes everything committed before this call. Concurrent calls share one request.
     ///
     /// # Errors
-    /// Why that is not certain.
+    /// Why that could not be confirmed.
     pub async fn catch_up_with_map(&self, time_limit: Duration) -> Result<(), String> {
         self.metadata.catch_up(time_limit).await
     }
 
-    /// Changes the map, wherever the metadata is led.
+    /// Runs a command on the metadata leader.
     ///
     /// # Errors
-    /// What cannot be, or `Unavailable` with its effect.
+    /// The command is invalid, or `Unavailable` with its effect.
     pub async fn change_metadata(
         &self,
         command: MetadataCommand,
@@ -75,20 +75,20 @@ impl Node {
         self.metadata.command(command, time_limit).await
     }
 
-    /// What a change of the map would lead to; nothing is changed.
+    /// Computes the moves that a command would cause, without changing anything.
     ///
     /// # Errors
-    /// As the change itself.
+    /// As for the command itself.
     pub async fn dry_run(&self, command: MetadataCommand, time_limit: Duration) -> Result<DryRun, AdminError> {
         self.metadata.dry_run(command, time_limit).await
     }
 
-    /// About how many bytes of rows each replica here has.
+    /// Approximate size in bytes of each local replica.
     pub async fn local_shard_sizes(&self) -> BTreeMap<ShardId, u64> {
         self.metadata.local_shard_sizes().await
     }
 
-    /// What the balancer would do and cannot, and why; nothing where the metadata is not led.
+    /// The balancer's blocked moves with their reasons; empty unless this node is the metadata leader.
     pub fn blocked_moves(&self) -> Vec<String> {
         self.metadata.balancer_blocked_moves()
     }
@@ -124,7 +124,7 @@ impl Node {
         workers.start("balancer", Duration::from_secs(1), Arc::default(), balance);
     }
 
-    /// Answers another node about the metadata.
+    /// Handles a metadata RPC from a peer.
     pub(crate) async fn handle_metadata(&self, request: &VerifiedRequest) -> Result<bytes::Bytes, String> {
         let envelope = &request.envelope;
         let incoming = Incoming {
@@ -136,7 +136,7 @@ impl Node {
         self.metadata.handle(incoming).await
     }
 
-    /// The replica of group 0 that is here, by a map or, if that is too old to know it, by the journal.
+    /// The assignment of the local metadata replica, from the map or, if that is too old, from the journal.
     pub(crate) fn metadata_assignment(&self, map: &ClusterMap) -> Option<Assignment> {
         let recorded = self.replicas.recorded_owner(METADATA_GROUP, &[]);
         let config = self.metadata.shard_config(map, recorded)?;
@@ -145,13 +145,13 @@ impl Node {
         Some(Assignment { config, stage, preferred_leader: None, is_pinned: true, has_operator: is_operated })
     }
 
-    /// Holds the replica of group 0 that a map places here.
+    /// Creates or updates the local metadata replica according to `map`.
     pub(crate) async fn reconcile_metadata(&self, map: &ClusterMap) -> Result<(), StartError> {
         let _no_takeover = self.takeover_lock.lock().await;
         self.reconcile_metadata_locked(map).await
     }
 
-    /// The same, for whoever sees to it that nothing is handed down meanwhile.
+    /// The same, for a caller that already excludes a concurrent recovery takeover.
     pub(crate) async fn reconcile_metadata_locked(&self, map: &ClusterMap) -> Result<(), StartError> {
         if let Some(assignment) = self.metadata_assignment(map) {
             self.replicas.open_or_update(assignment, map.counters.serial).await?;
@@ -160,9 +160,8 @@ impl Node {
         Ok(())
     }
 
-    /// Whoever holds a replica of group 0 follows and changes the map through it, unless the map has dropped it: also
-    /// one that the map takes for a newcomer, or does not know yet, for it may lead, and nobody else could say
-    /// otherwise.
+    /// Attaches the local metadata replica to the service unless the map has dropped it. This includes one that the map
+    /// lists as joining or not at all: it may be the leader, and then no other replica could update the map.
     pub(crate) async fn attach_metadata_replica(&self, map: &ClusterMap) {
         let held = self.replica(METADATA_SHARD);
         let attached = held.filter(|replica: &Arc<CpReplica>| !map.has_dropped(METADATA_SHARD, replica.id()));
@@ -175,7 +174,7 @@ impl Node {
         }
     }
 
-    /// Asks for what the balancer advises, if the metadata is led here.
+    /// Runs the balancer and submits its commands, if this node is the metadata leader.
     async fn balance(self: Arc<Self>) -> StepResult {
         let map = self.map();
         if !self.metadata.is_leader() || !map.is_bootstrapped() {
@@ -191,8 +190,10 @@ impl Node {
         for command in output.commands {
             match self.metadata.command(command, BALANCE_COMMAND_TIMEOUT).await {
                 Ok(_) => {}
-                // The map has changed since: the next round looks at it anew.
-                Err(AdminError::Invalid { problem, .. }) => tracing::debug!(problem, "advice came too late"),
+                // The map changed in the meantime; the next round plans again.
+                Err(AdminError::Invalid { problem, .. }) => {
+                    tracing::debug!(problem, "balancer command is no longer valid")
+                }
                 Err(error) => return Err(error.to_string()),
             }
         }
@@ -204,7 +205,7 @@ impl Node {
         self.metadata.announce().await
     }
 
-    /// Brings the replicas here in line with the newest map.
+    /// Reconciles the local replicas with the newest map.
     pub(crate) async fn apply_latest_map(&self) -> Result<(), StartError> {
         let map = self.map();
         self.reconcile(&map).await?;
@@ -212,7 +213,7 @@ impl Node {
         Ok(())
     }
 
-    /// One step: as soon as there is a newer map, or the last could not be taken in wholly.
+    /// Reconciles when a newer map arrives or the last attempt failed.
     async fn reconcile_next(self: Arc<Self>) -> StepResult {
         let known = self.metadata.reconciled.load(Ordering::Relaxed);
         let mut map = self.watch_map();

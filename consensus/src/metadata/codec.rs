@@ -1,9 +1,9 @@
-//! Rows and whole maps as bytes.
+//! Encoding of metadata rows and of the whole cluster map.
 //!
 //! ```text
 //!   key     n │ node (8)      k │ keyspace (4)      s │ shard (8)      o │ operator (8)      m      b      i
 //!           r │ stamp (8) │ node (8)
-//!   node     │ 2 │ client │ peer │ zone │ directory (16) │ state │ behaviour (4) │ build     format 1: up to directory
+//!   node     │ 2 │ client │ peer │ zone │ directory (16) │ state │ version (4) │ build       format 1: up to directory
 //!   keyspace │ 1 │ name │ mode │ sharding │ replicas (4) │ level (1), ms (8) │ limits (4 × 8) │ images │ flags
 //!            │ created (8)                       CP; AP is format 2, with the acknowledgement (1) behind,
 //!            │                                   and format 3, with the merge rule (1) and the interval (4) behind
@@ -11,16 +11,15 @@
 //!            │                                   has all three, then │ flags │ row cache │ schema
 //!   counters │ 2 │ serial (8) │ node (8) │ keyspace (4) │ shard (8) │ replica (8) │ operator (8)
 //!            │                                                                       format 1: up to replica
-//!   behaviour│ 1 │ (4)
-//!   shard, metadata, operator: see `codec_shard`; recovery: see `codec_recovery`
+//!   version  │ 1 │ cluster version (4)
+//!   shard, metadata, operator: see `shard`; recovery: see `recovery`
 //!   map      │ 1 │ revision (8) │ count (4) │ (key, value) …
 //! ```
 //!
-//! Byte strings carry their length (4) in front.
+//! Byte strings have a 4-byte length prefix.
 //!
-//! **Invariant.** Decoding takes any bytes without a panic. Numbers are append-only. A key of another letter was
-//! written by a newer build and is no part of this build's map; a value of another format is refused, because half a
-//! map is none.
+//! **Invariant.** Decoding never panics. Numbers are append-only. A key with an unknown prefix comes from a newer build
+//! and is skipped. A value in an unknown format is an error, because a partial map is unusable.
 
 use super::{
     KeyspaceOptions,
@@ -82,7 +81,7 @@ impl RowKey {
         Bytes::from(key)
     }
 
-    /// The reverse; `None` for a row that this build does not know.
+    /// Decodes a key; `None` for a kind of row that this build does not know.
     #[must_use]
     pub fn decode(key: &[u8]) -> Option<Self> {
         let (kind, id) = key.split_first()?;
@@ -134,7 +133,7 @@ impl Row {
     fn format(&self) -> u8 {
         match self {
             Row::Keyspace(row) if row.options != KeyspaceOptions::default() => 4,
-            // A build that does not know AP, or other rules than lww, refuses such a row, and reads all others.
+            // Use the lowest format that fits, so that an older build rejects only the rows it cannot represent.
             Row::Keyspace(row) if row.merge != MergeRule::Lww || row.interval_ms > 0 => 3,
             Row::Keyspace(row) if row.mode == Mode::Ap => 2,
             Row::Keyspace(_) | Row::Operator(_) | Row::ClusterVersion(_) | Row::Recovery(_) => 1,
@@ -142,10 +141,10 @@ impl Row {
         }
     }
 
-    /// The reverse.
+    /// Decodes a value.
     ///
     /// # Errors
-    /// A format this build does not know, or bytes that are none.
+    /// An unknown format or malformed bytes.
     pub fn decode(key: RowKey, value: Bytes) -> Result<Self, StorageError> {
         let (mut reader, format) = Reader::open_up_to("metadata row", value, ROW_FORMAT_MAX)?;
         let row = match key {
@@ -174,7 +173,7 @@ impl Row {
 }
 
 impl RowEdit {
-    /// What a change of group 0 does to the map; `None` for a row that this build does not know.
+    /// Converts a change of the metadata group into a map edit; `None` for an unknown kind of row.
     ///
     /// # Errors
     /// As [`Row::decode`].
@@ -188,7 +187,7 @@ impl RowEdit {
 }
 
 impl ClusterMap {
-    /// Its bytes: what a node keeps beside its identity, and what travels to one that was away for long.
+    /// Encodes the map, for the node's map file and for a full sync.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let rows: Vec<Row> = self.rows().collect();
@@ -202,7 +201,7 @@ impl ClusterMap {
         writer.finish()
     }
 
-    /// The reverse.
+    /// Decodes a map.
     ///
     /// # Errors
     /// As [`Row::decode`].
@@ -344,7 +343,7 @@ pub(super) fn mode(reader: &mut Reader) -> Result<Mode, StorageError> {
     }
 }
 
-/// Of the rules that are written: a row that names none is of the last writer.
+/// A row without a merge rule is LWW.
 pub(super) fn merge_number(rule: MergeRule) -> u8 {
     match rule {
         MergeRule::Lww => 0,

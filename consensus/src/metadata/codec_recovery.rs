@@ -1,12 +1,12 @@
-//! Recoveries as bytes.
+//! Encoding of recovery rows.
 //!
 //! ```text
-//!   recovery  │ 1 │ lost: count (4), node (8) … │ at ms (8) │ revision (8) │ count (4) │ rescue …
-//!   rescue    shard (8) │ flags: 1 source │ source (8), node (8)? │ heir (8) │ term (8), index (8) │ committed (8)
+//!   recovery  │ 1 │ lost: count (4), node (8) … │ at ms (8) │ revision (8) │ count (4) │ shard …
+//!   shard     id (8) │ flags: 1 source │ source (8), node (8)? │ successor (8) │ term (8), index (8) │ committed (8)
 //!             │ written ms (8) │ voters (4) │ lost (4)
 //! ```
 //!
-//! **Invariant.** Decoding takes any bytes without a panic. Numbers are append-only.
+//! **Invariant.** Decoding never panics. Numbers are append-only.
 
 use super::recovered::{RecoveredShard, RecoveryId, RecoveryRow};
 use kvorum_api::{NodeId, ReplicaId, ShardId, Stamp};
@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 
 const HAS_SOURCE: u8 = 1;
 
-/// Bytes of the smallest rescue.
+/// Minimum encoded size of a recovered shard.
 const RECOVERED_SHARD_BYTES_MIN: usize = 57;
 
 pub(crate) fn put_recovery_id(writer: &mut Writer, id: RecoveryId) {
@@ -53,7 +53,7 @@ pub(super) fn recovery(reader: &mut Reader, id: RecoveryId) -> Result<RecoveryRo
         (0..reader.count(RECOVERED_SHARD_BYTES_MIN)?).map(|_| recovered_shard(reader)).collect();
     let shards = shards?;
     if !shards.is_sorted_by_key(|recovered| recovered.shard) {
-        return Err(reader.format_error("rescues out of order"));
+        return Err(reader.format_error("recovered shards out of order"));
     }
     Ok(RecoveryRow { id, lost, at_ms, revision, shards })
 }

@@ -1,16 +1,16 @@
-//! Shards, their replicas and operators as bytes.
+//! Encoding of shard, replica and operator rows.
 //!
 //! ```text
-//!   shard     │ 2 │ keyspace (4) │ flags │ start │ end? │ epoch (8) │ incarnation (4) │ founders │ leader wish (8)
-//!             │ stage │ replicas                             format 1: without replicas, which are the founders
-//!   metadata  │ 2 │ replicas                                 format 1: founders
+//!   shard     │ 2 │ keyspace (4) │ flags │ start │ end? │ epoch (8) │ incarnation (4) │ initial │ preferred leader (8)
+//!             │ stage │ replicas                             format 1: without replicas, which equal initial
+//!   metadata  │ 2 │ replicas                                 format 1: initial
 //!   operator  │ 1 │ shard (8) │ task │ origin │ cause │ state │ why? │ created (8) │ ended (8)
 //! ```
 //!
-//! Founders are a count (4) and pairs of replica (8) and node (8); replicas have a standing (1) besides. A task is a
-//! number (1) and what it names.
+//! `initial` (the initial members) is a count (4) and pairs of replica (8) and node (8); `replicas` adds a state (1) to
+//! each. A task is a tag (1) and its arguments.
 //!
-//! **Invariant.** Decoding takes any bytes without a panic. Numbers are append-only.
+//! **Invariant.** Decoding never panics. Numbers are append-only.
 
 use super::{
     codec::text,
@@ -47,7 +47,7 @@ pub(super) fn put_shard(writer: &mut Writer, row: &ShardRow) {
 pub(super) fn shard(reader: &mut Reader, format: u8, id: ShardId) -> Result<ShardRow, StorageError> {
     let keyspace = KeyspaceId(reader.u32()?);
     let has_end = reader.flags(HAS_END)? & HAS_END != 0;
-    // Copied: a row outlives the portion that brought it.
+    // Copied, so that the row does not pin the page it was read from.
     let start = Bytes::copy_from_slice(&reader.bytes()?);
     let end = if has_end { Some(Bytes::copy_from_slice(&reader.bytes()?)) } else { None };
     let (epoch, incarnation, initial_members) = (reader.u64()?, reader.u32()?, addresses(reader)?);
@@ -62,7 +62,7 @@ pub(super) fn shard(reader: &mut Reader, format: u8, id: ShardId) -> Result<Shar
     Ok(ShardRow { shard: id, keyspace, range, epoch, incarnation, initial_members, replicas, preferred_leader, stage })
 }
 
-/// The replicas of the metadata.
+/// Decodes the replicas of the metadata group.
 pub(super) fn metadata(reader: &mut Reader, format: u8) -> Result<Vec<ReplicaRow>, StorageError> {
     if format == 1 { Ok(ReplicaRow::members(&addresses(reader)?)) } else { replicas(reader) }
 }
@@ -86,7 +86,7 @@ fn replicas(reader: &mut Reader) -> Result<Vec<ReplicaRow>, StorageError> {
             1 => ReplicaState::Member,
             2 => ReplicaState::Joining,
             3 => ReplicaState::Leaving,
-            other => return Err(reader.format_error(format!("standing {other}"))),
+            other => return Err(reader.format_error(format!("replica state {other}"))),
         };
         Ok(ReplicaRow { replica, node, state })
     };

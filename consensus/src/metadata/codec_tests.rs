@@ -1,4 +1,4 @@
-//! Rows and maps read back, whatever is in them, and nothing makes reading panic.
+//! Round-trip, fuzz and golden-bytes tests of the row and map encodings.
 
 use super::{
     super::{
@@ -294,7 +294,6 @@ fn fuzz_decode_rejects_or_round_trips() {
     });
 }
 
-/// The bytes of format 1, for ever.
 #[test]
 fn format_1_golden_bytes() {
     let Row::Shard(shard) = shard_7() else { panic!() };
@@ -343,7 +342,7 @@ fn format_1_golden_bytes() {
     assert_eq!(ClusterMap::decode(Bytes::from_static(expected)).unwrap(), map);
 }
 
-/// The bytes of format 2 and of the rows that came with it, for ever.
+/// Also covers keyspace formats 3 and 4, and the kinds of rows introduced with format 2.
 #[test]
 fn format_2_golden_bytes() {
     #[rustfmt::skip]
@@ -371,7 +370,7 @@ fn format_2_golden_bytes() {
     let Row::Keyspace(orders) = orders() else { panic!() };
     let carts = Row::Keyspace(KeyspaceRow { mode: Mode::Ap, write_ack: WriteAck::All, ..orders.clone() });
     let mut ap = Row::Keyspace(orders).encode().to_vec();
-    // The format, the mode behind the name, and one byte more.
+    // Differs in the format, the mode after the name, and one appended byte.
     (ap[0], ap[11]) = (2, 2);
     ap.push(3);
     assert_eq!(carts.encode(), ap);
@@ -408,7 +407,7 @@ fn format_2_golden_bytes() {
     assert_eq!(recovery.encode(), expected);
 }
 
-/// A newer build may keep rows of other kinds beside these.
+/// A newer build may store other kinds of rows.
 #[test]
 fn unknown_row_kind_is_skipped_and_unknown_format_rejected() {
     assert_eq!(RowEdit::of_change(b"z1", Some(Bytes::from_static(b"?"))).unwrap(), None);

@@ -1,13 +1,9 @@
-//! Figures: about how many bytes each shard has, learned by whoever leads the metadata; and what is foreseen with them.
+//! Collects approximate shard sizes on the metadata leader, and serves dry runs that use them.
 //!
-//! ```text
-//!   leads group 0:  every 10 s ── figures? ──▶ every node that lives ──▶ bytes of the replicas it holds
-//!                                                                         the largest of a shard's replicas counts
-//!   anybody:        what if? ──▶ whoever leads group 0 ──▶ forecast, from the newest map and these figures
-//! ```
+//! Every 10 s the leader asks each live node for the sizes of its replicas. A shard's size is that of its largest
+//! replica. Sizes are estimates for the balancer and for display; no guarantee depends on them.
 //!
-//! **Invariant.** Figures are hints: the balancer weighs by them and people read them, nothing is promised by them.
-//! What is foreseen is refused for the same reasons as the change itself.
+//! **Invariant.** A dry run fails for the same reasons as the command itself.
 
 use super::{
     MetadataCommand,
@@ -22,16 +18,15 @@ use kvorum_storage::{engine::ColumnFamily, keys};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// Between two rounds of questions.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long one node may take to weigh what it holds.
+/// Timeout for one node's size report.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Between two searches for whoever leads.
+/// Delay between attempts to reach the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// What was learned, and when it was asked for last.
+/// The known shard sizes, and when they were last polled.
 #[derive(Debug, Default)]
 pub(super) struct ShardSizes {
     polled_at: Option<Instant>,
@@ -39,7 +34,7 @@ pub(super) struct ShardSizes {
 }
 
 impl MetadataService {
-    /// About how many bytes of rows each replica here has.
+    /// Approximate size in bytes of each local replica.
     pub async fn local_shard_sizes(&self) -> BTreeMap<ShardId, u64> {
         let (map, me, engine) = (self.map(), self.me, Arc::clone(&self.env.engine));
         let local_shard_sizes = move || {
@@ -51,7 +46,7 @@ impl MetadataService {
         self.env.blocking.run(local_shard_sizes).await
     }
 
-    /// Asks the nodes that live how much they hold, if it is time to. Of who does not answer, the last word counts.
+    /// Polls the live nodes for their replica sizes, if due. Shards without a new report keep their last size.
     pub(super) async fn poll_shard_sizes(&self) {
         let now = Instant::now();
         let is_due =
@@ -73,12 +68,12 @@ impl MetadataService {
         sizes.shards.extend(shards);
     }
 
-    /// What the balancer is told; whoever begins to lead learns it anew.
+    /// The balancer's inputs. A new leader starts without them.
     pub(super) fn stats(&self) -> ClusterStats {
         ClusterStats { lost: self.lost_for(), bytes: self.shard_sizes.lock().shards.clone() }
     }
 
-    /// Nobody who does not lead needs them.
+    /// Only the leader needs the sizes.
     pub(super) fn clear_shard_sizes(&self) {
         *self.shard_sizes.lock() = ShardSizes::default();
     }
@@ -86,15 +81,15 @@ impl MetadataService {
     async fn fetch_shard_sizes(&self, node: NodeId) -> Option<BTreeMap<ShardId, u64>> {
         match self.request(node, &MetadataRequest::ShardSizes, POLL_TIMEOUT).await {
             Ok(MetadataResponse::ShardSizes(sizes)) => Some(sizes),
-            // An older build does not know the question, and a silent node answers nothing: its last word counts.
+            // The node is down, or an older build that lacks this request.
             Ok(_) | Err(_) => None,
         }
     }
 
-    /// What a change would lead to, asked of whoever leads the metadata. Nothing is changed.
+    /// Asks the metadata leader which moves a command would cause, without changing anything.
     ///
     /// # Errors
-    /// As the change itself; `Unavailable` never has an effect.
+    /// As for the command itself; `Unavailable` never has an effect.
     pub async fn dry_run(&self, command: MetadataCommand, time_limit: Duration) -> Result<DryRun, AdminError> {
         let deadline = Instant::now() + time_limit;
         loop {
@@ -123,7 +118,7 @@ impl MetadataService {
         }
     }
 
-    /// The same here, if this node leads.
+    /// Runs a dry run here, if this node is the leader.
     pub(super) async fn dry_run_locally(&self, command: &MetadataCommand) -> MetadataResponse {
         if !self.is_leader() {
             return MetadataResponse::CommandResult(CommandResult::NotDone(

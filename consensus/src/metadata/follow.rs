@@ -1,17 +1,14 @@
-//! Follow: how the newest map gets to every node.
+//! Map synchronization: keeps every node's copy of the cluster map current.
 //!
-//! ```text
-//!   a replica of group 0 is here:   its diary ──▶ fold ──▶ publish            fell off: every row, then the diary
-//!   none is, or it hears nothing:
-//!              revision, serial ──▶ a metadata replica ──▶ edits since │ the whole map in pages │ nothing for 5 s
-//!                               └─▶ in vain? any node  ──▶ the whole map, if its copy is newer
-//! ```
+//! A node with a metadata replica tails that replica's changelog, and rescans all rows if the changelog was truncated.
+//! A node without one, or whose replica has lost its leader, long-polls a metadata replica with its revision and
+//! serial, and receives edits or the whole map in pages.
 //!
-//! Who slept through moves of the metadata knows only nodes that held it once. So after every round of those one other
-//! node is asked: whoever has heard more hands it on.
+//! A node that was down while the metadata group moved knows only former holders. So after each round of holders it
+//! also asks one other node, which returns its map if that is newer.
 //!
-//! **Invariant.** A map is published only at the end of a change, never in its middle. Edits are taken only by whoever
-//! has the same history: the change before the asker's revision must be of the asker's serial.
+//! **Invariant.** A map is published only at the end of a change, never in the middle. Edits are sent only to a node
+//! with the same history: the change before its revision must have its serial.
 
 use super::{
     map::{ClusterMap, Row, RowEdit},
@@ -33,39 +30,39 @@ use std::{
 };
 use tokio::time::{sleep, timeout};
 
-/// Who asks for changes when there are none is answered after this.
+/// How long a sync request is held when there are no changes.
 const LONG_POLL: Duration = Duration::from_secs(5);
 
-/// What the answer may need on its way besides.
+/// Extra time allowed for the network round trip.
 const NETWORK_ALLOWANCE: Duration = Duration::from_secs(1);
 
-/// How long one step of the follower waits for news of its own diary.
+/// How long one step waits for the local changelog.
 const CHANGELOG_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// After a failure.
+/// Delay after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Changes that are answered as edits; who is further behind takes the whole map.
+/// A node more changes behind than this receives the whole map instead of edits.
 const EDITS_MAX: u64 = 1_000;
 
 /// Bytes of one page of a whole map.
 const PAGE_BYTES: usize = 512 << 10;
 
-/// A replica of group 0 that has not heard of a leader for longer may not hear of anything any more.
+/// A metadata replica that is staler than this may have been cut off from its group.
 const STALENESS_MAX: Duration = Duration::from_secs(3);
 
 /// Bytes and rows read at a time.
 const READ_LIMITS: (usize, usize) = (1 << 20, 4_096);
 
-/// Where this node's replica of group 0 was read up to.
+/// Tails the local metadata replica's changelog into a map.
 pub(super) struct MapReader {
     reader: ChangeReader,
     map: ClusterMap,
-    /// Of a change that was not read to its end.
+    /// Edits of a change that has not been read to its end.
     pending: Vec<RowEdit>,
 }
 
-/// A whole map as it is handed out: one that is a little old is as good, since edits lead on from it.
+/// A cached encoding of the whole map. It may be slightly old, since the receiver continues with edits.
 #[derive(Clone)]
 pub(super) struct EncodedMap {
     revision: u64,
@@ -73,11 +70,11 @@ pub(super) struct EncodedMap {
 }
 
 impl MetadataService {
-    /// One step of the follower: takes what is new, or waits a moment for it.
+    /// One step of the sync task: applies new changes, or waits briefly for some.
     pub(crate) async fn sync_step(&self) -> StepResult {
         let result = match self.local_replica.load_full() {
             Some(local) if local.is_current() => self.sync_from_local(&local).await,
-            // Its replica may have been taken out of the group, and hears nothing any more, least of all that.
+            // The replica may have been removed from the group without learning of it.
             Some(local) => self.sync_from_both(&local).await,
             None => self.sync_from_peer().await,
         };
@@ -87,9 +84,8 @@ impl MetadataService {
         result
     }
 
-    /// Follows another node, and its own diary meanwhile: where nobody had a majority for a while, that goes on before
-    /// anybody else has news. Its silence is no answer for the other one: who does not answer is given up in its own
-    /// time.
+    /// Syncs from a peer and the local changelog at once: after a loss of quorum, the local replica may resume before
+    /// any peer has news. A local step without changes does not cancel the peer request, which runs to its own timeout.
     async fn sync_from_both(&self, local: &LocalReplica) -> StepResult {
         let mut remote = pin!(self.sync_from_peer());
         loop {
@@ -106,7 +102,7 @@ impl MetadataService {
     async fn sync_from_local(&self, local: &LocalReplica) -> StepResult {
         let mut slot = self.map_reader.lock().await;
         if let Some(map_reader) = slot.as_mut() {
-            // No news is no failure: the step ends so that it is seen to live.
+            // A timeout is not a failure; the step ends so that the worker shows progress.
             let _ = timeout(CHANGELOG_WAIT_TIMEOUT, map_reader.reader.wait()).await;
         }
         let (map_reader, shard) = (slot.take(), Arc::clone(&local.shard));
@@ -122,7 +118,7 @@ impl MetadataService {
                 *slot = Some(map_reader);
                 Ok(())
             }
-            // A snapshot brings it all anew.
+            // A snapshot is being installed; the next step rescans all rows.
             Err(StorageError::Installing) => {
                 sleep(RETRY_DELAY).await;
                 Ok(())
@@ -131,14 +127,14 @@ impl MetadataService {
         }
     }
 
-    /// The map as this node's replica of group 0 has it, and not as anybody else has told it.
+    /// The map in the local metadata replica, ignoring what was synced from peers.
     pub(super) async fn local_replica_map(&self) -> Option<Arc<ClusterMap>> {
         let local = self.local_replica.load_full()?;
         let read = self.env.blocking.run(move || MapReader::begin(&local.shard)).await;
         read.ok().map(|map_reader| Arc::new(map_reader.map))
     }
 
-    /// Takes over the map that another node has, if it is newer.
+    /// Adopts the map of `node` if it is newer.
     pub(crate) async fn sync_once_from(&self, node: NodeId) -> Result<(), String> {
         self.fetch_map(node, &self.map(), LONG_POLL + NETWORK_ALLOWANCE).await
     }
@@ -150,17 +146,17 @@ impl MetadataService {
             sleep(RETRY_DELAY).await;
             return Ok(());
         };
-        // Also if nobody waits for the answer any more, somebody else is asked next, ...
+        // Advance first, so that a different node is asked next even if this future is dropped.
         self.sync_turn.fetch_add(1, Ordering::Relaxed);
         let result =
             self.fetch_map(node, &map, if is_holder { LONG_POLL + NETWORK_ALLOWANCE } else { NETWORK_ALLOWANCE }).await;
-        // ... unless it should know and has answered. Whoever holds nothing has said all it knows.
+        // Stay with a holder that responded. Any other node has nothing more to offer.
         if result.is_ok() && is_holder {
             self.sync_turn.fetch_sub(1, Ordering::Relaxed);
         }
         match result {
             Err(why) if is_holder => Err(format!("node {node}: {why}")),
-            // It need not know anything.
+            // A node without a metadata replica is not expected to have a newer map.
             Err(_) => {
                 sleep(RETRY_DELAY).await;
                 Ok(())
@@ -189,16 +185,19 @@ impl MetadataService {
                         MapUpdate::Page { revision: same, bytes, .. } if same == revision && !bytes.is_empty() => {
                             encoded.extend_from_slice(&bytes);
                         }
-                        _ => return Err(format!("its map of revision {revision} went while it was fetched")),
+                        _ => return Err(format!("its map of revision {revision} was replaced during the transfer")),
                     }
                 }
                 self.publish(ClusterMap::decode(encoded.freeze()).map_err(|error| error.to_string())?);
             }
         }
-        // Nothing is answered after a wait; what leads nowhere is a failure, and is paused after.
+        // `Nothing` comes only after a wait. An update that makes no progress is an error, so that the loop pauses.
         let known = self.map().revision;
         if has_update && known <= request.revision {
-            return Err(format!("what it answered leads from revision {} to {known}", request.revision));
+            return Err(format!(
+                "its update did not advance the map: revision {} before, {known} after",
+                request.revision
+            ));
         }
         Ok(())
     }
@@ -220,19 +219,19 @@ impl MetadataService {
             return Ok(encoded.map_or(MapUpdate::Nothing, |encoded| encoded.page(from)).encode());
         }
         let Some(local) = self.local_replica.load_full().filter(|local| local.is_current()) else {
-            // Nobody is made to wait for what may never come here.
+            // Do not long-poll: this node may never receive a change.
             let map = self.map();
             if map.is_bootstrapped() && map.revision > request.revision {
                 return Ok(self.encoded_map(&map, request.revision).page(0).encode());
             }
-            return Err(format!("node {} has no newer map, and hears of none itself", self.me));
+            return Err(format!("node {} has no newer map and no current metadata replica", self.me));
         };
         let mut map = self.watch();
         let newer = timeout(LONG_POLL, map.wait_for(|map| map.revision > request.revision)).await;
         let Ok(Ok(newer)) = newer.map(|newer| newer.map(|map| Arc::clone(&map))) else {
             return Ok(MapUpdate::Nothing.encode());
         };
-        // Who has an older copy than the last recovery may have one of a history that ended there.
+        // A map from before the last recovery may belong to an abandoned history.
         let is_same_history = request.revision > 1 && request.revision >= newer.history_start();
         if is_same_history && newer.revision - request.revision <= EDITS_MAX {
             let (shard, upto) = (Arc::clone(&local.shard), newer.revision);
@@ -244,8 +243,8 @@ impl MetadataService {
         Ok(self.encoded_map(&newer, request.revision).page(0).encode())
     }
 
-    /// The map as it was handed out last, unless that is too old to go on from with edits, or brings an asker at
-    /// `asked` nothing: the diary may not lead on from there any more.
+    /// The cached encoding, or a new one if the cached one is too old to continue with edits or not newer than
+    /// `known_revision`, from which the changelog may no longer continue.
     fn encoded_map(&self, map: &ClusterMap, known_revision: u64) -> EncodedMap {
         let mut cached = self.encoded_map.lock();
         let recent = cached.as_ref().filter(|encoded| {
@@ -258,7 +257,7 @@ impl MetadataService {
 }
 
 impl LocalReplica {
-    /// Whether its replica hears from a majority.
+    /// Whether the replica is in contact with a majority.
     fn is_current(&self) -> bool {
         self.replicator.status().staleness.is_some_and(|staleness| staleness <= STALENESS_MAX)
     }
@@ -273,14 +272,14 @@ impl EncodedMap {
 }
 
 impl MapReader {
-    /// From every row of the shard.
+    /// Starts by scanning all rows.
     fn begin(shard: &Arc<CpShard>) -> Result<Self, StorageError> {
         let mut reader = shard.changes(0);
         let map = scan_map(&mut reader)?;
         Ok(MapReader { reader, map, pending: Vec::new() })
     }
 
-    /// Up to the end of the diary.
+    /// Reads to the end of the changelog.
     fn catch_up(mut self) -> Result<Self, StorageError> {
         loop {
             match self.reader.read(READ_LIMITS.0, READ_LIMITS.1) {
@@ -306,7 +305,7 @@ impl MapReader {
     }
 }
 
-/// The fold of every row, at the moment from which the reader goes on.
+/// Builds the map from all rows, and positions the reader at that point.
 fn scan_map(reader: &mut ChangeReader) -> Result<ClusterMap, StorageError> {
     let mut resync = reader.resync()?;
     let mut map = ClusterMap { revision: resync.next_seq, ..ClusterMap::default() };
@@ -323,14 +322,14 @@ fn scan_map(reader: &mut ChangeReader) -> Result<ClusterMap, StorageError> {
     }
 }
 
-/// Whom to ask for news in that turn, and whether it holds the metadata, as far as this map knows: those that do one
-/// after the other, then one of all other nodes, and so on.
+/// The node to sync from in this turn, and whether the map lists it as a metadata holder. Cycles through the holders,
+/// then one of the other nodes.
 fn sync_source(map: &ClusterMap, me: NodeId, turn: usize) -> Option<(NodeId, bool)> {
     let holders: Vec<NodeId> = map.metadata.iter().map(|row| row.node).filter(|node| *node != me).collect();
     let others = map.nodes.keys().copied().filter(|node| *node != me && !holders.contains(node));
     let others: Vec<NodeId> = others.collect();
     let round = holders.len() + usize::from(!others.is_empty());
-    // Nodes begin in different places, so that not all follow the same one.
+    // Offset by node id, to spread the load over the holders.
     let (position, spread) = (turn.checked_rem(round)?, me.0 as usize);
     Some(match position < holders.len() {
         true => (holders[(spread + position) % holders.len()], true),
@@ -342,8 +341,8 @@ fn edit_of(change: Change) -> Result<Option<RowEdit>, StorageError> {
     RowEdit::of_change(&change.key, change.new.and_then(|entry| entry.value))
 }
 
-/// What leads from the asker's map to the revision `upto`; `None` if the diary does not reach back, does not reach that
-/// far yet, or is of another history.
+/// The edits from the requester's revision to `upto`. `None` if the changelog does not cover that range or belongs to
+/// another history.
 fn edits_since(shard: &Arc<CpShard>, request: SyncRequest, upto: u64) -> Result<Option<Vec<RowEdit>>, StorageError> {
     let mut reader = shard.changes(request.revision - 1);
     let mut edits = Vec::new();
@@ -367,7 +366,7 @@ fn edits_since(shard: &Arc<CpShard>, request: SyncRequest, upto: u64) -> Result<
     Ok(Some(edits))
 }
 
-/// Whether this is the last edit of the change of that serial.
+/// Whether this is the last edit of the change with that serial.
 fn is_change_of(edit: Option<&RowEdit>, serial: u64) -> bool {
     matches!(edit, Some(RowEdit::Put(Row::Counters(counters))) if counters.serial == serial)
 }
@@ -414,7 +413,7 @@ mod tests {
         Row::Node(NodeRow::of_this_build(NodeId(id), client, peer, String::new(), 0))
     }
 
-    /// Rule G17: sooner or later everybody is asked, and first of all, again and again, those who should know.
+    /// Metadata holders are asked first and most often.
     #[test]
     fn sync_source_eventually_covers_every_node() {
         let mut map = ClusterMap::default();
@@ -430,7 +429,7 @@ mod tests {
             assert_eq!(sources.len(), 16);
             assert!(sources[0].1, "a holder first");
             let all: std::collections::BTreeSet<NodeId> = sources.iter().map(|(node, _)| *node).collect();
-            assert_eq!(all.len(), 5, "everybody else: {all:?}");
+            assert_eq!(all.len(), 5, "every other node: {all:?}");
             assert!(sources.iter().filter(|(_, is_holder)| *is_holder).count() > 8, "{sources:?}");
         }
     }

@@ -1,13 +1,10 @@
-//! What a change would lead to, without making it: what is moved, how much that is, and how many more losses each shard
-//! survives meanwhile. Pure.
+//! Dry run of a metadata command: which replicas would move, how many bytes, and how many node failures each shard
+//! tolerates meanwhile. Pure.
 //!
-//! ```text
-//!   map, command ──▶ plan: refused, with its reason
-//!                └─▶ an operator: that one            a node drained or forgotten: all that the balancer would ask for
-//! ```
+//! An operator command yields that operator. Draining or removing a node yields every move the balancer would make.
 //!
-//! **Invariant.** What is foreseen is what the plan and the balancer decide, asked with a copy of the map: there is no
-//! second opinion to differ from theirs. Nothing is changed.
+//! **Invariant.** The result comes from running the real planner and balancer on a copy of the map, so it cannot differ
+//! from their decisions.
 
 use super::{
     METADATA_SHARD, MetadataCommand, OperatorSpec,
@@ -20,34 +17,34 @@ use crate::hello::majority;
 use kvorum_api::{AdminError, NodeId, ShardId};
 use std::collections::BTreeSet;
 
-/// What a change would lead to.
+/// The effects that a command would have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DryRun {
-    /// What would be done to shards, in order.
+    /// The operators, in order.
     pub moves: Vec<PlannedMove>,
-    /// What it would come to without being done, and why.
+    /// Moves that would be blocked, with the reason.
     pub blocked: Vec<String>,
 }
 
-/// What would be done to one shard.
+/// One operator of a dry run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlannedMove {
-    /// Which; 0 = the metadata.
+    /// The shard; 0 is the metadata group.
     pub shard: ShardId,
-    /// What.
+    /// The change.
     pub spec: OperatorSpec,
-    /// Bytes that travel, about; `None` = nobody knows.
+    /// Approximate bytes to transfer; `None` if unknown.
     pub bytes: Option<u64>,
-    /// How many more of its nodes it can lose now.
+    /// Further node failures that the shard tolerates now.
     pub tolerance_before: u32,
-    /// How many more it can lose while this is done.
+    /// Further node failures that it tolerates during the change.
     pub tolerance_during: u32,
 }
 
-/// What a change would lead to.
+/// Computes the effects of `command`.
 ///
 /// # Errors
-/// As the plan of it.
+/// The error with which `plan` rejects the command.
 pub fn dry_run(map: &ClusterMap, command: &MetadataCommand, stats: &ClusterStats) -> Result<DryRun, AdminError> {
     let lost: BTreeSet<NodeId> = stats.lost.keys().copied().collect();
     let planned = plan(map, command, 0, &lost)?;
@@ -60,7 +57,7 @@ pub fn dry_run(map: &ClusterMap, command: &MetadataCommand, stats: &ClusterStats
             apply_plan(&mut map, planned);
             Ok(simulate_evacuation(map, stats, &lost))
         }
-        // Nothing moves by these.
+        // These commands move no replicas.
         MetadataCommand::SetNodeState { state: NodeState::Active, .. }
         | MetadataCommand::CreateKeyspace { .. }
         | MetadataCommand::AlterKeyspace { .. }
@@ -75,11 +72,11 @@ pub fn dry_run(map: &ClusterMap, command: &MetadataCommand, stats: &ClusterStats
     }
 }
 
-/// What the balancer asks for until nodes that are to go are empty. What is under way counts as done.
+/// Runs the balancer until the leaving nodes are empty. Open operators count as done.
 fn simulate_evacuation(mut map: ClusterMap, stats: &ClusterStats, lost: &BTreeSet<NodeId>) -> DryRun {
     let config = BalanceConfig { is_enabled: false, moves_max: usize::MAX, ..BalanceConfig::default() };
     let mut result = DryRun::default();
-    // Each round settles every shard that can be settled; one more finds that nothing is left.
+    // Each round handles every shard it can; a final round finds nothing left.
     for _ in 0..=map.nodes.len() + 1 {
         finish_operators(&mut map, lost);
         let output = balance(&map, stats, config);
@@ -129,11 +126,11 @@ fn planned_move(map: &ClusterMap, stats: &ClusterStats, shard: ShardId, spec: Op
     };
     let bytes = match to {
         None => Some(0),
-        // The metadata is no shard of a keyspace, and small.
+        // The metadata shard is small, and its size is not collected.
         Some(_) if shard == METADATA_SHARD => None,
         Some(_) => stats.bytes.get(&shard).copied(),
     };
-    // While a change is under way both majorities are needed: the set before and the set after.
+    // During the change, majorities of both the old and the new set are needed.
     PlannedMove {
         shard,
         spec,

@@ -1,4 +1,4 @@
-//! What is foreseen is what happens.
+//! Tests that a dry run predicts what then happens.
 
 use super::*;
 use crate::metadata::{

@@ -1,4 +1,4 @@
-//! What the map makes of AP keyspaces: nobody founds or leads their shards, and every change of replicas is an epoch.
+//! Tests of AP keyspaces in the map: their shards need no bootstrap or leader, and each replica change starts an epoch.
 
 use super::{
     ClusterMap, KeyspaceSpec, MetadataCommand, NO_NODE, OperatorResult, OperatorSpec, Origin, ShardStage,
@@ -27,7 +27,7 @@ fn refusal(map: &ClusterMap, command: &MetadataCommand, lost: &BTreeSet<NodeId>)
     plan(map, command, 1, lost).unwrap_err().to_string()
 }
 
-/// Three nodes with four shards of CP and four of AP; a fourth node that holds nothing.
+/// Three nodes with four CP and four AP shards, and an empty fourth node.
 fn mixed() -> ClusterMap {
     let mut map = cluster(&[1, 2, 3], &[(4, 3)]);
     let spec = KeyspaceSpec { sharding: Some(Sharding::Hash), shards: Some(4), ..ap() };
@@ -92,7 +92,7 @@ fn unsupported_ap_setting_is_rejected_with_alternative() {
     assert!(plan(&map, &create(bounded(200)), 1, &BTreeSet::new()).is_ok());
 }
 
-/// Rule C4: an older build would take an AP keyspace for a CP one, so there is none before every node knows them.
+/// An older build would treat an AP keyspace as a CP one.
 #[test]
 fn ap_keyspace_needs_support_on_every_node() {
     let mut map = cluster(&[1, 2, 3], &[]);
@@ -112,7 +112,7 @@ fn operate(shard: ShardId, spec: OperatorSpec) -> MetadataCommand {
     MetadataCommand::Operate { shard, spec, origin: Origin::User, cause: String::new() }
 }
 
-/// Whoever counts who has a write must know of which replicas (rule C3).
+/// Coordinators use the epoch to agree on the replica set that they count acknowledgements from.
 #[test]
 fn ap_replica_change_increments_epoch() {
     let mut map = mixed();
@@ -125,7 +125,7 @@ fn ap_replica_change_increments_epoch() {
     assert_eq!((map.shards[&shard].epoch, map.shards[&shard].replicas.len()), (epoch + 1, 4));
     let operator = map.operator_of(shard).unwrap().id;
     apply_command(&mut map, &MetadataCommand::CancelOperator { operator }, &BTreeSet::new());
-    assert_eq!(map.shards[&shard].epoch, epoch + 1, "they are what they were");
+    assert_eq!(map.shards[&shard].epoch, epoch + 1, "cancelling does not change the replicas yet");
     apply_command(
         &mut map,
         &MetadataCommand::OperatorEnded { operator, result: OperatorResult::Cancelled },
@@ -135,7 +135,7 @@ fn ap_replica_change_increments_epoch() {
     let (of_cp, row) = map.shards.iter().find(|(shard, _)| map.mode_of(**shard) == Mode::Cp).unwrap();
     let (of_cp, epoch, from) = (*of_cp, row.epoch, row.replicas[0].node);
     apply_command(&mut map, &operate(of_cp, OperatorSpec::Move { from, to: NodeId(4) }), &BTreeSet::new());
-    assert_eq!(map.shards[&of_cp].epoch, epoch, "there the group itself says who its replicas are");
+    assert_eq!(map.shards[&of_cp].epoch, epoch, "in CP, Raft tracks the membership");
 }
 
 #[test]
@@ -150,6 +150,6 @@ fn a_dead_node_is_replaced_and_a_new_one_filled_in_both_modes() {
     };
     assert_eq!((holds(&map, NodeId(2)), holds(&map, NodeId(4)).len()), (vec![], 8));
     assert!(holds(&map, NodeId(4)).contains(&Mode::Ap));
-    // Nobody wishes that a node leads what nobody leads.
+    // Only AP shards have no preferred leader.
     assert!(map.shards.values().all(|row| (map.mode_of(row.shard) == Mode::Ap) == (row.preferred_leader == NO_NODE)));
 }

@@ -1,16 +1,11 @@
-//! # The study: what the cluster has agreed about itself
+//! Cluster metadata: the map of nodes, keyspaces and shards, and the service that changes and distributes it.
 //!
-//! ```text
-//!   command ──▶ whoever leads group 0 ──▶ plan (pure: map in, row edits out) ──▶ one conditional batch in group 0
-//!                                                                                        │ its diary
-//!   every node:  map ◀── follow: changes since my revision, or the whole map ◀───────────┘
-//! ```
+//! The map is stored as rows in group 0, an ordinary CP shard of keyspace 0, which clients cannot address. Its leader
+//! turns a command into row edits with the pure function `plan`, and commits them as one batch, conditional on no other
+//! change since planning. Every node syncs its copy from that group's changelog.
 //!
-//! Group 0 is a CP shard like any other, of keyspace 0, which no client can name. Its rows are the map's rows; every
-//! edit is one batch on condition that nobody edited since it was planned, so edits are serial.
-//!
-//! **Invariant.** The map only ever grows in revision, and two nodes at one revision hold the same map. A node acts on
-//! the newest map it has; nothing that was acknowledged depends on its being the newest there is.
+//! **Invariant.** The revision only grows, and two nodes at the same revision have the same map. A node acts on the
+//! newest map it has; no acknowledged write depends on that being the latest.
 
 pub mod balance;
 mod chores;
@@ -62,31 +57,31 @@ pub const METADATA_SHARD: ShardId = ShardId(0);
 /// The group of the metadata.
 pub const METADATA_GROUP: GroupId = GroupId(0);
 
-/// A change that is asked for.
+/// A requested change of the map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MetadataCommand {
-    /// A new keyspace.
+    /// Creates a keyspace.
     CreateKeyspace {
         /// Its name.
         name: String,
-        /// What it should be.
+        /// Its settings.
         spec: KeyspaceSpec,
     },
-    /// Another wish for an existing one; `None` = as it is. Mode, sharding, shards and replicas cannot be altered.
+    /// Changes a keyspace's settings. Mode, sharding, shards and replicas cannot be altered.
     AlterKeyspace {
         /// Its name.
         name: String,
-        /// What should change.
+        /// The settings to change.
         spec: KeyspaceSpec,
     },
-    /// The keyspace and everything in it goes.
+    /// Drops a keyspace and its data.
     DropKeyspace {
         /// Its name.
         name: String,
     },
-    /// A node that has no id yet asks for one. The same directory gets the same id.
+    /// Allocates an id for a new node. The same directory always gets the same id.
     Join {
-        /// Made once by the directory.
+        /// Id generated once by the data directory.
         directory: u128,
         /// Client address.
         client: String,
@@ -95,9 +90,9 @@ pub enum MetadataCommand {
         /// Zone.
         zone: String,
     },
-    /// A node says where it is now.
+    /// Updates a node's addresses, zone and build.
     Announce {
-        /// Itself.
+        /// The announcing node.
         node: NodeId,
         /// Client address.
         client: String,
@@ -105,123 +100,122 @@ pub enum MetadataCommand {
         peer: String,
         /// Zone.
         zone: String,
-        /// The newest behaviour that its build can apply.
+        /// The highest feature version that its build supports.
         feature_version: ClusterVersion,
         /// Its build.
         build: String,
     },
-    /// A shard's replicas or its leader should change.
+    /// Creates an operator that changes a shard's replicas or leader.
     Operate {
-        /// Which; 0 = the metadata.
+        /// The shard; 0 is the metadata group.
         shard: ShardId,
-        /// How.
+        /// The change.
         spec: OperatorSpec,
-        /// Who asks.
+        /// What requested it.
         origin: Origin,
-        /// Why, as a sentence.
+        /// A human-readable reason.
         cause: String,
     },
-    /// An operator should be undone.
+    /// Rolls an operator back.
     CancelOperator {
-        /// Which.
+        /// The operator.
         operator: OperatorId,
     },
-    /// A shard's leader says what has become of an operator.
+    /// Reports an operator's result; sent by the replica that ran it.
     OperatorEnded {
-        /// Which.
+        /// The operator.
         operator: OperatorId,
-        /// What.
+        /// Its result.
         result: OperatorResult,
     },
-    /// A node is drained, taken back, or forgotten.
+    /// Drains, recommissions or removes a node.
     SetNodeState {
-        /// Which.
+        /// The node.
         node: NodeId,
-        /// What is to become of it.
+        /// Its new state.
         state: NodeState,
     },
-    /// Every shard should apply this behaviour.
+    /// Raises the cluster's feature version.
     RaiseFeatureVersion {
-        /// Which; `None` = the newest that every node can.
+        /// The new version; `None` = the highest that all nodes support.
         feature_version: Option<ClusterVersion>,
     },
-    /// What survived the loss of majorities goes on alone.
+    /// Unsafe recovery: continues shards that lost their majority from their survivors.
     Recover(Box<Recovery>),
-    /// The leaders of these shards have applied their founding `Configure`.
+    /// Reports that the leaders of these shards have applied their initial `Configure`.
     ShardsReady {
-        /// Which.
+        /// The shards.
         shards: Vec<ShardId>,
     },
 }
 
-/// How the replicas of a shard, or its leader, should change.
+/// A requested change of a shard's replicas or leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OperatorSpec {
-    /// The replica on one node goes to another.
+    /// Moves a replica to another node.
     Move {
-        /// From here.
+        /// The source node.
         from: NodeId,
-        /// To here.
+        /// The target node.
         to: NodeId,
     },
-    /// Another replica.
+    /// Adds a replica on this node.
     Add(NodeId),
-    /// One replica less.
+    /// Removes the replica on this node.
     Remove(NodeId),
-    /// The replica on this node should lead.
+    /// Transfers leadership to this node.
     Lead(NodeId),
 }
 
-/// What came of a change.
+/// The result of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MetadataReply {
-    /// The map's revision after it.
+    /// The map's revision after the command.
     pub revision: u64,
-    /// The keyspace it was about.
+    /// The affected keyspace.
     pub keyspace: Option<KeyspaceId>,
-    /// The node it was about.
+    /// The affected node.
     pub node: Option<NodeId>,
-    /// The operator it was about.
+    /// The affected operator.
     pub operator: Option<OperatorId>,
 }
 
-/// What a keyspace should be; `None` = the default (create), or as it is (alter). Checked by the plan, which names
-/// fields.
+/// Requested keyspace settings. `None` means the default on create, and unchanged on alter. Validated by `plan`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyspaceSpec {
-    /// Its promise.
+    /// CP or AP.
     pub mode: Option<kvorum_api::Mode>,
     /// How keys are placed.
     pub sharding: Option<kvorum_api::Sharding>,
     /// How many shards.
     pub shards: Option<u32>,
-    /// Where a range keyspace is cut.
+    /// Split points of a range keyspace.
     pub split_at: Vec<bytes::Bytes>,
     /// Replicas of each shard.
     pub replicas: Option<u32>,
-    /// Level of a read that names none.
+    /// Default read level.
     pub read_level: Option<kvorum_api::ReadLevel>,
-    /// Bytes of a value.
+    /// Maximum value size in bytes.
     pub value_bytes_max: Option<u64>,
-    /// Images of a change record.
+    /// Which values a change record carries.
     pub images: Option<kvorum_storage::command::ChangeImages>,
     /// Whether linearizable reads may be answered by the leader's lease (CP).
     pub has_leases: Option<bool>,
-    /// Acknowledgement of a write that names none (AP).
+    /// Default write acknowledgement (AP).
     pub write_ack: Option<kvorum_api::WriteAck>,
-    /// What becomes of writes that did not know of each other (AP).
+    /// How concurrent writes are merged (AP).
     pub merge: Option<kvorum_api::MergeRule>,
-    /// For how long an acknowledged write may be in memory alone, milliseconds (AP); 0 = it is durable first.
+    /// How long an acknowledged write may be in memory only, in milliseconds (AP); 0 means fsync first.
     pub interval_ms: Option<u32>,
     /// Options that need feature version 4.
     pub options: OptionsSpec,
 }
 
-/// What the first start of the first nodes makes: every founder is given the same.
+/// The initial cluster, created at the first start. All initial members must have the same configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BootstrapConfig {
-    /// The first nodes; those that hold the metadata are the first five of them at most, an odd number.
+    /// The initial nodes. An odd number of them, at most the first five, hold the metadata.
     pub nodes: Vec<NodeRow>,
-    /// The first keyspaces: name and wish.
+    /// The initial keyspaces.
     pub keyspaces: Vec<(String, KeyspaceSpec)>,
 }

@@ -1,7 +1,7 @@
-//! Planning what becomes of nodes: drained, taken back, forgotten; and what all of them are wished to apply. Pure.
+//! Plans node lifecycle changes (drain, recommission, remove) and feature version upgrades. Pure.
 //!
-//! **Invariant.** Nobody is drained whose replicas have nowhere to go, and nobody who lives is forgotten. Whoever was
-//! forgotten is recognised by its id: ids only grow.
+//! **Invariant.** A node is drained only if its replicas can go elsewhere, and removed only if it is down. Removed
+//! nodes are recognised by id, since ids only grow.
 
 use super::{
     map::{ClusterMap, ClusterVersion, NodeRow, NodeState, Row, RowEdit, RowKey},
@@ -11,7 +11,7 @@ use super::{
 use kvorum_api::{AdminError, NodeId};
 use std::collections::BTreeSet;
 
-/// Nodes that a message names.
+/// How many node ids an error message lists.
 const NODES_SHOWN: usize = 16;
 
 impl PlanBuilder<'_> {
@@ -49,13 +49,13 @@ impl PlanBuilder<'_> {
         Ok(())
     }
 
-    /// Whether a node holds anything, or is to.
+    /// Whether the node holds or is about to hold any replica.
     fn holds_replicas(&self, node: NodeId) -> bool {
         let replicas = self.map.shards.values().flat_map(|row| &row.replicas);
         replicas.chain(&self.map.metadata).any(|replica| replica.node == node)
     }
 
-    /// Whether the others can hold what this one does.
+    /// Checks that the remaining nodes can take over this node's replicas.
     fn check_capacity_without(&self, leaving: &NodeRow, lost: &BTreeSet<NodeId>) -> Result<(), AdminError> {
         let others = self.map.nodes.values().filter(|row| row.node != leaving.node);
         let left = others.filter(|row| row.state == NodeState::Active && !lost.contains(&row.node)).count();
@@ -79,7 +79,7 @@ impl PlanBuilder<'_> {
         Ok(())
     }
 
-    /// Has every shard apply a newer behaviour, `None` = the newest that every node can.
+    /// Raises the cluster's feature version to `wanted`, or to the highest that all nodes support.
     pub(super) fn raise_feature_version(
         &mut self,
         wanted: Option<ClusterVersion>,
@@ -88,7 +88,7 @@ impl PlanBuilder<'_> {
         let current = self.map.feature_version;
         if let Some(wanted) = wanted.filter(|wanted| *wanted < current) {
             let problem = format!(
-                "the cluster applies behaviour {} already, and behaviours are not taken back: {} cannot be asked for",
+                "the cluster is at feature version {} already, and it cannot be lowered to {}",
                 current.0, wanted.0
             );
             return Err(invalid("behaviour", problem));
@@ -105,7 +105,7 @@ impl PlanBuilder<'_> {
                 .map(|row| format!("node {} ({:?}, up to {})", row.node, row.build, row.feature_version.0))
                 .collect();
             let problem = format!(
-                "not every node can apply behaviour {}: {}. Upgrade them, or forget them, first",
+                "not every node supports feature version {}: {}. Upgrade them, or forget them, first",
                 wanted.0,
                 outdated.join(", ")
             );
@@ -118,14 +118,14 @@ impl PlanBuilder<'_> {
     }
 }
 
-/// The newest behaviour that every node of the cluster says it can apply.
+/// The highest feature version that all nodes have announced.
 #[must_use]
 pub fn common_feature_version(map: &ClusterMap) -> ClusterVersion {
     map.nodes.values().map(|row| row.feature_version).min().unwrap_or(map.feature_version)
 }
 
-/// Why nobody knows what all nodes can apply: those that have not said it, and those that do not answer. A dead node
-/// may come back with any build, so it holds an upgrade up until it is forgotten.
+/// What blocks an upgrade: nodes that are down or have not announced their version. A dead node may return with any
+/// build, so it blocks until it is removed.
 #[must_use]
 pub fn upgrade_blockers(map: &ClusterMap, lost: &BTreeSet<NodeId>) -> Vec<String> {
     let blocker = |row: &NodeRow| {
@@ -136,24 +136,24 @@ pub fn upgrade_blockers(map: &ClusterMap, lost: &BTreeSet<NodeId>) -> Vec<String
                  (kvctl node forget {node})"
             ));
         }
-        let why = format!("node {node} has not said yet which behaviours it can apply: wait until it has");
+        let why = format!("node {node} has not announced its feature version yet: wait until it has");
         row.build.is_empty().then_some(why)
     };
     map.nodes.values().filter_map(blocker).collect()
 }
 
-/// Why a node of this build must not go on in a cluster of that map; `None` = it may.
+/// Why a build that supports versions up to `supported` must not run in this cluster; `None` if it may.
 #[must_use]
 pub fn build_too_old(map: &ClusterMap, supported: ClusterVersion) -> Option<String> {
     (map.feature_version > supported).then(|| {
         format!(
-            "this build applies behaviours up to {}, and the cluster has been raised to {}: start a newer build",
+            "this build supports feature versions up to {}, and the cluster has been raised to {}: start a newer build",
             supported.0, map.feature_version.0
         )
     })
 }
 
-/// A node that is none, and those that are.
+/// The error for an unknown node id; lists the known ones.
 pub(crate) fn unknown_node(map: &ClusterMap, node: NodeId) -> AdminError {
     let known: Vec<String> = map.nodes.keys().take(NODES_SHOWN).map(ToString::to_string).collect();
     let more = map.nodes.len() - known.len();

@@ -1,13 +1,10 @@
-//! Planning what becomes of the replicas of one shard. Pure, as all of [`plan`](super::plan).
+//! Plans the creation, cancellation and completion of operators. Pure, like all of [`plan`](super::plan).
 //!
-//! ```text
-//!   Operate ──▶ refused: what is in the way, and the way out
-//!           └─▶ a fresh replica id, the replicas with who comes and who goes, the operator
-//!   OperatorEnded ──▶ done: who came is in, who went is out     undone: as it was
-//! ```
+//! Creating one allocates a replica id and marks replicas as joining or leaving. Completion makes that final;
+//! cancellation or failure reverts it.
 //!
-//! **Invariant.** A shard has one unfinished operator at most. A replica leaves the map only when its shard's leader
-//! has said that it is none any more; in AP, the one that comes instead.
+//! **Invariant.** A shard has at most one open operator. A replica leaves the map only after the shard's leader (in AP,
+//! its replacement) has reported it removed.
 
 use super::{
     METADATA_SHARD, OperatorSpec,
@@ -22,10 +19,10 @@ use kvorum_api::{AdminError, KeyspaceId, Mode, NodeId, OperatorId, ReplicaId, Sh
 use kvorum_storage::planted;
 use std::collections::BTreeSet;
 
-/// Finished operators that are kept for people to look at.
+/// How many finished operators are kept for inspection.
 pub const FINISHED_MAX: usize = 256;
 
-/// Bytes of a sentence that says why.
+/// Maximum length of an operator's cause.
 const CAUSE_BYTES_MAX: usize = 512;
 
 impl PlanBuilder<'_> {
@@ -73,7 +70,7 @@ impl PlanBuilder<'_> {
         Ok(())
     }
 
-    /// Asks the shard's leader to undo it. One that has ended cannot be.
+    /// Marks an operator for rollback. Fails if it has already finished.
     pub(super) fn cancel(&mut self, operator: OperatorId) -> Result<(), AdminError> {
         let Some(row) = self.map.operators.get(&operator) else {
             return Err(AdminError::NotFound { what: format!("operator {operator}: kvctl operator list shows them") });
@@ -92,7 +89,7 @@ impl PlanBuilder<'_> {
         }
     }
 
-    /// What a shard's leader says has become of an operator; one that has ended, or is gone, needs nothing.
+    /// Records an operator's reported result. Does nothing if it is already finished or gone.
     pub(super) fn finish_operator(&mut self, operator: OperatorId, result: &OperatorResult, now_ms: u64) {
         let Some(row) = self.map.operators.get(&operator).filter(|row| row.is_open()) else { return };
         self.operator = Some(operator);
@@ -105,7 +102,7 @@ impl PlanBuilder<'_> {
             replica.state = ReplicaState::Member;
         }
         let preferred_leader = self.map.shards.get(&row.shard).and_then(|shard| {
-            // Only now: what is cancelled leaves everything as it was.
+            // Set only on success, so that a cancelled transfer changes nothing.
             if let (Task::Lead(node), true) = (&row.task, is_done) {
                 return Some(*node);
             }
@@ -122,7 +119,7 @@ impl PlanBuilder<'_> {
         self.put_replicas(row.shard, replicas, preferred_leader);
     }
 
-    /// A keyspace goes, and with it whatever is done to its shards.
+    /// Fails the open operators of a dropped keyspace.
     pub(super) fn end_operators_of(&mut self, keyspace: KeyspaceId, now_ms: u64) {
         let map = self.map;
         let is_of = |row: &&OperatorRow| map.shards.get(&row.shard).is_some_and(|shard| shard.keyspace == keyspace);
@@ -140,7 +137,7 @@ impl PlanBuilder<'_> {
             return;
         }
         let Some(row) = self.map.shards.get(&shard) else { return };
-        // In AP the replicas are what an epoch is about: who has a write counts only in its own (rule C3).
+        // In AP, a new replica set is a new epoch, because acknowledgements count only within one epoch.
         let is_new_epoch = self.map.mode_of(shard) == Mode::Ap && replicas != row.replicas;
         let (epoch, preferred_leader) =
             (row.epoch + u64::from(is_new_epoch), preferred_leader.unwrap_or(row.preferred_leader));
@@ -150,7 +147,7 @@ impl PlanBuilder<'_> {
         }
     }
 
-    /// The oldest of those that have ended go, once there are too many.
+    /// Removes the oldest finished operators beyond the limit.
     fn prune_finished(&mut self) {
         let finished: Vec<OperatorId> =
             self.map.operators.values().filter(|row| !row.is_open()).map(|row| row.id).collect();
@@ -159,12 +156,12 @@ impl PlanBuilder<'_> {
     }
 }
 
-/// A shard whose replicas are to change, and what is known of those who hold them.
+/// Validates a requested change of one shard.
 struct OperatorCheck<'a> {
     map: &'a ClusterMap,
     shard: ShardId,
     replicas: &'a [ReplicaRow],
-    /// How many it should have.
+    /// The shard's configured replica count.
     desired_replicas: usize,
     lost: &'a BTreeSet<NodeId>,
 }
@@ -264,7 +261,7 @@ impl<'a> OperatorCheck<'a> {
         self.check_available("to", node)
     }
 
-    /// Whether a node may hold more, or lead.
+    /// Checks that a node is up and active, so that it may receive a replica or lead.
     fn check_available(&self, field: &'static str, node: NodeId) -> Result<(), AdminError> {
         let Some(row) = self.map.nodes.get(&node) else {
             return Err(unknown_node(self.map, node));
@@ -288,7 +285,7 @@ impl<'a> OperatorCheck<'a> {
         self.map.nodes.keys().copied().filter(is_free).collect()
     }
 
-    /// A person does not put two replicas into one zone by mistake.
+    /// Rejects a user's move that would reduce zone spread when a better target exists.
     fn check_zones(&self, from: NodeId, to: NodeId) -> Result<(), AdminError> {
         let zone = |node: NodeId| self.map.nodes.get(&node).map_or("", |row| row.zone.as_str());
         let remaining_zones: BTreeSet<&str> =
@@ -309,7 +306,7 @@ impl<'a> OperatorCheck<'a> {
         Ok(())
     }
 
-    /// A change needs a majority of the replicas before it and of those after it.
+    /// A change needs a live majority of both the old and the new replica set.
     fn check_majority(&self, from: Option<NodeId>, to: Option<NodeId>) -> Result<(), AdminError> {
         let before = self.holders();
         let after: Vec<NodeId> = before.iter().copied().filter(|node| Some(*node) != from).chain(to).collect();

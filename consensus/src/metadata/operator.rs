@@ -1,4 +1,4 @@
-//! Operators: what is being done to the replicas of shards, as rows that one can list, explain and cancel.
+//! Operator rows: replica and leader changes that can be listed, inspected and cancelled.
 //!
 //! ```text
 //!                 ┌─ the shard's leader has carried it out ─▶ Done
@@ -6,8 +6,8 @@
 //!      └ cancel ─▶ Cancelling ── undone ───────────────────▶ Cancelled      too late: it is finished, Done
 //! ```
 //!
-//! **Invariant.** At most one unfinished operator per shard. An operator says what should be; whoever leads the shard
-//! does it, step by step from what is (`groups/moves`), so that nobody need remember how far it came.
+//! **Invariant.** At most one open operator per shard. An operator states the goal; the shard's leader derives each
+//! step from the current state (`replicas/operator`), so no progress needs to be stored.
 
 use kvorum_api::{NodeId, OperatorId, ReplicaId, ShardId};
 use std::fmt;
@@ -17,15 +17,15 @@ use std::fmt;
 pub struct OperatorRow {
     /// Its id, never reused.
     pub id: OperatorId,
-    /// The shard it is about; 0 = the metadata.
+    /// Its shard; 0 is the metadata group.
     pub shard: ShardId,
-    /// What should be.
+    /// The goal.
     pub task: Task,
-    /// Who asked for it.
+    /// What requested it.
     pub origin: Origin,
-    /// Why, as a sentence.
+    /// A human-readable reason.
     pub cause: String,
-    /// How it stands.
+    /// Its current state.
     pub state: OperatorState,
     /// Unix milliseconds.
     pub created_ms: u64,
@@ -36,21 +36,21 @@ pub struct OperatorRow {
 /// What an operator does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Task {
-    /// A replica comes, a replica goes, or both at once.
+    /// Adds a replica, removes one, or both.
     Change {
-        /// The new one: a fresh id, and its node.
+        /// The new replica's id and node.
         add: Option<(ReplicaId, NodeId)>,
-        /// The one that goes.
+        /// The replica to remove.
         remove: Option<(ReplicaId, NodeId)>,
     },
     /// The replica on this node should lead.
     Lead(NodeId),
 }
 
-/// Who asked for an operator.
+/// What requested an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// A person.
+    /// An administrator.
     User,
     /// The balancer: a node is drained or forgotten.
     Drain,
@@ -60,34 +60,34 @@ pub enum Origin {
     Balance,
 }
 
-/// How an operator stands.
+/// The state of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperatorState {
     /// It is being carried out.
     Running,
-    /// It is being undone, unless it is too late for that.
+    /// It is being rolled back, if that is still possible.
     Cancelling,
-    /// What it asks for is so.
+    /// It succeeded.
     Done,
-    /// It was undone: everything is as it was.
+    /// It was rolled back.
     Cancelled,
-    /// It could not be done, and everything is as it was; why.
+    /// It failed for this reason and was rolled back.
     Failed(String),
 }
 
-/// What a shard's leader says has become of an operator.
+/// The final result of an operator, as reported by the replica that ran it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperatorResult {
-    /// Done.
+    /// It succeeded.
     Done,
-    /// Undone.
+    /// It was rolled back.
     Cancelled,
-    /// Undone, because it cannot be done; why.
+    /// It failed for this reason and was rolled back.
     Failed(String),
 }
 
 impl OperatorRow {
-    /// Whether somebody still works on it.
+    /// Whether it has not finished yet.
     #[must_use]
     pub fn is_open(&self) -> bool {
         matches!(self.state, OperatorState::Running | OperatorState::Cancelling)
@@ -95,7 +95,7 @@ impl OperatorRow {
 }
 
 impl Task {
-    /// The replica that comes.
+    /// The replica being added.
     #[must_use]
     pub fn added(&self) -> Option<(ReplicaId, NodeId)> {
         match self {
@@ -104,7 +104,7 @@ impl Task {
         }
     }
 
-    /// The replica that goes.
+    /// The replica being removed.
     #[must_use]
     pub fn removed(&self) -> Option<(ReplicaId, NodeId)> {
         match self {

@@ -1,13 +1,11 @@
-//! Placement: which nodes hold the replicas of new shards, and which of them should lead.
+//! Initial placement: chooses the nodes and preferred leaders of new shards.
 //!
-//! ```text
-//!   shard by shard: the zones used least, in each the node that holds least  then: move single replicas while it helps
-//!   leaders:        the replica's node that leads least                      then: move wishes along chains of shards
-//! ```
+//! Replicas are assigned greedily (least used zone, then least loaded node) and then moved one at a time while that
+//! improves the balance. Leaders are assigned greedily too, and then shifted along chains of shards.
 //!
-//! **Invariant.** A pure function: the same nodes in any order give the same placement. Two replicas of one shard are
-//! never on one node; they stand in as many zones as there are, up to their number; nodes that are lost hold new
-//! replicas, and lead, only where too few others live.
+//! **Invariant.** The result does not depend on the order of the nodes. No node gets two replicas of a shard, and
+//! replicas span as many zones as possible. Nodes that are down get replicas or leadership only if too few others are
+//! up.
 
 use kvorum_api::NodeId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -15,27 +13,26 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// A node that may hold replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// Which.
+    /// Its id.
     pub node: NodeId,
-    /// Where it stands.
+    /// Its availability zone.
     pub zone: String,
     /// Replicas it holds already.
     pub replicas: usize,
-    /// Shards it should lead already.
+    /// Shards for which it is already the preferred leader.
     pub leads: usize,
-    /// Whether it is lost, as far as the planner knows.
+    /// Whether the planner considers it down.
     pub is_lost: bool,
 }
 
 /// Where one shard goes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardPlacement {
-    /// The nodes of its replicas, the one that should lead first.
+    /// The nodes of its replicas, with the preferred leader first.
     pub nodes: Vec<NodeId>,
 }
 
 impl ShardPlacement {
-    /// The node that should lead.
     #[must_use]
     pub fn preferred_leader(&self) -> NodeId {
         self.nodes[0]
@@ -66,9 +63,9 @@ pub fn place(nodes: &[Candidate], shards: usize, replicas: usize) -> Vec<ShardPl
     with_leader.collect()
 }
 
-/// The nodes by number, while replicas are dealt out.
+/// Zones and loads during placement, indexed by the node's position.
 struct PlacementState {
-    /// Zone of every node, by number.
+    /// Zone index of each node.
     zones: Vec<usize>,
     /// Replicas of every node, new ones included.
     loads: Vec<usize>,
@@ -87,8 +84,7 @@ impl PlacementState {
         }
     }
 
-    /// The replicas of one shard: every living node before a lost one, zones used least before others, then whoever
-    /// holds least.
+    /// Picks the nodes of one shard: live nodes first, then the least used zone, then the lowest load.
     fn spread(&mut self, replicas: usize) -> Vec<usize> {
         let mut members: Vec<usize> = Vec::with_capacity(replicas);
         while members.len() < replicas {
@@ -106,8 +102,8 @@ impl PlacementState {
         members.iter().filter(|member| self.zones[**member] == zone).count()
     }
 
-    /// Moves one replica to a node that holds at least two fewer, if no shard stands in fewer zones for it. Loads of
-    /// earlier keyspaces and zones of different sizes make dealing out alone uneven.
+    /// Moves one replica to a node that holds at least two fewer, without reducing zone spread. Greedy assignment alone
+    /// is uneven with existing load or zones of different sizes.
     fn improve(&mut self, placed: &mut [Vec<usize>]) -> bool {
         let lowest = self.loads.iter().min().copied().unwrap_or(0);
         for members in placed {
@@ -137,8 +133,8 @@ impl PlacementState {
     }
 }
 
-/// Which member of every shard should lead: first whoever leads least, then wishes are moved along chains of shards
-/// from who leads most to who leads at least two fewer, until there is no such chain.
+/// Picks each shard's preferred leader: first the member that leads least, then shifts leadership along chains of
+/// shards to nodes that lead at least two fewer, until no such chain exists.
 fn assign_leaders(nodes: &[Candidate], placed: &[Vec<usize>]) -> Vec<usize> {
     let mut leads: Vec<usize> = nodes.iter().map(|candidate| candidate.leads).collect();
     let eligible: Vec<Vec<usize>> = placed.iter().map(|members| leader_candidates(nodes, members)).collect();
@@ -149,7 +145,7 @@ fn assign_leaders(nodes: &[Candidate], placed: &[Vec<usize>]) -> Vec<usize> {
         leads[leader] += 1;
         leaders.push(leader);
     }
-    // Every round takes one from somebody who has at least two more than who gets it, so this ends.
+    // Terminates: each round moves one leadership to a node that has at least two fewer.
     while let Some(chain) = (0..nodes.len()).find_map(|from| chain(from, &leads, &eligible, &leaders)) {
         for (shard, to) in chain {
             leads[leaders[shard]] -= 1;
@@ -160,14 +156,14 @@ fn assign_leaders(nodes: &[Candidate], placed: &[Vec<usize>]) -> Vec<usize> {
     leaders
 }
 
-/// Lost nodes lead only where everybody is lost.
+/// The live members, or all of them if none is live.
 fn leader_candidates(nodes: &[Candidate], members: &[usize]) -> Vec<usize> {
     let live: Vec<usize> = members.iter().copied().filter(|member| !nodes[*member].is_lost).collect();
     if live.is_empty() { members.to_vec() } else { live }
 }
 
-/// The shards whose wish moves, and where to, so that `from` leads one less and somebody with at least two fewer one
-/// more.
+/// Breadth-first search for `(shard, new leader)` changes that move one leadership from `from` to a node with at least
+/// two fewer.
 fn chain(from: usize, leads: &[usize], eligible: &[Vec<usize>], leaders: &[usize]) -> Option<Vec<(usize, usize)>> {
     let lowest = leads.iter().min()?;
     if leads[from] < lowest + 2 {
@@ -251,7 +247,7 @@ mod tests {
         members.iter().map(|node| zone_of(nodes, *node)).collect()
     }
 
-    /// Who may be used at all.
+    /// The nodes that placement may use.
     fn usable(nodes: &[Candidate], replicas: usize) -> Vec<Candidate> {
         let live: Vec<Candidate> = nodes.iter().filter(|candidate| !candidate.is_lost).cloned().collect();
         if live.len() >= replicas { live } else { nodes.to_vec() }

@@ -1,13 +1,10 @@
-//! Plan: what a change would make of the map. Pure.
+//! The planner: a pure function from the map and a command to one batch of row edits.
 //!
-//! ```text
-//!   map, command, now, who is lost ──▶ refused: field, limit, the nearest thing that works
-//!                                  └─▶ row edits, the counters last: one batch
-//! ```
+//! A rejection names the field, the limit and the nearest valid alternative. A plan without edits means that the change
+//! is already in effect.
 //!
-//! **Invariant.** The same map and command give the same edits. A plan without edits is of a change that is made
-//! already. Every other plan writes the counters, so of two plans from one map only one can be carried out. Ids only
-//! grow: nothing that was dropped comes back under its number.
+//! **Invariant.** The result is deterministic. Every non-empty plan writes the counters last, so only one of two plans
+//! made from the same map can commit. Ids only grow and are never reused.
 
 use super::{
     BootstrapConfig, KeyspaceSpec, MetadataCommand,
@@ -23,32 +20,32 @@ use kvorum_api::{AdminError, KeyspaceId, Limits, Mode, NodeId, OperatorId, ReadL
 use kvorum_storage::command::ChangeImages;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Nodes of one cluster, at most.
+/// Maximum number of nodes in a cluster.
 pub const NODES_MAX: usize = 256;
 
-/// From this behaviour on every node knows AP keyspaces; an older build would take one for a CP keyspace (rule C4).
+/// The first feature version with AP keyspaces. An older build would treat one as a CP keyspace.
 const AP_FEATURE_VERSION: ClusterVersion = ClusterVersion(2);
 
-/// Bytes of an address or of a zone.
+/// Maximum length of an address or a zone.
 const TEXT_BYTES_MAX: usize = 255;
 
-/// What a change would do.
+/// The edits that implement a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// The rows, the counters last; empty = the change is made already.
+    /// The row edits, counters last; empty if the change is already in effect.
     pub edits: Vec<RowEdit>,
-    /// The keyspace it is about.
+    /// The affected keyspace.
     pub keyspace: Option<KeyspaceId>,
-    /// The node it is about.
+    /// The affected node.
     pub node: Option<NodeId>,
-    /// The operator it is about.
+    /// The affected operator.
     pub operator: Option<OperatorId>,
 }
 
-/// Plans one change.
+/// Plans one command.
 ///
 /// # Errors
-/// What the command asks for and cannot be.
+/// The command is invalid for this map.
 pub fn plan(
     map: &ClusterMap,
     command: &MetadataCommand,
@@ -61,7 +58,7 @@ pub fn plan(
         MetadataCommand::AlterKeyspace { name, spec } => builder.alter(name, spec)?,
         MetadataCommand::DropKeyspace { name } => builder.drop_keyspace(name, now_ms)?,
         MetadataCommand::Join { directory, client, peer, zone } => {
-            // What its build can do it says itself once it is in: until then it is taken for as old as may be.
+            // The node announces its build later. Until then, assume the lowest version it may have.
             let row = NodeRow {
                 feature_version: map.feature_version,
                 build: String::new(),
@@ -89,10 +86,10 @@ pub fn plan(
     Ok(builder.finish())
 }
 
-/// Plans the first change of all: the first nodes, where the metadata is, the first keyspaces.
+/// Plans the first change of a cluster: its initial nodes, metadata replicas and keyspaces.
 ///
 /// # Errors
-/// What the founding asks for and cannot be.
+/// The bootstrap configuration is invalid.
 pub fn plan_bootstrap(config: &BootstrapConfig, now_ms: u64) -> Result<Plan, AdminError> {
     let mut map = ClusterMap::default();
     let mut edits = Vec::new();
@@ -101,7 +98,7 @@ pub fn plan_bootstrap(config: &BootstrapConfig, now_ms: u64) -> Result<Plan, Adm
         edits.push(edit);
     };
     if config.nodes.is_empty() {
-        return Err(wish::invalid("nodes", "a cluster is founded by at least one node"));
+        return Err(wish::invalid("nodes", "a cluster needs at least one initial node"));
     }
     for row in &config.nodes {
         check_addresses(row)?;
@@ -114,7 +111,7 @@ pub fn plan_bootstrap(config: &BootstrapConfig, now_ms: u64) -> Result<Plan, Adm
         push_edit(&mut map, RowEdit::Put(Row::Node(row.clone())));
     }
     push_edit(&mut map, RowEdit::Put(Row::Metadata(ReplicaRow::members(&config.metadata()))));
-    // Who begins together need not be raised.
+    // A new cluster starts at the highest version that all its nodes support.
     let common = nodes::common_feature_version(&map);
     push_edit(&mut map, RowEdit::Put(Row::ClusterVersion(common)));
     map.counters = config.first_counters();
@@ -131,22 +128,22 @@ pub fn plan_bootstrap(config: &BootstrapConfig, now_ms: u64) -> Result<Plan, Adm
 }
 
 impl BootstrapConfig {
-    /// The founding replicas of group 0: on the first five nodes by id, or three, or one.
+    /// The initial metadata replicas, on the five, three or one nodes with the lowest ids.
     #[must_use]
     pub fn metadata(&self) -> Vec<(ReplicaId, NodeId)> {
         let nodes: BTreeSet<NodeId> = self.nodes.iter().map(|row| row.node).collect();
         (1..).map(ReplicaId).zip(nodes.iter().copied()).take(metadata_replicas(nodes.len())).collect()
     }
 
-    /// Checks everything that the founding would make, so that a node can refuse it before it starts.
+    /// Validates the configuration, so that a node can reject it before starting.
     ///
     /// # Errors
-    /// What it asks for and cannot be.
+    /// What is invalid.
     pub fn check(&self) -> Result<(), AdminError> {
         plan_bootstrap(self, 0).map(drop)
     }
 
-    /// Founders keep the ids they were configured with; everything later comes above them.
+    /// Initial members keep their configured ids; later ids are allocated above them.
     fn first_counters(&self) -> Counters {
         let last = self.nodes.iter().map(|row| row.node.0).max().unwrap_or(0);
         Counters {
@@ -157,10 +154,10 @@ impl BootstrapConfig {
     }
 }
 
-/// Replicas of group 0 on the first nodes, at most.
+/// Maximum number of metadata replicas.
 const METADATA_REPLICAS_MAX: u64 = 5;
 
-/// How many replicas the metadata has on a cluster of so many nodes that may hold some.
+/// The size of the metadata group in a cluster with this many active nodes.
 #[must_use]
 pub fn metadata_replicas(nodes: usize) -> usize {
     match nodes {
@@ -171,7 +168,7 @@ pub fn metadata_replicas(nodes: usize) -> usize {
     }
 }
 
-/// A plan in the making.
+/// Collects the edits of one plan.
 pub(super) struct PlanBuilder<'a> {
     pub(super) map: &'a ClusterMap,
     pub(super) edits: Vec<RowEdit>,
@@ -254,7 +251,7 @@ impl<'a> PlanBuilder<'a> {
             let shard = ShardRow { keyspace: id, range, ..self.new_shard(&placed) };
             self.put(Row::Shard(match mode {
                 Mode::Cp => shard,
-                // Founded by nobody, and led by nobody.
+                // AP shards need no bootstrap and have no leader.
                 Mode::Ap => ShardRow { stage: ShardStage::Ready, preferred_leader: NO_NODE, ..shard },
             }));
         }
@@ -271,14 +268,15 @@ impl<'a> PlanBuilder<'a> {
             return Ok(());
         }
         let problem = format!(
-            "the cluster applies behaviour {}, and ap keyspaces need {}, which says that every node knows them: upgrade \
-             all nodes and say so (kvctl cluster upgrade finalize), or ask for cp",
+            "the cluster is at feature version {}, and ap keyspaces need {}: upgrade all nodes and run kvctl cluster \
+             upgrade finalize, or ask for cp",
             current.0, AP_FEATURE_VERSION.0
         );
         Err(wish::invalid("mode", problem))
     }
 
-    /// Ids for a shard and its replicas. Whoever should lead founds the group, and so is the first to stand.
+    /// Allocates ids for a shard and its replicas. The preferred leader comes first, so it initializes the group and
+    /// campaigns first.
     fn new_shard(&mut self, placed: &ShardPlacement) -> ShardRow {
         let counters = &mut self.counters;
         let shard = counters.next_shard;
@@ -343,7 +341,7 @@ impl<'a> PlanBuilder<'a> {
         self.map.keyspace(name).ok_or_else(|| AdminError::NotFound { what: wish::unknown_keyspace(self.map, name) })
     }
 
-    /// The same directory gets the same id, however often it asks; what it says of itself is taken anew.
+    /// Idempotent: the same directory always gets the same id, and its addresses and zone are updated.
     fn join(&mut self, reported: NodeRow, lost: &BTreeSet<NodeId>) -> Result<(), AdminError> {
         check_addresses(&reported)?;
         if reported.directory == 0 {
@@ -377,7 +375,7 @@ impl<'a> PlanBuilder<'a> {
         Ok(())
     }
 
-    /// Two nodes at one address are one too many. A member that does not answer may be replaced where it stood.
+    /// Rejects the address of a live member. The address of a member that is down may be reused.
     fn check_address_unused(&self, reported: &NodeRow, lost: &BTreeSet<NodeId>) -> Result<(), AdminError> {
         let mut members = self.map.nodes.values().filter(|row| !lost.contains(&row.node));
         let Some(member) = members.find(|row| row.peer == reported.peer || row.client == reported.client) else {
@@ -389,8 +387,9 @@ impl<'a> PlanBuilder<'a> {
         };
         let node = member.node;
         let problem = format!(
-            "{address} is the address of node {node}, which is a member: start that one on its own data directory, give \
-             this one another address, or, if node {node} is gone for good, wait until the others miss it and ask again"
+            "{address} is the address of node {node}, which is a member: start that node on its own data directory, \
+             give this one another address, or, if node {node} is permanently gone, retry once the cluster considers \
+             it down"
         );
         Err(wish::invalid(field, problem))
     }
@@ -404,7 +403,7 @@ impl<'a> PlanBuilder<'a> {
         Ok(node)
     }
 
-    /// It says where it is and what it can do; what is to become of it is not its own to say.
+    /// Updates a node's addresses, zone and build. A node cannot change its own state.
     fn announce(&mut self, reported: NodeRow) -> Result<(), AdminError> {
         let node = reported.node;
         let Some(known) = self.map.nodes.get(&node) else {
@@ -423,7 +422,8 @@ impl<'a> PlanBuilder<'a> {
         if row.feature_version < self.map.feature_version {
             let (supported, required) = (row.feature_version.0, self.map.feature_version.0);
             let problem = format!(
-                "build {:?} applies behaviours up to {supported}, and the cluster has been raised to {required}: start a newer build",
+                "build {:?} supports feature versions up to {supported}, and the cluster has been raised to \
+                 {required}: start a newer build",
                 row.build
             );
             return Err(wish::invalid("build", problem));
@@ -435,7 +435,7 @@ impl<'a> PlanBuilder<'a> {
         Ok(())
     }
 
-    /// A shard that is gone, or known to be ready, needs nothing.
+    /// Ignores shards that are gone or already ready.
     fn shards_ready(&mut self, shards: &[ShardId]) {
         for shard in shards.iter().collect::<BTreeSet<_>>() {
             if let Some(row) = self.map.shards.get(shard).filter(|row| row.stage == ShardStage::Creating) {
@@ -445,7 +445,7 @@ impl<'a> PlanBuilder<'a> {
     }
 }
 
-/// The nodes, and what the map has put on them. Who is not to keep what it holds gets nothing, like one that is lost.
+/// The nodes with their current load. Nodes that are not active count as down, so that they get nothing new.
 pub(super) fn candidates(map: &ClusterMap, lost: &BTreeSet<NodeId>) -> Vec<Candidate> {
     let mut loads: BTreeMap<NodeId, (usize, usize)> = BTreeMap::new();
     for row in map.shards.values() {

@@ -1,4 +1,4 @@
-//! Every refusal says what works; ids only grow; shards cover every key; plans are made once.
+//! Tests of the planner: validation errors, id allocation, key coverage, joins and upgrades.
 
 use super::{
     super::{map::ClusterVersion, nodes::build_too_old},
@@ -55,7 +55,7 @@ fn replicas(replicas: u32) -> KeyspaceSpec {
     KeyspaceSpec { replicas: Some(replicas), ..KeyspaceSpec::default() }
 }
 
-/// The refusal of a creation on three nodes.
+/// The error for creating a keyspace on three nodes.
 fn refusal(name: &str, spec: KeyspaceSpec) -> String {
     let error = try_plan(&bootstrapped(3), &create(name, spec)).unwrap_err();
     assert!(matches!(error, AdminError::Invalid { .. }), "{error:?}");
@@ -73,7 +73,10 @@ fn default_keyspace_is_one_range_with_three_or_one_replicas() {
         let shards = map.shards_of(row.id);
         assert_eq!((shards.len(), shards[0].initial_members.len()), (1, expected as usize));
         assert_eq!((shards[0].stage, shards[0].epoch), (ShardStage::Creating, 1));
-        assert_eq!(shards[0].initial_members[0].1, shards[0].preferred_leader, "who should lead founds the group");
+        assert_eq!(
+            shards[0].initial_members[0].1, shards[0].preferred_leader,
+            "the preferred leader initializes the group"
+        );
     }
 }
 
@@ -101,7 +104,6 @@ fn invalid_replica_count_is_rejected_with_valid_ones() {
     assert!(try_plan(&bootstrapped(5), &create("k", replicas(5))).is_ok());
 }
 
-/// What only AP can do is refused in CP by name, with what works.
 #[test]
 fn levels_and_acknowledgements_of_ap_are_refused_in_cp() {
     let message = refusal("k", KeyspaceSpec { write_ack: Some(WriteAck::Quorum), ..KeyspaceSpec::default() });
@@ -202,7 +204,7 @@ fn only_mutable_settings_can_be_altered() {
         );
     }
     assert!(try_plan(&map, &alter(KeyspaceSpec::default())).unwrap_err().to_string().contains("nothing is asked for"));
-    assert_eq!(try_plan(&map, &alter(hash(4))).unwrap().edits, [], "what is so already needs no change");
+    assert_eq!(try_plan(&map, &alter(hash(4))).unwrap().edits, [], "unchanged settings need no edits");
     let before = map.keyspace("k").unwrap().clone();
     let spec = KeyspaceSpec {
         read_level: Some(ReadLevel::Session),
@@ -245,7 +247,7 @@ fn join_is_idempotent_per_directory() {
         zone: "z".to_owned(),
     };
     let first = apply_command(&mut map, &join(7, 1));
-    assert_eq!(first.node, Some(NodeId(4)), "above those of the founders");
+    assert_eq!(first.node, Some(NodeId(4)), "above the ids of the initial members");
     let again = try_plan(&map, &join(7, 1)).unwrap();
     assert_eq!((again.node, again.edits.len()), (first.node, 0));
     let moved = apply_command(&mut map, &join(7, 3));
@@ -256,7 +258,7 @@ fn join_is_idempotent_per_directory() {
     assert!(try_plan(&map, &nowhere).unwrap_err().to_string().contains("write HOST:PORT"));
 }
 
-/// A member's address is refused as long as the member is not missed: then whoever comes takes its place.
+/// The address may be reused once that member is down.
 #[test]
 fn a_join_at_the_address_of_a_member_is_refused() {
     let mut map = bootstrapped(3);
@@ -278,7 +280,7 @@ fn a_join_at_the_address_of_a_member_is_refused() {
     let planned = plan(&map, &command, 0, &BTreeSet::from([NodeId(2)])).unwrap();
     planned.edits.into_iter().for_each(|edit| map.apply(edit));
     assert_eq!(map.nodes[&NodeId(4)].peer, peer);
-    assert_eq!(try_plan(&map, &command).unwrap().edits, [], "it is one itself now");
+    assert_eq!(try_plan(&map, &command).unwrap().edits, [], "it is a member itself now");
 }
 
 #[test]
@@ -388,7 +390,7 @@ fn mixed(seconds: u32, thirds: u32) -> ClusterMap {
 
 const FINALIZE: MetadataCommand = MetadataCommand::RaiseFeatureVersion { feature_version: None };
 
-/// Rule C4: what the cluster applies is raised to what every node can, and is never taken back.
+/// The version can never be lowered.
 #[test]
 fn feature_version_is_raised_to_highest_common() {
     let mut map = mixed(5, 3);
@@ -401,13 +403,12 @@ fn feature_version_is_raised_to_highest_common() {
     assert!(refused.contains("node 2") && refused.contains("up to 5") && !refused.contains("node 3"), "{refused}");
     apply_command(&mut map, &wanted(4));
     assert_eq!(map.feature_version, ClusterVersion(4));
-    assert!(try_plan(&map, &wanted(3)).unwrap_err().to_string().contains("not taken back"));
+    assert!(try_plan(&map, &wanted(3)).unwrap_err().to_string().contains("cannot be lowered"));
     apply_command(&mut map, &FINALIZE);
     assert_eq!(map.feature_version, ClusterVersion(5));
 }
 
-/// Rule C4: who does not answer, or has not said what it can, holds an upgrade up, by its name; whoever was forgotten
-/// does not.
+/// The error names the blocking node; a removed node no longer blocks.
 #[test]
 fn down_or_unannounced_node_blocks_upgrade() {
     let mut map = mixed(5, 3);
@@ -416,7 +417,7 @@ fn down_or_unannounced_node_blocks_upgrade() {
     assert!(refused.contains("node 3 does not answer") && refused.contains("kvctl node forget 3"), "{refused}");
     map.nodes.get_mut(&NodeId(2)).unwrap().build.clear();
     let refused = try_plan(&map, &FINALIZE).unwrap_err().to_string();
-    assert!(refused.contains("node 2 has not said"), "{refused}");
+    assert!(refused.contains("node 2 has not announced"), "{refused}");
     map.nodes.remove(&NodeId(2));
     map.nodes.remove(&NodeId(3));
     let planned = plan(&map, &FINALIZE, NOW_MS, &lost).unwrap();
@@ -424,7 +425,7 @@ fn down_or_unannounced_node_blocks_upgrade() {
     assert_eq!(map.feature_version, ClusterVersion(9));
 }
 
-/// Rule C4: a build that cannot apply what the cluster does is told so, when it starts and when it says what it can.
+/// Both at startup and when it announces itself.
 #[test]
 fn an_older_build_is_refused_by_a_cluster_that_was_raised() {
     let mut map = mixed(5, 3);
@@ -437,7 +438,6 @@ fn an_older_build_is_refused_by_a_cluster_that_was_raised() {
     assert!(try_plan(&map, &announce).unwrap_err().to_string().contains("newer build"));
 }
 
-/// Rule C4, invariant 3: the settings that are wished for take the behaviour from the map, and so does a new shard's.
 #[test]
 fn shard_settings_take_feature_version_from_map_not_build() {
     let mut map = mixed(5, 3);

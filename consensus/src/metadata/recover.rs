@@ -1,13 +1,10 @@
-//! Planning a recovery: the map of before becomes one in which what survived goes on (rule G9). Pure, as all of
+//! Plans an unsafe recovery: rewrites the map so that shards continue from their survivors. Pure, like all of
 //! [`plan`](super::plan).
 //!
-//! ```text
-//!   newest map any survivor has ─▶ heirs, next incarnations, operators ended, lost nodes to be forgotten ─▶ one batch
-//!                                                                   └ beyond every copy's revision, ids behind a gap
-//! ```
+//! Starting from the newest map that any survivor has, it assigns successor replicas and new incarnations, fails open
+//! operators and removes the lost nodes. The new revision exceeds that of every copy, and ids continue after a gap.
 //!
-//! **Invariant.** Everything of one recovery is one change: there is no map with half of it. Asked for again, it
-//! changes nothing.
+//! **Invariant.** A recovery is one atomic change, and repeating it changes nothing.
 
 use super::{
     map::{ClusterMap, Counters, NodeRow, NodeState, ReplicaRow, Row, RowEdit, RowKey, ShardRow, ShardStage},
@@ -21,27 +18,27 @@ use bytes::Bytes;
 use kvorum_api::{AdminError, Effect, KeyspaceId, Mode, NodeId, OperatorId, ReplicaId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Replicas that rival recoveries of the metadata may number before their ids meet: each begins behind as many of these
-/// as its smallest node has.
+/// Size of the replica id range reserved for each of several competing metadata recoveries. Each skips this many ids
+/// times its lowest surviving node id.
 const REPLICAS_GAP: u64 = 1 << 20;
 
-/// Ids that the lost nodes alone may have given: nodes and keyspaces, shards and operators.
+/// Ids skipped because the lost nodes may have allocated them. `SHARDS_GAP` is the same for shards.
 const ID_GAP: u32 = 100;
 const SHARDS_GAP: u64 = 4_096;
 
-/// A recovery, as it is asked of the metadata.
+/// The arguments of a recovery command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovery {
-    /// What is known of it: its revision is that of the newest copy of the map, its heirs of data have no ids yet.
+    /// The row to record. Its revision is that of the newest copy of the map; data shards have no successor ids yet.
     pub row: RecoveryRow,
-    /// Where the metadata is by Raft's own word, if it lost its majority; else empty.
+    /// The metadata group's Raft membership if it lost its majority; otherwise empty.
     pub metadata: Vec<(ReplicaId, NodeId)>,
     /// The newest map that any survivor has, if the metadata lost its majority.
     pub newest_known_map: Option<Bytes>,
 }
 
-/// The heir of a metadata that lost its majority: no id that anybody was ever given, nor one that a rival recovery on
-/// the other side of a partition gives.
+/// The id of the metadata group's successor replica. It was never allocated, and differs from the one that a competing
+/// recovery across a partition picks.
 #[must_use]
 pub fn metadata_successor(map: &ClusterMap, survivors: &BTreeSet<NodeId>) -> ReplicaId {
     let smallest = survivors.first().map_or(1, |node| node.0);
@@ -58,7 +55,8 @@ impl PlanBuilder<'_> {
         if self.map.recoveries.contains_key(&request.row.id) {
             return Ok(());
         }
-        // Of two recoveries at once the later one must not undo what was done since the earlier one has told it.
+        // With two concurrent recoveries, the later must not undo changes made since the earlier one recorded this
+        // membership.
         let is_applied =
             request.metadata.iter().all(|address| self.map.metadata.iter().any(|row| row.address() == *address));
         let mut map = if is_applied { self.map.clone() } else { self.newest_map(request.newest_known_map.clone())? };
@@ -67,7 +65,7 @@ impl PlanBuilder<'_> {
             skip_ids(&mut map.counters, &request.metadata);
         }
         let lost: BTreeSet<NodeId> = request.row.lost.union(unreachable).copied().collect();
-        // Rival recoveries, each of which calls the other's nodes lost, have no node in common, so no incarnation.
+        // Competing recoveries that declare each other's nodes lost share no node, so they pick different incarnations.
         let gone = &map.fenced_nodes() | &request.row.lost;
         let smallest = map.nodes.keys().find(|node| !gone.contains(node));
         let step = smallest.map_or(1, |node| u32::try_from(node.0).unwrap_or(u32::MAX));
@@ -79,19 +77,19 @@ impl PlanBuilder<'_> {
         drop_lost_ap_replicas(&mut map, &row.lost);
         remove_lost_nodes(&mut map, &row.lost);
         let edits = differences(self.map, &map);
-        // The recovery and the counters are two changes more.
+        // The recovery row and the counters add two edits.
         let next = self.map.revision + edits.len() as u64 + 2;
         let padding = (row.revision + 1).saturating_sub(next);
         row.revision = next + padding;
         self.edits.extend(edits);
-        // Nobody who has a newer copy of a history that has ended would take this one for news.
+        // Pad with no-op edits, so that a node with a higher revision of the abandoned history accepts this map.
         self.edits.extend((0..padding).map(|_| RowEdit::Put(Row::ClusterVersion(map.feature_version))));
         self.put(Row::Recovery(row));
         self.counters = map.counters;
         Ok(())
     }
 
-    /// The map to go on from: what this one lacks, the others have seen decided.
+    /// The newer of this map and the survivors' copy, whose additional changes were committed.
     fn newest_map(&self, newest_known_map: Option<Bytes>) -> Result<ClusterMap, AdminError> {
         let unreadable = |why: String| AdminError::Unavailable { why, effect: Effect::None };
         let newest_known_map =
@@ -103,7 +101,7 @@ impl PlanBuilder<'_> {
     }
 }
 
-/// Ids go on behind a gap: the lost nodes may have given some that no survivor has heard of.
+/// Skips ids that the lost nodes may have allocated without any survivor knowing.
 fn skip_ids(counters: &mut Counters, metadata: &[(ReplicaId, NodeId)]) {
     let highest = metadata.iter().map(|(replica, _)| replica.0).max().unwrap_or(0);
     counters.next_replica = ReplicaId(counters.next_replica.0.max(highest + 1));
@@ -113,7 +111,7 @@ fn skip_ids(counters: &mut Counters, metadata: &[(ReplicaId, NodeId)]) {
     counters.next_operator = OperatorId(counters.next_operator.0 + u64::from(ID_GAP));
 }
 
-/// Names the heir of one shard. One that was dropped meanwhile needs none.
+/// Assigns the successor replica of one shard, unless the shard was dropped in the meantime.
 fn assign_successor(
     map: &mut ClusterMap,
     recovered_shard: &mut RecoveredShard,
@@ -125,8 +123,10 @@ fn assign_successor(
     let node = match recovered_shard.source {
         Some(source) if row.replicas.iter().any(|replica| replica.address() == source) => source.1,
         Some((source, node)) => {
-            let problem =
-                format!("replica {source} of shard {shard} is not on node {node} any more: look again, and repeat it");
+            let problem = format!(
+                "replica {source} of shard {shard} is not on node {node} any more: plan the recovery again and \
+                     repeat it"
+            );
             return Err(invalid("shard", problem));
         }
         None => {
@@ -150,7 +150,7 @@ fn assign_successor(
     Ok(())
 }
 
-/// Whatever was being done to a shard was done to a group that is no more.
+/// Fails the open operators of recovered shards, whose old groups no longer exist.
 fn end_operators(map: &mut ClusterMap, recovered_shards: &[RecoveredShard], now_ms: u64) {
     let recovered: BTreeSet<ShardId> = recovered_shards.iter().map(|recovered_shard| recovered_shard.shard).collect();
     for row in map.operators.values_mut().filter(|row| row.is_open() && recovered.contains(&row.shard)) {
@@ -159,8 +159,7 @@ fn end_operators(map: &mut ClusterMap, recovered_shards: &[RecoveredShard], now_
     }
 }
 
-/// Leaderless shards go on with the replicas that are left: nobody waits for those that are gone. One of which none is
-/// left stays as it is.
+/// AP shards continue with their remaining replicas. A shard with none left is not changed.
 fn drop_lost_ap_replicas(map: &mut ClusterMap, lost: &BTreeSet<NodeId>) {
     let leaderless: Vec<ShardId> = map.shards.keys().copied().filter(|shard| map.mode_of(*shard) == Mode::Ap).collect();
     for shard in leaderless {
@@ -172,7 +171,7 @@ fn drop_lost_ap_replicas(map: &mut ClusterMap, lost: &BTreeSet<NodeId>) {
     }
 }
 
-/// Lost nodes are forgotten: at once, or when the shards that live on without them have replaced them.
+/// Removes the lost nodes, or marks them for removal if they still hold replicas that must be replaced.
 fn remove_lost_nodes(map: &mut ClusterMap, lost: &BTreeSet<NodeId>) {
     let holders: BTreeSet<NodeId> =
         map.shards.values().flat_map(|row| &row.replicas).chain(&map.metadata).map(|replica| replica.node).collect();
@@ -182,7 +181,7 @@ fn remove_lost_nodes(map: &mut ClusterMap, lost: &BTreeSet<NodeId>) {
     }
 }
 
-/// The edits that make the one map the other; the counters are written with every change.
+/// The edits that turn `from` into `to`, except for the counters, which every change writes.
 fn differences(from: &ClusterMap, to: &ClusterMap) -> Vec<RowEdit> {
     let by_key = |map: &ClusterMap| map.rows().map(|row| (row.key(), row)).collect::<BTreeMap<RowKey, Row>>();
     let (before, after) = (by_key(from), by_key(to));

@@ -1,4 +1,4 @@
-//! A recovery is one change, of the newest map that anybody has; what it brings back can be told from what was.
+//! Tests of recovery planning: one atomic change, based on the newest map, with distinguishable ids.
 
 use super::{
     super::{
@@ -60,7 +60,7 @@ fn recover(recovery: &Recovery) -> MetadataCommand {
     MetadataCommand::Recover(Box::new(recovery.clone()))
 }
 
-/// The seat of a shard's replica on a node.
+/// The id and node of a shard's replica on `node`.
 fn replica_address(map: &ClusterMap, shard: ShardId, node: u64) -> (ReplicaId, NodeId) {
     (map.replica_on(shard, NodeId(node)).unwrap(), NodeId(node))
 }
@@ -83,21 +83,21 @@ fn survivor_becomes_sole_successor_and_lost_nodes_are_removed() {
     let row = &map.shards[&shard];
     let [replica] = row.replicas.as_slice() else { panic!("{row:?}") };
     assert_eq!(replica.node, NodeId(1));
-    assert!(replica.replica >= before.counters.next_replica, "an id that nobody ever had");
+    assert!(replica.replica >= before.counters.next_replica, "a fresh id");
     assert!(row.incarnation > before.shards[&shard].incarnation);
     assert_eq!(map.nodes.keys().copied().collect::<Vec<_>>(), [NodeId(1)]);
     assert_eq!(map.metadata, ReplicaRow::members(&[(successor, NodeId(1))]));
     assert!(map.counters.next_replica > successor);
     assert!(map.operators.values().all(|row| matches!(row.state, OperatorState::Failed(_))), "{:?}", map.operators);
-    assert!(map.has_dropped(shard, other.0) && !map.has_dropped(shard, source.0), "the source has an heir");
+    assert!(map.has_dropped(shard, other.0) && !map.has_dropped(shard, source.0), "the source has a successor");
     assert_eq!(map.successors_on(NodeId(1)), [(shard, source.0, replica.replica)]);
     let recorded = &map.recoveries[&request.row.id];
     assert_eq!((recorded.revision, recorded.at_ms), (map.revision, NOW_MS));
     let again = plan(&map, &recover(&request), NOW_MS, &BTreeSet::new()).unwrap();
-    assert_eq!(again.edits, [], "asked for twice is asked for once");
+    assert_eq!(again.edits, [], "the command is idempotent");
 }
 
-/// The survivor's own copy of the metadata lags: what others have read of it was decided, and counts.
+/// The survivor's metadata replica lags; changes that other nodes have seen were committed and must be kept.
 #[test]
 fn recovery_uses_newest_map_and_exceeds_its_revision() {
     let (mut behind, shard) = cluster(3);
@@ -118,7 +118,7 @@ fn recovery_uses_newest_map_and_exceeds_its_revision() {
     assert!(behind.counters.next_shard > ahead.counters.next_shard);
 }
 
-/// Each side of a partition calls the other lost: nobody may take the one's tokens or replicas for the other's.
+/// Each side of a partition declares the other lost. Their tokens and replicas must not be confused.
 #[test]
 fn rival_recoveries_share_neither_incarnations_nor_ids() {
     let (map, shard) = cluster(5);
@@ -158,7 +158,7 @@ fn recovery_is_rejected_if_survivor_has_moved() {
     assert!(error.to_string().contains("not on node 1 any more"), "{error}");
 }
 
-/// A leaderless shard has no majority to lose: those that are left go on, and wait for nobody who is gone.
+/// An AP shard has no majority to lose.
 #[test]
 fn ap_shard_continues_with_remaining_replicas() {
     let (mut map, shard) = cluster(3);

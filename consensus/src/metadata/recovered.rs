@@ -1,57 +1,53 @@
-//! Recoveries: what was brought back after a majority was lost for good, as rows that one can look at (rule G9).
+//! Recovery rows: the record of each unsafe recovery after a majority was permanently lost.
 //!
-//! ```text
-//!   recovery ── lost nodes
-//!            └─ per shard:  source, its replica that survived ──▶ heir, alone in a new group
-//!                           nothing survived                  ──▶ heir, which begins empty
-//! ```
+//! For each shard, a successor replica starts a new single-member group, with the data of a surviving source replica or
+//! empty.
 //!
-//! **Invariant.** A replica that is a source lives on in its heir: while the map names the heir, the source is not
-//! erased, and the node that holds it gives the heir what it has. Nodes that were once called lost are never let in
-//! again.
+//! **Invariant.** While the map lists a successor, its source is not destroyed, and the source's node hands its data
+//! over. Nodes declared lost are never admitted again.
 
 use super::{METADATA_SHARD, map::ClusterMap};
 use kvorum_api::{LogPosition, NodeId, ReplicaId, ShardId, Stamp};
 use std::{collections::BTreeSet, fmt};
 
-/// Which recovery: when it was begun, and through which node. Of two, the later one counts.
+/// Identifies a recovery by its start time and coordinating node. The later of two wins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RecoveryId {
-    /// When, by the clock of the node that was asked.
+    /// The start time, by the coordinator's clock.
     pub stamp: Stamp,
-    /// The node that was asked.
+    /// The coordinating node.
     pub node: NodeId,
 }
 
 /// One recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryRow {
-    /// Which.
+    /// Its id.
     pub id: RecoveryId,
-    /// The nodes that a person called lost for good.
+    /// The nodes that an administrator declared permanently lost.
     pub lost: BTreeSet<NodeId>,
     /// Unix milliseconds.
     pub at_ms: u64,
-    /// The revision of the map with it: an older copy may be of a history that ended with the lost nodes.
+    /// The first map revision that includes it. An older copy may belong to the abandoned history.
     pub revision: u64,
-    /// What was brought back, by shard.
+    /// The recovered shards, sorted by id.
     pub shards: Vec<RecoveredShard>,
 }
 
-/// One shard that was brought back; shard 0 is the metadata.
+/// One recovered shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecoveredShard {
-    /// Which.
+    /// The shard; 0 is the metadata group.
     pub shard: ShardId,
-    /// The replica that survived, and its node; `None` = nothing did, and the shard begins empty.
+    /// The surviving replica and its node; `None` if the shard restarts empty.
     pub source: Option<(ReplicaId, NodeId)>,
-    /// The replica that took it over.
+    /// The replica that took over.
     pub successor: ReplicaId,
-    /// The end of the survivor's log: all of it was kept.
+    /// The end of the survivor's log, all of which was kept.
     pub last: LogPosition,
-    /// Up to here the survivor knew that entries were decided.
+    /// The survivor's commit index.
     pub committed: u64,
-    /// The shard's logged time where the survivor stood, Unix milliseconds.
+    /// The shard's logged time on the survivor, in Unix milliseconds.
     pub written_ms: u64,
     /// Voters that the group had.
     pub voters: u32,
@@ -66,7 +62,6 @@ impl fmt::Display for RecoveryId {
 }
 
 impl RecoveryRow {
-    /// What became of one shard.
     fn recovered_shard(&self, shard: ShardId) -> Option<&RecoveredShard> {
         let index = self.shards.binary_search_by_key(&shard, |recovered| recovered.shard).ok()?;
         self.shards.get(index)
@@ -74,19 +69,19 @@ impl RecoveryRow {
 }
 
 impl ClusterMap {
-    /// Nodes that were called lost for good: nobody talks to them any more.
+    /// Nodes declared permanently lost. No node communicates with them any more.
     #[must_use]
     pub fn fenced_nodes(&self) -> BTreeSet<NodeId> {
         self.recoveries.values().flat_map(|row| row.lost.iter().copied()).collect()
     }
 
-    /// The revision before which a copy of the map may be of another history.
+    /// The revision before which a copy of the map may belong to an abandoned history.
     #[must_use]
     pub fn history_start(&self) -> u64 {
         self.recoveries.values().map(|row| row.revision).max().unwrap_or(0)
     }
 
-    /// Whether a replica lives on in an heir that the map names.
+    /// Whether the map lists a successor of this replica.
     #[must_use]
     pub fn has_successor(&self, shard: ShardId, replica: ReplicaId) -> bool {
         let has_this_source =
@@ -95,8 +90,8 @@ impl ClusterMap {
         shards.into_iter().any(|recovered| self.replicas_of(shard).iter().any(|row| row.replica == recovered.successor))
     }
 
-    /// The shards on a node of which a former replica has an heir there: shard, source, heir. The metadata's is taken
-    /// over before any map says so.
+    /// The `(shard, source, successor)` takeovers on a node. Excludes the metadata group, which is taken over before
+    /// any map records it.
     #[must_use]
     pub fn successors_on(&self, node: NodeId) -> Vec<(ShardId, ReplicaId, ReplicaId)> {
         let shards = self.recoveries.values().flat_map(|row| &row.shards);

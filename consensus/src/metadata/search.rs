@@ -1,10 +1,7 @@
-//! Search: who leads the metadata, and what is newest there.
+//! Finds the metadata leader, forwards commands to it, and confirms that the local map is current.
 //!
-//! ```text
-//!   a few others ─▶ those that hold the metadata, the living first ─▶ whom they name ─▶ "I lead": it alone is believed
-//! ```
-//!
-//! **Invariant.** A search changes nothing: a command goes only to who says that it leads.
+//! **Invariant.** Discovery has no side effects: a command is sent only to a node that has itself confirmed that it
+//! leads.
 
 use super::{
     MetadataCommand,
@@ -22,53 +19,51 @@ use kvorum_storage::journal::NODE_GROUP;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
 
-/// How long one node may take to say who leads.
+/// Timeout for asking one node for the leader.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the question may take whether the map here is the newest.
+/// Timeout for confirming that the local map is current.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// After such a question in vain nobody asks again for so long: whoever needs no metadata must not wait behind it.
+/// After a failed confirmation, callers fail at once for this long, so that requests that need no metadata are not
+/// delayed.
 const CONFIRM_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Nodes that are asked who leads although they should not know.
+/// How many nodes without a metadata replica are asked for the leader.
 const NON_HOLDER_PROBES_MAX: usize = 8;
 
-/// What came of the last question whether the map here is the newest.
+/// The result of the last check that the local map is current.
 #[derive(Debug, Default)]
 pub(super) enum FreshnessCheck {
-    /// Nobody has asked.
+    /// No check has run.
     #[default]
     Never,
-    /// It was, at the moment when the question began.
+    /// The map was current when the check began, at this time.
     ConfirmedAt(Instant),
-    /// Nobody could say, at the moment when the question ended.
+    /// The check failed, and ended at this time.
     FailedAt(Instant),
 }
 
 impl MetadataService {
-    /// This node's copy of the map, once it shows everything that was agreed before this was asked.
+    /// The local map, once it includes everything committed before this call.
     ///
     /// # Errors
-    /// Why that is not certain.
+    /// Why that could not be confirmed.
     pub(crate) async fn fresh_map(&self, time_limit: Duration) -> Result<Arc<ClusterMap>, String> {
-        // It changes nothing; whoever leads the metadata reads its counters linearizably to say so.
+        // A no-op command makes the leader read the counters linearizably and return the revision.
         let no_op = MetadataCommand::ShardsReady { shards: Vec::new() };
         let reply = self.command(no_op, time_limit).await.map_err(|error| error.to_string())?;
         let map = self.map();
         if map.revision < reply.revision {
-            return Err(format!(
-                "this node's copy of the map is of {}, the newest of {}",
-                map.revision, reply.revision
-            ));
+            return Err(format!("this node's map is at revision {}, the newest is {}", map.revision, reply.revision));
         }
         Ok(map)
     }
 
-    /// As [`MetadataService::fresh_map`], for callers that may be many: those that come while one asks share the next question.
+    /// Like [`MetadataService::fresh_map`], but callers that arrive during a check share the next one.
     ///
     /// # Errors
-    /// Why that is not certain.
+    /// Why that could not be confirmed.
     pub(crate) async fn catch_up(&self, time_limit: Duration) -> Result<(), String> {
         let called_at = Instant::now();
         let catching_up = async {
@@ -81,7 +76,7 @@ impl MetadataService {
                 FreshnessCheck::Never | FreshnessCheck::ConfirmedAt(_) | FreshnessCheck::FailedAt(_) => {}
             }
             let begun = Instant::now();
-            // Also for callers that have less time: others build on the answer.
+            // A fixed timeout even if this caller has less time, because others share the result.
             let fresh = self.fresh_map(CONFIRM_TIMEOUT).await;
             *last_check = if fresh.is_ok() {
                 FreshnessCheck::ConfirmedAt(begun)
@@ -95,21 +90,21 @@ impl MetadataService {
             .unwrap_or_else(|_elapsed| Err(format!("no answer within {time_limit:?}")))
     }
 
-    /// Another node that holds the metadata as far as this one knows: somebody to ask for who knows none at all.
+    /// Another live node with a metadata replica, as a hint for a caller that knows none.
     pub(super) fn live_holder(&self) -> Option<NodeId> {
         let map = self.map();
         map.metadata.iter().map(|row| row.node).find(|node| *node != self.me && self.liveness.is_alive(*node))
     }
 
-    /// Asks the metadata nodes in turn who leads, and a few others after them: they may have held it long ago. Whom
-    /// they name first is believed only when it says so itself.
+    /// Probes the known leader, the metadata holders and then a few other nodes, following their hints until a node
+    /// confirms that it leads.
     pub(super) async fn find_leader(&self, deadline: Instant) -> Result<NodeId, String> {
         let map = self.map();
         let holds = |node: &NodeId| map.metadata.iter().any(|row| row.node == *node);
         let others = map.nodes.keys().copied().filter(|node| !holds(node) && self.liveness.is_alive(*node));
         let mut to_probe: Vec<NodeId> = others.take(NON_HOLDER_PROBES_MAX).collect();
         let mut holders: Vec<NodeId> = map.metadata.iter().rev().map(|row| row.node).collect();
-        // Who does not answer costs the most time, and is asked last.
+        // Unreachable nodes cost the most time, so probe them last.
         holders.sort_by_key(|node| self.liveness.is_alive(*node));
         to_probe.extend(holders);
         to_probe.extend(self.leader());
@@ -136,7 +131,7 @@ impl MetadataService {
 
     pub(super) async fn forward(&self, node: NodeId, command: &MetadataCommand, deadline: Instant) -> CommandResult {
         let time_limit = deadline.saturating_duration_since(Instant::now());
-        // The leader gives up a little earlier, so that its honest answer arrives.
+        // The leader times out slightly earlier, so that its response still arrives.
         let leader_timeout = time_limit.saturating_sub((time_limit / 8).min(Duration::from_millis(250)));
         match self.request(node, &MetadataRequest::Execute(command.clone(), leader_timeout), time_limit).await {
             Ok(MetadataResponse::CommandResult(verdict)) => verdict,
@@ -155,7 +150,7 @@ impl MetadataService {
         MetadataResponse::decode(response).map_err(|error| error.to_string())
     }
 
-    /// Node to node, like a hello.
+    /// A node-to-node RPC that is not addressed to a replica.
     pub(super) async fn call(
         &self,
         to: NodeId,

@@ -1,16 +1,11 @@
-//! # Study: the one object that holds the map, changes it and follows it
+//! The metadata service: holds this node's copy of the cluster map and runs commands that change it.
 //!
-//! ```text
-//!   command ─▶ find who leads group 0 ─▶ there: read row `i` (linearizable) ─▶ map at that serial ─▶ plan ─▶ one batch
-//!                      │ nobody: nothing was sent, Effect::None                                    on condition of `i`
-//!                      └ the answer got lost: Effect::Unknown
-//! ```
+//! A command goes to the metadata leader, which reads the counters row linearizably, plans against the map at that
+//! serial, and writes one batch conditional on that row. If no leader is found the effect is `None`; if the response is
+//! lost it is `Unknown`. See also `plan`, `leader_discovery` and `sync`.
 //!
-//! **Invariant.** The published map never goes back in revision. A command is sent to one node at a time, and only to
-//! one that has said that it leads; it is tried again only if it was provably not done, or if doing it twice is doing
-//! it once.
-//!
-//! **Deliberately absent.** What a change is (`plan`), who leads (`search`), and how the map gets here (`follow`).
+//! **Invariant.** The published map's revision never decreases. A command is sent to one node at a time, and only to
+//! one that confirmed that it leads. It is retried only if it provably had no effect or is idempotent.
 
 use super::{
     BootstrapConfig, METADATA_KEYSPACE, METADATA_SHARD, MetadataCommand, MetadataReply,
@@ -50,19 +45,19 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-/// How long one linearizable read of the counters may take before the search for a leader begins anew.
+/// Timeout of one linearizable read of the counters, after which the leader is searched for again.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Between two searches for a leader.
+/// Delay between attempts to reach the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// How long a caller waits for its own copy of the map to show what it changed.
+/// How long a caller waits for the local map to show its change.
 const LOCAL_MAP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Plans that may lose against others before the caller is told.
+/// How often a command is planned again after losing to concurrent changes.
 const PLAN_ATTEMPTS_MAX: u32 = 16;
 
-/// What the cluster has agreed about itself, as one node knows it and changes it.
+/// One node's access to the cluster metadata.
 pub struct MetadataService {
     pub(super) me: NodeId,
     pub(super) env: Env,
@@ -71,34 +66,34 @@ pub struct MetadataService {
     bootstrap: BootstrapConfig,
     map: watch::Sender<Arc<ClusterMap>>,
     pub(super) local_replica: ArcSwapOption<LocalReplica>,
-    /// One plan at a time on this node: a second one would only lose.
+    /// Serializes plans on this node; a concurrent one would only fail its condition.
     plan_lock: tokio::sync::Mutex<()>,
-    /// Where this node's own replica of group 0 was read up to.
+    /// Read position in the local metadata replica.
     pub(super) map_reader: tokio::sync::Mutex<Option<MapReader>>,
-    /// Whose turn it is to be followed, if no replica of the metadata is here.
+    /// Selects the next peer to sync from.
     pub(super) sync_turn: AtomicUsize,
-    /// The revision that the replicas here are in line with.
+    /// The revision that the local replicas have been reconciled with.
     pub(super) reconciled: AtomicU64,
-    /// Since when nodes are seen to be lost, while the metadata is led here.
+    /// When each unreachable node was first seen down. Kept only on the leader.
     pub(super) lost_since: Mutex<BTreeMap<NodeId, Instant>>,
-    /// What the balancer would do and cannot, and why; empty where the metadata is not led.
+    /// The balancer's blocked moves. Meaningful only on the leader.
     pub(super) blocked_moves: Mutex<Vec<String>>,
-    /// About how many bytes each shard has, while the metadata is led here.
+    /// Approximate shard sizes. Kept only on the leader.
     pub(super) shard_sizes: Mutex<ShardSizes>,
-    /// The whole map as it is handed out, in pages.
+    /// The cached encoding served to nodes that need the whole map.
     pub(super) encoded_map: Mutex<Option<EncodedMap>>,
-    /// Whether the map here was the newest when that was asked last. Held by who asks.
+    /// The last freshness check; locked while one runs.
     pub(super) freshness: tokio::sync::Mutex<FreshnessCheck>,
 }
 
-/// The replica of group 0 on this node.
+/// The metadata replica on this node.
 pub(super) struct LocalReplica {
     pub(super) replicator: Arc<dyn Replicator>,
     pub(super) shard: Arc<CpShard>,
 }
 
 impl MetadataService {
-    /// Begins with the durable copy of the map, or with what the founding says.
+    /// Starts from the persisted map, or else from the bootstrap configuration.
     pub fn new(
         me: NodeId,
         (env, peers): (Env, Arc<Peers>),
@@ -138,12 +133,12 @@ impl MetadataService {
         self.map.subscribe()
     }
 
-    /// What the replica of group 0 here is opened with; `None` = there is none. It is the one that the map places here,
-    /// or else the one that the journal has `recorded` and the map has not dropped: a copy of the map that is older
-    /// than the replica does not know it, and without its vote there may never be a newer one.
+    /// The configuration of the local metadata replica, if any. That is the one the map assigns here, or else the one
+    /// `recorded` in the journal unless the map dropped it: an old map may not know the replica, and without its vote
+    /// there may never be a newer map.
     pub(crate) fn shard_config(&self, map: &ClusterMap, recorded: Option<ReplicaId>) -> Option<ShardConfig> {
         let mut replicas = map.metadata.clone();
-        // A replica that is newer than the map has taken over the one that the map places here.
+        // A replica newer than the map is a recovery successor of the one the map lists here.
         if map.is_bootstrapped() && recorded.is_some_and(|replica| replica >= map.counters.next_replica) {
             replicas.retain(|row| row.node != self.me);
         }
@@ -154,23 +149,22 @@ impl MetadataService {
         Some(metadata_shard(self.bootstrap.metadata(), replicas, map.feature_version))
     }
 
-    /// Tells of the replica of group 0 on this node, once it is in and open; `None` = there is none any more.
+    /// Attaches the local metadata replica, or detaches it with `None`.
     pub(crate) async fn set_local_replica(&self, local_replica: Option<(Arc<dyn Replicator>, Arc<CpShard>)>) {
-        // Whoever reads its diary now finishes, and what was read of another replica is of no use.
+        // Wait for the current reader, and discard its position in the old replica.
         *self.map_reader.lock().await = None;
         self.local_replica.store(local_replica.map(|(replicator, shard)| Arc::new(LocalReplica { replicator, shard })));
     }
 
-    /// Whether a replica of group 0 is here, and in.
+    /// Whether a metadata replica is attached.
     pub(crate) fn has_local_replica(&self) -> bool {
         self.local_replica.load().is_some()
     }
 
-    /// Changes the map, through whoever leads group 0, and returns once this node's own copy shows it or a second
-    /// later.
+    /// Runs a command on the metadata leader. Then waits up to a second for the local map to show the change.
     ///
     /// # Errors
-    /// What cannot be, or `Unavailable` with its effect.
+    /// The command is invalid, or `Unavailable` with its effect.
     pub async fn command(&self, command: MetadataCommand, wait_until: Duration) -> Result<MetadataReply, AdminError> {
         let deadline = Instant::now() + wait_until;
         let is_idempotent = is_idempotent(&command);
@@ -198,10 +192,10 @@ impl MetadataService {
         }
     }
 
-    /// Answers another node.
+    /// Handles a metadata RPC from a peer.
     ///
     /// # Errors
-    /// Why it cannot be answered.
+    /// Why the request was rejected.
     pub async fn handle(&self, incoming: Incoming) -> Result<Bytes, String> {
         match incoming.kind {
             MessageKind::MetadataSync => self.handle_sync(incoming.payload).await,
@@ -219,14 +213,14 @@ impl MetadataService {
                 };
                 Ok(response.encode())
             }
-            other => Err(format!("{other:?} is no question about the metadata")),
+            other => Err(format!("{other:?} is not a metadata request")),
         }
     }
 
-    /// Makes the first change of all, once this node leads group 0 and nothing is there.
+    /// Writes the initial map, if this node leads the metadata group and that is still empty.
     ///
     /// # Errors
-    /// Why it could not.
+    /// Why the write failed.
     pub async fn bootstrap_if_needed(&self) -> Result<(), String> {
         if self.map().is_bootstrapped() || !self.is_leader() || self.bootstrap.nodes.is_empty() {
             return Ok(());
@@ -238,20 +232,20 @@ impl MetadataService {
         }
         let plan = plan_bootstrap(&self.bootstrap, self.env.clock.now_ms()).map_err(|error| error.to_string())?;
         match self.write(plan, None, deadline).await {
-            // Another leader was quicker.
+            // Another leader bootstrapped it first.
             Ok(false) => Ok(()),
             Ok(true) => {
-                tracing::info!(nodes = self.bootstrap.nodes.len(), "founded the metadata");
+                tracing::info!(nodes = self.bootstrap.nodes.len(), "bootstrapped the cluster metadata");
                 Ok(())
             }
-            Err(outcome) => Err(format!("the metadata is not founded yet: {outcome:?}")),
+            Err(outcome) => Err(format!("the metadata is not bootstrapped yet: {outcome:?}")),
         }
     }
 
-    /// Says where this node is, if the map says something else.
+    /// Updates this node's row if its addresses, zone or build have changed.
     ///
     /// # Errors
-    /// Why it could not.
+    /// Why the update failed.
     pub async fn announce(&self) -> Result<(), String> {
         let map = self.map();
         let (Some(configured), true) =
@@ -271,7 +265,7 @@ impl MetadataService {
         self.command(command, READ_TIMEOUT).await.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Takes a newer map; an older one changes nothing, nor does one that nobody has founded.
+    /// Publishes `map` if it is bootstrapped and newer than the current one.
     pub(super) fn publish(&self, map: ClusterMap) {
         if !map.is_bootstrapped() {
             return;
@@ -289,7 +283,7 @@ impl MetadataService {
         }
     }
 
-    /// Lets the peers and the transport know who is in the cluster, and where.
+    /// Updates the peer table and the transport with the cluster's nodes and addresses.
     fn update_peers(&self, map: &ClusterMap) {
         if map.nodes.is_empty() {
             return;
@@ -300,7 +294,7 @@ impl MetadataService {
         self.env.transport.set_peers(&map.nodes.values().map(|row| (row.node, row.peer.clone())).collect());
     }
 
-    /// The node that leads group 0, as far as this one's replica knows.
+    /// The metadata leader according to the local replica.
     pub(super) fn leader(&self) -> Option<NodeId> {
         self.local_replica.load().as_ref()?.replicator.status().leader
     }
@@ -322,19 +316,19 @@ impl MetadataService {
         }
     }
 
-    /// Carries a command out here, if this node leads.
+    /// Plans and commits a command on this node, which must be the leader.
     async fn execute(&self, command: &MetadataCommand, deadline: Instant) -> CommandResult {
         let Ok(_one_at_a_time) = timeout_at(deadline, self.plan_lock.lock()).await else {
-            return CommandResult::NotDone("other changes took all the time".to_owned());
+            return CommandResult::NotDone("timed out waiting for other metadata changes".to_owned());
         };
         for _ in 0..PLAN_ATTEMPTS_MAX {
             let (version, counters) = match self.counters(deadline).await {
                 Ok(Some(result)) => result,
-                Ok(None) => return CommandResult::NotDone("the metadata is not founded yet".to_owned()),
+                Ok(None) => return CommandResult::NotDone("the metadata is not bootstrapped yet".to_owned()),
                 Err(why) => return CommandResult::NotDone(why),
             };
             let map = match command {
-                // The copy here may be of a history that ended with the nodes that are lost.
+                // The synced copy may belong to the history that ended with the lost nodes.
                 MetadataCommand::Recover(_) => self.local_replica_map().await,
                 _ => self.map_at_serial(counters.serial, deadline).await,
             };
@@ -342,7 +336,7 @@ impl MetadataService {
                 return CommandResult::NotDone("this node's copy of the map did not catch up in time".to_owned());
             };
             if map.counters != counters {
-                // Another change came between: what was read is old already.
+                // Another change was committed since the counters were read.
                 continue;
             }
             let plan = match self.plan(Arc::clone(&map), command).await {
@@ -354,7 +348,7 @@ impl MetadataService {
             if plan.edits.is_empty() {
                 return CommandResult::Done(reply);
             }
-            // Every edit is one change of the diary, and nothing else can come between.
+            // Each edit is one changelog record, and the batch is atomic.
             reply.revision += plan.edits.len() as u64;
             match self.write(plan, Some(version), deadline).await {
                 Ok(true) => return CommandResult::Done(reply),
@@ -365,20 +359,20 @@ impl MetadataService {
         CommandResult::NotDone(format!("{PLAN_ATTEMPTS_MAX} other changes came first"))
     }
 
-    /// This node's copy, once it has seen that many changes.
+    /// The local map, once it has reached `serial`.
     async fn map_at_serial(&self, serial: u64, deadline: Instant) -> Option<Arc<ClusterMap>> {
         let mut map = self.watch();
         let seen = timeout_at(deadline, map.wait_for(|map| map.counters.serial >= serial)).await;
         seen.ok()?.ok().map(|map| Arc::clone(&map))
     }
 
-    /// Placing thousands of shards takes its time.
+    /// Runs on the blocking pool, because placing thousands of shards is slow.
     async fn plan(&self, map: Arc<ClusterMap>, command: &MetadataCommand) -> Result<Plan, AdminError> {
         let (command, now_ms, lost) = (command.clone(), self.env.clock.now_ms(), self.lost());
         self.env.blocking.run(move || plan(&map, &command, now_ms, &lost)).await
     }
 
-    /// Who is lost, and for how long this node has seen that without a break.
+    /// The unreachable nodes, and for how long this node has continuously seen them down.
     pub(super) fn lost_for(&self) -> BTreeMap<NodeId, Duration> {
         let (now, lost) = (Instant::now(), self.lost());
         let mut lost_since = self.lost_since.lock();
@@ -386,7 +380,7 @@ impl MetadataService {
         lost.into_iter().map(|node| (node, now - *lost_since.entry(node).or_insert(now))).collect()
     }
 
-    /// What the balancer would do and cannot, and why; nothing where the metadata is not led.
+    /// The balancer's blocked moves with their reasons; empty unless this node is the leader.
     pub fn balancer_blocked_moves(&self) -> Vec<String> {
         if self.is_leader() { self.blocked_moves.lock().clone() } else { Vec::new() }
     }
@@ -399,7 +393,7 @@ impl MetadataService {
         self.liveness.is_lost(node)
     }
 
-    /// The counters as they are now, and their version; `None` = nothing was founded.
+    /// Reads the counters and their version linearizably; `None` before bootstrap.
     async fn counters(&self, deadline: Instant) -> Result<Option<(Version, Counters)>, String> {
         let local_replica = self.local_replica.load_full().ok_or("this node holds no metadata")?;
         let timeout = READ_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
@@ -416,7 +410,7 @@ impl MetadataService {
         }
     }
 
-    /// Writes a plan, if the counters are still in this version; whether they were.
+    /// Writes a plan if the counters still have version `before`. Returns whether they did.
     async fn write(&self, plan: Plan, before: Option<Version>, deadline: Instant) -> Result<bool, CommandResult> {
         let local_replica = self
             .local_replica
@@ -436,7 +430,6 @@ impl MetadataService {
     }
 }
 
-/// Doing it twice is doing it once.
 fn is_idempotent(command: &MetadataCommand) -> bool {
     match command {
         MetadataCommand::Join { .. }
@@ -469,7 +462,7 @@ fn operation(edit: RowEdit, before: &Condition) -> Operation {
     }
 }
 
-/// The durable copy, or until something is founded: the first nodes, and where the metadata will be.
+/// The persisted map or, before bootstrap, one with only the initial nodes and metadata replicas.
 pub(crate) fn initial_map(bootstrap: &BootstrapConfig, persisted: Option<ClusterMap>) -> ClusterMap {
     persisted.unwrap_or_else(|| ClusterMap {
         nodes: bootstrap.nodes.iter().map(|row| (row.node, row.clone())).collect::<BTreeMap<_, _>>(),
@@ -478,7 +471,7 @@ pub(crate) fn initial_map(bootstrap: &BootstrapConfig, persisted: Option<Cluster
     })
 }
 
-/// Group 0 keeps new images: its diary alone must be enough to follow.
+/// The metadata shard's configuration. Its changelog stores new values, so that a map can be synced from it alone.
 pub(crate) fn metadata_shard(
     initial_members: Vec<(ReplicaId, NodeId)>,
     replicas: Vec<ReplicaRow>,

@@ -1,15 +1,15 @@
-//! What nodes say to each other about the metadata, as bytes.
+//! Wire format of the metadata RPCs.
 //!
 //! ```text
-//!   ask      │ 2 │ 0: who leads?  1: do this │ patience ms (4) │ command  2: what if │ command  3: figures?
-//!   answer   │ 2 │ 0: I lead  1: not I │ flags │ leader?  2: done │ reply  3: refused │ error
-//!            │   │ 4: not done │ why  5: unknown │ why  6: forecast  7: figures
-//!   follow   │ 2 │ revision (8) │ serial (8) │ flags │ page of revision (8), from byte (8)?
-//!   news     │ 2 │ 0: none  1: edits up to │ revision (8) │ (key, flags, value?) …
+//!   request  │ 2 │ 0: get leader  1: execute │ timeout ms (4) │ command  2: dry run │ command  3: shard sizes
+//!   response │ 2 │ 0: is leader  1: not leader │ flags │ leader?  2: done │ reply  3: refused │ error
+//!            │   │ 4: not done │ why  5: unknown │ why  6: dry run  7: shard sizes
+//!   sync     │ 2 │ revision (8) │ serial (8) │ flags │ page of revision (8), from byte (8)?
+//!   update   │ 2 │ 0: none  1: edits up to │ revision (8) │ (key, flags, value?) …
 //!            │   │ 2: page │ revision (8) │ total (8) │ bytes
 //! ```
 //!
-//! **Invariant.** Decoding takes any bytes without a panic. Numbers are append-only.
+//! **Invariant.** Decoding never panics. Numbers are append-only.
 
 use super::{
     MetadataCommand, MetadataReply,
@@ -29,7 +29,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 const FORMAT: u8 = 2;
 
-/// Fields that an error may name; one that a newer build names is `request` here.
+/// The fields that an error may name. Any other, such as a newer build's, is decoded as `request`.
 const FIELDS: [&str; 27] = [
     "name",
     "mode",
@@ -60,73 +60,72 @@ const FIELDS: [&str; 27] = [
     "durability",
 ];
 
-/// Asked of a metadata replica.
+/// A request to a metadata replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MetadataRequest {
-    /// Asked first: a command goes only to who says that it leads, so that a search that finds nobody has changed
-    /// nothing.
+    /// Sent before any command, so that a failed search for the leader has no effect.
     GetLeader,
-    /// Please change the map, within this time.
+    /// Runs a command within this timeout.
     Execute(MetadataCommand, Duration),
-    /// What would come of a change? Nothing is changed.
+    /// Computes a command's effects without applying it.
     DryRun(MetadataCommand),
-    /// How many bytes do the replicas there have?
+    /// Requests the sizes of the receiver's replicas.
     ShardSizes,
 }
 
-/// What it answers.
+/// The response to a metadata request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MetadataResponse {
-    /// It leads.
+    /// The receiver is the leader.
     IsLeader,
-    /// It does not; this node does, as far as it knows.
+    /// The receiver is not the leader; it suggests this node.
     NotLeader(Option<NodeId>),
-    /// What came of a command.
+    /// The result of a command.
     CommandResult(CommandResult),
-    /// What would come of a change.
+    /// The result of a dry run.
     DryRun(DryRun),
-    /// About how many bytes the replicas there have.
+    /// Approximate bytes of the receiver's replicas.
     ShardSizes(BTreeMap<ShardId, u64>),
 }
 
-/// What came of a command.
+/// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum CommandResult {
-    /// The change is made.
+    /// The change is committed.
     Done(MetadataReply),
-    /// The change cannot be made.
+    /// The command is invalid.
     Refused(AdminError),
-    /// Nothing was changed, and nothing will be.
+    /// The command had no effect and never will.
     NotDone(String),
-    /// It may have been made, or may still be.
+    /// The command may have taken effect, or still may.
     Unknown(String),
 }
 
-/// Asked by whoever follows.
+/// Requests the changes since the sender's map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SyncRequest {
-    /// Of the asker's map.
+    /// The revision of the sender's map.
     pub(super) revision: u64,
-    /// Of the asker's map: says whether it has the same history.
+    /// The serial of the sender's map, to detect a different history.
     pub(super) serial: u64,
-    /// The next part of a whole map: which revision's, from which byte.
+    /// Requests the next page of a whole map: its revision and the byte offset.
     pub(super) page: Option<(u64, u64)>,
 }
 
-/// What changed.
+/// The response to a sync request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MapUpdate {
-    /// Nothing yet.
+    /// No changes yet.
     Nothing,
-    /// These edits lead to that revision.
+    /// The new revision and the edits that lead to it.
     Edits(u64, Vec<RowEdit>),
-    /// A part of the whole map.
+    /// One page of the whole map.
     Page {
-        /// Of this map.
+        /// The map's revision.
         revision: u64,
-        /// Bytes of the whole.
+        /// Size of the whole encoding in bytes.
         total: u64,
-        /// This part.
+        /// This page.
         bytes: Bytes,
     },
 }
@@ -208,7 +207,7 @@ impl MetadataResponse {
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
-        let mut reader = Reader::open("metadata answer", bytes, FORMAT)?;
+        let mut reader = Reader::open("metadata response", bytes, FORMAT)?;
         let response = match reader.u8()? {
             0 => MetadataResponse::IsLeader,
             1 => MetadataResponse::NotLeader(option(&mut reader, |reader| reader.u64().map(NodeId))?),
@@ -223,7 +222,7 @@ impl MetadataResponse {
             5 => MetadataResponse::CommandResult(CommandResult::Unknown(text(&mut reader)?)),
             6 => MetadataResponse::DryRun(dry_run(&mut reader)?),
             7 => MetadataResponse::ShardSizes(shard_sizes(&mut reader)?),
-            other => return Err(reader.format_error(format!("answer {other}"))),
+            other => return Err(reader.format_error(format!("response {other}"))),
         };
         reader.end()?;
         Ok(response)
@@ -243,7 +242,7 @@ impl SyncRequest {
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
-        let mut reader = Reader::open("metadata follow", bytes, FORMAT)?;
+        let mut reader = Reader::open("metadata sync request", bytes, FORMAT)?;
         let request = SyncRequest {
             revision: reader.u64()?,
             serial: reader.u64()?,
@@ -283,7 +282,7 @@ impl MapUpdate {
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
-        let mut reader = Reader::open("metadata news", bytes, FORMAT)?;
+        let mut reader = Reader::open("map update", bytes, FORMAT)?;
         let update = match reader.u8()? {
             0 => MapUpdate::Nothing,
             1 => {
@@ -296,7 +295,7 @@ impl MapUpdate {
                 MapUpdate::Edits(revision, edits)
             }
             2 => MapUpdate::Page { revision: reader.u64()?, total: reader.u64()?, bytes: reader.bytes()? },
-            other => return Err(reader.format_error(format!("news {other}"))),
+            other => return Err(reader.format_error(format!("map update {other}"))),
         };
         reader.end()?;
         Ok(update)

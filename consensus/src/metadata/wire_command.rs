@@ -1,6 +1,6 @@
-//! Commands to the metadata as bytes: a number (1) and what the command says, in the order of its fields.
+//! Wire format of metadata commands: a tag (1) followed by the fields in order.
 //!
-//! **Invariant.** Decoding takes any bytes without a panic. Numbers are append-only.
+//! **Invariant.** Decoding never panics. Numbers are append-only.
 
 use super::{
     ClusterVersion, KeyspaceSpec, MetadataCommand, OperatorResult, OperatorSpec, OptionsSpec,
@@ -28,7 +28,7 @@ pub(super) fn put_command(writer: &mut Writer, command: &MetadataCommand) {
         texts.into_iter().for_each(|text| writer.bytes(text.as_bytes()));
     };
     match command {
-        // Who wishes for no acknowledgement, or for no merge rule, is understood by builds that know none.
+        // Use the oldest tag that fits the spec, so that older builds can decode it.
         MetadataCommand::CreateKeyspace { name, spec } => put_named_spec(writer, [1, 12, 15], name, spec),
         MetadataCommand::AlterKeyspace { name, spec } => put_named_spec(writer, [2, 13, 16], name, spec),
         MetadataCommand::DropKeyspace { name } => {
@@ -70,7 +70,7 @@ pub(super) fn put_command(writer: &mut Writer, command: &MetadataCommand) {
         }
         MetadataCommand::RaiseFeatureVersion { feature_version } => {
             writer.u8(11);
-            // Behaviours are counted from 1.
+            // Feature versions start at 1, so 0 means `None`.
             writer.u32(feature_version.map_or(0, |feature_version| feature_version.0));
         }
         MetadataCommand::Recover(request) => {
@@ -174,7 +174,7 @@ pub(super) fn operator_spec(reader: &mut Reader) -> Result<OperatorSpec, Storage
         2 => OperatorSpec::Add(node),
         3 => OperatorSpec::Remove(node),
         4 => OperatorSpec::Lead(node),
-        other => return Err(reader.format_error(format!("wish {other} of an operator"))),
+        other => return Err(reader.format_error(format!("operator spec {other}"))),
     })
 }
 
@@ -194,11 +194,11 @@ fn operator_result(reader: &mut Reader) -> Result<OperatorResult, StorageError> 
         1 => OperatorResult::Done,
         2 => OperatorResult::Cancelled,
         3 => OperatorResult::Failed(text(reader)?),
-        other => return Err(reader.format_error(format!("ending {other}"))),
+        other => return Err(reader.format_error(format!("operator result {other}"))),
     })
 }
 
-/// The numbers are those of a plain wish, of one with an acknowledgement, and of one with more for AP.
+/// The three tags are for a plain spec, one with an acknowledgement, and one with a merge rule or interval.
 fn put_named_spec(writer: &mut Writer, [plain, with_ack, with_ap_fields]: [u8; 3], name: &str, spec: &KeyspaceSpec) {
     if spec.options != OptionsSpec::default() {
         writer.u8(WITH_OPTIONS);
@@ -238,7 +238,7 @@ fn keyspace_spec(reader: &mut Reader) -> Result<KeyspaceSpec, StorageError> {
         mode: option(reader, mode)?,
         sharding: option(reader, sharding)?,
         shards: option(reader, Reader::u32)?,
-        // Copied: a range outlives the message that asked for it.
+        // Copied, so that a shard's range does not pin the message buffer.
         split_at: (0..reader.count(4)?)
             .map(|_| reader.bytes().map(|point| Bytes::copy_from_slice(&point)))
             .collect::<Result<_, _>>()?,
@@ -257,7 +257,7 @@ fn keyspace_spec(reader: &mut Reader) -> Result<KeyspaceSpec, StorageError> {
 fn spec_with_ap_fields(reader: &mut Reader) -> Result<KeyspaceSpec, StorageError> {
     let (merge, interval_ms) = (option(reader, merge)?, option(reader, Reader::u32)?);
     if merge.is_none() && interval_ms.is_none() {
-        return Err(reader.format_error("a wish that says no more than another one"));
+        return Err(reader.format_error("an extended keyspace spec without a merge rule or interval"));
     }
     let has_ack = reader.flags(1)? == 1;
     let spec = if has_ack { spec_with_ack(reader)? } else { keyspace_spec(reader)? };

@@ -1,11 +1,11 @@
-//! Forecasts and figures as bytes.
+//! Wire format of dry-run results and shard sizes.
 //!
 //! ```text
-//!   forecast │ count │ (shard (8) │ wish │ bytes? │ spare before (4) │ spare meanwhile (4)) … │ count │ held up …
-//!   figures  │ count │ (shard (8) │ bytes (8)) …
+//!   dry run  │ count │ (shard (8) │ spec │ bytes? │ tolerance before (4) │ during (4)) … │ count │ blocked …
+//!   sizes    │ count │ (shard (8) │ bytes (8)) …
 //! ```
 //!
-//! **Invariant.** Decoding takes any bytes without a panic.
+//! **Invariant.** Decoding never panics.
 
 use super::{
     codec::text,

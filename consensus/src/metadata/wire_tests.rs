@@ -1,4 +1,4 @@
-//! Whatever nodes say about the metadata reads back, and nothing makes reading panic.
+//! Round-trip, fuzz and golden-bytes tests of the metadata wire format.
 
 use super::{
     super::codec::tests::{
@@ -177,7 +177,7 @@ proptest! {
     }
 }
 
-/// Also a sound first byte and a kind that is there, with anything behind.
+/// Includes a valid format and tag followed by arbitrary bytes.
 #[test]
 fn fuzz_decode_rejects_or_round_trips() {
     let spec =
@@ -218,7 +218,6 @@ fn fuzz_decode_rejects_or_round_trips() {
     });
 }
 
-/// The bytes of format 2, for ever.
 #[test]
 fn format_2_golden_bytes() {
     let drop =

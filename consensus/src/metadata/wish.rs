@@ -1,6 +1,6 @@
-//! Wishes: what a keyspace may be asked to be, and what to ask for instead.
+//! Validates keyspace specs.
 //!
-//! **Invariant.** Every refusal names the field, the limit and the nearest thing that works.
+//! **Invariant.** Every error names the field, the limit and the nearest valid alternative.
 
 use super::{KeyspaceSpec, map::ClusterMap, map::KeyspaceRow};
 use bytes::Bytes;
@@ -11,22 +11,22 @@ use kvorum_api::{
     placement::SHARDS_MAX,
 };
 
-/// Shards of all keyspaces together.
+/// Maximum number of shards over all keyspaces.
 pub const CLUSTER_SHARDS_MAX: usize = 20_000;
 
-/// Bytes of a name.
+/// Maximum length of a keyspace name.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// Bytes of all split points of one keyspace: they travel in one batch, each as an end and as a start.
+/// Maximum total size of a keyspace's split points. They are written in one batch, each twice (as an end and a start).
 pub const SPLIT_BYTES_MAX: usize = 1 << 20;
 
-/// Replicas of a shard unless the wish says otherwise and there are nodes enough.
+/// The default replica count, if there are enough nodes.
 const REPLICAS_DEFAULT: u32 = 3;
 
-/// Names of keyspaces that an error lists.
+/// How many keyspace names an error lists.
 const NAMES_SHOWN: usize = 10;
 
-/// How a keyspace is cut into shards.
+/// How a keyspace is split into shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ShardLayout {
     pub(super) sharding: Sharding,
@@ -37,7 +37,7 @@ pub(super) fn invalid(field: &'static str, problem: impl Into<String>) -> AdminE
     AdminError::Invalid { field, problem: problem.into() }
 }
 
-/// Names are part of file names, addresses and metrics elsewhere.
+/// The alphabet is restricted because names appear in file names, addresses and metrics.
 pub(super) fn check_name(name: &str) -> Result<(), AdminError> {
     let is_allowed = |letter: char| matches!(letter, 'a'..='z' | '0'..='9' | '-');
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed) {
@@ -49,26 +49,28 @@ pub(super) fn check_name(name: &str) -> Result<(), AdminError> {
     let suggestion = if suggestion.is_empty() { "orders" } else { &suggestion };
     Err(invalid(
         "name",
-        format!("{name:?} is no name: use 1 to {NAME_BYTES_MAX} of a-z, 0-9 and -, for instance {suggestion:?}"),
+        format!(
+            "{name:?} is not a valid name: use 1 to {NAME_BYTES_MAX} of a-z, 0-9 and -, for instance {suggestion:?}"
+        ),
     ))
 }
 
-/// What is acknowledged from memory must be in several, and must be nothing that is counted on.
+/// Interval durability requires at least a quorum acknowledgement, and excludes counters and sets, which must not lose
+/// writes.
 pub(super) fn check_interval(row: &KeyspaceRow) -> Result<(), AdminError> {
     if row.interval_ms == 0 {
         return Ok(());
     }
     if matches!(row.merge, MergeRule::Counter | MergeRule::Set) {
         let problem = format!(
-            "a keyspace that merges by {} is there so that nothing is lost: leave the interval out, or merge by lww or \
-             siblings",
+            "a keyspace that merges by {} must not lose writes: leave the interval out, or merge by lww or siblings",
             row.merge
         );
         return Err(invalid("durability", problem));
     }
     if row.write_ack < WriteAck::Quorum {
         let problem = format!(
-            "{} would be one memory, or a few of one place, and with an interval nothing else has the write yet: use \
+            "with an interval, {} would acknowledge a write that is only in the memory of one node or zone: use \
              quorum or all",
             row.write_ack
         );
@@ -77,7 +79,7 @@ pub(super) fn check_interval(row: &KeyspaceRow) -> Result<(), AdminError> {
     Ok(())
 }
 
-/// What holds for a new keyspace of a mode and for an existing one.
+/// Checks that apply to both creating and altering a keyspace.
 pub(super) fn check_values(spec: &KeyspaceSpec, mode: Mode) -> Result<(), AdminError> {
     check_level(spec.read_level, mode)?;
     match mode {
@@ -99,7 +101,7 @@ pub(super) fn check_values(spec: &KeyspaceSpec, mode: Mode) -> Result<(), AdminE
             return Err(invalid("durability", problem));
         }
         Mode::Ap if spec.has_leases == Some(true) => {
-            let problem = "an ap keyspace has no leader who could hold one: leave it out, and read at level one";
+            let problem = "an ap keyspace has no leader to hold a lease: leave it out, and read at level one";
             return Err(invalid("leases", problem));
         }
         Mode::Cp | Mode::Ap => {}
@@ -136,7 +138,7 @@ fn check_level(level: Option<ReadLevel>, mode: Mode) -> Result<(), AdminError> {
     }
 }
 
-/// The ranges of a new keyspace.
+/// Computes the shard ranges of a new keyspace.
 pub(super) fn shard_layout(spec: &KeyspaceSpec) -> Result<ShardLayout, AdminError> {
     let sharding = spec.sharding.unwrap_or(Sharding::Range);
     let ranges = match sharding {
@@ -218,7 +220,7 @@ fn check_split_points(points: &[Bytes]) -> Result<(), AdminError> {
     Ok(())
 }
 
-/// Replicas of each shard, on a cluster of `nodes` nodes.
+/// Validates the replica count, or picks the default, for a cluster of `nodes` nodes.
 pub(super) fn replicas(spec: &KeyspaceSpec, nodes: usize) -> Result<u32, AdminError> {
     let Some(replicas) = spec.replicas else {
         return Ok(if nodes < REPLICAS_DEFAULT as usize { 1 } else { REPLICAS_DEFAULT });
@@ -253,7 +255,7 @@ pub(super) fn limits(spec: &KeyspaceSpec, before: Limits) -> Limits {
     }
 }
 
-/// A wish that repeats what is, alters nothing; anything else about the shape of a keyspace cannot be altered.
+/// Rejects an empty spec and changes to immutable settings. Repeating a current value is allowed.
 pub(super) fn check_unalterable(spec: &KeyspaceSpec, row: &KeyspaceRow, shards: usize) -> Result<(), AdminError> {
     let refuse = |field, current: String| {
         let problem = format!(
@@ -291,7 +293,7 @@ pub(super) fn check_unalterable(spec: &KeyspaceSpec, row: &KeyspaceRow, shards: 
     Ok(())
 }
 
-/// A name that is none, and those that are.
+/// Describes an unknown keyspace name and lists the existing ones.
 pub(super) fn unknown_keyspace(map: &ClusterMap, name: &str) -> String {
     let mut names: Vec<&str> = map.keyspaces.values().map(|row| row.name.as_str()).collect();
     names.sort_unstable();

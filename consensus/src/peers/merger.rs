@@ -1,14 +1,16 @@
-//! Gathers the heartbeats of all groups to one node.
+//! Heartbeat coalescing: combines the heartbeats of all groups to one node into shared envelopes.
 //!
 //! ```text
-//!   heartbeat ──▶ nothing under way? leaves at once, alone
-//!                 else waits ──▶ the answer comes, or GATE is over ──▶ all that wait leave in one envelope
+//!   heartbeat ──▶ nothing in flight? sent at once, alone
+//!                 else waits ──▶ a response arrives or WAIT_MAX passes ──▶ all are sent in one envelope
 //! ```
 //!
-//! Batching without a timer: a quiet node pays no delay, a busy one fewer envelopes. The gate is only for a node that
-//! is silent: without it one lost envelope would hold back the heartbeats of every group until it timed out.
+//! There is no batching timer: a quiet node adds no delay, and a busy one sends fewer envelopes. The time limit matters
+//! only for a silent peer, where one lost envelope would otherwise hold back the heartbeats of every group until it
+//! timed out.
 //!
-//! **Invariant.** A heartbeat waits for at most one gate before it leaves. One that is late is repeated alone.
+//! **Invariant.** A heartbeat waits at most `WAIT_MAX` before it is sent. One that the receiver reports as late is
+//! resent alone.
 
 use super::{CallError, MessageKind, Outgoing, Peers};
 use crate::{
@@ -22,13 +24,13 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{sync::oneshot, task::JoinSet, time::timeout};
 
-/// How long heartbeats wait for the answer to those before them.
+/// How long heartbeats wait for the response to the previous envelope.
 const WAIT_MAX: Duration = SLOW_AFTER.saturating_mul(2);
 
-/// Heartbeats in one envelope: about a megabyte.
+/// Maximum heartbeats per envelope, about a megabyte.
 const HEARTBEATS_MAX: usize = 4_096;
 
-/// What became of a heartbeat that travelled with others.
+/// The result of a coalesced heartbeat.
 enum Delivery {
     Outcome(HeartbeatOutcome),
     Failed(CallError),
@@ -39,15 +41,15 @@ struct QueuedHeartbeat {
     result_tx: oneshot::Sender<Delivery>,
 }
 
-/// Heartbeats to one node.
+/// The heartbeats queued for one node.
 #[derive(Default)]
 struct PeerQueue {
     waiting: Vec<QueuedHeartbeat>,
-    /// Whether a task sees to it that what waits leaves.
+    /// Whether a task is draining this queue.
     has_sender: bool,
 }
 
-/// Heartbeats that have not left yet, by node.
+/// Queued heartbeats, by node.
 #[derive(Default)]
 pub(super) struct HeartbeatCoalescer {
     queues: Mutex<BTreeMap<NodeId, PeerQueue>>,
@@ -61,7 +63,7 @@ impl HeartbeatCoalescer {
         tasks.spawn(work);
     }
 
-    /// Adds one. Whoever finds nobody attending must.
+    /// Queues a heartbeat. Returns true if the caller must start the task that drains the queue.
     fn add(&self, waiting: QueuedHeartbeat) -> bool {
         let mut queues = self.queues.lock();
         let queue = queues.entry(waiting.message.to).or_default();
@@ -69,11 +71,11 @@ impl HeartbeatCoalescer {
         !std::mem::replace(&mut queue.has_sender, true)
     }
 
-    /// What leaves next; with nothing, nobody attends any more.
+    /// Takes the next batch. If it is empty, the draining task must stop.
     fn take(&self, to: NodeId) -> Vec<QueuedHeartbeat> {
         let mut queues = self.queues.lock();
         let Some(queue) = queues.get_mut(&to) else { return Vec::new() };
-        // Whoever gave up needs no envelope.
+        // Skip cancelled callers.
         queue.waiting.retain(|waiting| !waiting.result_tx.is_closed());
         let count = queue.waiting.len().min(HEARTBEATS_MAX);
         let batch: Vec<_> = queue.waiting.drain(..count).collect();
@@ -85,7 +87,7 @@ impl HeartbeatCoalescer {
 }
 
 impl Peers {
-    /// Sends an append without entries, together with others to the same node.
+    /// Sends an empty append, coalesced with others to the same node.
     ///
     /// # Errors
     /// See [`CallError`].
@@ -109,7 +111,7 @@ impl Peers {
         timeout(time_limit, attempt).await.unwrap_or(Err(CallError::Timeout(time_limit)))
     }
 
-    /// Lets heartbeats to one node leave until none waits.
+    /// Sends a node's queued heartbeats until none is left.
     async fn send_queued(self: Arc<Self>, to: NodeId) {
         loop {
             let batch = self.coalescer.take(to);
@@ -120,10 +122,10 @@ impl Peers {
             let peers = Arc::clone(&self);
             self.coalescer.spawn(async move {
                 peers.deliver(to, batch).await;
-                // Nobody may be waiting at the gate any more.
+                // The receiver may have timed out.
                 let _ = done_tx.send(());
             });
-            // Over or not: what waits leaves now.
+            // Send the next batch whether or not this one has completed.
             let _ = timeout(WAIT_MAX, done_rx).await;
         }
     }

@@ -1,4 +1,4 @@
-//! # Peers: who talks to us, and whether it is who it says
+//! The peer RPC layer: wraps messages in envelopes and verifies each sender's identity.
 //!
 //! ```text
 //!   call ──▶ wrap ──▶ transport ──▶ peer: receive ──▶ replica
@@ -6,13 +6,13 @@
 //!   payload ◀── check ◀── transport ◀── reply / refuse ◀─┘
 //! ```
 //!
-//! Wraps every message into an envelope (cluster, node, life, last synced batch, clocks, trace) and checks every
-//! request and every answer, refusing whom it must (invariant 9, rules J7, T1, T4).
+//! An envelope carries the cluster, node, boot id, last synced batch, clocks and trace context. Every request and
+//! response is checked.
 //!
-//! **Invariant.** Nothing is refused for an epoch: replicas are addressed by ids that are never reused. A node that its
-//! peers refuse for good falls silent at once, whatever its replicas try. A refusal is believed only from a peer that
-//! is itself who it says it is; that the *cluster* is another one, only from a majority. A new life of a node is known
-//! only from a hello that proves it (rule J7): until then nothing else of it is answered, believed or remembered.
+//! **Invariant.** No message is rejected for its epoch, because replica ids are never reused. A node that its peers
+//! reject permanently stops sending at once, whatever its replicas try. A rejection is trusted only from a peer whose
+//! own identity is verified, and a claim of a different *cluster* only from a majority. A node's new boot is accepted
+//! only from a handshake that proves it. Until then its other messages are not handled, trusted or recorded.
 
 mod merger;
 mod roll;
@@ -48,24 +48,25 @@ pub use roll::PeerState;
 pub use crate::message::{CallError, Incoming, MessageKind, Outgoing};
 
 tokio::task_local! {
-    /// The W3C trace context of the request under way: it travels with every message sent within its scope.
+    /// The W3C trace context of the current request, sent with every message in its scope.
     pub static TRACE: Bytes;
 }
 
-/// How long a refusal that may not be believed yet counts as a doubt: who means it repeats it at every hello.
+/// How long a rejection from an unverified peer keeps this node's identity in doubt. A real one is repeated with every
+/// handshake.
 const UNVERIFIED_REJECTION_TTL: Duration = Duration::from_secs(2);
 
-/// A request that passed every check of its sender.
+/// A request whose sender passed all checks.
 #[derive(Clone, Debug)]
 pub struct VerifiedRequest {
-    /// As it came.
+    /// The envelope as received.
     pub envelope: Envelope,
-    /// What it is.
+    /// The decoded message kind.
     pub kind: MessageKind,
 }
 
 impl VerifiedRequest {
-    /// One heartbeat of a merged envelope, as if it had come alone.
+    /// One heartbeat of a coalesced envelope, as a request of its own.
     #[must_use]
     pub fn for_heartbeat(&self, heartbeat: Heartbeat) -> VerifiedRequest {
         let Heartbeat { group, from_replica, to_replica, payload } = heartbeat;
@@ -76,32 +77,32 @@ impl VerifiedRequest {
 }
 
 impl Incoming {
-    /// What a replica sees of a request.
+    /// Extracts what a replica needs from a request.
     pub(crate) fn from_request(request: &VerifiedRequest) -> Self {
         let Envelope { from, from_replica, payload, .. } = &request.envelope;
         Incoming { from: *from, from_replica: *from_replica, kind: request.kind, payload: payload.clone() }
     }
 }
 
-/// Every other node, as this one knows it.
+/// This node's RPC interface to all other nodes.
 pub struct Peers {
     me: Identity,
     transport: Arc<dyn Transport>,
     journal: Arc<dyn Journal>,
     hlc: Arc<Hlc>,
-    /// The clock on the wall: what peers are shown, so that they can tell how wrong it is (rule T4).
+    /// The raw wall clock, sent to peers so that they can measure its skew.
     wall: Clock,
     health: Arc<Health>,
     is_admitted: AtomicBool,
-    /// When a peer that has not proven its own life last refused this one, and why.
+    /// When and why a peer with an unverified boot last rejected this node.
     unverified_rejection: Mutex<Option<(Instant, String)>>,
     table: Mutex<PeerTable>,
     coalescer: HeartbeatCoalescer,
 }
 
 impl Peers {
-    /// Knows `nodes` (itself may be among them), and remembers the lives that an earlier life of this node has seen.
-    /// Replicas stay silent until [`Peers::admit`].
+    /// `nodes` may include this node. `remembered` holds the peer boots recorded by an earlier run. Replicas cannot
+    /// send until [`Peers::admit`].
     pub fn new(
         me: Identity,
         nodes: &BTreeSet<NodeId>,
@@ -125,10 +126,9 @@ impl Peers {
         })
     }
 
-    /// From now on these are the nodes of the cluster (this one may be among them). A node that is new is known at
-    /// once; one that goes is refused as unknown, and its life stays remembered.
-    /// Only `holders` count where a majority is asked: a node that joined, holds nothing and never came back must not
-    /// keep the others from serving.
+    /// Sets the cluster's nodes, which may include this one. A new node is accepted at once. A removed one is rejected
+    /// as unknown, but its boot stays recorded. Only `holders` count towards a majority, so that a node that joined,
+    /// holds nothing and never returned cannot keep the others from serving.
     pub fn set_nodes(&self, nodes: &BTreeSet<NodeId>, holders: BTreeSet<NodeId>) {
         let others = nodes.iter().copied().filter(|node| *node != self.me.node).collect();
         let mut table = self.table.lock();
@@ -136,29 +136,29 @@ impl Peers {
         table.holders = holders;
     }
 
-    /// These nodes are lost for good: from now on they are told that they were forgotten, and nothing is sent to them,
-    /// whatever the map says (rule G9).
+    /// Permanently fences off these nodes, whatever the map says: they are told that they were removed, and nothing is
+    /// sent to them.
     pub fn fence(&self, lost: &BTreeSet<NodeId>) {
         self.table.lock().fence(lost);
     }
 
-    /// Ids below this one were given to nodes: whoever has such an id and is none of the cluster was forgotten.
+    /// Records that ids below `next_node` were allocated. A non-member with such an id was removed.
     pub fn note_allocated_ids(&self, next_node: NodeId) {
         let mut table = self.table.lock();
         table.next_node = table.next_node.max(next_node);
     }
 
-    /// The other nodes of whom a majority is asked.
+    /// The other nodes that count towards a majority.
     pub fn quorum_nodes(&self) -> BTreeSet<NodeId> {
         self.table.lock().quorum_nodes()
     }
 
-    /// Lets replicas speak: enough peers have confirmed in this life who this node is.
+    /// Lets replicas send, once enough peers have confirmed this node's identity in this run.
     pub fn admit(&self) {
         self.is_admitted.store(true, Ordering::Release);
     }
 
-    /// Sends one message and gives the payload of its answer.
+    /// Sends one message and returns the payload of its response.
     ///
     /// # Errors
     /// See [`CallError`].
@@ -166,7 +166,7 @@ impl Peers {
         self.exchange(message).await.map(|response| response.payload)
     }
 
-    /// Says hello to a node, measures its clock, and remembers its answer.
+    /// Exchanges a handshake with a node, measures its clock offset and records its response.
     ///
     /// # Errors
     /// See [`CallError`].
@@ -188,10 +188,10 @@ impl Peers {
         let round_trip = sent.0.elapsed();
         let middle_ms = sent.1 + (round_trip.as_millis() / 2) as u64;
         let mut table = self.table.lock();
-        // It may have left the cluster while it answered.
+        // It may have left the cluster during the call.
         let peer = table.peers.get_mut(&to).ok_or_else(|| CallError::Unreachable(not_in_cluster_message(to)))?;
         peer.hello = Some((hello, Instant::now()));
-        // The error is at most half a round trip: a slow answer says nothing about the clock.
+        // The measurement error is up to half a round trip, so a slow response is not used.
         if round_trip <= Duration::from_millis(kvorum_api::limits::CLOCK_OFFSET_MS_MAX) {
             let offset_ms = i128::from(response.physical_ms) - i128::from(middle_ms);
             let offset_ms = offset_ms.clamp(i128::from(i64::MIN), i128::from(i64::MAX)) as i64;
@@ -200,13 +200,13 @@ impl Peers {
         Ok(())
     }
 
-    /// Checks a request.
+    /// Decodes and verifies a request.
     ///
     /// # Errors
-    /// The refusal that answers it.
+    /// The encoded rejection to send back.
     pub fn receive(&self, bytes: &Bytes) -> Result<VerifiedRequest, Bytes> {
         let envelope = Envelope::decode(bytes).map_err(|error| {
-            tracing::warn!(%error, "bytes of a peer are no envelope");
+            tracing::warn!(%error, "could not decode a peer's envelope");
             self.encode_response(None, EnvelopeForm::Refusal, Refusal::Malformed as u8, error.to_string().into())
         })?;
         match self.check_request(&envelope) {
@@ -218,17 +218,17 @@ impl Peers {
         }
     }
 
-    /// The reply to a request.
+    /// Encodes the reply to a request.
     pub fn reply(&self, request: &VerifiedRequest, payload: Bytes) -> Bytes {
         self.encode_response(Some(&request.envelope), EnvelopeForm::Reply, request.envelope.kind, payload)
     }
 
-    /// The refusal of a request.
+    /// Encodes the rejection of a request.
     pub fn refuse(&self, request: &VerifiedRequest, refusal: Refusal, why: String) -> Bytes {
         self.encode_response(Some(&request.envelope), EnvelopeForm::Refusal, refusal as u8, why.into())
     }
 
-    /// Why a replica of this node must not send `kind`, or answer it.
+    /// Why this node's replicas must not send or handle a message of `kind`, if so.
     pub fn send_block_reason(&self, kind: MessageKind) -> Option<String> {
         if let Some(why) = &self.table.lock().refused {
             return Some(format!("this node was refused by its peers: {why}"));
@@ -236,12 +236,12 @@ impl Peers {
         if kind == MessageKind::Handshake {
             return None;
         }
-        // Asking another replica to lead promises nothing: it is how a poisoned leader gives up.
+        // A leader transfer promises nothing, and is how a poisoned leader steps down.
         if self.health.is_poisoned() && kind != MessageKind::TransferLeader {
             return Some("this node is poisoned".to_owned());
         }
-        // Asking for the map, or handing it on, promises nothing either, and it may say whose majority is to be met. A
-        // majority that is lost is met by nobody.
+        // Map exchange promises nothing either, and may reveal which nodes form the majority. Unsafe recovery runs when
+        // there is no majority.
         let needs_no_majority = matches!(kind, MessageKind::MetadataSync | MessageKind::Recover);
         if !self.is_admitted.load(Ordering::Acquire) && !needs_no_majority {
             return Some("this node has not met a majority of its cluster since it started".to_owned());
@@ -249,30 +249,31 @@ impl Peers {
         None
     }
 
-    /// Every other node.
+    /// The state of every other node.
     pub fn peer_states(&self) -> BTreeMap<NodeId, PeerState> {
         self.table.lock().peers.clone()
     }
 
-    /// The answers to this life's hellos.
+    /// The handshake responses received in this run.
     pub fn handshakes(&self) -> BTreeMap<NodeId, Handshake> {
         let table = self.table.lock();
         table.peers.iter().filter_map(|(node, peer)| Some((*node, peer.hello.as_ref()?.0.clone()))).collect()
     }
 
-    /// The highest life ever seen of every peer, for the node's note; the revision grows when one is new.
+    /// The latest boot seen of every peer, for the node's hard state, and a revision that grows with each new one.
     pub fn boots(&self) -> (BTreeMap<NodeId, BootId>, u64) {
         let table = self.table.lock();
         (table.boots(), table.boots_revision)
     }
 
-    /// Set when peers refused this node for good: the process must end with this sentence.
+    /// The message with which the process must exit, if its peers rejected it permanently.
     pub fn rejection(&self) -> Option<String> {
         self.table.lock().refused.clone()
     }
 
-    /// Why this node may be an old copy of itself, until a majority has confirmed that it is not. Such a copy knows
-    /// only former lives of its peers, so it cannot believe their refusals at once; and what it acknowledges is lost.
+    /// Why this node may be running on an old copy of its data directory, until a majority confirms otherwise. Such a
+    /// copy knows only earlier boots of its peers, so it cannot verify their rejections at once, and writes that it
+    /// acknowledges would be lost.
     pub(crate) fn identity_doubt(&self) -> Option<String> {
         if self.is_admitted.load(Ordering::Acquire) {
             return None;
@@ -361,7 +362,8 @@ impl Peers {
         let refusal = Refusal::from_number(response.kind);
         match table.verify(response) {
             Ok(()) => {}
-            // Whoever takes this one for a stranger never says hello to it; it counts only with a majority.
+            // A peer that does not know this node never sends it a handshake. Its rejection counts only as part of a
+            // majority.
             Err(RejectReason::Unproven(_)) if is_membership_rejection(response) => {
                 return Err(table.on_membership_rejection(to, refusal, message_text(), &self.health));
             }
@@ -375,7 +377,7 @@ impl Peers {
                 return Err(CallError::Unreachable(why));
             }
             Err(RejectReason::Refused(why)) => {
-                tracing::warn!(node = %to, why, "refused the answer of a peer");
+                tracing::warn!(node = %to, why, "rejected the response of a peer");
                 return Err(CallError::Unreachable(why));
             }
         }
@@ -406,7 +408,7 @@ impl Peers {
         result
     }
 
-    /// The highest stamp of the other side is adopted unless it is too far ahead, which costs the message nothing.
+    /// Advances the HLC to the sender's stamp unless that is too far ahead. The message is accepted either way.
     fn observe(&self, envelope: &Envelope) {
         if let Err(ahead_ms) = self.hlc.observe(envelope.stamp) {
             tracing::debug!(from = %envelope.from, ahead_ms, "stamp of a peer is too far ahead to be adopted");

@@ -1,7 +1,7 @@
-//! The roll: every other node of the cluster, and how it looks from here.
+//! The peer table: the identity and state of every other node.
 //!
-//! **Invariant.** A life that was once seen of a node is never forgotten, also while the node is none of the cluster:
-//! node ids are not reused, so whoever comes back under one is judged by what it showed before (rule J7).
+//! **Invariant.** A node's recorded boot is never dropped, even while the node is outside the cluster. Node ids are not
+//! reused, so a returning node is checked against its earlier boot.
 
 use super::MessageKind;
 use crate::{
@@ -18,57 +18,56 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// How one other node looks from here.
+/// What this node knows of one peer.
 #[derive(Clone, Debug, Default)]
 pub struct PeerState {
-    /// The highest life seen of it.
+    /// Its latest known boot.
     pub boot: Option<BootId>,
-    /// When it was last heard.
+    /// When its last message arrived.
     pub last_contact: Option<Instant>,
-    /// Its clock against ours, milliseconds, and when that was measured.
+    /// Its clock offset in milliseconds, and when that was measured.
     pub clock: Option<(i64, Instant)>,
-    /// Why we do not talk to it.
+    /// Why this node does not talk to it.
     pub refused: Option<String>,
-    /// Its answer to our last hello, in this life of ours, and when it came.
+    /// Its last handshake response in this run, and when that arrived.
     pub hello: Option<(Handshake, Instant)>,
-    /// Since when it says that this node is none of its cluster.
+    /// Since when it has rejected this node as not a member of its cluster.
     pub(super) rejects_us_since: Option<Instant>,
 }
 
-/// A cluster that a node has just joined learns of it one node after the other: only who says for longer than this that
-/// it does not know this node counts against it.
+/// Members learn of a newly joined node one by one, so "unknown node" rejections count only after this long.
 const UNKNOWN_NODE_GRACE: Duration = Duration::from_secs(10);
 
-/// Every other node of the cluster.
+/// All other nodes of the cluster.
 pub(super) struct PeerTable {
     pub(super) peers: BTreeMap<NodeId, PeerState>,
-    /// The nodes that hold something; empty = nobody knows yet, and everybody counts.
+    /// The nodes that hold replicas; empty = unknown, so all nodes count.
     pub(super) holders: BTreeSet<NodeId>,
-    /// Ids below this one were given: a node that is none of the cluster and has one was forgotten.
+    /// Ids below this were allocated. A non-member with such an id was removed.
     pub(super) next_node: NodeId,
-    /// Nodes that are lost for good: they are none of the cluster, whatever the map says.
+    /// Nodes that are permanently excluded, whatever the map says.
     fenced: BTreeSet<NodeId>,
-    /// What was seen of nodes that are none of the cluster now.
+    /// The last boots of nodes that are not members now.
     departed: BTreeMap<NodeId, BootId>,
-    /// Grows with every new life seen.
+    /// Incremented with every new boot seen.
     pub(super) boots_revision: u64,
-    /// Why this node was refused for good.
+    /// Why this node was rejected permanently.
     pub(super) refused: Option<String>,
 }
 
-/// Why a message of a node is not taken.
+/// Why a peer's message is rejected.
 pub(super) enum RejectReason {
-    /// Its sender is none of the cluster.
+    /// The sender is not a member.
     Unknown(String),
-    /// Its sender was of the cluster, and will never be again.
+    /// The sender was permanently removed.
     Removed(String),
-    /// It may be taken once its sender has said hello.
+    /// The sender's boot needs a handshake first.
     Unproven(String),
-    /// Never.
+    /// The sender's identity is invalid.
     Refused(String),
 }
 
-/// The past lives that a hello shows, asked or answered.
+/// The earlier boots listed in a handshake request or response.
 fn boot_history(envelope: &Envelope) -> Option<Vec<PastBoot>> {
     let is_hello = MessageKind::from_number(envelope.kind) == Some(MessageKind::Handshake);
     let hello =
@@ -77,7 +76,7 @@ fn boot_history(envelope: &Envelope) -> Option<Vec<PastBoot>> {
 }
 
 impl PeerTable {
-    /// Knows `others`, and remembers the lives that an earlier life of this node has seen of anybody.
+    /// `remembered` holds the peer boots recorded by an earlier run.
     pub(super) fn new(others: &BTreeSet<NodeId>, remembered: &BTreeMap<NodeId, BootId>) -> Self {
         let mut table = PeerTable {
             peers: BTreeMap::new(),
@@ -92,21 +91,20 @@ impl PeerTable {
         table
     }
 
-    /// The other nodes of whom a majority is asked.
+    /// The other nodes that count towards a majority.
     pub(super) fn quorum_nodes(&self) -> BTreeSet<NodeId> {
         let counts = |node: &NodeId| self.holders.is_empty() || self.holders.contains(node);
         self.peers.keys().copied().filter(counts).collect()
     }
 
-    /// From now on these are none of the cluster, for ever.
+    /// Permanently excludes these nodes.
     pub(super) fn fence(&mut self, lost: &BTreeSet<NodeId>) {
         self.fenced.extend(lost);
         let others = self.peers.keys().copied().collect();
         self.set(&others);
     }
 
-    /// From now on these are the other nodes. Who is new is known by what was seen of it before; of who goes the life
-    /// is kept.
+    /// Sets the other nodes. Recorded boots are restored for nodes that return and kept for those that leave.
     pub(super) fn set(&mut self, others: &BTreeSet<NodeId>) {
         let others = others - &self.fenced;
         let gone: Vec<_> = self.peers.keys().filter(|node| !others.contains(node)).copied().collect();
@@ -122,13 +120,13 @@ impl PeerTable {
         }
     }
 
-    /// The highest life seen of every node, be it of the cluster or not.
+    /// The latest boot seen of every node, member or not.
     pub(super) fn boots(&self) -> BTreeMap<NodeId, BootId> {
         let present = self.peers.iter().filter_map(|(node, peer)| Some((*node, peer.boot?)));
         self.departed.iter().map(|(node, boot)| (*node, *boot)).chain(present).collect()
     }
 
-    /// Judges the life that a message of a node of this cluster shows, and remembers it.
+    /// Verifies and records the boot id in a message.
     pub(super) fn verify(&mut self, envelope: &Envelope) -> Result<(), RejectReason> {
         let mut is_new = false;
         let past = boot_history(envelope);
@@ -140,16 +138,16 @@ impl PeerTable {
         })?;
         match check_identity(envelope.from, peer.boot, envelope.boot, past.as_deref()) {
             IdentityCheck::Known(boot) => peer.boot = Some(boot),
-            // A node refuses others also before its life is durable: it may never remember to have lived it.
+            // A node may send rejections before its boot is durable, so it might not remember this boot later.
             IdentityCheck::NewBoot(_) if envelope.form == EnvelopeForm::Refusal => {}
             IdentityCheck::Unproven(why) => {
-                // Asks it for another hello, which proves it; the one at hand is of a former life.
+                // The recorded handshake is from an earlier boot. Clearing it triggers a new one.
                 peer.hello = None;
                 return Err(RejectReason::Unproven(why));
             }
             IdentityCheck::NewBoot(boot) => {
                 peer.boot = Some(boot);
-                // What it held and promised in its former life says nothing about this one.
+                // The handshake of an earlier boot says nothing about this one.
                 peer.hello = None;
                 is_new = true;
             }
@@ -164,8 +162,8 @@ impl PeerTable {
         Ok(())
     }
 
-    /// A peer and this node are not of one cluster. One of them is wrong: the one that stands alone. That a peer does
-    /// not know this node may also mean that it has not heard yet.
+    /// Handles a peer's claim that this node is not in its cluster. The side without a majority is wrong. "Unknown
+    /// node" may also mean that the peer's map is out of date.
     pub(super) fn on_membership_rejection(
         &mut self,
         to: NodeId,
@@ -174,7 +172,7 @@ impl PeerTable {
         health: &Health,
     ) -> CallError {
         let now = Instant::now();
-        // Ids only grow and are never given twice: who knows of a later one than ours, and not of us, knows for good.
+        // Ids only grow and are never reused, so a peer that knows a later id but not this one is authoritative.
         if refusal == Refusal::Forgotten {
             self.reject_permanently(health, why.clone());
             return CallError::Unreachable(why);
@@ -199,12 +197,12 @@ impl PeerTable {
     }
 }
 
-/// What is said about a node that is not on the roll.
+/// The message for a node that is not a member.
 pub(super) fn not_in_cluster_message(node: NodeId) -> String {
     format!("node {node} is not in this cluster")
 }
 
-/// What is said to a node that was forgotten.
+/// The message for a node that was removed.
 fn removed_message(node: NodeId) -> String {
     format!(
         "node {node} was forgotten by its cluster, and its number is never given again: to come back as a new node, start \
@@ -256,7 +254,7 @@ mod tests {
         assert!(matches!(table.verify(&append_of(3, 1)), Err(RejectReason::Unknown(_))));
     }
 
-    /// Rule J7: ids are never given twice, so whoever was forgotten is told so, and one that is told believes it.
+    /// Ids are never reused, so a removed node is told so and accepts it from a single peer.
     #[tokio::test(start_paused = true)]
     async fn removed_node_is_rejected_at_once() {
         let mut table = PeerTable::new(&nodes(&[2]), &BTreeMap::new());
@@ -264,13 +262,12 @@ mod tests {
         assert!(
             matches!(table.verify(&append_of(3, 1)), Err(RejectReason::Removed(why)) if why.contains("node 3 was forgotten"))
         );
-        assert!(matches!(table.verify(&append_of(4, 1)), Err(RejectReason::Unknown(_))), "it may be about to come");
+        assert!(matches!(table.verify(&append_of(4, 1)), Err(RejectReason::Unknown(_))), "it may be about to join");
         let health = Health::default();
         table.on_membership_rejection(NodeId(2), Refusal::Forgotten, "forgotten".to_owned(), &health);
         assert_eq!(table.refused.as_deref(), Some("forgotten"));
     }
 
-    /// Rule G9: also a map that names it does not bring it back.
     #[tokio::test(start_paused = true)]
     async fn fenced_node_stays_removed_even_if_the_map_lists_it() {
         let mut table = PeerTable::new(&nodes(&[2, 3]), &BTreeMap::new());
@@ -278,11 +275,11 @@ mod tests {
         table.fence(&nodes(&[3]));
         table.set(&nodes(&[2, 3]));
         assert!(matches!(table.verify(&append_of(3, 1)), Err(RejectReason::Removed(_))));
-        assert_eq!(table.quorum_nodes(), nodes(&[2]), "nobody waits for it");
+        assert_eq!(table.quorum_nodes(), nodes(&[2]), "it does not count towards a majority");
         assert!(table.boots().contains_key(&NodeId(3)));
     }
 
-    /// Rule J7: leaving and coming back is no way to be forgotten, in this life or a later one.
+    /// Leaving and rejoining does not erase the boot record, even across a restart.
     #[tokio::test(start_paused = true)]
     async fn boot_of_departed_node_stays_recorded() {
         let mut table = PeerTable::new(&nodes(&[2, 3]), &BTreeMap::new());

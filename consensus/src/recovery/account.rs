@@ -1,4 +1,4 @@
-//! What a node says of itself when a majority was lost: what it holds, whom it heard, what it has promised.
+//! A surviving node's report for unsafe recovery.
 
 use super::FencedNodes;
 use kvorum_api::{LogPosition, NodeId, ReplicaId, ShardId};
@@ -7,34 +7,34 @@ use std::{
     time::Duration,
 };
 
-/// What one node says.
+/// One node's state, as reported to the recovery coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeReport {
-    /// What it has promised so far.
+    /// The nodes it has fenced so far.
     pub fenced: FencedNodes,
-    /// The nodes of the cluster that its map knows and that are not lost for good.
+    /// The nodes in its map that are not permanently lost.
     pub nodes: BTreeSet<NodeId>,
     /// The revision of its map.
     pub revision: u64,
-    /// How long it has not heard from each of those that are called lost; at most as long as it has run itself.
+    /// How long it has not heard from each node declared lost; at most its own uptime.
     pub unreachable_for: BTreeMap<NodeId, Duration>,
     /// The replicas it holds.
     pub replicas: Vec<ReplicaReport>,
 }
 
-/// One replica that survived.
+/// One surviving replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaReport {
-    /// Of which shard; 0 = the metadata.
+    /// Its shard; 0 is the metadata group.
     pub shard: ShardId,
     /// Its id.
     pub replica: ReplicaId,
     /// The end of its log; `None` = it has never logged anything.
     pub last: Option<LogPosition>,
-    /// Up to here it knows that entries are decided.
+    /// Its commit index.
     pub committed: u64,
-    /// The shard's logged time where it stands, Unix milliseconds.
+    /// The shard's logged time on this replica, in Unix milliseconds.
     pub written_ms: u64,
-    /// The voters by the newest membership in its log: one set, or two while they change.
+    /// The voters of the newest membership in its log: one set, or two in joint consensus.
     pub voters: Vec<Vec<(ReplicaId, NodeId)>>,
 }

@@ -1,13 +1,11 @@
-//! The desk: where a person's question about a lost majority is worked on, on whichever node was asked.
+//! Coordinates an unsafe recovery, on the node that received the request.
 //!
-//! ```text
-//!   look: everybody whom anybody knows ─▶ judge ─▶ prognosis: findings, and what is in the way
-//!   recover: prognosis ─▶ promises ─▶ judge again ─▶ the metadata's new group ─▶ one change of the map
-//! ```
+//! Planning collects reports from every known node and assesses each shard. Recovery then has the survivors fence the
+//! lost nodes, assesses again, forces a new metadata group if needed, and commits one change of the map.
 //!
-//! **Invariant.** Looking changes nothing. What is founded is decided on what the survivors said *with* their promises:
-//! of two recoveries at once the later one sees what the earlier one has founded, and the earlier one founds no more.
-//! Promises are asked for in the order of ids, so that of two that are begun at once one ends before it has any.
+//! **Invariant.** Planning changes nothing. New groups are chosen from the reports returned *with* the fences, so of
+//! two concurrent recoveries the later sees what the earlier created, and the earlier creates nothing more. Nodes are
+//! fenced in id order, so one of two simultaneous recoveries fails before it has fenced any.
 
 use super::{
     NodeReport, ReplicaReport, ShardAssessment, ShardRecoverability, assess_shards, survivor::heard_recently_error,
@@ -30,42 +28,42 @@ use std::{
     time::Duration,
 };
 
-/// How long one node may take to say what it has, or to do what it is asked.
+/// Timeout of one request to a survivor.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Without any replica of the metadata nobody can say what the cluster is.
-const NO_METADATA: &str = "nothing is left of the metadata: start one of the nodes that held it, or export what the \
-                           shards still serve, and found a new cluster";
+/// The error when no metadata replica survives; the cluster's layout is then unknown.
+const NO_METADATA: &str = "nothing is left of the metadata: start one of the nodes that held it, or export what the shards still serve and \
+     bootstrap a new cluster";
 
 /// What a recovery would do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryPlan {
     /// The nodes that take part.
     pub survivors: BTreeSet<NodeId>,
-    /// Why it would be refused now, one sentence each.
+    /// Why the recovery would be rejected now.
     pub blockers: Vec<String>,
-    /// What was found of every group, the metadata's first.
+    /// The assessment of each group, the metadata group first.
     pub assessments: Vec<ShardAssessment>,
 }
 
-/// A metadata that goes on in a new group, of which the map has not been told yet.
+/// A forced new metadata group that the map does not record yet.
 struct NewMetadataGroup {
-    /// What is to be told of it; `None` = whoever could say it is gone.
+    /// The row to record; `None` if the node that created the group is gone.
     recovered: Option<RecoveredShard>,
-    /// Where it is by Raft's own word.
+    /// Its Raft voters.
     voters: Vec<(ReplicaId, NodeId)>,
 }
 
 impl Node {
-    /// How long a node must have been silent before it can be called lost.
+    /// How long a node must be unreachable before it can be declared lost.
     pub fn recover_after(&self) -> Duration {
         self.config.limits.recover_after
     }
 
-    /// What a recovery without these nodes would do. Changes nothing.
+    /// Plans a recovery without the `lost` nodes. Changes nothing.
     ///
     /// # Errors
-    /// Nodes that are none.
+    /// `lost` is empty, or names an unknown node or this one.
     pub async fn plan_recovery(&self, lost: &BTreeSet<NodeId>) -> Result<RecoveryPlan, AdminError> {
         let (reports, mut blockers) = self.collect_reports(lost).await?;
         let map = self.map();
@@ -77,8 +75,8 @@ impl Node {
         if !assessments.iter().any(is_lost) {
             let names = names(lost);
             blockers.push(format!(
-                "no shard has lost its majority with nodes {names}: there is nothing to recover. What they held is made \
-                 again elsewhere by itself, at once with kvctl node forget"
+                "no shard has lost its majority with nodes {names}: there is nothing to recover. Their replicas are \
+                 replaced automatically, or at once with kvctl node forget"
             ));
         }
         if assessments[0].recoverability == ShardRecoverability::NoSurvivor {
@@ -87,11 +85,12 @@ impl Node {
         Ok(RecoveryPlan { survivors: reports.into_keys().collect(), blockers, assessments })
     }
 
-    /// Goes on with what survived the loss of these nodes; shards of which nothing did begin empty if `begins_empty`.
-    /// What was begun and interrupted is finished. Answers with the number under which the map tells of it.
+    /// Continues from the replicas that survived the loss of these nodes. With `begins_empty`, shards without a
+    /// survivor restart empty. Also finishes an interrupted recovery. Returns the id under which the map records it.
     ///
     /// # Errors
-    /// What is in the way; then nothing was founded. Or that the metadata could not be told in time: repeat it.
+    /// A blocker, in which case no group was created; or the map could not be updated in time, in which case repeat the
+    /// call.
     pub async fn recover(
         &self,
         lost: &BTreeSet<NodeId>,
@@ -139,7 +138,7 @@ impl Node {
         self.metadata.command(command, time_limit).await.map(|_| id)
     }
 
-    /// Asks everybody whom anybody knows, and says what is in the way.
+    /// Collects a report from every node that any survivor knows, and lists the blockers.
     async fn collect_reports(
         &self,
         lost: &BTreeSet<NodeId>,
@@ -156,8 +155,8 @@ impl Node {
                 match response {
                     Ok(report) => drop(reports.insert(*node, report)),
                     Err(why) => blockers.push(format!(
-                        "node {node} is not called lost and does not answer ({why}): start it, or name it too if it is gone \
-                         for good"
+                        "node {node} is not declared lost and does not answer ({why}): start it, or name it too if it \
+                         is permanently gone"
                     )),
                 }
             }
@@ -174,7 +173,9 @@ impl Node {
         }
         if lost.is_empty() || lost.contains(&self.config.node) {
             let me = self.config.node;
-            return Err(refused(format!("name the nodes that are gone for good; node {me}, which was asked, is not")));
+            return Err(refused(format!(
+                "name the nodes that are permanently gone; node {me}, which received this request, is not one"
+            )));
         }
         for (node, report) in &reports {
             let required_silence = self.recover_after();
@@ -184,7 +185,7 @@ impl Node {
             let fenced = &(&report.fenced.lost - &map.fenced_nodes()) - lost;
             if !fenced.is_empty() {
                 blockers.push(format!(
-                    "node {node} has promised to do without nodes {} in a recovery that is not finished: name them as well",
+                    "node {node} has fenced off nodes {} in an unfinished recovery: name them as well",
                     names(&fenced)
                 ));
             }
@@ -192,7 +193,7 @@ impl Node {
         Ok((reports, blockers))
     }
 
-    /// Has every survivor promise, one after the other.
+    /// Has each survivor fence the lost nodes, in id order.
     async fn fence_on_survivors(
         &self,
         id: RecoveryId,
@@ -204,8 +205,8 @@ impl Node {
             let fenced = self.call_survivor(*node, RecoveryRequest::Fence(id, lost.clone())).await;
             let report = fenced.map_err(|why| {
                 refused(format!(
-                    "node {node} does not take part: {why}. Nothing was founded; the nodes before it have given the lost \
-                     ones up already, so repeat the command"
+                    "node {node} does not take part: {why}. No new group was created, but the nodes before it have \
+                     already fenced off the lost ones, so repeat the command"
                 ))
             })?;
             reports.insert(*node, report);
@@ -213,7 +214,7 @@ impl Node {
         Ok(reports)
     }
 
-    /// The newest map that any survivor has becomes this node's.
+    /// Adopts the newest map that any survivor has.
     async fn sync_newest_map(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Result<(), AdminError> {
         let newest = reports.iter().max_by_key(|(_, report)| report.revision);
         let Some((node, _)) = newest.filter(|(_, report)| report.revision > self.map().revision) else {
@@ -221,13 +222,11 @@ impl Node {
         };
         let synced = self.metadata.sync_once_from(*node).await;
         synced.map_err(|why| {
-            refused(format!(
-                "node {node} has the newest copy of the map, and has not told it ({why}): repeat the command"
-            ))
+            refused(format!("could not fetch the newest map from node {node} ({why}): repeat the command"))
         })
     }
 
-    /// Founds a new group for the metadata if it lost its majority. `None` = the map knows where it is.
+    /// Forces a new metadata group if the old one lost its majority. `None` if the map is already correct.
     async fn recover_metadata(
         &self,
         id: RecoveryId,
@@ -241,13 +240,13 @@ impl Node {
                     recovered_shard(assessment, metadata_successor(map, &reports.keys().copied().collect()));
                 let created = self.call_survivor(node, RecoveryRequest::ForceNewGroup(id, recovered)).await;
                 created.map_err(|why| AdminError::Unavailable {
-                    why: format!("node {node} has not founded its new group: {why}. Repeat the command"),
+                    why: format!("node {node} has not created the new metadata group: {why}. Repeat the command"),
                     effect: Effect::Unknown,
                 })?;
                 Ok(Some(NewMetadataGroup { recovered: Some(recovered), voters: vec![(recovered.successor, node)] }))
             }
             ShardRecoverability::NoSurvivor => Err(refused(NO_METADATA.to_owned())),
-            // An earlier recovery has founded it and could not tell the map.
+            // An earlier recovery created the group but did not update the map.
             ShardRecoverability::HasMajority if assessment.is_unrecorded(map) => {
                 let recorded = reports.values().filter_map(|report| report.fenced.metadata);
                 let recovered = recorded
@@ -282,7 +281,7 @@ impl Node {
     }
 }
 
-/// What is to be told of a shard that goes on.
+/// The map's record of a recovered shard.
 fn recovered_shard(assessment: &ShardAssessment, successor: ReplicaId) -> RecoveredShard {
     let chosen = assessment.chosen();
     let nothing = ReplicaReport::default();

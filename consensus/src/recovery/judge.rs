@@ -1,7 +1,7 @@
-//! Judge: which groups lost their majority, and whose log is the newest that is left. Pure.
+//! Assesses which groups lost their majority and picks the newest surviving log. Pure.
 //!
-//! **Invariant.** A majority is that of Raft's own newest membership, never of the map: the map may lag. Whoever holds
-//! the newest log has every entry that any survivor knows to be decided. The same accounts give the same verdict.
+//! **Invariant.** Majorities are judged by Raft's newest membership, never by the map, which may lag. The newest log
+//! contains every entry that any survivor knows to be committed. The same reports give the same result.
 
 use super::{NodeReport, ReplicaReport};
 use crate::{
@@ -11,43 +11,43 @@ use crate::{
 use kvorum_api::{Mode, NodeId, ReplicaId, ShardId};
 use std::{cmp::Reverse, collections::BTreeMap};
 
-/// What has become of one group.
+/// What can be done for one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ShardRecoverability {
-    /// It has its majority, and needs nobody.
+    /// It still has a majority.
     HasMajority,
-    /// It was given to an heir already, whose node is about to take it over.
+    /// A successor is already assigned and about to take over.
     AwaitingTakeover,
-    /// It has lost its majority, and the replica on that node has the newest log of those that are left.
+    /// It lost its majority; this node has the newest surviving log.
     MajorityLost(NodeId),
-    /// No replica of it is left that ever logged anything.
+    /// No replica with a log survives.
     NoSurvivor,
 }
 
-/// What was found of one group.
+/// The assessment of one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardAssessment {
-    /// Its shard; 0 = the metadata.
+    /// Its shard; 0 is the metadata group.
     pub shard: ShardId,
-    /// What has become of it.
+    /// What can be done for it.
     pub recoverability: ShardRecoverability,
-    /// The replicas that are left, by node.
+    /// The surviving replicas, by node.
     pub survivors: BTreeMap<NodeId, ReplicaReport>,
-    /// The voters by the newest membership that is left; by the map, if none is.
+    /// The voters of the newest surviving membership, or else of the map.
     pub voters: Vec<(ReplicaId, NodeId)>,
-    /// Those of them that are not left.
+    /// The voters that did not survive.
     pub missing: Vec<(ReplicaId, NodeId)>,
 }
 
 impl ShardAssessment {
-    /// The replica that is to go on.
+    /// The replica to continue from.
     #[must_use]
     pub fn chosen(&self) -> Option<(NodeId, &ReplicaReport)> {
         let ShardRecoverability::MajorityLost(node) = self.recoverability else { return None };
         self.survivors.get(&node).map(|replica_report| (node, replica_report))
     }
 
-    /// Whether the metadata goes on in a new group of which the map has not been told yet.
+    /// Whether this is a forced new metadata group that the map does not record yet.
     #[must_use]
     pub fn is_unrecorded(&self, map: &ClusterMap) -> bool {
         let is_new = |(replica, _): &(ReplicaId, NodeId)| *replica >= map.counters.next_replica;
@@ -57,8 +57,7 @@ impl ShardAssessment {
     }
 }
 
-/// What has become of every group of the newest map. A leaderless shard has none, and no majority to lose: whoever is
-/// left of it goes on.
+/// Assesses every Raft group of the map. AP shards have no majority to lose and are skipped.
 #[must_use]
 pub fn assess_shards(map: &ClusterMap, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<ShardAssessment> {
     let mut held: BTreeMap<ShardId, BTreeMap<NodeId, ReplicaReport>> = BTreeMap::new();
@@ -81,7 +80,7 @@ fn assess_shard(map: &ClusterMap, shard: ShardId, survivors: BTreeMap<NodeId, Re
         survivors.get(node).is_some_and(|replica_report| replica_report.replica == *replica)
     };
     let with_members = survivors.iter().filter(|(_, replica_report)| !replica_report.voters.is_empty());
-    // Of two that are equal either will do, as long as everybody who asks takes the same.
+    // Ties go to the lowest node id, so that every coordinator picks the same replica.
     let newest = with_members.max_by_key(|(node, replica_report)| (replica_report.last, Reverse(**node)));
     let by_map = || vec![map.replicas_of(shard).iter().map(|row| row.address()).collect::<Vec<_>>()];
     let sets = newest.map_or_else(by_map, |(_, replica_report)| replica_report.voters.clone());
@@ -92,11 +91,11 @@ fn assess_shard(map: &ClusterMap, shard: ShardId, survivors: BTreeMap<NodeId, Re
         _ if has_successor => ShardRecoverability::AwaitingTakeover,
         Some(_) if sets.iter().all(has_majority) => ShardRecoverability::HasMajority,
         Some((node, _)) => ShardRecoverability::MajorityLost(*node),
-        // Nobody has founded it yet, and whoever is to found it lives.
+        // Not bootstrapped yet, and a majority of its initial members survives.
         None if is_creating && sets.iter().all(has_majority) => ShardRecoverability::HasMajority,
         None => ShardRecoverability::NoSurvivor,
     };
-    // In the middle of a change the set that misses most says why.
+    // In joint consensus, report the set with the most missing voters.
     let voters =
         sets.into_iter().max_by_key(|set| set.iter().filter(|voter| !has_survived(voter)).count()).unwrap_or_default();
     let missing = voters.iter().copied().filter(|voter| !has_survived(voter)).collect();
@@ -169,7 +168,7 @@ mod tests {
         assert_eq!(recoverability(&map, three), ShardRecoverability::HasMajority);
     }
 
-    /// The map lags: by it the one group has lost its majority and the other has not.
+    /// In both cases the map alone would give the opposite result.
     #[test]
     fn majority_is_judged_by_raft_membership_not_map() {
         let moved: &[&[u64]] = &[&[1, 4, 5]];
@@ -183,7 +182,6 @@ mod tests {
         assert_eq!(recoverability(&map(&[1, 4, 5]), is_elsewhere), ShardRecoverability::MajorityLost(NodeId(1)));
     }
 
-    /// While voters change, a majority of both sets must agree.
     #[test]
     fn joint_consensus_needs_both_majorities() {
         let joint: &[&[u64]] = &[&[1, 2, 3], &[1, 2, 4]];
@@ -198,7 +196,7 @@ mod tests {
         );
     }
 
-    /// A replica that its node has not opened yet may have what nobody else has.
+    /// A replica that its node has not opened yet may hold entries that no other has.
     #[test]
     fn unopened_replica_counts_as_survivor() {
         let three: &[&[u64]] = &[&[1, 2, 3]];

@@ -1,17 +1,16 @@
-//! # Recovery: after more than half of a group was lost for good, a survivor goes on in a new one (rule G9)
+//! Unsafe recovery: after a group permanently lost its majority, a survivor continues in a new group.
 //!
-//! ```text
-//!   a person: these nodes are gone ──▶ desk ──look──▶ every other node: what do you have, whom did you hear?
-//!                                       │ ──promise─▶ one after the other: nothing more to do with the lost, noted
-//!                                       │     judge: who has lost its majority, whose log is newest (pure)
-//!                                       │ ──found───▶ the metadata's survivor, if it lost its majority: a new group
-//!                                       └ one change of the map ──▶ the node of each heir takes its shard over
-//! ```
+//! An administrator names the lost nodes. The coordinator then:
+//! - collects a report from every other node;
+//! - has each one durably fence the lost nodes;
+//! - picks the newest surviving log of each group that lost its majority;
+//! - forces a new metadata group, if that is one of them;
+//! - commits one change of the map, after which each successor's node takes its shard over.
 //!
-//! **Invariant.** Nothing is founded before every node that is not lost has durably promised to have nothing to do with
-//! those that are: no old group can count a survivor any more. Every line may be repeated, after a crash anywhere.
+//! The log is rewritten in `cp/storage/force_new_group`, and the map in `metadata/plan/recovery`.
 //!
-//! **Deliberately absent.** What becomes of a log (`cp/refound`), and of the map (`metadata/recover`).
+//! **Invariant.** No new group is created before every surviving node has durably fenced the lost ones, so no old group
+//! can count a survivor towards a quorum. Every step can be repeated after a crash.
 
 mod account;
 mod desk;
@@ -27,13 +26,13 @@ use crate::metadata::{RecoveredShard, RecoveryId};
 use kvorum_api::NodeId;
 use std::collections::BTreeSet;
 
-/// What a node has promised: to have nothing to do with some nodes any more.
+/// The nodes that this node has permanently fenced off.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FencedNodes {
-    /// The newest recovery that it takes part in: only that one founds anything here.
+    /// The newest recovery that this node takes part in. Only that one may create a group here.
     pub id: RecoveryId,
-    /// Nodes that are lost for good.
+    /// The nodes declared permanently lost.
     pub lost: BTreeSet<NodeId>,
-    /// What became of the metadata's replica here, if a new group was founded on it: the map is told afterwards.
+    /// Set if a new metadata group was forced on the local replica; the map records it afterwards.
     pub metadata: Option<RecoveredShard>,
 }

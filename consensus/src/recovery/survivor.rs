@@ -1,14 +1,11 @@
-//! What a node does that is not lost, when it is asked: it says what it has, promises, and founds.
+//! A surviving node's side of unsafe recovery: reports its replicas, fences the lost nodes and forces a new metadata
+//! group.
 //!
-//! ```text
-//!   look      an account, and nothing is changed
-//!   promise   heard them lately? ─▶ refused    else: fenced at once, noted durably, and only then an account
-//!   found     promised to this recovery? ─▶ the metadata's replica ends, and its heir goes on with what it had
-//! ```
+//! Fencing is rejected if a lost node was heard from recently. Otherwise it takes effect at once and is persisted
+//! before the report is returned.
 //!
-//! **Invariant.** A promise is never taken back, and only grows: a founding that relies on it may be under way. What an
-//! account says of a log cannot change any more in a way that anybody is told of: whoever could have had it decided is
-//! fenced.
+//! **Invariant.** The fenced set only grows, because a new group may already rely on it. After fencing, a reported log
+//! cannot change in any client-visible way, since the nodes needed to commit more are fenced.
 
 use super::{FencedNodes, NodeReport, ReplicaReport, wire::RecoveryRequest};
 use crate::{
@@ -25,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-/// Why a node may not be called lost yet, as one that listened for it says.
+/// The error for declaring `node` lost although `listener` has not missed it for long enough.
 pub(super) fn heard_recently_error(
     listener: NodeId,
     node: NodeId,
@@ -33,22 +30,22 @@ pub(super) fn heard_recently_error(
     required_silence: Duration,
 ) -> String {
     format!(
-        "node {listener} cannot say yet that node {node} is gone: it has listened in vain for {} s, and must for {} s \
-         (balance.recover_after). If node {node} runs, stop it for good first",
+        "node {listener} cannot declare node {node} lost yet: it has been unreachable for {} s, and must be for {} s \
+         (balance.recover_after). If node {node} is running, stop it permanently first",
         silence.as_secs(),
         required_silence.as_secs()
     )
 }
 
 impl Node {
-    /// Answers another node.
+    /// Handles a recovery RPC from a peer.
     pub(crate) async fn handle_recovery(&self, request: &VerifiedRequest) -> Result<Bytes, String> {
         let recovery_request =
             RecoveryRequest::decode(request.envelope.payload.clone()).map_err(|error| error.to_string())?;
         self.serve_recovery_request(recovery_request).await.map(|recovery_report| recovery_report.encode())
     }
 
-    /// Does what is asked of a survivor, and says how it stands then.
+    /// Carries out a request and returns this node's report.
     pub(super) async fn serve_recovery_request(&self, recovery_request: RecoveryRequest) -> Result<NodeReport, String> {
         if !self.is_open.load(std::sync::atomic::Ordering::Acquire) {
             return Err("it is starting".to_owned());
@@ -82,7 +79,7 @@ impl Node {
             held.collect::<Result<Vec<_>, kvorum_storage::StorageError>>()
         });
         let mut reports = reports.await.map_err(|error| error.to_string())?;
-        // What lies here and is not held yet may be a vote all the same: nobody must take it for lost.
+        // A replica that is in the journal but not opened yet may still be a voter, and must not be counted as lost.
         let unopened =
             self.env.journal.groups().into_iter().filter(|group| {
                 *group != NODE_GROUP && reports.iter().all(|report| GroupId::from(report.shard) != *group)
@@ -103,12 +100,12 @@ impl Node {
         })
     }
 
-    /// How long nothing has been heard of these, as far as this life of the node can tell.
+    /// How long each of these nodes has been unreachable during this boot.
     fn silence_of(&self, lost: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Duration> {
         let (seen, age) = (self.peers.peer_states(), self.liveness().age());
         let fenced = self.hard_state.fenced_nodes().lost;
         let silence = |node: &NodeId| match seen.get(node).and_then(|seen| seen.last_contact) {
-            // Whoever is fenced is not listened to any more.
+            // A fenced node counts as unreachable forever.
             _ if fenced.contains(node) => Duration::MAX,
             Some(heard) => heard.elapsed().min(age),
             None => age,
@@ -116,7 +113,7 @@ impl Node {
         lost.iter().map(|node| (*node, silence(node))).collect()
     }
 
-    /// Has nothing to do with the lost nodes any more, in this life and every later one.
+    /// Permanently fences off the lost nodes.
     async fn fence_lost_nodes(&self, id: RecoveryId, lost: BTreeSet<NodeId>) -> Result<NodeReport, String> {
         let _one_at_a_time = self.takeover_lock.lock().await;
         let (fenced, required_silence) = (self.hard_state.fenced_nodes(), self.config.limits.recover_after);
@@ -124,7 +121,7 @@ impl Node {
             return Err(format!("a later recovery, {}, was begun through node {}", fenced.id, fenced.id.node));
         }
         if lost.contains(&self.config.node) {
-            return Err("it is called lost itself, and is not".to_owned());
+            return Err("it was declared lost but is running".to_owned());
         }
         if let Some((node, silence)) =
             self.silence_of(&lost).into_iter().find(|(_, silence)| *silence < required_silence)
@@ -134,19 +131,19 @@ impl Node {
         self.peers.fence(&lost);
         let new_fenced = FencedNodes { id, lost: &fenced.lost | &lost, metadata: fenced.metadata };
         let persisted = self.hard_state.persist_fenced_nodes(new_fenced, &self.hlc, &self.peers).await;
-        persisted.map_err(|error| format!("it cannot note its promise durably: {error}"))?;
-        tracing::warn!(recovery = %id, ?lost, "promised to have nothing to do with these nodes any more");
-        // Nobody waits for them any more either.
+        persisted.map_err(|error| format!("it could not persist the fenced nodes: {error}"))?;
+        tracing::warn!(recovery = %id, ?lost, "permanently fenced off the lost nodes");
+        // The fenced nodes no longer count towards the handshake majority.
         self.admit_if_known();
         self.recovery_report(&BTreeSet::new()).await
     }
 
-    /// Founds a new group on this node's replica of the metadata.
+    /// Forces a new group on the local metadata replica.
     async fn force_new_metadata_group(&self, id: RecoveryId, recovered: RecoveredShard) -> Result<(), String> {
         let _one_at_a_time = self.takeover_lock.lock().await;
         let fenced = self.hard_state.fenced_nodes();
         if fenced.id != id {
-            return Err(format!("it has promised itself to recovery {}, not to {id}", fenced.id));
+            return Err(format!("it takes part in recovery {}, not in {id}", fenced.id));
         }
         let group = GroupId::from(METADATA_SHARD);
         let replica =
@@ -156,10 +153,10 @@ impl Node {
         };
         let new_fenced = FencedNodes { metadata: Some(recovered), ..fenced };
         let persisted = self.hard_state.persist_fenced_nodes(new_fenced, &self.hlc, &self.peers).await;
-        persisted.map_err(|error| format!("it cannot note durably what it founds: {error}"))?;
+        persisted.map_err(|error| format!("it could not persist the new metadata group: {error}"))?;
         let config = replica.assignment().config.clone();
         let transferred = self.replicas.transfer_to_successor(&config, replica.id(), recovered.successor).await;
-        // Whoever the journal names now is held, be it the heir or, after a failure, still the former one.
+        // Reopen the replica that the journal now records: the successor or, after a failure, the old one.
         let map = self.map();
         self.metadata.set_local_replica(None).await;
         let held = self.reconcile_metadata_locked(&map).await;

@@ -1,16 +1,16 @@
-//! What nodes say to each other when a majority was lost, as bytes.
+//! Wire format of the unsafe recovery RPCs.
 //!
 //! ```text
-//!   ask       │ 1 │ 0: look │ lost   1: promise │ recovery (8, 8) │ lost   2: found │ recovery │ rescue
-//!   account   │ 1 │ promise │ nodes │ revision (8) │ silence: count (4), node (8), ms (8) … │ holdings: count (4) …
-//!   holding   shard (8) │ replica (8) │ flags: 1 has logged │ term, index (8 each) │ committed (8) │ written ms (8)
+//!   request   │ 1 │ 0: report │ lost   1: fence │ recovery (8, 8) │ lost   2: force new group │ recovery │ shard
+//!   report    │ 1 │ fenced │ nodes │ revision (8) │ unreachable: count (4), node (8), ms (8) … │ replicas: count (4) …
+//!   replica   shard (8) │ replica (8) │ flags: 1 has logged │ term, index (8 each) │ committed (8) │ written ms (8)
 //!             │ voters: sets (4), per set: count (4), replica (8), node (8) …
-//!   promise   │ 1 │ recovery (8, 8) │ lost │ flags: 1 metadata │ rescue?
+//!   fenced    │ 1 │ recovery (8, 8) │ lost │ flags: 1 metadata │ recovered shard?
 //! ```
 //!
-//! Nodes are a count (4) and an id (8) each.
+//! A node list is a count (4) and an id (8) each.
 //!
-//! **Invariant.** Decoding takes any bytes without a panic. Numbers are append-only.
+//! **Invariant.** Decoding never panics. Numbers are append-only.
 
 use super::{FencedNodes, NodeReport, ReplicaReport};
 use crate::metadata::{
@@ -30,17 +30,17 @@ const FORMAT: u8 = 1;
 const HAS_METADATA: u8 = 1;
 const HAS_LOGGED: u8 = 1;
 
-/// Bytes of the smallest holding.
+/// Minimum encoded size of a replica report.
 const REPLICA_REPORT_BYTES_MIN: usize = 53;
 
-/// Asked of a node that is not lost.
+/// A request to a surviving node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RecoveryRequest {
-    /// What do you have, and have you heard any of these?
+    /// Reports its replicas, and how long these nodes have been unreachable.
     Report(BTreeSet<NodeId>),
-    /// Have nothing to do with these any more, and say what you have then.
+    /// Fences these nodes off, then reports.
     Fence(RecoveryId, BTreeSet<NodeId>),
-    /// Found a new group on your replica of the metadata.
+    /// Forces a new group on its metadata replica.
     ForceNewGroup(RecoveryId, RecoveredShard),
 }
 
@@ -67,12 +67,12 @@ impl RecoveryRequest {
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
-        let mut reader = Reader::open("question about a lost majority", bytes, FORMAT)?;
+        let mut reader = Reader::open("recovery request", bytes, FORMAT)?;
         let request = match reader.u8()? {
             0 => RecoveryRequest::Report(nodes(&mut reader)?),
             1 => RecoveryRequest::Fence(recovery_id(&mut reader)?, nodes(&mut reader)?),
             2 => RecoveryRequest::ForceNewGroup(recovery_id(&mut reader)?, recovered_shard(&mut reader)?),
-            other => return Err(reader.format_error(format!("question {other}"))),
+            other => return Err(reader.format_error(format!("request {other}"))),
         };
         reader.end()?;
         Ok(request)
@@ -80,7 +80,7 @@ impl RecoveryRequest {
 }
 
 impl FencedNodes {
-    /// Its bytes.
+    /// Encodes the fenced nodes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::new(FORMAT, 64);
@@ -88,12 +88,12 @@ impl FencedNodes {
         writer.finish()
     }
 
-    /// The reverse.
+    /// Decodes the fenced nodes.
     ///
     /// # Errors
-    /// A format this build does not know, or bytes that are none.
+    /// An unknown format or malformed bytes.
     pub fn decode(bytes: Bytes) -> Result<Self, StorageError> {
-        let mut reader = Reader::open("promise", bytes, FORMAT)?;
+        let mut reader = Reader::open("fenced nodes", bytes, FORMAT)?;
         let fenced = fenced_nodes(&mut reader)?;
         reader.end()?;
         Ok(fenced)
@@ -130,7 +130,7 @@ impl NodeReport {
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
-        let mut reader = Reader::open("account of a node", bytes, FORMAT)?;
+        let mut reader = Reader::open("node report", bytes, FORMAT)?;
         let (fenced, nodes, revision) = (fenced_nodes(&mut reader)?, nodes(&mut reader)?, reader.u64()?);
         let silence = (0..reader.count(16)?).map(|_| {
             let node = NodeId(reader.u64()?);

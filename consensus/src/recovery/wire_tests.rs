@@ -1,4 +1,4 @@
-//! Whatever nodes say about a lost majority reads back, and nothing makes reading panic.
+//! Round-trip, fuzz and golden-bytes tests of the recovery wire format.
 
 use super::*;
 use kvorum_api::{LogPosition, Stamp};
@@ -79,7 +79,7 @@ proptest! {
     }
 }
 
-/// The bytes of format 1, for ever: a promise lies in the journal.
+/// The fenced nodes are stored in the journal, so this format must stay readable.
 #[test]
 fn format_1_golden_bytes() {
     let id = RecoveryId { stamp: Stamp(3), node: NodeId(4) };

@@ -1,4 +1,4 @@
-//! What is said of replicas that are not alike, and having them compared.
+//! Tests of local quorums, lost-update counting, forced full repair and quorum scans.
 
 use super::table::{ApCluster, delete};
 use crate::support::{context, put, wait_until};
@@ -17,7 +17,7 @@ async fn cut_off(cluster: &ApCluster, alone: u64) {
     let sees_it = || (1..=3).filter(|id| *id != alone).all(|id| cluster.nodes[&id].liveness().is_lost(NodeId(alone)));
     wait_until("the loss is seen", sees_it).await;
     let is_alone = || (1..=3).filter(|id| *id != alone).all(|id| cluster.nodes[&alone].liveness().is_lost(NodeId(id)));
-    wait_until("the others are lost to it", is_alone).await;
+    wait_until("the isolated node sees the others as down", is_alone).await;
 }
 
 fn repair_status(cluster: &ApCluster, id: u64) -> RepairStatus {
@@ -28,7 +28,7 @@ fn lost_updates(cluster: &ApCluster) -> u64 {
     (1..=3).map(|id| repair_status(cluster, id).lost_updates).sum()
 }
 
-/// Nodes 1 and 2 stand in one zone, 3 in another.
+/// Nodes 1 and 2 are in one zone, 3 is in another.
 #[tokio::test(start_paused = true)]
 async fn local_quorum_needs_no_replica_in_another_zone() {
     let mut cluster = ApCluster::empty().await;
@@ -51,7 +51,7 @@ async fn local_quorum_needs_no_replica_in_another_zone() {
     cluster.wait_converged().await;
 }
 
-/// Two writes that did not know of each other: one is lost, and counted once, whoever wrote last.
+/// Of two concurrent writes one is lost and counted once, whichever node wrote last.
 #[tokio::test(start_paused = true)]
 async fn concurrent_overwrite_counts_one_lost_update() {
     for last in [1, 2] {
@@ -65,7 +65,7 @@ async fn concurrent_overwrite_counts_one_lost_update() {
             sleep(Duration::from_millis(50)).await;
         }
         cluster.put(2, "other", "v", WriteAck::Quorum).await.unwrap();
-        assert_eq!(lost_updates(&cluster), 0, "nobody knows yet");
+        assert_eq!(lost_updates(&cluster), 0, "not detected yet");
         cluster.network.heal();
         cluster.wait_converged().await;
         wait_until("it is counted", || lost_updates(&cluster) > 0).await;
@@ -75,7 +75,7 @@ async fn concurrent_overwrite_counts_one_lost_update() {
     }
 }
 
-/// Whoever does not believe that replicas are alike has them compared; nothing differs, so nothing is sent.
+/// Nothing differs, so no rows are sent.
 #[tokio::test(start_paused = true)]
 async fn forced_full_repair_compares_all_peers() {
     let cluster = ApCluster::start_lww().await;
@@ -83,7 +83,7 @@ async fn forced_full_repair_compares_all_peers() {
         cluster.put(1, &format!("k{number:03}"), "v", WriteAck::All).await.unwrap();
     }
     let are_in_sync = || (1..=3).all(|id| repair_status(&cluster, id).peers.iter().all(|other| other.is_in_sync));
-    wait_until("they know that they are alike", are_in_sync).await;
+    wait_until("all replicas are in sync", are_in_sync).await;
     let (digests, stores) =
         (cluster.network.departed(MessageKind::Digest), cluster.network.departed(MessageKind::Replicate));
     let shards = cluster.map.lock().shards.keys().copied().collect::<BTreeSet<_>>();
@@ -92,9 +92,9 @@ async fn forced_full_repair_compares_all_peers() {
         assert!(repair_status(&cluster, id).peers.iter().all(|other| other.needs_full_repair && !other.is_in_sync));
     }
     assert!(cluster.nodes[&1].repair(&BTreeSet::new()).await.unwrap().is_empty());
-    wait_until("they know it again", are_in_sync).await;
-    assert!(cluster.network.departed(MessageKind::Digest) >= digests + 6, "each with each");
-    assert_eq!(cluster.network.departed(MessageKind::Replicate), stores + 6, "one hand-over at the end of each walk");
+    wait_until("all replicas are in sync again", are_in_sync).await;
+    assert!(cluster.network.departed(MessageKind::Digest) >= digests + 6, "every pair compared digests");
+    assert_eq!(cluster.network.departed(MessageKind::Replicate), stores + 6, "one vector handover per full repair");
     assert!(
         repair_status(&cluster, 1).peers.iter().all(|other| other.sent_bytes > 0 && other.compared_bytes.is_none())
     );
@@ -103,18 +103,19 @@ async fn forced_full_repair_compares_all_peers() {
 async fn all(mut rows: Box<dyn Rows>) -> Vec<(String, String)> {
     let mut all = Vec::new();
     loop {
-        let next = rows.next(1_000, 100).await.expect("enough are there");
+        let next = rows.next(1_000, 100).await.expect("a quorum is available");
         if next.is_empty() {
             return all;
         }
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("tests write words");
         all.extend(
-            next.iter().map(|row| (text(&row.key), text(row.entry.value.as_ref().expect("a scan shows what lives")))),
+            next.iter()
+                .map(|row| (text(&row.key), text(row.entry.value.as_ref().expect("a scan returns no tombstones")))),
         );
     }
 }
 
-/// Each replica lacks something: whoever scans at `quorum` sees all that a quorum was told, in order, and holds it.
+/// Nodes 1 and 3 each miss some writes; a quorum scan still returns all acknowledged ones, in order.
 #[tokio::test(start_paused = true)]
 async fn quorum_scan_returns_all_quorum_writes() {
     let cluster = ApCluster::start_lww().await;
@@ -122,9 +123,9 @@ async fn quorum_scan_returns_all_quorum_writes() {
     for number in 0..1_300 {
         cluster.put(1, &format!("k{number:04}"), "old", WriteAck::All).await.unwrap();
     }
-    // Nobody is told later either: what is missed stays missed until somebody asks.
+    // The partition stays, so only the scan can repair the missed writes.
     cluster.network.cut_pair(1, 3);
-    wait_until("they are lost to each other", || {
+    wait_until("nodes 1 and 3 see each other as down", || {
         cluster.nodes[&1].liveness().is_lost(NodeId(3)) && cluster.nodes[&3].liveness().is_lost(NodeId(1))
     })
     .await;

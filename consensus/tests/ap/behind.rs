@@ -1,4 +1,4 @@
-//! Writes that are answered from memory, and what becomes of them when memories are lost.
+//! Tests of interval durability and of repair after an unclean shutdown.
 
 use super::table::ApCluster;
 use crate::support::wait_until;
@@ -6,7 +6,7 @@ use kvorum_api::{NodeId, ReadError, ReadLevel, WriteAck, WriteError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Long, so that a test can be in the middle of it.
+/// Long enough for a test to act within one interval.
 const INTERVAL_MS: u32 = 1_000;
 
 async fn async_durable_cluster() -> ApCluster {
@@ -26,7 +26,7 @@ fn stall(cluster: &ApCluster, ids: &[u64], is_stalled: bool) {
     }
 }
 
-/// No disk has it yet, and the receipt says so; whoever writes for longer than the interval waits for the disk.
+/// The receipt reports that no replica is durable. Writes block once an unsynced record is older than the interval.
 #[tokio::test(start_paused = true)]
 async fn write_is_acked_before_fsync_within_the_interval() {
     let cluster = async_durable_cluster().await;
@@ -44,7 +44,7 @@ async fn write_is_acked_before_fsync_within_the_interval() {
     cluster.put(1, "k", "on", WriteAck::Quorum).await.unwrap();
 }
 
-/// Rule W1: nodes 1 and 2 have a write in memory, and 2 loses it. Without 1 nobody may say that it is not there.
+/// Nodes 1 and 2 have a write in memory, and 2 loses it. Without node 1, no quorum read may report it missing.
 #[tokio::test(start_paused = true)]
 async fn replica_is_excluded_from_quorums_after_unclean_restart_until_repaired() {
     let mut cluster = async_durable_cluster().await;
@@ -74,7 +74,6 @@ async fn replica_is_excluded_from_quorums_after_unclean_restart_until_repaired()
     }
 }
 
-/// A life that ends in order loses nothing: the next one counts at once.
 #[tokio::test(start_paused = true)]
 async fn replica_counts_at_once_after_clean_shutdown() {
     let mut cluster = async_durable_cluster().await;
@@ -82,12 +81,12 @@ async fn replica_counts_at_once_after_clean_shutdown() {
     cluster.0.stop(2).await;
     cluster.network.cut(&[1]);
     cluster.0.start(2).await;
-    wait_until("they have met", || !cluster.nodes[&3].liveness().is_lost(NodeId(2))).await;
+    wait_until("nodes 2 and 3 are connected", || !cluster.nodes[&3].liveness().is_lost(NodeId(2))).await;
     sleep(Duration::from_secs(1)).await;
     assert_eq!(cluster.get(2, "k", ReadLevel::Quorum).await.unwrap().as_deref(), Some("v"));
 }
 
-/// All lose their power at once: what nobody's disk had is gone, the rest is there, and they go on.
+/// Writes that reached no disk are lost, the rest survive, and the shard is usable again.
 #[tokio::test(start_paused = true)]
 async fn replicas_converge_after_all_lose_power() {
     let mut cluster = async_durable_cluster().await;

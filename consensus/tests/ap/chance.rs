@@ -1,7 +1,7 @@
-//! Chance: writes, partitions, losses and power cuts in any order, and then everybody is back.
+//! Randomized test: writes, partitions, message loss and crashes in any order, followed by healing.
 //!
-//! **Invariant.** Every write that was acknowledged, at whatever level, is there afterwards, or a newer one of its key;
-//! and all replicas hold the same.
+//! **Invariant.** Afterwards all replicas are equal, and each acknowledged write, or a newer one of its key, is
+//! present.
 
 use super::table::{ApCluster, delete};
 use crate::support::put;

@@ -1,4 +1,4 @@
-//! The floor: deletes are forgotten once everybody has them, and nobody brings back what they deleted.
+//! Tests of tombstone garbage collection: tombstones go once all replicas have them, and deleted keys never reappear.
 
 use super::table::{ApCluster, delete, session_after};
 use crate::support::{put, wait_until};
@@ -20,10 +20,12 @@ async fn cluster_with_short_gc_grace() -> ApCluster {
     cluster
 }
 
-/// Rows, tombstones among them, whether or not they are passed over by walks.
+/// Counts the stored rows, including tombstones that repair would skip.
 fn rows(cluster: &ApCluster, id: u64) -> usize {
     let replica = cluster.replica(id);
-    let entry = |number: usize| replica.shard().entry(format!("k{number}").as_bytes()).expect("memory answers");
+    let entry = |number: usize| {
+        replica.shard().entry(format!("k{number}").as_bytes()).expect("the in-memory engine does not fail")
+    };
     let is_there = |number: &usize| entry(*number).is_some();
     (0..20).filter(is_there).count()
 }
@@ -40,18 +42,18 @@ async fn tombstones_are_collected_everywhere_and_gc_goes_idle() {
     cluster.write(2, put("k10", "short", Some(5_000)), WriteAck::Quorum).await.unwrap();
     sleep(GC_GRACE / 2).await;
     assert_eq!([rows(&cluster, 1), rows(&cluster, 2), rows(&cluster, 3)], [20; 3], "it is too early");
-    wait_until("they are forgotten", || (1..=3).all(|id| rows(&cluster, id) == 9)).await;
+    wait_until("the tombstones are collected", || (1..=3).all(|id| rows(&cluster, id) == 9)).await;
     cluster.wait_converged().await;
     assert!((1..=3).all(|id| cluster.replica(id).shard().gc_due() == NEVER));
     let gc_messages = || cluster.network.departed(MessageKind::GcFence);
     let before = gc_messages();
     sleep(Duration::from_secs(120)).await;
-    assert_eq!(gc_messages(), before, "nothing waits to be forgotten");
+    assert_eq!(gc_messages(), before, "nothing is left to collect");
     assert_eq!(cluster.get(2, "k3", ReadLevel::All).await.unwrap(), None);
     assert_eq!(cluster.get(2, "k13", ReadLevel::All).await.unwrap().as_deref(), Some("v"));
 }
 
-/// Who is away holds the floor back: it may bring back what was deleted meanwhile, and is told that it was.
+/// A replica that is down still holds the deleted value, so the tombstone must stay until it returns.
 #[tokio::test(start_paused = true)]
 async fn down_replica_blocks_gc_and_resurrects_nothing() {
     let mut cluster = cluster_with_short_gc_grace().await;
@@ -61,12 +63,12 @@ async fn down_replica_blocks_gc_and_resurrects_nothing() {
     sleep(10 * GC_GRACE).await;
     assert_eq!([rows(&cluster, 1), rows(&cluster, 2)], [1; 2], "the tombstone is still needed");
     cluster.0.start(3).await;
-    wait_until("it is forgotten", || (1..=3).all(|id| rows(&cluster, id) == 0)).await;
+    wait_until("the tombstone is collected", || (1..=3).all(|id| rows(&cluster, id) == 0)).await;
     cluster.wait_converged().await;
     assert_eq!(cluster.get(3, "k1", ReadLevel::All).await.unwrap(), None);
 }
 
-/// A restart remembers what it has promised: what is written then is above it.
+/// The GC fence is durable, so writes after a restart get stamps above it.
 #[tokio::test(start_paused = true)]
 async fn gc_watermark_survives_restarts_and_writes_continue() {
     let mut cluster = cluster_with_short_gc_grace().await;
@@ -79,7 +81,7 @@ async fn gc_watermark_survives_restarts_and_writes_continue() {
         cluster.0.crash(id).await;
         cluster.0.start(id).await;
         sleep(Duration::from_secs(1)).await;
-        wait_until("they are forgotten", || (1..=3).all(|id| rows(&cluster, id) == 0)).await;
+        wait_until("the tombstones are collected", || (1..=3).all(|id| rows(&cluster, id) == 0)).await;
         cluster.0.crash(id).await;
         cluster.0.start(id).await;
         sleep(Duration::from_secs(1)).await;
@@ -89,8 +91,8 @@ async fn gc_watermark_survives_restarts_and_writes_continue() {
     assert_eq!(cluster.get(3, "k1", ReadLevel::One).await.unwrap().as_deref(), Some("again"));
 }
 
-/// A node is another actor after every start, and vectors do not grow with that for ever. Who has seen what a former
-/// life wrote is answered all the same.
+/// Each boot is a new actor, but version vectors stay bounded. A session that saw a retired actor's write is still
+/// served.
 #[tokio::test(start_paused = true)]
 async fn old_actors_are_retired_from_version_vectors() {
     let mut cluster = cluster_with_short_gc_grace().await;
@@ -104,9 +106,9 @@ async fn old_actors_are_retired_from_version_vectors() {
         sleep(Duration::from_secs(1)).await;
     }
     let stale_actors = |id| cluster.replica(id).shard().vector().stale_actor_count();
-    assert_eq!([stale_actors(1), stale_actors(2), stale_actors(3)], [9; 3], "four lives of each have written");
+    assert_eq!([stale_actors(1), stale_actors(2), stale_actors(3)], [9; 3], "four boots of each node have written");
     sleep(GC_GRACE).await;
-    wait_until("most of them are left out", || (1..=3).all(|id| stale_actors(id) <= 8)).await;
+    wait_until("old actors are retired", || (1..=3).all(|id| stale_actors(id) <= 8)).await;
     cluster.wait_converged().await;
     let first = first.expect("twelve were written");
     for id in 1..=3 {

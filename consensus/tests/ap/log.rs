@@ -1,4 +1,4 @@
-//! What becomes of the log of a leaderless replica.
+//! Tests of log purging in an AP replica.
 
 use super::table::ApCluster;
 use crate::groups::town::SHARD;
@@ -7,7 +7,7 @@ use kvorum_storage::{Engine as _, Journal as _};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Rule S2: what the engine has flushed and everybody has confirmed is forgotten; what somebody may lack is not.
+/// A record is purged only once the engine has flushed it and all peers have acknowledged it.
 #[tokio::test(start_paused = true)]
 async fn log_is_purged_once_flushed_and_acknowledged() {
     let mut cluster = ApCluster::start_lww().await;
@@ -19,7 +19,8 @@ async fn log_is_purged_once_flushed_and_acknowledged() {
     assert_eq!(entries(&cluster).unwrap().0, 1, "nothing was flushed");
     cluster.engines[&1].flush().unwrap();
     sleep(Duration::from_secs(3)).await;
-    let (first, last) = entries(&cluster).expect("the last record is settled by the next batch");
+    let (first, last) =
+        entries(&cluster).expect("the last record's acknowledgement is persisted only with the next batch");
     assert!(first > 290 && last >= 300, "{first} to {last}");
     cluster.0.crash(1).await;
     cluster.0.start(1).await;

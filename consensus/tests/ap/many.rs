@@ -1,4 +1,4 @@
-//! Keys that are asked for together.
+//! Tests of multi-get on an AP shard.
 
 use super::table::{ApCluster, session_after};
 use crate::support::context;
@@ -39,7 +39,7 @@ async fn matching_keys_need_one_message_per_peer() {
     }
 }
 
-/// As `writes::quorum_read_repairs_stale_replicas`, among keys that are alike.
+/// The multi-get variant of the read repair test in `writes`.
 #[tokio::test(start_paused = true)]
 async fn multi_get_repairs_the_key_that_differs() {
     let cluster = ApCluster::start_lww().await;

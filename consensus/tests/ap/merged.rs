@@ -1,4 +1,4 @@
-//! Shards where the last writer does not simply win: every increment counts, every element stays, no value is lost.
+//! Tests of CRDT keyspaces: counters, sets and siblings.
 
 use super::table::{ApCluster, delete, with_ack};
 use crate::support::{context, put, wait_until};
@@ -32,19 +32,19 @@ fn remove(key: &str, element: &str) -> WriteCommand {
 
 impl ApCluster {
     async fn state(&self, id: u64, key: &str, level: ReadLevel) -> CrdtState {
-        let found = self.read(id, key, level, context(5_000)).await.expect("it can be read");
+        let found = self.read(id, key, level, context(5_000)).await.expect("the read succeeds");
         found.entry.as_ref().and_then(Entry::crdt).unwrap_or_default()
     }
 
-    /// What a reader is shown.
+    /// The values that a client would see.
     async fn values(&self, id: u64, key: &str, level: ReadLevel) -> Vec<String> {
-        let held = self.replica(id).shard().entry(key.as_bytes()).expect("memory answers");
+        let held = self.replica(id).shard().entry(key.as_bytes()).expect("the in-memory engine does not fail");
         let rule = held.map_or(MergeRule::Counter, |entry| entry.rule);
         let values = self.state(id, key, level).await.visible_values(rule);
-        values.into_iter().map(|value| String::from_utf8(value.to_vec()).expect("these are words")).collect()
+        values.into_iter().map(|value| String::from_utf8(value.to_vec()).expect("test values are UTF-8")).collect()
     }
 
-    /// Writes a value over what was read at a node.
+    /// Writes a value that replaces the siblings in `seen`.
     async fn replace(&self, id: u64, key: &str, value: &str, seen: VersionVector) -> Result<(), WriteError> {
         self.write(id, with(put(key, value, None), Condition::Seen(seen)), WriteAck::Quorum).await.map(drop)
     }
@@ -63,7 +63,7 @@ async fn increments_on_all_nodes_add_up() {
         Outcome::Written { results, .. } => results[0].number.unwrap(),
         other => panic!("{other:?}"),
     });
-    assert!(numbers.max().unwrap() >= 100, "a node sees its own at least");
+    assert!(numbers.max().unwrap() >= 100, "a node sees at least its own increments");
     cluster.wait_converged().await;
     for id in 1..=3 {
         assert_eq!(cluster.values(id, "n", ReadLevel::One).await, ["300"], "node {id}");
@@ -78,7 +78,7 @@ async fn increments_on_all_nodes_add_up() {
     assert_eq!(cluster.values(1, "n", ReadLevel::One).await, ["5"]);
 }
 
-/// A reset takes away what it has seen; what was counted on the other side meanwhile stays.
+/// A reset removes only the increments it has seen; concurrent ones on the other side survive.
 #[tokio::test(start_paused = true)]
 async fn increments_across_a_partition_add_up_after_healing() {
     let mut cluster = ApCluster::with_merge_rule(MergeRule::Counter).await;
@@ -94,7 +94,7 @@ async fn increments_across_a_partition_add_up_after_healing() {
     cluster.network.heal();
     cluster.wait_converged().await;
     assert_eq!(cluster.values(2, "n", ReadLevel::One).await, ["23"]);
-    // A new life counts on in a cell of its own.
+    // A new boot counts under its own actor.
     cluster.0.crash(1).await;
     cluster.0.start(1).await;
     cluster.write(1, increment("n", 1), WriteAck::One).await.unwrap();
@@ -106,16 +106,16 @@ async fn increments_across_a_partition_add_up_after_healing() {
 async fn set_remove_affects_only_observed_adds() {
     let cluster = ApCluster::with_merge_rule(MergeRule::Set).await;
     cluster.write(1, put("s", "a", None), WriteAck::All).await.unwrap();
-    // Neither side hears of the other.
+    // Writes are not replicated.
     cluster.network.lose_requests(MessageKind::Replicate, u32::MAX);
     cluster.write(1, remove("s", "a"), WriteAck::One).await.unwrap();
     cluster.write(2, put("s", "a", None), WriteAck::One).await.unwrap();
     cluster.write(3, put("s", "b", None), WriteAck::One).await.unwrap();
     assert_eq!(cluster.values(1, "s", ReadLevel::One).await, [""; 0]);
     cluster.network.lose_requests(MessageKind::Replicate, 0);
-    // A quorum holds what is answered: what two of them know together, though none had it before.
+    // The read merges the replicas' states, although none of them had the result.
     let read = cluster.values(1, "s", ReadLevel::All).await;
-    assert_eq!(read, ["a", "b"], "added again by one who had not seen it go");
+    assert_eq!(read, ["a", "b"], "the concurrent add wins over the remove");
     cluster.wait_converged().await;
     cluster.write(2, remove("s", "b"), WriteAck::All).await.unwrap();
     cluster.write(2, remove("s", "never there"), WriteAck::All).await.unwrap();
@@ -124,7 +124,7 @@ async fn set_remove_affects_only_observed_adds() {
     assert!(cluster.values(1, "s", ReadLevel::One).await.is_empty());
     let range = kvorum_storage::shard::ScanRange::default();
     let mut rows = cluster.replica(1).scan(range, ReadLevel::One, context(5_000)).await.unwrap();
-    assert!(rows.next(usize::MAX, usize::MAX).await.unwrap().is_empty(), "nothing lies there any more");
+    assert!(rows.next(usize::MAX, usize::MAX).await.unwrap().is_empty(), "a cleared set does not appear in scans");
 }
 
 #[tokio::test(start_paused = true)]
@@ -137,7 +137,7 @@ async fn concurrent_writes_stay_siblings_until_overwritten() {
     let seen = cluster.state(3, "k", ReadLevel::All).await.context().clone();
     cluster.replace(3, "k", "both", seen.clone()).await.unwrap();
     assert_eq!(cluster.values(1, "k", ReadLevel::All).await, ["both"]);
-    // A stale context makes a sibling, it takes nothing away.
+    // A write with a stale context removes nothing; a put adds a sibling.
     cluster.write(1, with(delete("k"), Condition::Seen(seen.clone())), WriteAck::All).await.unwrap();
     assert_eq!(cluster.values(2, "k", ReadLevel::One).await, ["both"]);
     cluster.replace(2, "k", "late", seen.clone()).await.unwrap();
@@ -153,7 +153,6 @@ async fn concurrent_writes_stay_siblings_until_overwritten() {
     assert_eq!(cluster.values(2, "k", ReadLevel::All).await, ["all of them"]);
 }
 
-/// What came together without knowing of each other is kept whatever its size; then it may only shrink.
 #[tokio::test(start_paused = true)]
 async fn a_value_too_large_after_merging_is_kept_and_may_only_shrink() {
     let cluster = ApCluster::with_merge_rule(MergeRule::Set).await;
@@ -179,8 +178,7 @@ async fn operation_unsupported_by_merge_rule_is_rejected() {
     assert!(cluster.entries(1).is_empty());
 }
 
-/// Increments, partitions, losses and power cuts in any order: in the end the sum is that of all acknowledged ones, and
-/// of some whose outcome was unknown.
+/// The final sum includes all acknowledged increments, plus at most those with an unknown outcome.
 #[tokio::test(start_paused = true)]
 async fn counter_sum_is_correct_under_random_faults() {
     for seed in 0..SEEDS {

@@ -1,4 +1,4 @@
-//! Leaderless shards on three nodes.
+//! Integration tests of an AP shard on three nodes.
 
 mod alike;
 mod behind;

@@ -1,4 +1,4 @@
-//! Nodes that are away, cut off or restarted, and what they find when they are back.
+//! Tests of AP shards under partitions, crashes and restarts.
 
 use super::table::{ApCluster, delete, session_after};
 use crate::support::{context, wait_until};
@@ -11,7 +11,7 @@ async fn wait_lost(cluster: &ApCluster, by: u64, lost: u64) {
     wait_until("the loss is seen", || cluster.nodes[&by].liveness().is_lost(NodeId(lost))).await;
 }
 
-/// Both sides answer; the smaller one refuses what it cannot promise, before anything is written.
+/// The minority side rejects quorum writes before writing anything.
 #[tokio::test(start_paused = true)]
 async fn both_sides_of_a_partition_serve_and_agree_afterwards() {
     let cluster = ApCluster::start_lww().await;
@@ -53,7 +53,6 @@ async fn delete_during_downtime_is_not_undone() {
     }
 }
 
-/// What is owed survives the one who owes it.
 #[tokio::test(start_paused = true)]
 async fn hints_survive_coordinator_crash() {
     let mut cluster = ApCluster::start_lww().await;
@@ -64,16 +63,16 @@ async fn hints_survive_coordinator_crash() {
         cluster.put(1, &format!("k{number}"), "v", WriteAck::Quorum).await.unwrap();
     }
     cluster.0.crash(1).await;
-    // The only other one that knows stays away: the debtor alone pays.
+    // Node 2 stays down too, so only the coordinator's hints can deliver the writes.
     cluster.0.crash(2).await;
     cluster.network.heal();
     cluster.0.start(1).await;
-    wait_until("the debt is paid", || cluster.entries(3).len() == 50).await;
+    wait_until("the hints are replayed", || cluster.entries(3).len() == 50).await;
     cluster.0.start(2).await;
     cluster.wait_converged().await;
 }
 
-/// A coordinator dies with its write on the way: whoever got it brings it to the others, the coordinator among them.
+/// The coordinator crashes after reaching one peer, which then passes the write on through anti-entropy.
 #[tokio::test(start_paused = true)]
 async fn write_reaches_all_replicas_after_coordinator_crash() {
     let mut cluster = ApCluster::start_lww().await;
@@ -88,7 +87,7 @@ async fn write_reaches_all_replicas_after_coordinator_crash() {
     cluster.wait_converged().await;
 }
 
-/// Late or lost answers make no difference to what is there, only to what the caller is told.
+/// A failed acknowledgement changes only what the client is told; the write still spreads.
 #[tokio::test(start_paused = true)]
 async fn unacknowledged_write_has_unknown_effect_and_spreads() {
     let cluster = ApCluster::start_lww().await;
@@ -100,7 +99,6 @@ async fn unacknowledged_write_has_unknown_effect_and_spreads() {
     assert_eq!(cluster.get(3, "k", ReadLevel::One).await.unwrap().as_deref(), Some("v"));
 }
 
-/// An idle shard costs nothing: nobody talks about what all know.
 #[tokio::test(start_paused = true)]
 async fn replicas_in_sync_send_no_repair_messages() {
     let cluster = ApCluster::start_lww().await;
@@ -118,8 +116,8 @@ async fn replicas_in_sync_send_no_repair_messages() {
     let _ = context(1);
 }
 
-/// Copies carry the dots of the writes that made them: who has got a part of what somebody had knows that the others
-/// lack it, though that one is gone for good.
+/// Replayed entries carry their dots, so a replica that received only part of the hints still detects that its peers
+/// lack them.
 #[tokio::test(start_paused = true)]
 async fn partially_replayed_hints_reach_all_replicas() {
     let mut cluster = ApCluster::start_lww().await;
@@ -130,7 +128,7 @@ async fn partially_replayed_hints_reach_all_replicas() {
     for number in 0..700 {
         cluster.put(1, &format!("k{number:03}"), "v", WriteAck::One).await.unwrap();
     }
-    // It reaches one of them, sends the first portion of what it owes, and dies.
+    // Node 1 reaches node 2, replays the first batch of hints, and crashes.
     cluster.network.heal();
     cluster.network.cut_pair(1, 3);
     cluster.network.delay(1, 2, Duration::from_millis(100));

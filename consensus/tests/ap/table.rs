@@ -1,4 +1,4 @@
-//! A table: three nodes that hold one leaderless shard.
+//! Test fixture: three nodes that hold one AP shard.
 
 use crate::{
     groups::town::{SHARD, TestCluster},
@@ -33,7 +33,7 @@ pub fn with_ack(ack: WriteAck) -> RequestContext {
     RequestContext { ack, ..context(5_000) }
 }
 
-/// What a caller is who has seen that answer.
+/// The context of a session that has seen `receipt`.
 pub fn session_after(receipt: &Receipt) -> RequestContext {
     let keyspace = crate::groups::town::keyspace_of(SHARD);
     RequestContext { session: Some(SessionToken::of(keyspace, receipt)), ..context(5_000) }
@@ -50,12 +50,12 @@ impl ApCluster {
         for id in 1..=3 {
             cluster.0.start(id).await;
         }
-        // They have met.
+        // Wait for the handshakes.
         sleep(Duration::from_secs(1)).await;
         cluster
     }
 
-    /// Nobody is there yet.
+    /// A cluster with no node started.
     pub async fn empty() -> Self {
         let inner = TestCluster::empty(1).await;
         {
@@ -66,7 +66,7 @@ impl ApCluster {
         ApCluster(inner)
     }
 
-    /// Whoever is away comes back.
+    /// Starts the nodes that are not running.
     pub async fn start_all(&mut self) {
         for id in 1..=3 {
             if !self.nodes.contains_key(&id) {
@@ -101,18 +101,18 @@ impl ApCluster {
     pub async fn get(&self, id: u64, key: &str, level: ReadLevel) -> Result<Option<String>, ReadError> {
         let found = self.read(id, key, level, context(5_000)).await?;
         let value = found.entry.and_then(|entry| entry.value);
-        Ok(value.map(|value| String::from_utf8(value.to_vec()).expect("tests write words")))
+        Ok(value.map(|value| String::from_utf8(value.to_vec()).expect("test values are UTF-8")))
     }
 
     /// Everything that a replica holds, tombstones included.
     pub fn entries(&self, id: u64) -> BTreeMap<Bytes, Entry> {
         let replica = self.replica(id);
-        let all = replica.shard().versions(&kvorum_api::PlacementRange::all(), usize::MAX).expect("memory answers");
-        let entry = |key: &Bytes| replica.shard().entry(key).expect("memory answers").expect("it was just there");
+        let all = replica.shard().versions(&kvorum_api::PlacementRange::all(), usize::MAX).expect("in-memory read");
+        let entry = |key: &Bytes| replica.shard().entry(key).expect("in-memory read").expect("it was just there");
         all.into_iter().map(|(key, _)| (key.clone(), entry(&key))).collect()
     }
 
-    /// Whether all who run hold the same and know it.
+    /// Whether all running replicas have the same entries and version vector.
     pub fn is_converged(&self) -> bool {
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
         let (entries, vector) = (self.entries(ids[0]), self.replica(ids[0]).shard().vector());
@@ -124,7 +124,7 @@ impl ApCluster {
         while !self.is_converged() {
             if Instant::now() >= deadline {
                 let states = self.nodes.keys().map(|id| (id, self.replica(*id).shard().state(), self.entries(*id)));
-                panic!("they stay apart: {:#?}", states.collect::<Vec<_>>());
+                panic!("the replicas did not converge: {:#?}", states.collect::<Vec<_>>());
             }
             sleep(Duration::from_millis(50)).await;
         }

@@ -1,4 +1,4 @@
-//! Writes and reads while everybody is there.
+//! Tests of AP writes and reads at each level.
 
 use super::table::{ApCluster, delete, session_after, with_ack};
 use crate::support::{context, increment, put};
@@ -71,19 +71,18 @@ async fn deleted_and_expired_keys_are_not_found() {
     assert!(rows.next(usize::MAX, usize::MAX).await.unwrap().is_empty());
 }
 
-/// A session goes on at any replica, and sees what it has seen.
 #[tokio::test(start_paused = true)]
 async fn a_session_reads_its_writes_at_any_replica() {
     let cluster = ApCluster::start_lww().await;
-    // The others do not hear of it.
+    // The write is not replicated.
     cluster.network.lose_requests(MessageKind::Replicate, u32::MAX);
     let written = cluster.put(1, "k", "mine", WriteAck::One).await.unwrap();
     let stale = cluster.get(2, "k", ReadLevel::One).await.unwrap();
     assert_eq!(stale, None, "level one promises nothing");
     let session = session_after(&written.receipt);
     let found = cluster.read(2, "k", ReadLevel::Session, session.clone()).await.unwrap();
-    assert_eq!(found.entry.unwrap().value.unwrap(), "mine", "it has asked the others");
-    // What that answer showed is covered by its token, too.
+    assert_eq!(found.entry.unwrap().value.unwrap(), "mine", "the read fetched it from a peer");
+    // The read's own receipt covers the entry too.
     let again = session_after(&found.receipt);
     assert!(cluster.read(3, "k", ReadLevel::Session, again).await.unwrap().entry.is_some());
     cluster.network.cut(&[1]);
@@ -91,7 +90,7 @@ async fn a_session_reads_its_writes_at_any_replica() {
     assert!(matches!(refused, ReadError::SessionNotCovered { .. }), "{refused}");
 }
 
-/// A read at `quorum` leaves the answer on a quorum: the next one finds it, whoever is asked.
+/// After a quorum read, every later quorum read finds the value.
 #[tokio::test(start_paused = true)]
 async fn quorum_read_repairs_stale_replicas() {
     let cluster = ApCluster::start_lww().await;
@@ -117,7 +116,7 @@ async fn bounded_read_needs_all_replicas() {
     assert!(matches!(refused, ReadError::TooStale { .. }), "{refused}");
 }
 
-/// Rule T4: what a node with a wrong clock stamps would win over, or lose to, what others write later.
+/// Its stamps could wrongly win or lose against later writes from other nodes.
 #[tokio::test(start_paused = true)]
 async fn node_with_skewed_clock_does_not_coordinate() {
     let cluster = ApCluster::start_lww().await;
@@ -128,7 +127,7 @@ async fn node_with_skewed_clock_does_not_coordinate() {
     cluster.put(2, "k", "v", WriteAck::All).await.unwrap();
 }
 
-/// Clocks that differ by what is allowed: a write through the slow one comes after one through the fast one, and wins.
+/// With skew within the limit, a write through the slow node still wins over an earlier one through the fast node.
 #[tokio::test(start_paused = true)]
 async fn later_write_wins_despite_slower_coordinator_clock() {
     let cluster = ApCluster::start_lww().await;
@@ -142,14 +141,14 @@ async fn later_write_wins_despite_slower_coordinator_clock() {
         cluster.network.cut_pair(1, 3);
         cluster.put(1, &key, "first", WriteAck::Quorum).await.unwrap();
         cluster.network.heal();
-        // The caller has no stamp to hand on, as one that had to begin anew.
+        // The client passes no stamp, as after a client restart.
         let second = cluster.put(3, &key, "second", ack).await.unwrap();
         assert_eq!(cluster.get(1, &key, ReadLevel::Quorum).await.unwrap().as_deref(), Some("second"), "{ack}");
         assert_eq!(cluster.entries(3)[key.as_bytes()].version, second.receipt.version.unwrap(), "the receipt names it");
     }
 }
 
-/// Rule S5: a full disk takes what frees room and nothing else, from others as from clients.
+/// This applies to replicated writes as well as to clients' writes.
 #[tokio::test(start_paused = true)]
 async fn full_disk_accepts_only_deletes_and_catches_up_later() {
     let cluster = ApCluster::start_lww().await;
@@ -164,7 +163,7 @@ async fn full_disk_accepts_only_deletes_and_catches_up_later() {
     assert_eq!(cluster.get(3, "k", ReadLevel::One).await.unwrap().as_deref(), Some("v"));
 }
 
-/// What a replica has alone for a moment binds nobody who was not shown it: after its loss the others serve them.
+/// A session that did not read an unreplicated write can still be served after that replica is lost.
 #[tokio::test(start_paused = true)]
 async fn session_does_not_depend_on_unreplicated_writes_it_never_read() {
     let mut cluster = ApCluster::start_lww().await;

@@ -1,4 +1,4 @@
-//! Founding, handing over, standing for election.
+//! Tests of group bootstrap, leader transfer, elections and the consistency check.
 
 use crate::{
     cp_group::world::GroupCluster,
@@ -13,7 +13,7 @@ use kvorum_storage::{
 };
 use std::time::Duration;
 
-/// Rule G8: pristine before, never again after.
+/// A group is pristine before initialization and never after.
 #[tokio::test(start_paused = true)]
 async fn group_is_initialized_once() {
     let mut cluster = GroupCluster::new();
@@ -29,7 +29,7 @@ async fn group_is_initialized_once() {
     assert!((1..=3).all(|node| !cluster.group(node).is_pristine()));
 }
 
-/// Rule C1: whoever leads first founds the group, also when the initializer died in between.
+/// The first leader proposes the initial settings, even if the initializing replica crashed.
 #[tokio::test(start_paused = true)]
 async fn any_first_leader_proposes_the_initial_settings() {
     let mut cluster = GroupCluster::new();
@@ -42,7 +42,9 @@ async fn any_first_leader_proposes_the_initial_settings() {
         .await;
     cluster.crash(1).await;
     let leader = cluster.leader().await;
-    cluster.eventually("it is founded", || cluster.group(leader).shard().state().settings.is_some()).await;
+    cluster
+        .eventually("the initial settings are applied", || cluster.group(leader).shard().state().settings.is_some())
+        .await;
     while cluster.put(leader, "k", "v").await.is_err() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -50,7 +52,7 @@ async fn any_first_leader_proposes_the_initial_settings() {
     cluster.converged().await;
 }
 
-/// Rule G1: a restarted leader does not go on leading in its old term.
+/// A restarted leader does not resume its old term.
 #[tokio::test(start_paused = true)]
 async fn restarted_leader_campaigns_again() {
     let mut cluster = GroupCluster::bootstrapped().await;
@@ -79,7 +81,7 @@ async fn leadership_transfers_to_a_live_follower() {
     }
 }
 
-/// crates.md 1.6-9: nobody is asked who may not answer, so a leader without a living follower goes on.
+/// An unresponsive follower is never chosen, so a leader without a live follower keeps leading.
 #[tokio::test(start_paused = true)]
 async fn leadership_is_not_transferred_to_dead_followers() {
     let mut cluster = GroupCluster::bootstrapped().await;
@@ -91,7 +93,7 @@ async fn leadership_is_not_transferred_to_dead_followers() {
     assert!(!cluster.group(leader).transfer_leadership(Duration::from_secs(1)).await);
 }
 
-/// Rule T4: a suspect hands leadership on and does not stand for election; its vote still counts.
+/// A node with a suspect clock transfers leadership and does not campaign, but still votes.
 #[tokio::test(start_paused = true)]
 async fn node_with_suspect_clock_neither_leads_nor_is_chosen() {
     let mut cluster = GroupCluster::bootstrapped().await;
@@ -113,12 +115,11 @@ async fn node_with_suspect_clock_neither_leads_nor_is_chosen() {
     assert_eq!(cluster.leader().await, next);
 }
 
-/// Same seed, same story.
 #[test]
 fn same_seed_gives_same_history() {
     let run = || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
-        // The runtime's own chance decides which of two followers is sent to first, and so which one rests.
+        // The runtime's RNG decides which follower is sent to first, and so which one is lazy.
         runtime.rng_seed(tokio::runtime::RngSeed::from_bytes(b"one"));
         let runtime = runtime.enable_time().start_paused(true).build().unwrap();
         runtime.block_on(async {
@@ -141,7 +142,7 @@ fn same_seed_gives_same_history() {
     assert_eq!(run(), run());
 }
 
-/// Rule S6: a follower lost a row that the leader has, and so an increment comes to something else there.
+/// A follower loses a row, so an increment gives it a different result than the leader.
 #[tokio::test(start_paused = true)]
 async fn diverged_replica_is_reported_by_it_and_its_leader() {
     let cluster = GroupCluster::bootstrapped().await;

@@ -1,11 +1,10 @@
-//! Every error says whether the write may have happened.
+//! Tests that every write error reports the correct `Effect`.
 
 use crate::cp_group::world::{GroupCluster, context, increment};
 use kvorum_api::{Effect, ReadError, ReadLevel, WriteError};
 use kvorum_consensus::Replicator;
 use std::time::Duration;
 
-/// Invariant 6: handed over and not answered is unknown.
 #[tokio::test(start_paused = true)]
 async fn proposed_write_without_result_has_unknown_effect() {
     let cluster = GroupCluster::bootstrapped().await;
@@ -17,13 +16,13 @@ async fn proposed_write_without_result_has_unknown_effect() {
     assert!(matches!(error, WriteError::DeadlineExceeded { .. }), "{error:?}");
 }
 
-/// Rule G6: a leader that has not heard from a majority lately asks it first; without an answer nothing was appended.
+/// A leader without a recent quorum acknowledgement confirms first. If that fails, nothing was appended.
 #[tokio::test(start_paused = true)]
 async fn leader_without_majority_rejects_before_appending() {
     let cluster = GroupCluster::bootstrapped().await;
     let leader = cluster.leader().await;
     cluster.net.isolate(leader);
-    // The lease is over; nobody else leads yet, or somebody does and this node has not heard of it.
+    // The lease expires. This node does not know whether another has been elected.
     tokio::time::sleep(Duration::from_millis(1_600)).await;
     let before = cluster.group(leader).status().last_log_index;
     let error = cluster.group(leader).write(increment("n", None), context(10_000)).await.unwrap_err();
@@ -32,12 +31,12 @@ async fn leader_without_majority_rejects_before_appending() {
     assert_eq!(cluster.group(leader).status().last_log_index, before);
 }
 
-/// Rule G6: `LeaseExpired` means "hear from a majority", never "leader unknown": the write succeeds.
+/// `LeaseExpired` means "confirm with a majority", not "leader unknown", so the write succeeds.
 #[tokio::test(start_paused = true)]
 async fn leader_with_expired_lease_reconfirms_and_writes() {
     let cluster = GroupCluster::bootstrapped().await;
     let leader = cluster.leader().await;
-    // Nobody else stands for election, so the office is kept while the lease runs out.
+    // No other replica campaigns, so the leader stays while its lease expires.
     for node in 1..=3 {
         if node != leader {
             cluster.group(node).set_electable(false).await;
@@ -51,7 +50,7 @@ async fn leader_with_expired_lease_reconfirms_and_writes() {
     assert_eq!(cluster.group(leader).status().term, term);
 }
 
-/// A command that still waits is withdrawn at its deadline: it never happens.
+/// A command still queued at its deadline is withdrawn.
 #[tokio::test(start_paused = true)]
 async fn write_still_queued_at_deadline_has_no_effect() {
     let mut cluster = GroupCluster::new();
@@ -69,7 +68,7 @@ async fn write_still_queued_at_deadline_has_no_effect() {
     assert_eq!(second.unwrap_err().effect(), Effect::None);
 }
 
-/// Increments tell: acknowledged ones happened once, ones without effect never, and the rest at most once.
+/// Counts increments: acknowledged ones apply once, those with `Effect::None` never, and the rest at most once.
 #[tokio::test(start_paused = true)]
 async fn effects_are_accurate_across_leader_changes() {
     let cluster = GroupCluster::bootstrapped().await;

@@ -1,4 +1,4 @@
-//! Expiry by logged time (rules T2, T3).
+//! Tests of TTL expiry by logged time.
 
 use crate::cp_group::world::{GroupCluster, context, put_with_ttl};
 use kvorum_api::ReadLevel;
@@ -6,8 +6,7 @@ use kvorum_consensus::Replicator;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Rule T3: in silence, with the leader killed: gone on every node within the TTL and a second of the next leader's
-/// first second.
+/// On an idle shard whose leader crashed, the key expires on every node within a second of its TTL.
 #[tokio::test(start_paused = true)]
 async fn key_expires_on_idle_shard_after_leader_crash() {
     let mut cluster = GroupCluster::bootstrapped().await;
@@ -29,7 +28,7 @@ async fn key_expires_on_idle_shard_after_leader_crash() {
     }
 }
 
-/// Rule T3: the first read of a leader brings logged time up to date, also when no chore has.
+/// A linearizable read advances the logged time even if no background task has.
 #[tokio::test(start_paused = true)]
 async fn first_read_after_idle_period_misses_expired_keys() {
     let mut cluster = GroupCluster::new();
@@ -40,7 +39,7 @@ async fn first_read_after_idle_period_misses_expired_keys() {
     cluster.group(leader).write(put_with_ttl("k", "v", Some(2_000)), context(5_000)).await.unwrap();
     tokio::time::sleep(Duration::from_secs(30)).await;
     let local = cluster.get(leader, "k", ReadLevel::Local).await.unwrap();
-    assert!(local.entry.is_some(), "nobody has logged that it is due");
+    assert!(local.entry.is_some(), "the expiry is not logged yet");
     let found = cluster.get(leader, "k", ReadLevel::Linearizable).await.unwrap();
     assert!(found.entry.is_none());
 }

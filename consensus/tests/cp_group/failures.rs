@@ -1,11 +1,11 @@
-//! Peers that are not there, disks that fail or stall.
+//! Tests with unreachable peers and with failing, stalled or full disks.
 
 use crate::cp_group::world::{GroupCluster, context, put};
 use kvorum_api::{Effect, ReadLevel, WriteError};
 use kvorum_consensus::{Replicator, replicator::Role};
 use std::time::Duration;
 
-/// Rule G7: a dead peer costs a few messages a second, not a spinning loop.
+/// A dead peer costs a few messages per second, not a busy loop.
 #[tokio::test(start_paused = true)]
 async fn dead_peer_does_not_make_the_leader_spin() {
     let mut cluster = GroupCluster::bootstrapped().await;
@@ -22,7 +22,6 @@ async fn dead_peer_does_not_make_the_leader_spin() {
     assert!((60..=600).contains(&sent), "{sent} messages to a dead peer in a minute");
 }
 
-/// A peer that swallows everything costs no more.
 #[tokio::test(start_paused = true)]
 async fn silent_peer_does_not_make_the_leader_spin() {
     let cluster = GroupCluster::bootstrapped().await;
@@ -39,7 +38,7 @@ async fn silent_peer_does_not_make_the_leader_spin() {
     assert!(sent <= 600, "{sent} messages to a silent peer in a minute");
 }
 
-/// Invariant 5: after a failed sync a node gives up leadership, acknowledges nothing, and stays for `local` reads.
+/// After a failed sync a node steps down and acknowledges nothing, but still serves `local` reads.
 #[tokio::test(start_paused = true)]
 async fn leader_with_failed_sync_steps_down_and_serves_local_reads() {
     let mut cluster = GroupCluster::bootstrapped().await;
@@ -61,14 +60,14 @@ async fn leader_with_failed_sync_steps_down_and_serves_local_reads() {
     cluster.converged().await;
 }
 
-/// Rule J6: a leader whose own sync is overdue by the largest election timeout hands leadership over.
+/// A leader transfers leadership when its sync is overdue by the maximum election timeout.
 #[tokio::test(start_paused = true)]
 async fn leader_with_stalled_sync_transfers_leadership() {
     let cluster = GroupCluster::bootstrapped().await;
     let leader = cluster.leader().await;
     cluster.disks[&leader].journal.stall(true);
     let group = cluster.group(leader);
-    // A majority of the others still decides it, but this node cannot apply what it has not synced.
+    // The other two can still commit it, but this node cannot apply what it has not synced.
     let write = async { group.write(put("k", "v"), context(20_000)).await };
     let moved = cluster.eventually("another one leads", || cluster.leader_now().is_some_and(|node| node != leader));
     let (written, ()) = tokio::join!(write, moved);
@@ -79,7 +78,7 @@ async fn leader_with_stalled_sync_transfers_leadership() {
     cluster.converged().await;
 }
 
-/// Rule S5: a full follower refuses data and is not poisoned; it catches up by itself.
+/// A full disk does not poison the follower.
 #[tokio::test(start_paused = true)]
 async fn full_follower_rejects_data_and_catches_up_later() {
     let cluster = GroupCluster::bootstrapped().await;
@@ -95,7 +94,6 @@ async fn full_follower_rejects_data_and_catches_up_later() {
     assert!(cluster.get(full, "k", ReadLevel::Local).await.unwrap().entry.is_some());
 }
 
-/// Rule S5: a full leader takes deletes and refuses data.
 #[tokio::test(start_paused = true)]
 async fn full_leader_accepts_only_deletes() {
     let cluster = GroupCluster::bootstrapped().await;

@@ -1,5 +1,5 @@
-//! One shard on three nodes in one thread: in-memory journals and engines that can lose power, a network that can be
-//! cut, and tokio's paused time, so that every test is exact and quick.
+//! Tests of one Raft group on three nodes in one thread. They use in-memory journals and engines that can lose power, a
+//! partitionable network and tokio's paused time, so they are deterministic and fast.
 
 #![expect(clippy::unwrap_used, reason = "the helpers of a test are a test")]
 

@@ -1,4 +1,4 @@
-//! Several appends to one follower under way at once.
+//! Tests of append pipelining and lazy followers.
 
 use crate::cp_group::{reads_levels::session_context, world::GroupCluster};
 use futures::future::join_all;
@@ -7,7 +7,7 @@ use kvorum_consensus::{Replicator as _, node::Timing, peers::MessageKind};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// One way to the followers; the way back takes a millisecond.
+/// The one-way delay to the followers. The return path takes a millisecond.
 const FAR: Duration = Duration::from_millis(50);
 
 async fn distant_followers() -> (GroupCluster, u64) {
@@ -19,12 +19,12 @@ async fn distant_followers() -> (GroupCluster, u64) {
     for follower in (1..=3).filter(|node| *node != leader) {
         cluster.net.delay(leader, follower, FAR);
     }
-    // One write at the new pace: the links are answering.
+    // One write with the new delay, so that the links pipeline.
     cluster.put(leader, "first", "1").await.unwrap();
     (cluster, leader)
 }
 
-/// How long each of `count` writes took that came 10 ms after each other.
+/// The latencies of `count` writes started 10 ms apart.
 async fn staggered(cluster: &GroupCluster, leader: u64, count: u64) -> Vec<Duration> {
     let writes = (0..count).map(|number| async move {
         sleep(Duration::from_millis(10 * number)).await;
@@ -47,7 +47,7 @@ async fn writes_over_slow_link_take_one_round_trip_each() {
     cluster.converged().await;
 }
 
-/// What was sent after an append that got lost finds a gap; it is sent again, and nothing is lost.
+/// Appends after a lost one hit a gap and are resent.
 #[tokio::test(start_paused = true)]
 async fn lost_append_is_resent() {
     let (cluster, leader) = distant_followers().await;
@@ -66,7 +66,6 @@ async fn lost_append_is_resent() {
     }
 }
 
-/// Answers that get lost cost time, and nothing else.
 #[tokio::test(start_paused = true)]
 async fn lost_append_replies_only_cost_time() {
     let (cluster, leader) = distant_followers().await;
@@ -82,7 +81,7 @@ async fn lost_append_replies_only_cost_time() {
     cluster.converged().await;
 }
 
-/// A group that has been busy for a while: its leader, the nearer follower and the other one.
+/// A group after 50 writes. Returns its leader, near follower and far follower.
 async fn busy() -> (GroupCluster, [u64; 3]) {
     let cluster = GroupCluster::bootstrapped().await;
     let leader = cluster.leader().await;
@@ -93,7 +92,7 @@ async fn busy() -> (GroupCluster, [u64; 3]) {
     (cluster, [leader, near, far])
 }
 
-/// How long each of `count` writes took that waited for each other, the longest first.
+/// The latencies of `count` sequential writes, longest first.
 async fn sequential_writes(cluster: &GroupCluster, leader: u64, count: usize) -> Vec<Duration> {
     let mut took = Vec::new();
     for _ in 0..count {
@@ -103,7 +102,6 @@ async fn sequential_writes(cluster: &GroupCluster, leader: u64, count: usize) ->
     took
 }
 
-/// Rule G22.
 #[tokio::test(start_paused = true)]
 async fn lazy_follower_gets_all_entries_in_fewer_messages() {
     let (cluster, [leader, near, far]) = busy().await;
@@ -111,11 +109,10 @@ async fn lazy_follower_gets_all_entries_in_fewer_messages() {
     let took = sequential_writes(&cluster, leader, 200).await;
     let (to_near, to_far) = (cluster.net.sent(leader, near) - before[0], cluster.net.sent(leader, far) - before[1]);
     assert!(to_near >= 200 && to_far < 50, "{to_near} and {to_far} messages");
-    assert!(took[0] < Duration::from_millis(10), "nobody waits for a rest: {:?}", took[0]);
+    assert!(took[0] < Duration::from_millis(10), "no write waits for the lazy follower: {:?}", took[0]);
     cluster.converged().await;
 }
 
-/// Rule G22.
 #[tokio::test(start_paused = true)]
 async fn stalled_quorum_follower_delays_one_write_once() {
     let (cluster, [leader, near, _]) = busy().await;
@@ -124,7 +121,6 @@ async fn stalled_quorum_follower_delays_one_write_once() {
     assert!(took[0] < Timing::default().lazy_follower_delay_max + usual && took[1] < usual, "{:?}", &took[..3]);
 }
 
-/// Rule G22.
 #[tokio::test(start_paused = true)]
 async fn follower_with_waiting_session_reads_is_not_lazy() {
     let (cluster, [leader, _, far]) = busy().await;

@@ -1,4 +1,4 @@
-//! What a shard costs while nobody uses it.
+//! Tests of the cost of an idle Raft group.
 
 use crate::cp_group::world::GroupCluster;
 use std::{
@@ -16,7 +16,7 @@ use tracing::{
     span,
 };
 
-/// Counts the ticks that openraft tells its log of.
+/// Counts the ticks that openraft logs.
 #[derive(Clone, Default)]
 struct Ticks(Arc<AtomicU64>);
 
@@ -56,11 +56,10 @@ impl Visit for Ticks {
     }
 }
 
-/// Rule G21.
 #[tokio::test(start_paused = true)]
 async fn replicas_do_not_tick_while_the_leader_is_active() {
     let ticks = Ticks::default();
-    // With one dispatcher alone, tracing asks only the thread that reaches an event first, which may be another test's.
+    // With a single dispatcher, tracing asks only the first thread to reach an event, which may belong to another test.
     let _second = Dispatch::new(ticks.clone());
     let _guard = tracing::subscriber::set_default(ticks.clone());
     let mut cluster = GroupCluster::bootstrapped().await;
@@ -74,5 +73,5 @@ async fn replicas_do_not_tick_while_the_leader_is_active() {
     cluster.crash(leader).await;
     let new_leader = cluster.leader().await;
     assert_ne!(new_leader, leader);
-    assert!(ticks.count() > before, "the others waited for the election by their clocks");
+    assert!(ticks.count() > before, "the followers ticked before the election");
 }

@@ -1,4 +1,4 @@
-//! Reads: what each level costs and what it says.
+//! Tests of read levels: their cost and their receipts.
 
 use crate::cp_group::world::{GroupCluster, context, put};
 use futures::future::join_all;
@@ -7,7 +7,6 @@ use kvorum_consensus::Replicator;
 use kvorum_storage::shard::ScanRange;
 use std::time::Duration;
 
-/// Design section 7: read-index, single-flight per group.
 #[tokio::test(start_paused = true)]
 async fn concurrent_reads_share_a_read_index_round() {
     let cluster = GroupCluster::bootstrapped().await;
@@ -20,7 +19,6 @@ async fn concurrent_reads_share_a_read_index_round() {
     assert!(rounds <= 2, "200 reads took {rounds} rounds");
 }
 
-/// Design section 7: arrivals join the next round, never one already under way.
 #[tokio::test(start_paused = true)]
 async fn read_never_joins_a_round_in_progress() {
     let cluster = GroupCluster::bootstrapped().await;
@@ -28,7 +26,7 @@ async fn read_never_joins_a_round_in_progress() {
     cluster.put(leader, "k", "v").await.unwrap();
     let before = cluster.group(leader).read_rounds();
     let late = async {
-        // The first round takes two milliseconds on its way.
+        // The first round takes two milliseconds.
         tokio::time::sleep(Duration::from_millis(1)).await;
         assert_eq!(cluster.group(leader).read_rounds() - before, 1, "the first round is under way");
         join_all((0..50).map(|_| cluster.get(leader, "k", ReadLevel::Linearizable))).await
@@ -47,7 +45,7 @@ async fn follower_rejects_linearizable_read_with_leader_hint() {
     assert_eq!(hint.node, NodeId(leader));
 }
 
-/// A deposed leader that has not heard of it must not answer from what it has.
+/// A leader that does not know it was deposed must not serve stale data.
 #[tokio::test(start_paused = true)]
 async fn partitioned_leader_serves_no_linearizable_read() {
     let cluster = GroupCluster::bootstrapped().await;
@@ -74,7 +72,7 @@ async fn partitioned_leader_serves_no_linearizable_read() {
     assert_eq!(cluster.value("k").await.as_deref(), Some("new"));
 }
 
-/// Rule R2: unknown after a start, then bounded, growing while cut off, and never below the truth.
+/// Staleness is unknown after a restart, then bounded, and grows during a partition.
 #[tokio::test(start_paused = true)]
 async fn local_read_reports_its_staleness() {
     let mut cluster = GroupCluster::bootstrapped().await;
@@ -96,7 +94,7 @@ async fn local_read_reports_its_staleness() {
     assert!(stale >= Duration::from_secs(20) && stale <= Duration::from_secs(21), "{stale:?}");
 }
 
-/// Rule R3: an append that was long on its way makes no follower look fresh.
+/// A delayed append must not make a follower look fresh.
 #[tokio::test(start_paused = true)]
 async fn network_delay_counts_as_staleness() {
     let cluster = GroupCluster::bootstrapped().await;
@@ -104,8 +102,8 @@ async fn network_delay_counts_as_staleness() {
     let follower = cluster.follower_of(leader);
     cluster.net.delay(leader, follower, Duration::from_millis(200));
     tokio::time::sleep(Duration::from_secs(10)).await;
-    // A heartbeat leaves when the acknowledgement it speaks of is a heartbeat old, and then is on its way: at its
-    // lowest the bound holds both.
+    // A heartbeat refers to an acknowledgement that is one interval old, and is then delayed in transit. The bound
+    // includes both.
     for _ in 0..200 {
         let staleness = cluster.group(follower).status().staleness.unwrap();
         assert!(staleness >= Duration::from_millis(400), "{staleness:?}");

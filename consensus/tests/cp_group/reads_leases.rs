@@ -1,4 +1,4 @@
-//! Leases: what they save, and that nothing makes them lie.
+//! Tests that leader leases save ReadIndex rounds and never cause a stale read.
 
 use crate::cp_group::world::GroupCluster;
 use futures::future::join_all;
@@ -18,7 +18,7 @@ async fn leader_with_lease_reads_without_a_round() {
         tokio::time::sleep(Duration::from_millis(7)).await;
     }
     let rounds = cluster.group(leader).read_rounds() - before;
-    assert_eq!(rounds, 0, "heartbeats keep the lease");
+    assert_eq!(rounds, 0, "heartbeats renew the lease");
 }
 
 #[tokio::test(start_paused = true)]
@@ -33,7 +33,7 @@ async fn without_leases_every_read_takes_a_round() {
     assert_eq!(cluster.group(leader).read_rounds() - before, 20);
 }
 
-/// Rule G6: a lease that ran out means a round, and without a majority no answer.
+/// After the lease expires a read needs a round, which fails without a majority.
 #[tokio::test(start_paused = true)]
 async fn expired_lease_falls_back_to_read_index() {
     let cluster = GroupCluster::bootstrapped_with_leases().await;
@@ -41,7 +41,7 @@ async fn expired_lease_falls_back_to_read_index() {
     cluster.put(leader, "k", "v").await.unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
     cluster.net.isolate(leader);
-    assert!(cluster.get(leader, "k", ReadLevel::Linearizable).await.is_ok(), "nobody else can lead yet");
+    assert!(cluster.get(leader, "k", ReadLevel::Linearizable).await.is_ok(), "no other replica can lead yet");
     // Half of the smallest election timeout; the process may have been paused meanwhile.
     tokio::time::advance(Duration::from_millis(500)).await;
     let before = cluster.group(leader).read_rounds();
@@ -56,7 +56,7 @@ async fn expired_lease_falls_back_to_read_index() {
     assert!(cluster.group(leader).read_rounds() > before);
 }
 
-/// A leader that hands over gives its lease up first: its heir is elected past all promises.
+/// A leader gives up its lease before a transfer, because the transferee's election overrides promises.
 #[tokio::test(start_paused = true)]
 async fn leader_transfer_causes_no_stale_read() {
     for delay_ms in 0..12 {
@@ -65,19 +65,19 @@ async fn leader_transfer_causes_no_stale_read() {
         cluster.put(old, "k", "old").await.unwrap();
         tokio::time::sleep(Duration::from_millis(2_000 + delay_ms * 20)).await;
         let group = cluster.group(old);
-        // The old leader never hears of the election it asked for.
+        // The old leader never learns of the election it requested.
         for other in (1..=3).filter(|other| *other != old) {
             cluster.net.delay(other, old, Duration::from_secs(3));
         }
         let transferring = async { group.transfer_leadership(Duration::from_millis(400)).await };
         let reading = async { assert_no_stale_reads(&cluster, old, Duration::from_millis(600)).await };
         let (_, was_deposed) = tokio::join!(transferring, reading);
-        assert!(was_deposed, "the heir leads while the old leader does not know");
+        assert!(was_deposed, "the transferee leads before the old leader knows");
     }
 }
 
-/// Rule G5, the hazard: a follower acknowledges the leader, restarts, and votes for another one while the old leader
-/// still trusts its lease. At whatever moment it restarts, nothing old is read once something new is acknowledged.
+/// The hazard: a follower acknowledges the leader, restarts, and votes for another replica during the lease. Whenever
+/// it restarts, no read may return the old value once the new one is acknowledged.
 #[tokio::test(start_paused = true)]
 async fn restarted_follower_keeps_its_lease_promise() {
     for offset_ms in (0..1_500).step_by(50) {
@@ -87,7 +87,7 @@ async fn restarted_follower_keeps_its_lease_promise() {
         let mut others = (1..=3).filter(|node| *node != old);
         let (voter, candidate) = (others.next().unwrap(), others.next().unwrap());
         cluster.net.cut_pair(old, candidate);
-        // The candidate has stopped hearing its leader and asks for votes again and again; the voter keeps the old
+        // The candidate has lost contact with the leader and campaigns repeatedly. The voter still follows the old
         // leader.
         tokio::time::sleep(Duration::from_millis(6_000 + offset_ms)).await;
         assert_eq!(cluster.leader_now(), Some(old));
@@ -99,8 +99,8 @@ async fn restarted_follower_keeps_its_lease_promise() {
     }
 }
 
-/// Writes at whoever else leads, reads at `old`, for a while: whatever `old` answers is no older than what was
-/// acknowledged before. Says whether something new was acknowledged while `old` still thought it led.
+/// Writes at any new leader while reading at `old`, and asserts that no read is stale. Returns whether a new write was
+/// acknowledged while `old` still believed it led.
 async fn assert_no_stale_reads(cluster: &GroupCluster, old: u64, during: Duration) -> bool {
     let end = tokio::time::Instant::now() + during;
     let mut is_new = false;

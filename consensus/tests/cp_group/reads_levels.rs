@@ -1,4 +1,4 @@
-//! Session and bounded reads, and what their receipts say.
+//! Tests of `session` and `bounded` reads and their receipts.
 
 use crate::cp_group::world::{GroupCluster, SPEC, context};
 use bytes::Bytes;
@@ -18,7 +18,7 @@ async fn bounded(cluster: &GroupCluster, node: u64, bound_ms: u64) -> Result<Rea
     cluster.group(node).get(Bytes::from_static(b"k"), level, context(1_000)).await
 }
 
-/// Design section 7: what one node's reply lets a session see, another node waits for and then answers.
+/// A follower waits until it has reached the position in a token from another node.
 #[tokio::test(start_paused = true)]
 async fn session_token_from_one_node_is_honoured_by_another() {
     let cluster = GroupCluster::bootstrapped().await;
@@ -32,7 +32,7 @@ async fn session_token_from_one_node_is_honoured_by_another() {
         assert_eq!(found.entry.unwrap().value.unwrap(), n.to_string().as_str());
         assert!(found.receipt.position >= written.receipt.position);
         assert_eq!((found.receipt.level, found.receipt.node), (Some(ReadLevel::Session), NodeId(follower)));
-        assert!(behind, "the follower hears of the decision a heartbeat later, so it had to wait");
+        assert!(behind, "the follower learns of the commit later, so it had to wait");
         let rows = cluster.group(follower).scan(ScanRange::default(), ReadLevel::Session, context).await.unwrap();
         assert!(rows.receipt().position >= written.receipt.position);
     }
@@ -55,7 +55,7 @@ async fn session_not_reached_within_a_second_redirects_to_leader() {
     assert!(start.elapsed() <= Duration::from_millis(1_010), "{:?}", start.elapsed());
     assert_eq!((wanted, hint.node), (written.receipt.position, NodeId(leader)));
     assert!(at < wanted);
-    // A session that has seen less is served all the same.
+    // A session at an earlier position is still served.
     let earlier = Receipt { position: at, ..written.receipt };
     assert!(cluster.group(follower).get("k".into(), ReadLevel::Session, session_context(&earlier, 100)).await.is_ok());
 }
@@ -77,7 +77,7 @@ async fn token_of_another_keyspace_or_incarnation_is_rejected() {
     }
 }
 
-/// Rule R1: a proof that is young enough costs nothing; otherwise the leader is asked, once for all who wait.
+/// A recent proof costs nothing. Otherwise all waiting reads share one ReadIndex request.
 #[tokio::test(start_paused = true)]
 async fn follower_serves_bounded_reads_from_proof_or_read_index() {
     let cluster = GroupCluster::bootstrapped().await;
@@ -95,24 +95,24 @@ async fn follower_serves_bounded_reads_from_proof_or_read_index() {
     assert_eq!(
         (group.follower_read_rounds(), cluster.group(leader).read_rounds()),
         (requests, rounds),
-        "nobody had to be asked"
+        "no ReadIndex request was needed"
     );
     for _ in 0..20 {
         let written = cluster.put(leader, "k", "new").await.unwrap();
-        // What is known here already is too old then.
+        // Let the existing proof become too old.
         tokio::time::sleep(Duration::from_millis(21)).await;
         let found = join_all((0..10).map(|_| bounded(&cluster, follower, 20))).await;
         for found in found {
             let receipt = found.unwrap().receipt;
             assert!(receipt.staleness.unwrap() <= Duration::from_millis(20), "{receipt:?}");
-            assert!(receipt.position >= written.receipt.position, "the mark was asked for after the write");
+            assert!(receipt.position >= written.receipt.position, "the read index was requested after the write");
         }
     }
     let sent = group.follower_read_rounds() - requests;
-    assert!((1..=40).contains(&sent), "200 reads asked for {sent} marks");
+    assert!((1..=40).contains(&sent), "200 reads sent {sent} ReadIndex requests");
 }
 
-/// Rule R1: what cannot be proven is refused in time, and names who surely is fresh.
+/// A bound that cannot be proven is rejected within the deadline, with a leader hint.
 #[tokio::test(start_paused = true)]
 async fn partitioned_follower_rejects_bounded_reads_in_time() {
     let cluster = GroupCluster::bootstrapped().await;
@@ -126,14 +126,14 @@ async fn partitioned_follower_rejects_bounded_reads_in_time() {
     let refused = bounded(&cluster, follower, 200).await.unwrap_err();
     assert!(matches!(refused, ReadError::TooStale { leader: Some(ref hint), .. } if hint.node == NodeId(leader)));
     assert!(start.elapsed() <= Duration::from_secs(1));
-    // While the last proof is young enough for a larger bound, that is honoured; a pause makes it too old.
+    // The last proof still satisfies a larger bound, until a pause makes it too old.
     assert!(bounded(&cluster, follower, 2_000).await.is_ok());
     tokio::time::advance(Duration::from_secs(2)).await;
     let refused = bounded(&cluster, follower, 2_000).await.unwrap_err();
     assert!(matches!(refused, ReadError::TooStale { .. }), "{refused:?}");
 }
 
-/// Rule R1: the age counts until the answer is handed out, so a mark that was long on its way proves no small bound.
+/// Staleness counts until the result is returned, so a slow ReadIndex request cannot prove a small bound.
 #[tokio::test(start_paused = true)]
 async fn slow_read_index_proves_only_a_larger_bound() {
     let cluster = GroupCluster::bootstrapped().await;
@@ -147,7 +147,7 @@ async fn slow_read_index_proves_only_a_larger_bound() {
     assert!(found.receipt.staleness.unwrap() <= Duration::from_millis(350));
 }
 
-/// Rule R2: against the truth: an answer that misses an acknowledged write says so.
+/// A read that misses an acknowledged write reports a staleness of at least that write's age.
 #[tokio::test(start_paused = true)]
 async fn staleness_is_never_underestimated() {
     let cluster = GroupCluster::bootstrapped().await;
@@ -185,5 +185,5 @@ async fn staleness_is_never_underestimated() {
             }
         }
     }
-    assert!(missed > 100, "only {missed} answers missed a write: nothing was tested");
+    assert!(missed > 100, "only {missed} reads missed a write: nothing was tested");
 }

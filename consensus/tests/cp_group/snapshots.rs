@@ -1,4 +1,4 @@
-//! Purging, snapshots, and followers that come back too late for the log (rules S1, S2, S4).
+//! Tests of log purging and snapshot transfer to lagging followers.
 
 use crate::cp_group::world::{GroupCluster, SPEC, context, put};
 use kvorum_api::{GroupId, ReadLevel};
@@ -6,7 +6,7 @@ use kvorum_consensus::{Replicator, peers::MessageKind};
 use kvorum_storage::{Engine, Journal, StorageError};
 use std::time::Duration;
 
-/// A budget that is exceeded at once, and follower logs that are never worth keeping.
+/// Limits under which the log is purged at once and never kept for a follower.
 fn with_tight_limits() -> GroupCluster {
     let mut cluster = GroupCluster::new();
     cluster.budget.journal_bytes_max = 0;
@@ -28,7 +28,7 @@ async fn purged_beyond(cluster: &GroupCluster, node: u64, index: u64) {
     cluster.eventually("the log is purged", || cluster.group(node).status().purged_index >= index).await;
 }
 
-/// Nodes 1 and 2, which have purged what node 3, that never ran, would need: it gets a snapshot.
+/// Nodes 1 and 2 with a purged log. Node 3 has never run and will need a snapshot.
 async fn two_nodes_with_purged_log() -> GroupCluster {
     let mut cluster = with_tight_limits();
     cluster.start(1).await;
@@ -40,7 +40,7 @@ async fn two_nodes_with_purged_log() -> GroupCluster {
     cluster
 }
 
-/// Whether a node finds in its own copy what [`fill`] wrote.
+/// Whether a node's own replica has a row written by [`fill`].
 async fn has_row(cluster: &GroupCluster, node: u64, key: &str) -> bool {
     let found = cluster.get(node, key, ReadLevel::Local).await.unwrap();
     found.entry.and_then(|entry| entry.value).is_some_and(|value| value == "v".repeat(100))
@@ -66,7 +66,6 @@ async fn journal_over_its_limit_is_flushed_and_purged() {
     cluster.converged().await;
 }
 
-/// crates.md 1.1: a follower behind a fully purged log must get a snapshot, and go on from there.
 #[tokio::test(start_paused = true)]
 async fn follower_behind_purged_log_gets_a_snapshot() {
     let mut cluster = with_tight_limits();
@@ -95,7 +94,7 @@ async fn lost_chunk_replies_do_not_restart_the_snapshot() {
     cluster.converged().await;
     assert_eq!(cluster.net.arrived(MessageKind::SnapshotBegin), 1, "lost replies cost a chunk, not the whole");
     assert!(has_row(&cluster, 3, "k0050").await);
-    // Once it is installed the log goes on as usual, also across a restart.
+    // Log replication continues after the install, including across a restart.
     fill(&cluster, 100, 110).await;
     cluster.crash(3).await;
     cluster.start(3).await;
@@ -103,7 +102,7 @@ async fn lost_chunk_replies_do_not_restart_the_snapshot() {
     cluster.converged().await;
 }
 
-/// A transport that gives up drops the future that answers: what was begun goes on, and the repeated message joins it.
+/// A transport that cancels a call drops the handler's future. The step continues, and the retry joins it.
 #[tokio::test(start_paused = true)]
 async fn retried_snapshot_message_joins_the_cancelled_step() {
     let mut cluster = two_nodes_with_purged_log().await;
@@ -112,13 +111,13 @@ async fn retried_snapshot_message_joins_the_cancelled_step() {
     cluster.net.cancel_calls(MessageKind::SnapshotFinish, 3);
     cluster.start(3).await;
     cluster.converged().await;
-    // Converged as soon as it is installed: its sender still asks.
+    // The replicas converge on install, while the sender is still retrying.
     cluster.eventually("the repeated finish arrived", || cluster.net.arrived(MessageKind::SnapshotFinish) == 4).await;
-    assert_eq!(cluster.net.arrived(MessageKind::SnapshotBegin), 2, "the one that was given up, and its repetition");
+    assert_eq!(cluster.net.arrived(MessageKind::SnapshotBegin), 2, "the cancelled message and its retry");
     let competing = cluster.net.competing_begins();
     assert!(!competing.is_empty(), "a newer snapshot began while one was being installed");
     for response in competing {
-        assert!(response.as_ref().is_err_and(|why| why.contains("ask later")), "{response:?}");
+        assert!(response.as_ref().is_err_and(|why| why.contains("retry later")), "{response:?}");
     }
     assert!(cluster.running[&3].engine.stages().unwrap().is_empty(), "no stage is left behind");
     assert_eq!(cluster.running[&3].health.causes().poisoned, None);
@@ -126,7 +125,7 @@ async fn retried_snapshot_message_joins_the_cancelled_step() {
     cluster.converged().await;
 }
 
-/// What a peer sent wrongly says nothing about this node's own disk.
+/// Corrupt input from a peer is not a local disk failure.
 #[tokio::test(start_paused = true)]
 async fn corrupt_chunk_is_rejected_without_poisoning() {
     let mut cluster = two_nodes_with_purged_log().await;
@@ -139,7 +138,6 @@ async fn corrupt_chunk_is_rejected_without_poisoning() {
     assert!(has_row(&cluster, 3, "k0050").await);
 }
 
-/// Rule S4: killed in the middle of installing, it finishes at the next start.
 #[tokio::test(start_paused = true)]
 async fn interrupted_install_is_finished_at_next_start() {
     let mut cluster = two_nodes_with_purged_log().await;
@@ -149,7 +147,7 @@ async fn interrupted_install_is_finished_at_next_start() {
     let group = GroupId::from(SPEC.shard);
     assert!(cluster.running[&3].journal.group(group).installing.is_some(), "it had begun");
     let refused = cluster.get(3, "k0050", ReadLevel::Local).await;
-    assert!(refused.is_err(), "half a shard answers nothing");
+    assert!(refused.is_err(), "a half-installed shard serves no reads");
     cluster.crash(3).await;
     cluster.start(3).await;
     assert!(cluster.running[&3].journal.group(group).installing.is_none());
@@ -159,7 +157,6 @@ async fn interrupted_install_is_finished_at_next_start() {
     cluster.converged().await;
 }
 
-/// What a reachable follower still needs is kept.
 #[tokio::test(start_paused = true)]
 async fn log_needed_by_a_follower_is_retained() {
     let mut cluster = GroupCluster::new();

@@ -1,4 +1,4 @@
-//! Three nodes, their disks, and the network between them.
+//! Test fixture: a three-node cluster of bare Raft groups, with in-memory disks and network.
 
 use crate::support::{BEGIN_MS, Machine, Port, Receiver, TestNetwork};
 pub use crate::support::{context, increment};
@@ -41,11 +41,11 @@ use tokio::{task::JoinSet, time::Instant};
 
 pub const SPEC: ShardSpec = ShardSpec { shard: ShardId(7), keyspace: KeyspaceId(1) };
 
-/// Where the replicas are.
+/// The replicas and their nodes.
 const INITIAL_MEMBERS: [(ReplicaId, NodeId); 3] =
     [(ReplicaId(10), NodeId(1)), (ReplicaId(20), NodeId(2)), (ReplicaId(30), NodeId(3))];
 
-/// The network, and what else can happen to a message.
+/// The in-memory network, plus cancellation and corruption of messages.
 #[derive(Default)]
 pub struct FaultyNetwork {
     network: Arc<TestNetwork>,
@@ -66,7 +66,7 @@ impl Deref for FaultyNetwork {
 }
 
 impl FaultyNetwork {
-    /// What a node does before anything else in a new life: says hello to all who are there.
+    /// Sends a handshake to all running nodes, as a node does first after a restart.
     fn introduce(&self, me: Identity, last_synced: BatchNumber, past: &[PastBoot]) {
         let payload = Handshake { past_boots: past.to_vec(), ..Handshake::default() }.encode();
         for (to, peers) in self.peer_layers.lock().iter() {
@@ -85,16 +85,16 @@ impl FaultyNetwork {
                 trace: Bytes::new(),
                 payload: payload.clone(),
             };
-            assert!(peers.receive(&hello.encode()).is_ok(), "an honest node is known by its history");
+            assert!(peers.receive(&hello.encode()).is_ok(), "the boot history proves the node's identity");
         }
     }
 
-    /// Whether an append on behalf of `trace` arrived at a node.
+    /// Whether an append with this trace context arrived at a node.
     pub fn has_seen(&self, node: u64, trace: &'static str) -> bool {
         self.traces.lock().contains(&(NodeId(node), Bytes::from_static(trace.as_bytes())))
     }
 
-    /// Gives up the calls of the next `count` messages of a kind in the middle: the answering future is dropped.
+    /// Cancels the next `count` calls of a kind midway, by dropping the handler's future.
     pub fn cancel_calls(&self, kind: MessageKind, count: u32) {
         self.to_cancel.lock().insert(kind as u8, count);
     }
@@ -104,7 +104,7 @@ impl FaultyNetwork {
         *self.damaged.lock() = Some((kind, count));
     }
 
-    /// What newer snapshots were answered that began while a call to finish one was given up.
+    /// The responses to competing snapshots that were started while a finish call was cancelled.
     pub fn competing_begins(&self) -> Vec<Result<Bytes, String>> {
         self.competing_begins.lock().clone()
     }
@@ -128,7 +128,7 @@ impl FaultyNetwork {
     }
 }
 
-/// A node as the wire sees it.
+/// A node's receiving end on the network.
 struct Endpoint {
     net: Arc<FaultyNetwork>,
     group: Arc<Group>,
@@ -171,13 +171,13 @@ impl Endpoint {
     }
 }
 
-/// Begins to answer and gives up.
+/// Polls the handler once and drops it. During an install, also starts a competing snapshot.
 fn start_and_cancel(net: &FaultyNetwork, group: &Group, incoming: Incoming) {
     let (from, from_replica, kind) = (incoming.from, incoming.from_replica, incoming.kind);
     let is_done = group.handle(incoming).now_or_never().is_some();
     if kind == MessageKind::SnapshotFinish && !is_done {
         let mut newer = net.last_begin.lock().to_vec();
-        // The last byte of the session, behind the format.
+        // The last byte of the session id, which follows the format byte.
         newer[8] ^= 1;
         let begin = Incoming { from, from_replica, kind: MessageKind::SnapshotBegin, payload: newer.into() };
         net.competing_begins.lock().extend(group.handle(begin).now_or_never());
@@ -201,7 +201,7 @@ pub struct GroupCluster {
     pub running: BTreeMap<u64, RunningNode>,
     pub budget: SizeLimits,
     pub has_background_tasks: bool,
-    /// What the founding `Configure` says.
+    /// The initial settings.
     pub settings: Settings,
     started_at: Instant,
 }
@@ -219,7 +219,7 @@ pub fn settings() -> Settings {
 }
 
 impl GroupCluster {
-    /// Nothing runs yet.
+    /// Creates a cluster with no node running.
     pub fn new() -> Self {
         GroupCluster {
             net: Arc::default(),
@@ -233,7 +233,7 @@ impl GroupCluster {
         }
     }
 
-    /// Three nodes, founded, with a leader that has been heard.
+    /// Three nodes with an initialized group and a leader.
     pub async fn bootstrapped() -> Self {
         let mut cluster = GroupCluster::new();
         cluster.start_all().await;
@@ -241,7 +241,7 @@ impl GroupCluster {
         cluster
     }
 
-    /// Like [`GroupCluster::bootstrapped`], and the leader has leases.
+    /// Like [`GroupCluster::bootstrapped`], with leader leases.
     pub async fn bootstrapped_with_leases() -> Self {
         let mut cluster = GroupCluster::new();
         cluster.settings.has_leases = true;
@@ -256,11 +256,11 @@ impl GroupCluster {
         }
     }
 
-    /// The first founder initializes; waits until the founding settings are in force on every running node.
+    /// Initializes the group on node 1 and waits until every running node has applied the initial settings.
     pub async fn bootstrap(&self) {
         self.group(1).initialize().await.unwrap();
         self.leader().await;
-        self.eventually("the founding settings are applied", || {
+        self.eventually("the initial settings are applied", || {
             self.running.values().all(|node| node.group.shard().state().settings.as_ref() == Some(&self.settings))
         })
         .await;
@@ -338,7 +338,7 @@ impl GroupCluster {
         Ok(RunningNode { group, health, engine, journal, is_alive, _tasks: tasks })
     }
 
-    /// The process ends without warning and the power fails: nothing unsynced survives.
+    /// Kills the node and cuts its power, losing everything unsynced.
     pub async fn crash(&mut self, node: u64) {
         self.net.peer_layers.lock().remove(&NodeId(node));
         self.net.network.disconnect(NodeId(node));
@@ -346,7 +346,7 @@ impl GroupCluster {
         running.is_alive.store(false, Ordering::Relaxed);
         self.disks[&node].lose_power();
         drop(running);
-        // Its tasks notice.
+        // Let its tasks observe the shutdown.
         tokio::task::yield_now().await;
     }
 
@@ -354,13 +354,13 @@ impl GroupCluster {
         self.running[&node].group.clone()
     }
 
-    /// Waits until one running node leads and every other one that can reach it agrees.
+    /// Waits until a running node leads.
     pub async fn leader(&self) -> u64 {
-        self.eventually("somebody leads", || self.leader_now().is_some()).await;
+        self.eventually("a leader is elected", || self.leader_now().is_some()).await;
         self.leader_now().unwrap()
     }
 
-    /// Who leads in the highest term.
+    /// The leader with the highest term.
     pub fn leader_now(&self) -> Option<u64> {
         let leading = self.running.iter().filter(|(_, node)| node.group.status().role == Role::Leader);
         leading.max_by_key(|(_, node)| node.group.status().term).map(|(node, _)| *node)
@@ -382,7 +382,7 @@ impl GroupCluster {
         }
     }
 
-    /// Waits until every running node has applied the same and holds the same.
+    /// Waits until all running nodes have the same applied position and hash.
     pub async fn converged(&self) {
         self.eventually("all replicas are equal", || {
             let states: Vec<_> = self.running.values().map(|node| node.group.shard().state()).collect();
@@ -401,7 +401,7 @@ impl GroupCluster {
         self.group(node).get(Bytes::copy_from_slice(key.as_bytes()), level, context(5_000)).await
     }
 
-    /// The value a linearizable read finds at whoever leads, retrying while nobody does.
+    /// Reads a key linearizably at the leader, with retries.
     pub async fn value(&self, key: &str) -> Option<String> {
         for _ in 0..100 {
             let leader = self.leader().await;

@@ -1,4 +1,4 @@
-//! Writes: many in one entry, never lost, never twice.
+//! Tests of write batching, durability and deduplication.
 
 use crate::cp_group::world::{GroupCluster, context, increment, put};
 use futures::future::join_all;
@@ -23,7 +23,6 @@ async fn acknowledged_write_is_applied_by_all_replicas() {
     cluster.converged().await;
 }
 
-/// The trace context of a request travels with the entries it causes, as far as the followers.
 #[tokio::test(start_paused = true)]
 async fn trace_context_reaches_followers() {
     const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
@@ -37,7 +36,6 @@ async fn trace_context_reaches_followers() {
     assert!(!cluster.net.has_seen(leader, TRACE));
 }
 
-/// Design section 7: many operations per Raft entry.
 #[tokio::test(start_paused = true)]
 async fn many_commands_share_an_entry() {
     let cluster = GroupCluster::bootstrapped().await;
@@ -66,7 +64,7 @@ async fn follower_rejects_write_with_leader_hint() {
     assert_eq!(hint.address, format!("node{leader}:7100"));
 }
 
-/// Invariant 5: an acknowledgement is given only after what it promises is durable.
+/// A write is acknowledged only after it is durable.
 #[tokio::test(start_paused = true)]
 async fn acknowledged_writes_survive_a_leader_that_loses_power() {
     let mut cluster = GroupCluster::bootstrapped().await;
@@ -106,7 +104,7 @@ async fn acknowledged_writes_survive_when_all_nodes_lose_power_at_once() {
     }
 }
 
-/// Rules I1, I2: the same request id, sent to the next leader because the outcome is unknown, is applied once.
+/// A request with an unknown outcome is retried at the next leader under the same id.
 #[tokio::test(start_paused = true)]
 async fn request_retried_across_leader_change_is_applied_once() {
     let mut cluster = GroupCluster::bootstrapped().await;
@@ -138,7 +136,7 @@ async fn retry(cluster: &GroupCluster, command: kvorum_storage::WriteCommand) ->
     panic!("no write succeeds");
 }
 
-/// Invariant 11: every queue is bounded in bytes.
+/// The proposal queue is bounded in bytes.
 #[tokio::test(start_paused = true)]
 async fn full_queue_rejects_and_names_its_limit() {
     let mut cluster = GroupCluster::new();

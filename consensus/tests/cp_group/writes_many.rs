@@ -1,4 +1,4 @@
-//! Many writes handed over in one call: one reply handle, an answer for each.
+//! Tests of `write_many`: one call, one result per write.
 
 use crate::cp_group::world::{GroupCluster, context, increment, put};
 use kvorum_api::{Effect, ReadLevel, WriteError};
@@ -11,12 +11,11 @@ fn increments(count: usize) -> Vec<WriteCommand> {
     (0..count).map(|_| increment("n", None)).collect()
 }
 
-/// The counter the new leader finds.
+/// The counter's value at the current leader.
 async fn counted(cluster: &GroupCluster) -> usize {
     cluster.value("n").await.map_or(0, |value| value.parse().unwrap())
 }
 
-/// Design section 7: a frame's writes to one shard are few entries, answered in their order.
 #[tokio::test(start_paused = true)]
 async fn thousand_writes_in_one_call_use_few_entries_in_order() {
     let cluster = GroupCluster::bootstrapped().await;
@@ -27,15 +26,15 @@ async fn thousand_writes_in_one_call_use_few_entries_in_order() {
     let written = group.write_many(commands, context(5_000)).await;
     assert_eq!(written.len(), 1_000);
     let versions: Vec<_> = written.into_iter().map(|written| written.unwrap().receipt.version.unwrap()).collect();
-    assert!(versions.is_sorted_by(|left, right| left < right), "decided in the order of the call");
+    assert!(versions.is_sorted_by(|left, right| left < right), "applied in the order of the call");
     let entries = group.status().last_log_index - before;
     assert!(entries <= 4, "1,000 commands took {entries} entries");
     let found = cluster.get(leader, "k007", ReadLevel::Linearizable).await.unwrap();
     assert_eq!(found.entry.unwrap().value.unwrap(), "507", "the later write of the call is the later one");
 }
 
-/// While an entry is on its way the next one leaves only if it carries as much: callers who wait for each other's
-/// answers would stay split for ever.
+/// While an entry is in flight, the next is proposed only if it is at least as large. Otherwise closed-loop callers
+/// would stay split forever.
 #[tokio::test(start_paused = true)]
 async fn smaller_entry_waits_while_another_is_in_flight() {
     let cluster = GroupCluster::bootstrapped().await;
@@ -52,7 +51,7 @@ async fn smaller_entry_waits_while_another_is_in_flight() {
     }
 }
 
-/// What is stuck holds nobody up: who comes after it is refused as if it were not there.
+/// A stuck entry does not keep later writes from being rejected.
 #[tokio::test(start_paused = true)]
 async fn write_behind_stuck_entry_is_rejected_in_time() {
     let cluster = GroupCluster::bootstrapped().await;
@@ -66,7 +65,7 @@ async fn write_behind_stuck_entry_is_rejected_in_time() {
     let refused = group.write(increment("n", None), context(20_000)).await.unwrap_err();
     assert!(matches!(refused, WriteError::NoQuorum { .. } | WriteError::NotLeader { .. }), "{refused:?}");
     assert_eq!(refused.effect(), Effect::None);
-    assert!(stuck.try_join_next().is_none(), "it may still be decided");
+    assert!(stuck.try_join_next().is_none(), "it may still commit");
 }
 
 #[tokio::test(start_paused = true)]
@@ -76,7 +75,7 @@ async fn empty_call_returns_no_results() {
     assert!(cluster.group(leader).write_many(Vec::new(), context(100)).await.is_empty());
 }
 
-/// Invariant 6: at the deadline each command of the call is told for itself: what nobody had taken never happens.
+/// At the deadline each command gets its own effect. Those still queued have none.
 #[tokio::test(start_paused = true)]
 async fn timeout_reports_an_effect_per_command() {
     let mut cluster = GroupCluster::new();
@@ -96,7 +95,6 @@ async fn timeout_reports_an_effect_per_command() {
     assert!(count == 0 || count == 3, "{count} happened, and the last seven never may");
 }
 
-/// Effects stay true when the leader changes in the middle of a call.
 #[tokio::test(start_paused = true)]
 async fn effects_are_accurate_after_leader_change_during_call() {
     let mut cluster = GroupCluster::new();
@@ -126,7 +124,7 @@ async fn effects_are_accurate_after_leader_change_during_call() {
     assert!(acknowledged > 0 && refused > 0, "{acknowledged} acknowledged, {refused} refused");
 }
 
-/// Rule C3: whoever believes in an older epoch is refused before anything is proposed; a newer one is answered.
+/// An older epoch is rejected before anything is proposed.
 #[tokio::test(start_paused = true)]
 async fn older_epoch_is_rejected_and_newer_epoch_is_served() {
     let mut cluster = GroupCluster::new();

@@ -1,4 +1,4 @@
-//! Closing: when, and when not (rule G2).
+//! Tests of when a group hibernates.
 
 use crate::{
     groups::town::{SHARD, TestCluster, context, is_written},
@@ -10,7 +10,6 @@ use kvorum_storage::Outcome;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Rule G2.
 #[tokio::test(start_paused = true)]
 async fn group_hibernates_only_when_idle() {
     let cluster = TestCluster::bootstrapped(2).await;
@@ -20,7 +19,7 @@ async fn group_hibernates_only_when_idle() {
         sleep(Duration::from_secs(2)).await;
         assert!(cluster.is_active_somewhere(used));
     }
-    assert!(cluster.is_hibernated(SHARD), "nobody has needed it for half a minute");
+    assert!(cluster.is_hibernated(SHARD), "it has been idle for half a minute");
     cluster.wait_hibernated(used).await;
     for id in 1..=3 {
         assert_eq!(cluster.get(id, used, "k", ReadLevel::Local).await.unwrap().as_deref(), Some("14"));
@@ -36,7 +35,6 @@ async fn group_never_hibernates_if_disabled() {
     assert_eq!(cluster.status(leader, SHARD).role, Role::Leader);
 }
 
-/// Rule G2: a follower that lives and lags keeps the group open.
 #[tokio::test(start_paused = true)]
 async fn lagging_follower_prevents_hibernation() {
     let cluster = TestCluster::bootstrapped(1).await;
@@ -45,7 +43,7 @@ async fn lagging_follower_prevents_hibernation() {
     cluster.nodes[&laggard].set_disk_full(Some("no room".to_owned()));
     cluster.put_anywhere(SHARD, "k", "v").await;
     sleep(Duration::from_secs(40)).await;
-    let leader = cluster.leader(SHARD).expect("it stays open");
+    let leader = cluster.leader(SHARD).expect("it stays active");
     assert!(leader != laggard);
     assert_ne!(cluster.status(laggard, SHARD).role, Role::Closed);
     cluster.nodes[&laggard].set_disk_full(None);
@@ -53,7 +51,6 @@ async fn lagging_follower_prevents_hibernation() {
     assert!(cluster.is_converged(SHARD));
 }
 
-/// Rule G2: whoever arrives while the group is being closed is served, once.
 #[tokio::test(start_paused = true)]
 async fn write_racing_with_hibernation_is_applied_once() {
     let cluster = TestCluster::bootstrapped(1).await;
@@ -61,34 +58,35 @@ async fn write_racing_with_hibernation_is_applied_once() {
     let (mut sum, mut hibernated) = (0_u64, 0);
     for round in 0..60_u64 {
         let before = cluster.network.arrived(MessageKind::Hibernate);
-        // The offers leave every half second once ten are over: each round meets another moment of it.
-        wait_until("an offer to close", || cluster.network.arrived(MessageKind::Hibernate) > before).await;
+        // After ten idle seconds a request is sent every half second. Each round hits a different point of the
+        // protocol.
+        wait_until("a hibernate request", || cluster.network.arrived(MessageKind::Hibernate) > before).await;
         sleep(Duration::from_micros(97 * round)).await;
         hibernated += u64::from(cluster.is_hibernated(SHARD));
         let written = cluster.replica(leader, SHARD).write(increment("sum", None), context()).await.unwrap();
         assert!(is_written(&written));
         sum += 1;
-        assert_eq!(cluster.leader(SHARD), Some(leader), "nobody was elected");
+        assert_eq!(cluster.leader(SHARD), Some(leader), "no election took place");
     }
     assert!(cluster.network.arrived(MessageKind::Hibernate) >= 120);
-    assert!(hibernated > 0, "some rounds found it closed");
+    assert!(hibernated > 0, "some rounds found it hibernated");
     let last = cluster.replica(leader, SHARD).write(increment("sum", None), context()).await.unwrap();
     let Outcome::Written { results, .. } = last.outcome else { panic!("{last:?}") };
     assert_eq!(results[0].number, Some(sum as i64 + 1));
 }
 
-/// Rule G2: whoever arrives while the offers are on their way keeps the group open, and waits for no answer.
+/// A write that arrives while hibernate requests are in flight keeps the group active.
 #[tokio::test(start_paused = true)]
 async fn waiting_request_aborts_hibernation() {
     let cluster = TestCluster::bootstrapped(1).await;
-    // Opened by a read, it has nothing that is not flushed: the next offer is agreed to.
+    // Woken by a read, it has nothing unflushed, so the followers will agree to the next request.
     let leader = cluster.wait_hibernated(SHARD).await;
     cluster.get(leader, SHARD, "sum", ReadLevel::Linearizable).await.unwrap();
     let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     followers.iter().for_each(|follower| cluster.network.delay(leader, *follower, Duration::from_millis(100)));
     let (departed, arrived) =
         (cluster.network.departed(MessageKind::Hibernate), cluster.network.arrived(MessageKind::Hibernate));
-    wait_until("an offer to close", || cluster.network.departed(MessageKind::Hibernate) == departed + 2).await;
+    wait_until("a hibernate request", || cluster.network.departed(MessageKind::Hibernate) == departed + 2).await;
     assert_eq!(cluster.network.arrived(MessageKind::Hibernate), arrived, "it is on its way");
     let replica = cluster.replica(leader, SHARD);
     let mut writing = replica.write(increment("sum", None), context());
@@ -97,15 +95,15 @@ async fn waiting_request_aborts_hibernation() {
             biased;
             written = &mut writing => break written.unwrap(),
             () = sleep(Duration::from_millis(1)) => {
-                // One that was ended and opened again knows of no majority yet.
-                assert!(cluster.status(leader, SHARD).staleness.is_some(), "it closed although somebody waits");
+                // A restarted Raft instance would have no quorum acknowledgement yet.
+                assert!(cluster.status(leader, SHARD).staleness.is_some(), "it hibernated although a request was waiting");
             }
         }
     };
     assert!(is_written(&written));
 }
 
-/// Rule G2: a leader that hears no answer goes on leading, and opens again who had closed.
+/// The leader also wakes the followers that had hibernated.
 #[tokio::test(start_paused = true)]
 async fn leader_keeps_leading_if_hibernate_responses_are_lost() {
     let cluster = TestCluster::bootstrapped(1).await;
@@ -122,7 +120,6 @@ async fn leader_keeps_leading_if_hibernate_responses_are_lost() {
     assert!(cluster.is_converged(SHARD));
 }
 
-/// Rule G2: whoever arrives while a replica takes long to answer the offer does not wait for it.
 #[tokio::test(start_paused = true)]
 async fn write_does_not_wait_for_slow_hibernate_response() {
     let cluster = TestCluster::bootstrapped(1).await;
@@ -133,22 +130,26 @@ async fn write_does_not_wait_for_slow_hibernate_response() {
     sleep(Duration::from_secs(9)).await;
     cluster.network.delay(leader, slow, Duration::from_millis(900));
     let before = cluster.network.arrived(MessageKind::Hibernate);
-    wait_until("an offer to close", || cluster.network.arrived(MessageKind::Hibernate) > before).await;
+    wait_until("a hibernate request", || cluster.network.arrived(MessageKind::Hibernate) > before).await;
     let start = Instant::now();
     cluster.put(leader, SHARD, "k", "w").await.unwrap();
     assert!(start.elapsed() < Duration::from_millis(50), "{:?}", start.elapsed());
     cluster.network.heal();
     sleep(Duration::from_secs(5)).await;
-    assert_eq!((cluster.leader(SHARD), cluster.status(leader, SHARD).term), (Some(leader), term), "nobody was elected");
+    assert_eq!(
+        (cluster.leader(SHARD), cluster.status(leader, SHARD).term),
+        (Some(leader), term),
+        "no election took place"
+    );
 }
 
-/// Rule G2: an offer that is not agreed to opens again who had closed, so the next one is not made at once.
+/// A failed attempt wakes the followers that had hibernated, so it is not repeated at once.
 #[tokio::test(start_paused = true)]
 async fn failed_hibernation_is_retried_with_a_pause() {
     let cluster = TestCluster::bootstrapped(1).await;
     cluster.wait_for_leader(SHARD).await;
     cluster.network.lose_replies(MessageKind::Hibernate, u32::MAX);
-    wait_until("an offer to close", || cluster.network.arrived(MessageKind::Hibernate) > 0).await;
+    wait_until("a hibernate request", || cluster.network.arrived(MessageKind::Hibernate) > 0).await;
     let before = cluster.network.arrived(MessageKind::Hibernate);
     sleep(Duration::from_secs(20)).await;
     let requests = cluster.network.arrived(MessageKind::Hibernate) - before;

@@ -1,4 +1,4 @@
-//! Many busy shards that one node leads, with a scarce processor and without: rule G23.
+//! Tests of cross-shard batching on a node that leads many busy shards.
 
 use crate::{
     groups::town::{TestCluster, context, keyspace_of},
@@ -16,24 +16,25 @@ use tokio::time::{Instant, sleep};
 
 const MS: Duration = Duration::from_millis(1);
 
-/// Of fifteen shards, those that node 1 leads: four for the crowd, and one more.
+/// The five of fifteen shards that node 1 leads: four under load, and one more.
 const LED: [ShardId; 5] = [ShardId(3), ShardId(6), ShardId(9), ShardId(12), ShardId(15)];
 
-/// Puts of one caller.
+/// Puts per caller.
 const PUTS: u32 = 100;
 
-/// A town in which node 2 is nearer to node 1 than node 3 is, and whose processors take `idle_after` to come to one.
+/// A cluster whose CPUs become idle after `idle_after`, and where node 2 is nearer to node 1 than node 3 is.
 async fn start_cluster(idle_after: Duration) -> TestCluster {
     let mut cluster = TestCluster::empty(15).await;
     cluster.machines.values_mut().for_each(|machine| machine.idle_after = idle_after);
     cluster.bootstrap().await;
-    wait_until("leaders are where they are wished", || LED.iter().all(|shard| cluster.leader(*shard) == Some(1))).await;
+    wait_until("leaders are on their preferred nodes", || LED.iter().all(|shard| cluster.leader(*shard) == Some(1)))
+        .await;
     assert!(LED.iter().all(|shard| cluster.map.lock().shards[shard].preferred_leader == NodeId(1)));
     cluster.network.delay(1, 3, 3 * MS);
     cluster
 }
 
-/// Four callers a shard, each at its own pace; gives the longest that a put took.
+/// Runs four callers per shard, each at its own pace. Returns the longest put latency.
 async fn run_load(cluster: &TestCluster) -> Duration {
     let caller = |number: u32| async move {
         let mut longest = Duration::ZERO;
@@ -59,7 +60,7 @@ async fn cpu_bound_node_sends_fewer_appends_and_converges() {
         let before = cluster.network.departed(MessageKind::Append);
         let longest = run_load(&cluster).await;
         appends.push(cluster.network.departed(MessageKind::Append) - before);
-        assert!(longest <= 8 * MS + 2 * idle_after, "a put took {longest:?} with lulls after {idle_after:?}");
+        assert!(longest <= 8 * MS + 2 * idle_after, "a put took {longest:?} with the CPU idle after {idle_after:?}");
         // No heartbeat is needed for the last commits.
         sleep(Timing::default().lazy_follower_delay_max + 10 * MS).await;
         assert!(LED.iter().all(|shard| cluster.is_converged(*shard)));
@@ -67,7 +68,7 @@ async fn cpu_bound_node_sends_fewer_appends_and_converges() {
     assert!(appends[1] < appends[0] * 2 / 3, "{appends:?} appends");
 }
 
-/// The follower that gets every entry at once applies them a leg at a time.
+/// The follower that gets every entry at once applies them one generation at a time.
 #[tokio::test(start_paused = true)]
 async fn followers_learn_commits_once_per_generation() {
     let cluster = start_cluster(4 * MS).await;
@@ -147,12 +148,12 @@ async fn followers_acking_batches_get_no_heartbeats() {
     let mut heartbeats = Vec::new();
     for idle_after in [Duration::ZERO, 4 * MS] {
         let cluster = start_cluster(idle_after).await;
-        // Only the shards of the crowd are to be open.
+        // Only the shards under load should be active.
         for shard in 1..=15 {
             cluster.wait_hibernated(ShardId(shard)).await;
         }
         let counting = async {
-            // A heartbeat is left out only once every follower has answered a convoy.
+            // Heartbeats are skipped only once every follower has acknowledged a batch.
             sleep(Timing::default().heartbeat / 2).await;
             let before = *cluster.network.on_control_lane.lock();
             sleep(Timing::default().heartbeat).await;

@@ -1,4 +1,4 @@
-//! Shards come and go with the map (rule G8), and what goes leaves nothing behind.
+//! Tests of creating shards, and of erasing dropped shards completely.
 
 use crate::{
     groups::town::{SHARD, TestCluster, context, first_replica_of, keyspace_of, map_of},
@@ -13,7 +13,7 @@ use tokio::time::sleep;
 /// Stays while [`SHARD`] is dropped.
 const OTHER: ShardId = ShardId(2);
 
-/// A dropped shard leaves nothing, and whoever still asks gets the truth.
+/// Requests through an old handle fail with `Stopped`.
 #[tokio::test(start_paused = true)]
 async fn dropped_shard_leaves_no_data() {
     let cluster = TestCluster::bootstrapped(3).await;
@@ -22,7 +22,7 @@ async fn dropped_shard_leaves_no_data() {
     cluster.wait_hibernated(closed).await;
     cluster.put_anywhere(open, "k", "v").await;
     let held: Vec<_> = [open, closed].iter().map(|shard| cluster.replica(1, *shard)).collect();
-    assert!(cluster.leftovers(1, closed).len() > 5, "rows, diary, state, log");
+    assert!(cluster.leftovers(1, closed).len() > 5, "rows, changelog, state, log");
     cluster.drop_shards(&[open, closed]);
     cluster.distribute_map().await;
     for (id, node) in &cluster.nodes {
@@ -41,7 +41,7 @@ async fn dropped_shard_leaves_no_data() {
     cluster.put_anywhere(ShardId(3), "k", "v").await;
 }
 
-/// Rule G8: a shard that is made while the nodes run is founded by its first founder.
+/// Its first initial member initializes it.
 #[tokio::test(start_paused = true)]
 async fn shard_created_at_runtime_is_initialized() {
     let cluster = TestCluster::bootstrapped(1).await;
@@ -54,12 +54,11 @@ async fn shard_created_at_runtime_is_initialized() {
             map.keyspaces.extend(both.keyspaces.remove_entry(&keyspace_of(new)));
         })
         .await;
-    wait_until("it is founded", || (1..=3).all(|id| cluster.status(id, new).state.settings.is_some())).await;
+    wait_until("it is initialized", || (1..=3).all(|id| cluster.status(id, new).state.settings.is_some())).await;
     cluster.put_anywhere(new, "k", "v").await;
     assert!(cluster.is_hibernated(SHARD));
 }
 
-/// The map only grows: an older one changes nothing.
 #[tokio::test(start_paused = true)]
 async fn older_map_is_ignored() {
     let cluster = TestCluster::bootstrapped(1).await;
@@ -72,7 +71,7 @@ async fn older_map_is_ignored() {
     cluster.put_anywhere(SHARD, "k", "v").await;
 }
 
-/// Two shards with something in them, everywhere; the groups are closed and flushed.
+/// Two shards with data on every node, hibernated and flushed.
 async fn filled() -> TestCluster {
     let cluster = TestCluster::bootstrapped(2).await;
     for shard in [SHARD, OTHER] {
@@ -82,7 +81,7 @@ async fn filled() -> TestCluster {
     cluster
 }
 
-/// Nothing is left of the dropped shard on node 3, and everything of the other one.
+/// Asserts that node 3 has nothing of the dropped shard and still has the other.
 async fn assert_erased(cluster: &TestCluster) {
     assert!(cluster.nodes[&3].replica(SHARD).is_none());
     assert_eq!(cluster.leftovers(3, SHARD), Vec::<String>::new());
@@ -91,8 +90,8 @@ async fn assert_erased(cluster: &TestCluster) {
     assert_eq!(found.as_deref(), Some("v"));
 }
 
-/// A shard dropped while the node was down is erased when it learns of it: from a map that names the shard no more, as
-/// after a crash between keeping the map and erasing, or from a newer one than the one it began with.
+/// The node starts either with a map that already lacks the shard, as after a crash between saving the map and erasing,
+/// or with an older map that is then updated.
 #[tokio::test(start_paused = true)]
 async fn shard_dropped_while_node_was_down_is_erased() {
     for is_copy_old in [false, true] {
@@ -119,8 +118,8 @@ async fn shard_dropped_while_node_was_down_is_erased() {
     }
 }
 
-/// Power is lost at every step of erasing; the next life, with either map, finishes what is left. Rule G18: with the
-/// older map the replica does not begin again with what erasing has left of it.
+/// Power is lost at every step of the erase, and the next run finishes it with either map. With the older map, the
+/// replica must not restart on half-erased data.
 #[tokio::test(start_paused = true)]
 async fn dropped_shard_is_erased_after_crash_at_any_step() {
     for is_copy_old in [false, true] {
@@ -148,7 +147,7 @@ async fn dropped_shard_is_erased_after_crash_at_any_step() {
     }
 }
 
-/// The same for what an earlier life has left: it is found again, however often erasing it is interrupted.
+/// The leftovers of an earlier run are found again, however often the erase is interrupted.
 #[tokio::test(start_paused = true)]
 async fn orphan_erase_is_finished_after_crash_at_any_step() {
     let mut cluster = filled().await;
@@ -162,7 +161,7 @@ async fn orphan_erase_is_finished_after_crash_at_any_step() {
     let new = cluster.map.lock().clone();
     for steps in 0.. {
         cluster.start_from(3, &before_creation).await;
-        assert!(!cluster.leftovers(3, SHARD).is_empty(), "the journal is the last to forget");
+        assert!(!cluster.leftovers(3, SHARD).is_empty(), "the journal record is removed last");
         cluster.engines[&3].fail_after(steps);
         let is_done = cluster.nodes[&3].reconcile(&new).await.is_ok();
         cluster.crash(3).await;
@@ -175,7 +174,7 @@ async fn orphan_erase_is_finished_after_crash_at_any_step() {
     assert_erased(&cluster).await;
 }
 
-/// An engine that fails for a while: the shard serves nobody meanwhile, and is erased by a later round.
+/// While the engine fails, the shard serves no requests. A later round erases it.
 #[tokio::test(start_paused = true)]
 async fn failed_erase_is_retried() {
     for steps in 0..2 {
@@ -189,7 +188,7 @@ async fn failed_erase_is_retried() {
             assert!(error.contains("shard 1") && error.contains("not all of it is erased"), "{error}");
             assert!(cluster.nodes[&3].replica(SHARD).is_none());
             assert!(held.get("k".into(), ReadLevel::Local, context()).await.is_err());
-            assert!(cluster.journals[&3].groups().contains(&SHARD.into()), "found again, whatever happens now");
+            assert!(cluster.journals[&3].groups().contains(&SHARD.into()), "it stays in the journal until erased");
         }
         cluster.engines[&3].fail_after(u64::MAX);
         cluster.nodes[&3].reconcile(&new).await.unwrap();
@@ -198,7 +197,7 @@ async fn failed_erase_is_retried() {
     }
 }
 
-/// Ids only grow: a map that has not counted a shard yet cannot have dropped it.
+/// Ids only grow, so a map that has not allocated a shard's id cannot have dropped it.
 #[tokio::test(start_paused = true)]
 async fn shard_unknown_to_an_older_map_is_not_erased() {
     let mut cluster = filled().await;

@@ -1,4 +1,4 @@
-//! Nodes are lost while groups are closed, or while they are being closed (rules G1-G3).
+//! Tests of node failures during and after hibernation.
 
 use crate::{
     groups::town::{SHARD, TestCluster, context, is_written},
@@ -13,7 +13,6 @@ use kvorum_storage::{
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Rule G3.
 #[tokio::test(start_paused = true)]
 async fn others_serve_after_hibernated_leader_dies() {
     let mut cluster = TestCluster::bootstrapped(1).await;
@@ -24,16 +23,16 @@ async fn others_serve_after_hibernated_leader_dies() {
     wait_until("the loss is seen", || cluster.nodes.values().all(|node| node.liveness().is_lost(NodeId(leader)))).await;
     let start = Instant::now();
     cluster.put(survivor, SHARD, "k", "after").await.unwrap();
-    assert!(start.elapsed() < Duration::from_millis(500), "it stands at once: {:?}", start.elapsed());
+    assert!(start.elapsed() < Duration::from_millis(500), "it campaigns at once: {:?}", start.elapsed());
     assert_eq!(cluster.leader(SHARD), Some(survivor));
     cluster.wait_hibernated(SHARD).await;
-    // The lost one comes back, closed as everything after a start, and is brought up to date.
+    // The node restarts with the group hibernated and is brought up to date.
     cluster.start(leader).await;
     wait_until("it has caught up", || cluster.is_converged(SHARD)).await;
     assert_eq!(cluster.get(leader, SHARD, "k", ReadLevel::Local).await.unwrap().as_deref(), Some("after"));
 }
 
-/// Rule G2: the leader dies between the answers and its own end.
+/// The leader dies after the followers agreed and before it stops its own instance.
 #[tokio::test(start_paused = true)]
 async fn leader_crash_during_hibernation_loses_nothing() {
     let mut cluster = TestCluster::bootstrapped(1).await;
@@ -41,11 +40,11 @@ async fn leader_crash_during_hibernation_loses_nothing() {
     let leader = cluster.wait_for_leader(SHARD).await;
     cluster.network.lose_replies(MessageKind::Hibernate, u32::MAX);
     let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    wait_until("the followers have closed", || {
+    wait_until("the followers have hibernated", || {
         followers.iter().all(|id| cluster.status(*id, SHARD).role == Role::Closed)
     })
     .await;
-    assert_eq!(cluster.leader(SHARD), Some(leader), "it has not heard their answers");
+    assert_eq!(cluster.leader(SHARD), Some(leader), "it has not received their responses");
     cluster.crash(leader).await;
     cluster.network.lose_replies(MessageKind::Hibernate, 0);
     cluster.put_anywhere(SHARD, "k", "w").await;
@@ -53,7 +52,7 @@ async fn leader_crash_during_hibernation_loses_nothing() {
     wait_until("it has caught up", || cluster.is_converged(SHARD)).await;
 }
 
-/// Rule T3: the last leader's node is lost, and the next founder sees to what is due.
+/// The first live member wakes the group.
 #[tokio::test(start_paused = true)]
 async fn key_expires_although_last_leader_is_lost() {
     let mut cluster = TestCluster::bootstrapped(1).await;
@@ -68,7 +67,7 @@ async fn key_expires_although_last_leader_is_lost() {
     }
 }
 
-/// Rules G1, G3: a leader that was deposed while it was closed resumes, and serves nothing stale.
+/// A leader that was deposed while hibernated resumes its old term.
 #[tokio::test(start_paused = true)]
 async fn deposed_hibernated_leader_serves_no_stale_reads() {
     let cluster = TestCluster::bootstrapped(1).await;
@@ -78,10 +77,10 @@ async fn deposed_hibernated_leader_serves_no_stale_reads() {
     sleep(Duration::from_secs(3)).await;
     let other = (1..=3).find(|id| *id != deposed).unwrap();
     cluster.put(other, SHARD, "k", "new").await.unwrap();
-    // Alone it can prove nothing and decide nothing.
+    // Alone, it can neither confirm a read nor commit a write.
     assert!(cluster.get(deposed, SHARD, "k", ReadLevel::Linearizable).await.is_err());
     let error = cluster.put(deposed, SHARD, "k", "lost").await.unwrap_err();
-    assert_eq!(error.effect(), Effect::None, "nothing was appended without a majority's word: {error:?}");
+    assert_eq!(error.effect(), Effect::None, "nothing is appended without a quorum acknowledgement: {error:?}");
     cluster.network.cut(&[]);
     for _ in 0..100 {
         if let Ok(found) = cluster.get(deposed, SHARD, "k", ReadLevel::Linearizable).await {
@@ -94,7 +93,7 @@ async fn deposed_hibernated_leader_serves_no_stale_reads() {
     assert_eq!(cluster.get(leader, SHARD, "k", ReadLevel::Linearizable).await.unwrap().as_deref(), Some("new"));
 }
 
-/// Rule G3: it asks for the vote of a closed replica whose leader lives, and is refused.
+/// A hibernated replica whose leader is alive rejects the vote request.
 #[tokio::test(start_paused = true)]
 async fn partitioned_follower_does_not_depose_hibernated_leader() {
     let cluster = TestCluster::bootstrapped(1).await;
@@ -102,7 +101,7 @@ async fn partitioned_follower_does_not_depose_hibernated_leader() {
     let term = cluster.status(leader, SHARD).term;
     let cut = (1..=3).find(|id| *id != leader).unwrap();
     cluster.network.cut(&[cut]);
-    wait_until("the others have closed", || {
+    wait_until("the others have hibernated", || {
         (1..=3).filter(|id| *id != cut).all(|id| cluster.status(id, SHARD).role == Role::Closed)
     })
     .await;
@@ -112,7 +111,7 @@ async fn partitioned_follower_does_not_depose_hibernated_leader() {
     assert_eq!((cluster.last_leader(SHARD), cluster.status(leader, SHARD).term), (leader, term));
 }
 
-/// Rule G3: whoever names a leader that does not lead sends callers away only for as long as a leader takes to speak.
+/// A replica redirects to a silent leader for only one election timeout.
 #[tokio::test(start_paused = true)]
 async fn replicas_naming_each_other_as_leader_still_serve() {
     let mut cluster = TestCluster::bootstrapped(1).await;
@@ -124,7 +123,7 @@ async fn replicas_naming_each_other_as_leader_still_serve() {
     for id in 1..=3 {
         cluster.stop(id).await;
     }
-    // The first has heard of an election of the second that the second itself does not remember.
+    // Give the first replica a vote for the second that the second does not remember.
     let disk = cluster.machines[&first].journal.clone();
     let journal = MemJournal::open(disk.clone(), JournalOptions::small()).unwrap();
     let vote = [&[1][..], &(term + 1).to_be_bytes(), &second_replica.0.to_be_bytes(), &[1]].concat();
@@ -143,8 +142,7 @@ async fn replicas_naming_each_other_as_leader_still_serve() {
     assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
 }
 
-/// A node that can promise nothing more answers hellos all the same. To its groups it is lost: another leads, and sees
-/// to what is due (rule T3).
+/// A poisoned node still responds to handshakes but counts as lost, so another replica leads and expires keys.
 #[tokio::test(start_paused = true)]
 async fn hibernated_group_with_poisoned_leader_elects_another() {
     let cluster = TestCluster::bootstrapped(1).await;
@@ -163,7 +161,7 @@ async fn hibernated_group_with_poisoned_leader_elects_another() {
     cluster.put(leader, SHARD, "k", "w").await.unwrap();
 }
 
-/// Rule G2: a follower on a poisoned node is skipped like one on a dead node.
+/// A follower on a poisoned node is skipped like one on a dead node.
 #[tokio::test(start_paused = true)]
 async fn group_hibernates_despite_poisoned_follower() {
     let cluster = TestCluster::bootstrapped(1).await;
@@ -172,21 +170,23 @@ async fn group_hibernates_despite_poisoned_follower() {
     poison(&cluster, poisoned).await;
     cluster.put_anywhere(SHARD, "k", "v").await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != poisoned).collect();
-    wait_until("the others have closed", || others.iter().all(|id| cluster.status(*id, SHARD).role == Role::Closed))
-        .await;
+    wait_until("the others have hibernated", || {
+        others.iter().all(|id| cluster.status(*id, SHARD).role == Role::Closed)
+    })
+    .await;
     let offers = cluster.network.arrived(MessageKind::Hibernate);
     sleep(Duration::from_secs(30)).await;
-    assert_eq!(cluster.network.arrived(MessageKind::Hibernate), offers, "it stays closed");
+    assert_eq!(cluster.network.arrived(MessageKind::Hibernate), offers, "it stays hibernated");
 }
 
-/// Its next sync fails; it makes one soon, for its note.
+/// Fails the node's next sync, which comes soon when it writes its hard state.
 async fn poison(cluster: &TestCluster, id: u64) {
     cluster.machines[&id].journal.fail_next_sync();
     let why = || cluster.nodes[&id].status().degraded;
-    wait_until("the poison", || why().iter().any(|why| why.starts_with("poisoned"))).await;
+    wait_until("the node is poisoned", || why().iter().any(|why| why.starts_with("poisoned"))).await;
 }
 
-/// Rule G3: whoever refuses its vote because the leader lives does so only for as long as a leader takes to speak.
+/// A hibernated replica rejects votes in favour of a live leader for only one election timeout.
 #[tokio::test(start_paused = true)]
 async fn replica_cut_off_from_hibernated_leader_is_elected() {
     let cluster = TestCluster::bootstrapped(1).await;
@@ -202,7 +202,7 @@ async fn replica_cut_off_from_hibernated_leader_is_elected() {
     }
 }
 
-/// Rule G5: who has promised nothing for longer than a lease is not held up by leases.
+/// Promises older than the lease do not delay the election.
 #[tokio::test(start_paused = true)]
 async fn hibernated_group_with_leases_fails_over_at_once() {
     let mut cluster = TestCluster::empty(1).await;
@@ -219,7 +219,7 @@ async fn hibernated_group_with_leases_fails_over_at_once() {
     assert!(start.elapsed() < Duration::from_millis(500), "{:?}", start.elapsed());
 }
 
-/// Rule G3: the leader that the records name has no replica any more. Its node lives, and has nothing to open.
+/// The last leader's replica was removed. Its node is alive but cannot wake the group.
 #[tokio::test(start_paused = true)]
 async fn contacted_replica_leads_if_last_leader_was_removed() {
     let cluster = TestCluster::bootstrapped(1).await;
@@ -234,6 +234,6 @@ async fn contacted_replica_leads_if_last_leader_was_removed() {
         .await;
     let contacted = (1..=3).find(|id| *id != former).expect("two are left");
     let written =
-        cluster.put(contacted, SHARD, "k", "w").await.expect("it does not send anybody to a node that has nothing");
+        cluster.put(contacted, SHARD, "k", "w").await.expect("it must not redirect to a node without a replica");
     assert!(is_written(&written));
 }

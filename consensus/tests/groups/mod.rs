@@ -1,4 +1,4 @@
-//! Nodes that hold many groups, most of them closed: rules G1-G4, T3, C1, G8, G23.
+//! Tests of nodes that hold many Raft groups, most of them hibernated.
 
 mod closing;
 mod convoys;

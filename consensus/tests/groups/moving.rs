@@ -1,4 +1,4 @@
-//! Leaders go where the map wants them; settings become what it wishes (rule C1).
+//! Tests of leader placement, leader transfer and settings changes.
 
 use crate::{
     groups::town::{SHARD, TestCluster},
@@ -23,7 +23,7 @@ async fn leaders_move_back_after_a_restart() {
     wait_for_preferred_leaders(&cluster, &shards).await;
 }
 
-/// Waits until every shard is led where the map wants it; writes keep the groups open.
+/// Waits until every shard is led on its preferred node. Writes keep the groups active.
 async fn wait_for_preferred_leaders(cluster: &TestCluster, shards: &[ShardId]) {
     for _ in 0..60 {
         for shard in shards {
@@ -55,7 +55,6 @@ async fn leader_does_not_move_to_an_ineligible_node() {
     wait_for_preferred_leaders(&cluster, &shards).await;
 }
 
-/// Rule C1.
 #[tokio::test(start_paused = true)]
 async fn leader_applies_the_desired_settings() {
     let cluster = TestCluster::bootstrapped(2).await;
@@ -73,8 +72,8 @@ async fn leader_applies_the_desired_settings() {
     cluster.wait_hibernated(SHARD).await;
 }
 
-/// A transfer that comes to nothing: openraft lets such a leader neither propose nor send heartbeats, and the only
-/// other one that lives does not stand. It is elected anew.
+/// After a failed transfer openraft lets the leader neither propose nor send heartbeats, and the only other live
+/// replica does not campaign. The leader must be re-elected.
 #[tokio::test(start_paused = true)]
 async fn leader_is_reelected_after_failed_transfer() {
     let mut cluster = TestCluster::bootstrapped(1).await;
@@ -85,35 +84,35 @@ async fn leader_is_reelected_after_failed_transfer() {
     let term = cluster.status(leader, SHARD).term;
     assert_eq!(cluster.leader(SHARD), Some(leader));
     cluster.network.lose_requests(MessageKind::TransferLeader, u32::MAX);
-    // It will not stand, and its leader does not know that yet.
+    // The transferee will not campaign, and the leader does not know that yet.
     cluster.machines[&transferee].ahead_ms.store(10_000, Ordering::SeqCst);
     let degraded = || cluster.nodes[&transferee].status().degraded;
-    wait_until("the suspicion", || degraded().iter().any(|why| why.starts_with("clock_suspect"))).await;
+    wait_until("the clock is suspect", || degraded().iter().any(|why| why.starts_with("clock_suspect"))).await;
     let moved = cluster.replica(leader, SHARD).transfer(Some(NodeId(transferee)), Duration::from_millis(100)).await;
     assert!(moved.is_err());
     let start = Instant::now();
     while cluster.put(leader, SHARD, "k", "w").await.is_err() {
-        assert!(start.elapsed() < Duration::from_secs(10), "it is deaf for ever");
+        assert!(start.elapsed() < Duration::from_secs(10), "the leader is stuck in the transfer");
         sleep(Duration::from_millis(20)).await;
     }
     assert!(cluster.status(leader, SHARD).term > term);
 }
 
-/// Rule G5: the request to lead may arrive late. In its term the group is not closed any more: whoever goes on leading
-/// in a term would trust its lease, which the transfer has given up.
+/// The transfer request may arrive late. A leader that hibernated and resumed the same term would use the lease that
+/// the transfer gave up.
 #[tokio::test(start_paused = true)]
 async fn group_does_not_hibernate_in_a_term_with_a_transfer() {
     let timing = Timing { hibernate_after: Duration::from_secs(2), ..Timing::default() };
     let cluster = TestCluster::bootstrapped_with(1, timing).await;
     cluster.put_anywhere(SHARD, "k", "v").await;
     let leader = cluster.wait_hibernated(SHARD).await;
-    // Opened by a read, it has nothing that is not flushed: it would be closed as soon as it is idle.
+    // Woken by a read, it has nothing unflushed and would hibernate as soon as it is idle.
     cluster.get(leader, SHARD, "k", ReadLevel::Linearizable).await.unwrap();
     sleep(Duration::from_millis(1_500)).await;
     let (term, requests) = (cluster.status(leader, SHARD).term, cluster.network.arrived(MessageKind::Hibernate));
     cluster.network.lose_requests(MessageKind::TransferLeader, u32::MAX);
     let to = NodeId(1 + leader % 3);
-    // Asked without a need of the group: it has been idle all the time.
+    // A transfer does not count as use, so the group stays idle.
     assert!(cluster.replica(leader, SHARD).transfer(Some(to), Duration::from_millis(100)).await.is_err());
     while cluster.status(leader, SHARD).term == term {
         assert_eq!(cluster.network.arrived(MessageKind::Hibernate), requests);

@@ -1,4 +1,4 @@
-//! Opening: by whom, how quickly, and what opens nothing (rules G1, G3, G4, T3).
+//! Tests of waking a hibernated group: which node does it, how fast, and which reads do not.
 
 use crate::{
     groups::town::{SHARD, TestCluster, context, keyspace_of},
@@ -14,7 +14,7 @@ use kvorum_consensus::{Replicator as _, RequestContext, replicator::Role};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// Rule G1: this process closed the group in order, so its leader goes on in its term.
+/// This process hibernated the group cleanly, so the leader resumes its term.
 #[tokio::test(start_paused = true)]
 async fn first_write_wakes_group_without_an_election() {
     let cluster = TestCluster::bootstrapped(1).await;
@@ -31,7 +31,6 @@ async fn first_write_wakes_group_without_an_election() {
     assert_eq!(cluster.status(leader, SHARD).term, term);
 }
 
-/// Rule G3: a node that did not lead the group says who did, and opens nothing.
 #[tokio::test(start_paused = true)]
 async fn hibernated_follower_redirects_without_waking() {
     let cluster = TestCluster::bootstrapped(1).await;
@@ -46,7 +45,6 @@ async fn hibernated_follower_redirects_without_waking() {
     assert!(cluster.is_hibernated(SHARD));
 }
 
-/// Rule G4.
 #[tokio::test(start_paused = true)]
 async fn local_and_covered_session_reads_do_not_wake() {
     let cluster = TestCluster::bootstrapped(1).await;
@@ -57,7 +55,7 @@ async fn local_and_covered_session_reads_do_not_wake() {
     for id in 1..=3 {
         let replica = cluster.replica(id, SHARD);
         let found = replica.get(Bytes::from_static(b"k"), ReadLevel::Local, context()).await.unwrap();
-        assert_eq!(found.receipt.staleness, None, "nobody knows how stale it is");
+        assert_eq!(found.receipt.staleness, None, "staleness is unknown");
         let session = RequestContext { session: Some(token.clone()), ..context() };
         let found = replica.get(Bytes::from_static(b"k"), ReadLevel::Session, session).await.unwrap();
         assert_eq!(found.entry.and_then(|entry| entry.value).as_deref(), Some(&b"v"[..]));
@@ -66,21 +64,21 @@ async fn local_and_covered_session_reads_do_not_wake() {
         assert_eq!(rows.next(1 << 20, 10).await.unwrap().len(), 1);
     }
     assert!(cluster.is_hibernated(SHARD));
-    // One that is not covered opens the group, whatever comes of it.
+    // A session that is ahead of the replica wakes the group, whatever the read's result.
     let mut unseen = token;
     unseen.shards.values_mut().for_each(|seen| seen.position.index += 1_000);
     let leader = cluster.last_leader(SHARD);
     let other = (1..=3).find(|id| *id != leader).unwrap();
     let session = RequestContext { session: Some(unseen), ..context() };
     let _ = cluster.replica(other, SHARD).get(Bytes::from_static(b"k"), ReadLevel::Session, session).await;
-    assert_eq!(cluster.leader(SHARD), Some(leader), "the leader was asked to open it first");
+    assert_eq!(cluster.leader(SHARD), Some(leader), "the leader was asked to wake first");
 }
 
 fn everything() -> kvorum_storage::shard::ScanRange {
     kvorum_storage::shard::ScanRange { start: Bytes::new(), end: None, ..Default::default() }
 }
 
-/// measurements.md S4: groups that wake together must let the leader speak first.
+/// Followers must wait for the leader's first message, even when many groups wake at once.
 #[tokio::test(start_paused = true)]
 async fn sixteen_groups_woken_together_keep_their_leaders() {
     let cluster = TestCluster::bootstrapped(16).await;
@@ -107,7 +105,7 @@ async fn sixteen_groups_woken_together_keep_their_leaders() {
     }
 }
 
-/// Rule T3: what is due in a closed group is gone within about a second, though nobody asks.
+/// The key expires about a second after it is due, without any request.
 #[tokio::test(start_paused = true)]
 async fn key_expires_in_hibernated_group() {
     let cluster = TestCluster::bootstrapped(1).await;
@@ -126,7 +124,7 @@ async fn key_expires_in_hibernated_group() {
     cluster.wait_hibernated(SHARD).await;
 }
 
-/// Rule G1: after a restart nothing is resumed; the first write elects at once, not after an election timeout.
+/// No term is resumed after a restart. The first write triggers an election without waiting for a timeout.
 #[tokio::test(start_paused = true)]
 async fn first_write_after_full_restart_elects_at_once() {
     let mut cluster = TestCluster::bootstrapped(1).await;
@@ -139,7 +137,7 @@ async fn first_write_after_full_restart_elects_at_once() {
     for id in 1..=3 {
         cluster.start(id).await;
     }
-    assert!(cluster.is_hibernated(SHARD), "nobody needs it yet");
+    assert!(cluster.is_hibernated(SHARD), "no request has arrived yet");
     wait_until("the nodes have met", || {
         cluster.nodes.values().all(|node| (1..=3).all(|id| node.liveness().is_alive(kvorum_api::NodeId(id))))
     })

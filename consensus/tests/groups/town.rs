@@ -1,4 +1,4 @@
-//! A town: three machines, the network between them, and a map that places shards on all of them.
+//! Test fixture: three full nodes, an in-memory network, and a cluster map that places every shard on all of them.
 
 use crate::support::{Machine, Port, TestNetwork, WAIT_TIMEOUT, boot_nonce, put, wait_until};
 use bytes::Bytes;
@@ -37,17 +37,17 @@ pub struct TestCluster {
     started_at: Instant,
 }
 
-/// Every shard has a keyspace of its own, of the same number.
+/// Every shard has its own keyspace, with the same id.
 pub fn keyspace_of(shard: ShardId) -> KeyspaceId {
     KeyspaceId(shard.0 as u32)
 }
 
-/// The lowest id of its replicas.
+/// The lowest replica id of a shard.
 pub fn first_replica_of(shard: ShardId) -> ReplicaId {
     ReplicaId(shard.0 * 10 + 1)
 }
 
-/// A map with `shards` shards on nodes 1, 2 and 3, none of them founded.
+/// A map with `shards` uninitialized shards on nodes 1, 2 and 3.
 pub fn map_of(shards: u64) -> ClusterMap {
     let nodes = (1..=3).map(NodeId).map(|node| {
         let (client, peer) = (format!("node-{node}:1"), format!("node-{node}:2"));
@@ -117,7 +117,7 @@ impl TestCluster {
         }
     }
 
-    /// Three nodes that have founded every shard and agree that they have.
+    /// Three running nodes with every shard initialized.
     pub async fn bootstrapped(shards: u64) -> Self {
         TestCluster::bootstrapped_with(shards, Timing::default()).await
     }
@@ -129,27 +129,27 @@ impl TestCluster {
         cluster
     }
 
-    /// Starts all nodes; they found every shard and agree that they have.
+    /// Starts all nodes and waits until every shard is initialized.
     pub async fn bootstrap(&mut self) {
         for id in 1..=3 {
             self.start(id).await;
         }
-        wait_until("every shard is founded", || {
+        wait_until("every shard is initialized", || {
             self.map.lock().shards.values().all(|row| row.stage == ShardStage::Ready)
         })
         .await;
         self.distribute_map().await;
     }
 
-    /// Every node learns the newest map.
+    /// Reconciles every node with the current map.
     pub async fn distribute_map(&self) {
         let map = self.map.lock().clone();
         for node in self.nodes.values() {
-            node.reconcile(&map).await.expect("an honest node follows the map");
+            node.reconcile(&map).await.expect("the node reconciles with the map");
         }
     }
 
-    /// Changes the map, and every node learns of it.
+    /// Changes the map and reconciles every node.
     pub async fn change(&self, change: impl FnOnce(&mut ClusterMap)) {
         {
             let mut map = self.map.lock();
@@ -159,7 +159,7 @@ impl TestCluster {
         self.distribute_map().await;
     }
 
-    /// The map names these shards no more, nor their keyspaces. Nobody has learnt it yet.
+    /// Drops these shards and their keyspaces from the map, without telling the nodes.
     pub fn drop_shards(&self, dropped: &[ShardId]) {
         let mut map = self.map.lock();
         map.shards.retain(|shard, _| !dropped.contains(shard));
@@ -168,21 +168,21 @@ impl TestCluster {
         map.revision += 1;
     }
 
-    /// A new life that knows the newest map.
+    /// Starts a node with the current map.
     pub async fn start(&mut self, id: u64) -> Arc<Node> {
         let map = self.map.lock().clone();
         self.start_from(id, &map).await
     }
 
-    /// A new life that knows this map.
+    /// Starts a node with the map `known`.
     pub async fn start_from(&mut self, id: u64, known: &ClusterMap) -> Arc<Node> {
-        self.try_start_from(id, known).await.expect("an honest node follows the map");
+        self.try_start_from(id, known).await.expect("the node reconciles with the map");
         Arc::clone(&self.nodes[&id])
     }
 
-    /// A new life that is told this map, and whether it could hold all that it says.
+    /// Starts a node with the map `known`, and returns the result of reconciling.
     pub async fn try_start_from(&mut self, id: u64, known: &ClusterMap) -> Result<(), StartError> {
-        let machine = self.machines.get_mut(&id).expect("a machine of this town");
+        let machine = self.machines.get_mut(&id).expect("a machine of this cluster");
         machine.starts += 1;
         let engine = FaultyEngine::new(machine.engine.open(), u64::MAX);
         let port = Port::new(&self.network, id);
@@ -201,10 +201,10 @@ impl TestCluster {
             timing: self.timing,
             limits: SizeLimits::default(),
         };
-        let node = Node::new(env, config).expect("an honest note can be read");
+        let node = Node::new(env, config).expect("the hard state is readable");
         self.network.connect(NodeId(id), node.clone());
-        node.open().await.expect("an honest node starts");
-        // The town is its own metadata.
+        node.open().await.expect("the node starts");
+        // The fixture stands in for the metadata group.
         let map = self.map.clone();
         node.set_ready_report(Arc::new(move |shards| {
             let mut map = map.lock();
@@ -219,13 +219,13 @@ impl TestCluster {
         reconciled
     }
 
-    /// Stops a node in order.
+    /// Stops a node cleanly.
     pub async fn stop(&mut self, id: u64) {
         let node = self.nodes.remove(&id).expect("a node that runs");
         self.machines[&id].stop(node, &self.network, id).await;
     }
 
-    /// A node dies with its machine.
+    /// Crashes a node with a power loss.
     pub async fn crash(&mut self, id: u64) {
         let node = self.nodes.remove(&id).expect("a node that runs");
         self.machines[&id].crash(node, &self.network, id).await;
@@ -239,7 +239,7 @@ impl TestCluster {
         self.replica(id, shard).status()
     }
 
-    /// Who leads, in the highest term.
+    /// The leader with the highest term.
     pub fn leader(&self, shard: ShardId) -> Option<u64> {
         let statuses = self.nodes.keys().map(|id| (*id, self.status(*id, shard)));
         let leaders = statuses.filter(|(_, status)| status.role == Role::Leader);
@@ -259,24 +259,24 @@ impl TestCluster {
         self.nodes.keys().any(|id| self.status(*id, shard).role != Role::Closed)
     }
 
-    /// Waits until the group is closed everywhere; gives the node that led it.
+    /// Waits until the group is hibernated on every node. Returns its last leader.
     pub async fn wait_hibernated(&self, shard: ShardId) -> u64 {
-        wait_until("the group is closed", || self.is_hibernated(shard)).await;
+        wait_until("the group is hibernated", || self.is_hibernated(shard)).await;
         self.last_leader(shard)
     }
 
-    /// Whom the records of a closed group name.
+    /// The last leader of a hibernated group.
     pub fn last_leader(&self, shard: ShardId) -> u64 {
         let newest = self.nodes.keys().map(|id| self.status(*id, shard)).max_by_key(|status| status.term);
-        newest.and_then(|status| status.leader).expect("somebody led").0
+        newest.and_then(|status| status.leader).expect("the group had a leader").0
     }
 
-    /// Writes through one node alone.
+    /// Writes at one node, without following redirects.
     pub async fn put(&self, id: u64, shard: ShardId, key: &str, value: &str) -> Result<WriteResult, WriteError> {
         self.replica(id, shard).write(put(key, value, None), context()).await
     }
 
-    /// Writes through whoever leads, within `WAIT_TIMEOUT`.
+    /// Tries every node until one accepts the write, for at most `WAIT_TIMEOUT`.
     pub async fn put_anywhere(&self, shard: ShardId, key: &str, value: &str) -> WriteResult {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         let mut last = String::new();
@@ -290,17 +290,17 @@ impl TestCluster {
             sleep(Duration::from_millis(20)).await;
         }
         let statuses: Vec<_> = self.nodes.keys().map(|id| self.status(*id, shard)).collect();
-        panic!("nobody takes a write: {last}\n{statuses:#?}");
+        panic!("no node accepted the write: {last}\n{statuses:#?}");
     }
 
-    /// Reads through one node alone.
+    /// Reads at one node, without following redirects.
     pub async fn get(&self, id: u64, shard: ShardId, key: &str, level: ReadLevel) -> Result<Option<String>, ReadError> {
         let result = self.replica(id, shard).get(Bytes::copy_from_slice(key.as_bytes()), level, context()).await?;
         let value = result.entry.and_then(|entry| entry.value);
-        Ok(value.map(|value| String::from_utf8(value.to_vec()).expect("tests write words")))
+        Ok(value.map(|value| String::from_utf8(value.to_vec()).expect("tests write UTF-8")))
     }
 
-    /// What the disks of a node still hold of a shard that is alone in its keyspace.
+    /// What a node still stores of a shard that is alone in its keyspace.
     pub fn leftovers(&self, id: u64, shard: ShardId) -> Vec<String> {
         let mut items = Vec::new();
         if self.journals[&id].groups().contains(&shard.into()) {
@@ -310,7 +310,7 @@ impl TestCluster {
         let view = self.engines[&id].view();
         for column in ColumnFamily::ALL {
             let mut rows = view.cursor(column, KeyRange::all(), Direction::Forward);
-            while let Some((key, _)) = rows.next().expect("an engine in memory answers") {
+            while let Some((key, _)) = rows.next().expect("the in-memory engine does not fail") {
                 let is_own = match column {
                     ColumnFamily::Data | ColumnFamily::History | ColumnFamily::Locks => key.starts_with(&keyspace),
                     ColumnFamily::Changes => key.starts_with(&number),
@@ -321,12 +321,12 @@ impl TestCluster {
                 }
             }
         }
-        let stages = self.engines[&id].stages().expect("an engine in memory answers");
+        let stages = self.engines[&id].stages().expect("the in-memory engine does not fail");
         items.extend(stages.iter().filter(|stage| *stage >> 24 == shard.0).map(|stage| format!("stage {stage}")));
         items
     }
 
-    /// Whether every node has applied the same.
+    /// Whether all nodes have the same applied position and hash.
     pub fn is_converged(&self, shard: ShardId) -> bool {
         let mut states = self.nodes.keys().map(|id| self.status(*id, shard).state);
         let first = states.next().expect("a node runs");

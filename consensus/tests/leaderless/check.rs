@@ -1,4 +1,4 @@
-//! What must hold in every state of the model.
+//! The invariants checked in every state of the model.
 
 use super::{
     rules::Rules,
@@ -6,7 +6,7 @@ use super::{
 };
 
 impl World {
-    /// What does not hold.
+    /// The first violated invariant, if any.
     pub fn violation(&self, rules: &Rules) -> Option<String> {
         (0..NODES)
             .filter(|node| self.replicas[*node].mode == Mode::Eligible)
@@ -16,12 +16,12 @@ impl World {
             .or_else(|| self.diverged())
     }
 
-    /// Whether a write is as new as another one, or is that one.
+    /// Whether `one` is `other` or newer.
     fn supersedes(&self, one: usize, other: usize) -> bool {
         one == other || self.is_newer(one, other, &Rules::ALL)
     }
 
-    /// A vector that claims what the replica neither holds nor has held.
+    /// A version vector covers a write that the replica neither holds nor has superseded.
     fn false_claim(&self, node: usize) -> Option<String> {
         let replica = &self.replicas[node];
         let is_held = |dot: usize| match replica.held {
@@ -34,14 +34,14 @@ impl World {
         claimed.into_iter().find(|dot| !is_held(*dot)).map(|dot| format!("node {node} claims {dot} and has not got it"))
     }
 
-    /// What was deleted, and thrown away, is there again.
+    /// A value has reappeared after its tombstone was collected.
     fn resurrected(&self, node: usize) -> Option<String> {
         let (collected, held) = self.collected.zip(self.replicas[node].held)?;
         let is_back = self.is_newer(collected, held, &Rules::ALL);
         is_back.then(|| format!("node {node} holds {held}, which {collected} deleted"))
     }
 
-    /// Replicas that cover the same and do not hold the same.
+    /// Two replicas have equal version vectors but different entries.
     fn diverged(&self) -> Option<String> {
         let is_gone =
             |held: &usize, watermark: u8| self.writes[*held].is_tombstone && self.writes[*held].stamp <= watermark;
@@ -57,7 +57,7 @@ impl World {
         Some(format!("nodes {} and {} cover the same and hold different things", one.0, other.0))
     }
 
-    /// What somebody had and nobody has any more, although no disk was lost.
+    /// A write is on no replica any more, although no disk was lost.
     fn lost_write(&self) -> Option<String> {
         let is_there = |write: usize| {
             let held = self.replicas.iter().filter(|replica| replica.mode != Mode::Absent).filter_map(|it| it.held);
@@ -65,10 +65,10 @@ impl World {
         };
         let is_complete = self.wipes + self.power_cuts == 0;
         let gone = (0..self.writes.len()).find(|write| is_complete && !is_there(*write));
-        gone.map(|write| format!("nobody has {write} any more"))
+        gone.map(|write| format!("write {write} is on no replica any more"))
     }
 
-    /// A quorum that does not know what a client was told a quorum has.
+    /// A quorum lacks a write that was acknowledged at quorum.
     fn stale_quorum(&self, epoch: u8, rules: &Rules) -> Option<String> {
         let counts = |replica: &Replica| {
             let is_of_epoch = replica.epoch == epoch || !rules.epochs_are_compared;

@@ -1,4 +1,4 @@
-//! Every order of steps, breadth first, so that what goes wrong is shown by a shortest trace.
+//! Breadth-first exploration of all step orders, so that a violation is shown with a shortest trace.
 
 use super::{
     rules::{Limits, Rules},
@@ -10,24 +10,24 @@ use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
 };
 
-/// What came of it.
+/// The result of an exploration.
 pub enum Outcome {
-    /// Nothing went wrong in any of so many states, and there are no more.
+    /// All states, this many, satisfy the invariants.
     Passed(usize),
-    /// What went wrong, and how.
+    /// The violated invariant and its trace.
     Violation(String),
-    /// There are more states than that.
+    /// The state limit was exceeded.
     TooManyStates,
 }
 
-/// Explores all of it.
+/// Explores every reachable state, up to `states_max`.
 pub fn explore(rules: &Rules, limits: &Limits, states_max: usize) -> Outcome {
     let fingerprint = |world: &World| {
         let mut hasher = DefaultHasher::new();
         world.hash(&mut hasher);
         hasher.finish()
     };
-    #[expect(clippy::disallowed_types, reason = "only asked whether something is in it: its order is never seen")]
+    #[expect(clippy::disallowed_types, reason = "only used for membership tests, never iterated")]
     let mut seen = std::collections::HashSet::from([fingerprint(&World::new())]);
     let mut trace: Vec<(usize, Option<Step>)> = vec![(0, None)];
     let mut queue = VecDeque::from([(0, World::new())]);
@@ -79,18 +79,18 @@ mod tests {
         wipeable: 0b1111,
     };
 
-    /// A disk is lost by node 2 while the floor is raised.
+    /// Node 2 loses its disk while the GC watermark is raised.
     const WIPED: Limits = Limits { wipes: 1, full_repairs: 2, has_gc: true, wipeable: 0b0100, ..NONE };
 
     const STATES_MAX: usize = 1_500_000;
 
-    /// A rule, and how it is left out.
+    /// A rule's name and a function that disables it.
     type DisabledRule = (&'static str, fn(&mut Rules));
 
-    /// A world: its name, how much may happen in it, and the rules that it needs.
+    /// A scenario's name, its limits, and the rules that it proves necessary.
     type Scenario = (&'static str, Limits, Vec<DisabledRule>);
 
-    /// Small worlds, each with a part of everything.
+    /// Small scenarios, each covering one part of the protocol.
     fn scenarios() -> Vec<Scenario> {
         [hint_scenarios(), gc_scenarios(), move_scenarios()].concat()
     }
@@ -98,13 +98,13 @@ mod tests {
     fn hint_scenarios() -> Vec<Scenario> {
         vec![
             (
-                "owed",
+                "hints",
                 Limits { crashes: 1, replays: 1, hand_overs: 1, ..NONE },
                 vec![
                     ("ties_are_broken", |rules| rules.ties_are_broken = false),
-                    ("owed_survives_crashes", |rules| rules.hints_survive_crashes = false),
+                    ("hints_survive_crashes", |rules| rules.hints_survive_crashes = false),
                     ("replay_merges", |rules| rules.replay_merges = false),
-                    ("owed_is_compared", |rules| rules.hint_version_is_checked = false),
+                    ("hint_version_is_checked", |rules| rules.hint_version_is_checked = false),
                     ("hands_over_own", |rules| rules.hands_over_own = false),
                 ],
             ),
@@ -113,13 +113,13 @@ mod tests {
                 Limits { writes: 1, wipes: 1, full_repairs: 2, hand_overs: 1, losses: 1, ..NONE },
                 vec![
                     ("hands_over_logged", |rules| rules.hands_over_logged = false),
-                    ("is_life_compared", |rules| rules.repair_checks_boot = false),
+                    ("repair_checks_boot", |rules| rules.repair_checks_boot = false),
                     ("rebuilt_from_all", |rules| rules.rebuilt_from_all = false),
-                    ("rebuilding_counts_not", |rules| rules.rebuilding_is_excluded = false),
+                    ("rebuilding_is_excluded", |rules| rules.rebuilding_is_excluded = false),
                 ],
             ),
             (
-                "cut off, and walked to",
+                "power cut and full repair",
                 Limits { power_cuts: 1, full_repairs: 1, hand_overs: 1, losses: 1, ..NONE },
                 vec![("hands_over_logged", |rules| rules.hands_over_logged = false)],
             ),
@@ -134,7 +134,7 @@ mod tests {
                     wipeable: 0b0001,
                     ..NONE
                 },
-                vec![("answers_are_for_a_life", |rules| rules.responses_check_boot = false)],
+                vec![("responses_check_boot", |rules| rules.responses_check_boot = false)],
             ),
         ]
     }
@@ -142,34 +142,34 @@ mod tests {
     fn gc_scenarios() -> Vec<Scenario> {
         vec![
             (
-                "floor and crashes",
+                "GC and crashes",
                 Limits { crashes: 1, has_gc: true, ..NONE },
                 vec![
-                    ("names_ended", |rules| rules.reports_old_boots = false),
+                    ("reports_old_boots", |rules| rules.reports_old_boots = false),
                     ("all_confirm", |rules| rules.all_confirm = false),
                 ],
             ),
             (
-                "floor and replays",
+                "GC and replays",
                 Limits { replays: 1, has_gc: true, ..NONE },
                 vec![("absent_is_older", |rules| rules.absent_is_older = false)],
             ),
             (
-                "floor and power cuts",
+                "GC and power cuts",
                 Limits { power_cuts: 1, has_gc: true, ..NONE },
-                vec![("promise_holds_for_others", |rules| rules.fence_rejects_remote_writes = false)],
+                vec![("fence_rejects_remote_writes", |rules| rules.fence_rejects_remote_writes = false)],
             ),
-            ("floor and walks", Limits { full_repairs: 1, has_gc: true, ..NONE }, vec![]),
-            ("floor and hand-overs", Limits { hand_overs: 1, has_gc: true, ..NONE }, vec![]),
+            ("GC and full repairs", Limits { full_repairs: 1, has_gc: true, ..NONE }, vec![]),
+            ("GC and handovers", Limits { hand_overs: 1, has_gc: true, ..NONE }, vec![]),
             (
-                "floor, and one is wiped",
+                "GC and a wiped replica",
                 Limits { script: Some(&[(0, false), (0, true)]), ..WIPED },
-                vec![("stores_are_for_a_life", |rules| rules.writes_check_boot = false)],
+                vec![("writes_check_boot", |rules| rules.writes_check_boot = false)],
             ),
             (
-                "floor, and one that wrote is wiped",
+                "GC and a wiped coordinator",
                 Limits { script: Some(&[(0, false), (2, true)]), ..WIPED },
-                vec![("rebuilt_name_anew", |rules| rules.rebuilt_reports_again = false)],
+                vec![("rebuilt_reports_again", |rules| rules.rebuilt_reports_again = false)],
             ),
         ]
     }
@@ -181,8 +181,8 @@ mod tests {
                 Limits { writes: 1, full_repairs: 3, has_move: true, ..NONE },
                 vec![
                     ("epochs_are_compared", |rules| rules.epochs_are_compared = false),
-                    ("newcomer_covers_leaver", |rules| rules.joining_covers_leaving = false),
-                    ("members_walk", |rules| rules.repair_waits_for_epoch = false),
+                    ("joining_covers_leaving", |rules| rules.joining_covers_leaving = false),
+                    ("repair_waits_for_epoch", |rules| rules.repair_waits_for_epoch = false),
                 ],
             ),
             (
@@ -218,7 +218,7 @@ mod tests {
                 let mut rules = Rules::ALL;
                 disable(&mut rules);
                 let outcome = explore(&rules, &limits, STATES_MAX);
-                assert!(matches!(outcome, Outcome::Violation(_)), "{name}: nothing goes wrong without {rule}");
+                assert!(matches!(outcome, Outcome::Violation(_)), "{name}: no violation without {rule}");
             }
         }
     }

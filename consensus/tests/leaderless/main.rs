@@ -1,14 +1,12 @@
-//! A model of leaderless replication: every order of steps of a small world, explored to the end.
+//! An exhaustive model checker for the leaderless replication protocol.
 //!
-//! ```text
-//!   state   three replicas of one key, a fourth that may come; messages that may be late, repeated or lost
-//!   rules   the protocol, each rule a switch
-//!   steps   what may happen next: write, deliver, replay, hand over, walk, crash, wipe, floor, move
-//!   check   what must hold in every state
-//! ```
+//! - `state`: three replicas of one key and a fourth that may join; messages may be delayed, duplicated or lost.
+//! - `rules`: the protocol, with a switch for each rule.
+//! - `steps`: writes, deliveries, hint replay, vector handover, full repair, crashes, wipes, GC and replica moves.
+//! - `check`: the invariants.
 //!
-//! **Invariant.** With all rules nothing goes wrong, in any order; without any one of them something does, in a world
-//! no larger. `docs/adr/004-leaderless.md` says what the rules mean and why.
+//! **Invariant.** With all rules, no order of steps violates an invariant; without any one rule, some order does.
+//! `docs/adr/004-leaderless.md` explains the rules.
 
 mod check;
 mod explore;

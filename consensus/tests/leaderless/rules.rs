@@ -1,50 +1,49 @@
-//! The rules of leaderless replication, each of which can be left out: then something must go wrong.
+//! The rules of the protocol, each of which can be disabled to show that it is necessary.
 
 use super::state::Set;
 
-/// What the replicas keep to. [`Rules::ALL`] is the protocol.
+/// The enabled rules. [`Rules::ALL`] is the real protocol.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
-    /// Of two writes with one stamp the actor decides.
+    /// The actor breaks ties between equal stamps.
     pub ties_are_broken: bool,
-    /// What is owed is as durable as the write itself.
+    /// A hint is as durable as its write.
     pub hints_survive_crashes: bool,
-    /// Replay merges: what is newer stays.
+    /// Hint replay merges, so a newer entry is kept.
     pub replay_merges: bool,
-    /// A key is owed no more only if it was not written again meanwhile.
+    /// A hint is cleared only if its key was not written again in the meantime.
     pub hint_version_is_checked: bool,
-    /// Having drained what it owes, a replica hands over the dots of its own actors, and no others: of what others
-    /// coordinated it owes nobody anything, and knows nothing.
+    /// With no hints pending, a replica hands over only the dots of its own actors; it has no hints for other
+    /// coordinators' writes.
     pub hands_over_own: bool,
-    /// ... and only those that its own log has: not what went with a lost disk or with a log that lost its end, and
-    /// came back by a walk.
+    /// Of those, only dots in its own log: not ones lost with a disk or a log tail and restored by a full repair.
     pub hands_over_logged: bool,
-    /// Hand-overs and walks are for the life of the node that they were sent to.
+    /// Handovers and full repairs apply only to the boot they were sent to.
     pub repair_checks_boot: bool,
-    /// Stores and replays, too.
+    /// So do replicated writes and hint replays.
     pub writes_check_boot: bool,
-    /// Answers to replays are for the life of the node that sent them.
+    /// The response to a replay applies only to the boot that sent the replay.
     pub responses_check_boot: bool,
-    /// From its promise on a replica takes nothing from a coordinator that is at or below it (F3).
+    /// After setting its GC fence, a replica rejects coordinators' writes at or below it.
     pub fence_rejects_remote_writes: bool,
-    /// Whoever promises also names what it has of actors that have ended (F1).
+    /// When setting the fence, a replica also reports the writes it has from earlier boots.
     pub reports_old_boots: bool,
-    /// Whoever has lost what it had names anew: a promise that comes with a walk names nothing.
+    /// A rebuilt replica reports again; a fence learned through a full repair does not count as a report.
     pub rebuilt_reports_again: bool,
-    /// The floor is raised once all have confirmed.
+    /// The GC watermark is raised only once all replicas have confirmed.
     pub all_confirm: bool,
-    /// An entry at or below the floor of a key that is not there is not taken.
+    /// An entry at or below the GC watermark is dropped if its key is absent.
     pub absent_is_older: bool,
-    /// Whoever was wiped exchanges with every other replica before it counts (F2, W1), not with one.
+    /// A wiped replica counts only after a full repair from every peer, not just one.
     pub rebuilt_from_all: bool,
-    /// Whoever is being rebuilt counts for nothing.
+    /// A replica that is being rebuilt counts towards no quorum.
     pub rebuilding_is_excluded: bool,
     /// A replica counts for its own epoch only.
     pub epochs_are_compared: bool,
-    /// A change of the replicas is finished once the newcomer covers what the one that goes had when it stopped (M1).
+    /// A move finishes only once the joining replica covers what the leaving one had when it stopped.
     pub joining_covers_leaving: bool,
-    /// ... and a newcomer is told what a replica has only once that one knows of it: the one that goes coordinates
-    /// nothing from then on, and the others owe the newcomer what they write.
+    /// A replica repairs a joining one only after entering the new epoch. From then on the leaving replica stops
+    /// coordinating, and the others record hints for the joining one.
     pub repair_waits_for_epoch: bool,
 }
 
@@ -72,7 +71,7 @@ impl Rules {
     };
 }
 
-/// How much may happen in a world: what makes the exploration end.
+/// How often each event may occur; this bounds the state space.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub writes: usize,
@@ -85,8 +84,8 @@ pub struct Limits {
     pub losses: u8,
     pub has_gc: bool,
     pub has_move: bool,
-    /// Who coordinates the writes, one after the other, and whether each is a tombstone; none = anybody, either.
+    /// The coordinator of each write and whether it is a tombstone; `None` allows any.
     pub script: Option<&'static [(usize, bool)]>,
-    /// Who may lose its disk.
+    /// The nodes that may lose their disk.
     pub wipeable: Set,
 }

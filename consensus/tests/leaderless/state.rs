@@ -1,114 +1,113 @@
-//! What there is in a world of the model: three replicas of one shard, a fourth that may come, one key.
+//! The state of the model: three replicas of one key, and a fourth that may join.
 //!
-//! One key is enough: what is claimed of a vector is claimed of every key by itself. A write is known by its index; its
-//! dot is that index, too, since dots are never given twice (rule D1) and the model need not prove it.
+//! One key is enough, because a version vector's claims hold for each key separately. A write's index also serves as
+//! its dot, since dots are unique and the model need not prove that.
 
-/// Nodes: three that begin, and one that may take the place of node 0.
+/// Three initial nodes, and one that may replace node 0.
 pub const NODES: usize = 4;
 
-/// A set of nodes, of writes, of dots: bit by bit.
+/// A bit set of nodes, writes or dots.
 pub type Set = u16;
 
-/// Whether something is in a set.
 pub fn has(set: Set, one: usize) -> bool {
     set >> one & 1 == 1
 }
 
-/// A write that somebody coordinated.
+/// A coordinated write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Write {
     pub stamp: u8,
     pub node: usize,
     pub start: u8,
     pub is_tombstone: bool,
-    /// What its coordinator held, covered and owed before.
+    /// The coordinator's entry, vector and hints before the write.
     pub before: (Option<usize>, Set, [u8; NODES]),
     /// The epoch in which it was coordinated.
     pub epoch: u8,
-    /// Those that have stored it, counting in that epoch, as far as the coordinator has heard.
+    /// The replicas whose acknowledgement the coordinator has counted in that epoch.
     pub stored_by: Set,
-    /// The client was told that a quorum has it.
+    /// Whether it was acknowledged to the client at quorum.
     pub is_acknowledged: bool,
 }
 
-/// How much a replica's word is worth.
+/// Whether a replica counts towards quorums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Mode {
     /// It counts.
     Eligible,
-    /// It has lost what it had, or never had anything, and counts for nothing; the nodes it has exchanged with since.
+    /// It is wiped or new and does not count. Holds the nodes that have repaired it so far.
     Rebuilding(Set),
-    /// There is none.
+    /// The node has no replica.
     Absent,
 }
 
-/// One replica. All of it is durable; what a crash takes is named where it happens.
+/// One replica. All its state is durable, except where a crash step says otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Replica {
     pub mode: Mode,
-    /// The life of the node; with the node's number it is the actor.
+    /// The node's start count, which with the node forms the actor.
     pub start: u8,
-    /// Dots that it coordinated and of which its log still knows what it owes.
+    /// Dots that it coordinated and that are still in its log.
     pub logged: Set,
-    /// Nothing is stamped at or below it any more.
+    /// New stamps are above this.
     pub clock: u8,
-    /// The newest it holds.
+    /// Its newest entry.
     pub held: Option<usize>,
-    /// Dots that it covers: the vector and its exceptions.
+    /// The dots in its version vector.
     pub covered: Set,
-    /// Per peer, how many writes of its own there were when the key became owed; 0 = nothing is owed.
+    /// Per peer, `own_writes` at the time of the hint; 0 = no hint.
     pub hints: [u8; NODES],
-    /// Writes of its own so far.
+    /// Number of writes it has coordinated.
     pub own_writes: u8,
     pub gc_fence: u8,
     pub has_reported: bool,
-    /// What it named when it promised.
+    /// The dots it reported when it set the GC fence.
     pub reported: Set,
     pub has_confirmed: bool,
     pub watermark: u8,
     pub epoch: u8,
 }
 
-/// What is on its way. Nothing is ever taken out: it may arrive late, twice, or never.
+/// A message in flight. Messages are never removed, so each may arrive late, twice or never.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Message {
-    /// A write, from its coordinator to another replica. Like all of them to one life of a node alone.
+    /// A write from its coordinator to a peer. Like every message, it is addressed to one boot of a node.
     Replicate { write: usize, to: usize, to_start: u8 },
-    /// What the sender holds, to somebody whom it owes the key. The answer is for the life that sent it.
+    /// A hint replay of the sender's current entry. The response is for the sending boot.
     Replay { from: usize, from_start: u8, to: usize, to_start: u8, held: usize, hints: u8 },
-    /// All that was owed has arrived, so these dots are covered.
+    /// No hints are pending, so the receiver may add these dots to its vector.
     HandOver { to: usize, to_start: u8, dots: Set },
-    /// Everything that a replica holds and covers.
+    /// A replica's whole entry and version vector.
     FullRepair { from: usize, to: usize, to_start: u8, held: Option<usize>, dots: Set, watermark: u8, gc_fence: u8 },
 }
 
-/// One state of everything.
+/// One global state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct World {
     pub replicas: [Replica; NODES],
     pub writes: Vec<Write>,
     pub messages: Vec<Message>,
-    /// Up to where the floor is to be raised; 0 = nobody wants that yet.
+    /// The stamp to which the GC watermark should be raised; 0 = no round yet.
     pub watermark_target: u8,
-    /// All had confirmed at one time.
+    /// Whether all replicas have confirmed at some point.
     pub is_round_over: bool,
-    /// The newest tombstone that anybody has thrown away.
+    /// The newest tombstone that any replica has collected.
     pub collected: Option<usize>,
-    /// What the metadata says: 0 = nodes 0 to 2, 1 = these and 1 to 3, 2 = 1 to 3.
+    /// The epoch in the metadata: 0 = nodes 0 to 2, 1 = joint with nodes 1 to 3, 2 = nodes 1 to 3.
     pub epoch: u8,
     pub crashes: u8,
-    /// Of these, those that took what was not synced yet.
+    /// Crashes that lost an unsynced write.
     pub power_cuts: u8,
     pub wipes: u8,
     pub replays: u8,
     pub hand_overs: u8,
     pub full_repairs: u8,
-    /// Answers that got lost.
+    /// Lost responses.
     pub losses: u8,
 }
 
 impl World {
-    /// Nothing was written yet.
+    /// The initial state.
     pub fn new() -> Self {
         let replica = |mode| Replica {
             mode,
@@ -163,7 +162,7 @@ impl World {
         World::sets(epoch).iter().all(|set| (nodes & set).count_ones() >= 2)
     }
 
-    /// Everybody with whom a replica of that epoch has to do.
+    /// All replicas of an epoch.
     pub fn members(epoch: u8) -> impl Iterator<Item = usize> {
         let all = World::sets(epoch).iter().fold(0, |all, set| all | set);
         (0..NODES).filter(move |node| has(all, *node))

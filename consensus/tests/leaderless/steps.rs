@@ -1,23 +1,23 @@
-//! What may happen next in a world.
+//! The state transitions of the model.
 
 use super::{
     rules::{Limits, Rules},
     state::{Message, Mode, NODES, Replica, Set, World, Write, has},
 };
 
-/// The node that goes when the replicas change, and the one that comes.
+/// The node that leaves in a move, and the one that joins.
 const LEAVING: usize = 0;
 const JOINING: usize = 3;
 
 /// One step, as a trace shows it.
 #[derive(Clone, Copy, Debug)]
-#[expect(dead_code, reason = "what is in it is shown in traces")]
+#[expect(dead_code, reason = "the fields are only printed in traces")]
 pub enum Step {
     Coordinate {
         node: usize,
         is_tombstone: bool,
     },
-    /// The answer may get lost.
+    /// The response may be lost.
     Deliver {
         message: Message,
         is_answered: bool,
@@ -37,7 +37,7 @@ pub enum Step {
     Crash {
         node: usize,
     },
-    /// A crash before its newest write was synced, which may be on its way all the same.
+    /// A crash before the newest write was synced, although it may have been sent.
     PowerCut {
         node: usize,
     },
@@ -74,7 +74,7 @@ impl World {
         version(one) > version(other)
     }
 
-    /// Whatever may happen, and what it leads to.
+    /// Every possible step and its resulting state.
     pub fn next(&self, rules: &Rules, limits: &Limits) -> Vec<(Step, World)> {
         let mut next = Vec::new();
         for node in 0..NODES {
@@ -182,7 +182,7 @@ impl World {
     fn coordinate(&self, node: usize, is_tombstone: bool, limits: &Limits) -> World {
         let mut world = self.clone();
         let dot = world.writes.len();
-        // Remembered only where a power cut may want it back: it would tell worlds apart that are the same.
+        // Recorded only if a power cut may restore it, because it would distinguish otherwise equal states.
         let hint = if limits.power_cuts > 0 { self.replicas[node].hints } else { [0; NODES] };
         let before = (self.replicas[node].held, self.replicas[node].covered, hint);
         let held_stamp = before.0.map_or(0, |held| self.writes[held].stamp);
@@ -216,13 +216,13 @@ impl World {
         world
     }
 
-    /// Nobody was told that it is durable, so it may be gone. The dot is not given again: the next life is another
-    /// actor.
+    /// Loses the node's newest write if it was not acknowledged as durable. Its dot is not reused, because the next
+    /// boot is a new actor.
     fn power_cut(&self, node: usize, rules: &Rules) -> Option<World> {
         let held = self.replicas[node].held?;
         let write = self.writes[held];
         let is_newest = (write.node, write.start) == (node, self.replicas[node].start);
-        // The journal loses its end, so nothing that came after it is there either.
+        // The journal loses only its tail, so this must be the last record.
         let is_last = self.replicas[node].covered == write.before.1 | 1 << held;
         if !is_newest || !is_last || write.stored_by != 1 << node {
             return None;
@@ -236,7 +236,7 @@ impl World {
         Some(world)
     }
 
-    /// Everything is gone but who it is. A round of the floor in which it took part begins anew.
+    /// The node loses everything but its identity. An unfinished GC round must be confirmed again.
     fn wipe(&self, node: usize) -> World {
         let mut world = World { wipes: self.wipes + 1, ..self.clone() };
         let replica = &mut world.replicas[node];
@@ -290,7 +290,7 @@ impl World {
         }
     }
 
-    /// Has a replica take an entry, if it is newer than what is there.
+    /// Merges an entry into a replica, if it is newer.
     pub fn merge(&mut self, node: usize, entry: usize, rules: &Rules) {
         let replica = self.replicas[node];
         let is_taken = match replica.held {
@@ -374,7 +374,7 @@ impl World {
         if coordinator.hints[to] == nth || !rules.hint_version_is_checked {
             coordinator.hints[to] = 0;
         }
-        // One that is new stores for the replicas to be, also before it is whole.
+        // A joining replica counts for the new set even before it has caught up.
         let is_new = to == JOINING && stored.epoch == 1;
         let counts = receiver.mode == Mode::Eligible || is_new || !rules.rebuilding_is_excluded;
         if counts && (receiver.epoch == stored.epoch || !rules.epochs_are_compared) {
@@ -385,7 +385,7 @@ impl World {
         Some(())
     }
 
-    /// One more exchange of a replica that has nothing; with all of them it counts again.
+    /// Records a full repair of a rebuilding replica, which counts again once all peers have done one.
     fn rebuild(&mut self, node: usize, exchanged: Set, (watermark, gc_fence): (u8, u8), rules: &Rules) {
         let is_left_out = |other: usize| other == LEAVING && node == JOINING && !rules.joining_covers_leaving;
         let epoch = self.replicas[node].epoch;

@@ -1,4 +1,4 @@
-//! Changes: made once or not at all, and the answer is true (rules G8, C1; invariants 6, 7).
+//! Tests of bootstrap and metadata commands: a change happens at most once, and its reported effect is true.
 
 use crate::{
     metadata::house::{TestCluster, create, drop_keyspace, hash, run_command},
@@ -15,7 +15,6 @@ use kvorum_storage::{Condition, Operation, Outcome, WriteCommand};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// Rule G8: the first start of the first nodes makes nodes, metadata, and the first keyspaces, once.
 #[tokio::test(start_paused = true)]
 async fn three_nodes_bootstrap_metadata_and_initial_keyspaces() {
     let keyspaces = vec![("orders".to_owned(), hash(8)), ("flights".to_owned(), KeyspaceSpec::default())];
@@ -23,7 +22,7 @@ async fn three_nodes_bootstrap_metadata_and_initial_keyspaces() {
     cluster.start(1).await;
     cluster.start(2).await;
     sleep(Duration::from_secs(10)).await;
-    assert!(cluster.nodes.values().all(|node| !node.map().is_bootstrapped()), "two of three found nothing");
+    assert!(cluster.nodes.values().all(|node| !node.map().is_bootstrapped()), "bootstrap needs all initial members");
     cluster.start(3).await;
     cluster.wait_for_revision(2).await;
     for node in cluster.nodes.values() {
@@ -49,7 +48,7 @@ async fn keyspace_created_through_any_node_reaches_every_map() {
         let name = format!("made-by-{id}");
         let reply = run_command(node, create(&name, 8)).await.unwrap();
         let map = node.map();
-        assert!(map.revision >= reply.revision, "who asked sees what was made");
+        assert!(map.revision >= reply.revision, "the caller's node sees its own change");
         assert_eq!(map.keyspace(&name).map(|row| row.id), reply.keyspace);
         cluster.wait_for_revision(reply.revision).await;
         for node in cluster.nodes.values() {
@@ -58,13 +57,13 @@ async fn keyspace_created_through_any_node_reaches_every_map() {
     }
 }
 
-/// Takes one node id, as a change that another leader makes would: past whatever is being decided here. False: another
-/// change came between.
+/// Allocates a node id by writing the counters directly, as a competing leader would. Returns false if it lost to
+/// another change.
 async fn take_node_id(node: &Node) -> bool {
     let replicator = node.replicator(METADATA_SHARD).expect("it holds the metadata");
     let key = RowKey::Counters.encode();
     let found = replicator.get(key.clone(), ReadLevel::Linearizable, context(5_000)).await.expect("its leader answers");
-    let entry = found.entry.expect("the cluster is founded");
+    let entry = found.entry.expect("the cluster is bootstrapped");
     let row = Row::decode(RowKey::Counters, entry.value.expect("counters stay")).expect("a row");
     let Row::Counters(counters) = row else { panic!("{row:?}") };
     let next_node = NodeId(counters.next_node.0 + 1);
@@ -81,7 +80,7 @@ async fn take_node_id(node: &Node) -> bool {
     matches!(written.outcome, Outcome::Written { applied: true, .. })
 }
 
-/// Changes are serial, whoever makes them: what was planned from counters that are old by now is planned again.
+/// A plan made from outdated counters is made again.
 #[tokio::test(start_paused = true)]
 async fn concurrent_change_is_never_overwritten() {
     let cluster = TestCluster::bootstrapped(3).await;
@@ -156,7 +155,7 @@ async fn dropped_keyspace_ids_are_never_reused() {
     assert!(matches!(error, AdminError::NotFound { .. }), "{error:?}");
 }
 
-/// Invariant 6: whoever cannot find a leader has changed nothing, and says so.
+/// A node that finds no leader has changed nothing, and reports `Effect::None`.
 #[tokio::test(start_paused = true)]
 async fn minority_fails_commands_without_effect() {
     let cluster = TestCluster::bootstrapped(3).await;
@@ -165,7 +164,7 @@ async fn minority_fails_commands_without_effect() {
     cluster.cut(&[follower]);
     let error = run_command(&cluster.nodes[&follower], create("alone", 1)).await.unwrap_err();
     assert!(matches!(error, AdminError::Unavailable { effect: Effect::None, .. }), "{error:?}");
-    assert!(error.to_string().starts_with("the metadata cannot decide now: node"), "{error}");
+    assert!(error.to_string().starts_with("the metadata group is unavailable: node"), "{error}");
     cluster.cut(&[leader]);
     let error = run_command(&cluster.nodes[&leader], create("deposed", 1)).await.unwrap_err();
     assert!(matches!(error, AdminError::Unavailable { effect: Effect::None, .. }), "{error:?}");
@@ -176,8 +175,7 @@ async fn minority_fails_commands_without_effect() {
     assert_eq!(map.keyspaces.values().map(|row| row.name.as_str()).collect::<Vec<_>>(), ["together"]);
 }
 
-/// Invariant 6: while the leaders of the metadata die one after the other, every creation happens at most once, and
-/// what was answered is what is.
+/// The metadata leader crashes repeatedly. Every result must agree with the final map.
 #[tokio::test(start_paused = true)]
 async fn creates_during_leader_crashes_happen_at_most_once() {
     let mut cluster = TestCluster::bootstrapped(3).await;
@@ -223,7 +221,7 @@ async fn creates_during_leader_crashes_happen_at_most_once() {
     assert_eq!(map.shards.len(), 2 * (map.keyspaces.len() - 1) + 1);
 }
 
-/// Rule G8: the leaders of new shards say that they are founded; once they have, saying it again changes nothing.
+/// Leaders report their new shards as ready; repeating the report changes nothing.
 #[tokio::test(start_paused = true)]
 async fn new_shards_become_ready_and_report_is_idempotent() {
     let cluster = TestCluster::bootstrapped(3).await;
@@ -238,7 +236,7 @@ async fn new_shards_become_ready_and_report_is_idempotent() {
     assert_eq!(again.revision, revision);
 }
 
-/// Rule G8: the others have voted, so openraft would not let them initialize, and they have no entry.
+/// The others have voted but have no log entry, so openraft would not let them initialize.
 #[tokio::test(start_paused = true)]
 async fn shard_bootstraps_although_first_member_dies_after_votes() {
     let mut cluster = TestCluster::bootstrapped(3).await;
@@ -256,10 +254,10 @@ async fn shard_bootstraps_although_first_member_dies_after_votes() {
     wait_until("the shard", || is_ready(&cluster, others[0])).await;
     cluster.start(first).await;
     let applied = || cluster.nodes[&first].replica(row.shard)?.shard().state().applied.position;
-    wait_until("the first founder to catch up", || applied().is_some()).await;
+    wait_until("the first initial member to catch up", || applied().is_some()).await;
 }
 
-/// The revision of a watcher's map only grows, through restarts and losses of leaders.
+/// Holds across restarts and leader changes.
 #[tokio::test(start_paused = true)]
 async fn map_revision_never_decreases() {
     let mut cluster = TestCluster::bootstrapped(3).await;
@@ -269,7 +267,7 @@ async fn map_revision_never_decreases() {
         let before = cluster.nodes[&id].map().revision;
         cluster.crash(id).await;
         let node = cluster.start(id).await;
-        assert_eq!(node.map().revision, before, "the durable copy is what it begins with");
+        assert_eq!(node.map().revision, before, "it starts from its persisted map");
         let mut map = node.watch_map();
         let until = Instant::now() + Duration::from_secs(5);
         run_command(&cluster.nodes[&((round + 1) % 3 + 1)], create(&format!("k-{round}"), 2)).await.unwrap();

@@ -1,4 +1,4 @@
-//! Following: by edits after a short absence, by the whole map after a long one, from any metadata replica.
+//! Tests of map synchronization: edits after a short absence, the whole map after a long one.
 
 use crate::{
     metadata::house::{TestCluster, bulky, create, drop_keyspace, run_command, small},
@@ -13,7 +13,7 @@ use kvorum_consensus::{
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Seven founders: nodes 6 and 7 hold no metadata and follow the others.
+/// Seven initial members; nodes 6 and 7 have no metadata replica.
 async fn seven_nodes() -> TestCluster {
     let cluster = TestCluster::bootstrapped(7).await;
     let map = cluster.nodes[&7].map();
@@ -75,14 +75,14 @@ async fn node_that_missed_500_changes_catches_up() {
     wait_until("one map", || follower.map() == cluster.nodes[&1].map() && replica.map() == follower.map()).await;
 }
 
-/// The diary does not lead on from the map it has, and the whole map that was handed out last is no newer than that.
+/// The changelog no longer reaches back to the node's map, and the cached whole map is no newer than that.
 #[tokio::test(start_paused = true)]
 async fn node_behind_truncated_changelog_gets_newer_map() {
     let limits = SizeLimits { change_age_max: Duration::from_secs(1), ..SizeLimits::default() };
     let mut cluster = TestCluster::bootstrapped_with(7, limits).await;
     cluster.crash(7).await;
     cluster.saved_maps.clear();
-    // It gets a whole map, which is kept for whoever asks next; edits bring it further.
+    // It receives a whole map, which the sender caches, and then edits.
     cluster.start(7).await;
     for round in 0..5 {
         let made = run_command(&cluster.nodes[&1], small(&format!("seen-{round}"))).await.unwrap();
@@ -99,10 +99,9 @@ async fn node_behind_truncated_changelog_gets_newer_map() {
     cluster.wait_for_revision(revision).await;
     let workers = node.status().workers;
     let failure = workers.into_iter().find(|worker| worker.name == "map").unwrap().last_failure;
-    assert!(failure.as_ref().is_none_or(|failure| !failure.why.contains("leads from")), "{failure:?}");
+    assert!(failure.as_ref().is_none_or(|failure| !failure.why.contains("did not advance the map")), "{failure:?}");
 }
 
-/// A map that is larger than one page.
 #[tokio::test(start_paused = true)]
 async fn a_large_map_arrives_in_pages() {
     let mut cluster = seven_nodes().await;
@@ -115,7 +114,7 @@ async fn a_large_map_arrives_in_pages() {
     assert!(node.map().encode().len() > 1 << 20);
 }
 
-/// Any metadata replica answers, also while the leader is gone.
+/// Any metadata replica serves syncs, even without a leader.
 #[tokio::test(start_paused = true)]
 async fn node_syncs_from_any_live_metadata_replica() {
     let mut cluster = seven_nodes().await;
@@ -125,7 +124,6 @@ async fn node_syncs_from_any_live_metadata_replica() {
     cluster.wait_for_revision(made.revision).await;
 }
 
-/// Without a majority of the metadata nothing changes, and every node keeps the map it has.
 #[tokio::test(start_paused = true)]
 async fn nodes_keep_their_map_while_metadata_is_down() {
     let mut cluster = seven_nodes().await;
@@ -148,8 +146,8 @@ async fn nodes_keep_their_map_while_metadata_is_down() {
     cluster.wait_for_revision(made.revision).await;
 }
 
-/// Whoever must be sure of its map waits until it shows what was made before. Where nobody can say, one question is in
-/// vain for all who ask.
+/// A catch-up sees all earlier changes. Without a metadata quorum, callers share one failed check instead of each
+/// waiting.
 #[tokio::test(start_paused = true)]
 async fn catch_up_sees_earlier_changes_and_fails_fast_without_quorum() {
     let mut cluster = seven_nodes().await;
@@ -178,7 +176,7 @@ async fn catch_up_sees_earlier_changes_and_fails_fast_without_quorum() {
     }
 }
 
-/// All machines lose power at once; what was decided is there, from the copies and from the log.
+/// Committed changes are restored from the persisted maps or from the log.
 #[tokio::test(start_paused = true)]
 async fn map_survives_power_loss_on_all_nodes() {
     let mut cluster = TestCluster::bootstrapped(3).await;
@@ -190,7 +188,7 @@ async fn map_survives_power_loss_on_all_nodes() {
             cluster.crash(id).await;
         }
         if round == 2 {
-            // Without the copies the log alone tells it.
+            // Without the persisted maps, only the log remains.
             cluster.saved_maps.clear();
         }
         for id in 1..=3 {

@@ -1,4 +1,4 @@
-//! Replicas of leaderless shards that come and go: what was acknowledged stays, and who went leaves nothing behind.
+//! Tests of AP replica moves: acknowledged writes survive, and the old replica's data is removed.
 
 use crate::{
     metadata::house::{TestCluster, hash, run_command},
@@ -40,7 +40,7 @@ impl TestCluster {
         self.nodes.get(&id)?.replicas().ap_replica(shard)
     }
 
-    /// Who holds a replica of it.
+    /// The nodes that hold a replica of the shard.
     fn ap_holders(&self, shard: ShardId) -> BTreeSet<u64> {
         self.nodes.keys().copied().filter(|id| self.ap_replica(*id, shard).is_some()).collect()
     }
@@ -56,7 +56,7 @@ impl TestCluster {
         found.is_ok_and(|found| found.entry.is_some())
     }
 
-    /// As soon as it may: a newcomer hears of the end of a move a moment later.
+    /// Retries, because a new replica learns slightly later that its move has finished.
     async fn put_with_retry(&self, id: u64, shard: ShardId, key: &str, ack: WriteAck) {
         for _ in 0..200 {
             if self.put_through(id, shard, key, ack).await {
@@ -67,12 +67,12 @@ impl TestCluster {
         panic!("node {id} does not take {key}");
     }
 
-    /// Whether everybody who holds a replica covers the same and holds the same.
+    /// Whether all replicas have the same version vector and rows.
     fn is_converged(&self, shard: ShardId) -> bool {
         let held = self.ap_holders(shard).into_iter().filter_map(|id| self.ap_replica(id, shard));
         let mut seen = held.map(|replica| {
             let rows =
-                replica.shard().versions(&kvorum_api::PlacementRange::all(), usize::MAX).expect("memory answers");
+                replica.shard().versions(&kvorum_api::PlacementRange::all(), usize::MAX).expect("in-memory read");
             (replica.shard().vector(), rows)
         });
         let first = seen.next();
@@ -86,7 +86,7 @@ impl TestCluster {
         run_command(via, command).await.expect("it can be done").operator.expect("it is about one")
     }
 
-    /// Writes through whoever takes it until the operator has ended; gives the keys that were acknowledged.
+    /// Writes through each node in turn until the operator finishes. Returns the acknowledged keys.
     async fn write_until_finished(&self, shard: ShardId, operator: OperatorId, acks: &[WriteAck]) -> Vec<String> {
         let mut acknowledged = Vec::new();
         for number in 0..20_000 {
@@ -105,7 +105,7 @@ impl TestCluster {
     }
 }
 
-/// Rule M1, while everybody writes at every level.
+/// Writes continue on all nodes during the move.
 #[tokio::test(start_paused = true)]
 async fn a_replica_moves_and_nothing_acknowledged_is_lost() {
     let (cluster, shard) = TestCluster::with_ap_shard(3).await;
@@ -119,7 +119,7 @@ async fn a_replica_moves_and_nothing_acknowledged_is_lost() {
     cluster.wait_destroyed(2, shard).await;
     wait_until("the others hold it", || cluster.ap_holders(shard) == BTreeSet::from([1, 3, 4])).await;
     assert_eq!(cluster.nodes[&1].map().shards[&shard].epoch, epoch + 2);
-    wait_until("they are together", || cluster.is_converged(shard)).await;
+    wait_until("the replicas converge", || cluster.is_converged(shard)).await;
     for key in during.iter().map(String::as_str).chain(["before0000", "before0500", "before0999"]) {
         for id in [1, 3, 4] {
             assert!(cluster.has(id, shard, key, ReadLevel::One).await, "{key} on node {id}");
@@ -128,7 +128,6 @@ async fn a_replica_moves_and_nothing_acknowledged_is_lost() {
     cluster.put_with_retry(4, shard, "after", WriteAck::All).await;
 }
 
-/// There is nothing to tell, and nobody waits for it.
 #[tokio::test(start_paused = true)]
 async fn an_empty_shard_moves_at_once() {
     let (cluster, shard) = TestCluster::with_ap_shard(3).await;
@@ -138,15 +137,15 @@ async fn an_empty_shard_moves_at_once() {
     assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
 }
 
-/// Nobody waits for a newcomer that has nothing yet.
+/// A joining replica is not required for any quorum.
 #[tokio::test(start_paused = true)]
 async fn a_shard_serves_at_every_level_while_its_only_replica_moves() {
     let (cluster, shard) = TestCluster::with_ap_shard(1).await;
-    let from = *cluster.ap_holders(shard).first().expect("somebody holds it");
+    let from = *cluster.ap_holders(shard).first().expect("a node holds it");
     for number in 0..300 {
         assert!(cluster.put_through(from, shard, &format!("k{number:04}"), WriteAck::All).await);
     }
-    // The copying never ends.
+    // The data transfer cannot finish.
     cluster.wire.lose_requests(MessageKind::Digest, u32::MAX);
     let spec = OperatorSpec::Move { from: NodeId(from), to: NodeId(4) };
     let operator = cluster.start_operator(shard, spec, Origin::User).await;
@@ -154,7 +153,7 @@ async fn a_shard_serves_at_every_level_while_its_only_replica_moves() {
     assert_eq!(cluster.state_of(operator), OperatorState::Running);
     assert!(cluster.put_through(from, shard, "during", WriteAck::Quorum).await);
     assert!(cluster.has(from, shard, "during", ReadLevel::Quorum).await);
-    assert!(!cluster.has(4, shard, "k0000", ReadLevel::One).await, "it answers for nobody yet");
+    assert!(!cluster.has(4, shard, "k0000", ReadLevel::One).await, "a joining replica serves no reads");
     cluster.wire.lose_requests(MessageKind::Digest, 0);
     cluster.wait_for_operator(operator, OperatorState::Done).await;
     cluster.wait_destroyed(from, shard).await;
@@ -164,7 +163,7 @@ async fn a_shard_serves_at_every_level_while_its_only_replica_moves() {
     }
 }
 
-/// Rule F6: who comes may be given what was deleted, by one who has not heard of that yet.
+/// A joining replica could receive a deleted value from a peer that has not seen the delete yet.
 #[tokio::test(start_paused = true)]
 async fn tombstone_gc_pauses_while_replica_joins() {
     let gc_grace = Duration::from_secs(20);
@@ -177,7 +176,7 @@ async fn tombstone_gc_pauses_while_replica_joins() {
     wait_until("all hold it again", || cluster.ap_holders(shard).len() == 3).await;
     cluster.put_with_retry(1, shard, "k", WriteAck::All).await;
     let is_alive = |id: u64| !cluster.nodes[&id].liveness().is_lost(NodeId(4));
-    wait_until("the newcomer's node is heard", || (1..=3).all(is_alive)).await;
+    wait_until("the joining node is seen as up", || (1..=3).all(is_alive)).await;
     cluster.wire.lose_requests(MessageKind::Digest, u32::MAX);
     let operator = cluster.start_operator(shard, MOVE, Origin::User).await;
     let first = cluster.ap_replica(1, shard).expect("it stays");
@@ -186,13 +185,13 @@ async fn tombstone_gc_pauses_while_replica_joins() {
     let command = WriteCommand { request: None, operations: vec![operation] };
     first.write(command, RequestContext { ack: WriteAck::Quorum, ..context(5_000) }).await.expect("it is taken");
     sleep(3 * gc_grace).await;
-    assert_eq!(first.shard().marks().gc_watermark, Stamp(0), "a replica comes");
+    assert_eq!(first.shard().marks().gc_watermark, Stamp(0), "a replica is joining");
     cluster.wire.lose_requests(MessageKind::Digest, 0);
     cluster.wait_for_operator(operator, OperatorState::Done).await;
     let is_collected = |id| {
-        cluster.ap_replica(id, shard).is_some_and(|held| held.shard().entry(&key).expect("memory answers").is_none())
+        cluster.ap_replica(id, shard).is_some_and(|held| held.shard().entry(&key).expect("in-memory read").is_none())
     };
-    wait_until("it is forgotten", || [1, 3, 4].into_iter().all(is_collected)).await;
+    wait_until("the tombstone is collected", || [1, 3, 4].into_iter().all(is_collected)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -205,14 +204,14 @@ async fn permanently_lost_node_is_replaced() {
     wait_until("the loss is seen", || cluster.nodes.values().all(|node| node.liveness().is_lost(NodeId(2)))).await;
     let operator = cluster.start_operator(shard, MOVE, Origin::Repair).await;
     let during = cluster.write_until_finished(shard, operator, &[WriteAck::Quorum]).await;
-    wait_until("they are together", || cluster.ap_holders(shard).len() == 3 && cluster.is_converged(shard)).await;
+    wait_until("the replicas converge", || cluster.ap_holders(shard).len() == 3 && cluster.is_converged(shard)).await;
     for key in during.iter().map(String::as_str).chain(["k0000", "k0099"]) {
         assert!(cluster.has(4, shard, key, ReadLevel::One).await, "{key}");
     }
-    // It comes back, and finds that it is none any more.
+    // Node 2 returns and finds that it no longer holds a replica.
     let keyspace = cluster.nodes[&1].map().shards[&shard].keyspace;
     assert!(cluster.rows_on_disk(2, keyspace) > 0);
-    // With a map that never placed it there: what it left is nobody's.
+    // Its map does not list the replica, so its data is orphaned.
     let newest = cluster.nodes[&1].map();
     cluster.saved_maps.insert(2, ClusterMap::clone(&newest));
     cluster.start(2).await;
@@ -220,7 +219,8 @@ async fn permanently_lost_node_is_replaced() {
     assert_eq!(cluster.rows_on_disk(2, keyspace), 0, "nothing of it stays");
 }
 
-/// Rule W1 asks for everybody: one that is lost for good is not waited for, or it could never be replaced.
+/// Repair after an unclean restart needs every peer, except a permanently lost one, which could otherwise never be
+/// replaced.
 #[tokio::test(start_paused = true)]
 async fn lost_node_is_replaced_while_peer_recovers_from_unclean_restart() {
     let spec = KeyspaceSpec { interval_ms: Some(10), ..carts(3) };
@@ -241,7 +241,7 @@ async fn lost_node_is_replaced_while_peer_recovers_from_unclean_restart() {
     for key in ["k0000", "k0099", "after"] {
         assert!(cluster.has(3, shard, key, ReadLevel::Quorum).await, "{key}");
     }
-    wait_until("they are together", || cluster.is_converged(shard)).await;
+    wait_until("the replicas converge", || cluster.is_converged(shard)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -250,13 +250,13 @@ async fn cancelled_ap_move_is_rolled_back() {
     assert!(cluster.put_through(1, shard, "k", WriteAck::All).await);
     cluster.wire.lose_requests(MessageKind::EnterJoint, u32::MAX);
     let operator = cluster.start_operator(shard, MOVE, Origin::User).await;
-    wait_until("the newcomer is there", || cluster.ap_holders(shard).len() == 4).await;
+    wait_until("the joining replica exists", || cluster.ap_holders(shard).len() == 4).await;
     let via = cluster.nodes.values().next().expect("a node runs");
     run_command(via, MetadataCommand::CancelOperator { operator }).await.expect("it runs");
     let during = cluster.write_until_finished(shard, operator, &[WriteAck::One]).await;
     assert_eq!(cluster.state_of(operator), OperatorState::Cancelled);
     cluster.wait_destroyed(4, shard).await;
-    wait_until("they are together", || {
+    wait_until("the replicas converge", || {
         cluster.ap_holders(shard) == BTreeSet::from([1, 2, 3]) && cluster.is_converged(shard)
     })
     .await;
@@ -265,7 +265,7 @@ async fn cancelled_ap_move_is_rolled_back() {
     }
 }
 
-/// A shard that comes back to a node in the same life: its dots and versions go on.
+/// A shard that returns to a node during the same boot continues its dots and versions.
 #[tokio::test(start_paused = true)]
 async fn returning_shard_does_not_reuse_dots() {
     let (cluster, shard) = TestCluster::with_ap_shard(3).await;
@@ -275,7 +275,7 @@ async fn returning_shard_does_not_reuse_dots() {
         cluster.wait_for_operator(operator, OperatorState::Done).await;
         cluster.wait_destroyed(gone, shard).await;
     }
-    wait_until("they are together", || {
+    wait_until("the replicas converge", || {
         cluster.ap_holders(shard) == BTreeSet::from([1, 2, 3]) && cluster.is_converged(shard)
     })
     .await;
@@ -283,10 +283,10 @@ async fn returning_shard_does_not_reuse_dots() {
     for key in ["by2", "by4", "again"] {
         assert!(cluster.has(3, shard, key, ReadLevel::One).await, "{key}");
     }
-    wait_until("they are together", || cluster.is_converged(shard)).await;
+    wait_until("the replicas converge", || cluster.is_converged(shard)).await;
 }
 
-/// Power fails at one write after the other, on who comes, who goes and who stays.
+/// Cuts the power after varying numbers of disk writes, on the joining, the leaving and a remaining node.
 #[tokio::test(start_paused = true)]
 async fn ap_move_resumes_after_crash_at_any_point() {
     for victim in [1, 2, 4] {
@@ -308,7 +308,7 @@ async fn ap_move_resumes_after_crash_at_any_point() {
             cluster.start(victim).await;
             cluster.wait_for_operator(operator, OperatorState::Done).await;
             let is_moved = || cluster.ap_holders(shard) == BTreeSet::from([1, 3, 4]) && cluster.is_converged(shard);
-            wait_until("they are together", is_moved).await;
+            wait_until("the replicas converge", is_moved).await;
             for number in 0..40 {
                 let key = format!("k{number:02}");
                 assert!(cluster.has(4, shard, &key, ReadLevel::One).await, "{key}, {victim} after {writes}");

@@ -1,4 +1,4 @@
-//! A house without shards: machines with disks, the nodes that run on them, and the copies of the map they keep.
+//! Test fixture: a cluster of whole nodes, with their disks and persisted maps.
 
 use crate::support::{Machine, Port, TestNetwork, boot_nonce, wait_until};
 use bytes::Bytes;
@@ -22,15 +22,15 @@ pub struct TestCluster {
     pub wire: Arc<TestNetwork>,
     pub bootstrap: BootstrapConfig,
     pub nodes: BTreeMap<u64, Arc<Node>>,
-    /// Nodes that run and that the others have given up.
+    /// Nodes that still run but that the others have declared lost.
     pub detached: BTreeMap<u64, Arc<Node>>,
     machines: BTreeMap<u64, Machine>,
-    /// The journals of the present lives.
+    /// The journals of the current boots.
     pub journals: BTreeMap<u64, Arc<MemJournal>>,
-    /// The copies of the map that survive.
+    /// Each node's persisted map.
     pub saved_maps: BTreeMap<u64, ClusterMap>,
     pub limits: SizeLimits,
-    /// Of nodes that start from now on.
+    /// Applies to nodes started from now on.
     pub timing: Timing,
     began: Instant,
 }
@@ -51,7 +51,7 @@ impl TestCluster {
         }
     }
 
-    /// Nodes that have founded their metadata, and all know it.
+    /// A cluster in which every node has the bootstrapped map.
     pub async fn bootstrapped(initial_members: u64) -> Self {
         TestCluster::bootstrapped_with(initial_members, SizeLimits::default()).await
     }
@@ -71,7 +71,7 @@ impl TestCluster {
         self.start_as(id, bootstrap).await
     }
 
-    /// A new life on what the machine holds, with another founding list.
+    /// Starts a node on its machine's disk, with the given bootstrap configuration.
     pub async fn start_as(&mut self, id: u64, bootstrap: BootstrapConfig) -> Arc<Node> {
         let machine = self.machines.entry(id).or_default();
         machine.starts += 1;
@@ -90,28 +90,28 @@ impl TestCluster {
         let port = Port::new(&self.wire, id);
         let (env, journal) = machine.env(machine.engine.open(), port, self.began, JournalOptions::small());
         self.journals.insert(id, journal);
-        let node = Node::new(env, config).expect("an honest note can be read");
+        let node = Node::new(env, config).expect("the hard state is readable");
         self.wire.connect(NodeId(id), node.clone());
-        node.open().await.expect("an honest node starts");
+        node.open().await.expect("the node starts");
         self.nodes.insert(id, Arc::clone(&node));
         node
     }
 
-    /// The machine loses power; its copy of the map was kept.
+    /// Cuts the machine's power; its map stays persisted.
     pub async fn crash(&mut self, id: u64) {
         let node = self.nodes.remove(&id).expect("a node that runs");
         self.saved_maps.insert(id, ClusterMap::clone(&node.map()));
         self.machines[&id].crash(node, &self.wire, id).await;
     }
 
-    /// The node ends in order, and everything it has is on its disk.
+    /// Shuts the node down cleanly.
     pub async fn stop(&mut self, id: u64) {
         let node = self.nodes.remove(&id).expect("a node that runs");
         self.saved_maps.insert(id, ClusterMap::clone(&node.map()));
         self.machines[&id].stop(node, &self.wire, id).await;
     }
 
-    /// The machine loses power after so many writes more.
+    /// Cuts the machine's power after this many more writes.
     pub fn fail_after_writes(&self, id: u64, writes: u64) {
         self.machines[&id].journal.fail_after_operations(writes);
     }
@@ -120,20 +120,20 @@ impl TestCluster {
         self.machines[&id].journal.is_out_of_power()
     }
 
-    /// Rows of a keyspace that the disk of a machine has.
+    /// Counts a keyspace's rows on a machine's disk.
     pub fn rows_on_disk(&self, id: u64, keyspace: KeyspaceId) -> usize {
         let engine = self.machines[&id].engine.duplicate().open();
         let mut rows = engine.view().cursor(ColumnFamily::Data, keyspace_range(keyspace), Direction::Forward);
-        std::iter::from_fn(|| rows.next().expect("memory answers")).count()
+        std::iter::from_fn(|| rows.next().expect("in-memory read")).count()
     }
 
-    /// A node goes on running, and is none of those that are asked for anything.
+    /// Keeps a node running, but excludes it from `nodes`.
     pub fn detach(&mut self, id: u64) {
         let node = self.nodes.remove(&id).expect("a node that runs");
         self.detached.insert(id, node);
     }
 
-    /// These can reach each other and nobody else; the others likewise.
+    /// Partitions these nodes from the rest.
     pub fn cut(&self, nodes: &[u64]) {
         self.wire.split(nodes);
     }
@@ -152,7 +152,7 @@ impl TestCluster {
         self.leader().expect("just seen")
     }
 
-    /// Until every node has that much of the map.
+    /// Waits until every node has at least this revision.
     pub async fn wait_for_revision(&self, revision: u64) {
         wait_until("the map everywhere", || self.nodes.values().all(|node| node.map().revision >= revision)).await;
         let newest = self.nodes.values().map(|node| node.map().revision).max().unwrap_or(0);
@@ -179,14 +179,14 @@ pub fn create(name: &str, shards: u32) -> MetadataCommand {
     MetadataCommand::CreateKeyspace { name: name.to_owned(), spec: hash(shards) }
 }
 
-/// Shards that are told apart by long keys: a map of few shards and many bytes.
+/// A keyspace with long split points, which makes the map large with few shards.
 pub fn bulky(name: &str, points: u32) -> MetadataCommand {
     let split_at = (0..points).map(|point| Bytes::from(format!("{point:04096}"))).collect();
     let spec = KeyspaceSpec { split_at, replicas: Some(1), ..KeyspaceSpec::default() };
     MetadataCommand::CreateKeyspace { name: name.to_owned(), spec }
 }
 
-/// As small as a keyspace can be.
+/// A keyspace with one shard and one replica.
 pub fn small(name: &str) -> MetadataCommand {
     let spec = KeyspaceSpec { replicas: Some(1), ..KeyspaceSpec::default() };
     MetadataCommand::CreateKeyspace { name: name.to_owned(), spec }

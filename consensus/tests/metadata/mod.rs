@@ -1,4 +1,4 @@
-//! What the metadata promises: whole nodes over a wire in memory, in paused time.
+//! Integration tests of the metadata service, with whole nodes on an in-memory network in paused time.
 
 mod changes;
 mod dropping;

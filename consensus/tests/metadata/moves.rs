@@ -1,4 +1,5 @@
-//! Replicas that change (operators): fresh ids, caught up, promoted, and what goes is erased only then.
+//! Tests of operators on CP shards: a new replica gets a fresh id, catches up and is promoted before the old one is
+//! destroyed.
 
 use crate::{
     metadata::house::{TestCluster, create, hash, join, run_command, small},
@@ -19,7 +20,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 impl TestCluster {
-    /// Another node joins; its number.
+    /// Joins another node and returns its id.
     pub async fn add_node(&mut self, directory: u128) -> u64 {
         let via = self.nodes.values().next().expect("a node runs");
         let id = run_command(via, join(directory)).await.expect("it may join").node.expect("it joined");
@@ -28,7 +29,10 @@ impl TestCluster {
         self.saved_maps.insert(id.0, map);
         self.start_as(id.0, BootstrapConfig { nodes: vec![own], keyspaces: Vec::new() }).await;
         let knows = |node: &kvorum_consensus::Node| node.liveness().is_alive(id);
-        wait_until("an acquaintance", || self.nodes.iter().all(|(known, node)| *known == id.0 || knows(node))).await;
+        wait_until("all nodes see the new one", || {
+            self.nodes.iter().all(|(known, node)| *known == id.0 || knows(node))
+        })
+        .await;
         id.0
     }
 
@@ -57,7 +61,7 @@ impl TestCluster {
         self.nodes.iter().find(|(_, node)| leads(node)).map(|(id, _)| *id)
     }
 
-    /// Writes through whoever leads, however often that takes.
+    /// Writes through the leader, retrying until it succeeds.
     async fn write(&self, shard: ShardId, key: &str, value: &str) {
         for _ in 0..600 {
             for node in self.nodes.values() {
@@ -68,7 +72,7 @@ impl TestCluster {
             }
             sleep(Duration::from_millis(50)).await;
         }
-        panic!("nobody took {key}");
+        panic!("no replica accepted {key}");
     }
 
     async fn read_on(&self, id: u64, shard: ShardId, key: &str) -> Option<String> {
@@ -98,14 +102,14 @@ impl TestCluster {
         wait_until("the operator's end", || self.state_of(operator) == state).await;
     }
 
-    /// Whether the group is closed on every node that holds a replica of it.
+    /// Whether all replicas of the group are hibernated.
     fn is_hibernated(&self, shard: ShardId) -> bool {
         let mut held = self.nodes.values().filter_map(|node| node.replica(shard));
         held.all(|replica| replica.status().role == Role::Closed)
     }
 
     async fn wait_hibernated(&self, shard: ShardId) {
-        wait_until("the group is closed", || self.is_hibernated(shard)).await;
+        wait_until("the group hibernates", || self.is_hibernated(shard)).await;
     }
 
     fn is_destroyed(&self, id: u64, shard: ShardId) -> bool {
@@ -128,7 +132,7 @@ fn one_shard() -> KeyspaceSpec {
     hash(1)
 }
 
-/// Little log is kept, and little for who is behind.
+/// Limits that purge the log early, even for lagging followers.
 fn small_log_limits() -> SizeLimits {
     SizeLimits { journal_bytes_max: 64 << 10, follower_log_bytes_max: 64 << 10, ..SizeLimits::default() }
 }
@@ -161,10 +165,10 @@ async fn replica_moves_to_new_node_and_old_data_is_removed() {
         }
         assert!(cluster.read_on(4, shard, key).await.is_some(), "{key} is on node 4");
     }
-    assert_eq!(map.shards[&shard].initial_members.len(), 3, "the founding list is for ever");
+    assert_eq!(map.shards[&shard].initial_members.len(), 3, "the initial members never change");
 }
 
-/// Whoever leads finishes what another began: in every step of a move its leader loses power.
+/// The leader crashes at varying points of the move, and its successor finishes it.
 #[tokio::test(start_paused = true)]
 async fn move_completes_after_leader_crash_at_any_step() {
     for after_ms in [0, 60, 150, 260, 320, 400, 520, 700, 900, 1_300] {
@@ -192,7 +196,6 @@ async fn move_completes_after_leader_crash_at_any_step() {
     }
 }
 
-/// What the log does not hold any more comes as a snapshot, at the pace that is asked for.
 #[tokio::test(start_paused = true)]
 async fn joining_replica_gets_rate_limited_snapshot_after_purge() {
     let limits = SizeLimits { snapshot_chunk_bytes: 16 << 10, move_bytes_per_second: 32 << 10, ..small_log_limits() };
@@ -207,22 +210,22 @@ async fn joining_replica_gets_rate_limited_snapshot_after_purge() {
     let operator = cluster.operate(shard, MOVE).await;
     let mut rejected = 0;
     while cluster.state_of(operator) != OperatorState::Done {
-        // Until it has something, what it does not find may well be there.
+        // An empty replica must reject reads instead of reporting keys as missing.
         if let Some(joining) = cluster.nodes[&4].replica(shard) {
             match joining.get("key-0".into(), ReadLevel::Local, context(1_000)).await {
-                Ok(found) => assert!(found.entry.is_some(), "a newcomer answers from nothing"),
+                Ok(found) => assert!(found.entry.is_some(), "an empty joining replica served a read"),
                 Err(_) => rejected += 1,
             }
         }
         sleep(Duration::from_millis(100)).await;
     }
-    assert!(rejected > 0, "it was never asked in time");
+    assert!(rejected > 0, "no read reached the joining replica before its snapshot");
     let took = began.elapsed();
     assert!(took >= Duration::from_secs(5), "200 KiB at 32 KiB a second in {took:?}");
     assert_eq!(cluster.read_on(4, shard, "key-0").await.as_deref(), Some(value.as_str()));
 }
 
-/// Rule G20: a log that reaches back to the beginning is no reason to live through everything again.
+/// Even when the whole log is available.
 #[tokio::test(start_paused = true)]
 async fn joining_replica_gets_snapshot_unless_log_is_short() {
     for (joining_log_bytes_max, gets_a_snapshot) in [(64 << 10, true), (1 << 20, false)] {
@@ -247,7 +250,7 @@ async fn joining_replica_gets_snapshot_unless_log_is_short() {
     }
 }
 
-/// Rule G19: a slow pace is no want of progress, however long it takes altogether.
+/// A slow transfer that keeps making progress must not time out.
 #[tokio::test(start_paused = true)]
 async fn slow_snapshot_transfer_does_not_time_out() {
     let limits = SizeLimits { snapshot_chunk_bytes: 8 << 10, move_bytes_per_second: 56, ..small_log_limits() };
@@ -261,13 +264,13 @@ async fn slow_snapshot_transfer_does_not_time_out() {
     let began = Instant::now();
     let operator = cluster.operate(shard, MOVE).await;
     while cluster.state_of(operator) != OperatorState::Done {
-        assert!(began.elapsed() < Duration::from_secs(40 * 60), "it is begun again and again");
+        assert!(began.elapsed() < Duration::from_secs(40 * 60), "the transfer keeps restarting");
         sleep(Duration::from_secs(10)).await;
     }
     assert!(began.elapsed() > Duration::from_secs(15 * 60), "{:?}", began.elapsed());
 }
 
-/// Rule G19: what is written while a snapshot is on its way is still in the log when it has arrived.
+/// Entries written during the transfer stay in the log until the snapshot has arrived.
 #[tokio::test(start_paused = true)]
 async fn joining_replica_catches_up_despite_writes_during_snapshot() {
     let limits = SizeLimits { snapshot_chunk_bytes: 16 << 10, move_bytes_per_second: 32 << 10, ..small_log_limits() };
@@ -287,7 +290,7 @@ async fn joining_replica_catches_up_despite_writes_during_snapshot() {
     }
 }
 
-/// The leader itself goes: it hands over first, so that nobody waits for an election.
+/// This avoids waiting for an election timeout.
 #[tokio::test(start_paused = true)]
 async fn leaving_leader_transfers_leadership_first() {
     let (mut cluster, shard) = TestCluster::with_shard(3, one_shard()).await;
@@ -302,15 +305,15 @@ async fn leaving_leader_transfers_leadership_first() {
             Some(_) => led = Instant::now(),
             None => longest = longest.max(led.elapsed()),
         }
-        assert!(led.elapsed() < Duration::from_secs(60), "nobody leads any more");
+        assert!(led.elapsed() < Duration::from_secs(60), "the shard has no leader");
         sleep(Duration::from_millis(2)).await;
     }
-    assert!(longest < Duration::from_millis(500), "nobody led for {longest:?}: that was an election");
+    assert!(longest < Duration::from_millis(500), "no leader for {longest:?}: that was an election");
     cluster.wait_destroyed(leader, shard).await;
     cluster.write(shard, "k", "x").await;
 }
 
-/// Nobody has to ask a group for anything: it is opened for its operator, by another holder if who led it last is gone.
+/// No client request is needed. If the last leader is down, another replica wakes the group.
 #[tokio::test(start_paused = true)]
 async fn hibernated_group_is_woken_for_its_operator() {
     for is_leader_lost in [false, true] {
@@ -325,11 +328,11 @@ async fn hibernated_group_is_woken_for_its_operator() {
         let operator = cluster.operate(shard, OperatorSpec::Move { from: NodeId(led), to: NodeId(4) }).await;
         cluster.wait_for_operator(operator, OperatorState::Done).await;
         cluster.write(shard, "k2", "w").await;
-        wait_until("it has closed again", || cluster.is_hibernated(shard)).await;
+        wait_until("the group hibernates again", || cluster.is_hibernated(shard)).await;
     }
 }
 
-/// A full disk is a reason to move away, and no reason not to: who is not fit to lead takes steps all the same.
+/// A node with a full disk must not lead, but still runs the steps of a move.
 #[tokio::test(start_paused = true)]
 async fn replica_moves_off_node_that_is_not_eligible_to_lead() {
     let (mut cluster, shard) = TestCluster::with_shard(3, one_shard()).await;
@@ -357,7 +360,7 @@ async fn sole_replica_of_a_shard_can_move() {
     assert_eq!(cluster.read_on(4, shard, "k").await.as_deref(), Some("v"));
 }
 
-/// Before the voters change it can be undone, and then it is as if nothing had been asked for.
+/// A move can be rolled back until the voters change.
 #[tokio::test(start_paused = true)]
 async fn cancelled_move_is_rolled_back() {
     let (mut cluster, shard) = TestCluster::with_shard(3, one_shard()).await;
@@ -380,7 +383,6 @@ async fn cancelled_move_is_rolled_back() {
     assert!(again.unwrap_err().to_string().contains("has ended"));
 }
 
-/// The same of leadership: who is wished for is again who was.
 #[tokio::test(start_paused = true)]
 async fn cancelled_leader_transfer_keeps_preferred_leader() {
     let (cluster, shard) = TestCluster::with_shard(3, one_shard()).await;
@@ -388,7 +390,7 @@ async fn cancelled_leader_transfer_keeps_preferred_leader() {
     let before = cluster.nodes[&1].map().shards[&shard].preferred_leader;
     let may_go =
         |node: &u64| NodeId(*node) != before && ![cluster.leader_of(shard), cluster.leader()].contains(&Some(*node));
-    let to = [1, 2, 3].into_iter().find(may_go).expect("three nodes, two in office at most");
+    let to = [1, 2, 3].into_iter().find(may_go).expect("at most two of three nodes lead");
     cluster.cut(&[to]);
     let operator = cluster.operate_from(before.0, shard, OperatorSpec::Lead(NodeId(to))).await;
     sleep(Duration::from_millis(500)).await;
@@ -398,7 +400,7 @@ async fn cancelled_leader_transfer_keeps_preferred_leader() {
     assert_eq!(cluster.nodes[&before.0].map().shards[&shard].preferred_leader, before);
 }
 
-/// The metadata's own replicas are moved like any other's, by the log or by a snapshot.
+/// Metadata replicas move like any other, by log or by snapshot.
 #[tokio::test(start_paused = true)]
 async fn metadata_replicas_can_move() {
     for joining_log_bytes_max in [u64::MAX, 0] {
@@ -417,17 +419,20 @@ async fn metadata_moves(limits: SizeLimits) {
     }
     let made = run_command(&cluster.nodes[&1], create("orders", 1)).await.expect("it can be made");
     cluster.wait_for_revision(made.revision).await;
-    // Those who held it are not needed any more.
+    // The former holders are no longer needed.
     cluster.crash(1).await;
     cluster.crash(2).await;
     let made = run_command(&cluster.nodes[&5], create("carts", 1)).await;
     assert!(made.as_ref().err().is_none_or(|error| error.to_string().contains("replicas")), "{made:?}");
     cluster.start(1).await;
     wait_until("node 1 follows", || cluster.nodes[&1].map().revision >= cluster.nodes[&4].map().revision).await;
-    assert!(cluster.nodes[&1].replica(METADATA_SHARD).is_none(), "it holds none, whatever its founding list says");
+    assert!(
+        cluster.nodes[&1].replica(METADATA_SHARD).is_none(),
+        "it has no metadata replica, despite its bootstrap configuration"
+    );
 }
 
-/// Rule G16: a newcomer may lead before anybody has been told that it is in, and then it is the only one who can tell.
+/// The new replica may lead before the map lists it as a member, and then only it can update the map.
 #[tokio::test(start_paused = true)]
 async fn sole_metadata_replica_can_move() {
     let mut cluster = TestCluster::bootstrapped(1).await;
@@ -441,8 +446,7 @@ async fn sole_metadata_replica_can_move() {
     }
 }
 
-/// Rule G14: who was deposed and does not know it could say that nobody has come, when under another leader somebody
-/// has.
+/// A deposed leader could report that no replica was added, although its successor added one.
 #[tokio::test(start_paused = true)]
 async fn deposed_leader_does_not_finish_operator() {
     let (cluster, shard) = TestCluster::with_shard(5, KeyspaceSpec { replicas: Some(3), ..one_shard() }).await;
@@ -457,7 +461,7 @@ async fn deposed_leader_does_not_finish_operator() {
     let leads = |node: &u64| cluster.nodes[node].replica(shard).is_some_and(|held| held.status().role == Role::Leader);
     wait_until("another leads", || others.iter().any(leads)).await;
     assert!(leads(&former), "it does not know");
-    // Whoever leads the metadata has not missed them yet.
+    // The metadata leader does not see them as down yet.
     others.iter().for_each(|other| cluster.wire.cut_pair(free[0], *other));
     let via = &cluster.nodes[&free[0]];
     let spec = OperatorSpec::Move { from: NodeId(others[0]), to: NodeId(free[1]) };
@@ -467,7 +471,7 @@ async fn deposed_leader_does_not_finish_operator() {
     sleep(Duration::from_secs(5)).await;
     run_command(via, MetadataCommand::CancelOperator { operator }).await.unwrap();
     sleep(Duration::from_secs(5)).await;
-    assert_eq!(cluster.state_of(operator), OperatorState::Cancelling, "nobody can know how it stands");
+    assert_eq!(cluster.state_of(operator), OperatorState::Cancelling, "the operator's true state is unknown");
     cluster.wire.heal();
     cluster.wait_for_operator(operator, OperatorState::Cancelled).await;
     assert_eq!(cluster.nodes[&free[0]].map().replicas_of(shard), before);
@@ -475,7 +479,7 @@ async fn deposed_leader_does_not_finish_operator() {
     cluster.write(shard, "k2", "w").await;
 }
 
-/// Rule G17: whoever slept while the metadata moved knows only nodes that held it once, and they may all be gone.
+/// A node that was down while the metadata moved knows only former holders, which may all be gone.
 #[tokio::test(start_paused = true)]
 async fn node_that_knows_only_former_holders_syncs_from_any_node() {
     let mut cluster = TestCluster::bootstrapped(3).await;
@@ -498,8 +502,7 @@ async fn node_that_knows_only_former_holders_syncs_from_any_node() {
     cluster.wait_for_revision(made.revision).await;
 }
 
-/// Rule G17: the journal says that a replica of the metadata is here although the copy of the map is older than it: it
-/// may be needed for there ever to be a newer one.
+/// The journal has a metadata replica that the persisted map predates. Its vote may be needed to ever get a newer map.
 #[tokio::test(start_paused = true)]
 async fn metadata_replica_unknown_to_old_map_takes_part() {
     let mut cluster = TestCluster::bootstrapped(3).await;
@@ -513,7 +516,7 @@ async fn metadata_replica_unknown_to_old_map_takes_part() {
         cluster.crash(id).await;
         cluster.saved_maps.insert(id, old_copy.clone());
     }
-    // Node 2, the third replica, is lost for good.
+    // Node 2, the third replica, stays down.
     cluster.start(1).await;
     cluster.start(3).await;
     cluster.start_as(4, BootstrapConfig { nodes: vec![own], keyspaces: Vec::new() }).await;
@@ -522,7 +525,7 @@ async fn metadata_replica_unknown_to_old_map_takes_part() {
     cluster.wait_for_revision(made.revision).await;
 }
 
-/// A node that slept through it all loses its former replica, and what comes back is another one.
+/// A node that was down during the move destroys its old replica; one moved back later has a new id.
 #[tokio::test(start_paused = true)]
 async fn returning_node_drops_moved_replica_and_can_get_a_new_one() {
     let (mut cluster, shard) = TestCluster::with_shard(3, one_shard()).await;
@@ -547,7 +550,7 @@ async fn returning_node_drops_moved_replica_and_can_get_a_new_one() {
     })
     .await;
     cluster.write(shard, "k3", "x").await;
-    // An old copy of the map names the former replica, and the journal a fresh one: neither is mistaken for the other.
+    // An old map lists the former replica and the journal the new one; they must not be confused.
     cluster.crash(2).await;
     cluster.saved_maps.insert(2, old_copy);
     cluster.start(2).await;
@@ -556,7 +559,7 @@ async fn returning_node_drops_moved_replica_and_can_get_a_new_one() {
     cluster.write(shard, "k4", "y").await;
 }
 
-/// A flush of the engine for every replica that goes would have it merge its rows again and again.
+/// One engine flush per destroyed replica would cause repeated compactions.
 #[tokio::test(start_paused = true)]
 async fn destroyed_replicas_share_a_flush_unless_the_shard_returns() {
     let wait = Duration::from_secs(300);
@@ -572,22 +575,22 @@ async fn destroyed_replicas_share_a_flush_unless_the_shard_returns() {
         cluster.wait_for_operator(operator, OperatorState::Done).await;
         wait_until("it has gone", || cluster.nodes[&from].replica(shard).is_none()).await;
         sleep(Duration::from_secs(5)).await;
-        assert!(is_known(&cluster, from), "it waits for others");
+        assert!(is_known(&cluster, from), "its removal waits for a shared flush");
     }
     assert!(began.elapsed() < wait, "node 2 has taken the shard back at once");
     sleep(wait).await;
     cluster.wait_destroyed(4, shard).await;
-    // Who stops in order has nothing to wait for.
+    // A clean shutdown finishes the removal at once.
     let operator = cluster.operate(shard, OperatorSpec::Move { from: NodeId(2), to: NodeId(4) }).await;
     cluster.wait_for_operator(operator, OperatorState::Done).await;
     wait_until("it has gone", || cluster.nodes[&2].replica(shard).is_none()).await;
     sleep(Duration::from_secs(5)).await;
     assert!(is_known(&cluster, 2));
     cluster.nodes[&2].stop().await;
-    assert!(!is_known(&cluster, 2), "nothing is left to the next life");
+    assert!(!is_known(&cluster, 2), "nothing is left for the next boot");
 }
 
-/// A replica that was erased must not come back empty under its old id, with a vote: others may still count it.
+/// It would return as an empty voter under its old id, which others may still count.
 #[tokio::test(start_paused = true)]
 async fn old_map_does_not_recreate_destroyed_replica() {
     let (mut cluster, shard) = TestCluster::with_shard(3, one_shard()).await;
@@ -599,7 +602,7 @@ async fn old_map_does_not_recreate_destroyed_replica() {
     cluster.wait_destroyed(2, shard).await;
     cluster.crash(2).await;
     cluster.saved_maps.insert(2, old_copy);
-    // Nobody tells it anything newer.
+    // It cannot receive a newer map.
     cluster.cut(&[1, 3, 4]);
     cluster.start(2).await;
     sleep(Duration::from_secs(5)).await;
@@ -608,7 +611,6 @@ async fn old_map_does_not_recreate_destroyed_replica() {
     cluster.write(shard, "k2", "w").await;
 }
 
-/// An older copy of the map than the one that placed a replica here erases nothing.
 #[tokio::test(start_paused = true)]
 async fn old_map_does_not_destroy_newer_replica() {
     let (mut cluster, shard) = TestCluster::with_shard(3, one_shard()).await;
@@ -629,7 +631,6 @@ async fn old_map_does_not_destroy_newer_replica() {
     cluster.write(shard, "k3", "x").await;
 }
 
-/// Rule: the new leader is whom the operator names, and it stays there.
 #[tokio::test(start_paused = true)]
 async fn leadership_moves_to_requested_node_and_stays() {
     let (cluster, shard) = TestCluster::with_shard(3, one_shard()).await;
@@ -646,7 +647,6 @@ async fn leadership_moves_to_requested_node_and_stays() {
     assert!(cluster.nodes[&1].map().replicas_of(shard).iter().all(|row| row.replica != none));
 }
 
-/// Nobody had a majority for a while: once there is one again, a change is known everywhere at once.
 #[tokio::test(start_paused = true)]
 async fn change_spreads_at_once_after_long_loss_of_quorum() {
     let cluster = TestCluster::bootstrapped(3).await;
@@ -661,7 +661,7 @@ async fn change_spreads_at_once_after_long_loss_of_quorum() {
     assert_eq!(behind.map(|(id, _)| *id).collect::<Vec<_>>(), Vec::<u64>::new());
 }
 
-/// Who believes to hold the metadata and does not finds out, though whom it asks first is gone.
+/// Even if the first node it asks is down.
 #[tokio::test(start_paused = true)]
 async fn removed_metadata_replica_learns_so_from_any_live_node() {
     let mut cluster = TestCluster::bootstrapped(3).await;

@@ -1,4 +1,4 @@
-//! Nodes: who joins gets an id of its own for ever, and who moves says so (invariant 9).
+//! Tests of joining and of address changes.
 
 use crate::{
     metadata::house::{TestCluster, create, join, row, run_command},
@@ -22,7 +22,7 @@ async fn joining_twice_with_one_directory_gives_one_id() {
     assert_eq!(run_command(via, join(7)).await.unwrap().node, Some(NodeId(4)), "also in another term");
 }
 
-/// The node that joins holds no metadata: it starts with the map it was handed, and is placed like any other.
+/// The joining node has no metadata replica. It starts from the map it was given and receives shards like any other.
 #[tokio::test(start_paused = true)]
 async fn joined_node_syncs_map_and_gets_shards() {
     let mut cluster = TestCluster::bootstrapped(3).await;
@@ -30,8 +30,8 @@ async fn joined_node_syncs_map_and_gets_shards() {
     cluster.saved_maps.insert(4, ClusterMap::clone(&cluster.nodes[&1].map()));
     let own = cluster.saved_maps[&4].nodes[&joined.node.unwrap()].clone();
     cluster.start_as(4, BootstrapConfig { nodes: vec![own], keyspaces: Vec::new() }).await;
-    // Hellos let the others know that it lives.
-    wait_until("an acquaintance", || {
+    // Handshakes tell the others that it is up.
+    wait_until("node 1 has heard from the new node", || {
         cluster.nodes[&1].status().peers.iter().any(|peer| peer.node == NodeId(4) && peer.heard_ago.is_some())
     })
     .await;
@@ -57,6 +57,6 @@ async fn node_announces_its_new_address() {
         cluster.nodes.values().all(|node| node.map().nodes[&NodeId(2)].client == "elsewhere:7101")
     })
     .await;
-    assert_eq!(cluster.nodes[&2].map().nodes.len(), 3, "of the list nothing else counts any more");
+    assert_eq!(cluster.nodes[&2].map().nodes.len(), 3, "the rest of the bootstrap configuration is ignored");
     assert_eq!(cluster.wire.addresses.lock()[&NodeId(1)][&NodeId(2)], "elsewhere:7201");
 }

@@ -1,4 +1,4 @@
-//! Rule G9: after more than half of the nodes is gone for good, what is left goes on in new groups.
+//! Tests of unsafe recovery after the permanent loss of a majority.
 
 use crate::{
     metadata::house::{TestCluster, create, hash, run_command, small},
@@ -18,7 +18,7 @@ use kvorum_consensus::{
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 
-/// For so long a node must have been silent, and a little longer.
+/// The required time without contact, and a wait slightly longer than that.
 const RECOVER_AFTER: Duration = Duration::from_secs(5);
 const SILENCE: Duration = Duration::from_secs(6);
 
@@ -30,7 +30,7 @@ async fn recover(node: &Node, lost: &[u64]) -> Result<RecoveryId, AdminError> {
     node.recover(&nodes(lost), false, Duration::from_secs(20)).await
 }
 
-/// Nodes with keyspaces of one shard each, `k` in all of them.
+/// A cluster with one single-shard keyspace per name, each containing the key `k`.
 async fn cluster_with_keyspaces(initial_members: u64, keyspaces: &[&str]) -> (TestCluster, Vec<ShardId>) {
     let balance = BalanceConfig { is_enabled: true, ..BalanceConfig::default() };
     let limits = SizeLimits { recover_after: RECOVER_AFTER, balance, ..SizeLimits::default() };
@@ -59,7 +59,7 @@ async fn write(cluster: &TestCluster, shard: ShardId, key: &str, value: &str) {
         }
         sleep(Duration::from_millis(50)).await;
     }
-    panic!("nobody took {key} of shard {shard}");
+    panic!("no replica of shard {shard} accepted {key}");
 }
 
 async fn read(node: &Node, shard: ShardId, key: &str) -> Option<String> {
@@ -68,7 +68,7 @@ async fn read(node: &Node, shard: ShardId, key: &str) -> Option<String> {
     Some(String::from_utf8(found.entry?.value?.to_vec()).expect("text"))
 }
 
-/// Until whoever leads the shard has the key.
+/// Waits until a linearizable read finds the key.
 async fn wait_readable(cluster: &TestCluster, shard: ShardId, key: &str) {
     for _ in 0..600 {
         for node in cluster.nodes.values() {
@@ -105,8 +105,8 @@ async fn sole_survivor_keeps_its_data_and_new_nodes_restore_replication() {
         "{plan:?}"
     );
     assert_eq!(plan.assessments.len(), 3, "two shards and the metadata");
-    assert_eq!(survivor.map(), before, "looking changes nothing");
-    let id = recover(&survivor, &[2, 3]).await.expect("nobody else is left");
+    assert_eq!(survivor.map(), before, "planning changes nothing");
+    let id = recover(&survivor, &[2, 3]).await.expect("the only survivor recovers");
     for shard in &shards {
         wait_readable(&cluster, *shard, "k").await;
         write(&cluster, *shard, "later", "w").await;
@@ -117,12 +117,12 @@ async fn sole_survivor_keeps_its_data_and_new_nodes_restore_replication() {
     let request_context = RequestContext { session: Some(token), ..context(1_000) };
     let refused =
         survivor.replica(shards[0]).unwrap().get("k".into(), ReadLevel::Session, request_context).await.unwrap_err();
-    assert!(refused.to_string().contains("recovered from what a minority had"), "{refused}");
+    assert!(refused.to_string().contains("recovered from a minority of replicas"), "{refused}");
     assert!(matches!(refused, ReadError::Refused(_)), "{refused:?}");
 
-    // Whoever was lost and comes back is told so, and ends; nobody takes it for a voter.
+    // A lost node that returns is rejected and never counted as a voter.
     let returned = cluster.start(2).await;
-    wait_until("it is told", || returned.status().refused.is_some()).await;
+    wait_until("it is rejected", || returned.status().refused.is_some()).await;
     assert!(returned.status().refused.unwrap().contains("forgotten"));
     cluster.crash(2).await;
 
@@ -151,25 +151,25 @@ async fn recovery_is_rejected_unless_nodes_are_really_lost() {
     let why = async |lost: &[u64]| recover(&survivor, lost).await.expect_err("it must be refused").to_string();
     assert!(why(&[9]).await.contains("there is no node 9"));
     assert!(why(&[]).await.contains("name the nodes"));
-    assert!(why(&[1, 2]).await.contains("node 1, which was asked, is not"));
-    assert!(why(&[2, 3]).await.contains("stop it for good first"), "both live");
+    assert!(why(&[1, 2]).await.contains("node 1, which received this request"));
+    assert!(why(&[2, 3]).await.contains("stop it permanently first"), "both live");
     cluster.crash(3).await;
     sleep(SILENCE).await;
-    assert!(why(&[2, 3]).await.contains("node 2 is gone"), "one lives");
+    assert!(why(&[2, 3]).await.contains("declare node 2 lost"), "one lives");
     let one_of_three = why(&[3]).await;
     assert!(one_of_three.contains("no shard has lost its majority"), "{one_of_three}");
     cluster.crash(2).await;
     sleep(RECOVER_AFTER / 2).await;
-    assert!(why(&[2, 3]).await.contains("must for 5 s"), "not long enough");
+    assert!(why(&[2, 3]).await.contains("must be for 5 s"), "not long enough");
     sleep(SILENCE).await;
-    assert!(why(&[2]).await.contains("node 3 is not called lost and does not answer"));
-    // Nothing of all this was a promise: who comes back is welcome.
+    assert!(why(&[2]).await.contains("node 3 is not declared lost and does not answer"));
+    // No node was fenced, so node 2 may return.
     cluster.start(2).await;
     write(&cluster, shards[0], "later", "w").await;
     assert!(survivor.map().recoveries.is_empty());
 }
 
-/// Two of five are gone: shards that had two replicas there go on from the third, all others as they were.
+/// Two of five nodes are lost. Shards with two replicas on them continue from the third; the others are unchanged.
 #[tokio::test(start_paused = true)]
 async fn only_shards_that_lost_their_majority_are_recovered() {
     let (mut cluster, shards) = cluster_with_keyspaces(5, &["a", "b", "c", "d", "e", "f", "g", "h"]).await;
@@ -181,7 +181,7 @@ async fn only_shards_that_lost_their_majority_are_recovered() {
     cluster.crash(5).await;
     sleep(SILENCE).await;
     let coordinator = Arc::clone(&cluster.nodes[&2]);
-    let id = recover(&coordinator, &[4, 5]).await.expect("three of five promise");
+    let id = recover(&coordinator, &[4, 5]).await.expect("three of five survive");
     let map = coordinator.map();
     let recorded: BTreeSet<ShardId> = map.recoveries[&id].shards.iter().map(|recovered| recovered.shard).collect();
     assert_eq!(recorded, expected);
@@ -201,7 +201,7 @@ async fn only_shards_that_lost_their_majority_are_recovered() {
     }
 }
 
-/// What the survivor has logged beyond what it knows to be decided may have been acknowledged.
+/// Entries beyond the survivor's commit index may have been acknowledged.
 #[tokio::test(start_paused = true)]
 async fn uncommitted_log_entries_are_kept() {
     let (mut cluster, shards) = cluster_with_keyspaces(3, &["orders"]).await;
@@ -213,18 +213,18 @@ async fn uncommitted_log_entries_are_kept() {
     }
     let replica = cluster.nodes[&survivor].replica(shards[0]).expect("it leads");
     let written = replica.write(put("undecided", "u", None), context(500)).await;
-    assert!(written.is_err(), "nobody has it besides");
+    assert!(written.is_err(), "the write has no majority");
     sleep(SILENCE).await;
-    recover(&cluster.nodes[&survivor], &others).await.expect("nobody else is left");
+    recover(&cluster.nodes[&survivor], &others).await.expect("the only survivor recovers");
     wait_readable(&cluster, shards[0], "undecided").await;
 }
 
-/// Power is lost at one write of a recovery after the other, from the first promise to the last heir; the node comes
-/// back with the newest copy of the map, or with one of before. The same command finishes.
+/// Cuts the power after varying numbers of disk writes, from fencing to the last takeover. The node restarts with the
+/// newest or the old map, and the same command finishes the recovery.
 #[tokio::test(start_paused = true)]
 async fn interrupted_recovery_is_finished_by_repeating_it() {
     let mut interrupted = 0;
-    // The first ones are those of the promise and of the metadata's new group.
+    // The first writes are those of the fence and of the new metadata group.
     for writes in (0..14).chain((14..).step_by(3)) {
         let (mut cluster, shards) = cluster_with_keyspaces(3, &["orders"]).await;
         let before = ClusterMap::clone(&cluster.nodes[&1].map());
@@ -261,7 +261,6 @@ async fn interrupted_recovery_is_finished_by_repeating_it() {
     assert!(interrupted > 5, "{interrupted} writes: a recovery has more");
 }
 
-/// Two people ask two survivors at once: one group comes of it.
 #[tokio::test(start_paused = true)]
 async fn concurrent_recoveries_yield_one_group() {
     let (mut cluster, _) = cluster_with_keyspaces(5, &[]).await;
@@ -275,12 +274,12 @@ async fn concurrent_recoveries_yield_one_group() {
         cluster.crash(id).await;
     }
     sleep(SILENCE).await;
-    // Who does not hear the other survivor does nothing.
+    // A survivor that cannot reach the other one does nothing.
     cluster.cut(&[1]);
     sleep(Duration::from_secs(5)).await;
     for id in [1, 2] {
         let refused = recover(&cluster.nodes[&id], &[3, 4, 5]).await.expect_err("the other one may be alive");
-        assert!(refused.to_string().contains("is not called lost and does not answer"), "{refused}");
+        assert!(refused.to_string().contains("is not declared lost and does not answer"), "{refused}");
     }
     cluster.wire.heal();
     wait_until("they hear each other", || cluster.nodes[&1].liveness().is_alive(NodeId(2))).await;
@@ -301,8 +300,8 @@ async fn concurrent_recoveries_yield_one_group() {
     assert_eq!(one.map(), other.map());
 }
 
-/// The dead were not dead: they are a majority of the old groups by themselves. Whoever of them meets a survivor ends,
-/// and no survivor ever follows them.
+/// The lost nodes were only partitioned and form a majority of the old groups. They are rejected when they reach a
+/// survivor, and no survivor follows them.
 #[tokio::test(start_paused = true)]
 async fn returning_old_majority_is_rejected() {
     let (mut cluster, shards) = cluster_with_keyspaces(5, &["orders"]).await;
@@ -316,10 +315,10 @@ async fn returning_old_majority_is_rejected() {
     let is_left = plan.assessments.iter().any(|assessment| {
         assessment.shard == shards[0] && assessment.recoverability != ShardRecoverability::NoSurvivor
     });
-    recover(&survivor, &[3, 4, 5]).await.expect("both survivors promise");
+    recover(&survivor, &[3, 4, 5]).await.expect("both survivors take part");
     cluster.wire.heal();
     let detached = std::mem::take(&mut cluster.detached);
-    wait_until("they are told", || detached.values().all(|node| node.status().refused.is_some())).await;
+    wait_until("they are rejected", || detached.values().all(|node| node.status().refused.is_some())).await;
     if is_left {
         write(&cluster, shards[0], "later", "w").await;
     }
@@ -330,7 +329,7 @@ async fn returning_old_majority_is_rejected() {
     }
 }
 
-/// A move was under way: it was of a group that is no more, and the next one begins.
+/// The move belonged to the old group, so it must not stay open.
 #[tokio::test(start_paused = true)]
 async fn recovery_ends_open_operator_of_shard() {
     for after_ms in [0, 100, 300, 600] {
@@ -353,7 +352,7 @@ async fn recovery_ends_open_operator_of_shard() {
         }
         sleep(SILENCE).await;
         let node = Arc::clone(&cluster.nodes[&survivor]);
-        recover(&node, &lost).await.expect("nobody else is left");
+        recover(&node, &lost).await.expect("the only survivor recovers");
         wait_readable(&cluster, shards[0], "k").await;
         let state = node.map().operators.get(&operator).map(|row| row.state.clone());
         assert!(!matches!(state, Some(OperatorState::Running | OperatorState::Cancelling)), "{state:?}");
@@ -361,7 +360,6 @@ async fn recovery_ends_open_operator_of_shard() {
     }
 }
 
-/// Of a shard whose replicas were all on lost nodes nothing is left: it begins empty if a person says so.
 #[tokio::test(start_paused = true)]
 async fn shard_without_survivor_restarts_empty_only_on_request() {
     let (mut cluster, _) = cluster_with_keyspaces(3, &[]).await;

@@ -1,4 +1,4 @@
-//! Founding, draining, poison, full disks, chores (invariants 5, 11, rules G8, J6, S5).
+//! Tests of a node's bootstrap, drain, poisoning, full-disk handling, workers and message dispatch.
 
 use crate::{
     node::house::{NodeCluster, SHARD, get, put, role},
@@ -14,14 +14,13 @@ use kvorum_consensus::{
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Rule G8.
 #[tokio::test(start_paused = true)]
 async fn group_bootstraps_once_all_initial_members_are_up() {
     let mut cluster = NodeCluster::empty();
     cluster.start(1).await;
     cluster.start(2).await;
     sleep(Duration::from_secs(20)).await;
-    assert_eq!(cluster.leader(), None, "two of three found nothing");
+    assert_eq!(cluster.leader(), None, "bootstrap needs all initial members");
     assert!(cluster.nodes.values().all(|node| node.status().replicas[0].last_log_index == 0));
     cluster.start(3).await;
     cluster.put("k", "v").await;
@@ -40,7 +39,6 @@ async fn draining_hands_leadership_over() {
     cluster.put("k", "v").await;
 }
 
-/// Invariant 5.
 #[tokio::test(start_paused = true)]
 async fn failed_sync_poisons_node_and_leadership_moves() {
     let cluster = NodeCluster::bootstrapped().await;
@@ -56,7 +54,6 @@ async fn failed_sync_poisons_node_and_leadership_moves() {
     assert_eq!(node.status().refused, None);
 }
 
-/// Invariant 5: a background error of the engine poisons like a failed sync.
 #[tokio::test(start_paused = true)]
 async fn a_background_error_of_the_engine_poisons() {
     let cluster = NodeCluster::bootstrapped().await;
@@ -68,7 +65,6 @@ async fn a_background_error_of_the_engine_poisons() {
     cluster.put("k", "by another").await;
 }
 
-/// Rule J6.
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_cannot_sync_hands_over_and_recovers() {
     let cluster = NodeCluster::bootstrapped().await;
@@ -83,7 +79,6 @@ async fn a_leader_that_cannot_sync_hands_over_and_recovers() {
     wait_until("the recovery", || node.status().degraded.is_empty()).await;
 }
 
-/// Rule S5.
 #[tokio::test(start_paused = true)]
 async fn full_disk_moves_leadership_to_node_with_space() {
     let cluster = NodeCluster::bootstrapped().await;
@@ -96,7 +91,7 @@ async fn full_disk_moves_leadership_to_node_with_space() {
     assert!(cluster.nodes[&leader].status().degraded.is_empty());
 }
 
-/// Rule S5: when every disk is full somebody still leads, or nobody could delete anything.
+/// Without a leader, nothing could be deleted.
 #[tokio::test(start_paused = true)]
 async fn group_keeps_a_leader_when_all_disks_are_full() {
     let cluster = NodeCluster::bootstrapped().await;
@@ -111,7 +106,7 @@ async fn group_keeps_a_leader_when_all_disks_are_full() {
     assert_eq!(found.as_deref(), Some(&b"1"[..]));
 }
 
-/// Rules S5, J6: asked on every tick: a follower that could not lead at first may be able to later.
+/// A follower that cannot lead at first may be able to later.
 #[tokio::test(start_paused = true)]
 async fn ineligible_leader_keeps_trying_to_transfer_leadership() {
     let cluster = NodeCluster::bootstrapped().await;
@@ -120,14 +115,14 @@ async fn ineligible_leader_keeps_trying_to_transfer_leadership() {
     for id in &followers {
         cluster.machines[id].journal.stall(true);
     }
-    // Whoever cannot sync does not stand for election; their heartbeats are answered all the same.
+    // A follower that cannot sync does not campaign, but still answers heartbeats.
     let is_ineligible =
         |id: &u64| cluster.nodes[id].status().degraded.iter().any(|why| why.starts_with("sync_overdue"));
     let _undecided = put(&cluster.nodes[&leader], "k", "v").await;
-    wait_until("the followers are unfit", || followers.iter().all(is_ineligible)).await;
+    wait_until("the followers are ineligible", || followers.iter().all(is_ineligible)).await;
     cluster.nodes[&leader].set_disk_full(Some("no room".to_owned()));
     sleep(Duration::from_secs(10)).await;
-    assert_eq!(role(&cluster.nodes[&leader]), Role::Leader, "nobody could take over");
+    assert_eq!(role(&cluster.nodes[&leader]), Role::Leader, "no follower can take over");
     for id in &followers {
         cluster.machines[id].journal.stall(false);
         cluster.journals[id].run();
@@ -135,7 +130,6 @@ async fn ineligible_leader_keeps_trying_to_transfer_leadership() {
     wait_until("another leader", || cluster.leader().is_some_and(|other| other != leader)).await;
 }
 
-/// Invariant 11.
 #[tokio::test(start_paused = true)]
 async fn every_worker_is_listed() {
     let cluster = NodeCluster::bootstrapped().await;
@@ -190,7 +184,7 @@ async fn wrong_replica_id_is_refused_as_unknown_replica() {
     }
 }
 
-/// What node 1 would send to node 2, from one replica to another.
+/// A request from node 1 to node 2 between the given replicas.
 fn request(cluster: &NodeCluster, kind: MessageKind, (from_replica, to_replica): (u64, u64)) -> Bytes {
     let config = cluster.config(1);
     let boot_nonce = cluster.nonces[&1];

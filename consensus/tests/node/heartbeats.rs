@@ -1,4 +1,4 @@
-//! Heartbeats of many groups to one node.
+//! Tests of heartbeat coalescing.
 
 use crate::node::house::NodeCluster;
 use bytes::Bytes;
@@ -22,7 +22,7 @@ use std::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-/// The group whose replica takes long to answer.
+/// The group whose replica responds slowly.
 const SLOW: GroupId = GroupId(7);
 const SLOW_DELAY: Duration = Duration::from_millis(100);
 const RPC_TIMEOUT: Duration = Duration::from_millis(500);
@@ -33,7 +33,7 @@ struct RemoteNode {
     peers: OnceLock<Arc<Peers>>,
     /// Envelopes sent to it.
     envelopes: AtomicU64,
-    /// Envelopes that get lost before the first arrives.
+    /// How many of the first envelopes are lost.
     lost: AtomicU64,
 }
 
@@ -61,8 +61,8 @@ impl Transport for RemoteTransport {
                 std::future::pending::<()>().await;
             }
             sleep(Duration::from_millis(1)).await;
-            let peers = remote.peers.get().expect("it was there before anybody called");
-            let request = peers.receive(&envelope).expect("an honest node is let in");
+            let peers = remote.peers.get().expect("the remote node is set up first");
+            let request = peers.receive(&envelope).expect("the sender is accepted");
             let payload = request.envelope.payload.clone();
             let payload = match request.kind {
                 MessageKind::Heartbeats => heartbeats::handle_heartbeats(payload, echo).await.expect("heartbeats"),
@@ -127,7 +127,7 @@ async fn a_hundred_groups_share_a_few_envelopes() {
     assert!(envelopes <= 3, "{envelopes} envelopes for 100 groups");
 }
 
-/// A read-index probe is a heartbeat: nothing may hold back the first.
+/// A ReadIndex probe is a heartbeat, so the first one must not be delayed.
 #[tokio::test(start_paused = true)]
 async fn single_heartbeat_is_sent_at_once() {
     let (local, remote) = pair();

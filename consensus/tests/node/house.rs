@@ -1,4 +1,4 @@
-//! A house: machines with disks and clocks, and the nodes that run on them.
+//! Test fixture: three whole nodes with one CP shard, on simulated disks and clocks.
 
 pub use crate::support::{BEGIN_MS, Machine, WAIT_TIMEOUT};
 use crate::support::{Port, TestNetwork, boot_nonce, wait_until};
@@ -28,9 +28,9 @@ pub struct NodeCluster {
     pub wire: Arc<TestNetwork>,
     pub machines: BTreeMap<u64, Machine>,
     pub nodes: BTreeMap<u64, Arc<Node>>,
-    /// The boot nonces of the newest lives.
+    /// The boot nonces of the latest boots.
     pub nonces: BTreeMap<u64, u64>,
-    /// The journals of the newest lives.
+    /// The journals of the latest boots.
     pub journals: BTreeMap<u64, Arc<MemJournal>>,
     began: Instant,
 }
@@ -47,7 +47,7 @@ impl NodeCluster {
         }
     }
 
-    /// Three nodes that have founded their group.
+    /// Three nodes with a bootstrapped group.
     pub async fn bootstrapped() -> Self {
         let mut cluster = NodeCluster::empty();
         for id in 1..=3 {
@@ -97,36 +97,36 @@ impl NodeCluster {
         env
     }
 
-    /// A new life on what the machine holds.
+    /// Starts a node on its machine's disk.
     pub async fn start(&mut self, id: u64) -> Arc<Node> {
-        self.machines.get_mut(&id).expect("a machine of this house").starts += 1;
+        self.machines.get_mut(&id).expect("a machine of this cluster").starts += 1;
         let config = self.config(id);
         self.start_as(id, config).await
     }
 
-    /// A new life that believes something else.
+    /// Starts a node with a custom configuration.
     pub async fn start_as(&mut self, id: u64, config: NodeConfig) -> Arc<Node> {
         self.nonces.insert(id, config.boot_nonce);
-        let node = Node::new(self.env(id), config).expect("an honest note can be read");
+        let node = Node::new(self.env(id), config).expect("the hard state is readable");
         self.wire.connect(NodeId(id), node.clone());
-        node.open().await.expect("an honest node starts");
+        node.open().await.expect("the node starts");
         self.nodes.insert(id, Arc::clone(&node));
         node
     }
 
-    /// Stops a node in order.
+    /// Shuts a node down cleanly.
     pub async fn stop(&mut self, id: u64) {
         let node = self.nodes.remove(&id).expect("a node that runs");
         self.machines[&id].stop(node, &self.wire, id).await;
     }
 
-    /// A node dies with its machine.
+    /// Cuts the power of a node's machine.
     pub async fn crash(&mut self, id: u64) {
         let node = self.nodes.remove(&id).expect("a node that runs");
         self.machines[&id].crash(node, &self.wire, id).await;
     }
 
-    /// Writes through whoever leads, within `WAIT_TIMEOUT`.
+    /// Writes through the leader, retrying until the test timeout.
     pub async fn put(&self, key: &'static str, value: &'static str) {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         while Instant::now() < deadline {
@@ -137,12 +137,12 @@ impl NodeCluster {
             }
             sleep(Duration::from_millis(50)).await;
         }
-        panic!("nobody takes a write: {:#?}", self.nodes.values().map(|node| node.status()).collect::<Vec<_>>());
+        panic!("no node accepts a write: {:#?}", self.nodes.values().map(|node| node.status()).collect::<Vec<_>>());
     }
 
-    /// Who leads, in the highest term.
+    /// The leader with the highest term.
     pub fn leader(&self) -> Option<u64> {
-        // One that cannot sync, or was cut off, may not know yet that it leads no more.
+        // A stalled or partitioned leader may not know yet that it was deposed.
         let leaders = self.nodes.iter().filter(|(_, node)| role(node) == Role::Leader);
         leaders.max_by_key(|(_, node)| node.status().replicas[0].term).map(|(id, _)| *id)
     }

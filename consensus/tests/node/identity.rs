@@ -1,4 +1,4 @@
-//! Who is let in (invariant 9, rules J7, G8).
+//! Tests of node fencing: wiped, restored, cloned and foreign data directories are rejected.
 
 use crate::{
     node::house::{Machine, NodeCluster, WAIT_TIMEOUT, get, put, refused, role},
@@ -10,7 +10,7 @@ use kvorum_storage::Journal;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// The refused node knows why, says so, and takes no part; the others go on.
+/// Asserts that the node is refused with this message and takes no part, while the others keep working.
 async fn assert_refused(cluster: &NodeCluster, id: u64, message: &str) {
     let node = &cluster.nodes[&id];
     wait_until("the refusal", || node.status().refused.is_some()).await;
@@ -28,7 +28,7 @@ async fn wiped_directory_is_refused() {
     let mut cluster = NodeCluster::bootstrapped().await;
     cluster.stop(3).await;
     cluster.start(3).await;
-    // The others have met its second life.
+    // The others have seen its second boot.
     sleep(Duration::from_secs(3)).await;
     cluster.stop(3).await;
     cluster.machines.insert(3, Machine::default());
@@ -47,7 +47,7 @@ async fn wiped_directory_with_same_start_count_is_refused() {
     assert_refused(&cluster, 3, "started twice with start count 1").await;
 }
 
-/// Rule G8: the first founder, emptied, does not found the group a second time, not even before anybody refuses it.
+/// Not even in the time before a peer refuses it.
 #[tokio::test(start_paused = true)]
 async fn wiped_first_member_does_not_bootstrap_again() {
     let mut cluster = NodeCluster::bootstrapped().await;
@@ -61,7 +61,6 @@ async fn wiped_first_member_does_not_bootstrap_again() {
     assert_eq!(found.as_ref().map(|value| value.as_deref()), Ok(Some(&b"1"[..])));
 }
 
-/// Rule J7.
 #[tokio::test(start_paused = true)]
 async fn an_older_copy_taken_while_the_node_ran_is_refused() {
     let mut cluster = NodeCluster::bootstrapped().await;
@@ -76,7 +75,7 @@ async fn an_older_copy_taken_while_the_node_ran_is_refused() {
     assert_refused(&cluster, 3, "older copy").await;
 }
 
-/// Rule J7: neither the starts nor the batches of an emptied directory make up for the life that its peers have seen.
+/// A high start count or batch does not make up for the boot that its peers have seen.
 #[tokio::test(start_paused = true)]
 async fn wiped_directory_stays_refused_after_many_restarts() {
     let mut cluster = NodeCluster::bootstrapped().await;
@@ -94,7 +93,7 @@ async fn wiped_directory_stays_refused_after_many_restarts() {
     }
 }
 
-/// Rule J7: what a start recovered of the life that its peers have seen does not grow any more.
+/// The batch recovered from the boot that peers have seen does not grow with later boots.
 #[tokio::test(start_paused = true)]
 async fn an_older_copy_that_grew_beyond_its_original_stays_refused() {
     let mut cluster = NodeCluster::bootstrapped().await;
@@ -114,14 +113,14 @@ async fn an_older_copy_that_grew_beyond_its_original_stays_refused() {
     }
 }
 
-/// Rule J7: the batches that a start itself adds do not hide the one that is missing.
+/// The batches that a start writes must not hide the missing one.
 #[tokio::test(start_paused = true)]
 async fn a_copy_that_lacks_one_acknowledged_write_is_refused() {
     let mut cluster = NodeCluster::bootstrapped().await;
     sleep(Duration::from_secs(3)).await;
     let copy = cluster.machines[&3].image();
     cluster.put("one", "more").await;
-    // The next heartbeats tell of it.
+    // The next heartbeats carry the new batch number.
     sleep(Duration::from_millis(500)).await;
     cluster.stop(3).await;
     cluster.machines.insert(3, copy);
@@ -151,7 +150,7 @@ async fn node_that_restarted_often_while_peer_was_down_is_accepted() {
     }
 }
 
-/// Many lives of node 3 that nobody hears of, until it has more batches than `batch`; it is stopped in the end.
+/// Restarts node 3 in isolation until its last batch exceeds `batch`, and leaves it stopped.
 async fn restart_isolated_until_beyond(cluster: &mut NodeCluster, batch: u64) {
     cluster.wire.cut(&[3]);
     let mut boots = 0;
@@ -160,12 +159,12 @@ async fn restart_isolated_until_beyond(cluster: &mut NodeCluster, batch: u64) {
         sleep(Duration::from_secs(5)).await;
         cluster.stop(3).await;
         boots += 1;
-        assert!(boots < 100, "the batches of a life must grow");
+        assert!(boots < 100, "each boot must add batches");
     }
     cluster.wire.cut(&[]);
 }
 
-/// Rule J7: also from a copy of a directory at rest, which the original has outlived by a start.
+/// The copy was taken while the node was stopped, and the original has started once since.
 #[tokio::test(start_paused = true)]
 async fn older_copy_of_stopped_node_is_refused() {
     let mut cluster = NodeCluster::bootstrapped().await;
@@ -194,7 +193,7 @@ async fn two_processes_with_one_id_do_not_both_serve() {
     assert!(put(&cluster.nodes[&leader], "k", "v").await.is_ok());
 }
 
-/// A clone that is as new as its original becomes the node; the original, which then shows a lower start count, ends.
+/// An up-to-date clone takes over the identity; the original then has a lower start count and is refused.
 #[tokio::test(start_paused = true)]
 async fn a_clone_and_its_original_do_not_both_serve() {
     let mut cluster = NodeCluster::bootstrapped().await;
@@ -220,7 +219,7 @@ async fn a_node_of_another_cluster_is_refused() {
     assert_refused(&cluster, 3, "belongs to cluster").await;
 }
 
-/// One foreign node must not talk two honest ones into ending.
+/// One node of another cluster must not make the two real members exit.
 #[tokio::test(start_paused = true)]
 async fn foreign_minority_cannot_get_members_refused() {
     let mut cluster = NodeCluster::bootstrapped().await;
@@ -273,7 +272,7 @@ async fn node_with_intact_directory_is_accepted_after_any_crash() {
     }
 }
 
-/// An amnesiac is found before it votes: alone it is silent, and whoever knew it speaks first.
+/// This ensures that a node that lost its data is detected before it votes.
 #[tokio::test(start_paused = true)]
 async fn node_takes_no_part_before_handshakes_with_majority() {
     let mut cluster = NodeCluster::bootstrapped().await;
@@ -287,7 +286,7 @@ async fn node_takes_no_part_before_handshakes_with_majority() {
     }
     sleep(WAIT_TIMEOUT).await;
     let terms: Vec<u64> = cluster.nodes.values().map(|node| node.status().replicas[0].term).collect();
-    assert_eq!(cluster.leader(), None, "nobody leads in terms {terms:?}");
+    assert_eq!(cluster.leader(), None, "no leader in terms {terms:?}");
     cluster.wire.cut(&[3]);
     cluster.put("two are enough", "2").await;
     cluster.wire.cut(&[]);

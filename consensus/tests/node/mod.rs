@@ -1,4 +1,4 @@
-//! What a node promises: three whole nodes over a wire in memory, in paused time.
+//! Integration tests of three whole nodes on an in-memory network, in paused time.
 
 mod duties;
 mod heartbeats;

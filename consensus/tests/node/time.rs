@@ -1,4 +1,4 @@
-//! Clocks (rules T1, T4, R3).
+//! Tests of clock skew, clock jumps and the HLC.
 
 use crate::{
     node::house::{BEGIN_MS, NodeCluster, SHARD, context, get, put, role},
@@ -9,14 +9,14 @@ use kvorum_consensus::replicator::Role;
 use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::sleep;
 
-/// Rule T4.
 #[tokio::test(start_paused = true)]
 async fn a_clock_ten_seconds_ahead_neither_leads_nor_is_elected() {
     let cluster = NodeCluster::bootstrapped().await;
     let suspect = cluster.wait_for_leader().await;
     cluster.machines[&suspect].ahead_ms.store(10_000, Ordering::SeqCst);
     let node = &cluster.nodes[&suspect];
-    wait_until("the suspicion", || node.status().degraded.iter().any(|why| why.starts_with("clock_suspect"))).await;
+    wait_until("the skew is detected", || node.status().degraded.iter().any(|why| why.starts_with("clock_suspect")))
+        .await;
     let offset_ms = node.status().clock_offset_ms.expect("two others are heard");
     assert!((9_900..10_100).contains(&offset_ms), "{offset_ms}");
     assert!(put(node, "k", "v").await.is_err(), "a suspect does not coordinate");
@@ -26,7 +26,7 @@ async fn a_clock_ten_seconds_ahead_neither_leads_nor_is_elected() {
         assert!(other.status().degraded.is_empty(), "node {id} has a good clock: {:?}", other.status().degraded);
     }
 
-    // Not even when it is one of two who are left.
+    // It is not elected even if it is one of only two reachable nodes.
     let leader = cluster.wait_for_leader().await;
     cluster.wire.cut(&[leader]);
     for _ in 0..600 {
@@ -40,20 +40,20 @@ async fn a_clock_ten_seconds_ahead_neither_leads_nor_is_elected() {
     cluster.put("k", "recovered").await;
 }
 
-/// Rule T4: alone there is nobody to compare with.
+/// It has no clocks to compare with.
 #[tokio::test(start_paused = true)]
 async fn isolated_node_is_not_clock_suspect() {
     let cluster = NodeCluster::bootstrapped().await;
     cluster.machines[&3].ahead_ms.store(10_000, Ordering::SeqCst);
     let node = &cluster.nodes[&3];
     let is_suspect = || node.status().degraded.iter().any(|why| why.starts_with("clock_suspect"));
-    wait_until("the suspicion", is_suspect).await;
+    wait_until("the skew is detected", is_suspect).await;
     cluster.wire.cut(&[3]);
-    wait_until("the freedom", || !is_suspect()).await;
+    wait_until("the condition clears", || !is_suspect()).await;
     assert_eq!(node.status().clock_offset_ms, None);
 }
 
-/// Rule T1: a stamp too far ahead is not adopted, neither from a client nor from a peer.
+/// This holds for stamps from clients and from peers.
 #[tokio::test(start_paused = true)]
 async fn stamps_from_the_future_are_not_adopted() {
     let cluster = NodeCluster::bootstrapped().await;
@@ -69,8 +69,7 @@ async fn stamps_from_the_future_are_not_adopted() {
     assert!(node.stamp().ms() < now_ms + 60_000, "the stamps of a node an hour ahead did not spread");
 }
 
-/// Rule T5: a leader whose clock leaps for a moment expires nothing that is to live on, and gives no stamp that others
-/// refuse; its clients go from node to node as before.
+/// A leader whose clock jumps briefly expires no live keys and issues no stamps that other nodes reject.
 #[tokio::test(start_paused = true)]
 async fn clock_jump_on_one_node_affects_neither_stamps_nor_expiry() {
     let cluster = NodeCluster::bootstrapped().await;
@@ -81,7 +80,7 @@ async fn clock_jump_on_one_node_affects_neither_stamps_nor_expiry() {
     for _ in 0..3 {
         cluster.machines[&leader].ahead_ms.store(207_000, Ordering::SeqCst);
         for _ in 0..30 {
-            // Whoever leads, whoever is suspect: what the node says is taken.
+            // Whether or not the node is leader or suspect, other nodes accept its stamps.
             let _ = put(&cluster.nodes[&leader], "k", "v").await;
             assert_eq!(other.observe(cluster.nodes[&leader].stamp()), Ok(()));
             sleep(Duration::from_millis(20)).await;
@@ -91,10 +90,9 @@ async fn clock_jump_on_one_node_affects_neither_stamps_nor_expiry() {
     }
     cluster.put("k", "afterwards").await;
     let value = get(&cluster.nodes[&cluster.wait_for_leader().await], "mortal", ReadLevel::Linearizable).await.unwrap();
-    assert_eq!(value.as_deref(), Some(&b"v"[..]), "it was to live for a minute");
+    assert_eq!(value.as_deref(), Some(&b"v"[..]), "its TTL is a minute");
 }
 
-/// Rule T5: clocks that leap together are right.
 #[tokio::test(start_paused = true)]
 async fn jump_of_all_clocks_is_followed() {
     let cluster = NodeCluster::bootstrapped().await;
@@ -103,12 +101,12 @@ async fn jump_of_all_clocks_is_followed() {
         machine.ahead_ms.store(3_600_000, Ordering::SeqCst);
     }
     let has_followed = || cluster.nodes.values().all(|node| node.stamp().ms() >= before_ms + 3_600_000);
-    wait_until("the hour that was put on", has_followed).await;
+    wait_until("all nodes follow the jump", has_followed).await;
     cluster.put("k", "v").await;
     assert!(cluster.nodes.values().all(|node| node.status().degraded.is_empty()));
 }
 
-/// The clock starts above the bound of its earlier life, whatever the machine's clock says then.
+/// The HLC starts above the previous boot's bound, whatever the physical clock shows.
 #[tokio::test(start_paused = true)]
 async fn stamps_grow_over_a_crash_with_the_clock_set_back() {
     let mut cluster = NodeCluster::bootstrapped().await;
@@ -122,7 +120,7 @@ async fn stamps_grow_over_a_crash_with_the_clock_set_back() {
     assert!(cluster.nodes[&2].stamp() > issued);
 }
 
-/// After a crash a node waits until its stamps are close to its clock again: others would refuse them (rule T1).
+/// After a crash a node waits until its stamps are close to its clock, or others would reject them.
 #[tokio::test(start_paused = true)]
 async fn stamps_after_restart_are_accepted_by_peers() {
     let mut cluster = NodeCluster::bootstrapped().await;

@@ -1,4 +1,4 @@
-//! The ground that the tests stand on: machines with disks and clocks, commands, and waiting.
+//! Shared test fixtures: simulated machines with disks and clocks, write commands and a wait helper.
 
 mod wire;
 
@@ -23,24 +23,24 @@ use tokio::time::{Instant, sleep};
 /// Unix milliseconds when a test begins.
 pub const BEGIN_MS: u64 = 1_700_000_000_000;
 
-/// In paused time it costs nothing.
+/// The default wait timeout. Time is paused, so waiting costs nothing.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What outlives a process.
+/// The state of a machine that outlives a process.
 #[derive(Clone, Default)]
 pub struct Machine {
     pub engine: engine::mem::MemDisk,
     pub journal: journal::MemDisk,
-    /// Processes that were started here.
+    /// How many times a process was started here.
     pub starts: u64,
-    /// By how much its clock is ahead.
+    /// Its clock offset.
     pub ahead_ms: Arc<AtomicI64>,
-    /// How long its processor takes to come to a lull.
+    /// How long its CPU takes to become idle.
     pub idle_after: Duration,
 }
 
 impl Machine {
-    /// A copy of its directory, as a backup would take it, on another machine.
+    /// A new machine with a copy of the data directory, as restored from a backup.
     pub fn image(&self) -> Machine {
         Machine {
             engine: self.engine.duplicate(),
@@ -51,27 +51,27 @@ impl Machine {
         }
     }
 
-    /// The process dies; everything that is not durable is gone.
+    /// Discards everything that is not durable.
     pub fn lose_power(&self) {
         self.engine.lose_power();
         self.journal.lose_power(|_| false);
     }
 
-    /// Stops the node on it in order.
+    /// Stops the node cleanly.
     pub async fn stop(&self, node: Arc<Node>, network: &TestNetwork, id: u64) {
         node.stop().await;
         network.disconnect(NodeId(id));
         self.journal.kill();
     }
 
-    /// The node on it dies with it.
+    /// Crashes the node with a power loss.
     pub async fn crash(&self, node: Arc<Node>, network: &TestNetwork, id: u64) {
         network.disconnect(NodeId(id));
         self.lose_power();
         node.stop().await;
     }
 
-    /// What a process on it is given, over an engine on its disk; and its journal.
+    /// The environment of a process on this machine, and its journal.
     pub fn env(
         &self,
         engine: Arc<dyn Engine>,
@@ -79,7 +79,7 @@ impl Machine {
         started_at: Instant,
         options: JournalOptions,
     ) -> (Env, Arc<MemJournal>) {
-        let journal = MemJournal::open(self.journal.clone(), options).expect("an honest disk opens");
+        let journal = MemJournal::open(self.journal.clone(), options).expect("the journal opens");
         let (ahead_ms, idle_after) = (Arc::clone(&self.ahead_ms), self.idle_after);
         let env = Env {
             engine,
@@ -101,7 +101,7 @@ impl Machine {
     }
 }
 
-/// Every process has its own.
+/// A nonce that is unique per process start.
 pub fn boot_nonce() -> u64 {
     static NONCES: AtomicU64 = AtomicU64::new(1_000);
     NONCES.fetch_add(1, Ordering::Relaxed)
@@ -127,11 +127,11 @@ pub fn increment(key: &str, request: Option<RequestId>) -> WriteCommand {
     WriteCommand { request, operations: vec![Operation::Increment { key, delta: 1, return_previous: false }] }
 }
 
-/// Waits in paused time: the wait costs nothing, and its end is the failure of the test.
+/// Polls until `holds` is true, and fails the test after `WAIT_TIMEOUT`.
 pub async fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !holds() {
-        assert!(Instant::now() < deadline, "{what} did not come within {WAIT_TIMEOUT:?}");
+        assert!(Instant::now() < deadline, "timed out after {WAIT_TIMEOUT:?} waiting for: {what}");
         sleep(Duration::from_millis(5)).await;
     }
 }

@@ -1,6 +1,6 @@
-//! The wire: who can reach whom, what gets lost or late, and what was sent.
+//! An in-memory network with partitions, delays, message loss and counters.
 //!
-//! **Invariant.** What has arrived is worked on to its end, also when its sender has given up or died.
+//! **Invariant.** A delivered message is handled to completion, even if its sender timed out or died.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -17,15 +17,15 @@ use std::{
 };
 use tokio::time::sleep;
 
-/// One way between two nodes.
+/// The one-way latency.
 const ONE_WAY: Duration = Duration::from_micros(500);
 
-/// Ids that nodes of a test may have.
+/// The highest node id that a test may use.
 const NODES_MAX: u64 = 9;
 
-/// What answers under an id.
+/// Handles the messages sent to one node.
 pub trait Receiver: Send + Sync {
-    /// `None` = no answer leaves.
+    /// `None` = no response is sent.
     fn receive(self: Arc<Self>, envelope: Bytes) -> BoxFuture<'static, Option<Bytes>>;
 }
 
@@ -35,7 +35,7 @@ impl Receiver for Node {
     }
 }
 
-/// Messages of a kind that something happens to, and how many more.
+/// Selects the next `count` messages of a kind.
 #[derive(Default)]
 struct MessageFilter(Mutex<Option<(MessageKind, u32)>>);
 
@@ -44,7 +44,7 @@ impl MessageFilter {
         *self.0.lock() = Some((kind, count));
     }
 
-    /// Whether this one is meant; one fewer after it.
+    /// Whether this message is selected. If so, it is counted.
     fn consume(&self, kind: u8) -> bool {
         match &mut *self.0.lock() {
             Some((selected, count)) if *selected as u8 == kind && *count > 0 => {
@@ -60,7 +60,7 @@ impl MessageFilter {
 #[derive(Default)]
 pub struct TestNetwork {
     receivers: Mutex<BTreeMap<NodeId, Arc<dyn Receiver>>>,
-    /// From, to.
+    /// Blocked (from, to) pairs.
     cut: Mutex<BTreeSet<(NodeId, NodeId)>>,
     slow: Mutex<BTreeMap<(NodeId, NodeId), Duration>>,
     lost_requests: MessageFilter,
@@ -68,16 +68,16 @@ pub struct TestNetwork {
     sent: Mutex<BTreeMap<(NodeId, NodeId), u64>>,
     departed: Mutex<BTreeMap<u8, u64>>,
     arrived: Mutex<BTreeMap<u8, u64>>,
-    /// Messages on the control lane, which is that of heartbeats whether they travel alone or merged.
+    /// Messages on the control lane, which carries heartbeats, coalesced or not.
     pub on_control_lane: Mutex<u64>,
-    /// Bytes answered to each node.
+    /// Response bytes received by each node.
     pub response_bytes: Mutex<BTreeMap<NodeId, usize>>,
-    /// Where each node was last told that the others are.
+    /// The peer addresses last set by each node.
     pub addresses: Mutex<BTreeMap<NodeId, BTreeMap<NodeId, String>>>,
 }
 
 impl TestNetwork {
-    /// From now on this answers under that id.
+    /// Attaches a receiver under `id`.
     pub fn connect(&self, id: NodeId, receiver: Arc<dyn Receiver>) {
         self.receivers.lock().insert(id, receiver);
     }
@@ -86,12 +86,12 @@ impl TestNetwork {
         self.receivers.lock().remove(&id);
     }
 
-    /// Nobody reaches these nodes, and they reach nobody; all others reach each other.
+    /// Isolates each of these nodes, replacing all earlier partitions.
     pub fn cut(&self, nodes: &[u64]) {
         self.cut_where(|from, to| nodes.contains(&from) || nodes.contains(&to));
     }
 
-    /// These reach each other and nobody else; the others likewise.
+    /// Partitions these nodes from the rest, replacing all earlier partitions.
     pub fn split(&self, nodes: &[u64]) {
         self.cut_where(|from, to| nodes.contains(&from) != nodes.contains(&to));
     }
@@ -102,17 +102,17 @@ impl TestNetwork {
         *self.cut.lock() = cut.map(|(from, to)| (NodeId(from), NodeId(to))).collect();
     }
 
-    /// Cuts one more node off from all others.
+    /// Isolates one more node.
     pub fn isolate(&self, node: u64) {
         (1..=NODES_MAX).for_each(|other| self.cut_pair(node, other));
     }
 
-    /// Cuts two nodes off from each other.
+    /// Blocks both directions between two nodes.
     pub fn cut_pair(&self, one: u64, other: u64) {
         self.cut.lock().extend([(NodeId(one), NodeId(other)), (NodeId(other), NodeId(one))]);
     }
 
-    /// All reach each other in time.
+    /// Removes all partitions and delays.
     pub fn heal(&self) {
         self.cut.lock().clear();
         self.slow.lock().clear();
@@ -123,7 +123,7 @@ impl TestNetwork {
         self.slow.lock().insert((NodeId(from), NodeId(to)), by);
     }
 
-    /// Loses the next `count` messages of a kind on their way.
+    /// Drops the next `count` requests of a kind.
     pub fn lose_requests(&self, kind: MessageKind, count: u32) {
         self.lost_requests.set(kind, count);
     }
@@ -138,7 +138,7 @@ impl TestNetwork {
         self.sent.lock().get(&(NodeId(from), NodeId(to))).copied().unwrap_or(0)
     }
 
-    /// Messages of a kind that left for a node that is there.
+    /// Messages of a kind sent to a reachable node.
     pub fn departed(&self, kind: MessageKind) -> u64 {
         self.departed.lock().get(&(kind as u8)).copied().unwrap_or(0)
     }
@@ -156,7 +156,7 @@ impl TestNetwork {
         self.receivers.lock().get(&to).cloned().filter(|_| !self.is_cut(from, to))
     }
 
-    /// There, and back.
+    /// Delivers a request and returns its response.
     async fn round_trip(&self, latency: Duration, receiver: Arc<dyn Receiver>, envelope: Bytes) -> Option<Bytes> {
         let kind = Envelope::decode(&envelope).expect("nodes send envelopes").kind;
         *self.departed.lock().entry(kind).or_default() += 1;
@@ -171,11 +171,11 @@ impl TestNetwork {
     }
 }
 
-/// The end of the wire that one process holds.
+/// One process's transport on the network.
 pub struct Port {
     pub network: Arc<TestNetwork>,
     pub from: NodeId,
-    /// Cleared when the process ends: its tasks may linger, its messages do not.
+    /// Cleared when the process ends, so that lingering tasks send nothing.
     pub is_alive: Arc<AtomicBool>,
 }
 
@@ -205,11 +205,11 @@ impl Transport for Port {
                 let network = Arc::clone(&network);
                 async move { network.round_trip(latency, receiver, envelope).await }
             };
-            #[expect(clippy::disallowed_methods, reason = "a message on its way belongs to nobody")]
+            #[expect(clippy::disallowed_methods, reason = "a message in flight has no owner")]
             let delivery = tokio::spawn(delivery);
             let response = tokio::time::timeout(timeout, delivery).await;
             let response = response.map_err(|_| TransportError::Timeout { node: to, after: timeout })?;
-            // An answer does not leave a dead machine, or a cut-off one.
+            // A dead or partitioned node sends no response.
             let is_reachable = network.receivers.lock().contains_key(&to) && !network.is_cut(to, from);
             let response = response.ok().flatten().filter(|_| is_reachable).ok_or_else(unreachable)?;
             *network.response_bytes.lock().entry(from).or_default() += response.len();

@@ -1,23 +1,23 @@
-//! What a leader asks to find out whether its followers have become the same, and what it is told.
+//! Messages of the replica consistency check, in which a leader compares apply hashes with its followers.
 
 use super::{DecodeError, Reader, begin};
 use bytes::{BufMut, Bytes};
 
-/// An entry, and the rolling hash of a replica that has applied everything up to it.
+/// A log index and the rolling hash of a replica after applying up to it.
 pub type AppliedHash = (u64, u128);
 
-/// What came of comparing.
+/// The result of comparing hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HashCheckResult {
-    /// None of these entries is known any more, or yet.
+    /// The follower has no hash for any of these indexes, no longer or not yet.
     Unknown,
-    /// The same behind every one that both know.
+    /// The hashes match at every index known to both.
     Match,
-    /// Not the same behind this entry, nor behind any later one.
+    /// The hashes differ at this index and all later ones.
     Differs(u64),
 }
 
-/// Have you got the same behind these entries?
+/// Encodes a request to compare the given hashes.
 #[must_use]
 pub fn encode_hash_check_request(hashes: &[AppliedHash]) -> Bytes {
     let mut out = begin(4 + 24 * hashes.len());
@@ -29,12 +29,12 @@ pub fn encode_hash_check_request(hashes: &[AppliedHash]) -> Bytes {
     out.freeze()
 }
 
-/// The reverse of [`encode_hash_check_request`].
+/// The inverse of [`encode_hash_check_request`].
 ///
 /// # Errors
-/// Other bytes.
+/// Malformed input.
 pub fn decode_hash_check_request(bytes: Bytes) -> Result<Vec<AppliedHash>, DecodeError> {
-    let mut reader = Reader::open(bytes, "question for likeness")?;
+    let mut reader = Reader::open(bytes, "hash check request")?;
     let count = reader.count(24)?;
     let hashes = (0..count).map(|_| {
         let (index, high, low) = (reader.u64()?, reader.u64()?, reader.u64()?);
@@ -45,7 +45,7 @@ pub fn decode_hash_check_request(bytes: Bytes) -> Result<Vec<AppliedHash>, Decod
     Ok(hashes)
 }
 
-/// What was found.
+/// Encodes the follower's result.
 #[must_use]
 pub fn encode_hash_check_result(result: HashCheckResult) -> Bytes {
     let mut out = begin(9);
@@ -60,12 +60,12 @@ pub fn encode_hash_check_result(result: HashCheckResult) -> Bytes {
     out.freeze()
 }
 
-/// The reverse of [`encode_hash_check_result`].
+/// The inverse of [`encode_hash_check_result`].
 ///
 /// # Errors
-/// Other bytes.
+/// Malformed input.
 pub fn decode_hash_check_result(bytes: Bytes) -> Result<HashCheckResult, DecodeError> {
-    let what = "likeness";
+    let what = "hash check result";
     let mut reader = Reader::open(bytes, what)?;
     let result = match reader.u8()? {
         0 => HashCheckResult::Unknown,

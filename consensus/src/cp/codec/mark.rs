@@ -1,23 +1,23 @@
-//! What a follower asks its leader before a `bounded` read, and what it is told (rule R1).
+//! Follower ReadIndex messages, sent to the leader before a `bounded` read.
 
 use super::{DecodeError, Reader, begin};
 use bytes::{BufMut, Bytes};
 
-/// Up to which index must I have applied, to hold everything that was acknowledged before I asked?
+/// Encodes a request for the index a follower must apply to see every write acknowledged before the request.
 #[must_use]
 pub fn encode_read_index_request() -> Bytes {
     begin(0).freeze()
 }
 
-/// The reverse of [`encode_read_index_request`].
+/// The inverse of [`encode_read_index_request`].
 ///
 /// # Errors
-/// Other bytes.
+/// Malformed input.
 pub fn decode_read_index_request(bytes: Bytes) -> Result<(), DecodeError> {
-    Reader::open(bytes, "question for a mark")?.end()
+    Reader::open(bytes, "read index request")?.end()
 }
 
-/// Up to this index.
+/// Encodes the leader's read index.
 #[must_use]
 pub fn encode_read_index_reply(index: u64) -> Bytes {
     let mut out = begin(8);
@@ -25,12 +25,12 @@ pub fn encode_read_index_reply(index: u64) -> Bytes {
     out.freeze()
 }
 
-/// The reverse of [`encode_read_index_reply`].
+/// The inverse of [`encode_read_index_reply`].
 ///
 /// # Errors
-/// Other bytes.
+/// Malformed input.
 pub fn decode_read_index_reply(bytes: Bytes) -> Result<u64, DecodeError> {
-    let mut reader = Reader::open(bytes, "mark")?;
+    let mut reader = Reader::open(bytes, "read index reply")?;
     let index = reader.u64()?;
     reader.end()?;
     Ok(index)

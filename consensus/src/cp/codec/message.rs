@@ -1,7 +1,7 @@
-//! Append, vote, pre-vote and transfer of leadership, with what Kvorum sends along.
+//! Wire format of the Raft RPCs: append, vote, pre-vote and leader transfer.
 //!
-//! An append carries, besides openraft's request, what a follower needs to say how stale it may be (rule R2) and how
-//! much of its log the leader still counts on; its reply carries what the leader sends back next time.
+//! Besides openraft's request, an append carries what the follower needs to bound its staleness and how much log it
+//! must retain. The reply carries a timestamp that the leader echoes in its next append.
 
 use super::{
     DecodeError, Reader, begin, put_bytes, put_option,
@@ -14,32 +14,32 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, V
 use openraft::raft::{TransferLeaderError, TransferLeaderRequest};
 use std::time::Duration;
 
-/// A moment on one replica's own monotonic clock, which only that replica can read.
+/// A time on one replica's monotonic clock, meaningful only to that replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LocalTime {
-    /// Which life of the replica: moments of another one mean nothing.
+    /// Identifies the run of the replica. Times from another run are ignored.
     pub run_id: u64,
-    /// Microseconds since that life began.
+    /// Microseconds since that run started.
     pub at_us: u64,
 }
 
-/// What a leader sends along with an append.
+/// Fields that a leader adds to openraft's append request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AppendExtras {
     /// How long ago a majority last acknowledged this leader; `None` until an entry of its own term is committed.
     pub quorum_age: Option<Duration>,
-    /// The newest moment this follower sent: the append was sent after it.
+    /// The latest timestamp received from this follower. It proves that the append was sent after that time.
     pub echo: Option<LocalTime>,
-    /// Entries from this index on are still wanted by somebody; 0 = all of them.
+    /// First log index that some replica still needs; 0 = keep everything.
     pub keep_from: u64,
 }
 
-/// What a follower sends along with its reply.
+/// Fields that a follower adds to its reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplyExtras {
-    /// Its clock when it replied.
+    /// The follower's clock when it replied.
     pub now: LocalTime,
-    /// Whether it would stand for election.
+    /// Whether the follower is eligible for election.
     pub is_electable: bool,
 }
 
@@ -52,7 +52,7 @@ fn read_local_time(reader: &mut Reader) -> Result<LocalTime, DecodeError> {
     Ok(LocalTime { run_id: reader.u64()?, at_us: reader.u64()? })
 }
 
-/// An append and its notes.
+/// Encodes an append request.
 #[must_use]
 pub fn encode_append(request: &AppendEntriesRequest<Types>, extras: &AppendExtras) -> Bytes {
     let records: Vec<LogRecord> = request.entries.iter().map(encode_entry).collect();
@@ -73,10 +73,10 @@ pub fn encode_append(request: &AppendEntriesRequest<Types>, extras: &AppendExtra
     out.freeze()
 }
 
-/// The reverse of [`encode_append`]. Entries must follow each other, because openraft trusts that they do.
+/// The inverse of [`encode_append`]. Checks that entries are consecutive, because openraft assumes it.
 ///
 /// # Errors
-/// Other bytes.
+/// Malformed input.
 pub fn decode_append(bytes: Bytes) -> Result<(AppendEntriesRequest<Types>, AppendExtras), DecodeError> {
     let mut reader = Reader::open(bytes, "append")?;
     let vote = read_vote(&mut reader)?;
@@ -93,7 +93,7 @@ pub fn decode_append(bytes: Bytes) -> Result<(AppendEntriesRequest<Types>, Appen
         let index = reader.u64()?;
         let term = reader.u64()?;
         if Some(index) != next || term < term_min || term > vote.leader_id.term {
-            return Err(reader.invalid(format!("entry {term}.{index} does not follow")));
+            return Err(reader.invalid(format!("entry {term}.{index} is out of sequence")));
         }
         next = index.checked_add(1);
         term_min = term;
@@ -109,7 +109,7 @@ const APPEND_PARTIAL: u8 = 2;
 const APPEND_CONFLICT: u8 = 3;
 const APPEND_HIGHER_VOTE: u8 = 4;
 
-/// The reply to an append and its notes.
+/// Encodes the reply to an append.
 #[must_use]
 pub fn encode_append_reply(reply: &AppendEntriesResponse<Types>, extras: &ReplyExtras) -> Bytes {
     let mut out = begin(64);
@@ -130,10 +130,10 @@ pub fn encode_append_reply(reply: &AppendEntriesResponse<Types>, extras: &ReplyE
     out.freeze()
 }
 
-/// The reverse of [`encode_append_reply`].
+/// The inverse of [`encode_append_reply`].
 ///
 /// # Errors
-/// Other bytes.
+/// Malformed input.
 pub fn decode_append_reply(bytes: Bytes) -> Result<(AppendEntriesResponse<Types>, ReplyExtras), DecodeError> {
     let mut reader = Reader::open(bytes, "append reply")?;
     let extras = ReplyExtras { now: read_local_time(&mut reader)?, is_electable: reader.bool()? };
@@ -148,7 +148,7 @@ pub fn decode_append_reply(bytes: Bytes) -> Result<(AppendEntriesResponse<Types>
     Ok((reply, extras))
 }
 
-/// A request for a vote, or for a pre-vote: the kind of the message tells them apart.
+/// Encodes a vote or pre-vote request. The message kind distinguishes the two.
 #[must_use]
 pub fn encode_vote_request(request: &VoteRequest<Types>) -> Bytes {
     let mut out = begin(40);
@@ -158,10 +158,10 @@ pub fn encode_vote_request(request: &VoteRequest<Types>) -> Bytes {
     out.freeze()
 }
 
-/// The reverse of [`encode_vote_request`].
+/// The inverse of [`encode_vote_request`].
 ///
 /// # Errors
-/// Other bytes.
+/// Malformed input.
 pub fn decode_vote_request(bytes: Bytes) -> Result<VoteRequest<Types>, DecodeError> {
     let mut reader = Reader::open(bytes, "vote request")?;
     let vote = read_vote(&mut reader)?;
@@ -171,7 +171,7 @@ pub fn decode_vote_request(bytes: Bytes) -> Result<VoteRequest<Types>, DecodeErr
     Ok(VoteRequest { vote, last_log_id, leadership_transfer })
 }
 
-/// The reply to a request for a vote or a pre-vote.
+/// Encodes the reply to a vote or pre-vote request.
 #[must_use]
 pub fn encode_vote_reply(reply: &VoteResponse<Types>) -> Bytes {
     let mut out = begin(40);
@@ -181,10 +181,10 @@ pub fn encode_vote_reply(reply: &VoteResponse<Types>) -> Bytes {
     out.freeze()
 }
 
-/// The reverse of [`encode_vote_reply`].
+/// The inverse of [`encode_vote_reply`].
 ///
 /// # Errors
-/// Other bytes.
+/// Malformed input.
 pub fn decode_vote_reply(bytes: Bytes) -> Result<VoteResponse<Types>, DecodeError> {
     let mut reader = Reader::open(bytes, "vote reply")?;
     let vote = read_vote(&mut reader)?;
@@ -194,7 +194,7 @@ pub fn decode_vote_reply(bytes: Bytes) -> Result<VoteResponse<Types>, DecodeErro
     Ok(VoteResponse { vote, vote_granted, last_log_id })
 }
 
-/// A leader asks this replica to take over.
+/// Encodes a leader transfer request.
 #[must_use]
 pub fn encode_transfer(request: &TransferLeaderRequest<Types>) -> Bytes {
     let mut out = begin(48);
@@ -204,10 +204,10 @@ pub fn encode_transfer(request: &TransferLeaderRequest<Types>) -> Bytes {
     out.freeze()
 }
 
-/// The reverse of [`encode_transfer`].
+/// The inverse of [`encode_transfer`].
 ///
 /// # Errors
-/// Other bytes.
+/// Malformed input.
 pub fn decode_transfer(bytes: Bytes) -> Result<TransferLeaderRequest<Types>, DecodeError> {
     let mut reader = Reader::open(bytes, "transfer of leadership")?;
     let from = read_vote(&mut reader)?;
@@ -217,7 +217,7 @@ pub fn decode_transfer(bytes: Bytes) -> Result<TransferLeaderRequest<Types>, Dec
     Ok(TransferLeaderRequest::new(from, to, last_log_id))
 }
 
-/// What became of a transfer.
+/// Encodes the reply to a leader transfer request.
 #[must_use]
 pub fn encode_transfer_reply(reply: &Result<(), TransferLeaderError<Types>>) -> Bytes {
     let mut out = begin(64);
@@ -237,10 +237,10 @@ pub fn encode_transfer_reply(reply: &Result<(), TransferLeaderError<Types>>) -> 
     out.freeze()
 }
 
-/// The reverse of [`encode_transfer_reply`].
+/// The inverse of [`encode_transfer_reply`].
 ///
 /// # Errors
-/// Other bytes.
+/// Malformed input.
 pub fn decode_transfer_reply(bytes: Bytes) -> Result<Result<(), TransferLeaderError<Types>>, DecodeError> {
     let mut reader = Reader::open(bytes, "reply to a transfer of leadership")?;
     let reply = match reader.u8()? {

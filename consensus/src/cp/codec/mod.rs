@@ -1,17 +1,17 @@
-//! # The bytes of the council room
+//! Binary formats of Raft log records and messages.
 //!
-//! Everything `cp` puts into the journal or sends to another replica. Hand-written, big-endian, one format or kind byte
-//! in front of every record and message; numbers are append-only.
+//! Covers everything `cp` writes to the journal or sends to another replica. Integers are big-endian. Every record and
+//! message starts with a format or kind byte, and these numbers are append-only.
 //!
 //! ```text
 //!   entry payload   │ kind 1 │ body           kinds: 0x81 blank, 0x82 membership, below 0x80 a proposal of that format
-//!   vote mark       │ format 1 │ term 8 │ voted for 8 │ committed 1
-//!   log id mark     │ format 1 │ term 8 │ index 8
-//!   membership      │ format 1 │ log id? │ configs │ members      as kept with a shard's position
-//!   message         │ format 1 │ fields of its kind, see `message` and `transfer`
+//!   vote record     │ format 1 │ term 8 │ voted for 8 │ committed 1
+//!   log id record   │ format 1 │ term 8 │ index 8
+//!   membership      │ format 1 │ log id? │ configs │ members      stored with the applied position
+//!   message         │ format 1 │ fields of its kind, see `message` and `snapshot`
 //! ```
 //!
-//! **Invariant.** Decoding never panics and never allocates more than the input announces with bytes of its own.
+//! **Invariant.** Decoding never panics, and allocations are bounded by the actual size of the input.
 
 pub mod likeness;
 pub mod mark;
@@ -25,14 +25,14 @@ mod tests;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
-/// The format of everything in this module.
+/// The format version of everything in this module.
 pub const FORMAT: u8 = 1;
 
-/// Bytes that are not what they should be.
+/// Malformed input.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DecodeError {
-    /// They end too early.
-    #[error("{what} is cut off")]
+    /// The input is truncated.
+    #[error("{what} is truncated")]
     Short {
         /// What was being read.
         what: &'static str,
@@ -45,15 +45,15 @@ pub enum DecodeError {
         /// What was found.
         found: u64,
     },
-    /// Something is left over.
-    #[error("{what} is followed by {bytes} bytes too many")]
+    /// The input has trailing bytes.
+    #[error("{what} has {bytes} trailing bytes")]
     Trailing {
         /// What was being read.
         what: &'static str,
-        /// How many.
+        /// The number of trailing bytes.
         bytes: usize,
     },
-    /// Well-formed bytes of something that cannot be.
+    /// The input parses, but its content is invalid.
     #[error("{what}: {why}")]
     Invalid {
         /// What was being read.
@@ -69,7 +69,7 @@ impl From<DecodeError> for std::io::Error {
     }
 }
 
-/// Takes fields off the front of some bytes without copying them.
+/// Zero-copy reader of fields from the front of a buffer.
 pub(crate) struct Reader {
     bytes: Bytes,
     what: &'static str,
@@ -81,7 +81,7 @@ impl Reader {
         Self::open_as(FORMAT, bytes, what)
     }
 
-    /// The same for a record or message of another format.
+    /// Like `open`, for another format version.
     pub(crate) fn open_as(format: u8, bytes: Bytes, what: &'static str) -> Result<Self, DecodeError> {
         let mut reader = Reader { bytes, what };
         match reader.u8()? {
@@ -90,7 +90,7 @@ impl Reader {
         }
     }
 
-    /// Skips the first byte, which the caller has seen.
+    /// Skips the kind byte, which the caller has already checked.
     pub(crate) fn after_kind(bytes: Bytes, what: &'static str) -> Self {
         Reader { bytes: bytes.slice(1..), what }
     }
@@ -129,32 +129,31 @@ impl Reader {
         if self.bool()? { read(self).map(Some) } else { Ok(None) }
     }
 
-    /// A length and as many bytes, shared with the input.
+    /// Reads a length-prefixed byte string without copying it.
     pub(crate) fn bytes(&mut self) -> Result<Bytes, DecodeError> {
         let length = self.u32()? as usize;
         self.need(length)?;
         Ok(self.bytes.split_to(length))
     }
 
-    /// How many elements of at least `bytes_min` follow: a count the rest cannot hold is refused before anything is
-    /// allocated for it.
+    /// Reads a count of elements of at least `bytes_min` bytes each. Rejects a count that the remaining input cannot
+    /// hold, so the caller can safely allocate for it.
     pub(crate) fn count(&mut self, bytes_min: usize) -> Result<usize, DecodeError> {
         let count = self.u32()? as usize;
         self.need(count.saturating_mul(bytes_min))?;
         Ok(count)
     }
 
-    /// What is left.
+    /// The remaining bytes.
     pub(crate) fn rest(self) -> Bytes {
         self.bytes
     }
 
-    /// Whether nothing is left.
     pub(crate) fn is_at_end(&self) -> bool {
         self.bytes.is_empty()
     }
 
-    /// Refuses what is left over.
+    /// Fails if there are trailing bytes.
     pub(crate) fn end(self) -> Result<(), DecodeError> {
         match self.bytes.len() {
             0 => Ok(()),
@@ -171,12 +170,12 @@ impl Reader {
     }
 }
 
-/// Begins a record or message.
+/// Starts a record or message with the format byte.
 pub(crate) fn begin(capacity: usize) -> BytesMut {
     begin_as(FORMAT, capacity)
 }
 
-/// Begins one of another format.
+/// Like `begin`, for another format version.
 pub(crate) fn begin_as(format: u8, capacity: usize) -> BytesMut {
     let mut out = BytesMut::with_capacity(1 + capacity);
     out.put_u8(format);

@@ -1,4 +1,4 @@
-//! Log ids, votes, memberships and entries.
+//! Encoding of Raft log ids, votes, memberships and log entries.
 
 use super::{DecodeError, Reader, begin, put_option};
 use crate::cp::types::{EncodedProposal, Entry, LogId, Member, Membership, Payload, StoredMembership, Vote};
@@ -8,7 +8,8 @@ use kvorum_storage::{StorageError, codec, command::Proposal, journal::LogRecord}
 use openraft::EntryPayload;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Entries that are no proposal open with a number from here on; a proposal opens with its own format, below.
+/// Non-proposal entries start with a kind byte at or above this value. A proposal starts with its format version, which
+/// is below it.
 const ENTRY_KIND_MIN: u8 = 0x80;
 const BLANK: u8 = 0x81;
 const MEMBERSHIP: u8 = 0x82;
@@ -35,7 +36,7 @@ pub(super) fn read_vote(reader: &mut Reader) -> Result<Vote, DecodeError> {
     Ok(if reader.bool()? { Vote::new_committed(term, voted_for) } else { Vote::new(term, voted_for) })
 }
 
-/// A log id on its own, for a mark in the journal.
+/// Encodes a standalone log id, for a metadata record in the journal.
 #[must_use]
 pub fn encode_log_id(log_id: &LogId) -> Bytes {
     let mut out = begin(16);
@@ -43,10 +44,10 @@ pub fn encode_log_id(log_id: &LogId) -> Bytes {
     out.freeze()
 }
 
-/// The reverse of [`encode_log_id`].
+/// The inverse of [`encode_log_id`].
 ///
 /// # Errors
-/// Other bytes.
+/// Malformed input.
 pub fn decode_log_id(bytes: Bytes) -> Result<LogId, DecodeError> {
     let mut reader = Reader::open(bytes, "log id")?;
     let log_id = read_log_id(&mut reader)?;
@@ -54,7 +55,7 @@ pub fn decode_log_id(bytes: Bytes) -> Result<LogId, DecodeError> {
     Ok(log_id)
 }
 
-/// A vote on its own, for a mark in the journal.
+/// Encodes a standalone vote, for a metadata record in the journal.
 #[must_use]
 pub fn encode_vote(vote: &Vote) -> Bytes {
     let mut out = begin(17);
@@ -62,10 +63,10 @@ pub fn encode_vote(vote: &Vote) -> Bytes {
     out.freeze()
 }
 
-/// The reverse of [`encode_vote`].
+/// The inverse of [`encode_vote`].
 ///
 /// # Errors
-/// Other bytes.
+/// Malformed input.
 pub fn decode_vote(bytes: Bytes) -> Result<Vote, DecodeError> {
     let mut reader = Reader::open(bytes, "vote")?;
     let vote = read_vote(&mut reader)?;
@@ -102,7 +103,7 @@ fn read_membership(reader: &mut Reader) -> Result<Membership, DecodeError> {
         let replica = reader.u64()?;
         members.insert(replica, Member { node: NodeId(reader.u64()?) });
     }
-    // Only the membership of a group that has none yet is empty, and openraft refuses to build that one.
+    // An uninitialized group has an empty membership, which `Membership::new` rejects.
     if configs.is_empty() && members.is_empty() {
         return Ok(Membership::default());
     }
@@ -119,7 +120,7 @@ pub(super) fn read_stored_membership(reader: &mut Reader) -> Result<StoredMember
     Ok(StoredMembership::new(log_id, read_membership(reader)?))
 }
 
-/// A membership and the entry that said so, as a shard keeps it with its position.
+/// Encodes a membership and its log id, as stored with the shard's applied position.
 #[must_use]
 pub fn encode_stored_membership(stored: &StoredMembership) -> Bytes {
     let mut out = begin(64);
@@ -127,10 +128,10 @@ pub fn encode_stored_membership(stored: &StoredMembership) -> Bytes {
     out.freeze()
 }
 
-/// The reverse of [`encode_stored_membership`]; no bytes at all are a group that has no membership yet.
+/// The inverse of [`encode_stored_membership`]. Empty input means that the group has no membership yet.
 ///
 /// # Errors
-/// Other bytes.
+/// Malformed input.
 pub fn decode_stored_membership(bytes: Bytes) -> Result<StoredMembership, DecodeError> {
     if bytes.is_empty() {
         return Ok(StoredMembership::default());
@@ -141,21 +142,21 @@ pub fn decode_stored_membership(bytes: Bytes) -> Result<StoredMembership, Decode
     Ok(stored)
 }
 
-/// A proposal, encoded once: its bytes are the whole payload of its log record.
+/// Encodes a proposal. The result is the whole payload of its log record, so it is encoded only once.
 #[must_use]
 pub fn encode_proposal(proposal: &Proposal) -> EncodedProposal {
     let bytes = codec::encode_proposal(proposal);
     assert!(
         bytes.first().is_some_and(|format| *format < ENTRY_KIND_MIN),
-        "proposal formats stay below the kinds of entries"
+        "proposal format versions must stay below the entry kind bytes"
     );
     EncodedProposal { bytes, trace: Bytes::new() }
 }
 
-/// The reverse of [`encode_proposal`], sharing the keys and values with the log record.
+/// The inverse of [`encode_proposal`]. Keys and values share the log record's buffer.
 ///
 /// # Errors
-/// Bytes that are no proposal, or one of a format this build does not know.
+/// Malformed input, or a format this build does not know.
 pub fn decode_proposal(encoded: &EncodedProposal) -> Result<Proposal, StorageError> {
     codec::decode_proposal(encoded.bytes.clone())
 }
@@ -176,10 +177,10 @@ pub fn encode_entry(entry: &Entry) -> LogRecord {
     LogRecord { index: entry.log_id.index, term: entry.log_id.leader_id.term, payload }
 }
 
-/// The reverse of [`encode_entry`]. What is inside a proposal is looked at when it is applied.
+/// The inverse of [`encode_entry`]. A proposal's content is not decoded until it is applied.
 ///
 /// # Errors
-/// Bytes that are no entry.
+/// Malformed input.
 pub fn decode_entry(record: LogRecord) -> Result<Entry, DecodeError> {
     let log_id = LogId::new_term_index(record.term, record.index);
     let payload: Payload = match record.payload.first() {

@@ -1,4 +1,4 @@
-//! Round trips, fixtures of format 1, and bytes of all kinds.
+//! Round-trip, golden-byte and fuzz tests of the Raft codecs.
 
 use super::{message::*, raft::*, transfer::*};
 use crate::cp::types::{Entry, LogId, Member, Membership, Payload, SnapshotMeta, StoredMembership, Types, Vote};
@@ -94,7 +94,11 @@ fn entries_format_1_golden_bytes() {
     let records: Vec<LogRecord> = entries().iter().map(encode_entry).collect();
     assert_eq!(hex(&records[0].payload), "81");
     assert!(hex(&records[1].payload).starts_with("820000000200000002000000000000000a"));
-    assert_eq!(records[2].payload, kvorum_storage::codec::encode_proposal(&proposal()), "a proposal is its own record");
+    assert_eq!(
+        records[2].payload,
+        kvorum_storage::codec::encode_proposal(&proposal()),
+        "the payload is the encoded proposal"
+    );
     for (record, entry) in records.into_iter().zip(entries()) {
         assert_eq!((record.term, record.index), (entry.log_id.leader_id.term, entry.log_id.index));
         assert_eq!(decode_entry(record).unwrap(), entry);
@@ -152,7 +156,7 @@ fn snapshot_messages_round_trip() {
     assert_eq!(SnapshotProgress::decode(progress.encode()).unwrap(), progress);
 }
 
-/// openraft trusts that entries follow each other and come from terms that have been.
+/// openraft assumes that entries are consecutive, and that their terms neither decrease nor exceed the leader's.
 #[test]
 fn append_with_gap_or_bad_term_is_rejected() {
     let mut hole = append();
@@ -166,7 +170,6 @@ fn append_with_gap_or_bad_term_is_rejected() {
     assert!(decode_append(encode_append(&backwards, &append_extras())).is_err());
 }
 
-/// Every prefix of a well-formed message is refused, and so is anything behind one.
 #[test]
 fn truncated_and_trailing_bytes_are_rejected() {
     let encoded_append = encode_append(&append(), &append_extras());
@@ -208,7 +211,7 @@ fn messages() -> Vec<Bytes> {
     ]
 }
 
-/// Decodes as everything; what is read, reads back.
+/// Runs every decoder on `bytes`. Whatever decodes must round-trip.
 fn decode_as_everything(bytes: Bytes) {
     if let Ok(log_id) = decode_log_id(bytes.clone()) {
         assert_eq!(encode_log_id(&log_id), bytes);

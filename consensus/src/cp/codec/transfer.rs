@@ -1,4 +1,4 @@
-//! A snapshot on its way: begin, chunks, finish.
+//! Snapshot transfer messages: begin, chunk and finish.
 //!
 //! ```text
 //!   begin  { session, vote, last log id, membership } ─▶ progress
@@ -13,48 +13,48 @@ use super::{
 use crate::cp::types::{SnapshotMeta, Vote};
 use bytes::{BufMut, Bytes};
 
-/// A snapshot begins.
+/// Starts a snapshot transfer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotBegin {
-    /// Names this attempt among those of its sender.
+    /// Identifies this attempt among those of its sender.
     pub session: u64,
-    /// The sender's vote: a leader's.
+    /// The sending leader's vote.
     pub vote: Vote,
-    /// What it is of.
+    /// The snapshot's last log id and membership.
     pub meta: SnapshotMeta,
 }
 
-/// One chunk of it.
+/// One chunk of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotChunk {
-    /// Which attempt.
+    /// The attempt this chunk belongs to.
     pub session: u64,
-    /// Which chunk, from 0.
+    /// The chunk number, from 0.
     pub number: u64,
     /// Self-describing and checksummed by the shard.
     pub bytes: Bytes,
 }
 
-/// It is complete.
+/// Ends a snapshot transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotFinish {
-    /// Which attempt.
+    /// The attempt to finish.
     pub session: u64,
-    /// How many chunks there were.
+    /// The total number of chunks.
     pub chunks: u64,
 }
 
-/// The answer to each of them.
+/// The response to every snapshot message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotProgress {
-    /// The receiver's vote: a higher one ends the attempt.
+    /// The receiver's vote. A higher vote than the sender's aborts the attempt.
     pub vote: Vote,
-    /// The chunk it wants next.
+    /// The next chunk that the receiver expects.
     pub next: u64,
 }
 
 impl SnapshotBegin {
-    /// Its bytes.
+    /// Encodes the message.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = begin(128);
@@ -65,10 +65,10 @@ impl SnapshotBegin {
         out.freeze()
     }
 
-    /// The reverse.
+    /// Decodes the message.
     ///
     /// # Errors
-    /// Other bytes.
+    /// Malformed input.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::open(bytes, "snapshot begin")?;
         let session = reader.u64()?;
@@ -81,7 +81,7 @@ impl SnapshotBegin {
 }
 
 impl SnapshotChunk {
-    /// Its bytes.
+    /// Encodes the message.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = begin(16 + self.bytes.len());
@@ -91,10 +91,10 @@ impl SnapshotChunk {
         out.freeze()
     }
 
-    /// The reverse.
+    /// Decodes the message.
     ///
     /// # Errors
-    /// Other bytes.
+    /// Malformed input.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::open(bytes, "snapshot chunk")?;
         let session = reader.u64()?;
@@ -104,7 +104,7 @@ impl SnapshotChunk {
 }
 
 impl SnapshotFinish {
-    /// Its bytes.
+    /// Encodes the message.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = begin(16);
@@ -113,10 +113,10 @@ impl SnapshotFinish {
         out.freeze()
     }
 
-    /// The reverse.
+    /// Decodes the message.
     ///
     /// # Errors
-    /// Other bytes.
+    /// Malformed input.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::open(bytes, "snapshot finish")?;
         let session = reader.u64()?;
@@ -127,7 +127,7 @@ impl SnapshotFinish {
 }
 
 impl SnapshotProgress {
-    /// Its bytes.
+    /// Encodes the message.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = begin(32);
@@ -136,10 +136,10 @@ impl SnapshotProgress {
         out.freeze()
     }
 
-    /// The reverse.
+    /// Decodes the message.
     ///
     /// # Errors
-    /// Other bytes.
+    /// Malformed input.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::open(bytes, "snapshot progress")?;
         let vote = read_vote(&mut reader)?;

@@ -1,35 +1,32 @@
-//! Bytes: nodes that hold equally many replicas, and not about equally many bytes.
+//! Balances by size among nodes whose replica counts are already even.
 //!
-//! ```text
-//!   heaviest ──▶ a replica ──▶ lightest        if it has one replica more
-//!   heaviest ◀── exchanged ──▶ lightest        if they have equally many: a large one for a small one
-//! ```
+//! A replica moves from a heavy node to a light one if the heavy node has more replicas. Otherwise a large replica is
+//! swapped for a small one.
 //!
-//! **Invariant.** Nothing is done that makes the counts less even, so that the rule of counts never undoes what this
-//! one does. Whatever is done brings two nodes closer together by a quarter of what they differ by at least: weights
-//! are squared and summed strictly less each time, and so it ends.
+//! **Invariant.** No move makes the replica counts less even, so count balancing never undoes it. Each move closes at
+//! least a quarter of the gap between two nodes, so the sum of squared sizes falls and the process terminates.
 
 use super::{BalanceState, METADATA_SHARD, MetadataCommand, Origin, shards};
 use crate::metadata::{OperatorSpec, plan::plan};
 use kvorum_api::{NodeId, ShardId};
 use std::collections::BTreeMap;
 
-/// Nodes that differ by less are even.
+/// Nodes that differ by less than this count as balanced.
 const GAP_BYTES_MIN: u64 = 64 << 20;
 
-/// So are nodes that differ by less than this part of the heavier one.
+/// So do nodes that differ by less than the heavier one's size divided by this.
 const GAP_DIVISOR: u64 = 5;
 
-/// Between two nodes: what goes from the heavier to the lighter, and what comes back for it.
+/// A shard that moves from the heavier node to the lighter, and optionally one that moves back.
 struct Exchange {
     outgoing: ShardId,
     back: Option<ShardId>,
-    /// By how much the two differ afterwards.
+    /// The remaining difference in bytes.
     gap: u64,
 }
 
 impl BalanceState<'_> {
-    /// One exchange, between the heaviest or the lightest node and any other.
+    /// Proposes one exchange between the heaviest or lightest node and any other.
     pub(super) fn spread_bytes(&mut self) {
         let Some(weights) = self.weights().filter(|_| self.busy.is_empty()) else { return };
         let mut nodes: Vec<NodeId> = weights.keys().copied().collect();
@@ -52,7 +49,7 @@ impl BalanceState<'_> {
         }
     }
 
-    /// Bytes of the replicas on every node; nothing as long as a shard is not weighed.
+    /// Bytes per node; `None` while any shard's size is unknown.
     fn weights(&self) -> Option<BTreeMap<NodeId, u64>> {
         let mut weights: BTreeMap<NodeId, u64> = self.map.nodes.keys().map(|node| (*node, 0)).collect();
         for row in self.map.shards.values() {
@@ -72,7 +69,7 @@ impl BalanceState<'_> {
             if self.loads[&from] > self.loads[&to] {
                 exchanges.push(Exchange { outgoing: shard, back: None, gap: gap_after(bytes) });
             }
-            // What should come back: as much less than what goes as half the gap.
+            // Ideally the shard that moves back is smaller by half the gap.
             let ideal = bytes.saturating_sub(gap / 2);
             let at = back.partition_point(|(bytes, _)| *bytes < ideal);
             for (returned, other) in back.iter().skip(at.saturating_sub(1)).take(2) {
@@ -86,7 +83,8 @@ impl BalanceState<'_> {
         best.filter(|exchange| exchange.gap <= gap / 4 * 3)
     }
 
-    /// Replicas on one node that may go to the other, with their bytes: its zone is no worse, and the plan agrees.
+    /// The shards, with their sizes, that may move from `from` to `to` without worse zone spread and that `plan`
+    /// accepts.
     fn movable(&self, from: NodeId, to: NodeId) -> Vec<(u64, ShardId)> {
         let held = shards(self.map).filter(|(shard, replicas)| {
             let is_on = |node| replicas.iter().any(|row| row.node == node);
